@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use distkv::device::Device;
 use distkv::device::cpu::bandwidth::{ReadSweep, measure_peak};
+use distkv::device::cpu::quant::dequantize_row;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::tensor::{DType, RawTensor};
 
@@ -18,37 +19,34 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-/// Weights of a sane size: tiny ones would measure the processor's handling of
+/// Random weights of a sane size: tiny ones would measure the processor's handling of
 /// subnormal numbers instead.
 fn weights(dtype: DType, elements: usize) -> Vec<u8> {
     let mut state = 1u64;
     let mut next = || {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (state >> 40) as u32
+        (state >> 48) as u8
     };
-    let small = half::f16::from_f32(0.01).to_le_bytes();
-    let mut bytes = vec![0u8; dtype.bytes(elements).unwrap()];
-    for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
-        let value = next() as f32 / (1 << 23) as f32 - 1.0;
-        match dtype {
-            DType::F32 => block.copy_from_slice(&value.to_le_bytes()),
-            DType::F16 => block.copy_from_slice(&half::f16::from_f32(value).to_le_bytes()),
-            DType::Bf16 => block.copy_from_slice(&half::bf16::from_f32(value).to_le_bytes()),
-            _ => {
-                block.fill_with(|| (next() >> 8) as u8);
-                let scales: &[usize] = match dtype {
-                    DType::Q4_1 | DType::Q4K => &[0, 2],
-                    DType::Q6K => &[208],
-                    _ => &[0],
-                };
-                for at in scales {
-                    block[*at..*at + 2].copy_from_slice(&small);
-                }
-            }
+    let (mut block, mut values) = (vec![0; dtype.block_bytes()], vec![0.0; dtype.block_len()]);
+    let mut some = Vec::new();
+    while some.len() < 4099 * block.len() {
+        block.fill_with(&mut next);
+        dequantize_row(dtype, &block, &mut values);
+        if values.iter().all(|x| *x == 0.0 || (1e-8..100.0).contains(&x.abs())) {
+            some.extend(&block);
         }
     }
-    bytes
+    some.into_iter().cycle().take(dtype.bytes(elements).unwrap()).collect()
 }
+
+/// One for each way in which weights lie.
+const TYPES: [DType; 22] = {
+    use DType::*;
+    [
+        F32, F16, Bf16, Q8_0, Q5_0, Q5_1, Q4_0, Q4_1, Q6K, Q5K, Q4K, Q3K, Q2K, Mxfp4, Nvfp4, Iq4Nl, Iq4Xs, Iq3S,
+        Iq3Xxs, Iq2S, Iq1M, Tq2_0,
+    ]
+};
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|a| a != "--bench").collect();
@@ -62,7 +60,7 @@ fn main() {
     let mut sweep = ReadSweep::new(THREADS).unwrap();
     let (outs, cols) = (14336usize, 4096usize);
     println!("product of rows × {cols} by {outs} × {cols}");
-    for dtype in [DType::F32, DType::F16, DType::Bf16, DType::Q8_0, DType::Q4_0, DType::Q4_1, DType::Q4K, DType::Q6K] {
+    for dtype in TYPES {
         if !dtype.to_string().contains(&filter) {
             continue;
         }

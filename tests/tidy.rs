@@ -32,6 +32,7 @@ const UNSAFE: &[&str] = &[
     "fabric/tests/verbs_hot_path/rig.rs",       // functions that callgrind finds by name
     "tests/dist/main.rs",                       // names libibverbs for the process, before it has threads
     "fabric/tests/verbs_hot_path/quiet.rs",     // a seccomp filter that counts system calls
+    "compute/src/device/cpu/activations.rs",    // instruction sets
     "compute/src/device/cpu/amx.rs",            // tile instructions; asking the kernel for them
     "compute/src/device/cpu/attention.rs",      // threads write disjoint rows; instruction sets
     "compute/src/device/cpu/attention_few.rs",  // instruction sets
@@ -40,18 +41,15 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/buffer.rs",         // aligned memory that threads share by rows
     "compute/src/device/cpu/dot.rs",            // instruction sets
     "compute/src/device/cpu/experts.rs",        // threads write disjoint rows
-    "compute/src/device/cpu/dot_tests.rs",      // instruction sets
     "compute/src/device/cpu/format.rs",         // instruction sets
     "compute/src/device/cpu/format_blocks.rs",  // instruction sets
     "compute/src/device/cpu/format_dots.rs",    // instruction sets
-    "compute/src/device/cpu/format_tables.rs",  // instruction sets
     "compute/src/device/cpu/gemm.rs",           // instruction sets; threads write disjoint columns
     "compute/src/device/cpu/gemv.rs",           // instruction sets; threads write disjoint columns
     "compute/src/device/cpu/gemv_dots.rs",      // instruction sets; threads write disjoint columns
     "compute/src/device/cpu/kv_view.rs",        // the pool's bytes as keys and values
     "compute/src/device/cpu/matrix.rs",         // threads pack disjoint panels
     "compute/src/device/cpu/product.rs",        // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/restate.rs",        // threads write disjoint blocks
     "compute/src/device/cpu/reference.rs",      // the pool's bytes as keys and values
     "compute/src/device/cpu/row_kernels.rs",    // instruction sets
     "compute/src/device/cpu/rows.rs",           // threads write disjoint rows

@@ -1,10 +1,7 @@
 //! Blocks of GGUF, and others like them, as codes with a scale and an offset: what devices
 //! want that keep such weights quantised.
 
-use super::quant::{
-    IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q2_k_code, q3_k_code, q3_k_scale, q5_k_fifth_bits,
-    q6_k_code,
-};
+use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q3_k_scale};
 use super::{grids, ternary};
 use crate::device::tensor::DType;
 
@@ -81,10 +78,43 @@ impl To<'_> {
         self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
     }
 
-    /// The same of 32 elements in nibbles, the low ones first.
+    /// The same where the low bits of each 32 codes lie in 32 bytes, and their high bits in 32 others. `place`
+    /// says for both where those begin, and from which bit on; `bits` how many they are.
+    fn planes(
+        &mut self,
+        block: &[u8],
+        bits: [u32; 2],
+        place: impl Fn(usize) -> [(usize, usize); 2],
+        of: impl Fn(usize) -> Terms,
+    ) {
+        for (j, codes) in self.codes.as_chunks_mut::<32>().0.iter_mut().enumerate() {
+            let place = place(j);
+            for (i, codes) in codes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
+                let plane = |n: usize| {
+                    let eight = u64::from_le_bytes(block[place[n].0..].as_chunks().0[i]);
+                    eight >> place[n].1 & u64::from_le_bytes([(1 << bits[n]) - 1; 8])
+                };
+                *codes = (plane(0) | plane(1) << bits[0]).to_le_bytes();
+            }
+        }
+        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
+    }
+
+    /// Adds a fifth bit to each of 32 codes.
+    fn fifths(&mut self, bits: &[u8]) {
+        for (codes, &bits) in self.codes.as_chunks_mut::<8>().0.iter_mut().zip(bits) {
+            // Each byte keeps a bit of its own, which is carried to the highest.
+            let own = (u64::from_le_bytes([bits; 8]) & 0x8040_2010_0804_0201) + u64::from_le_bytes([0x7f; 8]);
+            *codes = (u64::from_le_bytes(*codes) | own >> 3 & u64::from_le_bytes([16; 8])).to_le_bytes();
+        }
+    }
+
+    /// As `all`, where each 32 elements are nibbles, the low ones first.
     fn nibbles(&mut self, bytes: &[u8], of: impl Fn(usize) -> Terms) {
-        let (low, high) = self.codes.split_at_mut(16);
-        low.iter_mut().zip(high).zip(bytes).for_each(|((low, high), byte)| (*low, *high) = (byte & 15, byte >> 4));
+        for (codes, bytes) in self.codes.as_chunks_mut::<32>().0.iter_mut().zip(bytes.as_chunks::<16>().0) {
+            codes[..16].copy_from_slice(&bytes.map(|byte| byte & 15));
+            codes[16..].copy_from_slice(&bytes.map(|byte| byte >> 4));
+        }
         self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
     }
 }
@@ -96,57 +126,56 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
         block.len() == dtype.block_bytes() && codes.len() == dtype.block_len() && terms.len() * RUN == codes.len(),
         "a block of {dtype}"
     );
-    // Of the types with 32 elements: low nibbles first.
-    let nibble = |bytes: &[u8], i: usize| if i < 16 { bytes[i] & 15 } else { bytes[i - 16] >> 4 };
-    let five = |bytes: &[u8], i: usize| nibble(&bytes[4..], i) | (bytes[i / 8] >> (i % 8) & 1) << 4;
+    // Most types begin with their scale.
+    let d = half_at(block, 0);
     let mut to = To { codes, terms };
     let from = |scale: f32, zero: f32| Terms { scale, offset: -zero * scale };
     match dtype {
-        DType::Q8_0 => to.all(|i| block[2 + i] ^ 0x80, |_| from(half_at(block, 0), 128.0)),
-        DType::Q4_0 => to.nibbles(&block[2..], |_| from(half_at(block, 0), 8.0)),
+        DType::Q8_0 => {
+            to.codes.copy_from_slice(&block[2..].as_chunks::<32>().0[0].map(|code| code ^ 0x80));
+            to.terms.fill(from(d, 128.0));
+        }
+        DType::Q4_0 => to.nibbles(&block[2..], |_| from(d, 8.0)),
         DType::Q1_0 | DType::Tq1_0 | DType::Tq2_0 => {
             to.all(|i| ternary::code(dtype, block, i), |_| from(ternary::scale(dtype, block), 1.0))
         }
-        DType::Q4_1 => to.nibbles(&block[4..], |_| Terms { scale: half_at(block, 0), offset: half_at(block, 2) }),
-        DType::Q5_0 => to.all(|i| five(&block[2..], i), |_| from(half_at(block, 0), 16.0)),
-        DType::Q5_1 => {
-            to.all(|i| five(&block[4..], i), |_| Terms { scale: half_at(block, 0), offset: half_at(block, 2) })
+        DType::Q4_1 => to.nibbles(&block[4..], |_| Terms { scale: d, offset: half_at(block, 2) }),
+        DType::Q5_0 => {
+            to.nibbles(&block[6..], |_| from(d, 16.0));
+            to.fifths(&block[2..6]);
         }
-        DType::Q2K => to.all(
-            |i| q2_k_code(block, i),
-            |j| Terms {
-                scale: half_at(block, 80) * f32::from(block[j] & 15),
-                offset: -half_at(block, 82) * f32::from(block[j] >> 4),
-            },
-        ),
-        DType::Q3K => to.all(
-            |i| (q3_k_code(block, i) + 4) as u8,
-            |j| from(half_at(block, 108) * f32::from(q3_k_scale(block, j)), 4.0),
-        ),
+        DType::Q5_1 => {
+            let offset = half_at(block, 2);
+            to.nibbles(&block[8..], |_| Terms { scale: d, offset });
+            to.fifths(&block[4..8]);
+        }
+        DType::Q2K => {
+            let (d, min) = (half_at(block, 80), half_at(block, 82));
+            let of = |j: usize| Terms { scale: d * f32::from(block[j] & 15), offset: -min * f32::from(block[j] >> 4) };
+            to.planes(block, [2, 0], |j| [(16 + j / 4 * 32, j % 4 * 2), (0, 0)], of);
+        }
+        DType::Q3K => {
+            let d = half_at(block, 108);
+            let of = |j| from(d * f32::from(q3_k_scale(block, j)), 4.0);
+            to.planes(block, [2, 1], |j| [(32 + j / 4 * 32, j % 4 * 2), (0, j)], of);
+        }
         DType::Q4K | DType::Q5K => {
-            let of = |j: usize| {
-                let (scale, min) = k_scale_min(&block[4..16], j / 2);
-                Terms { scale: half_at(block, 0) * f32::from(scale), offset: -half_at(block, 2) * f32::from(min) }
-            };
-            let nibbles = if dtype == DType::Q4K { &block[16..] } else { &block[48..] };
-            let low = |i: usize| nibbles[i / 64 * 32 + i % 32] >> (i / 32 % 2 * 4) & 15;
-            if dtype == DType::Q4K {
-                return to.all(low, of);
-            }
-            let fifth: [u32; 8] = std::array::from_fn(|j| q5_k_fifth_bits(&block[16..48], j));
-            to.all(|i| low(i) | ((fifth[i / 32] >> (i % 32) & 1) as u8) << 4, of);
+            let (min, fifth) = (half_at(block, 2), u32::from(dtype == DType::Q5K));
+            let terms: [_; 8] = std::array::from_fn(|j| {
+                let (scale, times) = k_scale_min(&block[4..16], j);
+                Terms { scale: d * f32::from(scale), offset: -min * f32::from(times) }
+            });
+            to.planes(block, [4, fifth], |j| [(block.len() - 128 + j / 2 * 32, j % 2 * 4), (16, j)], |j| terms[j / 2]);
         }
         DType::Q6K => {
-            to.all(|i| q6_k_code(block, i), |j| from(half_at(block, 208) * f32::from(block[192 + j] as i8), 32.0))
+            let d = half_at(block, 208);
+            let place = |j| [(j / 4 * 64 + j % 2 * 32, j / 2 % 2 * 4), (128 + j / 4 * 32, j % 4 * 2)];
+            to.planes(block, [4, 2], place, |j| from(d * f32::from(block[192 + j] as i8), 32.0));
         }
-        DType::Iq4Nl => to.nibbles(&block[2..], |_| from(half_at(block, 0), IQ4_ZERO)),
-        DType::Iq4Xs => {
-            to.all(|i| nibble(&block[8 + i / 32 * 16..], i % 32), |j| from(iq4_xs_scale(block, j / 2), IQ4_ZERO))
-        }
+        DType::Iq4Nl => to.nibbles(&block[2..], |_| from(d, IQ4_ZERO)),
+        DType::Iq4Xs => to.nibbles(&block[8..], |j| from(iq4_xs_scale(block, j / 2), IQ4_ZERO)),
         DType::Mxfp4 => to.nibbles(&block[1..], |_| from(mx_scale(block[0]) / 2.0, E2M1_ZERO)),
-        DType::Nvfp4 => {
-            to.all(|i| nibble(&block[8..], i), |j| from(f32::from_le_bytes(block.as_chunks().0[j]) / 2.0, E2M1_ZERO))
-        }
+        DType::Nvfp4 => to.nibbles(&block[8..], |j| from(f32::from_le_bytes(block.as_chunks().0[j]) / 2.0, E2M1_ZERO)),
         _ => {
             // Points are of eight elements, or of four: all of them at once.
             for (i, to) in to.codes.as_chunks_mut::<8>().0.iter_mut().enumerate() {

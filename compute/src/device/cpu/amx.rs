@@ -7,8 +7,8 @@
 
 use std::ops::Range;
 
-use super::format::Format;
-use super::matrix::{Segment, with_format};
+use super::gemm::widen;
+use super::matrix::Segment;
 use super::row_kernels::to_bf16;
 use super::simd::{Kernel, PANEL, Simd};
 use crate::device::tensor::DType;
@@ -129,7 +129,7 @@ impl Kernel for AmxGemm<'_> {
             for panel in self.panels.clone() {
                 let mut weights = self.segment.panel(panel).as_ptr();
                 if self.segment.dtype != DType::Bf16 || !self.cols.is_multiple_of(DEPTH) {
-                    with_format!(self.segment.dtype, F => self.round::<F, S, V>(weights, wide, rounded.cast()));
+                    self.round::<S>(panel, wide, rounded.cast());
                     weights = rounded;
                 }
                 for row in (0..self.rows).step_by(2 * TILE) {
@@ -148,15 +148,12 @@ impl Kernel for AmxGemm<'_> {
 impl AmxGemm<'_> {
     /// A panel's weights as bf16 in pairs along k, zeros to a whole depth.
     #[inline(always)]
-    unsafe fn round<F: Format, S: Simd, const V: usize>(&self, weights: *const u8, wide: *mut f32, out: *mut u32) {
+    unsafe fn round<S: Simd>(&self, panel: usize, wide: *mut f32, out: *mut u32) {
         for k in (0..self.cols).step_by(WIDE) {
             let cols = WIDE.min(self.cols - k);
             // SAFETY: scratch has room for WIDE features, and for all rounded.
             unsafe {
-                for g in 0..cols.div_ceil(F::K) {
-                    let group = weights.add((k / F::K + g) * F::BYTES);
-                    F::unpack::<S, V>(group, wide.add(g * F::K * PANEL));
-                }
+                widen(S::ISA, self.segment, panel, k..k + cols, wide);
                 for i in cols * PANEL..cols.next_multiple_of(DEPTH) * PANEL {
                     *wide.add(i) = 0.0;
                 }

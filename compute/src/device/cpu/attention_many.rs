@@ -287,12 +287,12 @@ unsafe fn product<S: Simd, const V: usize>(
         if V == 2 {
             let mut row = 0;
             while rows - row >= 8 {
-                micro::<S, 8, 2>(x.add(row * xr), xr, xk, w, k, 8, c.add(row * PANEL), PANEL, load);
+                micro::<S, 8, 2>(x.add(row * xr), xr, xk, w, k, 8, c.add(row * PANEL), PANEL, load, None);
                 row += 8;
             }
             while row < rows {
                 let left = (rows - row).min(4);
-                micro::<S, 4, 2>(x.add(row * xr), xr, xk, w, k, left, c.add(row * PANEL), PANEL, load);
+                micro::<S, 4, 2>(x.add(row * xr), xr, xk, w, k, left, c.add(row * PANEL), PANEL, load, None);
                 row += left;
             }
         } else {
@@ -300,7 +300,18 @@ unsafe fn product<S: Simd, const V: usize>(
                 for half in 0..V / 2 {
                     let at = half * 2 * S::LANES;
                     let left = (rows - row).min(4);
-                    micro::<S, 4, 2>(x.add(row * xr), xr, xk, w.add(at), k, left, c.add(row * PANEL + at), PANEL, load);
+                    micro::<S, 4, 2>(
+                        x.add(row * xr),
+                        xr,
+                        xk,
+                        w.add(at),
+                        k,
+                        left,
+                        c.add(row * PANEL + at),
+                        PANEL,
+                        load,
+                        None,
+                    );
                 }
             }
         }

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 use rustix::mm::{MapFlags, ProtFlags};
 
@@ -92,6 +93,51 @@ impl Drop for Aligned {
             // SAFETY: mapped with this length; borrows have ended.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.len) };
         }
+    }
+}
+
+/// Memory for weights, one matrix behind the other. By itself a matrix smaller than a large page, as an expert's
+/// often is, would lie on small ones.
+#[derive(Default)]
+pub(super) struct Arena {
+    memory: Arc<Aligned>,
+    used: usize,
+}
+
+impl Arena {
+    /// Bytes that are mapped at once; what is not used of them takes no memory.
+    const MAPPED: usize = 256 << 20;
+
+    /// So many zeroed bytes, which begin on a cache line.
+    pub fn take(&mut self, bytes: usize) -> Result<Plot> {
+        if bytes > Self::MAPPED / 16 {
+            return Ok(Plot { memory: Arc::new(Aligned::zeroed(bytes)?), at: 0, len: bytes });
+        }
+        if self.used + bytes > self.memory.len {
+            *self = Self { memory: Arc::new(Aligned::zeroed(Self::MAPPED)?), used: 0 };
+        }
+        let at = self.used;
+        self.used += bytes.next_multiple_of(64);
+        Ok(Plot { memory: self.memory.clone(), at, len: bytes })
+    }
+}
+
+/// A part of an [`Arena`], given back with the last of those that were mapped with it.
+pub(super) struct Plot {
+    memory: Arc<Aligned>,
+    at: usize,
+    len: usize,
+}
+
+impl Plot {
+    pub fn bytes(&self) -> &[u8] {
+        // SAFETY: mapped, initialised, and of no other plot.
+        unsafe { std::slice::from_raw_parts(self.memory.base.as_ptr().add(self.at), self.len) }
+    }
+
+    pub fn bytes_mut(&mut self) -> &mut [u8] {
+        // SAFETY: as in `bytes`, and borrowed for writing.
+        unsafe { std::slice::from_raw_parts_mut(self.memory.base.as_ptr().add(self.at), self.len) }
     }
 }
 
@@ -184,5 +230,26 @@ impl<'a, T> Shared<'a, T> {
     /// The first element, for kernels that write rows with a stride.
     pub fn as_ptr(&self) -> *mut T {
         self.base
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plots_are_apart_and_outlive_their_arena() {
+        let mut arena = Arena::default();
+        let most = Arena::MAPPED / 16;
+        let sizes = [2, most + 1, 100].into_iter().chain([most; 17]).chain([64]);
+        let mut plots: Vec<_> = sizes.map(|bytes| arena.take(bytes).unwrap()).collect();
+        drop(arena);
+        assert_eq!(plots[0].bytes().as_ptr().wrapping_add(64), plots[2].bytes().as_ptr(), "small ones share pages");
+        for plot in &mut plots {
+            let [first, .., last] = plot.bytes_mut() else { unreachable!() };
+            assert_eq!([first, last].map(|byte| std::mem::replace(byte, 1)), [0, 0]);
+        }
+        plots.sort_by_key(|plot| plot.bytes().as_ptr());
+        assert!(plots.windows(2).all(|two| two[0].bytes().as_ptr_range().end <= two[1].bytes().as_ptr()));
     }
 }

@@ -56,6 +56,8 @@ impl DotIsa {
 
 /// A vector of 32-bit lanes.
 pub(super) type I<D> = <<D as Dot>::S as Simd>::I;
+/// One of f32.
+pub(super) type F<D> = <<D as Dot>::S as Simd>::F;
 
 /// Products of a vector of four unsigned codes a lane and one of four signed
 /// activations in −127 ..= 127 a lane.
@@ -70,22 +72,25 @@ pub(super) trait Dot: Copy + Send + Sync + 'static {
     /// 16 registers there is nothing left for what rows share.
     const SPREADS: bool = false;
 
-    unsafe fn add(a: I<Self>, b: I<Self>) -> I<Self>;
+    /// The table's entry for each byte, which is below 16.
+    unsafe fn look_up(table: &[u8; 16], codes: I<Self>) -> I<Self>;
     /// As it is, but the compiler has to have it before it goes on. Else it makes one row's sums
     /// after another, and moves the codes that all rows need to memory and back: a third of the speed.
     #[inline(always)]
     unsafe fn now(a: I<Self>) -> I<Self> {
         a
     }
-    /// Adds products of codes to `acc`, which starts as zeros and means nothing
-    /// before [`whole`](Self::whole). Up to 8 calls with codes of 4 bits, 2 with
-    /// codes of 6 bits: beyond that 16 bits may overflow.
+    /// What sums begin as whose codes are too large by `centre`: 128 for [`bytes`](Self::bytes), else 0 or a
+    /// lesser power of two. `less`: see [`Block`](super::activations::Block).
+    #[inline(always)]
+    unsafe fn start(less: u32, centre: u8) -> I<Self> {
+        unsafe { if centre == 0 { Self::S::splat_i(0) } else { Self::S::shl(Self::S::splat_i(less), centre.ilog2()) } }
+    }
+    /// Adds products of codes below 128 to `acc`, which means nothing before [`whole`](Self::whole). By then
+    /// the sums of each two neighbours must fit 16 bits; on the way they may wrap around.
     unsafe fn small(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
     /// The sums of [`small`](Self::small) as 32-bit integers.
     unsafe fn whole(acc: I<Self>) -> I<Self>;
-    /// What sums of [`bytes`](Self::bytes) start as, `sum` being that of all
-    /// their activations.
-    unsafe fn bytes_start(sum: i32) -> I<Self>;
     /// Adds products of codes less 128.
     unsafe fn bytes(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
 }
@@ -146,7 +151,7 @@ mod x86 {
 
     /// Four products and the sum in one instruction, without saturation.
     macro_rules! vnni {
-        ($name:ident, $simd:ident, $i:ident, $add:ident, $splat:ident, $dot:ident) => {
+        ($name:ident, $simd:ident, $i:ident, $everywhere:ident, $shuffle:ident, $dot:ident) => {
             #[derive(Clone, Copy)]
             pub struct $name;
 
@@ -154,8 +159,8 @@ mod x86 {
                 type S = $simd;
 
                 #[inline(always)]
-                unsafe fn add(a: $i, b: $i) -> $i {
-                    unsafe { $add(a, b) }
+                unsafe fn look_up(table: &[u8; 16], codes: $i) -> $i {
+                    unsafe { $shuffle($everywhere(_mm_loadu_si128(table.as_ptr().cast())), codes) }
                 }
                 #[inline(always)]
                 unsafe fn small(acc: $i, codes: $i, x: $i) -> $i {
@@ -166,10 +171,6 @@ mod x86 {
                     acc
                 }
                 #[inline(always)]
-                unsafe fn bytes_start(sum: i32) -> $i {
-                    unsafe { $splat(-128 * sum) }
-                }
-                #[inline(always)]
                 unsafe fn bytes(acc: $i, codes: $i, x: $i) -> $i {
                     unsafe { $dot(acc, codes, x) }
                 }
@@ -177,8 +178,8 @@ mod x86 {
         };
     }
 
-    vnni!(Avx512Vnni, Avx512, __m512i, _mm512_add_epi32, _mm512_set1_epi32, _mm512_dpbusd_epi32);
-    vnni!(AvxVnni, Avx2, __m256i, _mm256_add_epi32, _mm256_set1_epi32, _mm256_dpbusd_avx_epi32);
+    vnni!(Avx512Vnni, Avx512, __m512i, _mm512_broadcast_i32x4, _mm512_shuffle_epi8, _mm512_dpbusd_epi32);
+    vnni!(AvxVnni, Avx2, __m256i, _mm256_broadcastsi128_si256, _mm256_shuffle_epi8, _mm256_dpbusd_avx_epi32);
 
     #[derive(Clone, Copy)]
     pub struct Avx2Dot;
@@ -201,21 +202,25 @@ mod x86 {
         }
 
         #[inline(always)]
-        unsafe fn add(a: __m256i, b: __m256i) -> __m256i {
-            unsafe { _mm256_add_epi32(a, b) }
+        unsafe fn look_up(table: &[u8; 16], codes: __m256i) -> __m256i {
+            unsafe { AvxVnni::look_up(table, codes) }
+        }
+        #[inline(always)]
+        unsafe fn start(less: u32, centre: u8) -> __m256i {
+            unsafe {
+                match centre {
+                    0 | 128 => _mm256_setzero_si256(),
+                    _ => _mm256_mullo_epi16(_mm256_set1_epi32(less as i32), _mm256_set1_epi16(centre.into())),
+                }
+            }
         }
         #[inline(always)]
         unsafe fn small(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
-            // 8 · 2 · 15 · 127 and 2 · 2 · 63 · 127 are below 2^15.
             unsafe { _mm256_add_epi16(acc, _mm256_maddubs_epi16(codes, x)) }
         }
         #[inline(always)]
         unsafe fn whole(acc: __m256i) -> __m256i {
             unsafe { _mm256_madd_epi16(acc, _mm256_set1_epi16(1)) }
-        }
-        #[inline(always)]
-        unsafe fn bytes_start(_: i32) -> __m256i {
-            unsafe { _mm256_setzero_si256() }
         }
         #[inline(always)]
         unsafe fn bytes(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
@@ -235,12 +240,12 @@ mod x86 {
 #[derive(Clone, Copy)]
 pub(super) struct PlainDot;
 
-/// Adds each lane's four products of `codes − offset` and `x`.
+/// Adds each lane's four products of `codes` and `x`.
 #[cfg(test)]
-fn plain(acc: [u32; 8], codes: [u32; 8], x: [u32; 8], offset: i32) -> [u32; 8] {
+fn plain(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
     std::array::from_fn(|i| {
         let products = codes[i].to_le_bytes().into_iter().zip(x[i].to_le_bytes());
-        let sum: i32 = products.map(|(code, x)| (i32::from(code) - offset) * i32::from(x as i8)).sum();
+        let sum: i32 = products.map(|(code, x)| i32::from(code) * i32::from(x as i8)).sum();
         acc[i].wrapping_add(sum as u32)
     })
 }
@@ -250,23 +255,19 @@ impl Dot for PlainDot {
     type S = Plain;
 
     #[inline(always)]
-    unsafe fn add(a: [u32; 8], b: [u32; 8]) -> [u32; 8] {
-        std::array::from_fn(|i| a[i].wrapping_add(b[i]))
+    unsafe fn look_up(table: &[u8; 16], codes: [u32; 8]) -> [u32; 8] {
+        codes.map(|four| u32::from_le_bytes(four.to_le_bytes().map(|code| table[usize::from(code)])))
     }
     #[inline(always)]
     unsafe fn small(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
-        plain(acc, codes, x, 0)
+        plain(acc, codes, x)
     }
     #[inline(always)]
     unsafe fn whole(acc: [u32; 8]) -> [u32; 8] {
         acc
     }
     #[inline(always)]
-    unsafe fn bytes_start(_: i32) -> [u32; 8] {
-        [0; 8]
-    }
-    #[inline(always)]
     unsafe fn bytes(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
-        plain(acc, codes, x, 128)
+        plain(acc, codes, x)
     }
 }

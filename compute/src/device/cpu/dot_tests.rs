@@ -1,21 +1,19 @@
 //! Integer products: every instruction set against plain arrays, those against
 //! f32 products of what the activations were rounded to.
-#![allow(unsafe_code)]
 
 use std::ops::Range;
 
 use proptest::prelude::*;
 
+use super::activations::{self, Block};
 use super::dot::DotIsa;
-use super::format_dots::{BLOCK, Block};
-use super::gemv_dots::Quantize;
-use super::product_tests::{noise, raw};
-use super::simd::dispatch;
-use super::simd::tests::isas;
+use super::layout::BLOCK;
+use super::product_tests::{DTYPES, noise, raw};
 use super::*;
 use crate::device::tensor::DType;
 
-const QUANTIZED: [DType; 5] = [DType::Q8_0, DType::Q4_0, DType::Q4_1, DType::Q4K, DType::Q6K];
+/// All but the floats.
+const QUANTIZED: &[DType] = DTYPES.split_at(3).1;
 
 /// What this machine has; says once what is left out.
 fn all() -> Vec<DotIsa> {
@@ -100,7 +98,7 @@ impl Case {
     /// In f64 of the rounded activations, beside the sum of magnitudes.
     fn want(&self) -> Vec<(f64, f64)> {
         let w: Vec<f32> = self.tensors().iter().flat_map(reference::dequantize).collect();
-        let x: Vec<f64> = quantize(Isa::Portable, &self.x)
+        let x: Vec<f64> = quantize(DotIsa::Plain, &self.x)
             .iter()
             .flat_map(|b| b.codes.map(|code| f64::from(code) * f64::from(b.scale)))
             .collect();
@@ -132,10 +130,9 @@ impl Case {
     }
 }
 
-fn quantize(isa: Isa, x: &[f32]) -> Vec<Block> {
+fn quantize(isa: DotIsa, x: &[f32]) -> Vec<Block> {
     let mut out = vec![bytemuck::Zeroable::zeroed(); x.len() / BLOCK];
-    // SAFETY: available.
-    unsafe { dispatch(isa, Quantize { x, out: &mut out }) };
+    activations::quantize(isa, x, &mut out);
     out
 }
 
@@ -153,7 +150,7 @@ proptest! {
 
     #[test]
     fn integer_products_are_those_of_the_rounded_activations(
-        kinds in prop::collection::vec((0usize..5, 1usize..70), 1..4),
+        kinds in prop::collection::vec((0..QUANTIZED.len(), 1usize..70), 1..4),
         blocks in 1usize..5,
         rows in 1usize..20,
         threads in 1usize..4,
@@ -167,7 +164,7 @@ proptest! {
 
     #[test]
     fn a_row_is_the_same_whatever_is_beside_it(
-        kinds in prop::collection::vec((0usize..5, 1usize..70), 1..3),
+        kinds in prop::collection::vec((0..QUANTIZED.len(), 1usize..70), 1..3),
         rows in prop_oneof![1usize..14, 14usize..90],
         seed in 0u64..1 << 40,
     ) {
@@ -184,7 +181,7 @@ proptest! {
 
     #[test]
     fn extreme_scales_and_codes_neither_saturate_nor_overflow(
-        kind in 0usize..5,
+        kind in 0usize..9,
         weight_scale in prop::sample::select(vec![6e-8f32, 1.0, 65504.0]),
         exponents in prop::collection::vec(-140i32..81, 1..9),
         extreme: bool,
@@ -193,7 +190,8 @@ proptest! {
         let (mut parts, cols) = parts(&[(kind, 40)], 8, seed);
         let (dtype, _, bytes) = &mut parts[0];
         let halves: &[usize] = match dtype {
-            DType::Q4_1 | DType::Q4K => &[0, 2],
+            DType::Q4_1 | DType::Q5_1 | DType::Q4K | DType::Q5K => &[0, 2],
+            DType::Q3K => &[108],
             DType::Q6K => &[208],
             _ => &[0],
         };
@@ -217,12 +215,13 @@ proptest! {
     #[test]
     fn codes_are_the_nearest_and_alike_everywhere(seed in 0u64..1 << 40, exponent in -140i32..127) {
         let x: Vec<f32> = noise(seed, 4 * BLOCK).iter().map(|x| x * 2f32.powi(exponent)).collect();
-        let want = quantize(Isa::Portable, &x);
-        for isa in isas() {
-            for ((block, want), x) in quantize(isa, &x).iter().zip(&want).zip(x.as_chunks::<BLOCK>().0) {
+        for isa in all() {
+            for (block, x) in quantize(isa, &x).iter().zip(x.as_chunks::<BLOCK>().0) {
+                let want = &activations::plain(x, isa == DotIsa::Avx2);
                 prop_assert_eq!(bytemuck::bytes_of(block), bytemuck::bytes_of(want), "{:?}", isa);
                 let sum = |codes: &[i8]| codes.iter().map(|&c| i32::from(c)).sum::<i32>();
-                prop_assert_eq!(block.sums, [sum(&block.codes[..16]), sum(&block.codes[16..])]);
+                let totals = [0..16, 16..32, 0..32].map(|part| block.scale * sum(&block.codes[part]) as f32);
+                prop_assert_eq!(block.totals, totals);
                 for (code, x) in block.codes.iter().zip(x) {
                     prop_assert!(*code >= -127);
                     let apart = (f64::from(*code) * f64::from(block.scale) - f64::from(*x)).abs();
@@ -234,15 +233,53 @@ proptest! {
 }
 
 #[test]
+fn every_type_is_right_in_every_kernel() {
+    for kind in 0..QUANTIZED.len() {
+        for rows in [1, 3, 9, 70] {
+            let (parts, cols) = parts(&[(kind, 40)], 3, 5);
+            Case { parts, cols, x: noise(6, rows * cols), bias: false, add: false, threads: 1 }.check();
+        }
+    }
+}
+
+/// Activations that are all ±127, and codes that are all alike.
+#[test]
+fn the_largest_sums_fit_their_bits() {
+    for &dtype in QUANTIZED {
+        let cols = dtype.block_len();
+        let usable = |block: &[u8]| {
+            let mut values = vec![0.0; cols];
+            quant::dequantize_row(dtype, block, &mut values);
+            values.iter().all(|x| x.abs() < 1e20) && values.iter().any(|x| x.abs() > 1e-20)
+        };
+        // One byte everywhere, but for as few at either end as must make scales.
+        let blocks = (0..=255).filter_map(|byte| {
+            let len = dtype.block_bytes();
+            let ends = [0..0, 0..1, 0..2, 0..4, len - 2..len, 0..8, len.saturating_sub(18)..len];
+            let block =
+                |scales: Range<usize>| (0..len).map(|i| if scales.contains(&i) { 0x5a } else { byte }).collect();
+            ends.into_iter().map(block).find(|block: &Vec<u8>| usable(block))
+        });
+        let blocks: Vec<_> = blocks.collect();
+        assert!(blocks.len() > 240, "{dtype}: only {} blocks", blocks.len());
+        for rows in [1, 2, 8] {
+            let x = (0..rows * cols).map(|i| if i / cols % 2 == 0 { 1.0 } else { -1.0 }).collect();
+            let parts = vec![(dtype, blocks.len(), blocks.concat())];
+            Case { parts, cols, x, bias: false, add: false, threads: 1 }.check();
+        }
+    }
+}
+
+#[test]
 fn zeros_stay_zeros_and_what_is_not_finite_does_not_pass_for_a_number() {
-    for isa in isas() {
+    for isa in all() {
         let zeros = quantize(isa, &[0.0; BLOCK]);
-        assert_eq!((zeros[0].codes, zeros[0].scale, zeros[0].total), ([0; BLOCK], 0.0, 0.0), "{isa:?}");
+        assert_eq!((zeros[0].codes, zeros[0].scale, zeros[0].totals), ([0; BLOCK], 0.0, [0.0; 3]), "{isa:?}");
         for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
             let mut x = [1.0; BLOCK];
             x[17] = bad;
             let block = quantize(isa, &x)[0];
-            assert!(block.scale.is_nan() && block.total.is_nan(), "{isa:?} of {bad}");
+            assert!(block.scale.is_nan() && block.totals.iter().all(|total| total.is_nan()), "{isa:?} of {bad}");
         }
     }
 }

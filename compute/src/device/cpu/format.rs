@@ -1,6 +1,6 @@
 //! How weights lie in memory once packed: panels of 32 output features, each
 //! panel a run of groups along the input features. Here the formats of plain
-//! floats; those of quantised blocks are in `format_blocks`.
+//! floats; those of quantised blocks are in `layout`.
 //!
 //! A group keeps what the file stored, bit for bit, only in another order: 32
 //! features side by side, so that one vector of weights meets one broadcast
@@ -11,6 +11,7 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::simd::{PANEL, Simd};
+use crate::device::tensor::DType;
 
 /// Sums of activations are kept for runs of this many.
 pub(super) const SUM: usize = 16;
@@ -29,26 +30,28 @@ pub(super) unsafe fn ask<S: Simd>(part: *const u8, bytes: usize) {
     }
 }
 
-/// What several passes over a panel ask for: the panel behind it, each pass for a part, so that memory
-/// is at work all the time and not only in the first one.
-pub(super) struct Behind {
+/// Weights that are needed next, asked for in even parts while others are multiplied, so that memory is at work
+/// all the time.
+pub(super) struct Ahead {
     at: *const u8,
     step: usize,
 }
 
-impl Behind {
-    /// In this pass of so many over a panel, of which `part` bytes are read between two calls.
-    pub fn new(panel: &[u8], part: usize, (pass, passes): (usize, usize)) -> Self {
-        let at = panel.as_ptr().wrapping_add(panel.len() + panel.len() / passes * pass);
-        Self { at, step: part / passes }
+impl Ahead {
+    /// So many bytes from `at` on, which need not be there, in so many parts.
+    pub fn new(at: *const u8, bytes: usize, parts: usize) -> Self {
+        Self { at, step: bytes.div_ceil(parts) }
     }
 
-    /// Along with such a part.
+    /// Asks for the next part, of up to `most` bytes: a constant.
     #[inline(always)]
-    pub unsafe fn ask<S: Simd>(&mut self) {
-        for at in (0..self.step.max(1)).step_by(64) {
+    pub unsafe fn ask<S: Simd>(&mut self, most: usize) {
+        for line in 0..most.div_ceil(64) {
+            if line > 0 && 64 * line >= self.step {
+                break;
+            }
             // SAFETY: the caller's instruction set.
-            unsafe { S::prefetch(self.at.wrapping_add(at)) };
+            unsafe { S::prefetch(self.at.wrapping_add(64 * line)) };
         }
         self.at = self.at.wrapping_add(self.step);
     }
@@ -64,15 +67,21 @@ pub(super) trait Format {
     const K: usize;
     /// Bytes of a group of a panel.
     const BYTES: usize;
-    /// Bytes of one feature's group in the file.
-    const RAW: usize;
     /// Products [ask](ask) for what comes later themselves, a part of a group at a time.
     const ASKS: bool = false;
 
-    /// Packs one feature's group into `lane` of a panel's group.
-    fn pack(raw: &[u8], lane: usize, group: &mut [u8]);
+    /// Packs a feature, as a file has it in `dtype`, into `lane` of a panel of zeros.
+    fn pack(_dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
+        let size = Self::BYTES / PANEL;
+        for (raw, group) in row.chunks_exact(size).zip(panel.chunks_exact_mut(Self::BYTES)) {
+            group[lane * size..][..size].copy_from_slice(raw);
+        }
+        // An odd number of input features in pairs.
+        let (rest, last) = (row.chunks_exact(size).remainder(), panel.len() - Self::BYTES);
+        panel[last + lane * size..][..rest.len()].copy_from_slice(rest);
+    }
 
-    /// The inverse, to f32.
+    /// What a lane of a group holds.
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]);
 
     /// `acc[r] += group · x[r]`.
@@ -93,11 +102,6 @@ pub(super) struct F32;
 impl Format for F32 {
     const K: usize = 1;
     const BYTES: usize = 4 * PANEL;
-    const RAW: usize = 4;
-
-    fn pack(raw: &[u8], lane: usize, group: &mut [u8]) {
-        group[lane * 4..][..4].copy_from_slice(raw);
-    }
 
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]) {
         let b = &group[lane * 4..][..4];
@@ -139,11 +143,6 @@ pub(super) struct F16;
 impl Format for F16 {
     const K: usize = 1;
     const BYTES: usize = 2 * PANEL;
-    const RAW: usize = 2;
-
-    fn pack(raw: &[u8], lane: usize, group: &mut [u8]) {
-        group[lane * 2..][..2].copy_from_slice(raw);
-    }
 
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]) {
         out[0] = half::f16::from_le_bytes([group[lane * 2], group[lane * 2 + 1]]).to_f32();
@@ -185,11 +184,6 @@ pub(super) struct Bf16;
 impl Format for Bf16 {
     const K: usize = 2;
     const BYTES: usize = 4 * PANEL;
-    const RAW: usize = 4;
-
-    fn pack(raw: &[u8], lane: usize, group: &mut [u8]) {
-        group[lane * 4..][..4].copy_from_slice(raw);
-    }
 
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]) {
         for (i, out) in out.iter_mut().enumerate().take(2) {

@@ -6,11 +6,12 @@
 // Closures are compiled without the kernel's instruction set: plain loops.
 #![allow(clippy::needless_range_loop)]
 
+use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::format::Format;
+use super::format::{Ahead, Format};
 use super::matrix::{Segment, with_format};
-use super::simd::{Kernel, PANEL, Simd, lanes};
+use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
 /// Rows of a tile of activations.
 pub(super) const TILE: usize = 12;
@@ -71,6 +72,37 @@ impl Kernel for PackTile {
     }
 }
 
+/// Writes some input features of a panel as f32, `[k][PANEL]`.
+///
+/// # Safety
+/// `isa` is available. `cols` begins with a group, and `out` has room for it to end with one.
+#[inline(never)]
+pub(super) unsafe fn widen(isa: Isa, segment: &Segment, panel: usize, cols: Range<usize>, out: *mut f32) {
+    let panel = segment.panel(panel);
+    // SAFETY: as promised.
+    with_format!(segment.dtype, F => unsafe { dispatch(isa, Widen { panel, cols, out, format: PhantomData::<F> }) })
+}
+
+struct Widen<'a, F> {
+    panel: &'a [u8],
+    cols: Range<usize>,
+    out: *mut f32,
+    format: PhantomData<F>,
+}
+
+impl<F: Format> Kernel for Widen<'_, F> {
+    type Out = ();
+
+    #[inline(always)]
+    unsafe fn run<S: Simd, const V: usize>(self) {
+        let groups = &self.panel[self.cols.start / F::K * F::BYTES..self.cols.end.div_ceil(F::K) * F::BYTES];
+        for g in 0..groups.len() / F::BYTES {
+            // SAFETY: as promised to `widen`.
+            unsafe { F::unpack::<S, V>(groups.as_ptr().add(g * F::BYTES), self.out.add(g * F::K * PANEL)) };
+        }
+    }
+}
+
 /// `out = x · Wᵀ` over some panels of a segment.
 pub(super) struct Gemm<'a> {
     pub segment: &'a Segment,
@@ -96,22 +128,23 @@ impl Kernel for Gemm<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let tiles = self.rows.div_ceil(TILE);
+        let size = with_format!(self.segment.dtype, F => DEPTH / F::K * F::BYTES);
+        let passes = if V == 2 { tiles } else { self.rows.div_ceil(TILE / 2) * V / 2 };
         for (depth, k) in (0..self.cols).step_by(DEPTH).enumerate() {
             let cols = DEPTH.min(self.cols - k);
             for panel in self.panels.clone() {
+                let next =
+                    if panel + 1 < self.panels.end { (panel + 1, depth) } else { (self.panels.start, depth + 1) };
+                let next = self.segment.panel(next.0).as_ptr().wrapping_add(next.1 * size);
+                let mut ahead = Ahead::new(next, size, passes * cols);
                 // SAFETY: the fields are as they say; the widened weights fill
                 // `cols` rounded up to groups, at most DEPTH.
                 unsafe {
-                    with_format!(self.segment.dtype, F => {
-                        let weights = self.segment.panel(panel).as_ptr().add(k / F::K * F::BYTES);
-                        for g in 0..cols.div_ceil(F::K) {
-                            F::unpack::<S, V>(weights.add(g * F::BYTES), self.scratch.add(g * F::K * PANEL));
-                        }
-                    });
+                    widen(S::ISA, self.segment, panel, k..k + cols, self.scratch);
                     for tile in 0..tiles {
                         let x = self.x.add((depth * tiles + tile) * DEPTH * TILE);
                         let rows = TILE.min(self.rows - tile * TILE);
-                        self.tile::<S, V>(panel, k == 0, x, tile * TILE, rows, cols);
+                        self.tile::<S, V>(panel, k == 0, x, tile * TILE, rows, cols, &mut ahead);
                     }
                 }
             }
@@ -129,6 +162,7 @@ impl Gemm<'_> {
         row: usize,
         rows: usize,
         cols: usize,
+        ahead: &mut Ahead,
     ) {
         let out = self.segment.first + panel * PANEL;
         let outs = self.segment.panel_outs(panel);
@@ -143,7 +177,7 @@ impl Gemm<'_> {
                     std::ptr::copy_nonoverlapping(at.add(r * self.out_stride), c.add(r * PANEL), outs);
                 }
             }
-            micro_tile::<S, V>(x, self.scratch, cols, rows, c, stride, load);
+            micro_tile::<S, V>(x, self.scratch, cols, rows, c, stride, load, ahead);
             if let Some(bias) = self.bias.filter(|_| first) {
                 for r in 0..rows {
                     for (i, b) in bias[out..out + outs].iter().enumerate() {
@@ -165,7 +199,7 @@ impl Gemm<'_> {
 /// # Safety
 /// `x` has `cols` × TILE elements, `w` `cols` × PANEL, `c` `rows` rows of PANEL.
 #[inline(always)]
-pub(super) unsafe fn micro_tile<S: Simd, const V: usize>(
+unsafe fn micro_tile<S: Simd, const V: usize>(
     x: *const f32,
     w: *const f32,
     cols: usize,
@@ -173,21 +207,33 @@ pub(super) unsafe fn micro_tile<S: Simd, const V: usize>(
     c: *mut f32,
     stride: usize,
     load: bool,
+    ahead: &mut Ahead,
 ) {
     // SAFETY: as promised.
     unsafe {
         if V == 2 {
             match rows {
-                9.. => micro::<S, 12, 2>(x, 1, TILE, w, cols, rows, c, stride, load),
-                5..=8 => micro::<S, 8, 2>(x, 1, TILE, w, cols, rows, c, stride, load),
-                _ => micro::<S, 4, 2>(x, 1, TILE, w, cols, rows, c, stride, load),
+                9.. => micro::<S, 12, 2>(x, 1, TILE, w, cols, rows, c, stride, load, Some(ahead)),
+                5..=8 => micro::<S, 8, 2>(x, 1, TILE, w, cols, rows, c, stride, load, Some(ahead)),
+                _ => micro::<S, 4, 2>(x, 1, TILE, w, cols, rows, c, stride, load, Some(ahead)),
             }
         } else {
             for row in (0..rows).step_by(6) {
                 for half in 0..V / 2 {
                     let at = half * 2 * S::LANES;
                     let c = c.add(row * stride + at);
-                    micro::<S, 6, 2>(x.add(row), 1, TILE, w.add(at), cols, (rows - row).min(6), c, stride, load);
+                    micro::<S, 6, 2>(
+                        x.add(row),
+                        1,
+                        TILE,
+                        w.add(at),
+                        cols,
+                        (rows - row).min(6),
+                        c,
+                        stride,
+                        load,
+                        Some(ahead),
+                    );
                 }
             }
         }
@@ -211,12 +257,16 @@ pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
     c: *mut f32,
     stride: usize,
     load: bool,
+    mut ahead: Option<&mut Ahead>,
 ) {
     // SAFETY: as promised.
     unsafe {
         let mut acc = [[S::splat(0.0); W]; R];
         let (mut x, mut w) = (x, w);
         for _ in 0..depth {
+            if let Some(ahead) = &mut ahead {
+                ahead.ask::<S>(64);
+            }
             let weights: [S::F; W] = lanes!(S, W, v => S::load(w.wrapping_add(v * S::LANES)));
             for r in 0..R {
                 let a = S::splat(*x.wrapping_add(r.wrapping_mul(xr)));

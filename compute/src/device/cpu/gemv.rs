@@ -1,14 +1,17 @@
 //! Products of a few rows, bounded by reading the weights: every weight is read
-//! once for all rows and widened in registers.
+//! once for all rows and widened in registers. With weights in floats the sums are those of
+//! [`gemm`](super::gemm), to the last bit.
 #![allow(unsafe_code)]
 // Closures are compiled without the kernel's instruction set: plain loops.
 #![allow(clippy::needless_range_loop)]
 
+use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::format::{Behind, Format, SUM, ask};
+use super::format::{Ahead, Format, SUM, ask};
+use super::gemm::DEPTH;
 use super::matrix::{Segment, with_format};
-use super::simd::{Kernel, PANEL, Simd, lanes};
+use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
 /// `out = x · Wᵀ` over some panels of a segment.
 pub(super) struct Gemv<'a> {
@@ -31,36 +34,44 @@ pub(super) struct Gemv<'a> {
     pub add: bool,
 }
 
-impl Kernel for Gemv<'_> {
+impl<F: Format> Kernel for (Gemv<'_>, PhantomData<F>) {
     type Out = ();
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         // Without vectors nothing is gained over `gemm`, which `product` uses.
-        if !S::PLAIN {
+        if const { !S::PLAIN } {
             // SAFETY: the fields are as they say.
-            with_format!(self.segment.dtype, F => unsafe { self.panels::<F, S, V>() });
+            unsafe { self.0.panels::<F, S, V>() };
         }
     }
 }
 
 impl Gemv<'_> {
+    /// # Safety
+    /// `isa` is available, and the fields are as they say.
+    pub unsafe fn run(self, isa: Isa) {
+        // SAFETY: as promised. A function for each format: one for all takes much longer to compile.
+        with_format!(self.segment.dtype, F => unsafe { dispatch(isa, (self, PhantomData::<F>)) })
+    }
+
     #[inline(always)]
     unsafe fn panels<F: Format, S: Simd, const V: usize>(self) {
+        // Sixteen registers hold two rows of four vectors; of two vectors four rows do. (More kinds of block
+        // would slow every build and gain little: the second one finds the panel in cache.)
+        let passes = self.rows.div_ceil(8 / V);
         for panel in self.panels.clone() {
+            let mut ahead = Ahead::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
             let mut row = 0;
-            // Sixteen registers hold two rows of four vectors; of two vectors
-            // four rows do. (More kinds of block would cost a minute of every
-            // build and gain little: the second one finds the panel in cache.)
             while row < self.rows {
                 // SAFETY: the rows exist.
                 row += unsafe {
                     if self.rows - row == 1 {
-                        self.block::<F, S, V, 1>(panel, row)
-                    } else if V == 2 {
-                        self.block::<F, S, V, 4>(panel, row)
+                        self.block::<F, S, V, 1>(panel, row, &mut ahead)
+                    } else if const { V == 2 } {
+                        self.block::<F, S, V, 4>(panel, row, &mut ahead)
                     } else {
-                        self.block::<F, S, V, 2>(panel, row)
+                        self.block::<F, S, V, 2>(panel, row, &mut ahead)
                     }
                 };
             }
@@ -69,10 +80,16 @@ impl Gemv<'_> {
 
     /// Up to `R` rows from `row` on; returns how many.
     #[inline(always)]
-    unsafe fn block<F: Format, S: Simd, const V: usize, const R: usize>(&self, panel: usize, row: usize) -> usize {
+    unsafe fn block<F: Format, S: Simd, const V: usize, const R: usize>(
+        &self,
+        panel: usize,
+        row: usize,
+        ahead: &mut Ahead,
+    ) -> usize {
         let rows = R.min(self.rows - row);
-        let weights = self.segment.panel(panel);
-        // SAFETY: `weights` holds `groups` groups, and x and sums their rows.
+        let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
+        let mut group = self.segment.panel(panel).as_ptr();
+        // SAFETY: the panel holds `groups` groups, and x and sums their rows.
         unsafe {
             // Where there are fewer rows the last one is computed again.
             let mut x: [*const f32; R] =
@@ -80,20 +97,21 @@ impl Gemv<'_> {
             let mut sums: [*const f32; R] =
                 lanes!([std::ptr::null(); R], r => self.sums.wrapping_add((row + r.min(rows - 1)) * self.sums_stride));
             // In the same order for any number of rows, so that a row's result is its own.
-            let mut acc = [[S::splat(0.0); V]; R];
-            let mut group = weights.as_ptr();
-            let mut behind = Behind::new(weights, F::BYTES, (row / R, self.rows.div_ceil(R)));
-            for _ in 0..self.segment.groups {
-                if R > 1 && !F::ASKS {
-                    behind.ask::<S>();
+            for done in (0..self.segment.groups).step_by(DEPTH / F::K) {
+                let mut acc = [[S::splat(0.0); V]; R];
+                for _ in 0..(DEPTH / F::K).min(self.segment.groups - done) {
+                    if R > 1 && !F::ASKS {
+                        ahead.ask::<S>(F::BYTES);
+                    }
+                    step::<F, S, V, R>(group, &mut x, &mut sums, &mut acc);
+                    group = group.add(F::BYTES);
                 }
-                step::<F, S, V, R>(group, &mut x, &mut sums, &mut acc);
-                group = group.add(F::BYTES);
-            }
-            for (r, acc) in acc.iter().enumerate().take(rows) {
-                let first = self.segment.first + panel * PANEL;
-                let out = self.out.add((row + r) * self.out_stride);
-                store::<S, V>(out, first, self.segment.panel_outs(panel), acc, self.bias, self.add);
+                let (bias, add) = if done == 0 { (self.bias, self.add) } else { (None, true) };
+                for r in 0..R {
+                    if r < rows {
+                        store::<S, V>(self.out.add((row + r) * self.out_stride), first, outs, &acc[r], bias, add);
+                    }
+                }
             }
         }
         rows
@@ -115,15 +133,11 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
 ) {
     // SAFETY: as promised.
     unsafe {
-        let out = out.add(first);
-        if outs == V * S::LANES {
+        let out = out.wrapping_add(first);
+        if outs == V * S::LANES && bias.is_none() {
             for v in 0..V {
-                let mut sum = acc[v];
-                if let Some(bias) = bias {
-                    sum = S::add(sum, S::load(bias[first + v * S::LANES..][..S::LANES].as_ptr()));
-                }
                 let out = out.add(v * S::LANES);
-                S::store(out, if add { S::add(S::load(out), sum) } else { sum });
+                S::store(out, if add { S::add(S::load(out), acc[v]) } else { acc[v] });
             }
             return;
         }
@@ -131,13 +145,16 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
         for v in 0..V {
             S::store(lanes.as_mut_ptr().add(v * S::LANES), acc[v]);
         }
-        for (i, lane) in lanes.iter().enumerate().take(outs) {
-            let mut sum = *lane;
-            if let Some(bias) = bias {
-                sum += bias[first + i];
-            }
-            *out.add(i) = if add { *out.add(i) + sum } else { sum };
-        }
+        store_some(std::slice::from_raw_parts_mut(out, outs), &lanes, bias, first, add);
+    }
+}
+
+/// The same with a bias, or where the features end: compiled once, not into every kernel.
+#[inline(never)]
+fn store_some(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first: usize, add: bool) {
+    for (i, (out, sum)) in out.iter_mut().zip(sums).enumerate() {
+        let sum = if add { *out + sum } else { *sum };
+        *out = bias.map_or(sum, |bias| sum + bias[first + i]);
     }
 }
 

@@ -83,8 +83,18 @@ pub(super) fn codes(dtype: DType, block: &[u8], i: usize) -> [u8; 8] {
 }
 
 /// The scale of 32 elements of an IQ3_S block, without that of the block.
-pub(super) fn iq3_s_scale(block: &[u8], j: usize) -> u8 {
+fn iq3_s_scale(block: &[u8], j: usize) -> u8 {
     (block[106 + j / 2] >> (j % 2 * 4) & 15) * 2 + 1
+}
+
+/// Each has four scales of three bits, and a fourth of the block's.
+fn iq1_m_words(block: &[u8]) -> [u16; 4] {
+    std::array::from_fn(|k| u16::from_le_bytes([block[48 + 2 * k], block[49 + 2 * k]]))
+}
+
+/// The scale of a whole IQ1_M block.
+pub(super) fn iq1_m_scale(block: &[u8]) -> f32 {
+    f16::from_bits(iq1_m_words(block).iter().rev().fold(0, |d, word| d << 4 | word >> 12)).to_f32()
 }
 
 /// The scale of 16 elements of a block.
@@ -94,12 +104,7 @@ pub(super) fn scale(dtype: DType, block: &[u8], j: usize) -> f32 {
     let odd = |bits: u16| f32::from(2 * (bits & 7) + 1) / 8.0;
     match dtype {
         DType::Iq1S => d * odd(u16::from(block[35 + j / 2 * 2]) >> 4),
-        DType::Iq1M => {
-            // Four numbers of 16 bits: four scales of three bits, and a fourth of the block's.
-            let words: [u16; 4] = std::array::from_fn(|k| u16::from_le_bytes([block[48 + 2 * k], block[49 + 2 * k]]));
-            let d = words.iter().rev().fold(0, |d, word| d << 4 | word >> 12);
-            f16::from_bits(d).to_f32() * odd(words[j / 4] >> (j % 4 * 3))
-        }
+        DType::Iq1M => iq1_m_scale(block) * odd(iq1_m_words(block)[j / 4] >> (j % 4 * 3)),
         DType::Iq2Xxs => d * (0.5 + f32::from(block[9 + j / 2 * 8] >> 4)) * 0.25,
         DType::Iq2Xs => d * (0.5 + nibble(66)) * 0.25,
         DType::Iq2S => d * (0.5 + nibble(74)) * 0.25,

@@ -2,129 +2,53 @@
 //! embedding lookups.
 #![allow(unsafe_code)]
 
-use super::buffer::{Aligned, Shared};
-use super::format::{Bf16, F16, F32, Format};
-use super::format_blocks::{Q2K, Q4, Q4K, Q4M, Q5K, Q5M, Q6K, Q8};
-use super::format_tables::Iq4;
-use super::restate::restate;
+use half::bf16;
+
+use super::buffer::{Arena, Plot, Shared};
+use super::format::Format;
 use super::simd::PANEL;
 use super::threads::ThreadPool;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result, fp8};
+use crate::e4m3;
 
-/// Runs `$body` with the type `$F` standing for the packed format of `$dtype`.
-macro_rules! with_format {
-    ($dtype:expr, $F:ident => $body:expr) => {{
-        use $crate::device::cpu::{format, format_blocks, format_tables};
+/// Runs `$body` with the type `$Q` standing for the layout of `$dtype`, which is quantised.
+macro_rules! with_layout {
+    ($dtype:expr, $Q:ident => $body:expr) => {
+        $crate::device::cpu::matrix::with_layout!($dtype, $Q => $body;
+            Q8_0: Q8_0, Q5_0: Q5_0, Q5_1: Q5_1, Q4_0: Q4_0, Q4_1: Q4_1, Ternary: Q1_0 | Tq1_0 | Tq2_0,
+            Q6K: Q6K, Q5K: Q5K, Q4K: Q4K, Q3K: Q3K, Q2K: Q2K, Mxfp4: Mxfp4, Nvfp4: Nvfp4, Iq4Nl: Iq4Nl, Iq4Xs: Iq4Xs,
+            Iq3S: Iq3S, Iq3Xxs: Iq3Xxs, Iq2: Iq2Xxs | Iq2Xs | Iq2S, Iq1: Iq1S | Iq1M)
+    };
+    ($dtype:expr, $Q:ident => $body:expr; $($layout:ident: $($of:ident)|+),*) => {{
+        use $crate::device::tensor::DType;
         match $dtype {
-            $crate::device::tensor::DType::F32 => {
-                type $F = format::F32;
+            $($(DType::$of)|+ => {
+                type $Q = $crate::device::cpu::layout::$layout;
                 $body
-            }
-            $crate::device::tensor::DType::F16 => {
-                type $F = format::F16;
-                $body
-            }
-            $crate::device::tensor::DType::Bf16 => {
-                type $F = format::Bf16;
-                $body
-            }
-            $crate::device::tensor::DType::F8E4m3
-            | $crate::device::tensor::DType::Q5_0
-            | $crate::device::tensor::DType::Q3K
-            | $crate::device::tensor::DType::Iq4Xs
-            | $crate::device::tensor::DType::Iq3S
-            | $crate::device::tensor::DType::Q1_0
-            | $crate::device::tensor::DType::Tq1_0
-            | $crate::device::tensor::DType::Tq2_0
-            | $crate::device::tensor::DType::Int4 => unreachable!("packed as another type"),
-            $crate::device::tensor::DType::Q8_0 => {
-                type $F = format_blocks::Q8;
-                $body
-            }
-            $crate::device::tensor::DType::Q4_0 => {
-                type $F = format_blocks::Q4;
-                $body
-            }
-            $crate::device::tensor::DType::Q4_1 => {
-                type $F = format_blocks::Q4M;
-                $body
-            }
-            $crate::device::tensor::DType::Q2K => {
-                type $F = format_blocks::Q2K;
-                $body
-            }
-            $crate::device::tensor::DType::Q4K => {
-                type $F = format_blocks::Q4K;
-                $body
-            }
-            $crate::device::tensor::DType::Q6K => {
-                type $F = format_blocks::Q6K;
-                $body
-            }
-            $crate::device::tensor::DType::Q5_1 => {
-                type $F = format_blocks::Q5M;
-                $body
-            }
-            $crate::device::tensor::DType::Q5K => {
-                type $F = format_blocks::Q5K;
-                $body
-            }
-            $crate::device::tensor::DType::Iq4Nl => {
-                type $F = format_tables::Iq4;
-                $body
-            }
-            $crate::device::tensor::DType::Mxfp4 => {
-                type $F = format_tables::Mx4;
-                $body
-            }
-            $crate::device::tensor::DType::Nvfp4 => {
-                type $F = format_tables::Nv4;
-                $body
-            }
-            $crate::device::tensor::DType::Iq2Xxs
-            | $crate::device::tensor::DType::Iq2Xs
-            | $crate::device::tensor::DType::Iq2S => {
-                type $F = format_tables::Iq2;
-                $body
-            }
-            $crate::device::tensor::DType::Iq1S => {
-                type $F = format_tables::Iq1S;
-                $body
-            }
-            $crate::device::tensor::DType::Iq1M => {
-                type $F = format_tables::Iq1M;
-                $body
-            }
-            $crate::device::tensor::DType::Iq3Xxs => {
-                type $F = format_tables::Iq3;
-                $body
-            }
+            })*
+            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("it has no blocks"),
         }
     }};
 }
-pub(super) use with_format;
+pub(super) use with_layout;
 
-/// Input features of a packed group of `dtype`.
-pub(super) const fn group_k(dtype: DType) -> usize {
-    match dtype {
-        DType::F32 => F32::K,
-        DType::F16 => F16::K,
-        DType::Bf16 => Bf16::K,
-        DType::F8E4m3 | DType::Q5_0 | DType::Q3K | DType::Iq4Xs | DType::Iq3S | DType::Int4 => unreachable!(),
-        DType::Q1_0 | DType::Tq1_0 | DType::Tq2_0 => unreachable!(),
-        DType::Q8_0 => Q8::K,
-        DType::Q4_0 => Q4::K,
-        DType::Q4_1 => Q4M::K,
-        DType::Q2K => Q2K::K,
-        DType::Q4K => Q4K::K,
-        DType::Q6K => Q6K::K,
-        DType::Q5_1 => Q5M::K,
-        DType::Q5K => Q5K::K,
-        DType::Iq4Nl | DType::Mxfp4 | DType::Nvfp4 => Iq4::K,
-        DType::Iq1S | DType::Iq1M | DType::Iq2Xxs | DType::Iq2Xs | DType::Iq2S | DType::Iq3Xxs => Iq4::K,
-    }
+/// The same for the packed format of any segment.
+macro_rules! with_format {
+    ($dtype:expr, $F:ident => $body:expr) => {
+        $crate::device::cpu::matrix::with_format!($dtype, $F => $body; F32 F16 Bf16)
+    };
+    ($dtype:expr, $F:ident => $body:expr; $($float:ident)*) => {
+        match $dtype {
+            $($crate::device::tensor::DType::$float => {
+                type $F = $crate::device::cpu::format::$float;
+                $body
+            })*
+            other => $crate::device::cpu::matrix::with_layout!(other, $F => $body),
+        }
+    };
 }
+pub(super) use with_format;
 
 /// Consecutive output features of one dtype, in panels of 32 (the last one
 /// filled up with zeros).
@@ -136,10 +60,19 @@ pub(super) struct Segment {
     /// Groups along the input features.
     pub groups: usize,
     panel_bytes: usize,
-    data: Aligned,
+    data: Plot,
 }
 
 impl Segment {
+    pub fn is_quantised(&self) -> bool {
+        self.dtype.block_len() > 1
+    }
+
+    /// Input features of a group.
+    pub fn group_len(&self) -> usize {
+        with_format!(self.dtype, F => F::K)
+    }
+
     pub fn panels(&self) -> usize {
         self.outs.div_ceil(PANEL)
     }
@@ -154,16 +87,24 @@ impl Segment {
         (self.outs - panel * PANEL).min(PANEL)
     }
 
-    fn pack<F: Format>(first: usize, cols: usize, parts: &[RawTensor<'_>], threads: &mut ThreadPool) -> Result<Self> {
+    fn pack(
+        first: usize,
+        cols: usize,
+        parts: &[RawTensor<'_>],
+        arena: &mut Arena,
+        threads: &mut ThreadPool,
+    ) -> Result<Self> {
         let outs = parts.iter().map(|p| p.rows).sum::<usize>();
-        let groups = cols.div_ceil(F::K);
-        let panel_bytes = groups * F::BYTES;
+        let (len, size) = with_format!(parts[0].dtype, F => (F::K, F::BYTES));
+        let pack = with_format!(parts[0].dtype, F => F::pack as fn(DType, &[u8], usize, &mut [u8]));
+        let groups = cols.div_ceil(len);
+        let panel_bytes = groups * size;
         let panels = outs.div_ceil(PANEL);
         let total = panels
             .checked_mul(panel_bytes)
             .ok_or_else(|| DeviceError::OutOfMemory(format!("weights of {outs} × {cols}")))?;
-        let mut data = Aligned::zeroed(total)?;
-        let target = Shared::new(&mut data.bytes_mut()[..total]);
+        let mut data = arena.take(total)?;
+        let target = Shared::new(data.bytes_mut());
         threads.run(panels, 1, &|_, range| {
             for panel in range {
                 // SAFETY: each panel is packed by one thread.
@@ -178,17 +119,7 @@ impl Segment {
                         continue;
                     };
                     let row = part.bytes.len() / part.rows;
-                    let row = &part.bytes[out * row..][..row];
-                    for (raw, group) in row.chunks(F::RAW).zip(bytes.chunks_exact_mut(F::BYTES)) {
-                        if raw.len() == F::RAW {
-                            F::pack(raw, lane, group);
-                        } else {
-                            // An odd number of input features in pairs.
-                            let mut whole = [0; 4];
-                            whole[..raw.len()].copy_from_slice(raw);
-                            F::pack(&whole[..F::RAW], lane, group);
-                        }
-                    }
+                    pack(part.dtype, &part.bytes[out * row..][..row], lane, bytes);
                 }
             }
         });
@@ -212,25 +143,26 @@ pub struct Matrix {
 }
 
 impl Matrix {
-    pub(super) fn new(parts: &[RawTensor<'_>], threads: &mut ThreadPool) -> Result<Self> {
+    pub(super) fn new(parts: &[RawTensor<'_>], arena: &mut Arena, threads: &mut ThreadPool) -> Result<Self> {
         let Some(cols) = parts.first().map(|p| p.cols) else {
             return Err(DeviceError::Unsupported("a matrix of no parts".into()));
         };
         for part in parts {
             check(part, cols)?;
         }
-        let restated: Vec<_> = parts.iter().map(|part| restate(part, threads)).collect();
+        let widened: Vec<_> =
+            parts.iter().map(|part| (part.dtype == DType::F8E4m3).then(|| widen(part, threads))).collect();
         let parts: Vec<RawTensor<'_>> = parts
             .iter()
-            .zip(&restated)
-            .map(|(part, restated)| match restated {
-                Some((dtype, bytes)) => RawTensor { dtype: *dtype, bytes, stored: None, scales: None, ..*part },
+            .zip(&widened)
+            .map(|(part, widened)| match widened {
+                Some(bytes) => RawTensor { dtype: DType::Bf16, bytes, stored: None, scales: None, ..*part },
                 None => *part,
             })
             .collect();
         let mut matrix = Self { segments: Vec::new(), outs: 0, cols };
         for same in parts.chunk_by(|a, b| a.dtype == b.dtype) {
-            let segment = with_format!(same[0].dtype, F => Segment::pack::<F>(matrix.outs, cols, same, threads))?;
+            let segment = Segment::pack(matrix.outs, cols, same, arena, threads)?;
             matrix.outs += segment.outs;
             matrix.segments.push(segment);
         }
@@ -310,4 +242,27 @@ pub(super) fn check(part: &RawTensor<'_>, cols: usize) -> Result<()> {
         )));
     }
     fp8::check(part)
+}
+
+/// FP8 weights as bf16, since that is what they are held in: code times scale in
+/// f32, rounded to nearest even. The memory is that of a bf16 model.
+fn widen(part: &RawTensor<'_>, threads: &mut ThreadPool) -> Vec<u8> {
+    let row_bytes = 2 * part.cols;
+    let mut bytes = vec![0; part.rows * row_bytes];
+    let Some(scales) = part.scales else { unreachable!("checked with the tensor's shape") };
+    let target = Shared::new(&mut bytes);
+    threads.run(part.rows, 16, &|_, range| {
+        for row in range {
+            // SAFETY: each row is widened by one thread.
+            let out = unsafe { target.range(row * row_bytes..(row + 1) * row_bytes) };
+            let codes = part.bytes[row * part.cols..][..part.cols].chunks(scales.block.1);
+            let out = out.chunks_mut(scales.block.1.saturating_mul(2));
+            for ((codes, out), scale) in codes.zip(out).zip(scales.row(row, part.cols)) {
+                for (&code, out) in codes.iter().zip(out.as_chunks_mut::<2>().0) {
+                    *out = bf16::from_f32(e4m3::to_f32(code) * scale).to_le_bytes();
+                }
+            }
+        }
+    });
+    bytes
 }

@@ -1,5 +1,6 @@
 //! The CPU device.
 
+mod activations;
 pub mod affine;
 mod amx;
 mod attention;
@@ -18,20 +19,19 @@ mod experts_tests;
 mod format;
 mod format_blocks;
 mod format_dots;
-mod format_tables;
 mod gemm;
 mod gemv;
 mod gemv_dots;
 mod grids;
 mod kv_view;
 mod lanes;
+mod layout;
 mod matrix;
 mod product;
 #[cfg(test)]
 mod product_tests;
 pub mod quant;
 pub mod reference;
-mod restate;
 mod row_kernels;
 mod rows;
 #[cfg(test)]
@@ -49,6 +49,7 @@ pub use matrix::Matrix;
 pub use simd::Isa;
 
 use attention::{Attend, Attention};
+use buffer::Arena;
 use experts::Mixture;
 use lanes::{Lanes, Partials};
 use product::{FEW_ROWS, Products};
@@ -108,6 +109,7 @@ pub struct CpuDevice {
     threads: ThreadPool,
     options: CpuOptions,
     isa: Isa,
+    weights: Arena,
     step: Step,
     products: Products,
     mixture: Mixture,
@@ -125,7 +127,17 @@ impl CpuDevice {
         let products = Products::new(isa, options.math, threads.threads())?;
         let attention = Attention::new(isa, threads.threads());
         let mixture = Mixture::new()?;
-        Ok(Self { threads, options, isa, step, products, mixture, attention, lanes: Lanes::default() })
+        Ok(Self {
+            threads,
+            options,
+            isa,
+            weights: Arena::default(),
+            step,
+            products,
+            mixture,
+            attention,
+            lanes: Lanes::default(),
+        })
     }
 }
 
@@ -147,7 +159,7 @@ impl Device for CpuDevice {
     }
 
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        let matrix = Matrix::new(parts, &mut self.threads)?;
+        let matrix = Matrix::new(parts, &mut self.weights, &mut self.threads)?;
         let most = self.options.max_rows;
         self.products.reserve(most, most.min(FEW_ROWS), 1, &matrix)?;
         Ok(matrix)

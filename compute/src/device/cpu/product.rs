@@ -1,30 +1,31 @@
 //! Linear layers: which kernel, over which part, on which thread.
 //!
-//! A row of a prompt always goes through the products of many rows, and a decoding one
-//! through those of few while few decode: what a row becomes, to the last bit, does not
-//! depend on how many others there are, nor on how much of a prompt is cached.
+//! What a row becomes, to the last bit, does not depend on how many others there are, nor on how
+//! much of a prompt is cached. Where the products of few rows and of many differ in that, a row of a
+//! prompt always goes through those of many, and a decoding one through those of few while few decode.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
 
 use super::Math;
+use super::activations::{Block, quantize};
 use super::amx::{self, AmxGemm};
 use super::buffer::{Aligned, Buffer, Shared, Vector};
-use super::dot::{DotIsa, dispatch_dot};
+use super::dot::DotIsa;
 use super::format::SUM;
-use super::format_dots::{BLOCK, Block};
 use super::gemm::{DEPTH, Gemm, PackTile, SCRATCH, TILE, packed_len};
 use super::gemv::Gemv;
-use super::gemv_dots::{DotGemv, Quantize, has_dots};
-use super::matrix::{Matrix, group_k};
+use super::gemv_dots::DotGemv;
+use super::layout::BLOCK;
+use super::matrix::{Matrix, Segment};
 use super::simd::{Isa, dispatch};
 use super::threads::ThreadPool;
 use crate::device::Result;
 
-/// Most decoding rows that meet each weight as it is widened: beyond, it pays to keep
+/// Most rows that meet each weight as it is widened: beyond, it pays to keep
 /// widened weights for tiles of rows.
 pub(super) const FEW_ROWS: usize = 16;
-/// The same where widening takes more than a shift, or the matrix unit does the rest.
+/// The same with sixteen registers, where widening takes more than a shift, or where the matrix unit does the rest.
 const FEWER_ROWS: usize = 8;
 /// Most rows for which threads take long ranges of the weights, which are read faster:
 /// with more there is enough to compute that a slow core would keep the others waiting.
@@ -108,7 +109,7 @@ impl Products {
 
     /// Whether all of a product with `weight` is of integers.
     fn integer(&self, weight: &Matrix) -> bool {
-        self.dots.is_some() && weight.segments().iter().all(|s| has_dots(s.dtype))
+        self.dots.is_some() && weight.segments().iter().all(Segment::is_quantised)
     }
 
     /// Rows of a tile that products of many rows are packed in.
@@ -145,9 +146,14 @@ impl Products {
     /// few rows.
     pub fn is_few(&self, rows: usize, decoding: bool, weight: &Matrix) -> bool {
         let integer = self.integer(weight) && !self.amx;
-        let quantised = weight.segments().iter().any(|s| group_k(s.dtype) >= SUM);
-        let most = if quantised || self.amx { FEWER_ROWS } else { FEW_ROWS };
-        integer || decoding && rows <= most && self.isa != Isa::Portable
+        let most = if self.isa == Isa::Avx512 { FEW_ROWS } else { FEWER_ROWS };
+        let few = if self.is_alike(weight) { rows <= most } else { decoding && rows <= FEWER_ROWS };
+        integer || few && self.isa != Isa::Portable
+    }
+
+    /// Whether the products of few rows and of many, in f32, give the same bits.
+    pub fn is_alike(&self, weight: &Matrix) -> bool {
+        !self.amx && !weight.segments().iter().any(Segment::is_quantised)
     }
 
     /// A linear layer over the first `rows` rows.
@@ -163,7 +169,7 @@ impl Products {
         let decoding = self.decoding.min(rows);
         let few = if self.is_few(rows, false, weight) {
             rows
-        } else if self.is_few(decoding, true, weight) {
+        } else if !self.is_alike(weight) && self.is_few(decoding, true, weight) {
             decoding
         } else {
             0
@@ -203,14 +209,14 @@ impl Products {
         let (all, x, groups, group, add) = (job.rows(), job.x, job.groups, job.group, job.add);
         let weight = group(0).weight;
         let cols = weight.cols();
-        let dots = self.dots.filter(|_| weight.segments().iter().any(|s| has_dots(s.dtype)));
+        let dots = self.dots.filter(|_| weight.segments().iter().any(Segment::is_quantised));
         let blocks = cols / BLOCK;
-        if dots.is_some() {
-            self.quantize(threads, x, all.clone(), blocks);
+        if let Some(dots) = dots {
+            self.quantize(threads, dots, x, all.clone(), blocks);
         }
         let quantized = SendPtr(self.quantized.bytes().as_ptr().cast::<Block>());
         let (mut base, mut stride) = (x.row(all.start).as_ptr(), x.cols());
-        if weight.segments().iter().any(|s| cols % group_k(s.dtype) != 0) {
+        if weight.segments().iter().any(|s| cols % s.group_len() != 0) {
             // Groups of columns reach beyond the last one: a copy with zeros there.
             stride = cols.next_multiple_of(DEPTH);
             let padded = &mut self.packed.f32s_mut()[..all.len() * stride];
@@ -221,8 +227,7 @@ impl Products {
             base = padded.as_ptr();
         }
         let sums_stride = cols / SUM;
-        let sums_of = |dtype| group_k(dtype) >= SUM && !(dots.is_some() && has_dots(dtype));
-        if weight.segments().iter().any(|s| sums_of(s.dtype)) {
+        if dots.is_none() && weight.segments().iter().any(Segment::is_quantised) {
             for (r, sums) in all.clone().zip(self.sums.f32s_mut().chunks_exact_mut(sums_stride)) {
                 for (sum, x) in sums.iter_mut().zip(x.row(r).as_chunks::<SUM>().0) {
                     *sum = x.iter().sum();
@@ -244,12 +249,12 @@ impl Products {
                 let row = first - all.start;
                 let out = target.as_ptr().wrapping_add(first * out_stride);
                 weight.for_panels(range, |segment, panels| {
-                    if let Some(dots) = dots.filter(|_| has_dots(segment.dtype)) {
+                    if let Some(dots) = dots.filter(|_| segment.is_quantised()) {
                         let x = quantized.get().wrapping_add(row * blocks);
                         let kernel =
                             DotGemv { segment, panels, x, x_stride: blocks, rows, out, out_stride, bias, add, scratch };
                         // SAFETY: as below.
-                        unsafe { dispatch_dot(dots, kernel) };
+                        unsafe { kernel.run(dots) };
                         return;
                     }
                     let kernel = Gemv {
@@ -267,7 +272,7 @@ impl Products {
                     };
                     // SAFETY: sizes were checked in `grouped`; panels of different
                     // chunks write different features, or other rows.
-                    unsafe { dispatch(isa, kernel) };
+                    unsafe { kernel.run(isa) };
                 });
             });
         };
@@ -281,16 +286,14 @@ impl Products {
     }
 
     /// Quantises the first `blocks` blocks of some rows.
-    fn quantize(&mut self, threads: &mut ThreadPool, x: &Buffer, rows: Range<usize>, blocks: usize) {
-        let isa = self.isa;
+    fn quantize(&mut self, threads: &mut ThreadPool, dots: DotIsa, x: &Buffer, rows: Range<usize>, blocks: usize) {
         let bytes = &mut self.quantized.bytes_mut()[..rows.len() * blocks * size_of::<Block>()];
         let quantized = Shared::new(bytemuck::cast_slice_mut::<u8, Block>(bytes));
         threads.run(rows.len(), (1 << 14) / (blocks * BLOCK) + 1, &|_, range| {
             for r in range {
                 // SAFETY: row `r` is this chunk's.
                 let out = unsafe { quantized.range(r * blocks..(r + 1) * blocks) };
-                // SAFETY: the instruction set is available; see `Isa`.
-                unsafe { dispatch(isa, Quantize { x: &x.row(rows.start + r)[..blocks * BLOCK], out }) };
+                quantize(dots, x.row(rows.start + r), out);
             }
         });
     }

@@ -240,8 +240,8 @@ proptest! {
 
     #[test]
     fn a_row_is_the_same_whatever_is_beside_it(
-        kinds in prop::collection::vec((0..DTYPES.len(), 1usize..70), 1..3),
-        blocks in 1usize..3,
+        kinds in prop::collection::vec((prop_oneof![0usize..3, 0..DTYPES.len()], 1usize..70), 1..3),
+        blocks in 1usize..4,
         prompts in 0usize..40,
         decoding in 0usize..=FEW_ROWS,
         fast: bool,
@@ -260,7 +260,7 @@ proptest! {
             let matrix = device.load_matrix(&tensors).unwrap();
             let values = noise(seed + 9, rows * cols);
             // Of more than 8 that decode only those with weights in floats are promised.
-            let promised = isa == Isa::Portable || device.products.is_few(decoding, true, &matrix);
+            let promised = isa == Isa::Portable || device.products.is_alike(&matrix) || device.products.is_few(decoding, true, &matrix);
             prop_assert!(promised || decoding > 8);
             let mut run = |values: &[f32], decoding: usize| -> Vec<u32> {
                 let rows = values.len() / cols;
@@ -268,7 +268,8 @@ proptest! {
                 x.as_mut_slice().copy_from_slice(values);
                 let mut out = device.buffer(rows, matrix.outs()).unwrap();
                 device.products.decoding = decoding;
-                device.linear(&x, rows, &matrix, None, &mut out);
+                out.as_mut_slice().fill(0.3);
+                device.linear_add(&x, rows, &matrix, Some(&Vector::new(noise(seed, matrix.outs()))), &mut out);
                 out.as_slice().iter().map(|x| x.to_bits()).collect()
             };
             let all = run(&values, decoding);

@@ -157,7 +157,7 @@ fn iq4_xs(block: &[u8; 136], out: &mut [f32; 256]) {
 }
 
 /// The code of element `i` of a Q2_K block.
-pub(super) fn q2_k_code(block: &[u8], i: usize) -> u8 {
+fn q2_k_code(block: &[u8], i: usize) -> u8 {
     block[16 + i / 128 * 32 + i % 32] >> (2 * (i / 32 % 4)) & 3
 }
 
@@ -178,7 +178,7 @@ pub(super) fn q3_k_scale(block: &[u8], j: usize) -> i8 {
 }
 
 /// The code of element `i` of a Q3_K block, in −4 ..= 3.
-pub(super) fn q3_k_code(block: &[u8], i: usize) -> i8 {
+fn q3_k_code(block: &[u8], i: usize) -> i8 {
     let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
     let low = block[32 + half * 32 + l] >> (2 * run) & 3;
     let high = block[l] >> (half * 4 + run) & 1;
@@ -193,7 +193,7 @@ fn q3_k(block: &[u8; 110], out: &mut [f32; 256]) {
 }
 
 /// Fifth bits of sub-block `j`, out of the 32 bytes of a Q5_K block that hold them.
-pub(super) fn q5_k_fifth_bits(bytes: &[u8], j: usize) -> u32 {
+fn q5_k_fifth_bits(bytes: &[u8], j: usize) -> u32 {
     bytes.iter().enumerate().fold(0, |bits, (k, byte)| bits | u32::from(byte >> j & 1) << k)
 }
 
@@ -224,7 +224,7 @@ fn q4_k(block: &[u8; 144], out: &mut [f32; 256]) {
 }
 
 /// The 6-bit code of element `i` of a Q6_K block.
-pub(super) fn q6_k_code(block: &[u8], i: usize) -> u8 {
+fn q6_k_code(block: &[u8], i: usize) -> u8 {
     // Halves of 128; in each, four runs of 32 share 64 low and 32 high bytes.
     let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
     let low = block[half * 64 + run % 2 * 32 + l];

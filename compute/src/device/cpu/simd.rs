@@ -87,9 +87,10 @@ pub(super) const PANEL: usize = 32;
 /// [`dispatch`], which sees to it), and pointers are valid for the elements
 /// named, with no alignment needed.
 pub(super) trait Simd: Copy + Send + Sync + 'static {
+    const ISA: Isa;
     const LANES: usize;
     /// Whether it is arrays only.
-    const PLAIN: bool = false;
+    const PLAIN: bool = matches!(Self::ISA, Isa::Portable);
     type F: Copy;
     type I: Copy;
 
@@ -116,8 +117,6 @@ pub(super) trait Simd: Copy + Send + Sync + 'static {
     unsafe fn load_bf16(p: *const u16) -> Self::F;
     /// `LANES` numbers of [`e4m3`](crate::e4m3); the bytes that are none become 480.
     unsafe fn load_e4m3(p: *const u8) -> Self::F;
-    /// `LANES` bytes, 0 ..= 255.
-    unsafe fn load_u8(p: *const u8) -> Self::F;
     /// `LANES` bytes, −128 ..= 127.
     unsafe fn load_i8(p: *const i8) -> Self::F;
     /// Sum of vector `i` in lane `i`, of the first `LANES` vectors.
@@ -236,7 +235,7 @@ pub(super) unsafe fn dispatch<K: Kernel>(isa: Isa, kernel: K) -> K::Out {
 pub(super) mod x86 {
     use std::arch::x86_64::*;
 
-    use super::{Kernel, Simd};
+    use super::{Isa, Kernel, Simd};
     use crate::e4m3;
 
     #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c,bmi2")]
@@ -263,6 +262,7 @@ pub(super) mod x86 {
     }
 
     impl Simd for Avx512 {
+        const ISA: Isa = Isa::Avx512;
         const LANES: usize = 16;
         type F = __m512;
         type I = __m512i;
@@ -297,7 +297,6 @@ pub(super) mod x86 {
                 let x = _mm512_and_si512(_mm512_slli_epi32::<20>(x), _mm512_set1_epi32(0x87f0_0000u32 as i32));
                 _mm512_mul_ps(_mm512_castsi512_ps(x), _mm512_set1_ps(e4m3::SCALE))
             };
-            load_u8(p: *const u8) -> __m512 = _mm512_cvtepi32_ps(_mm512_cvtepu8_epi32(p.cast::<__m128i>().read_unaligned()));
             load_i8(p: *const i8) -> __m512 = _mm512_cvtepi32_ps(_mm512_cvtepi8_epi32(p.cast::<__m128i>().read_unaligned()));
             load_i(p: *const u32) -> __m512i = p.cast::<__m512i>().read_unaligned();
             store_i(p: *mut u32, x: __m512i) -> () = p.cast::<__m512i>().write_unaligned(x);
@@ -372,6 +371,7 @@ pub(super) mod x86 {
     pub struct Avx2;
 
     impl Simd for Avx2 {
+        const ISA: Isa = Isa::Avx2;
         const LANES: usize = 8;
         type F = __m256;
         type I = __m256i;
@@ -403,7 +403,6 @@ pub(super) mod x86 {
                 let x = _mm256_and_si256(_mm256_slli_epi32::<20>(x), _mm256_set1_epi32(0x87f0_0000u32 as i32));
                 _mm256_mul_ps(_mm256_castsi256_ps(x), _mm256_set1_ps(e4m3::SCALE))
             };
-            load_u8(p: *const u8) -> __m256 = _mm256_cvtepi32_ps(_mm256_cvtepu8_epi32(_mm_loadl_epi64(p.cast())));
             load_i8(p: *const i8) -> __m256 = _mm256_cvtepi32_ps(_mm256_cvtepi8_epi32(_mm_loadl_epi64(p.cast())));
             load_i(p: *const u32) -> __m256i = p.cast::<__m256i>().read_unaligned();
             store_i(p: *mut u32, x: __m256i) -> () = p.cast::<__m256i>().write_unaligned(x);
@@ -453,8 +452,8 @@ fn map<A: Copy, B: Copy, C>(a: [A; 8], b: [B; 8], f: impl Fn(A, B) -> C) -> [C; 
 }
 
 impl Simd for Plain {
+    const ISA: Isa = Isa::Portable;
     const LANES: usize = 8;
-    const PLAIN: bool = true;
     type F = [f32; 8];
     type I = [u32; 8];
 
@@ -525,10 +524,6 @@ impl Simd for Plain {
     unsafe fn load_e4m3(p: *const u8) -> [f32; 8] {
         let place = |b: u8| f32::from_bits(u32::from(b & 0x80) << 24 | u32::from(b & 0x7f) << 20);
         unsafe { p.cast::<[u8; 8]>().read_unaligned() }.map(|b| place(b) * e4m3::SCALE)
-    }
-    #[inline(always)]
-    unsafe fn load_u8(p: *const u8) -> [f32; 8] {
-        unsafe { p.cast::<[u8; 8]>().read_unaligned() }.map(f32::from)
     }
     #[inline(always)]
     unsafe fn load_i8(p: *const i8) -> [f32; 8] {

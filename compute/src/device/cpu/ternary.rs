@@ -38,29 +38,6 @@ pub(super) fn values(dtype: DType, block: &[u8], out: &mut [f32]) {
     }
 }
 
-/// A ternary block as one of Q2_K, whose minima take the 1 away.
-pub(super) fn as_q2_k(dtype: DType, block: &[u8], out: &mut [u8]) {
-    out.fill(0);
-    out[..16].fill(0x11);
-    for i in 0..256 {
-        out[16 + i / 128 * 32 + i % 32] |= code(dtype, block, i) << (2 * (i / 32 % 4));
-    }
-    for at in [80, 82] {
-        out[at..at + 2].copy_from_slice(&block[block.len() - 2..]);
-    }
-}
-
-/// A Q1_0 block as four of Q4_0, whose codes 7 and 9 are −1 and 1.
-pub(super) fn as_q4_0(block: &[u8], out: &mut [u8]) {
-    for (j, out) in out.chunks_exact_mut(18).enumerate() {
-        out[..2].copy_from_slice(&block[..2]);
-        for (k, byte) in out[2..].iter_mut().enumerate() {
-            let nibble = |i| code(DType::Q1_0, block, 32 * j + i) + 7;
-            *byte = nibble(k) | nibble(k + 16) << 4;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use half::f16;
@@ -74,31 +51,5 @@ mod tests {
         let mut values = [0.0; 128];
         dequantize_row(DType::Q1_0, &block, &mut values);
         assert_eq!(values[..9], [-0.5, 0.5, 0.5, -0.5, -0.5, -0.5, -0.5, -0.5, -0.5]);
-    }
-
-    #[test]
-    fn other_types_hold_the_same_values() {
-        // The scale lies first in one, last in the others.
-        let half = f16::from_f32(-0.37).to_le_bytes();
-        for dtype in [DType::Q1_0, DType::Tq1_0, DType::Tq2_0] {
-            let len = dtype.block_bytes();
-            let mut block: Vec<u8> = (0..len).map(|i| (i * 89 + 3) as u8).collect();
-            block[..2].copy_from_slice(&half);
-            block[len - 2..].copy_from_slice(&half);
-            let mut want = vec![0.0; dtype.block_len()];
-            dequantize_row(dtype, &block, &mut want);
-            let (other, mut restated) = match dtype {
-                DType::Q1_0 => (DType::Q4_0, vec![0; 4 * 18]),
-                _ => (DType::Q2K, vec![0; 84]),
-            };
-            match dtype {
-                DType::Q1_0 => as_q4_0(&block, &mut restated),
-                _ => as_q2_k(dtype, &block, &mut restated),
-            }
-            let mut got = vec![0.0; want.len()];
-            dequantize_row(other, &restated, &mut got);
-            assert_eq!(got, want, "{dtype}");
-            assert!(want.iter().any(|&x| x > 0.0) && want.iter().any(|&x| x < 0.0));
-        }
     }
 }

@@ -1,0 +1,97 @@
+//! Activations of 8 bits, for products with quantised weights: each is the nearest of 255 multiples of the largest
+//! magnitude in its block.
+#![allow(unsafe_code)]
+
+use super::dot::DotIsa;
+use super::layout::BLOCK;
+
+/// A block whose largest activation is below this counts as zeros: the inverse
+/// of its scale is not a number any more.
+const SMALLEST: f32 = 1e-30;
+
+/// `x ≈ scale · code`.
+#[repr(C)]
+#[derive(Clone, Copy, bytemuck::Zeroable, bytemuck::Pod)]
+pub(super) struct Block {
+    /// In −127 ..= 127.
+    pub codes: [i8; BLOCK],
+    pub scale: f32,
+    /// `scale ·` the sum of the codes: of each half, then of all.
+    pub totals: [f32; 3],
+    /// Likewise what [`Dot::small`](super::dot::Dot::small) would make of them with weights of −1.
+    pub less: [u32; 3],
+}
+
+impl Block {
+    /// `sums` are of each half: that of the first two of every four codes, and that of the others. With `pairs` a
+    /// lane of the products keeps these apart, in 16 bits each.
+    #[inline(always)]
+    fn new(codes: [i8; BLOCK], scale: f32, [a, b, c, d]: [i32; 4], pairs: bool) -> Self {
+        let sums = [(a, b), (c, d), (a + c, b + d)];
+        let less = sums.map(|(low, high)| if pairs { -low & 0xffff | -high << 16 } else { -low - high } as u32);
+        Self { codes, scale, totals: sums.map(|(low, high)| scale * (low + high) as f32), less }
+    }
+}
+
+/// The scale for a largest magnitude, and its inverse. What is not finite makes its block NaN.
+#[inline(always)]
+fn scale(largest: f32) -> (f32, f32) {
+    if largest < SMALLEST {
+        (0.0, 0.0)
+    } else if largest < f32::INFINITY {
+        (largest / 127.0, 127.0 / largest)
+    } else {
+        (f32::NAN, 0.0)
+    }
+}
+
+/// Quantises a row for products with `dots`.
+pub(super) fn quantize(dots: DotIsa, x: &[f32], out: &mut [Block]) {
+    let (x, pairs) = (x.as_chunks().0, dots == DotIsa::Avx2);
+    #[cfg(target_arch = "x86_64")]
+    if std::is_x86_feature_detected!("avx2") {
+        // SAFETY: detected.
+        return unsafe { by_vectors(x, out, pairs) };
+    }
+    x.iter().zip(out).for_each(|(x, out)| *out = plain(x, pairs));
+}
+
+/// A block, element by element.
+pub(super) fn plain(x: &[f32; BLOCK], pairs: bool) -> Block {
+    // As integers magnitudes have the same order, and NaN is the largest.
+    let (scale, inverse) = scale(f32::from_bits(x.iter().fold(0, |most, x| x.abs().to_bits().max(most))));
+    let codes = x.map(|x| (x * inverse).round_ties_even() as i8);
+    let mut sums = [0; 4];
+    codes.iter().enumerate().for_each(|(i, &code)| sums[i / 16 * 2 + i / 2 % 2] += i32::from(code));
+    Block::new(codes, scale, sums, pairs)
+}
+
+/// The same by hand: what the compiler makes of such loops takes three times as long.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
+    use std::arch::x86_64::*;
+
+    use bytemuck::cast;
+
+    // A pass of its own, or each block's codes would wait for it.
+    for (x, out) in x.iter().zip(&mut *out) {
+        let x: [__m256i; 4] = cast(*x);
+        let abs = |i: usize| _mm256_and_si256(x[i], _mm256_set1_epi32(i32::MAX));
+        let most = _mm256_max_epi32(_mm256_max_epi32(abs(0), abs(1)), _mm256_max_epi32(abs(2), abs(3)));
+        let most = _mm_max_epi32(_mm256_castsi256_si128(most), _mm256_extracti128_si256::<1>(most));
+        let most = _mm_max_epi32(most, _mm_shuffle_epi32::<0b1110>(most));
+        out.scale = cast(_mm_cvtsi128_si32(_mm_max_epi32(most, _mm_shuffle_epi32::<1>(most))));
+    }
+    for (x, out) in x.iter().zip(out) {
+        let (x, (scale, inverse)): ([__m256; 4], _) = (cast(*x), scale(out.scale));
+        let eight = |i: usize| _mm256_cvtps_epi32(_mm256_mul_ps(x[i], _mm256_set1_ps(inverse)));
+        let codes = _mm256_packs_epi16(_mm256_packs_epi32(eight(0), eight(1)), _mm256_packs_epi32(eight(2), eight(3)));
+        // Each half of the vector has two quads of the block's first half, then two of its second.
+        let twos = _mm256_maddubs_epi16(_mm256_set1_epi8(1), codes);
+        let twos = _mm_add_epi16(_mm256_castsi256_si128(twos), _mm256_extracti128_si256::<1>(twos));
+        let sums = _mm_add_epi16(_mm_shuffle_epi32::<0b1000>(twos), _mm_shuffle_epi32::<0b1101>(twos));
+        let codes = _mm256_permutevar8x32_epi32(codes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+        *out = Block::new(cast(codes), scale, cast(_mm_cvtepi16_epi32(sums)), pairs);
+    }
+}

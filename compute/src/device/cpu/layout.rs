@@ -1,0 +1,269 @@
+//! How quantised weights lie in a panel. One description serves all of GGUF's types, and every kernel is made
+//! from it: a weight is `scale · number + offset`, and the number is a code of 2 to 8 bits, or what a table has for it.
+//!
+//! A *line* has four bytes for each of a panel's features. A *quad* is the codes of four neighbours along k, one in
+//! each of these bytes, as products of 8-bit integers take them. A block of 32 k has eight quads, in as many lines
+//! as a code has bits. Before the lines lie its scales, then its offsets.
+
+use half::{bf16, f16};
+
+use super::affine::{self, RUN, Terms};
+use super::grids;
+use super::quant::half_at;
+use super::simd::PANEL;
+use crate::device::tensor::DType;
+
+/// Input features of a block.
+pub(super) const BLOCK: usize = 32;
+/// Its quads.
+pub(super) const QUADS: usize = BLOCK / 4;
+/// Bytes of a line.
+pub(super) const LINE: usize = 4 * PANEL;
+
+/// What scales are stored as, and offsets too.
+#[derive(Clone, Copy)]
+pub(super) enum Scales {
+    F16,
+    Bf16,
+    F32,
+    /// Signed bytes, times this, times an f16 that lies before each eight blocks.
+    Bytes(f32),
+}
+
+/// What codes stand for.
+#[derive(Clone, Copy)]
+pub(super) enum Numbers {
+    /// Themselves less this, a power of two.
+    Less(u8),
+    /// Themselves; only these have offsets.
+    Offset,
+    /// Entries of a table.
+    Table([i8; 16]),
+}
+
+/// Some bits of each byte of a line, which are a part of a code.
+#[derive(Clone, Copy)]
+pub(super) struct Piece {
+    pub line: usize,
+    /// The lowest of them there, and in the code.
+    pub from: u32,
+    pub to: u32,
+    /// They, in the code; 0 where there is no such piece.
+    pub mask: u8,
+}
+
+/// How a type lies.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub bits: usize,
+    /// Input features that share a scale: a block, or half of one.
+    pub run: usize,
+    pub scales: Scales,
+    pub numbers: Numbers,
+}
+
+/// A [`Layout`] that kernels are compiled for.
+pub(super) trait Quantised {
+    const LAYOUT: Layout;
+}
+
+macro_rules! layouts {
+    ($($name:ident: $bits:expr, $run:expr, $scales:expr, $numbers:expr;)*) => {$(
+        pub(super) struct $name;
+
+        impl Quantised for $name {
+            const LAYOUT: Layout = Layout { bits: $bits, run: $run, scales: $scales, numbers: $numbers };
+        }
+    )*};
+}
+
+layouts! {
+    Q8_0: 8, 32, Scales::F16, Numbers::Less(128);
+    Q5_0: 5, 32, Scales::F16, Numbers::Less(16);
+    Q5_1: 5, 32, Scales::F16, Numbers::Offset;
+    Q4_0: 4, 32, Scales::F16, Numbers::Less(8);
+    Q4_1: 4, 32, Scales::F16, Numbers::Offset;
+    Ternary: 2, 32, Scales::F16, Numbers::Less(1);
+    Q6K: 6, 16, Scales::Bytes(1.0), Numbers::Less(32);
+    Q5K: 5, 32, Scales::Bytes(1.0), Numbers::Offset;
+    Q4K: 4, 32, Scales::Bytes(1.0), Numbers::Offset;
+    Q3K: 3, 16, Scales::Bytes(1.0), Numbers::Less(4);
+    Q2K: 2, 16, Scales::Bytes(1.0), Numbers::Offset;
+    Mxfp4: 4, 32, Scales::Bf16, table(&super::quant::MXFP4, 2.0, 4);
+    Nvfp4: 4, 16, Scales::F32, table(&super::quant::MXFP4, 2.0, 4);
+    Iq4Nl: 4, 32, Scales::F16, table(&super::quant::IQ4, 1.0, 4);
+    Iq4Xs: 4, 32, Scales::Bytes(1.0), table(&super::quant::IQ4, 1.0, 4);
+    Iq3S: 4, 32, Scales::Bytes(1.0), table(&grids::IQ3_S, 1.0, 4);
+    Iq3Xxs: 4, 32, Scales::Bytes(0.25), table(&grids::IQ3_XXS, 1.0, 4);
+    Iq2: 3, 16, Scales::Bytes(0.125), table(&grids::IQ2, 1.0, 3);
+    Iq1: 3, 16, Scales::Bytes(0.125), table(&grids::IQ1, 1.0, 3);
+}
+
+/// A type's values times `factor`, which [`affine::read`] takes out of the scale, for codes of so many bits.
+const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
+    let (mut numbers, mut place) = ([0; 16], 0);
+    while place < 16 {
+        if values[place] != 0.0 {
+            let code = if bits == 3 { short(place as u8) as usize } else { place };
+            assert!(numbers[code] == 0, "too few bits for the table");
+            numbers[code] = (values[place] * factor) as i8;
+        }
+        place += 1;
+    }
+    Numbers::Table(numbers)
+}
+
+/// A place in a table that uses only the first four of each half, in three bits.
+const fn short(place: u8) -> u8 {
+    place & 3 | place >> 1 & 4
+}
+
+impl Layout {
+    pub const fn has_offsets(&self) -> bool {
+        matches!(self.numbers, Numbers::Offset)
+    }
+
+    /// Blocks of a group.
+    pub const fn blocks(&self) -> usize {
+        if matches!(self.scales, Scales::Bytes(_)) { 8 } else { 1 }
+    }
+
+    /// Bytes of a group before its blocks.
+    pub const fn head(&self) -> usize {
+        if self.blocks() > 1 { 2 * PANEL * (1 + self.has_offsets() as usize) } else { 0 }
+    }
+
+    /// Bytes of a scale.
+    pub const fn scale_size(&self) -> usize {
+        match self.scales {
+            Scales::Bytes(_) => 1,
+            Scales::F16 | Scales::Bf16 => 2,
+            Scales::F32 => 4,
+        }
+    }
+
+    /// Bytes of a block's scales.
+    pub const fn scale_bytes(&self) -> usize {
+        BLOCK / self.run * PANEL * self.scale_size()
+    }
+
+    /// Where in a block its lines begin.
+    pub const fn lines(&self) -> usize {
+        self.scale_bytes() * (1 + self.has_offsets() as usize)
+    }
+
+    pub const fn block_bytes(&self) -> usize {
+        self.lines() + self.bits * LINE
+    }
+
+    /// Where the codes of each quad lie. A byte holds as many whole codes as it can, which take one instruction or
+    /// two to get; the last quads are made of the bits that are left.
+    pub const fn pieces(&self) -> [[Piece; 3]; QUADS] {
+        let (bits, whole) = (self.bits, 8 / self.bits);
+        let spare = 8 - whole * bits;
+        let mut all = [[Piece { line: 0, from: 0, to: 0, mask: 0 }; 3]; QUADS];
+        let (mut quad, mut taken) = (0, 0);
+        while quad < QUADS {
+            let (mut piece, mut to) = (0, 0);
+            while to < bits {
+                let (mut line, mut from, mut len) = (quad / whole, quad % whole * bits, bits - to);
+                if line >= bits {
+                    (line, from) = (taken / spare, 8 - spare + taken % spare);
+                    len = if len < 8 - from { len } else { 8 - from };
+                    taken += len;
+                }
+                all[quad][piece] = Piece { line, from: from as u32, to: to as u32, mask: 255 >> (8 - len) << to };
+                (piece, to) = (piece + 1, to + len);
+            }
+            quad += 1;
+        }
+        all
+    }
+
+    /// Packs a feature's blocks of `dtype`, as a file has them, into a lane of a panel of zeros.
+    #[inline(always)]
+    pub fn pack(&self, pieces: &[[Piece; 3]; QUADS], dtype: DType, row: &[u8], lane: usize, mut panel: &mut [u8]) {
+        let (mut codes, mut terms) = ([0; 256], [Terms::default(); 256 / RUN]);
+        let (codes, terms) = (&mut codes[..dtype.block_len()], &mut terms[..dtype.block_len() / RUN]);
+        for raw in row.chunks_exact(dtype.block_bytes()) {
+            affine::read(dtype, raw, codes, terms);
+            if self.bits == 3 && matches!(self.numbers, Numbers::Table(_)) {
+                codes.iter_mut().for_each(|code| *code = short(*code));
+            }
+            let (head, mut common) = (panel.split_off_mut(..self.head()).expect("a whole panel"), [1.0; 2]);
+            for (term, head) in head.chunks_exact_mut(2 * PANEL).enumerate() {
+                common[term] = common_factor(dtype, raw, term);
+                head[2 * lane..][..2].copy_from_slice(&f16::from_f32(common[term]).to_le_bytes());
+            }
+            for (codes, terms) in codes.as_chunks::<BLOCK>().0.iter().zip(terms.as_chunks::<{ BLOCK / RUN }>().0) {
+                let block = panel.split_off_mut(..self.block_bytes()).expect("a whole panel");
+                for (run, terms) in terms.iter().enumerate().take(BLOCK / self.run) {
+                    let at = (run * PANEL + lane) * self.scale_size();
+                    self.put(terms.scale, common[0], &mut block[at..]);
+                    if self.has_offsets() {
+                        self.put(terms.offset, common[1], &mut block[self.scale_bytes() + at..]);
+                    }
+                }
+                let mut words = [0u32; 8];
+                for (quad, pieces) in codes.as_chunks::<4>().0.iter().zip(pieces) {
+                    for Piece { line, from, to, mask } in *pieces {
+                        words[line] |= (u32::from_le_bytes(*quad) & u32::from_le_bytes([mask; 4])) >> to << from;
+                    }
+                }
+                for (line, word) in block[self.lines()..].chunks_exact_mut(LINE).zip(words) {
+                    line[4 * lane..][..4].copy_from_slice(&word.to_le_bytes());
+                }
+            }
+        }
+    }
+
+    /// Stores a scale or an offset. Nothing is rounded: the file had it in this form.
+    #[inline(always)]
+    fn put(&self, value: f32, common: f32, to: &mut [u8]) {
+        match self.scales {
+            Scales::F16 => to[..2].copy_from_slice(&f16::from_f32(value).to_le_bytes()),
+            Scales::Bf16 => to[..2].copy_from_slice(&bf16::from_f32(value).to_le_bytes()),
+            Scales::F32 => to[..4].copy_from_slice(&value.to_le_bytes()),
+            Scales::Bytes(unit) => to[0] = (value / (common * unit)) as i8 as u8,
+        }
+    }
+
+    /// The weights in a lane of a group.
+    pub fn read(&self, pieces: &[[Piece; 3]; QUADS], group: &[u8], lane: usize, out: &mut [f32]) {
+        let blocks = group[self.head()..].chunks_exact(self.block_bytes());
+        for (block, out) in blocks.zip(out.chunks_exact_mut(BLOCK)) {
+            for (quad, out) in out.chunks_exact_mut(4).enumerate() {
+                let at = (4 * quad / self.run * PANEL + lane) * self.scale_size();
+                let term = |term: usize| {
+                    let bytes = &block[term * self.scale_bytes() + at..];
+                    match self.scales {
+                        Scales::F16 => half_at(bytes, 0),
+                        Scales::Bf16 => bf16::from_le_bytes(bytes.as_chunks().0[0]).to_f32(),
+                        Scales::F32 => f32::from_le_bytes(bytes.as_chunks().0[0]),
+                        Scales::Bytes(by) => half_at(group, 2 * (term * PANEL + lane)) * by * f32::from(bytes[0] as i8),
+                    }
+                };
+                let (scale, offset) = (term(0), if self.has_offsets() { term(1) } else { 0.0 });
+                for (i, out) in out.iter_mut().enumerate() {
+                    let byte = |line: usize| block[self.lines() + line * LINE + 4 * lane + i];
+                    let code = pieces[quad].iter().fold(0, |code, p| code | byte(p.line) >> p.from << p.to & p.mask);
+                    *out = match self.numbers {
+                        Numbers::Less(zero) => scale * (f32::from(code) - f32::from(zero)),
+                        Numbers::Offset => scale * f32::from(code) + offset,
+                        Numbers::Table(table) => scale * f32::from(table[usize::from(code)]),
+                    };
+                }
+            }
+        }
+    }
+}
+
+/// The f16 that the scales (`term` 0) or the offsets (1) of 256 elements are multiples of.
+fn common_factor(dtype: DType, raw: &[u8], term: usize) -> f32 {
+    match dtype {
+        DType::Q2K => half_at(raw, 80 + 2 * term),
+        DType::Q3K | DType::Q6K => half_at(raw, raw.len() - 2),
+        DType::Iq1M => grids::iq1_m_scale(raw),
+        _ => half_at(raw, 2 * term),
+    }
+}
