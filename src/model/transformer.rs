@@ -163,6 +163,7 @@ impl<D: Device> Transformer<D> {
         if let Some(first) = self.layers.first() {
             device.rms_norm(&s.residual, rows, norm(&first.attention_norm), &mut s.normed);
         }
+        let mut gathered = false;
         for (index, layer) in self.layers.iter().enumerate() {
             let _layer = range(c"layer");
             let heads = row_heads(config, index);
@@ -174,11 +175,22 @@ impl<D: Device> Transformer<D> {
             }
             project(device, rows, layer, config.norm_eps, &attending.attended, &mut s.normed, &mut s.residual);
             let next = self.layers.get(index + 1).map(|next| norm(&next.attention_norm));
-            feed(device, rows, config, layer, index, next, s);
+            // Behind the last attention a row serves its logits alone, and most of a prompt's have none. (A layer's
+            // own inputs are by the step's rows.)
+            gathered = next.is_none() && logits < rows && layer.own_input.is_none();
+            if !gathered {
+                feed(device, Rows::All(rows), config, layer, index, next, s);
+            } else if logits > 0 {
+                device.gather(&s.residual, step.logit_rows, &mut s.selected);
+                device.rms_norm(&s.selected, logits, norm(&layer.mlp_norm), &mut s.normed);
+                feed(device, Rows::Selected(logits), config, layer, index, None, s);
+            }
         }
         if logits > 0 {
             let _head = range(c"logits");
-            device.gather(&s.residual, step.logit_rows, &mut s.selected);
+            if !gathered {
+                device.gather(&s.residual, step.logit_rows, &mut s.selected);
+            }
             device.rms_norm(&s.selected, logits, norm(&self.final_norm), &mut s.normed);
             let head = self.lm_head.as_ref().unwrap_or(&self.embedding);
             device.linear(&s.normed, logits, head, None, &mut s.logits);
@@ -276,17 +288,28 @@ fn project<D: Device>(
     device.rms_norm(residual, rows, next, normed);
 }
 
+/// Which rows of a step, and how many they are.
+enum Rows {
+    All(usize),
+    /// Those that have logits.
+    Selected(usize),
+}
+
 /// The rest of a layer, and the norm that the next one begins with.
 fn feed<D: Device>(
     device: &mut D,
-    rows: usize,
+    rows: Rows,
     config: &ModelConfig,
     layer: &Layer<D>,
     index: usize,
     next: Option<Norm<'_, D::Vector>>,
     s: &mut Scratch<D>,
 ) {
-    let Scratch { residual, normed, feed_forward, .. } = s;
+    let (rows, residual) = match rows {
+        Rows::All(rows) => (rows, &mut s.residual),
+        Rows::Selected(rows) => (rows, &mut s.selected),
+    };
+    let Scratch { normed, feed_forward, .. } = s;
     let (eps, gelu) = (config.norm_eps, config.extras.gelu);
     let is_last = layer.own_input.is_none() && layer.scale.is_none();
     match &layer.feed_forward {

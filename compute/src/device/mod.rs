@@ -436,7 +436,7 @@ pub trait Device: Send {
         Ok(())
     }
 
-    /// `out[i] = x[rows[i]]`, for the step's logit rows.
+    /// `out[i] = x[rows[i]]`, for the step's logit rows. All that follows in the step is of these.
     fn gather(&mut self, x: &Self::Buffer, rows: &[u32], out: &mut Self::Buffer);
 
     /// Waits for everything before it and copies `rows` rows to the host.

@@ -175,7 +175,8 @@ fn flops(config: &ModelConfig, tokens: usize) -> f64 {
         let chosen = config.experts(layer).map_or(0, |mixture| mixture.routing.chosen * mixture.ffn);
         3 * (config.plain_ffn(layer) + chosen)
     };
-    let features: usize = (0..config.layers).map(features).sum();
+    // The last feed-forward is computed for one token only.
+    let features: usize = (0..config.layers - 1).map(features).sum();
     let weights = config.hidden * (config.layers * (shape.qkv_width() + shape.q_width()) + features);
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
     2.0 * weights as f64 * tokens as f64 + 4.0 * (config.layers * shape.q_width()) as f64 * pairs

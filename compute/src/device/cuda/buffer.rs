@@ -12,15 +12,6 @@ use crate::device::Result;
 /// rows.
 pub const FEW_ROWS: usize = 32;
 
-/// Which count of a step's metadata says how many rows of a buffer are in use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counted {
-    /// The step's rows.
-    Rows,
-    /// The step's rows of logits.
-    Logits,
-}
-
 /// Activations `[rows, cols]`: of the working precision, or f32.
 pub struct Buffer {
     memory: GpuMemory,
@@ -28,8 +19,6 @@ pub struct Buffer {
     cols: usize,
     single: bool,
     squares: GpuMemory,
-    /// Which rows are in use.
-    pub(super) counted: Counted,
     /// The rows are not divided by their root mean square yet: the sums of
     /// squares that the next linear layer needs for that lie in `squares`, and
     /// this is what it adds to their mean.
@@ -48,7 +37,7 @@ impl Buffer {
         let size = if single { 4 } else { element.size() };
         let memory = GpuMemory::new(context, rows * cols * size, "activations")?;
         let squares = GpuMemory::new(context, FEW_ROWS.min(rows) * cols.div_ceil(32) * 4, "activations")?;
-        Ok(Self { memory, rows, cols, single, squares, counted: Counted::Rows, unscaled: None })
+        Ok(Self { memory, rows, cols, single, squares, unscaled: None })
     }
 
     /// Where it begins.

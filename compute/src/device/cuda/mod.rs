@@ -61,7 +61,6 @@ pub use memory::WholePages;
 pub use tier::TierHolder;
 
 use attend::{Attention, Ends};
-use buffer::Counted;
 use choose::Chooser;
 use clock::Clock;
 use driver::{Context, Stream};
@@ -96,12 +95,15 @@ use crate::kv::rblock::InstanceId;
 const DECODE_TILE: usize = 16;
 /// Pages of a step there is room for at first.
 const FIRST_PAGES: usize = 1 << 16;
+/// Where in a step's metadata the number of logit rows is.
+const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
 
 /// Where this is set in the environment, kernels are used too that no GPU has run in this form, only one in software:
 /// for tests and measurements, until one has.
 pub const UNTRIED: &str = "DISTKV_UNTRIED_KERNELS";
 
-fn untried() -> bool {
+/// Whether it is.
+pub fn untried() -> bool {
     std::env::var_os(UNTRIED).is_some_and(|value| !value.is_empty())
 }
 
@@ -149,6 +151,8 @@ pub struct CudaDevice {
     step: StepMemory,
     at: Addresses,
     taken: Taken,
+    /// The rest of the step is of its logit rows.
+    gathered: bool,
     /// The step's contexts are short: a layer's attention turns and appends too, and
     /// this is what it will need for that.
     short: Option<ShortStep>,
@@ -211,6 +215,7 @@ impl CudaDevice {
             step,
             at,
             taken: Taken::default(),
+            gathered: false,
             short: None,
             experts_at: Place::Gpu,
             grow_every: None,
@@ -251,7 +256,7 @@ impl CudaDevice {
         self.context.bind()?;
         self.settle()?;
         self.linears.flush(&self.stream)?;
-        (x.counted, x.unscaled) = (Counted::Rows, None);
+        x.unscaled = None;
         self.rows.upload(&self.stream, x, values)
     }
 
@@ -272,13 +277,9 @@ impl CudaDevice {
         self.attempt(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
     }
 
-    /// Address of the number of rows of a buffer in use.
-    fn counts(&self, counted: Counted) -> u64 {
-        self.at.step
-            + match counted {
-                Counted::Rows => 0,
-                Counted::Logits => std::mem::offset_of!(api::Step, logits) as u64,
-            }
+    /// Address of the number of rows in use.
+    fn counts(&self) -> u64 {
+        self.at.step + if self.gathered { LOGIT_ROWS } else { 0 }
     }
 
     /// Does `launch`, behind the linear layers that are queued, unless a kernel of
@@ -312,7 +313,7 @@ impl CudaDevice {
     /// See [`Device::begin_step`].
     fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
         self.settle()?;
-        self.failed = None;
+        (self.failed, self.gathered) = (None, false);
         self.attention.begin();
         self.context.quiet().free_due();
         let moved = self.step.reserve(step.runs.len(), &self.stream)?;
@@ -408,7 +409,7 @@ impl Device for CudaDevice {
     }
 
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (Counted::Rows, None);
+        out.unscaled = None;
         let rows = self.recorded.rows().unwrap_or(self.taken.rows);
         self.attempt(|d| {
             let chosen = d.chosen.address();
@@ -420,21 +421,21 @@ impl Device for CudaDevice {
     }
 
     fn rms_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (x.counted, None);
-        self.attempt(|d| d.rows.norm(&d.stream, d.counts(x.counted), rows, x, norm, out));
+        out.unscaled = None;
+        self.attempt(|d| d.rows.norm(&d.stream, d.counts(), rows, x, norm, out));
     }
 
     fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (x.counted, None);
+        out.unscaled = None;
         self.queue(|d| {
-            let counts = d.counts(x.counted);
+            let counts = d.counts();
             d.linears.plain(&d.stream, counts, x, rows, weight, bias, out)
         });
     }
 
     fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
         self.queue(|d| {
-            let counts = d.counts(x.counted);
+            let counts = d.counts();
             d.linears.add(&d.stream, counts, x, rows, weight, bias, out, None).map(drop)
         });
     }
@@ -448,9 +449,9 @@ impl Device for CudaDevice {
         gate_up: &mut Buffer,
         out: &mut Buffer,
     ) {
-        (out.counted, out.unscaled) = (x.counted, None);
+        out.unscaled = None;
         self.queue(|d| {
-            let counts = d.counts(x.counted);
+            let counts = d.counts();
             d.linears.swiglu(&d.stream, counts, x, rows, weight, bias, gate_up, out)
         });
     }
@@ -466,10 +467,10 @@ impl Device for CudaDevice {
         normed: &mut Buffer,
     ) {
         let fused = self.queue(|d| {
-            let counts = d.counts(x.counted);
+            let counts = d.counts();
             d.linears.add(&d.stream, counts, x, rows, weight, bias, out, Some((norm, normed)))
         });
-        (normed.counted, normed.unscaled) = (x.counted, fused.then_some(norm.eps));
+        normed.unscaled = fused.then_some(norm.eps);
         if !fused {
             self.rms_norm(out, rows, norm, normed);
         }
@@ -511,7 +512,7 @@ impl Device for CudaDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        (o.counted, o.unscaled) = (Counted::Rows, None);
+        o.unscaled = None;
         let rows = self.recorded.rows().unwrap_or(self.taken.rows);
         self.attempt(|d| {
             if d.attention.fit(&d.kernels, &d.stream, shape, pool)? {
@@ -585,36 +586,36 @@ impl Device for CudaDevice {
     }
 
     fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (gate_up.counted, None);
-        self.attempt(|d| d.linears.activate(&d.stream, d.counts(gate_up.counted), gate_up, rows, None, gating, out));
+        out.unscaled = None;
+        self.attempt(|d| d.linears.activate(&d.stream, d.counts(), gate_up, rows, None, gating, out));
     }
 
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (x.counted, None);
-        self.attempt(|d| d.rows.narrow(&d.stream, d.counts(x.counted), rows, x, out));
+        out.unscaled = None;
+        self.attempt(|d| d.rows.narrow(&d.stream, d.counts(), rows, x, out));
     }
 
     fn gate_by(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
-        (out.counted, out.unscaled) = (gate.counted, None);
-        self.attempt(|d| d.rows.gate_by(&d.stream, d.counts(gate.counted), rows, gate, (up, part), out));
+        out.unscaled = None;
+        self.attempt(|d| d.rows.gate_by(&d.stream, d.counts(), rows, gate, (up, part), out));
     }
 
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
-        self.attempt(|d| d.rows.scale(&d.stream, d.counts(x.counted), rows, x, factor));
+        self.attempt(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
     }
 
     fn cap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
-        self.attempt(|d| d.rows.cap(&d.stream, d.counts(x.counted), rows, x, limit));
+        self.attempt(|d| d.rows.cap(&d.stream, d.counts(), rows, x, limit));
     }
 
     fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        self.attempt(|d| d.rows.add_normed(&d.stream, d.counts(x.counted), rows, x, norm, out));
+        self.attempt(|d| d.rows.add_normed(&d.stream, d.counts(), rows, x, norm, out));
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
         // The router may share a launch with what comes before.
         self.queue(|d| {
-            let counts = d.counts(x.counted);
+            let counts = d.counts();
             d.mixtures.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
         });
     }
@@ -625,7 +626,7 @@ impl Device for CudaDevice {
     }
 
     fn sink(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
-        self.attempt(|d| d.rows.sink(&d.stream, d.counts(Counted::Rows), rows, sinks, lse, o));
+        self.attempt(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
     }
 
     fn turn_by(&mut self, rope: &Rope) {
@@ -650,9 +651,9 @@ impl Device for CudaDevice {
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
-        (out.counted, out.unscaled) = (Counted::Logits, None);
+        (self.gathered, out.unscaled) = (true, None);
         let rows = self.recorded.rows().unwrap_or(rows.len());
-        self.attempt(|d| d.rows.gather(&d.stream, &d.at, d.counts(Counted::Logits), rows, x, out));
+        self.attempt(|d| d.rows.gather(&d.stream, &d.at, d.counts(), rows, x, out));
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -670,7 +671,7 @@ impl Device for CudaDevice {
             let most = self.options.max_seqs.max(rows);
             self.chooser = Some(Chooser::new(&self.context, &self.kernels, most, logits.cols())?);
         }
-        let counts = self.counts(Counted::Logits);
+        let counts = self.at.step + LOGIT_ROWS;
         let Self { chooser: Some(chooser), stream, chosen, .. } = self else { unreachable!("made above") };
         chooser.run(stream, counts, logits, rows, choices, chosen)?;
         self.clock.end(&self.stream)?;
