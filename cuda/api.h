@@ -613,6 +613,14 @@ struct Linear {
     uint32_t scale_shift;    // see there
     uint32_t scale_cols;     // see there
     float unit;              // of quantised weights: on scales and offsets
+    uint32_t table0;         // and 16 numbers of T where codes stand for them: their lower bytes,
+    uint32_t table1;
+    uint32_t table2;
+    uint32_t table3;
+    uint32_t table4;         // and their upper ones
+    uint32_t table5;
+    uint32_t table6;
+    uint32_t table7;
     uint32_t reserved;       // 0
 };
 

@@ -13,6 +13,13 @@ template <class T> __device__ __forceinline__ typename TwoOf<T>::Is two_of(uint3
 }
 template <class Two> __device__ __forceinline__ uint32_t word_of(Two two) { return reinterpret_cast<const uint32_t &>(two); }
 
+// (word & mask) | more, which the compiler takes two instructions for.
+__device__ __forceinline__ uint32_t masked_or(uint32_t word, uint32_t mask, uint32_t more) {
+    uint32_t made;
+    asm("lop3.b32 %0, %1, %2, %3, 0xea;" : "=r"(made) : "r"(word), "r"(mask), "r"(more));
+    return made;
+}
+
 template <class T> __device__ __forceinline__ uint32_t minus(uint32_t a, uint32_t b) {
     return word_of(__hsub2(two_of<T>(a), two_of<T>(b)));
 }

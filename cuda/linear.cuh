@@ -40,7 +40,7 @@ struct LinearArgs {
 };
 // The host writes the same bytes.
 static_assert(offsetof(LinearArgs, x) == 512 && offsetof(LinearArgs, handed) == 640, "as in Rust");
-static_assert(offsetof(LinearArgs, product) == 1408 && offsetof(LinearArgs, chain) == 1856, "as in Rust");
-static_assert(offsetof(LinearArgs, terms) == 1920 && sizeof(LinearArgs) == 2432 && alignof(LinearArgs) == 128, "as in Rust");
+static_assert(offsetof(LinearArgs, product) == 1408 && offsetof(LinearArgs, chain) == 1984, "as in Rust");
+static_assert(offsetof(LinearArgs, terms) == 2048 && sizeof(LinearArgs) == 2560 && alignof(LinearArgs) == 128, "as in Rust");
 
 } // namespace distkv

@@ -1,5 +1,5 @@
 // What the warps of the linear kernels do that multiply: a stage's weights, however they lie,
-// times its rows of x. linear.cu says what a brick, a tile and a stage are.
+// times its rows of x. linear_chain.cuh says what a brick, a tile and a stage are.
 #pragma once
 #include "barrier.cuh"
 #include "copies.cuh"
@@ -217,6 +217,7 @@ __device__ __forceinline__ void multiply_packed(float (&sums)[2][M / 2], const L
     const uint32_t first = deep ? group * Lies<W>::CHUNKS * features : group * 2 < p.tile_units ? group * 64 : 0;
     const uint32_t pair = deep ? 64 : group * 2 + 4 < p.tile_units ? 128 : 0;
     const uint32_t terms = terms_at<W, M>(p) + (first + feature) * GROUPS * 4;
+    const Table table(p);
 #pragma unroll 1
     for (uint32_t place = share.begin; place < share.end; place += p.depth) {
         barrier_wait(at.fed + c.slot * 8, c.parity);
@@ -248,14 +249,16 @@ __device__ __forceinline__ void multiply_packed(float (&sums)[2][M / 2], const L
                 for (uint32_t step = 0; step < 4; step++) {
                     const uint2 &two = by[GROUPS == 8 ? step / 2 : 0];
                     const Line<T> line((GROUPS == 8 ? step : step / 2) % 2 == 0 ? two.x : two.y);
+                    uint32_t of[PLANES];
 #pragma unroll
-                    for (uint32_t half = 0; half < 2; half++) {
-                        uint32_t of[PLANES];
-#pragma unroll
-                        for (uint32_t plane = 0; plane < PLANES; plane++) {
-                            of[plane] = (step < 2 ? words[plane].x : words[plane].y) >> (step % 2 * 8 + half * 4);
-                        }
-                        wide[n % 2][step][i + half * 2] = line.at(of);
+                    for (uint32_t plane = 0; plane < PLANES; plane++) {
+                        of[plane] = (step < 2 ? words[plane].x : words[plane].y) >> step % 2 * 8;
+                    }
+                    if constexpr (W::TABLE) {
+                        const uint2 numbers = table.at(of[0]);
+                        wide[n % 2][step][i] = line.of(numbers.x), wide[n % 2][step][i + 2] = line.of(numbers.y);
+                    } else {
+                        wide[n % 2][step][i] = line.at(of, 0), wide[n % 2][step][i + 2] = line.at(of, 4);
                     }
                 }
             }

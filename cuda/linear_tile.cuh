@@ -1,5 +1,5 @@
 // Where a block of the linear kernels stands: its shared memory, and its share of a
-// product. linear.cu says what a brick, a tile and a stage are.
+// product. linear_chain.cuh says what a brick, a tile and a stage are.
 #pragma once
 #include "api.h"
 
@@ -18,11 +18,13 @@ template <class W> struct Lies {
     static constexpr uint32_t GROUPS = 0;
     static constexpr uint32_t CHUNKS = 0;
 };
-// Quantised (packed.cuh): codes of one nibble or two, scale and offset for 128 / GROUPS_ elements each.
-template <uint32_t PLANES_, uint32_t GROUPS_> struct Codes {
+// Quantised (packed.cuh): codes of one nibble or two, scale and offset for 128 / GROUPS_ elements each, and
+// whether codes are places in a table.
+template <uint32_t PLANES_, uint32_t GROUPS_, bool TABLE_ = false> struct Codes {
     static constexpr uint32_t PLANES = PLANES_;
+    static constexpr bool TABLE = TABLE_;
 };
-template <uint32_t PLANES, uint32_t GROUPS_> struct Lies<Codes<PLANES, GROUPS_>> {
+template <uint32_t PLANES, uint32_t GROUPS_, bool TABLE> struct Lies<Codes<PLANES, GROUPS_, TABLE>> {
     static constexpr uint32_t SPAN = 256 / PLANES;
     static constexpr uint32_t GROUPS = GROUPS_;     // of 128 elements
     static constexpr uint32_t CHUNKS = SPAN / 128;
@@ -31,6 +33,8 @@ using Codes4By32 = Codes<1, 4>;
 using Codes4By16 = Codes<1, 8>;
 using Codes8By32 = Codes<2, 4>;
 using Codes8By16 = Codes<2, 8>;
+using Places4By32 = Codes<1, 4, true>;
+using Places4By16 = Codes<1, 8, true>;
 
 enum End : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
 

@@ -100,7 +100,7 @@ const DYNAMIC: &str = "gpu::my_block().shared.data() + gpu::SHARED_BASE;";
 fn linear_layers_wait_for_what_they_read() {
     let folder = tempfile::tempdir().unwrap();
     let files = [
-        "linear.cu",
+        "linear_chain.cuh",
         "linear.cuh",
         "linear_tile.cuh",
         "linear_multiply.cuh",
@@ -124,7 +124,7 @@ fn linear_layers_wait_for_what_they_read() {
         "cuda_runtime.h",
     ];
     copy(folder.path(), &files, &told, "matrix.h");
-    holds("linear", folder.path(), &fibers(&[]), "12");
+    holds("linear", folder.path(), &fibers(&[]), "24");
 }
 
 /// Likewise, for experts of many rows.

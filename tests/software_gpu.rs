@@ -92,8 +92,16 @@ fn hoppers_own_kernels_compute_the_same() {
 #[test]
 fn so_do_those_that_are_new() {
     let untried = [(distkv::device::cuda::UNTRIED, "1"), ("FAKE_CUDA_TRACE", "1")];
-    let said = hold_on(HOPPER, &untried, &["experts", "goldens", "--models", "gpt-oss"]);
-    assert!(said.contains("experts_many_packed_"), "they were not used");
+    let said = hold_on(HOPPER, &untried, &["experts", "packed", "goldens", "--models", "gpt-oss"]);
+    for kernel in ["experts_many_packed_", "_codes4_", "_codes8_", "_places4_"] {
+        assert!(said.contains(kernel), "{kernel} was not used");
+    }
+}
+
+#[test]
+fn nobody_gets_those_unasked() {
+    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["packed"]);
+    assert!(said.contains("packed_few_") && !said.contains("_by32_") && !said.contains("_by16_"));
 }
 
 #[test]
@@ -232,7 +240,7 @@ fn experts_may_lie_in_the_hosts_memory() {
 #[test]
 fn hoppers_copy_engine_is_not_sent_to_the_host_for_experts() {
     let folder = tempfile::tempdir().unwrap();
-    let model = mixture(folder.path(), json!({}));
+    let model = mixture(folder.path(), json!({"num_hidden_layers": 2}));
     let generate = |more: &[&str]| {
         let (mut command, prompt) = (Command::new(env!("CARGO_BIN_EXE_distkv")), "a b ".repeat(45));
         command.args(["generate", "--device", "cuda:0", "--max-tokens", "4", "--ignore-eos", "--chunk-tokens", "256"]);

@@ -1,9 +1,9 @@
-// Linear layers of few rows (cuda/linear.cu) on a GPU of fibers (gpu.h): random chains
+// Linear layers of few rows (cuda/linear_chain.cuh) on a GPU of fibers (gpu.h): random chains
 // of products beside plain ones, with weights as wide as x, in FP8 or quantised, each run by several
 // seeds, with fences and without, which must come to the same bits.
 //
 //     linear CASES [SEED]
-#include "linear.cu"
+#include "linear_chain.cuh"
 
 #include "cases.h"
 
@@ -13,7 +13,9 @@ static float rounded(float x) { return to_float(from_float<Element>(x)); }
 
 // How weights lie.
 enum Kind { WHOLE, FP8, BY_CODES }; // and those of `Codes` behind each other
-constexpr uint32_t KINDS = BY_CODES + 4;
+constexpr uint32_t BY_TABLE = BY_CODES + 4, KINDS = BY_TABLE + 2;
+// What codes stand for there, as in IQ4_NL.
+constexpr uint8_t TABLE[16] = {1, 24, 45, 63, 79, 93, 106, 118, 129, 141, 153, 166, 181, 197, 217, 241};
 
 struct Layer {
     uint32_t end, ins, outs, tile_units, depth, splits;
@@ -29,7 +31,7 @@ struct Layer {
     uint32_t planes, groups, pitch;
 
     Layer(uint32_t end, uint32_t ins, uint32_t outs, uint32_t kind) : end(end), ins(ins), outs(outs), kind(kind) {
-        planes = kind < BY_CODES + 2 ? 1 : 2, groups = kind % 2 == BY_CODES % 2 ? 4 : 8;
+        planes = kind < BY_CODES + 2 || kind >= BY_TABLE ? 1 : 2, groups = kind % 2 == BY_CODES % 2 ? 4 : 8;
         span = kind == WHOLE ? 64 : kind == FP8 || planes == 2 ? 128 : 256;
         cut();
         weights = elements(size_t(ins) * outs, 1.7f / sqrtf(float(ins)));
@@ -58,7 +60,7 @@ struct Layer {
     }
     uint32_t chunks() const { return (ins + 127) / 128; }
     void quantise() {
-        const uint32_t steps = planes == 2 ? 255 : 15;
+        const uint32_t steps = planes == 2 || kind >= BY_TABLE ? 255 : 15;
         pitch = (outs + 15) / 16 * 16;
         terms.resize(chunks() * pitch * groups);
         codes.resize(size_t(outs) * chunks() * planes * 64 + 64); // the last brick may reach further
@@ -72,12 +74,12 @@ struct Layer {
                     const __half two[2] = {from_float<__half>((high - low) / steps), from_float<__half>(low)};
                     memcpy(&both, two, 4);
                 }
-                const uint32_t code = pick(0, steps + 1), word = k % 8 / 2 * 4 + k % 128 / 32;
+                const uint32_t code = pick(0, planes == 2 ? 256 : 16), word = k % 8 / 2 * 4 + k % 128 / 32;
                 for (uint32_t plane = 0; plane < planes; plane++)
                     words[((o * chunks() + k / 128) * planes + plane) * 16 + word] |=
                         (code >> 4 * plane & 15) << (k % 32 / 16 * 8 + k % 16 / 8 * 4 + k % 2 * 16);
                 const Terms of(both);
-                weights[size_t(o) * ins + k] = from_float<Element>((of.scale * code + of.offset) / 4);
+                weights[size_t(o) * ins + k] = from_float<Element>((of.scale * (kind < BY_TABLE ? code : TABLE[code]) + of.offset) / 4);
             }
     }
     void cut() {
@@ -106,9 +108,10 @@ struct Case {
     uint32_t stages, stage, half;
     uint32_t pace; // from one stage to the next 0, or some ticks of the clock
 
-    Case() {
+    explicit Case(uint32_t seed) {
         rows_of_kernel = 8u << pick(0, one_in(4) ? 3 : 1), rows = pick(1, rows_of_kernel + 1), blocks = 2 * pick(1, 5);
-        kind = pick(0, KINDS);
+        // Twelve seeds in a row have all kinds; every other one is quantised.
+        kind = seed % 2 ? seed / 2 % BY_CODES : BY_CODES + seed / 2 % (KINDS - BY_CODES);
         const uint32_t span = kind == WHOLE ? 64 : 128;
         hidden = span * pick(1, 448 / span), ffn = span * pick(1, (one_in(3) ? 1088 : 576) / span), width = span * pick(1, 5);
         scaled = one_in(3);
@@ -220,6 +223,11 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
         p.rows = &rows, p.in_features = l.ins, p.out_features = l.outs, p.end = l.end;
         p.tile_units = l.tile_units, p.depth = l.depth, p.splits = l.splits, p.eps = 1e-5f;
         p.pace = c.pace, p.scales = l.scales.data(), p.scale_shift = l.scale_shift, p.scale_cols = l.scale_cols, p.unit = 0.25f;
+        uint32_t *const table = &p.table0;
+        for (uint32_t i = 0; i < 16; i++) {
+            const uint32_t bits = from_float<Element>(TABLE[i]).bits;
+            table[i / 4] |= (bits & 255) << i % 4 * 8, table[4 + i / 4] |= (bits >> 8) << i % 4 * 8;
+        }
     }
     a.chain = {relay.data(), uint32_t(c.layers.size()), c.stages, c.stage, c.half, fenced, 0};
     gpu::launch(seed, c.blocks, LINEAR_THREADS, [&c] {
@@ -234,7 +242,9 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
         case BY_CODES: return run(Codes4By32());
         case BY_CODES + 1: return run(Codes4By16());
         case BY_CODES + 2: return run(Codes8By32());
-        default: return run(Codes8By16());
+        case BY_CODES + 3: return run(Codes8By16());
+        case BY_TABLE: return run(Places4By32());
+        default: return run(Places4By16());
         }
     });
 }
@@ -307,10 +317,10 @@ int main(int count, char **words) {
     float worst = 0;
     for (uint32_t seed = first; seed < first + cases; seed++) {
         choices.seed(seed);
-        const Case c;
+        const Case c(seed);
         std::vector<uint32_t> relay((RELAY_HEAD + 2 * c.half) / 4, 0xffffffff);
         std::fill_n(relay.begin(), RELAY_HEAD / 4, 0);
-        static const char *const KIND[KINDS] = {"", "FP8, ", "4 bits by 32, ", "4 by 16, ", "8 by 32, ", "8 by 16, "};
+        static const char *const KIND[KINDS] = {"", "FP8, ", "4 bits by 32, ", "4 by 16, ", "8 by 32, ", "8 by 16, ", "table by 32, ", "table by 16, "};
         printf("seed %u: %s%u rows, %u blocks, %u stages", seed, KIND[c.kind], c.rows, c.blocks, c.stages);
         for (const Layer &l : c.layers)
             printf(", %u x %u (%u, %u, %u; %u turns)", l.outs, l.ins, l.tile_units, l.depth, l.splits, l.turns(c.blocks));

@@ -27,15 +27,18 @@ struct Quantised {
             memcpy(&terms, both, 4);
         }
         weights = {codes.data(), scales.data(), nullptr, 1.0f / 64, 0};
-        const struct {
-            const uint32_t *codes, *scales;
-            uint32_t in_features, form, halves, table0, table1, table2, table3;
-        } all = {codes.data(), scales.data(), ins, how.form, how.halves, how.table0, how.table1, how.table2, how.table3};
-        for (uint32_t i = 0; i < outs * ins; i += 4) {
-            float four[4];
-            unpack_four(all, i / ins, i % ins, four);
-            for (uint32_t j = 0; j < 4; j++)
-                wide[i + j] = from_float<Element>(four[j] * weights.unit);
+        // As packed.cuh says of experts.
+        const uint32_t table[4] = {how.table0, how.table1, how.table2, how.table3}, shared = how.halves ? 16 : 32;
+        for (uint32_t i = 0; i < outs * ins; i++) {
+            const uint32_t chunk = i / ins * chunks + i % ins / PACKED_CHUNK, k = i % ins % PACKED_CHUNK;
+            const auto nibble = [&](uint32_t plane) {
+                return codes[plane * PACKED_WORDS + k / 4 % 4 * 4 + k / 32] >> (k / 16 % 2 * 8 + k / 2 % 2 * 4 + k % 2 * 16) & 15;
+            };
+            uint32_t code = how.form == PACKED_BYTES ? nibble(2 * chunk) | nibble(2 * chunk + 1) << 4 : nibble(chunk);
+            if (how.form == PACKED_TABLE)
+                code = table[code / 4] >> code % 4 * 8 & 255;
+            const Terms terms(scales[(chunk * PACKED_CHUNK + k) / shared]);
+            wide[i] = from_float<Element>((terms.scale * code + terms.offset) * weights.unit);
         }
     }
 };

@@ -97,6 +97,7 @@ template <class T> static float unpack(uint32_t word, uint32_t upper) {
 
 // ---- halves.cuh ----
 
+static uint32_t masked_or(uint32_t word, uint32_t mask, uint32_t more) { return word & mask | more; }
 template <class T, class F> uint32_t each_half(F f) { return pack<T>(f(0), f(1)); }
 template <class T> uint32_t minus(uint32_t a, uint32_t b) {
     return each_half<T>([=](uint32_t i) { return unpack<T>(a, i) - unpack<T>(b, i); });

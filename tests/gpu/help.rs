@@ -31,14 +31,14 @@ pub fn shared(settings: &Settings) -> Result<String, String> {
     let cluster = setup.start(&files);
     let rows = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed);
     let (mut attended, mut differ) = (0, None);
-    // A GPU may be done with a prompt before anybody is there to help.
+    // A GPU may be done with a prompt before anybody is there to help, or before their lane has memory of its own.
     for seed in 1..=PROMPTS {
         let ask = |cluster: &Cluster| tokens(cluster.submit(prompt(seed, PROMPT), COMPARED, false));
         let (want, got) = (ask(&alone), ask(&cluster));
         cluster.assert_all_returned();
         differ = (got != want).then(|| format!("{got:?} instead of {want:?}"));
         attended = cluster.lenders.iter().map(rows).sum::<u64>();
-        if attended > 0 || differ.is_some() {
+        if differ.is_some() || (attended > 0 && wrong_ways(&cluster.node, FabricChoice::Shm).is_none()) {
             break;
         }
     }

@@ -70,9 +70,9 @@ pub fn packed(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(31);
     let (mut count, mut worst) = (0, (0f64, 0f64));
     for element in [Element::Bf16, Element::F16] {
-        // Scales and offsets are rounded to the working precision, too.
-        let apart = if element == Element::Bf16 { 8e-3 } else { 1e-3 };
-        let mut bench = Bench::new(settings, element, Math::Exact, (64, apart))?;
+        // The chain's kernels round scales and offsets to the working precision, too.
+        let few = if element == Element::Bf16 && distkv::device::cuda::untried() { (32, 8e-3) } else { (16, 1e-3) };
+        let mut bench = Bench::new(settings, element, Math::Exact, few)?;
         for (i, rows) in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate() {
             // One type of each, and others beside it, as in files of Q4_K_M.
             let count_of = random.random_range(1..4);

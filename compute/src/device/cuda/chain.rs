@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use half::{bf16, f16};
+
 use super::api;
 use super::buffer::{Buffer, FEW_ROWS, Matrix, Vector};
 use super::driver::{Context, Stream};
@@ -64,7 +66,10 @@ pub enum End {
 }
 
 /// Kernels, by how weights lie.
-const KINDS: [&str; 6] = ["", "_fp8", "_codes4_by32", "_codes4_by16", "_codes8_by32", "_codes8_by16"];
+const KINDS: [&str; 8] =
+    ["", "_fp8", "_codes4_by32", "_codes4_by16", "_codes8_by32", "_codes8_by16", "_places4_by32", "_places4_by16"];
+/// So many of them have run on a GPU: see [`UNTRIED`](super::UNTRIED).
+const TRIED: usize = 2;
 
 /// How weights lie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +92,10 @@ impl Lie {
             let (kind, span) = if weight.fp8().is_some() { (1, 128) } else { (0, 64) };
             return ins.is_multiple_of(span).then_some(Self { kind, span, groups: 0, row: ins / span * 128 });
         };
-        let form = parts.first().map(Part::form).filter(|form| form.table.is_none() && ins.is_multiple_of(64))?;
+        let form = parts.first().map(Part::form).filter(|_| ins.is_multiple_of(64))?;
         let (bits, by) = (form.bits as usize, form.shared);
-        let kind = 2 + 2 * usize::from(bits == 8) + usize::from(by == 16);
+        let codes = if form.table.is_some() { 2 } else { usize::from(bits == 8) };
+        let kind = 2 + 2 * codes + usize::from(by == 16);
         Some(Self { kind, span: 1024 / bits, groups: 128 / by, row: ins.div_ceil(128) * 16 * bits })
     }
 
@@ -126,9 +132,9 @@ const _: () = assert!(
     std::mem::offset_of!(Arguments, x) == 512
         && std::mem::offset_of!(Arguments, handed) == 640
         && std::mem::offset_of!(Arguments, product) == 1408
-        && std::mem::offset_of!(Arguments, chain) == 1856
-        && std::mem::offset_of!(Arguments, terms) == 1920
-        && size_of::<Arguments>() == 2432
+        && std::mem::offset_of!(Arguments, chain) == 1984
+        && std::mem::offset_of!(Arguments, terms) == 2048
+        && size_of::<Arguments>() == 2560
 );
 
 #[derive(Clone, Copy)]
@@ -163,8 +169,8 @@ impl Relay {
 pub struct Chain {
     context: Arc<Context>,
     element: Element,
-    /// By bucket; for all [`KINDS`].
-    kernels: [[Kernel; BUCKETS.len()]; KINDS.len()],
+    /// By bucket; for the [`KINDS`] in use.
+    kernels: Vec<[Kernel; BUCKETS.len()]>,
     /// Clusters that are resident at once, likewise: the kernel's blocks wait for
     /// each other.
     clusters: [[u32; BUCKETS.len()]; KINDS.len()],
@@ -193,9 +199,8 @@ impl Chain {
             let kernel = |rows| kernels.typed(&format!("linear_m{rows}{weights}"), SHARED);
             Ok::<_, DeviceError>([kernel(a)?, kernel(b)?, kernel(c)?])
         };
-        let [whole, fp8, codes @ ..] = KINDS;
-        let [d, e, f, g] = codes;
-        let kernels = [of(whole)?, of(fp8)?, of(d)?, of(e)?, of(f)?, of(g)?];
+        let kinds = if super::untried() { &KINDS[..] } else { &KINDS[..TRIED] };
+        let kernels = kinds.iter().copied().map(of).collect::<Result<Vec<_>>>()?;
         let mut clusters = [[0; BUCKETS.len()]; KINDS.len()];
         for (clusters, kernel) in clusters.as_flattened_mut().iter_mut().zip(kernels.as_flattened()) {
             *clusters = kernel.clusters(THREADS, CLUSTER)?;
@@ -222,11 +227,16 @@ impl Chain {
         BUCKETS.into_iter().find(|&bucket| rows <= bucket).unwrap_or(rows)
     }
 
+    /// Whether it has kernels for quantised weights.
+    pub fn unpacks(&self) -> bool {
+        self.kernels.len() > TRIED
+    }
+
     /// Whether a product can be queued.
     pub fn takes(&self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> bool {
         let outs = if end == End::Swiglu { 32 } else { 4 };
         rows <= FEW_ROWS
-            && Lie::of(weight).is_some()
+            && Lie::of(weight).is_some_and(|lie| lie.kind < self.kernels.len())
             && weight.outs().is_multiple_of(outs)
             && x.rows() >= Self::room(rows)
     }
@@ -268,6 +278,8 @@ impl Chain {
         let (weights, terms) = maps(self.element, weight, end, &cut)?;
         let total = (outs as usize * lie.row) as f64 / f64::from(BRICK) * f64::from(lie.brick());
         let pace = if self.pace > 0.0 { total / self.pace / f64::from(cut.share) * 1024e12 } else { 0.0 };
+        let part = weight.packed().and_then(|parts| parts.first());
+        let table = part.and_then(|part| part.form().table).map_or([0; 8], |table| numbers(self.element, table));
         let product = api::Linear {
             x_squares: if x.unscaled.is_some() { x.squares() } else { 0 },
             bias: bias.map_or(0, Vector::address),
@@ -287,7 +299,15 @@ impl Chain {
             scales: weight.fp8().map_or(0, |scales| scales.memory.address()),
             scale_shift: weight.fp8().map_or(0, |scales| scales.shift),
             scale_cols: weight.fp8().map_or(0, |scales| scales.cols),
-            unit: weight.packed().and_then(|parts| parts.first()).map_or(1.0, Part::unit),
+            unit: part.map_or(1.0, Part::unit),
+            table0: table[0],
+            table1: table[1],
+            table2: table[2],
+            table3: table[3],
+            table4: table[4],
+            table5: table[5],
+            table6: table[6],
+            table7: table[7],
             reserved: 0,
         };
         self.queue.push(Queued { weights, terms, x: x.address(), pitch: x.cols() as u64, product, cut });
@@ -362,7 +382,15 @@ impl Chain {
     }
 }
 
-/// Elements of `in` in a brick.
+/// The 16 numbers of a table in the working precision, exact: their lower bytes, then their upper ones.
+fn numbers(element: Element, table: [u8; 16]) -> [u32; 8] {
+    let bytes = table.map(|byte| match element {
+        Element::Bf16 => bf16::from_f32(byte.into()).to_le_bytes(),
+        Element::F16 => f16::from_f32(byte.into()).to_le_bytes(),
+    });
+    std::array::from_fn(|i| u32::from_le_bytes(std::array::from_fn(|j| bytes[i % 4 * 4 + j][i / 4])))
+}
+
 /// Where the copy engine finds a stage of weights, and of their scales and offsets, or what nobody reads.
 fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(TensorMap, TensorMap)> {
     let Cut { tile_units, depth, lie, .. } = *cut;

@@ -148,7 +148,7 @@ impl Packed {
         let outs = check(parts)?;
         let Some(host) = pack_matrix(parts) else { return Err(no_number(&parts[0])) };
         let part = self.bring(Place::Gpu, stream, (0, outs), host)?;
-        self.chained &= part.form.table.is_none() && parts[0].cols.is_multiple_of(64) && outs.is_multiple_of(4);
+        self.chained &= parts[0].cols.is_multiple_of(64) && outs.is_multiple_of(4);
         Ok(Matrix::new_packed(vec![part], outs, parts[0].cols))
     }
 
