@@ -296,7 +296,15 @@ unsafe fn product<S: Simd, const V: usize>(
                 row += left;
             }
         } else {
-            for row in (0..rows).step_by(4) {
+            // Eight sums keep two units busy only where a product takes four cycles; on Zen 2 it takes five.
+            let by_six = rows / 12 * 12;
+            for row in (0..by_six).step_by(6) {
+                for half in 0..V / 2 {
+                    let (at, x) = (half * 2 * S::LANES, x.add(row * xr));
+                    micro::<S, 6, 2>(x, xr, xk, w.add(at), k, 6, c.add(row * PANEL + at), PANEL, load, None);
+                }
+            }
+            for row in (by_six..rows).step_by(4) {
                 for half in 0..V / 2 {
                     let at = half * 2 * S::LANES;
                     let left = (rows - row).min(4);
