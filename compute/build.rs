@@ -251,10 +251,12 @@ fn structs(header: &str) -> String {
                 "uint64_t" => "u64",
                 "float" => "f32",
                 "double" => "f64",
+                earlier if text.contains(&format!("pub struct {earlier} {{")) => earlier,
                 _ => fail(),
             };
-            // As many of them as a constant says.
+            // As many of them as a number or a constant says.
             let (name, kind) = match name.strip_suffix(']').and_then(|name| name.split_once('[')) {
+                Some((name, count)) if count.parse::<usize>().is_ok() => (name, format!("[{kind}; {count}]")),
                 Some((name, count)) => (name, format!("[{kind}; {count} as usize]")),
                 None => (name, kind.to_owned()),
             };

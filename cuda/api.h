@@ -173,6 +173,16 @@ constexpr uint32_t PACKED_NIBBLES = 0; // codes of 4 bits
 constexpr uint32_t PACKED_BYTES = 1;   // codes of 8 bits
 constexpr uint32_t PACKED_TABLE = 2;   // codes of 4 bits that stand for bytes of a table
 
+// How the codes of quantised weights are to be read.
+struct Coding {
+    uint32_t form;       // PACKED_NIBBLES and so on
+    uint32_t halves;     // 1: 16 elements share a scale, not 32
+    uint32_t floats;     // 1: the table has 2 * value + 16 of E2M1
+    uint32_t reserved;   // 0
+    uint32_t table[4];   // 16 bytes, where codes stand for them
+    uint32_t numbers[8]; // the same in T: their lower bytes, then their upper ones
+};
+
 // Kernel `packed_few_<T>`: out = x . W^T + bias, for few rows.
 struct PackedLinear {
     const uint32_t *codes;
@@ -186,43 +196,8 @@ struct PackedLinear {
     uint32_t out_features;
     uint32_t x_stride;     // elements from one row to the next
     uint32_t out_stride;   // likewise
-    uint32_t form;         // of the codes
-    uint32_t halves;       // 16 elements share a scale, not 32
-    uint32_t table0;       // 16 bytes, where codes stand for them
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
+    Coding coding;
     uint32_t end;          // what becomes of the sums
-};
-
-// The weights of one expert.
-struct PackedWeights {
-    const uint32_t *codes;
-    const uint32_t *scales;
-    const float *bias; // [out_features], or null
-    float unit;        // on scales and offsets
-    uint32_t reserved; // 0
-};
-
-// Kernel `experts_packed_<T>`: as `experts_few_<T>`.
-struct ExpertsPacked {
-    const void *x;                // T, as ExpertsLinear's
-    const uint32_t *source;       // likewise
-    const PackedWeights *weights; // [experts]
-    void *out;                    // T [picks, out_stride]
-    const uint32_t *first;        // as ExpertsLinear's
-    uint32_t in_features;
-    uint32_t out_features;
-    uint32_t out_stride;          // elements from one row to the next
-    uint32_t chosen;              // experts of a row
-    uint32_t form;                // of the codes
-    uint32_t halves;              // 16 elements share a scale, not 32
-    uint32_t table0;              // 16 bytes, where codes stand for them
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
-    uint32_t experts;
-    uint32_t reserved;            // 0
 };
 
 // Kernel `widen_packed_<T>`: the weights in T.
@@ -233,12 +208,7 @@ struct WidenPacked {
     float unit;            // on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
-    uint32_t form;         // of the codes
-    uint32_t halves;       // 16 elements share a scale, not 32
-    uint32_t table0;       // 16 bytes, where codes stand for them
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
+    Coding coding;
     uint32_t reserved;     // 0
 };
 
@@ -253,12 +223,7 @@ struct EmbedPacked {
     float unit;             // on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
-    uint32_t form;         // of the codes
-    uint32_t halves;       // 16 elements share a scale, not 32
-    uint32_t table0;       // 16 bytes, where codes stand for them
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
+    Coding coding;
     uint32_t reserved;      // 0
 };
 
@@ -439,14 +404,17 @@ struct ExpertsLinear {
     uint32_t out_features;
     uint32_t chosen;
     uint32_t experts;
+    uint32_t feature_bytes;  // of the weights
+    uint32_t reserved;       // 0
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
 };
 
 // Kernel `experts_many_<T>`, on Hopper: the same, and what the gates leave of it.
 struct ExpertsMany {
     const void *x;           // T [rows, in_features]
     const uint32_t *source;  // a place's row of x is source[place] / chosen; null: the place itself
-    const void *maps;        // [experts] tensor maps of T [out_features, in_features]: boxes (64, 128), 128-byte swizzle
-    const uint64_t *weights; // as of `experts_linear`, for the biases
+    const void *maps;        // [experts] tensor maps of T [out_features, in_features]: boxes (64, 128), 128-byte swizzle; null if quantised
+    const uint64_t *weights; // as of `experts_linear`
     void *out;               // T [places, out_features], or half of them
     const uint32_t *first;   // [experts + 1]
     uint32_t *drawn;         // [2], zeros at first
@@ -456,20 +424,9 @@ struct ExpertsMany {
     uint32_t experts;        // at most 512
     uint32_t gated;          // 1: the first half of the features are gates of the others
     uint32_t gating;         // GATING_SILU and so on
-};
-
-// Kernel `experts_many_packed_<T>`: the same with quantised weights; `maps` and `weights` are not read. It takes
-// an ExpertsMany and two of these, for the halves of a tile's features.
-struct PackedHalf {
-    const PackedWeights *weights; // [experts]
-    uint32_t first;               // of these, the feature that the first tile begins with
-    uint32_t form;                // PACKED_..., of both halves, as what follows
-    uint32_t halves;              // 16 elements share a scale, not 32
-    uint32_t table0;              // 16 bytes, where codes stand for them
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
-    uint32_t reserved;            // 0
+    uint32_t feature_bytes;  // of the weights
+    uint32_t reserved;       // 0
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
 };
 
 constexpr uint32_t EXPERTS_FEW_PLACES = 1024; // most places of the kernels for few rows
@@ -490,7 +447,7 @@ struct ExpertsFew {
     const float *shares;     // [rows, chosen] weights in the sum; null for `experts_gate`
     const uint32_t *first;   // [experts + 1]
     const uint32_t *rows;    // rows in use
-    uint32_t *meeting;       // [2], zeros at first; of `experts_both` alone, as is what follows
+    uint32_t *meeting;       // [1], 0 at first; of `experts_both` alone, as is what follows
     const float *scores;     // as in Route, and so on: `places`, `shares` and `first` are not read
     const float *bias;
     const float *correction;
@@ -500,13 +457,16 @@ struct ExpertsFew {
     uint32_t chosen;
     uint32_t experts;
     uint32_t gating;         // GATING_SILU and so on
-    uint32_t tile;           // features of an item, 2, 4, 8 or 16: of `experts_gate` half of them gates
-    uint32_t slots;          // items that are on their way to a block: a divisor of EXPERTS_FEW_WARPS
+    uint32_t tile;           // features of an item, even and at most 16: of `experts_gate` half of them gates
+    uint32_t slots;          // items that are on their way to a block: at most EXPERTS_FEW_WARPS
     uint32_t pace;           // picoseconds for each KiB that a block asks for
     float eps;               // of the mean square
     uint32_t logistic;
     uint32_t normalised;
     float scale;
+    uint32_t feature_bytes;  // of the weights
+    uint32_t reserved;       // 0
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
 };
 
 // Kernel `combine_<T>`: out[r] += the sum of what its experts made of it, weighted.
@@ -613,14 +573,7 @@ struct Linear {
     uint32_t scale_shift;    // see there
     uint32_t scale_cols;     // see there
     float unit;              // of quantised weights: on scales and offsets
-    uint32_t table0;         // and 16 numbers of T where codes stand for them: their lower bytes,
-    uint32_t table1;
-    uint32_t table2;
-    uint32_t table3;
-    uint32_t table4;         // and their upper ones
-    uint32_t table5;
-    uint32_t table6;
-    uint32_t table7;
+    uint32_t numbers[8];     // as in Coding
     uint32_t reserved;       // 0
 };
 

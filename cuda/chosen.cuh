@@ -4,37 +4,6 @@
 
 namespace distkv {
 
-// Experts lie along y of the grid, or, where that has fewer rows than there are experts,
-// those that have places do. `experts`: none is left for this block. Every thread calls it.
-__device__ __forceinline__ uint32_t expert_of_block(const uint32_t *first, uint32_t experts) {
-    constexpr uint32_t AT_ONCE = 4; // as many words of a lane are on their way together
-    uint32_t before = blockIdx.y;
-    if (gridDim.y >= experts) {
-        return before;
-    }
-    for (uint32_t base = 0; base < experts; base += 32 * AT_ONCE) {
-        bool has[AT_ONCE];
-#pragma unroll
-        for (uint32_t i = 0; i < AT_ONCE; i++) {
-            const uint32_t expert = base + 32 * i + threadIdx.x % 32;
-            has[i] = expert < experts && first[expert] != first[expert + 1];
-        }
-#pragma unroll
-        for (uint32_t i = 0; i < AT_ONCE; i++) {
-            uint32_t some = __ballot_sync(0xffffffff, has[i]);
-            const uint32_t count = __popc(some);
-            if (before < count) {
-                for (; before > 0; before--) {
-                    some &= some - 1;
-                }
-                return base + 32 * i + __ffs(some) - 1;
-            }
-            before -= count;
-        }
-    }
-    return experts;
-}
-
 // Places of one expert.
 struct Tile {
     uint32_t expert, begin, end;
@@ -43,7 +12,7 @@ struct Tile {
 // The tile of `rows` places, or fewer, that has this number, if they are counted expert by expert;
 // one without places where there is none. Every thread calls it.
 __device__ __forceinline__ Tile tile_of(const uint32_t *first, uint32_t experts, uint32_t rows, uint32_t number) {
-    constexpr uint32_t AT_ONCE = 4; // as above
+    constexpr uint32_t AT_ONCE = 4; // as many words of a lane are on their way together
     const uint32_t lane = threadIdx.x % 32, all = 0xffffffff;
     for (uint32_t base = 0; base < experts; base += 32 * AT_ONCE) {
         uint32_t begin[AT_ONCE], end[AT_ONCE];

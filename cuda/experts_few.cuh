@@ -7,7 +7,7 @@
 // warps are teams, each with a slot for such an item, which waits for no other team. A team's warps
 // go through `in` side by side, and ask for x of their next item while its weights are on their way.
 // Which element of `in` goes where in the matrix unit does not matter, as the rows of x are read
-// alike.
+// alike. Quantised weights (strips.cuh) come the same way, and are widened in registers.
 //
 // `gate`: half of a tile are gates, the other half what belongs to them: a lane has both. `down`:
 // a block has the same features of all experts, and adds up what they make of a row; its weights
@@ -17,6 +17,7 @@
 #include "gating.cuh"
 #include "matrix.cuh"
 #include "rows.cuh"
+#include "strips.cuh"
 
 namespace distkv {
 
@@ -25,8 +26,7 @@ namespace few {
 constexpr uint32_t WARPS = EXPERTS_FEW_WARPS; // that multiply; one more brings weights
 constexpr uint32_t THREADS = 32 * (WARPS + 1);
 constexpr uint32_t CHUNK = 32; // elements of `in` that are multiplied at once
-constexpr uint32_t HELD = 16;  // chunks of 8 rows of x that a warp has on their way
-constexpr uint32_t GROUP = 32; // rows of an expert that are multiplied together
+template <bool PACKED> constexpr uint32_t GROUP = PACKED ? 16 : 32; // rows of an expert that are multiplied together
 constexpr uint32_t PLACES = EXPERTS_FEW_PLACES, EXPERTS = 512, ALL = 0xffffffff;
 
 // No kernel writes a Step.
@@ -40,7 +40,7 @@ struct Part {
 };
 
 // What the blocks of a launch go through.
-constexpr uint32_t PARTS = EXPERTS + PLACES / GROUP;
+constexpr uint32_t PARTS = EXPERTS + (PLACES - EXPERTS) / GROUP<true>;
 struct List {
     Part parts[PARTS];
     uint32_t count;
@@ -50,9 +50,9 @@ struct List {
     float sums[2][WARPS][2][8][8]; // of a tile's halves: by feature, then row
 };
 
-// By one warp. `first(expert)`: where its places begin. What it is made of is older than the kernel before this
-// one, but newer than what the multiprocessor may still have of the last layer's.
-template <class First> __device__ __forceinline__ void make_list(Part *list, uint32_t &count, const ExpertsFew &p, First first_of) {
+// By one warp, of parts of up to MOST rows. What it is made of is older than the kernel before this one, but newer
+// than what the multiprocessor may still have of the last layer's.
+template <uint32_t MOST> __device__ __forceinline__ void make_list(const ExpertsFew &p, List &list) {
     constexpr uint32_t AT_ONCE = 4; // of a lane's that are on their way together
     const uint32_t lane = threadIdx.x % 32;
     uint32_t parts = 0;
@@ -63,27 +63,27 @@ template <class First> __device__ __forceinline__ void make_list(Part *list, uin
         for (uint32_t i = 0; i < AT_ONCE; i++) {
             const uint32_t expert = base + i * 32 + lane;
             const bool there = expert < p.experts;
-            begin[i] = there ? first_of(expert) : 0, end[i] = there ? first_of(expert + 1) : 0;
+            begin[i] = there ? __ldcg(p.first + expert) : 0, end[i] = there ? __ldcg(p.first + expert + 1) : 0;
             weights[i] = there ? p.weights[2 * expert] : 0, bias[i] = there ? p.weights[2 * expert + 1] : 0;
         }
 #pragma unroll
         for (uint32_t i = 0; i < AT_ONCE; i++) {
-            const uint32_t own = (end[i] - begin[i] + GROUP - 1) / GROUP;
+            const uint32_t own = (end[i] - begin[i] + MOST - 1) / MOST;
             uint32_t with = own; // those of the lanes before
             for (uint32_t step = 1; step < 32; step *= 2) {
                 const uint32_t other = __shfl_up_sync(ALL, with, step);
                 with += lane >= step ? other : 0;
             }
             for (uint32_t n = 0; n < own; n++) {
-                const uint32_t first = begin[i] + n * GROUP;
-                list[parts + with - own + n] = {weights[i], reinterpret_cast<const float *>(bias[i]), first,
-                                                min(end[i] - first, GROUP)};
+                const uint32_t first = begin[i] + n * MOST;
+                list.parts[parts + with - own + n] = {weights[i], reinterpret_cast<const float *>(bias[i]), first,
+                                                      min(end[i] - first, MOST)};
             }
             parts += __shfl_sync(ALL, with, 31);
         }
     }
     if (lane == 0) {
-        count = parts;
+        list.count = parts;
     }
 }
 
@@ -108,7 +108,7 @@ struct Slots {
     }
 };
 
-__device__ __forceinline__ uint32_t item_bytes(const ExpertsFew &p) { return p.tile * p.in_features * 2; }
+__device__ __forceinline__ uint32_t item_bytes(const ExpertsFew &p) { return p.tile * p.feature_bytes; }
 
 // A block's items: `tiles` of the features of each of `parts`, of which it has every `step`th.
 struct Items {
@@ -118,7 +118,7 @@ struct Items {
 
 // Of an item from feature `first` on.
 __device__ __forceinline__ const uint8_t *item_at(const ExpertsFew &p, const Items &items, uint32_t item, uint32_t first) {
-    return reinterpret_cast<const uint8_t *>(items.parts[item / items.tiles].weights) + uint64_t(first) * p.in_features * 2;
+    return reinterpret_cast<const uint8_t *>(items.parts[item / items.tiles].weights) + uint64_t(first) * p.feature_bytes;
 }
 
 // The warp that brings weights, an item in `runs`, of which the second begins `features` behind the first; so
@@ -129,19 +129,27 @@ struct Bringer {
 
     __device__ __forceinline__ explicit Bringer(const ExpertsFew &p) : due(nanoseconds() - pause(p)) {}
     static __device__ __forceinline__ uint32_t pause(const ExpertsFew &p) { return item_bytes(p) / 1024 * p.pace / 1000; }
-    __device__ __forceinline__ void bring(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features);
+    __device__ __forceinline__ void await_empty(const Slots &slots, uint32_t slot) const {
+        barrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
+    }
+    // `make_room(slot)`: until nothing else lies there.
+    template <class F>
+    __device__ __forceinline__ void bring(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
+                                          F make_room);
 };
 
+template <class F>
 __device__ __forceinline__ void Bringer::bring(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs,
-                                               uint32_t features) {
-    const uint32_t lane = threadIdx.x % 32, own = p.tile / runs, row = p.in_features * 2;
+                                               uint32_t features, F make_room) {
+    const uint32_t lane = threadIdx.x % 32, own = p.tile / runs, row = p.feature_bytes;
     const uint32_t pause = Bringer::pause(p);
     uint32_t slot = 0;
     for (uint32_t item = items.first; item < items.end; item += items.step) {
         const uint32_t first = item % items.tiles * own, bytes = min(own, features - first) * row;
         const uint32_t full = slots.full + slot * 8, to = slots.memory + slot * slots.size;
         const uint8_t *const from = item_at(p, items, item, first), *const other = from + uint64_t(features) * row;
-        barrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
+        make_room(slot);
+        await_empty(slots, slot);
         __syncwarp(); // before it is full and empty again: who had not looked yet would wait for ever
         used ^= 1u << slot;
         uint32_t now = nanoseconds();
@@ -175,10 +183,12 @@ template <uint32_t COUNT> struct Rows {
     static constexpr uint32_t N = COUNT;
 };
 
-// A warp of a team, and x of what it multiplies next: AT_ONCE chunks of N times 8 rows; of 32 rows there are no
-// registers for as many.
-template <uint32_t HELD> struct Member {
-    template <uint32_t N> static constexpr uint32_t AT_ONCE = N == 4 ? 3 : HELD / N;
+// A warp of a team, and x of what it multiplies next: AT_ONCE chunks of N times 8 rows, HELD in all; of 32 rows
+// there are no registers for as many. Warps that are left over have a slot that is not there.
+template <bool PACKED_, uint32_t HELD = 16> struct Member {
+    static constexpr bool PACKED = PACKED_;
+    static constexpr uint32_t RUN = PACKED ? STRIP / 8 : 1; // chunks in which a lane's elements follow each other
+    template <uint32_t N> static constexpr uint32_t AT_ONCE = N == 4 ? 3 : PACKED ? (N == 1 ? 12 : 4) : HELD / N;
     uint32_t team, own, slot; // its warps, which of them this is, and their slot
     uint32_t parity = 0;      // of what that will hold next
     uint4 x[HELD];
@@ -186,20 +196,22 @@ template <uint32_t HELD> struct Member {
     __device__ __forceinline__ explicit Member(const ExpertsFew &p)
         : team(WARPS / p.slots), own(threadIdx.x / 32 % team), slot(threadIdx.x / 32 / team) {}
 
-    // The place in `in` of this lane's elements of a chunk.
-    __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + own) * CHUNK + threadIdx.x % 4 * 8; }
+    // The place in `in` of this lane's elements of a run of chunks.
+    __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + own * RUN) * CHUNK + threadIdx.x % 4 * 8 * RUN; }
+    // For places and rows that are not there the last ones are read, and come to nothing: a branch for each
+    // would have reads wait for each other.
+    static __device__ __forceinline__ uint32_t inside(const ExpertsFew &p, uint32_t at) { return min(at, p.in_features - 8 * RUN); }
 
-    // `row_of(place)`: where x of it lies.
+    // Chunks `begin` to `end` of those from `chunk` on. `row_of(place)`: where x of it lies.
     template <uint32_t N, class RowOf>
-    __device__ __forceinline__ void ask(const ExpertsFew &p, const Part &part, uint32_t chunk, RowOf row_of) {
+    __device__ __forceinline__ void ask(const ExpertsFew &p, const Part &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
+                                        uint32_t end = AT_ONCE<N>) {
 #pragma unroll
         for (uint32_t t = 0; t < N; t++) {
-            const uint32_t row = t * 8 + threadIdx.x % 32 / 4;
-            const uint16_t *const from = row < part.count ? row_of(part.begin + row) : nullptr;
+            const uint16_t *const from = row_of(part.begin + min(t * 8 + threadIdx.x % 32 / 4, part.count - 1));
 #pragma unroll
-            for (uint32_t i = 0; i < AT_ONCE<N>; i++) {
-                const bool there = from != nullptr && at(chunk + i) < p.in_features;
-                x[t * AT_ONCE<N> + i] = there ? *reinterpret_cast<const uint4 *>(from + at(chunk + i)) : uint4{0, 0, 0, 0};
+            for (uint32_t i = begin; i < end; i++) {
+                x[t * AT_ONCE<N> + i] = reinterpret_cast<const uint4 *>(from + inside(p, at(chunk + i / RUN * RUN)))[i % RUN];
             }
         }
     }
@@ -207,13 +219,12 @@ template <uint32_t HELD> struct Member {
 
 // `MOST`: rows of a part, 8 or GROUP.
 template <uint32_t MOST, class F> __device__ __forceinline__ void by_rows(uint32_t count, F f) {
-    if (MOST == 8 || count <= 8) {
-        f(Rows<1>());
-    } else if (count <= 16) {
-        f(Rows<2>());
-    } else {
-        f(Rows<4>());
+    if constexpr (MOST > 8) {
+        if (count <= MOST / 2) {
+            return by_rows<MOST / 2>(count, f);
+        }
     }
+    f(Rows<MOST / 8>());
 }
 
 // A team's item, times N times 8 rows: c[t][0] and [1] of feature lane / 4 of the first half, the others
@@ -223,28 +234,52 @@ __device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew
                                               M &member, RowOf row_of) {
     constexpr uint32_t AT_ONCE = M::template AT_ONCE<N>;
     const uint32_t lane = threadIdx.x % 32, in = p.in_features, half = p.tile / 2;
-    const uint32_t weights = slots.memory + member.slot * slots.size + lane / 4 * in * 2;
+    const uint32_t weights = slots.memory + member.slot * slots.size + min(lane / 4, half - 1) * p.feature_bytes;
     float other[4] = {}; // of 8 rows: else there is enough to do while a product is on its way
-    barrier_wait(slots.full + member.slot * 8, member.parity);
-    for (uint32_t chunk = 0; chunk * member.team * CHUNK < in; chunk += AT_ONCE) {
-        if (chunk > 0) {
-            member.template ask<N>(p, part, chunk, row_of);
+    // 8 elements of both features, and the ith chunk of x that is held.
+    const auto add = [&](uint32_t i, uint4 a, uint4 b, bool is) {
+        const uint32_t left[4] = {a.x, b.x, a.y, b.y}, right[4] = {a.z, b.z, a.w, b.w};
+#pragma unroll
+        for (uint32_t t = 0; t < N; t++) {
+            const uint4 x = is ? member.x[t * AT_ONCE + i] : uint4{0, 0, 0, 0};
+            multiply<T>(c[t], left, x.x, x.y);
+            multiply<T>(N == 1 ? other : c[t], right, x.z, x.w);
         }
+    };
+    barrier_wait(slots.full + member.slot * 8, member.parity);
+    if constexpr (M::PACKED) {
+        const uint8_t *const feature = static_cast<const uint8_t *>(__cvta_shared_to_generic(weights));
+        with_strip<T>(p.coding, [&](auto strip) {
+            for (uint32_t chunk = 0; chunk * member.team * CHUNK < in; chunk += AT_ONCE) {
 #pragma unroll
-        for (uint32_t i = 0; i < AT_ONCE; i++) {
-            const uint32_t at = member.at(chunk + i);
-            if (((chunk + i) * member.team + member.own) * CHUNK < in) {
-                uint4 a = {0, 0, 0, 0}, b = {0, 0, 0, 0};
-                if (at < in && lane / 4 < half) {
-                    a = shared_load_4(weights + at * 2), b = shared_load_4(weights + (half * in + at) * 2);
-                }
-                const uint32_t left[4] = {a.x, b.x, a.y, b.y}, right[4] = {a.z, b.z, a.w, b.w};
+                for (uint32_t i = 0; i < AT_ONCE; i += M::RUN) {
+                    const uint32_t its = (chunk + i) / M::RUN * member.team + member.own;
+                    if (its * PACKED_CHUNK < in) {
+                        decltype(strip) a, b;
+                        a.read(p.coding, feature, its, lane % 4), b.read(p.coding, feature + half * p.feature_bytes, its, lane % 4);
 #pragma unroll
-                for (uint32_t t = 0; t < N; t++) {
-                    const uint4 x = member.x[t * AT_ONCE + i];
-                    multiply<T>(c[t], left, x.x, x.y);
-                    multiply<T>(N == 1 ? other : c[t], right, x.z, x.w);
+                        for (uint32_t word = 0; word < M::RUN; word++) {
+                            add(i + word, a.widen(p.coding, word), b.widen(p.coding, word), true);
+                        }
+                        if ((chunk + AT_ONCE + i) * member.team * CHUNK < in) {
+                            member.template ask<N>(p, part, chunk + AT_ONCE, row_of, i, i + M::RUN);
+                        }
+                    }
                 }
+            }
+        });
+    } else {
+        for (uint32_t chunk = 0; chunk * member.team * CHUNK < in; chunk += AT_ONCE) {
+            if (chunk > 0) {
+                member.template ask<N>(p, part, chunk, row_of);
+            }
+#pragma unroll
+            for (uint32_t i = 0; i < AT_ONCE; i++) {
+                if (i % 4 == 0 && (chunk + i) * member.team * CHUNK >= in) {
+                    break;
+                }
+                const uint32_t at = member.at(chunk + i), from = weights + M::inside(p, at) * 2;
+                add(i, shared_load_4(from), shared_load_4(from + half * p.feature_bytes), at < in);
             }
         }
     }
@@ -271,7 +306,7 @@ __device__ __forceinline__ void go_through(const ExpertsFew &p, List &list, cons
             by_rows<MOST>(part.count, [&](auto rows) { member.template ask<decltype(rows)::N>(p, part, 0, row_of); });
         }
     };
-    uint32_t item = items.first + member.slot * items.step;
+    uint32_t item = member.slot < p.slots ? items.first + member.slot * items.step : items.end;
     ask(item);
     for (; item < items.end; item += step) {
         const Part part = items.parts[item / items.tiles];
@@ -373,11 +408,11 @@ __device__ __forceinline__ void sum_up(const ExpertsFew &p, List &list, const It
         const uint32_t row = i / p.tile, at = i % p.tile;
         if (first + at < p.out_features) {
             float *const out = static_cast<float *>(p.out) + uint64_t(row) * p.out_features + first + at;
-            float sum = *out;
+            float sum = 0.0f;
             for (uint32_t pick = row * p.chosen; pick < (row + 1) * p.chosen; pick++) {
                 sum += sums.shares[pick] * sums.made[sums.places[pick] * p.tile + at];
             }
-            *out = sum;
+            atomicAdd(out, sum); // nobody else adds to it, but so nobody waits for what is there
         }
     }
 }

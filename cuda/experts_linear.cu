@@ -6,6 +6,7 @@
 #include "matrix.cuh"
 #include "rows.cuh"
 #include "shared.cuh"
+#include "strips.cuh"
 
 namespace distkv {
 
@@ -73,7 +74,10 @@ template <class T> struct Products {
     }
 };
 
-template <class T> __device__ __forceinline__ void experts_linear(const ExpertsLinear &p) {
+// `S`: the Strip of quantised weights, which a thread for each feature widens into the stages; else T.
+template <class T, class S = T> __device__ __forceinline__ void experts_linear(const ExpertsLinear &p) {
+    constexpr bool PACKED = !__is_same(S, T);
+    static_assert(STEP == STRIP, "a strip a stage");
     extern __shared__ __align__(1024) uint8_t memory[];
     begin_kernel();
     const Tile tile = tile_of(p.first, p.experts, ROWS, blockIdx.y);
@@ -93,15 +97,32 @@ template <class T> __device__ __forceinline__ void experts_linear(const ExpertsL
         from[1][i] = block + at < p.out_features ? weights + uint64_t(block + at) * in : nullptr;
     }
     const uint32_t steps = (in + STEP - 1) / STEP;
+    [[maybe_unused]] S strip; // of the next stage
+    const auto read = [&]([[maybe_unused]] uint32_t step) {
+        if constexpr (PACKED) {
+            const uint32_t feature = min(block + threadIdx.x, p.out_features - 1);
+            if (threadIdx.x < ROWS && step < steps) {
+                strip.read(p.coding, reinterpret_cast<const uint8_t *>(weights) + feature * p.feature_bytes, step / 4, step % 4);
+            }
+        }
+    };
+    read(0);
     const auto bring = [&](uint32_t step) {
         const uint32_t k = step * STEP + piece * 8, to = ring + step % STAGES * STAGE;
         if (step < steps) {
 #pragma unroll
-            for (uint32_t i = 0; i < 2 * OWN; i++) {
+            for (uint32_t i = 0; i < (PACKED ? OWN : 2 * OWN); i++) {
                 const T *its = from[i / OWN][i % OWN];
                 const bool is = its != nullptr && k < in;
                 copy_16_if(is, to + i / OWN * HALF + piece_at(row + i % OWN * (ROWS / OWN), piece), is ? its + k : weights);
             }
+            if constexpr (PACKED) {
+#pragma unroll
+                for (uint32_t word = 0; word < PIECES && threadIdx.x < ROWS; word++) {
+                    shared_store_4(to + HALF + piece_at(threadIdx.x, word), strip.widen(p.coding, word));
+                }
+            }
+            read(step + 1);
         }
         copies_commit();
     };
@@ -127,8 +148,13 @@ template <class T> __device__ __forceinline__ void experts_linear(const ExpertsL
     });
 }
 
+template <class T> __device__ __forceinline__ void experts_linear_packed(const ExpertsLinear &p) {
+    with_strip<T>(p.coding, [&](auto strip) { experts_linear<T, decltype(strip)>(p); });
+}
+
 } // namespace distkv
 
 // 128 features a block along x; along y as many tiles of 128 places as there may be. 65536 bytes of
 // dynamic shared memory.
 DISTKV_KERNELS(experts_linear, ExpertsLinear, distkv::THREADS, 2)
+DISTKV_KERNELS(experts_linear_packed, ExpertsLinear, distkv::THREADS, 1)

@@ -47,10 +47,6 @@ struct Copied {
             f(Weights{p});
         }
     }
-    __device__ __forceinline__ const float *bias(uint32_t expert, uint32_t half) const {
-        const float *const all = reinterpret_cast<const float *>(p.weights[2 * expert + 1]);
-        return all == nullptr || half == 0 ? all : all + second_half(p);
-    }
 };
 
 } // namespace many

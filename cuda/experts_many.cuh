@@ -12,7 +12,6 @@
 //   ARRIVALS             how often these report a stage
 //   R_BRING, R_MULTIPLY  registers of a thread that brings, and of one that multiplies
 //   bring(f)             calls f(B), with what this thread brings
-//   bias(expert, half)   of the features of a half, from the first tile's on; or null
 //
 // What a thread brings is a struct B:
 //   begin(tile, next)        this tile is next, and behind it that one
@@ -265,15 +264,15 @@ template <class T> struct Sums {
         }
     }
 
-    template <class Roles> __device__ __forceinline__ void finish(const ExpertsMany &p, const Roles &roles, const Tile &at) const {
+    __device__ __forceinline__ void finish(const ExpertsMany &p, const Tile &at) const {
         const uint32_t first = at.first + (threadIdx.x / 32 - 4) * 16, own = first + threadIdx.x % 32 / 4;
+        const float *const bias = reinterpret_cast<const float *>(p.weights[2 * at.expert + 1]);
         float biases[2][2];
 #pragma unroll
         for (uint32_t i = 0; i < 4; i++) {
             const uint32_t feature = own + i % 2 * 8;
-            const float *const bias = roles.bias(at.expert, i / 2);
             const bool is = bias != nullptr && feature + (p.gated ? 0 : i / 2 * FEATURES / 2) < results(p);
-            biases[i / 2][i % 2] = is ? bias[feature] : 0;
+            biases[i / 2][i % 2] = is ? bias[feature + i / 2 * second_half(p)] : 0;
         }
         const auto sum = [&](uint32_t half, uint32_t eight, uint32_t i) { return sums[half][i] + biases[half][eight]; };
         if (p.gated) {
@@ -292,8 +291,8 @@ template <class T> struct Sums {
     }
 };
 
-template <class T, class Roles>
-__device__ __forceinline__ void multiply_tiles(const ExpertsMany &p, const Roles &roles, const Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
+template <class T>
+__device__ __forceinline__ void multiply_tiles(const ExpertsMany &p, const Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
     const uint32_t steps = (p.in_features + STEP - 1) / STEP;
     Stages stages = {ring, full, empty};
     while (true) {
@@ -304,7 +303,7 @@ __device__ __forceinline__ void multiply_tiles(const ExpertsMany &p, const Roles
         const Tile at(p, work, index);
         Sums<T> sums;
         sums.multiply_some(at.count, steps, stages);
-        sums.finish(p, roles, at);
+        sums.finish(p, at);
     }
 }
 
@@ -335,7 +334,7 @@ __device__ __forceinline__ void run(const ExpertsMany &p, const Roles &roles, ui
         roles.bring([&](auto &&brought) { bring<Roles>(p, brought, work, ring, full, empty); });
     } else {
         registers_more<Roles::R_MULTIPLY>();
-        multiply_tiles<T>(p, roles, work, ring, full, empty);
+        multiply_tiles<T>(p, work, ring, full, empty);
     }
 }
 

@@ -20,6 +20,14 @@ __device__ __forceinline__ uint32_t masked_or(uint32_t word, uint32_t mask, uint
     return made;
 }
 
+// One of the two in both places, which costs nothing: instructions can take their operands so.
+template <class T> __device__ __forceinline__ uint32_t low_twice(uint32_t word) {
+    return word_of(typename TwoOf<T>::Is(two_of<T>(word).x, two_of<T>(word).x));
+}
+template <class T> __device__ __forceinline__ uint32_t high_twice(uint32_t word) {
+    return word_of(typename TwoOf<T>::Is(two_of<T>(word).y, two_of<T>(word).y));
+}
+
 template <class T> __device__ __forceinline__ uint32_t minus(uint32_t a, uint32_t b) {
     return word_of(__hsub2(two_of<T>(a), two_of<T>(b)));
 }

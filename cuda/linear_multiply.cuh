@@ -217,7 +217,7 @@ __device__ __forceinline__ void multiply_packed(float (&sums)[2][M / 2], const L
     const uint32_t first = deep ? group * Lies<W>::CHUNKS * features : group * 2 < p.tile_units ? group * 64 : 0;
     const uint32_t pair = deep ? 64 : group * 2 + 4 < p.tile_units ? 128 : 0;
     const uint32_t terms = terms_at<W, M>(p) + (first + feature) * GROUPS * 4;
-    const Table table(p);
+    const Table table(p.numbers);
 #pragma unroll 1
     for (uint32_t place = share.begin; place < share.end; place += p.depth) {
         barrier_wait(at.fed + c.slot * 8, c.parity);

@@ -5,7 +5,6 @@
 // long, which adds a constant to all of them; the matrix unit multiplies these, and ones.
 // Scale, offset and that constant are applied to the sums of the elements that share them.
 // Four warps share the chunks of a feature.
-#include "chosen.cuh"
 #include "matrix.cuh"
 #include "packed.cuh"
 
@@ -16,11 +15,7 @@ constexpr uint32_t PACKED_FEATURES = 32, PACKED_SPLITS = 4, PACKED_ROWS = 32;
 using PackedSums = float[PACKED_SPLITS][PACKED_ROWS][PACKED_FEATURES + 1];
 
 // The elements of x that a lane multiplies of the 16 from `k` on (packed.cuh), zeros where there are none.
-template <bool EXPERT, class T> __device__ __forceinline__ uint2 four(const T *row, uint32_t k, uint32_t lane, uint32_t in) {
-    if (EXPERT) {
-        k += lane * 4;
-        return row != nullptr && k < in ? *reinterpret_cast<const uint2 *>(row + k) : uint2{0, 0};
-    }
+template <class T> __device__ __forceinline__ uint2 four(const T *row, uint32_t k, uint32_t lane, uint32_t in) {
     const auto two = [&](uint32_t at) { return row != nullptr && at < in ? *reinterpret_cast<const uint32_t *>(row + at) : 0; };
     return {two(k + lane * 2), two(k + lane * 2 + 8)};
 }
@@ -56,10 +51,19 @@ __device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t
     return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
 }
 
-// Multiplies rows `begin` to `end` with the weights of PACKED_FEATURES features from
-// `block` on. `row_of` says where a row lies, and `put` takes its sums.
-template <class T, bool EXPERT, uint32_t FORM, uint32_t GROUPS, class P, class Row, class Put>
-__device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, uint32_t begin, uint32_t end, PackedSums &sums, Row row_of, Put put) {
+template <class T> __device__ __forceinline__ void put(const PackedLinear &p, uint32_t row, uint32_t feature, float sum) {
+    const uint64_t to = uint64_t(row) * p.out_stride + feature;
+    if (p.end == PACKED_WORKING) {
+        static_cast<T *>(p.out)[to] = from_float<T>(sum);
+    } else {
+        float *out = static_cast<float *>(p.out) + to;
+        *out = p.end == PACKED_ADDED ? *out + sum : sum;
+    }
+}
+
+// Multiplies the rows with the weights of a block's PACKED_FEATURES features.
+template <class T, uint32_t FORM, uint32_t GROUPS>
+__device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows, PackedSums &sums) {
     constexpr bool HALF = __is_same(T, __half);
     constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
     // Nibbles of what codes stand for, and of the codes.
@@ -68,24 +72,24 @@ __device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, 
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % PACKED_SPLITS;
     const uint32_t tile = warp / PACKED_SPLITS * 16, block = blockIdx.x * PACKED_FEATURES, in = p.in_features;
     const uint32_t chunks = (in + PACKED_CHUNK - 1) / PACKED_CHUNK;
-    const uint32_t one[4] = {ONES, ONES, ONES, ONES}, table[4] = {p.table0, p.table1, p.table2, p.table3};
+    const uint32_t one[4] = {ONES, ONES, ONES, ONES};
     const uint4 *codes[2], *scales[2];
 #pragma unroll
     for (uint32_t i = 0; i < 2; i++) {
         const uint32_t feature = block + tile + lane / 4 + 8 * i;
         const uint64_t at = uint64_t(feature) * chunks;
         const bool is = feature < p.out_features;
-        codes[i] = is ? reinterpret_cast<const uint4 *>(w.codes) + at * PLANES * 4 + quad : nullptr;
-        scales[i] = is ? reinterpret_cast<const uint4 *>(w.scales) + (EXPERT ? at : feature) * GROUPS / 4 : nullptr;
+        codes[i] = is ? reinterpret_cast<const uint4 *>(p.codes) + at * PLANES * 4 + quad : nullptr;
+        scales[i] = is ? reinterpret_cast<const uint4 *>(p.scales) + feature * GROUPS / 4 : nullptr;
     }
-    const uint32_t pitch = (EXPERT ? 1 : terms_pitch(p.out_features)) * GROUPS / 4;
-    for (uint32_t row = begin; row < end; row += PACKED_ROWS) {
-        const uint32_t count = min(end - row, PACKED_ROWS);
+    const uint32_t pitch = terms_pitch(p.out_features) * GROUPS / 4;
+    for (uint32_t row = 0; row < rows; row += PACKED_ROWS) {
+        const uint32_t count = min(rows - row, PACKED_ROWS);
         const T *x[PACKED_ROWS / 8];
 #pragma unroll
         for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
             const uint32_t at = t * 8 + lane / 4;
-            x[t] = at < count ? row_of(row + at) : nullptr;
+            x[t] = at < count ? static_cast<const T *>(p.x) + uint64_t(row + at) * p.x_stride : nullptr;
         }
         float sum[PACKED_ROWS / 8][4] = {};
         PackedChunk<PLANES, GROUPS> now, next;
@@ -98,8 +102,8 @@ __device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, 
                 if (FORM == PACKED_TABLE) {
 #pragma unroll
                     for (uint32_t i = 0; i < 2; i++) {
-                        bytes[i][0] = look_up(table, now.words[i][0][step]);
-                        bytes[i][1] = look_up(table, now.words[i][0][step] >> 16);
+                        bytes[i][0] = look_up(p.coding.table, now.words[i][0][step]);
+                        bytes[i][1] = look_up(p.coding.table, now.words[i][0][step] >> 16);
                     }
                 }
 #pragma unroll
@@ -122,7 +126,7 @@ __device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, 
 #pragma unroll
                     for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
                         if (t * 8 < count) {
-                            const uint2 v = four<EXPERT>(x[t], chunk * PACKED_CHUNK + step * 32 + half * 16, quad, in);
+                            const uint2 v = four(x[t], chunk * PACKED_CHUNK + step * 32 + half * 16, quad, in);
                             float c[4] = {}, all[4] = {};
                             if (NIBBLES == 2) {
                                 multiply<T>(c, a[NIBBLES - 1], v.x, v.y);
@@ -160,108 +164,107 @@ __device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, 
                 for (uint32_t s = 0; s < PACKED_SPLITS; s++) {
                     all += sums[s][at][feature];
                 }
-                put(row + at, block + feature, all * w.unit + (w.bias != nullptr ? w.bias[block + feature] : 0.0f));
+                put<T>(p, row + at, block + feature, all * p.unit + (p.bias != nullptr ? p.bias[block + feature] : 0.0f));
             }
         }
     }
 }
 
-// The same, whatever the form.
-template <class T, bool EXPERT, class P, class Row, class Put>
-__device__ __forceinline__ void packed_rows(const P &p, const PackedWeights &w, uint32_t begin, uint32_t end, PackedSums &sums, Row row_of, Put put) {
-#define DISTKV_FORM(form)                                                     \
-    if (p.halves == 0) {                                                      \
-        packed_rows<T, EXPERT, form, 4>(p, w, begin, end, sums, row_of, put); \
-    } else {                                                                  \
-        packed_rows<T, EXPERT, form, 8>(p, w, begin, end, sums, row_of, put); \
-    }
-    if (p.form == PACKED_NIBBLES) {
-        DISTKV_FORM(PACKED_NIBBLES)
-    } else if (p.form == PACKED_BYTES) {
-        DISTKV_FORM(PACKED_BYTES)
-    } else {
-        DISTKV_FORM(PACKED_TABLE)
-    }
-#undef DISTKV_FORM
-}
-
 template <class T> __device__ __forceinline__ void packed_few(const PackedLinear &p) {
     __shared__ PackedSums sums;
     const uint32_t rows = begin_kernel(p.rows);
-    const auto row_of = [&](uint32_t row) { return static_cast<const T *>(p.x) + uint64_t(row) * p.x_stride; };
-    packed_rows<T, false>(p, PackedWeights{p.codes, p.scales, p.bias, p.unit, 0}, 0, rows, sums, row_of, [&](uint32_t row, uint32_t feature, float sum) {
-        const uint64_t to = uint64_t(row) * p.out_stride + feature;
-        if (p.end == PACKED_WORKING) {
-            static_cast<T *>(p.out)[to] = from_float<T>(sum);
-        } else {
-            float *out = static_cast<float *>(p.out) + to;
-            *out = p.end == PACKED_ADDED ? *out + sum : sum;
-        }
-    });
+    const bool halves = p.coding.halves != 0;
+    if (p.coding.form == PACKED_NIBBLES) {
+        halves ? packed_rows<T, PACKED_NIBBLES, 8>(p, rows, sums) : packed_rows<T, PACKED_NIBBLES, 4>(p, rows, sums);
+    } else if (p.coding.form == PACKED_BYTES) {
+        halves ? packed_rows<T, PACKED_BYTES, 8>(p, rows, sums) : packed_rows<T, PACKED_BYTES, 4>(p, rows, sums);
+    } else {
+        halves ? packed_rows<T, PACKED_TABLE, 8>(p, rows, sums) : packed_rows<T, PACKED_TABLE, 4>(p, rows, sums);
+    }
 }
 
-// As `experts_few`.
-template <class T> __device__ __forceinline__ void experts_packed(const ExpertsPacked &p) {
-    __shared__ PackedSums sums;
-    begin_kernel();
-    const uint32_t expert = expert_of_block(p.first, p.experts);
-    if (expert == p.experts) {
-        return;
-    }
-    const uint32_t begin = p.first[expert], end = p.first[expert + 1];
-    if (begin == end) {
-        return;
-    }
-    const auto row_of = [&](uint32_t place) {
-        const uint32_t row = p.source != nullptr ? p.source[place] / p.chosen : place;
-        return static_cast<const T *>(p.x) + uint64_t(row) * p.in_features;
-    };
-    packed_rows<T, true>(p, p.weights[expert], begin, end, sums, row_of, [&](uint32_t place, uint32_t feature, float sum) {
-        static_cast<T *>(p.out)[uint64_t(place) * p.out_stride + feature] = from_float<T>(sum);
-    });
-}
+// The 8 elements of a feature from a multiple of 8 on: a word of each lane has two of them.
+struct Eight {
+    uint32_t words[2][4], both;
 
-// All of a part in T, row by row, for the matrix library.
-template <class T> __device__ __forceinline__ void widen_packed(const WidenPacked &p) {
-    begin_kernel();
-    const uint32_t runs = p.in_features / 4;
-    const uint64_t total = uint64_t(p.out_features) * runs, stride = uint64_t(gridDim.x) * blockDim.x;
-    for (uint64_t i = uint64_t(blockIdx.x) * blockDim.x + threadIdx.x; i < total; i += stride) {
-        const uint32_t feature = uint32_t(i / runs), element = uint32_t(i - uint64_t(feature) * runs) * 4;
-        float x[4];
-        unpack_four(p, feature, element, x);
-        T *to = static_cast<T *>(p.out) + uint64_t(feature) * p.in_features + element;
+    template <class P> __device__ __forceinline__ void read(const P &p, uint32_t feature, uint32_t element) {
+        const uint32_t chunks = (p.in_features + PACKED_CHUNK - 1) / PACKED_CHUNK, chunk = element / PACKED_CHUNK;
+        const uint32_t planes = p.coding.form == PACKED_BYTES ? 2 : 1, halves = p.coding.halves;
+        both = p.scales[((chunk * terms_pitch(p.out_features) + feature) * 4 << halves) + (element % PACKED_CHUNK << halves) / 32];
+        const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PACKED_WORDS) + element / 32 % 4;
 #pragma unroll
-        for (uint32_t j = 0; j < 4; j++) {
-            to[j] = from_float<T>(x[j] * p.unit);
+        for (uint32_t lane = 0; lane < 4; lane++) {
+            words[0][lane] = from[lane * 4], words[1][lane] = planes == 2 ? from[PACKED_WORDS + lane * 4] : 0;
         }
     }
+
+    template <class P> __device__ __forceinline__ void widen(const P &p, uint32_t element, float (&to)[WIDE]) const {
+        // 2^23, whose last bit is 1: converting an integer takes eight times as long as subtracting.
+        constexpr uint32_t LARGE = 0x4b000000;
+        const Terms terms(both);
+        const float scale = terms.scale * p.unit, offset = terms.offset * p.unit;
+        const uint32_t pair = element / 8 % 4;
+        // The codes of four elements, a byte each.
+        const auto nibbles = [&](uint32_t plane, uint32_t lane) {
+            return __byte_perm(words[plane][lane], words[plane][lane + 1], pair < 2 ? 0x6420 : 0x7531) >> pair % 2 * 4 & 0x0f0f0f0f;
+        };
+#pragma unroll
+        for (uint32_t lane = 0; lane < 4; lane += 2) {
+            uint32_t codes = nibbles(0, lane);
+            if (p.coding.form == PACKED_BYTES) {
+                codes |= nibbles(1, lane) << 4;
+            } else if (p.coding.form == PACKED_TABLE) {
+                codes = look_up(p.coding.table, __byte_perm(codes | codes >> 4, 0, 0x4420));
+            }
+#pragma unroll
+            for (uint32_t i = 0; i < 4; i++) {
+                to[2 * lane + i] = scale * (__uint_as_float(__byte_perm(codes, LARGE, 0x7440 + i)) - __uint_as_float(LARGE)) + offset;
+            }
+        }
+    }
+};
+
+// All of a matrix in T, row by row, for the matrix library.
+template <class T> __device__ __forceinline__ void widen_packed(const WidenPacked &p) {
+    constexpr uint32_t OWN = 4; // features whose codes are on their way together
+    begin_kernel();
+    each_run<WIDE>((p.out_features + OWN - 1) / OWN, p.in_features, [&](uint32_t some, uint32_t element) {
+        const auto feature = [&](uint32_t i) { return min(some * OWN + i, p.out_features - 1); };
+        Eight eights[OWN];
+#pragma unroll
+        for (uint32_t i = 0; i < OWN; i++) {
+            eights[i].read(p, feature(i), element);
+        }
+#pragma unroll
+        for (uint32_t i = 0; i < OWN; i++) {
+            float x[WIDE];
+            eights[i].widen(p, element, x);
+            store(static_cast<T *>(p.out) + uint64_t(feature(i)) * p.in_features + element, x);
+        }
+    });
 }
 
 } // namespace distkv
 
 // 32 features a block.
 DISTKV_KERNELS(packed_few, PackedLinear, 32 * distkv::PACKED_FEATURES / 16 * distkv::PACKED_SPLITS, 1)
-// 32 features a block along x; experts along y, as `experts_few` has them.
-DISTKV_KERNELS(experts_packed, ExpertsPacked, 32 * distkv::PACKED_FEATURES / 16 * distkv::PACKED_SPLITS, 1)
 // Any grid.
 DISTKV_KERNELS(widen_packed, WidenPacked, 256)
 
 // As `embed`. Any grid.
 extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedPacked p) {
     using namespace distkv;
-    each_run<4>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
+    each_run<WIDE>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
         if (token & CHOSEN) {
             token = p.chosen[token & ~CHOSEN];
         }
-        float x[4] = {NAN, NAN, NAN, NAN};
+        float x[WIDE] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
         if (token < p.out_features) {
-            unpack_four(p, token, c, x);
+            Eight eight;
+            eight.read(p, token, c);
+            eight.widen(p, c, x);
         }
-#pragma unroll
-        for (uint32_t i = 0; i < 4; i++) {
-            p.out[uint64_t(row) * p.in_features + c + i] = x[i] * p.unit;
-        }
+        store(p.out + uint64_t(row) * p.in_features + c, x);
     });
 }

@@ -5,20 +5,19 @@
 
 namespace distkv {
 
-// Scale and offset of some elements, each twice.
-template <class T> struct Line {
+// Scale and offset of some elements, each twice; they come as two of `Stored`.
+template <class T, class Stored = __half> struct Line {
     static constexpr bool HALF = __is_same(T, __half);
     // A number so large that its last bit is 1: an OR with a nibble adds that.
     static constexpr uint32_t LARGE = HALF ? 0x64006400 : 0x43004300, SIXTEENS = HALF ? 0x4c004c00 : 0x41804180;
     uint32_t scale, offset;
 
     __device__ __forceinline__ explicit Line(uint32_t both) {
-        if constexpr (HALF) {
-            scale = __byte_perm(both, 0, 0x1010), offset = __byte_perm(both, 0, 0x3232);
-        } else {
+        if constexpr (!__is_same(T, Stored)) {
             const Terms terms(both);
-            scale = pack<T>(terms.scale, terms.scale), offset = pack<T>(terms.offset, terms.offset);
+            both = pack<T>(terms.scale, terms.offset);
         }
+        scale = low_twice<T>(both), offset = high_twice<T>(both);
     }
     __device__ __forceinline__ uint32_t of(uint32_t numbers) const { return times_plus<T>(numbers, scale, offset); }
     // What a nibble of each half stands for; codes of two nibbles have the upper ones in the second word.
@@ -35,12 +34,11 @@ template <class T> struct Line {
 struct Table {
     uint32_t low[4], high[4];
 
-    template <class P> __device__ __forceinline__ explicit Table(const P &p)
-        : low{p.table0, p.table1, p.table2, p.table3}, high{p.table4, p.table5, p.table6, p.table7} {}
+    __device__ __forceinline__ explicit Table(const uint32_t (&n)[8]) : low{n[0], n[1], n[2], n[3]}, high{n[4], n[5], n[6], n[7]} {}
 
     // Those of the two lowest nibbles of each half: of the lowest, and of those beside them.
     __device__ __forceinline__ uint2 at(uint32_t codes) const {
-        const uint32_t four = (codes & 0xff) | (codes >> 8 & 0xff00), index = four & 0x7777, upper = (four & 0x8888) >> 1 | 0x3210;
+        const uint32_t four = __byte_perm(codes, 0, 0x4420), index = four & 0x7777, upper = (four & 0x8888) >> 1 | 0x3210;
         const uint32_t lows = __byte_perm(__byte_perm(low[0], low[1], index), __byte_perm(low[2], low[3], index), upper);
         const uint32_t highs = __byte_perm(__byte_perm(high[0], high[1], index), __byte_perm(high[2], high[3], index), upper);
         return {__byte_perm(lows, highs, 0x6240), __byte_perm(lows, highs, 0x7351)};

@@ -131,9 +131,23 @@ fn linear_layers_wait_for_what_they_read() {
 #[test]
 fn experts_of_many_rows_multiply_their_own() {
     let folder = tempfile::tempdir().unwrap();
-    let told =
-        ["barrier.cuh", "copies.cuh", "matrix.cuh", "rows.cuh", "shared.cuh", "wgmma.cuh", "cuda.h", "cuda_runtime.h"];
-    copy(folder.path(), &["experts_many.cuh", "packed.cuh", "quad.cuh", "gating.cuh", "api.h"], &told, "whole.h");
+    let told = [
+        "barrier.cuh",
+        "copies.cuh",
+        "matrix.cuh",
+        "halves.cuh",
+        "rows.cuh",
+        "shared.cuh",
+        "wgmma.cuh",
+        "cuda.h",
+        "cuda_runtime.h",
+    ];
+    copy(
+        folder.path(),
+        &["experts_many.cuh", "strips.cuh", "pairs.cuh", "packed.cuh", "quad.cuh", "gating.cuh", "api.h"],
+        &told,
+        "whole.h",
+    );
     let memory = [
         ("extern __shared__ __align__(1024) uint8_t memory[];", &*format!("uint8_t *const memory = {DYNAMIC}")),
         ("__shared__ many::Work work;", "many::Work &work = gpu::own<many::Work>([] {});"),
@@ -150,8 +164,14 @@ fn experts_of_many_rows_multiply_their_own() {
 #[test]
 fn experts_of_a_row_are_those_it_chooses() {
     let folder = tempfile::tempdir().unwrap();
-    let told = ["barrier.cuh", "copies.cuh", "matrix.cuh", "rows.cuh", "words.cuh", "cuda.h", "cuda_runtime.h"];
-    copy(folder.path(), &["experts_few.cuh", "route.cuh", "gating.cuh", "api.h"], &told, "whole.h");
+    let told =
+        ["barrier.cuh", "copies.cuh", "matrix.cuh", "halves.cuh", "rows.cuh", "words.cuh", "cuda.h", "cuda_runtime.h"];
+    copy(
+        folder.path(),
+        &["experts_few.cuh", "strips.cuh", "pairs.cuh", "packed.cuh", "route.cuh", "gating.cuh", "api.h"],
+        &told,
+        "whole.h",
+    );
     for name in ["experts_few.cu", "experts_both.cu"] {
         let kernel = read(&format!("cuda/{name}"))
             .replace(
@@ -159,13 +179,10 @@ fn experts_of_a_row_are_those_it_chooses() {
                 &format!("uint8_t *const memory = {DYNAMIC}"),
             )
             .replace("__shared__ List list;", "List &list = gpu::own<List>([] {});")
-            .replace(
-                "__shared__ Part downs[EXPERTS_FEW_CHOSEN];",
-                "Part *const downs = gpu::own<Part[EXPERTS_FEW_CHOSEN]>([] {});",
-            );
+            .replace("__shared__ Downs downs;", "Downs &downs = gpu::own<Downs>([] {});");
         fs::write(folder.path().join(name), &kernel[..kernel.find("// Any grid").expect("entry points")]).unwrap();
     }
-    holds("experts", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "20");
+    holds("experts", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "32");
 }
 
 /// A kernel's text up to its entry points, with its memory where a block's is.

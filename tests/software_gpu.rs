@@ -83,25 +83,18 @@ const HOPPER: &[&str] = &["--hopper"];
 #[test]
 fn hoppers_own_kernels_compute_the_same() {
     let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["experts", "goldens", "--models", "gemma4,qwen3-moe"]);
-    for kernel in ["linear_m8_", "attention_prefill_sm90_", "experts_both_", "experts_gate_", "experts_many_bf16"] {
-        assert!(said.contains(kernel), "{kernel} was not used");
-    }
-}
-
-/// Those that no GPU has run yet.
-#[test]
-fn so_do_those_that_are_new() {
-    let untried = [(distkv::device::cuda::UNTRIED, "1"), ("FAKE_CUDA_TRACE", "1")];
-    let said = hold_on(HOPPER, &untried, &["experts", "packed", "goldens", "--models", "gpt-oss"]);
-    for kernel in ["experts_many_packed_", "_codes4_", "_codes8_", "_places4_"] {
+    let experts = ["both", "gate", "many"].map(|kind| ["bf16", "packed"].map(|of| format!("experts_{kind}_{of}")));
+    for kernel in experts.iter().flatten().map(String::as_str).chain(["linear_m8_", "attention_prefill_sm90_"]) {
         assert!(said.contains(kernel), "{kernel} was not used");
     }
 }
 
 #[test]
-fn nobody_gets_those_unasked() {
-    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["packed"]);
-    assert!(said.contains("packed_few_") && !said.contains("_by32_") && !said.contains("_by16_"));
+fn hopper_chains_products_of_quantised_weights() {
+    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["packed", "goldens", "--models", "gpt-oss"]);
+    for kernel in ["_codes4_", "_codes8_", "_places4_"] {
+        assert!(said.contains(kernel), "{kernel} was not used");
+    }
 }
 
 #[test]

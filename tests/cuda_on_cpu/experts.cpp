@@ -5,16 +5,16 @@
 #include "experts_both.cu"
 #include "experts_few.cu"
 
-#include "cases.h"
+#include "quantised.h"
 
 using namespace distkv;
 
 struct Expert {
-    std::vector<Element> gate_up, down;
+    Features gate_up, down;
     std::vector<float> gate_up_bias, down_bias;
 
-    Expert(uint32_t ins, uint32_t inner, bool biased)
-        : gate_up(elements(2 * inner * ins, 1.7f / sqrtf(ins))), down(elements(inner * ins, 1.7f / sqrtf(inner))),
+    Expert(uint32_t ins, uint32_t inner, bool biased, const Coding *codings)
+        : gate_up(2 * inner, ins, codings), down(ins, inner, codings ? codings + 1 : nullptr),
           gate_up_bias(biased ? 2 * inner : 0), down_bias(biased ? ins : 0) {
         for (std::vector<float> *bias : {&gate_up_bias, &down_bias})
             for (float &x : *bias)
@@ -22,10 +22,10 @@ struct Expert {
     }
 };
 
-static std::vector<uint64_t> addresses(const std::vector<Expert> &experts, std::vector<Element> Expert::*weights, std::vector<float> Expert::*bias) {
+static std::vector<uint64_t> addresses(const std::vector<Expert> &experts, Features Expert::*weights, std::vector<float> Expert::*bias) {
     std::vector<uint64_t> all;
     for (const Expert &expert : experts)
-        all.push_back(reinterpret_cast<uint64_t>((expert.*weights).data())),
+        all.push_back((expert.*weights).address()),
             all.push_back((expert.*bias).empty() ? 0 : reinterpret_cast<uint64_t>((expert.*bias).data()));
     return all;
 }
@@ -51,20 +51,22 @@ static std::vector<float> made(const Expert &expert, const Element *x, float sca
     return out;
 }
 
-static uint32_t meeting[2];
+static uint32_t meeting[1];
 
 static bool check(uint32_t seed, double &worst) {
-    const bool together = one_in(2);
+    const bool together = one_in(2), packed = one_in(2);
+    const Coding codings[2] = {any_coding(), any_coding()};
     static uint32_t rows;
     rows = pick(1, (together ? EXPERTS_FEW_CHOOSERS : 50) + 1);
     const uint32_t count = pick(1, one_in(3) ? 129 : 12);
     const uint32_t chosen = pick(1, min(count, together ? min(EXPERTS_FEW_CHOSEN / rows, 32u) : 6u) + 1);
-    const uint32_t ins = 32 * pick(1, 6), inner = 8 * pick(1, ins / 8 + 1), blocks = 2 * pick(1, 4), gating = pick(0, 3);
+    const uint32_t ins = 32 * pick(1, count < 12 && one_in(2) ? 20 : 6), inner = packed ? 32 * pick(1, 6) : 8 * pick(1, 21);
+    const uint32_t blocks = 2 * pick(1, 4), gating = pick(0, 3);
     const bool biased = one_in(2), scaled = one_in(2);
     const std::vector<Expert> experts = [&] {
         std::vector<Expert> all;
         for (uint32_t i = 0; i < count; i++)
-            all.emplace_back(ins, inner, biased);
+            all.emplace_back(ins, inner, biased, packed ? codings : nullptr);
         return all;
     }();
     const std::vector<uint64_t> gates = addresses(experts, &Expert::gate_up, &Expert::gate_up_bias);
@@ -83,14 +85,15 @@ static bool check(uint32_t seed, double &worst) {
     ExpertsFew &gate = both.gate, &down = both.down;
     gate.x = x.data(), gate.squares = scaled ? squares.data() : nullptr, gate.weights = gates.data(), gate.out = activated.data();
     gate.rows = &rows, gate.meeting = meeting, gate.scores = scores.data(), gate.in_features = ins, gate.out_features = 2 * inner;
-    gate.chosen = chosen, gate.experts = count, gate.gating = gating, gate.tile = 2u << pick(0, 4), gate.slots = 1u << pick(0, 3);
+    gate.chosen = chosen, gate.experts = count, gate.gating = gating;
     gate.eps = 1e-5f, gate.logistic = one_in(2), gate.normalised = one_in(2), gate.scale = 1.5f;
     down = gate;
     down.x = activated.data(), down.squares = nullptr, down.weights = downs.data(), down.out = out.data();
     down.in_features = inner, down.out_features = ins;
-    do
-        down.tile = 2u << pick(0, 4);
-    while (down.tile * inner > gate.tile * ins);
+    gate.feature_bytes = experts[0].gate_up.bytes, gate.coding = codings[0];
+    down.feature_bytes = experts[0].down.bytes, down.coding = codings[1];
+    for (ExpertsFew *half : {&gate, &down})
+        half->tile = 2 * pick(1, 9), half->slots = min(pick(1, 13), 160000 / few::item_bytes(*half));
 
     // What each row chooses, the best first, and the weights.
     std::vector<std::vector<uint32_t>> chosen_by;
@@ -116,7 +119,8 @@ static bool check(uint32_t seed, double &worst) {
 
     if (together) {
         gpu::cluster = 2;
-        gpu::launch(seed, blocks, few::THREADS, [] { experts_both<Element>(both); });
+        gpu::launch(seed, blocks, few::THREADS,
+                    packed ? [] { experts_both_packed<Element>(both); } : [] { experts_both<Element>(both); });
     } else {
         std::vector<uint32_t> first, picks, places(rows * chosen);
         std::vector<float> shares(rows * chosen);
@@ -128,8 +132,10 @@ static bool check(uint32_t seed, double &worst) {
         }
         gate.first = down.first = first.data(), gate.places = picks.data(), down.places = places.data(), down.shares = shares.data();
         gpu::cluster = 1;
-        gpu::launch(seed, blocks, few::THREADS, [] { experts_gate<Element>(both.gate); });
-        gpu::launch(seed, (ins + down.tile - 1) / down.tile, few::THREADS, [] { experts_down<Element>(both.down); });
+        gpu::launch(seed, blocks, few::THREADS,
+                    packed ? [] { experts_gate_packed<Element>(both.gate); } : [] { experts_gate<Element>(both.gate); });
+        gpu::launch(seed, (ins + down.tile - 1) / down.tile, few::THREADS,
+                    packed ? [] { experts_down_packed<Element>(both.down); } : [] { experts_down<Element>(both.down); });
     }
 
     double apart = 0, length = 0;

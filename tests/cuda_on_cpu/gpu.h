@@ -426,6 +426,8 @@ static uint32_t atomicAdd(uint32_t *to, uint32_t v) {
     *to += v;
     return before;
 }
+static void atomicAdd(float *to, float v) { *to += v; }
+static void __threadfence() { gpu::yield(); }
 static void __threadfence_system() { gpu::yield(); } // stores are at once seen here
 static uint32_t __shfl_sync(uint32_t, uint32_t x, uint32_t lane) { return gpu::exchange(x, lane); }
 static float __shfl_xor_sync(uint32_t, float x, uint32_t mask) {

@@ -223,7 +223,7 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
         p.rows = &rows, p.in_features = l.ins, p.out_features = l.outs, p.end = l.end;
         p.tile_units = l.tile_units, p.depth = l.depth, p.splits = l.splits, p.eps = 1e-5f;
         p.pace = c.pace, p.scales = l.scales.data(), p.scale_shift = l.scale_shift, p.scale_cols = l.scale_cols, p.unit = 0.25f;
-        uint32_t *const table = &p.table0;
+        uint32_t *const table = p.numbers;
         for (uint32_t i = 0; i < 16; i++) {
             const uint32_t bits = from_float<Element>(TABLE[i]).bits;
             table[i / 4] |= (bits & 255) << i % 4 * 8, table[4 + i / 4] |= (bits >> 8) << i % 4 * 8;

@@ -97,6 +97,8 @@ template <class T> static float unpack(uint32_t word, uint32_t upper) {
 
 // ---- halves.cuh ----
 
+template <class T> uint32_t low_twice(uint32_t word) { return (word & 0xffff) * 0x10001; }
+template <class T> uint32_t high_twice(uint32_t word) { return (word >> 16) * 0x10001; }
 static uint32_t masked_or(uint32_t word, uint32_t mask, uint32_t more) { return word & mask | more; }
 template <class T, class F> uint32_t each_half(F f) { return pack<T>(f(0), f(1)); }
 template <class T> uint32_t minus(uint32_t a, uint32_t b) {

@@ -14,9 +14,18 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
 use crate::kernels::{Host, ROPE, apart, gpu, noise};
+use crate::packed::{TYPES, part};
 
 /// Most rows of a case.
 const MAX_ROWS: usize = 400;
+
+/// Quantised layers of every form, one of whose gates differ from what they are for.
+const MIXES: [[DType; 3]; 4] = [
+    [DType::Q4K, DType::Q4K, DType::Q6K],
+    [DType::Mxfp4, DType::Mxfp4, DType::Nvfp4],
+    [DType::Iq4Xs, DType::Iq4Xs, DType::Q3K],
+    [DType::Q4_0, DType::Q5_0, DType::Iq2S],
+];
 
 /// A layer of experts and what goes through it.
 struct Case {
@@ -27,8 +36,8 @@ struct Case {
     biased: bool,
     gating: Gating,
     routing: Routing,
-    /// The experts' weights are MXFP4.
-    quantised: bool,
+    /// Types of the gates, of what they are for, and of what follows.
+    quantised: Option<[DType; 3]>,
     seed: u64,
 }
 
@@ -54,7 +63,8 @@ impl Case {
                 normalised: random.random(),
                 scale: 1.5,
             },
-            quantised: hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random(),
+            quantised: (hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random())
+                .then_some([DType::Mxfp4; 3]),
             seed,
         }
     }
@@ -78,23 +88,25 @@ impl Case {
         let (output, router) = (matrix(device, hidden, hidden)?, matrix(device, self.experts, hidden)?);
         let mut pairs = Vec::new();
         for _ in 0..self.experts {
-            if !self.quantised {
+            if self.quantised.is_none() {
                 pairs.push((matrix(device, 2 * ffn, hidden)?, matrix(device, hidden, ffn)?));
             }
         }
-        let mut quantised = |device: &mut D, rows: usize, cols: usize, parts: usize| {
-            let bytes: Vec<Vec<u8>> = (0..parts)
-                .map(|_| {
-                    let mut bytes: Vec<u8> = (0..rows * cols / 32 * 17).map(|_| random.random()).collect();
-                    bytes.chunks_exact_mut(17).for_each(|block| block[0] = random.random_range(119..122));
-                    bytes
-                })
-                .collect();
-            let raw = |bytes| RawTensor { dtype: DType::Mxfp4, rows, cols, bytes, stored: None, scales: None };
-            made(device.load_expert(&bytes.iter().map(|bytes| raw(bytes)).collect::<Vec<_>>()))
+        let mut quantised = |device: &mut D, rows: usize, cols: usize, types: &[DType]| {
+            let types = types.iter().flat_map(|dtype| TYPES.into_iter().find(|(known, _)| known == dtype));
+            let parts: Vec<_> = types.map(|of| (of.0, part(&mut random, of, rows, cols))).collect();
+            let raw = parts.iter().map(|(dtype, bytes)| RawTensor {
+                dtype: *dtype,
+                rows,
+                cols,
+                bytes,
+                stored: None,
+                scales: None,
+            });
+            made(device.load_expert(&raw.collect::<Vec<_>>()))
         };
-        for _ in pairs.len()..self.experts {
-            pairs.push((quantised(device, ffn, hidden, 2)?, quantised(device, hidden, ffn, 1)?));
+        for types in self.quantised.iter().cycle().take(self.experts) {
+            pairs.push((quantised(device, ffn, hidden, &types[..2])?, quantised(device, hidden, ffn, &types[2..])?));
         }
         let mut some = |device: &mut D, len: usize| {
             let values = noise(&mut random, len, 0.5);
@@ -147,27 +159,32 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
     let host = KvPool::new(kv, 1).map_err(|e| e.to_string())?;
     let mut worst = 0f64;
-    for seed in 0..18 {
-        let mut case = Case::random(&mut random, seed);
-        if seed >= 16 {
-            // Rare among the others.
-            case = Case { quantised: true, rows: MAX_ROWS, hidden: 320, ffn: 160, ..case };
-        }
+    let mut cases: Vec<_> = (0..16).map(|seed| (Case::random(&mut random, seed), Element::Bf16)).collect();
+    // Each by the kernels for very few rows, for few, and for many.
+    for (i, (types, rows)) in MIXES.into_iter().flat_map(|types| [2, 33, 130].map(|rows| (types, rows))).enumerate() {
+        let any = Case::random(&mut random, i as u64);
+        let routing = Routing { chosen: 2, ..any.routing };
+        let case = Case { quantised: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
+        cases.push((case, [Element::Bf16, Element::F16][i % 2]));
+    }
+    let count = cases.len();
+    for (case, element) in cases {
         let options = CpuOptions { pin: false, math: Math::Exact, max_rows: MAX_ROWS, ..CpuOptions::default() };
         let mut cpu = made(CpuDevice::new(options))?;
         let want = case.run(&mut cpu, &host)?;
         // One of its own: what a device does depends on all weights that it has.
-        let mut device = gpu(settings, Element::Bf16)?;
-        let there = made(device.pool(kv, 1))?;
+        let mut device = gpu(settings, element)?;
+        let dtype = if element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
+        let there = made(device.pool(KvShape { dtype, ..kv }, 1))?;
         let error = apart(&case.run(&mut device, &there)?, &want);
         let close = error < 1.5e-2;
         if !close {
             let Case { rows, hidden, ffn, experts, biased, gating, routing, quantised, .. } = case;
             return Err(format!(
-                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, quantised {quantised}, {gating:?}, {routing:?}"
+                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, quantised {quantised:?}, {element:?}, {gating:?}, {routing:?}"
             ));
         }
         worst = worst.max(error);
     }
-    Ok(format!("18 random layers, within {worst:.1e} of the CPU's"))
+    Ok(format!("{count} random layers, within {worst:.1e} of the CPU's"))
 }

@@ -13,7 +13,7 @@ use crate::Settings;
 use crate::products::Bench;
 
 /// The types, each with where the f16 of a block lie.
-const TYPES: [(DType, &[usize]); 24] = [
+pub const TYPES: [(DType, &[usize]); 24] = [
     (DType::Q8_0, &[0]),
     (DType::Q4_0, &[0]),
     (DType::Q4_1, &[0, 2]),
@@ -40,7 +40,8 @@ const TYPES: [(DType, &[usize]); 24] = [
     (DType::Iq3S, &[0]),
 ];
 
-fn part(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize]), rows: usize, cols: usize) -> Vec<u8> {
+/// Random blocks.
+pub fn part(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize]), rows: usize, cols: usize) -> Vec<u8> {
     let mut bytes: Vec<u8> =
         (0..rows * cols / dtype.block_len() * dtype.block_bytes()).map(|_| random.random()).collect();
     // Scales of larger blocks are multiplied with others.
@@ -71,7 +72,7 @@ pub fn packed(settings: &Settings) -> Result<String, String> {
     let (mut count, mut worst) = (0, (0f64, 0f64));
     for element in [Element::Bf16, Element::F16] {
         // The chain's kernels round scales and offsets to the working precision, too.
-        let few = if element == Element::Bf16 && distkv::device::cuda::untried() { (32, 8e-3) } else { (16, 1e-3) };
+        let few = if element == Element::Bf16 { (32, 8e-3) } else { (16, 1e-3) };
         let mut bench = Bench::new(settings, element, Math::Exact, few)?;
         for (i, rows) in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate() {
             // One type of each, and others beside it, as in files of Q4_K_M.

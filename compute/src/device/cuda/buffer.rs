@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::driver::Context;
 use super::element::Element;
 use super::memory::GpuMemory;
-use super::packed::Part;
+use super::packed::Codes;
 use crate::device::Result;
+use crate::device::cpu::affine::Form;
 
 /// Rows for which a buffer holds sums of squares: those of the kernels for few
 /// rows.
@@ -107,48 +108,59 @@ pub(super) struct Fp8Scales {
     pub cols: u32,
 }
 
+/// How the weights of a matrix lie.
+pub(super) enum Layout {
+    /// In the working precision.
+    Plain,
+    /// See `cuda/fp8.cuh`.
+    Fp8(Fp8Scales),
+    /// Quantised: see `cuda/packed.cuh`.
+    Packed(Codes),
+    /// Quantised, of an expert: see `cuda/strips.cuh`.
+    Strips(Form),
+}
+
 /// A linear layer's weights `[outs, ins]`: of the working precision, FP8, or quantised.
 pub struct Matrix {
-    memory: Option<Arc<GpuMemory>>,
+    memory: Arc<GpuMemory>,
     outs: usize,
     ins: usize,
-    fp8: Option<Fp8Scales>,
-    packed: Option<Vec<Part>>,
+    layout: Layout,
 }
 
 impl Matrix {
-    pub(super) fn new(memory: Arc<GpuMemory>, outs: usize, ins: usize) -> Self {
-        Self { memory: Some(memory), outs, ins, fp8: None, packed: None }
+    pub(super) fn new(memory: Arc<GpuMemory>, outs: usize, ins: usize, layout: Layout) -> Self {
+        Self { memory, outs, ins, layout }
     }
 
     /// Whether the GPU reads the weights from the host's memory.
     pub(super) fn is_on_host(&self) -> bool {
-        self.memory.as_ref().is_some_and(|memory| memory.is_on_host())
+        self.memory.is_on_host()
     }
 
-    /// Of FP8 codes, as `cuda/fp8.cuh` has them.
-    pub(super) fn new_fp8(memory: Arc<GpuMemory>, outs: usize, ins: usize, scales: Fp8Scales) -> Self {
-        Self { memory: Some(memory), outs, ins, fp8: Some(scales), packed: None }
+    /// What its codes stand for, where the weights are quantised and not an expert's.
+    pub(super) fn packed(&self) -> Option<&Codes> {
+        if let Layout::Packed(codes) = &self.layout { Some(codes) } else { None }
     }
 
-    /// Of quantised parts.
-    pub(super) fn new_packed(parts: Vec<Part>, outs: usize, ins: usize) -> Self {
-        Self { memory: None, outs, ins, fp8: None, packed: Some(parts) }
-    }
-
-    /// The parts, where the weights are quantised.
-    pub(super) fn packed(&self) -> Option<&[Part]> {
-        self.packed.as_deref()
+    /// The form, where the weights are an expert's and quantised.
+    pub(super) fn strips(&self) -> Option<Form> {
+        if let Layout::Strips(form) = self.layout { Some(form) } else { None }
     }
 
     /// The scales, where the weights are FP8.
     pub(super) fn fp8(&self) -> Option<&Fp8Scales> {
-        self.fp8.as_ref()
+        if let Layout::Fp8(scales) = &self.layout { Some(scales) } else { None }
     }
 
-    /// Where it begins; 0 where it is quantised.
+    /// Bytes from one feature of an expert to the next.
+    pub(super) fn feature_bytes(&self) -> usize {
+        self.memory.len() / self.outs.max(1)
+    }
+
+    /// Where it begins.
     pub fn address(&self) -> u64 {
-        self.memory.as_ref().map_or(0, |memory| memory.address())
+        self.memory.address()
     }
 
     /// Output features.

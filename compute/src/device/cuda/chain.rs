@@ -7,15 +7,13 @@
 
 use std::sync::Arc;
 
-use half::{bf16, f16};
-
 use super::api;
 use super::buffer::{Buffer, FEW_ROWS, Matrix, Vector};
 use super::driver::{Context, Stream};
 use super::element::Element;
 use super::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
 use super::memory::GpuMemory;
-use super::packed::Part;
+use super::packed::coding;
 use crate::device::{DeviceError, Norm, Result};
 
 /// Rows that the kernel exists for. One for 64 rows was no faster than the matrix library: 4.85 ms for a step of
@@ -68,8 +66,6 @@ pub enum End {
 /// Kernels, by how weights lie.
 const KINDS: [&str; 8] =
     ["", "_fp8", "_codes4_by32", "_codes4_by16", "_codes8_by32", "_codes8_by16", "_places4_by32", "_places4_by16"];
-/// So many of them have run on a GPU: see [`UNTRIED`](super::UNTRIED).
-const TRIED: usize = 2;
 
 /// How weights lie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,11 +84,11 @@ impl Lie {
     /// `None`: not as a kernel here takes them.
     fn of(weight: &Matrix) -> Option<Self> {
         let ins = weight.ins();
-        let Some(parts) = weight.packed() else {
+        let Some(codes) = weight.packed() else {
             let (kind, span) = if weight.fp8().is_some() { (1, 128) } else { (0, 64) };
             return ins.is_multiple_of(span).then_some(Self { kind, span, groups: 0, row: ins / span * 128 });
         };
-        let form = parts.first().map(Part::form).filter(|_| ins.is_multiple_of(64))?;
+        let form = ins.is_multiple_of(64).then_some(codes.form)?;
         let (bits, by) = (form.bits as usize, form.shared);
         let codes = if form.table.is_some() { 2 } else { usize::from(bits == 8) };
         let kind = 2 + 2 * codes + usize::from(by == 16);
@@ -169,7 +165,7 @@ impl Relay {
 pub struct Chain {
     context: Arc<Context>,
     element: Element,
-    /// By bucket; for the [`KINDS`] in use.
+    /// By bucket; for each of the [`KINDS`].
     kernels: Vec<[Kernel; BUCKETS.len()]>,
     /// Clusters that are resident at once, likewise: the kernel's blocks wait for
     /// each other.
@@ -199,8 +195,7 @@ impl Chain {
             let kernel = |rows| kernels.typed(&format!("linear_m{rows}{weights}"), SHARED);
             Ok::<_, DeviceError>([kernel(a)?, kernel(b)?, kernel(c)?])
         };
-        let kinds = if super::untried() { &KINDS[..] } else { &KINDS[..TRIED] };
-        let kernels = kinds.iter().copied().map(of).collect::<Result<Vec<_>>>()?;
+        let kernels = KINDS.into_iter().map(of).collect::<Result<Vec<_>>>()?;
         let mut clusters = [[0; BUCKETS.len()]; KINDS.len()];
         for (clusters, kernel) in clusters.as_flattened_mut().iter_mut().zip(kernels.as_flattened()) {
             *clusters = kernel.clusters(THREADS, CLUSTER)?;
@@ -227,16 +222,11 @@ impl Chain {
         BUCKETS.into_iter().find(|&bucket| rows <= bucket).unwrap_or(rows)
     }
 
-    /// Whether it has kernels for quantised weights.
-    pub fn unpacks(&self) -> bool {
-        self.kernels.len() > TRIED
-    }
-
     /// Whether a product can be queued.
     pub fn takes(&self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> bool {
         let outs = if end == End::Swiglu { 32 } else { 4 };
         rows <= FEW_ROWS
-            && Lie::of(weight).is_some_and(|lie| lie.kind < self.kernels.len())
+            && Lie::of(weight).is_some()
             && weight.outs().is_multiple_of(outs)
             && x.rows() >= Self::room(rows)
     }
@@ -278,8 +268,6 @@ impl Chain {
         let (weights, terms) = maps(self.element, weight, end, &cut)?;
         let total = (outs as usize * lie.row) as f64 / f64::from(BRICK) * f64::from(lie.brick());
         let pace = if self.pace > 0.0 { total / self.pace / f64::from(cut.share) * 1024e12 } else { 0.0 };
-        let part = weight.packed().and_then(|parts| parts.first());
-        let table = part.and_then(|part| part.form().table).map_or([0; 8], |table| numbers(self.element, table));
         let product = api::Linear {
             x_squares: if x.unscaled.is_some() { x.squares() } else { 0 },
             bias: bias.map_or(0, Vector::address),
@@ -299,15 +287,8 @@ impl Chain {
             scales: weight.fp8().map_or(0, |scales| scales.memory.address()),
             scale_shift: weight.fp8().map_or(0, |scales| scales.shift),
             scale_cols: weight.fp8().map_or(0, |scales| scales.cols),
-            unit: part.map_or(1.0, Part::unit),
-            table0: table[0],
-            table1: table[1],
-            table2: table[2],
-            table3: table[3],
-            table4: table[4],
-            table5: table[5],
-            table6: table[6],
-            table7: table[7],
+            unit: weight.packed().map_or(1.0, |codes| codes.unit),
+            numbers: weight.packed().map_or([0; 8], |codes| coding(self.element, codes.form).numbers),
             reserved: 0,
         };
         self.queue.push(Queued { weights, terms, x: x.address(), pitch: x.cols() as u64, product, cut });
@@ -382,15 +363,6 @@ impl Chain {
     }
 }
 
-/// The 16 numbers of a table in the working precision, exact: their lower bytes, then their upper ones.
-fn numbers(element: Element, table: [u8; 16]) -> [u32; 8] {
-    let bytes = table.map(|byte| match element {
-        Element::Bf16 => bf16::from_f32(byte.into()).to_le_bytes(),
-        Element::F16 => f16::from_f32(byte.into()).to_le_bytes(),
-    });
-    std::array::from_fn(|i| u32::from_le_bytes(std::array::from_fn(|j| bytes[i % 4 * 4 + j][i / 4])))
-}
-
 /// Where the copy engine finds a stage of weights, and of their scales and offsets, or what nobody reads.
 fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(TensorMap, TensorMap)> {
     let Cut { tile_units, depth, lie, .. } = *cut;
@@ -402,10 +374,9 @@ fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(Tenso
         }
         _ => (&[64, outs, places], &[wide, 128], &[64, 32 * tile_units, depth]),
     };
-    let part = weight.packed().and_then(|parts| parts.first());
-    let (address, swizzle, promotion) = (part.map_or(weight.address(), Part::codes), Swizzle::Bytes128, 128);
+    let (address, swizzle, promotion) = (weight.address(), Swizzle::Bytes128, 128);
     let weights = TensorMap::new(element, &Tensor { address, dims, strides, piece, swizzle, promotion })?;
-    let Some(part) = part else { return Ok((weights, weights)) };
+    let Some(codes) = weight.packed() else { return Ok((weights, weights)) };
     // Of 16 features, and 128 elements, together.
     let (run, units) = (16 * lie.groups * 4, outs.div_ceil(16));
     let (bytes, chunks) = (run as u64, weight.ins().div_ceil(128) as u64);
@@ -418,7 +389,7 @@ fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(Tenso
         ),
         _ => (&[bytes / 2, units, chunks], &[bytes, bytes * units], &[elements, 2 * tile_units, deep]),
     };
-    let (address, swizzle) = (part.scales(), Swizzle::None);
+    let (address, swizzle) = (codes.scales.address(), Swizzle::None);
     Ok((weights, TensorMap::new(element, &Tensor { address, dims, strides, piece, swizzle, promotion })?))
 }
 

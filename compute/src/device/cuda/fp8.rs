@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::api;
 use super::blas::{Factors, Product, Scales};
-use super::buffer::{Buffer, Fp8Scales, Matrix, Vector};
+use super::buffer::{Buffer, Fp8Scales, Layout, Matrix, Vector};
 use super::chain::End;
 use super::driver::{Context, Stream};
 use super::element::Element;
@@ -166,7 +166,7 @@ impl Fp8 {
             at += part.rows * part.cols;
         }
         let scales = self.load_scales(stream, parts, ins, outs)?;
-        Ok(Matrix::new_fp8(memory, outs, ins, scales))
+        Ok(Matrix::new(memory, outs, ins, Layout::Fp8(scales)))
     }
 
     /// The parts' scales, one after another: one for each feature, or for each [`BLOCK`] of `in` and as

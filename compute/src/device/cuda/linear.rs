@@ -216,8 +216,7 @@ impl Linears {
         // neither other weights' kernels nor what the chain does not take could divide it.
         let scaled_later = self.element == Element::Bf16
             && (!self.fp8.used() || (self.chain.is_some() && self.fp8.is_chained() && self.fp8.has_held(Way::Chain)))
-            && (self.packed.is_unused()
-                || (self.chain.as_ref().is_some_and(Chain::unpacks) && self.packed.is_chained()))
+            && self.packed.is_chained()
             && weight.outs().is_multiple_of(64);
         let next = next.filter(|_| scaled_later);
         if let Some(chain) = self.chain(rows, weight, x, End::Add) {

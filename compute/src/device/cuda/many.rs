@@ -9,12 +9,10 @@ use super::api;
 use super::buffer::{Buffer, Matrix};
 use super::driver::{Context, Stream};
 use super::element::Element;
-use super::experts::{Picks, Weights};
-use super::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
+use super::experts::{Either, Picks, Weights};
+use super::kernels::{Grid, Kernels, Swizzle, Tensor, TensorMap};
 use super::memory::GpuMemory;
-use super::packed::told;
 use crate::device::Result;
-use crate::device::cpu::affine::Form;
 use crate::device::experts::Gating;
 
 /// Places of a tile, and features of its halves.
@@ -22,16 +20,12 @@ const TILE: usize = 128;
 /// Threads of a block, and bytes of its memory.
 const THREADS: u32 = 384;
 const SHARED: u32 = 197_632;
-/// Up to so many rows another kernel reads quantised weights as fast.
-const PACKED_FEW: usize = 64;
 
 /// The kernels.
 pub struct Many {
     element: Element,
     blocks: usize,
-    plain: Kernel,
-    /// See [`UNTRIED`](super::UNTRIED).
-    packed: Option<Kernel>,
+    kernel: Either,
     /// Which tile is next, for the blocks; zeros between launches.
     drawn: GpuMemory,
 }
@@ -47,8 +41,7 @@ impl Many {
         Ok(Some(Self {
             element,
             blocks: context.properties().multiprocessors as usize,
-            plain: kernels.typed("experts_many", SHARED)?,
-            packed: super::untried().then(|| kernels.typed("experts_many_packed", SHARED)).transpose()?,
+            kernel: Either::new(kernels, "experts_many", SHARED)?,
             drawn,
         }))
     }
@@ -83,19 +76,14 @@ impl Many {
         out: &Buffer,
     ) -> Result<bool> {
         let outs = if gating.is_some() { 2 * out.cols() } else { out.cols() };
-        if !out.cols().is_multiple_of(8) {
+        if !out.cols().is_multiple_of(8) || (weights.form.is_none() && weights.maps.is_none()) {
             return Ok(false);
         }
-        let (addresses, maps) = match weights {
-            Weights::Plain(_, None) => return Ok(false),
-            Weights::Plain(weights, Some(maps)) => (weights.address(), maps.address()),
-            Weights::Packed(_) => (0, 0),
-        };
         let arguments = api::ExpertsMany {
             x: x.address(),
             source,
-            maps,
-            weights: addresses,
+            maps: weights.maps.as_ref().map_or(0, GpuMemory::address),
+            weights: weights.addresses.address(),
             out: out.address(),
             first: picks.first,
             drawn: self.drawn.address(),
@@ -105,51 +93,14 @@ impl Many {
             experts: picks.experts as u32,
             gated: gating.is_some().into(),
             gating: gating.map_or(0, Gating::number),
+            feature_bytes: weights.feature_bytes as u32,
+            reserved: 0,
+            coding: weights.coding,
         };
         let tiles = (picks.rows * picks.chosen / TILE + picks.experts) * outs.div_ceil(2 * TILE);
         let grid = Grid::new(tiles.min(self.blocks), THREADS);
-        let parts = match weights {
-            // SAFETY: the matrices have these widths, as checked when room was made, and an expert has at most all rows.
-            Weights::Plain(..) => return unsafe { self.plain.overlap(stream, grid, &arguments) }.map(|()| true),
-            Weights::Packed(parts) => parts,
-        };
-        let halves = halves(parts, gating.is_some(), outs).filter(|_| picks.rows > PACKED_FEW);
-        let (Some(halves), Some(packed)) = (halves, &self.packed) else { return Ok(false) };
-        let arguments = PackedArguments { many: arguments, halves };
-        // SAFETY: as above; the parts are packed for these features.
-        unsafe { packed.overlap_raw(stream, grid, (&raw const arguments).cast())? };
+        // SAFETY: the matrices have these widths, as checked when room was made, and an expert has at most all rows.
+        unsafe { self.kernel.of(weights).overlap(stream, grid, &arguments)? };
         Ok(true)
-    }
-}
-
-/// What the kernel for many rows is told of quantised weights: see `cuda/experts_many_packed.cu`.
-#[repr(C)]
-struct PackedArguments {
-    many: api::ExpertsMany,
-    halves: [api::PackedHalf; 2],
-}
-
-/// Where the halves of its tiles lie in the parts of `outs` features, if they are of one form.
-fn halves(parts: &[(GpuMemory, (usize, usize), Form)], gated: bool, outs: usize) -> Option<[api::PackedHalf; 2]> {
-    let half = |(weights, _, form): &(GpuMemory, (usize, usize), Form), first: usize| {
-        let (form, halves, table) = told(*form);
-        api::PackedHalf {
-            weights: weights.address(),
-            first: first as u32,
-            form,
-            halves,
-            table0: table[0],
-            table1: table[1],
-            table2: table[2],
-            table3: table[3],
-            reserved: 0,
-        }
-    };
-    match parts {
-        [all] => Some([half(all, 0), half(all, if gated { outs / 2 } else { TILE })]),
-        [gates, others] if gated && gates.1 == (0, outs / 2) && gates.2 == others.2 => {
-            Some([half(gates, 0), half(others, 0)])
-        }
-        _ => None,
     }
 }

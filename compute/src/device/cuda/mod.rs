@@ -22,6 +22,7 @@ mod copies;
 pub mod driver;
 mod element;
 mod experts;
+mod few;
 mod fp8;
 mod holder;
 pub mod images;
@@ -97,15 +98,6 @@ const DECODE_TILE: usize = 16;
 const FIRST_PAGES: usize = 1 << 16;
 /// Where in a step's metadata the number of logit rows is.
 const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
-
-/// Where this is set in the environment, kernels are used too that no GPU has run in this form, only one in software:
-/// for tests and measurements, until one has.
-pub const UNTRIED: &str = "DISTKV_UNTRIED_KERNELS";
-
-/// Whether it is.
-pub fn untried() -> bool {
-    std::env::var_os(UNTRIED).is_some_and(|value| !value.is_empty())
-}
 
 /// How to make a CUDA device.
 #[derive(Clone, Copy, Debug)]

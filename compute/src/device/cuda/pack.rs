@@ -1,7 +1,8 @@
-//! Quantised tensors become what `cuda/packed.cuh` reads, on the host's cores.
+//! Quantised tensors become what `cuda/packed.cuh` and `cuda/strips.cuh` read, on the host's cores.
 
 use half::f16;
 
+use super::element::Element;
 use crate::device::cpu::affine::{self, Form, RUN, Terms};
 use crate::device::tensor::{DType, RawTensor};
 
@@ -48,20 +49,28 @@ impl Lie {
     }
 }
 
-/// Packs an expert's tensor; `None` where one of its scales is no number.
-pub fn pack(part: &RawTensor<'_>) -> Option<Host> {
-    let Some(form) = affine::form(part.dtype) else { unreachable!("whoever packs it has looked") };
-    let lie = Lie::new(form, true, part.cols);
-    let (mut codes, mut terms) = (vec![0; part.rows * lie.words()], vec![Terms::default(); part.rows * lie.groups()]);
-    pack_rows(part, &lie, &mut codes, &mut terms);
-    let unit = unit(&terms, form)?;
-    Some(Host { codes, scales: terms.iter().map(|terms| both(terms, unit)).collect(), unit, form })
+/// Packs the parts of an expert's matrix as one; `None` where a scale is no number, in the working precision.
+pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, Form)> {
+    let (lie, codes, terms) = pack_parts(parts, true)?;
+    let (mut words, mut are_numbers) = (Vec::with_capacity(codes.len() + terms.len()), true);
+    let infinite = element.narrow(f32::INFINITY);
+    let mut narrow = |x: f32| {
+        let bits = element.narrow(x);
+        are_numbers &= bits & infinite != infinite;
+        u32::from(bits)
+    };
+    let chunks = codes.chunks_exact(CHUNK * lie.form.bits as usize / 32);
+    for (codes, terms) in chunks.zip(terms.chunks_exact(CHUNK / lie.form.shared)) {
+        words.extend_from_slice(codes);
+        words.extend(terms.iter().map(|terms| narrow(terms.scale) | narrow(terms.offset) << 16));
+    }
+    are_numbers.then_some((words, lie.form))
 }
 
-/// Packs the parts of a matrix as one; `None` likewise.
-pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
+/// Codes and terms of all features, one behind the other, in a form that all parts fit into.
+fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Lie, Vec<u32>, Vec<Terms>)> {
     let form = parts.iter().map(|part| affine::form(part.dtype)).reduce(|a, b| Some(common(a?, b?)))??;
-    let lie = Lie::new(form, false, parts[0].cols);
+    let lie = Lie::new(form, expert, parts[0].cols);
     let outs = parts.iter().map(|part| part.rows).sum::<usize>();
     // The copy engine brings two chunks of nibbles at once, also where a row's last has no other behind it.
     let mut codes = vec![0; outs * lie.words() + CHUNK / 8];
@@ -73,6 +82,13 @@ pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
         pack_rows(part, &lie, codes, &mut terms[first * lie.groups()..end * lie.groups()]);
         first = end;
     }
+    Some((lie, codes, terms))
+}
+
+/// Packs the parts of any other matrix as one; `None` where a scale is no number.
+pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
+    let (lie, codes, terms) = pack_parts(parts, false)?;
+    let (form, outs) = (lie.form, parts.iter().map(|part| part.rows).sum::<usize>());
     let unit = unit(&terms, form)?;
     let groups = CHUNK / form.shared;
     let mut scales = vec![0; lie.chunks * outs.next_multiple_of(FEATURES) * groups];
@@ -131,8 +147,6 @@ fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [
     let (len, shared, planes) = (dtype.block_len(), lie.form.shared, lie.form.bits as usize / 4);
     let table = affine::form(dtype).and_then(|own| own.table).filter(|_| lie.form.table.is_none());
     let (mut codes, mut terms) = ([0u8; 256], [Terms::default(); 256 / RUN]);
-    // Elements of a lane's four, from the first on, and from one lane to the next.
-    let (four, next) = if lie.expert { ([0, 1, 2, 3], 4) } else { ([0, 1, 8, 9], 2) };
     for (block, bytes) in bytes.chunks_exact(dtype.block_bytes()).enumerate() {
         affine::read(dtype, bytes, &mut codes[..len], &mut terms[..len / RUN]);
         if let Some(table) = table {
@@ -146,12 +160,17 @@ fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [
             let (chunk, step) = (run / 4, run % 4);
             for plane in 0..planes {
                 let words = &mut words[(chunk * planes + plane) * (CHUNK / 8)..][..CHUNK / 8];
-                for lane in 0..4 {
-                    let of = |first: usize| {
-                        let code = |i: usize| u32::from(codes[first + four[i]] >> (4 * plane) & 15);
-                        code(0) | code(2) << 4 | code(1) << 16 | code(3) << 20
-                    };
-                    words[lane * 4 + step] = of(lane * next) | of(16 + lane * next) << 8;
+                // Four pairs of elements, so far apart.
+                let word = |first: usize, apart: usize| {
+                    let code = |i: usize| u32::from(codes[first + i] >> (4 * plane) & 15);
+                    (0..4)
+                        .fold(0, |word, pair| word | (code(pair * apart) | code(pair * apart + 1) << 16) << (4 * pair))
+                };
+                for i in 0..4 {
+                    match lie.expert {
+                        true => words[step * 4 + i] = word(8 * i, 2),
+                        false => words[i * 4 + step] = word(2 * i, 8),
+                    }
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::buffer::Layout;
 use super::buffer::{Matrix, Vector};
 use super::load::{self, Loader};
 use super::memory::{GpuMemory, Place};
@@ -26,18 +27,19 @@ impl CudaDevice {
 
     /// See [`Device::load_expert`].
     pub(super) fn expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        width(parts)?;
+        if Packed::takes_in(parts) {
+            self.context.bind()?;
+            return self.linears.packed().load_expert(self.experts_at, &self.stream, parts);
+        }
         self.place(self.experts_at, parts)
     }
 
     fn place(&mut self, place: Place, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let (element, cols) = (self.options.element, width(parts)?);
-        if Packed::takes_in(parts) {
-            self.context.bind()?;
-            return self.linears.packed().load_at(place, &self.stream, parts);
-        }
         let (memory, elements) = self.load_parts(parts, element.suffix(), element.size(), place)?;
         let outs = elements / cols.max(1);
-        Ok(Matrix::new(memory, outs, cols))
+        Ok(Matrix::new(memory, outs, cols, Layout::Plain))
     }
 
     /// See [`Device::load_vector`].
