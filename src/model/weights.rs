@@ -1,6 +1,8 @@
 //! Where weights come from: a source names its tensors its own way and answers
 //! for the [`Param`]s the transformer asks for.
 
+use rayon::prelude::*;
+
 use crate::device::tensor::{DType, RawTensor};
 
 /// A parameter of the transformer.
@@ -125,21 +127,10 @@ pub trait WeightSource: Send + Sync {
     fn total_bytes(&self) -> u64;
 }
 
-/// Bytes that a processor fills at least: fewer take less time than it does to begin.
-const EACH: usize = 128 << 10;
-
 /// Fills `rows` rows of `row_bytes` bytes on all processors: `fill` is called with the
 /// index of a row.
 pub(crate) fn by_rows(rows: usize, row_bytes: usize, fill: &(dyn Fn(usize, &mut [u8]) + Sync)) -> Vec<u8> {
     let mut bytes = vec![0; rows * row_bytes];
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let share = rows.div_ceil(threads).max(EACH.div_ceil(row_bytes.max(1)));
-    std::thread::scope(|scope| {
-        for (i, part) in bytes.chunks_mut(share * row_bytes).enumerate() {
-            scope.spawn(move || {
-                part.chunks_exact_mut(row_bytes).enumerate().for_each(|(j, row)| fill(i * share + j, row));
-            });
-        }
-    });
+    bytes.par_chunks_exact_mut(row_bytes.max(1)).enumerate().for_each(|(i, row)| fill(i, row));
     bytes
 }

@@ -1,6 +1,7 @@
 //! Quantised tensors become what `cuda/packed.cuh` and `cuda/strips.cuh` read, on the host's cores.
 
 use half::f16;
+use rayon::prelude::*;
 
 use super::element::Element;
 use crate::device::cpu::affine::{self, Form, RUN, Terms};
@@ -20,9 +21,6 @@ pub struct Host {
     pub unit: f32,
     pub form: Form,
 }
-
-/// Elements that a thread packs at least: fewer take less time than it does to begin.
-const EACH: usize = 1 << 18;
 
 /// How weights are packed.
 #[derive(Clone, Copy)]
@@ -92,12 +90,12 @@ pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
     let unit = unit(&terms, form)?;
     let groups = CHUNK / form.shared;
     let mut scales = vec![0; lie.chunks * outs.next_multiple_of(FEATURES) * groups];
-    for (chunk, scales) in scales.chunks_exact_mut(outs.next_multiple_of(FEATURES) * groups).enumerate() {
+    scales.par_chunks_exact_mut(outs.next_multiple_of(FEATURES) * groups).enumerate().for_each(|(chunk, scales)| {
         for (scales, terms) in scales.chunks_exact_mut(groups).zip(terms.chunks_exact(lie.groups())) {
             let terms = &terms[chunk * groups..][..groups];
             scales.iter_mut().zip(terms).for_each(|(to, terms)| *to = both(terms, unit));
         }
-    }
+    });
     Some(Host { codes, scales, unit, form })
 }
 
@@ -129,18 +127,9 @@ fn both(terms: &Terms, unit: f32) -> u32 {
 /// Packs a tensor's rows on all cores.
 fn pack_rows(part: &RawTensor<'_>, lie: &Lie, codes: &mut [u32], terms: &mut [Terms]) {
     let row_bytes = part.dtype.bytes(part.cols).unwrap_or(0);
-    let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
-    let rows = part.rows.div_ceil(threads).max(EACH.div_ceil(part.cols.max(1)));
-    std::thread::scope(|scope| {
-        let (codes, terms) = (codes.chunks_mut(rows * lie.words()), terms.chunks_mut(rows * lie.groups()));
-        for ((codes, terms), bytes) in codes.zip(terms).zip(part.bytes.chunks((rows * row_bytes).max(1))) {
-            scope.spawn(move || {
-                let row = codes.chunks_mut(lie.words()).zip(terms.chunks_mut(lie.groups()));
-                row.zip(bytes.chunks(row_bytes))
-                    .for_each(|((codes, terms), bytes)| pack_row(part.dtype, bytes, lie, codes, terms));
-            });
-        }
-    });
+    (codes.par_chunks_mut(lie.words()), terms.par_chunks_mut(lie.groups()), part.bytes.par_chunks(row_bytes.max(1)))
+        .into_par_iter()
+        .for_each(|(codes, terms, bytes)| pack_row(part.dtype, bytes, lie, codes, terms));
 }
 
 fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [Terms]) {
