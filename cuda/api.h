@@ -354,6 +354,8 @@ struct Glu {
     const uint32_t *rows; // rows in use
     uint32_t cols;
     uint32_t gating;      // GATING_...
+    uint32_t copies;      // of each row of the step
+    uint32_t reserved;    // 0
 };
 
 // --- Mixtures of experts ---
@@ -654,6 +656,19 @@ struct NarrowRows {
     uint32_t reserved;      // 0
 };
 
+// Kernel `scale_sums_<T>`: out (+)= sums of products of FP8 codes, times the scales of both.
+struct ScaleSums {
+    const float *sums;      // [rows, out]
+    const float *of_rows;   // [rows]
+    const float *of_outs;   // [out], 16-byte aligned
+    void *out;              // T or f32 [rows, out_stride], 16-byte aligned
+    const uint32_t *rows;   // [1] rows in use
+    uint32_t out_features;  // a multiple of 4, as is the stride
+    uint32_t out_stride;
+    uint32_t single;        // 1: out is f32
+    uint32_t adds;          // 1: and is added to
+};
+
 // ---- Decode attention ----
 // decode_plan.cu, once a step (and distinct window); attention_decode.cu and
 // decode_join.cu, once a layer. See decode.cuh for `box_rows` and
@@ -745,7 +760,7 @@ struct Decode {
     float scale;
     uint32_t q_stride;       // elements from one row of qkv to the next
     uint32_t spread;         // blocks of these heads that one of the pool has room for
-    uint32_t reserved;       // 0
+    uint32_t beside;         // 1: the kernel before began when all else was done, and is of other rows
 };
 
 // Joins the parts of shared sequences into (o, lse).

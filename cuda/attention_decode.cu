@@ -29,6 +29,19 @@ constexpr uint32_t COLUMNS = 8; // of one matrix instruction
 // base 2) before it is moved: weights stay below 2^8, far from f16's range.
 constexpr float SLACK = 8.0f;
 
+// Until the step's queries, keys and values are there.
+__device__ __forceinline__ void wait_for_rows(const Decode &p) {
+    if (!p.beside)
+        wait_for_previous();
+}
+
+// Who waits for this kernel must have waited for the one before too. One block sees to that: the
+// others leave their multiprocessors to those that have not begun.
+__device__ __forceinline__ void end_behind_previous() {
+    if (blockIdx.x + 1 == gridDim.x)
+        wait_for_previous();
+}
+
 // What a head_dim and the element of keys and values make of a block.
 template <class K, uint32_t D> struct Shape {
     static constexpr bool FP8 = sizeof(K) == 1;
@@ -144,7 +157,7 @@ __device__ __forceinline__ void bring(const Decode &p, const DecodeItem &first, 
                 const bool in_unit = lane - i < cells, brought = in_unit && found.tokens;
                 const uint32_t boxes = __ballot_sync(~0u, brought);
                 if (!waited && __any_sync(~0u, brought && found.position + found.tokens > item.position)) {
-                    wait_for_previous();
+                    wait_for_rows(p);
                     waited = true;
                 }
                 for (uint32_t value = 0; value < 2; value++) {
@@ -455,14 +468,15 @@ template <class T, class K, uint32_t D, uint32_t NT> __device__ __forceinline__ 
     __syncthreads();
     launch_next();
     if (first.columns == 0) {
-        wait_for_previous();
+        wait_for_rows(p), end_behind_previous();
         return;
     }
     if (warp == Shape<K, D>::WARPS) {
         bring<K, D>(p, first, shared, ring);
+        end_behind_previous();
         return;
     }
-    wait_for_previous();
+    wait_for_rows(p);
     Place at = {0, 0};
     for (DecodeItem item = first;; item = load_item(p.items + item.next)) {
         if (NT == 1 || item.columns <= COLUMNS)

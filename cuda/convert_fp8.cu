@@ -131,6 +131,24 @@ __device__ __forceinline__ void narrow_rows(const NarrowRows &p) {
     }
 }
 
+template <class T>
+__device__ __forceinline__ void scale_sums(const ScaleSums &p) {
+    each_run<4>(begin_kernel(p.rows), p.out_features, [&](uint32_t row, uint32_t c) {
+        const uint64_t to = uint64_t(row) * p.out_stride + c;
+        float sums[4], scales[4], y[4] = {};
+        load(p.sums + uint64_t(row) * p.out_features + c, sums);
+        load(p.of_outs + c, scales);
+        if (p.adds != 0) {
+            load(static_cast<const float *>(p.out) + to, y);
+        }
+#pragma unroll
+        for (uint32_t i = 0; i < 4; i++) {
+            y[i] += sums[i] * (scales[i] * p.of_rows[row]);
+        }
+        p.single != 0 ? store(static_cast<float *>(p.out) + to, y) : store(static_cast<T *>(p.out) + to, y);
+    });
+}
+
 } // namespace distkv
 
 // Any grid.
@@ -138,5 +156,6 @@ extern "C" __global__ void __launch_bounds__(256) pack_fp8(const __grid_constant
     distkv::pack_fp8(p);
 }
 DISTKV_KERNELS(widen_fp8, WidenFp8, 256)
+DISTKV_KERNELS(scale_sums, ScaleSums, 256)
 // A block for each row.
 DISTKV_KERNELS(narrow_rows, NarrowRows, 256)

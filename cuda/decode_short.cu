@@ -125,7 +125,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
     launch_next();
     const uint32_t sharers = cluster_blocks(), rank = cluster_rank(), kv_head = blockIdx.x / sharers, row = blockIdx.y;
     // No kernel writes a step's metadata: it may be read before the wait.
-    if (row >= *reinterpret_cast<const volatile uint32_t *>(&p.step->rows)) {
+    if (row >= count_of(&p.step->rows)) {
         wait_for_previous();
         return;
     }

@@ -118,7 +118,7 @@ template <class T, bool PACKED = false> __device__ __forceinline__ void experts_
     // Made anew where they are used: there are no registers to keep them in.
     const auto gate_slots = [&] { return Slots(item_bytes(p), memory, list.barriers); };
     const auto down_slots = [&] { return Slots(item_bytes(b.down), memory, downs.barriers); };
-    const uint32_t picks = rows_of(p) * p.chosen;
+    const uint32_t picks = count_of(p.rows) * p.chosen;
     const auto behind = [&] { return Sums(b.down, picks, memory + max(p.slots * item_bytes(p), b.down.slots * item_bytes(b.down))); };
     gate_slots().make(p), down_slots().make(b.down);
     list_choices(b, list, downs, behind());

@@ -10,7 +10,7 @@ template <class T, bool PACKED = false> __device__ __forceinline__ void experts_
     const Slots slots(item_bytes(p), memory, list.barriers);
     slots.make(p);
     const bool brings = threadIdx.x / 32 == WARPS;
-    const uint32_t rows = rows_of(p);
+    const uint32_t rows = count_of(p.rows);
     begin_kernel();
     if (brings) {
         make_list<GROUP<PACKED>>(p, list);
@@ -36,7 +36,7 @@ template <class T, bool PACKED = false> __device__ __forceinline__ void experts_
     __shared__ List list;
     const Slots slots(item_bytes(p), memory, list.barriers);
     slots.make(p);
-    const Sums sums(p, rows_of(p) * p.chosen, memory + p.slots * slots.size);
+    const Sums sums(p, count_of(p.rows) * p.chosen, memory + p.slots * slots.size);
     launch_next();
     if (threadIdx.x / 32 == WARPS) {
         make_list<GROUP<PACKED>>(p, list);

@@ -29,9 +29,6 @@ constexpr uint32_t CHUNK = 32; // elements of `in` that are multiplied at once
 template <bool PACKED> constexpr uint32_t GROUP = PACKED ? 16 : 32; // rows of an expert that are multiplied together
 constexpr uint32_t PLACES = EXPERTS_FEW_PLACES, EXPERTS = 512, ALL = 0xffffffff;
 
-// No kernel writes a Step.
-__device__ __forceinline__ uint32_t rows_of(const ExpertsFew &p) { return *reinterpret_cast<const volatile uint32_t *>(p.rows); }
-
 // Rows of an expert, up to GROUP of them.
 struct Part {
     uint64_t weights;
@@ -188,7 +185,7 @@ template <uint32_t COUNT> struct Rows {
 template <bool PACKED_, uint32_t HELD = 16> struct Member {
     static constexpr bool PACKED = PACKED_;
     static constexpr uint32_t RUN = PACKED ? STRIP / 8 : 1; // chunks in which a lane's elements follow each other
-    template <uint32_t N> static constexpr uint32_t AT_ONCE = N == 4 ? 3 : PACKED ? (N == 1 ? 12 : 4) : HELD / N;
+    template <uint32_t N> static constexpr uint32_t AT_ONCE = N == 4 ? HELD / 4 - 1 : PACKED ? (N == 1 ? 12 : 4) : HELD / N;
     uint32_t team, own, slot; // its warps, which of them this is, and their slot
     uint32_t parity = 0;      // of what that will hold next
     uint4 x[HELD];

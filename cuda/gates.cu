@@ -13,8 +13,7 @@ extern "C" __global__ void __launch_bounds__(32) open_gate(const __grid_constant
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
     // What the kernels before have stored is seen by whoever sees the gate open.
-    __threadfence_system();
-    *static_cast<volatile uint32_t *>(p.gate) = 1;
+    __nv_atomic_store_n(p.gate, 1u, __NV_ATOMIC_RELEASE, __NV_THREAD_SCOPE_SYSTEM);
     if (!p.closes_first) {
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
@@ -28,6 +27,6 @@ extern "C" __global__ void __launch_bounds__(32) await_gate(const __grid_constan
     distkv::wait_for_previous();
     distkv::wait_for_others(p.gate);
     distkv::launch_next();
-    // What was stored before it was opened is seen behind this kernel.
-    __threadfence_system();
+    // What was stored before it was opened is seen behind this kernel. A fence would take longer.
+    __nv_atomic_load_n(const_cast<uint32_t *>(p.gate), __NV_ATOMIC_ACQUIRE, __NV_THREAD_SCOPE_SYSTEM);
 }

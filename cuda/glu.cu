@@ -5,8 +5,8 @@
 namespace distkv {
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void glu_runs(const Glu &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void glu_runs(const Glu &p, uint32_t gating) {
+    each_run<W>(begin_kernel(p.rows) * p.copies, p.cols, [&](uint32_t row, uint32_t c) {
         const T *gate = static_cast<const T *>(p.gate_up) + uint64_t(row) * 2 * p.cols + c;
         float g[W], u[W];
         load(gate, g);
@@ -23,7 +23,7 @@ __device__ __forceinline__ void glu_runs(const Glu &p) {
         }
 #pragma unroll
         for (uint32_t i = 0; i < W; i++) {
-            g[i] = gated(p.gating, g[i], u[i]);
+            g[i] = gated<true>(gating, g[i], u[i]);
         }
         store(static_cast<T *>(p.out) + uint64_t(row) * p.cols + c, g);
     });
@@ -32,9 +32,10 @@ __device__ __forceinline__ void glu_runs(const Glu &p) {
 template <class T>
 __device__ __forceinline__ void glu(const Glu &p) {
     if (p.cols % WIDE == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out)) {
-        glu_runs<WIDE, T>(p);
+        // Where the compiler knows the gate, the elements of a run do not wait for each other.
+        p.gating == GATING_SILU ? glu_runs<WIDE, T>(p, GATING_SILU) : glu_runs<WIDE, T>(p, p.gating);
     } else {
-        glu_runs<1, T>(p);
+        glu_runs<1, T>(p, p.gating);
     }
 }
 

@@ -149,7 +149,7 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
     if (BLOCKS) {
         scales(warp, 0);
     }
-    const uint32_t used = *reinterpret_cast<const volatile uint32_t *>(p.rows);
+    const uint32_t used = count_of(p.rows);
     const uint32_t rows = used > p.first ? min(used - p.first, ROWS) : 0;
     wait_for_previous();
     launch_next();

@@ -19,6 +19,11 @@ constexpr uint32_t MERGE_WIDE = 4;
 
 template <class T>
 __device__ __forceinline__ void merge(const Merge &p) {
+    // No kernel writes the list of rows, so it is on its way while this one waits.
+    const uint32_t lane = threadIdx.x % 32, warps = gridDim.x * MERGE_WARPS, count = p.rows[0];
+    const uint32_t first = blockIdx.x * MERGE_WARPS + threadIdx.x / 32;
+    const auto row_of = [&](uint32_t i) { return i < count * p.heads ? p.rows[1 + i / p.heads] : 0; };
+    uint32_t row = row_of(first);
     begin_kernel();
     // The host opens it for the next step only once it has that step's queries, which
     // come behind this kernel.
@@ -27,12 +32,11 @@ __device__ __forceinline__ void merge(const Merge &p) {
         if (p.begun)
             *static_cast<volatile uint32_t *>(p.begun) = nanoseconds();
     }
-    const uint32_t lane = threadIdx.x % 32, warps = gridDim.x * MERGE_WARPS, count = p.rows[0];
     const T *const remote_o = static_cast<const T *>(p.remote_o);
     // Behind all of o.
     const float *const remote_lse = reinterpret_cast<const float *>(remote_o + uint64_t(count) * p.heads * p.head_dim);
-    for (uint32_t i = blockIdx.x * MERGE_WARPS + threadIdx.x / 32; i < count * p.heads; i += warps) {
-        const uint64_t at = uint64_t(p.rows[1 + i / p.heads]) * p.heads + i % p.heads;
+    for (uint32_t i = first; i < count * p.heads; i += warps, row = row_of(i)) {
+        const uint64_t at = uint64_t(row) * p.heads + i % p.heads;
         T *const o = static_cast<T *>(p.o) + at * p.head_dim;
         const float theirs = remote_lse[i], ours = p.lse[at];
         const T *const remote = remote_o + uint64_t(i) * p.head_dim;

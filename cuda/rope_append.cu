@@ -109,7 +109,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
     // Attention, which comes next, may bring keys of earlier steps meanwhile; no kernel
     // writes a Step.
     launch_next();
-    const uint32_t rows = *reinterpret_cast<const volatile uint32_t *>(p.rows), d = p.head_dim;
+    const uint32_t rows = count_of(p.rows), d = p.head_dim;
     const uint32_t keys = p.heads, values = keys + p.kv_heads;
     const uint32_t all = values + p.kv_heads, width = all * d;
     const uint32_t lane = threadIdx.x % lanes, groups = blockDim.x / lanes;

@@ -12,16 +12,28 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
     // By what they are weighted, and by what they are chosen.
     float score[HELD], merit[HELD];
     float largest = -INFINITY;
+    // All is asked for before any of it is looked at.
+    float bias[HELD];
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
-        const uint32_t expert = i * 32 + lane;
-        score[i] = merit[i] = -INFINITY;
-        if (expert < p.experts) {
-            score[i] = p.scores[uint64_t(row) * p.experts + expert] + (p.bias != nullptr ? p.bias[expert] : 0.0f);
-            largest = fmaxf(largest, score[i]);
-            score[i] = p.logistic != 0 ? 1.0f / (1.0f + expf(-score[i])) : score[i];
-            merit[i] = score[i] + (p.correction != nullptr ? p.correction[expert] : 0.0f);
+        const uint32_t expert = min(i * 32 + lane, p.experts - 1);
+        score[i] = p.scores[uint64_t(row) * p.experts + expert];
+        bias[i] = p.bias != nullptr ? p.bias[expert] : 0.0f, merit[i] = p.correction != nullptr ? p.correction[expert] : 0.0f;
+    }
+#pragma unroll
+    for (uint32_t i = 0; i < HELD; i++) {
+        score[i] += bias[i];
+        largest = fmaxf(largest, score[i]);
+    }
+    if (p.logistic != 0) {
+#pragma unroll
+        for (uint32_t i = 0; i < HELD; i++) {
+            score[i] = 1.0f / (1.0f + expf(-score[i]));
         }
+    }
+#pragma unroll
+    for (uint32_t i = 0; i < HELD; i++) {
+        merit[i] += score[i];
     }
 #pragma unroll
     for (uint32_t step = 16; step > 0; step /= 2) {
@@ -46,37 +58,36 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
         order[i] = i * 32 + lane < p.experts ? bits ^ (bits >> 31 != 0 ? all : 0x80000000) : 0;
     }
     uint32_t picked = 0; // the pick of this lane's number
-    float weight = 0.0f;
+#pragma unroll 1
     for (uint32_t n = 0; n < p.chosen; n++) {
         uint32_t best = 0;
 #pragma unroll
         for (uint32_t i = 0; i < HELD; i++) {
             best = max(best, order[i]);
         }
-        best = __reduce_max_sync(all, best);
         uint32_t expert = all;
 #pragma unroll
         for (uint32_t i = HELD; i-- > 0;) {
             expert = order[i] == best ? i * 32 + lane : expert;
         }
-        expert = __reduce_min_sync(all, expert);
-        float its = 0.0f;
+        expert = __reduce_min_sync(all, best == __reduce_max_sync(all, best) ? expert : all);
 #pragma unroll
         for (uint32_t i = 0; i < HELD; i++) {
-            const bool chosen = i * 32 + lane == expert;
-            its = chosen ? score[i] : its, order[i] = chosen ? 0 : order[i];
+            order[i] = i * 32 + lane == expert ? 0 : order[i];
         }
-        its = __shfl_sync(all, its, expert % 32);
-        if (n == lane) {
-            picked = expert, weight = its;
-        }
+        picked = n == lane ? expert : picked;
+    }
+    float weight = 0.0f;
+    uint32_t before = 0; // picks of experts that come first
+#pragma unroll
+    for (uint32_t i = 0; i < HELD; i++) {
+        const float its = __shfl_sync(all, score[i], picked % 32);
+        const uint32_t taken = __ballot_sync(all, order[i] == 0);
+        weight = lane < p.chosen && picked / 32 == i ? its : weight;
+        before += __popc(i < picked / 32 ? taken : i == picked / 32 ? taken & ((1u << picked % 32) - 1) : 0);
     }
     if (p.normalised != 0) {
         sum = lanes_sum(weight);
-    }
-    uint32_t before = 0; // picks of experts that come first
-    for (uint32_t n = 0; n < p.chosen; n++) {
-        before += __shfl_sync(all, picked, n) < picked ? 1 : 0;
     }
     if (lane < p.chosen) {
         const float scale = p.scales != nullptr ? p.scale * p.scales[picked] : p.scale;

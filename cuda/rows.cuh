@@ -21,10 +21,17 @@ __device__ __forceinline__ void begin_kernel() {
     launch_next();
 }
 
-// The same, and the count of rows in use. No kernel writes a Step, so the count
-// may be on its way while this one still waits.
+// A count of a Step. No kernel writes one, so it may be on its way while this kernel still waits. It comes through
+// the multiprocessor's own cache: at the L2 cache all warps of the grid would queue for one word.
+__device__ __forceinline__ uint32_t count_of(const uint32_t *rows) {
+    uint32_t count;
+    asm volatile("ld.global.ca.u32 %0, [%1];" : "=r"(count) : "l"(rows) : "memory");
+    return count;
+}
+
+// Begins likewise; the count of rows in use.
 __device__ __forceinline__ uint32_t begin_kernel(const uint32_t *rows) {
-    const uint32_t count = *reinterpret_cast<const volatile uint32_t *>(rows);
+    const uint32_t count = count_of(rows);
     begin_kernel();
     return count;
 }

@@ -64,6 +64,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/copies.rs",        // launches of a kernel over addresses
     "compute/src/device/cuda/driver.rs",        // calls of the CUDA driver
     "compute/src/device/cuda/experts.rs",       // launches of kernels over addresses
+    "compute/src/device/cuda/few.rs",           // launches of kernels over addresses
     "compute/src/device/cuda/fp8.rs",           // launches of kernels over addresses
     "compute/src/device/cuda/holder.rs",        // launches; words that a GPU and its host both write
     "compute/src/device/cuda/inbox.rs",         // memory of GPUs that several processes map

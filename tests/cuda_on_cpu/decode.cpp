@@ -87,8 +87,10 @@ static bool check(uint32_t seed, double &worst) {
     const CUtensorMap map = map_of(c, pool);
     decode_arguments = {qkv.data(), pool.data(), &map, o.data(), lse.data(), c.pages.data(), items.data(), parts.data(), 0, c.heads(),
                         c.kv_heads, c.tokens, c.window, c.box_rows, c.together, c.slots_of_ring, scale,
-                        (c.heads() + 2 * c.kv_heads) * c.d, c.spread, 0};
+                        (c.heads() + 2 * c.kv_heads) * c.d, c.spread, seed % 3 == 0};
     gpu::previous = [&] { qkv = c.qkv, pool = c.pool; };
+    if (decode_arguments.beside) // the kernel before is of other rows
+        gpu::previous();
     if (c.fp8)
         c.d == 64 ? run<E4m3, 64>(c, seed * 3 + 1) : run<E4m3, 128>(c, seed * 3 + 1);
     else

@@ -427,8 +427,10 @@ static uint32_t atomicAdd(uint32_t *to, uint32_t v) {
     return before;
 }
 static void atomicAdd(float *to, float v) { *to += v; }
-static void __threadfence() { gpu::yield(); }
-static void __threadfence_system() { gpu::yield(); } // stores are at once seen here
+#define __nv_atomic_load_n(from, order, scope) __atomic_load_n(from, __ATOMIC_ACQUIRE)
+#define __nv_atomic_store_n(to, v, order, scope) (gpu::yield(), __atomic_store_n(to, v, __ATOMIC_RELEASE))
+#define __nv_atomic_thread_fence(order, scope) gpu::yield()
+static void __threadfence() { gpu::yield(); } // stores are at once seen here
 static uint32_t __shfl_sync(uint32_t, uint32_t x, uint32_t lane) { return gpu::exchange(x, lane); }
 static float __shfl_xor_sync(uint32_t, float x, uint32_t mask) {
     const uint32_t other = gpu::exchange(__float_as_uint(x), threadIdx.x % 32 ^ mask);

@@ -47,6 +47,8 @@ template <> __nv_bfloat16 from_float<__nv_bfloat16>(float x) {
     return {uint16_t(x != x ? 0x7fff : bits >> 16)};
 }
 
+static uint32_t count_of(const uint32_t *rows) { return *rows; }
+
 template <class T, uint32_t N> struct alignas(sizeof(T) * N) Run {
     T item[N];
 };

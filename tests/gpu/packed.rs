@@ -72,7 +72,7 @@ pub fn packed(settings: &Settings) -> Result<String, String> {
     let (mut count, mut worst) = (0, (0f64, 0f64));
     for element in [Element::Bf16, Element::F16] {
         // The chain's kernels round scales and offsets to the working precision, too.
-        let few = if element == Element::Bf16 { (32, 8e-3) } else { (16, 1e-3) };
+        let few = if element == Element::Bf16 { (96, 8e-3) } else { (16, 1e-3) };
         let mut bench = Bench::new(settings, element, Math::Exact, few)?;
         for (i, rows) in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate() {
             // One type of each, and others beside it, as in files of Q4_K_M.

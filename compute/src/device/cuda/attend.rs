@@ -437,57 +437,7 @@ impl Attention {
             unreachable!("seen above")
         };
         let plan = &self.plans[index];
-        if decodes {
-            let arguments = api::Decode {
-                qkv: q,
-                kv,
-                kv_map: tiled.decode_map.as_ref().map_or(0, GpuMemory::address),
-                o,
-                lse,
-                pages: at.pages,
-                items: plan.items.address(),
-                parts: tiled.parts.address(),
-                map_row: (layer as u64
-                    * 2
-                    * u64::from(blocks)
-                    * shape.kv_heads as u64
-                    * u64::from(kv_shape.block_tokens)) as u32,
-                heads: shape.heads as u32,
-                kv_heads: shape.kv_heads as u32,
-                block_tokens: kv_shape.block_tokens,
-                window,
-                box_rows: tiled.unit.copied,
-                together: tiled.unit.together,
-                slots: tiled.slots,
-                scale: shape.scale,
-                q_stride,
-                spread,
-                reserved: 0,
-            };
-            let join = api::DecodeJoin {
-                cuts: plan.cuts.address(),
-                parts: tiled.parts.address(),
-                o,
-                lse,
-                heads: shape.heads as u32,
-                kv_heads: shape.kv_heads as u32,
-                head_dim: shape.head_dim as u32,
-                together: tiled.unit.together,
-            };
-            // SAFETY: as above; the plan is of this step, and its memory and that
-            // of the parts are of the sizes that api.h asks for.
-            unsafe {
-                let grid = Grid::new(self.blocks(), tiled.unit.threads());
-                let narrow = taken.most * (shape.heads / shape.kv_heads) <= NARROW;
-                let kernel = if narrow { tiled.narrow } else { tiled.decode };
-                match planned {
-                    // It reads the plan, and KV, before it waits.
-                    true => kernel.launch(stream, grid, &arguments)?,
-                    false => kernel.overlap(stream, grid, &arguments)?,
-                }
-                tiled.join.overlap(stream, Grid::new(self.blocks(), 256), &join)?;
-            }
-        }
+        // First, as its work comes in few long pieces: decoding fills the multiprocessors beside them.
         if prefills {
             let widened = tiled.widened(taken);
             if let Some(widened) = widened {
@@ -522,6 +472,57 @@ impl Attention {
                     }
                     (None, None) => tiled.prefill.launch(stream, tiled.prefill_grid, &arguments)?,
                 }
+            }
+        }
+        if decodes {
+            let arguments = api::Decode {
+                qkv: q,
+                kv,
+                kv_map: tiled.decode_map.as_ref().map_or(0, GpuMemory::address),
+                o,
+                lse,
+                pages: at.pages,
+                items: plan.items.address(),
+                parts: tiled.parts.address(),
+                map_row: (layer as u64
+                    * 2
+                    * u64::from(blocks)
+                    * shape.kv_heads as u64
+                    * u64::from(kv_shape.block_tokens)) as u32,
+                heads: shape.heads as u32,
+                kv_heads: shape.kv_heads as u32,
+                block_tokens: kv_shape.block_tokens,
+                window,
+                box_rows: tiled.unit.copied,
+                together: tiled.unit.together,
+                slots: tiled.slots,
+                scale: shape.scale,
+                q_stride,
+                spread,
+                beside: prefills.into(),
+            };
+            let join = api::DecodeJoin {
+                cuts: plan.cuts.address(),
+                parts: tiled.parts.address(),
+                o,
+                lse,
+                heads: shape.heads as u32,
+                kv_heads: shape.kv_heads as u32,
+                head_dim: shape.head_dim as u32,
+                together: tiled.unit.together,
+            };
+            // SAFETY: as above; the plan is of this step, and its memory and that
+            // of the parts are of the sizes that api.h asks for.
+            unsafe {
+                let grid = Grid::new(self.blocks(), tiled.unit.threads());
+                let narrow = taken.most * (shape.heads / shape.kv_heads) <= NARROW;
+                let kernel = if narrow { tiled.narrow } else { tiled.decode };
+                match planned && !prefills {
+                    // It reads the plan, and KV, before it waits.
+                    true => kernel.launch(stream, grid, &arguments)?,
+                    false => kernel.overlap(stream, grid, &arguments)?,
+                }
+                tiled.join.overlap(stream, Grid::new(self.blocks(), 256), &join)?;
             }
         }
         Ok(())

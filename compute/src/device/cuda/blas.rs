@@ -53,6 +53,8 @@ pub enum Into {
 pub enum Factors {
     /// Elements of the working precision.
     Working,
+    /// FP8 codes without scales.
+    Bare,
     /// FP8 codes, with a scale for each row of either.
     Codes,
     /// FP8 codes, with a scale for each 128 × 128 of the weights, and for 128 elements of a row.
@@ -394,7 +396,7 @@ impl Plan {
             algorithm: None,
         };
         let modes = match p.factors {
-            Factors::Working => return Ok(plan),
+            Factors::Working | Factors::Bare => return Ok(plan),
             Factors::Codes => [OUTER_VEC_32F; 2],
             Factors::Blocks => [BLK128X128_32F, VEC128_32F],
         };
@@ -414,7 +416,7 @@ impl Plan {
     /// Names the scales of FP8 factors.
     fn scale(&self, p: &Product) -> std::result::Result<(), CublasError> {
         use sys::cublasLtMatmulDescAttributes_t as A;
-        if p.factors == Factors::Working {
+        if matches!(p.factors, Factors::Working | Factors::Bare) {
             return Ok(());
         }
         let Scales { w, x } = &p.scales;

@@ -19,6 +19,8 @@ use crate::device::{DeviceError, Norm, Result};
 /// Rows that the kernel exists for. One for 64 rows was no faster than the matrix library: 4.85 ms for a step of
 /// Llama-3-8B's shape on an H200, where that takes 4.80.
 const BUCKETS: [usize; 3] = [8, 16, FEW_ROWS];
+/// Times that quantised weights are read for the rows of one product, most.
+const TURNS: usize = 3;
 /// Products of a launch.
 const MOST: usize = 4;
 /// Threads of a block.
@@ -42,6 +44,8 @@ const LOOKED_AT: usize = 2;
 pub const FENCED_BELOW: u64 = 300_000_000;
 /// Stages of the ring, most.
 const STAGES: u32 = 16;
+/// Bytes of one, most: the ring has three at least. Beside quantised weights the rows may take more of it than they.
+const LARGEST_STAGE: usize = 64 << 10;
 /// Bytes of a brick, the unit of the weights: 128 of 32 features each.
 const BRICK: u32 = 4096;
 /// Bytes of a relay before its halves.
@@ -295,6 +299,38 @@ impl Chain {
         Ok(())
     }
 
+    /// Whether [`run_in_turns`](Self::run_in_turns) is faster than widening the weights.
+    pub fn takes_in_turns(&self, rows: usize, weight: &Matrix, x: &Buffer, out: &Buffer, end: End) -> bool {
+        weight.packed().is_some()
+            && (FEW_ROWS + 1..=TURNS * FEW_ROWS).contains(&rows)
+            && rows.next_multiple_of(FEW_ROWS) <= x.rows().min(out.rows())
+            && self.takes(FEW_ROWS, weight, x, end)
+    }
+
+    /// A product of more rows than the kernel has, by a launch for each so many: the last is for rows that
+    /// are not in use too.
+    pub fn run_in_turns(
+        &mut self,
+        stream: &Stream,
+        counts: u64,
+        x: &Buffer,
+        rows: usize,
+        weight: &Matrix,
+        bias: Option<&Vector>,
+        out: &Buffer,
+        end: End,
+    ) -> Result<()> {
+        let size = self.element.size();
+        let (x_row, out_row) = (x.cols() * size, out.cols() * if out.is_single() { 4 } else { size });
+        for first in (0..rows).step_by(FEW_ROWS) {
+            self.flush(stream)?;
+            self.push(stream, counts, x, FEW_ROWS, weight, bias, out, end, None)?;
+            self.queue[0].x += (first * x_row) as u64;
+            self.queue[0].product.out += (first * out_row) as u64;
+        }
+        self.flush(stream)
+    }
+
     /// Clusters that what is queued may count on to be resident at once.
     fn clusters(&self) -> u32 {
         let spared = if self.context.quiet().has_guests() { SPARED } else { 0 };
@@ -445,7 +481,8 @@ impl Cut {
                 // Memory is read in order within a place's 128 bytes, times the depth.
                 for (depth, slower) in [(1usize, 1.3), (2, 1.17), (4, 1.0), (8, 1.02)] {
                     let stages = places.div_ceil(depth);
-                    if tile_units * depth > 8 || stages < splits {
+                    let room = depth * (tile_units * lie.brick() as usize + rows * span * 2);
+                    if tile_units * depth > 8 || stages < splits || room > LARGEST_STAGE {
                         continue;
                     }
                     let (stages, passes) = (stages.div_ceil(splits), units.div_ceil(tile_units).div_ceil(blocks));

@@ -237,7 +237,6 @@ impl Mixtures {
         linears.plain(stream, counts, routed, rows, &layer.router, None, &room.scores)?;
         linears.flush(stream)?;
 
-        let picks = rows * chosen;
         let at = |part: usize| room.picks.address() + (part * room.rows * chosen * 4) as u64;
         let (picked, source, place, first) = (at(0), at(1), at(2), at(3));
         let route = api::Route {
@@ -276,8 +275,7 @@ impl Mixtures {
         };
         if !many(x, source, gate_up, Some(layer.gating), &room.activated)? {
             self.multiply(stream, x, source, &all, gate_up, &room.gate_up)?;
-            let total = first + 4 * experts as u64;
-            linears.activate(stream, total, &room.gate_up, picks, None, layer.gating, &room.activated)?;
+            linears.activate(stream, counts, &room.gate_up, (rows, chosen), None, layer.gating, &room.activated)?;
         }
         if !many(&room.activated, 0, down, None, &room.made)? {
             self.multiply(stream, &room.activated, 0, &all, down, &room.made)?;

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::api;
-use super::blas::{Factors, Product, Scales};
+use super::blas::{Blas, Factors, Into, Product, Scales};
 use super::buffer::{Buffer, Fp8Scales, Layout, Matrix, Vector};
 use super::chain::End;
 use super::driver::{Context, Stream};
@@ -36,6 +36,9 @@ const FEW_BRICKS: [usize; 2] = [4, 14];
 /// Times that it may run for the rows of one product: each time it reads a byte a weight, and
 /// widening a matrix and multiplying then moves five.
 const TIMES: usize = 4;
+/// Up to so many sums of a product are scaled by a kernel of ours. With scales the matrix library has tiles of
+/// 128 × 128 alone, too few of them for all multiprocessors.
+const FEW_SUMS: usize = 1 << 20;
 
 /// The kernels, and the room for what the matrix library is given.
 pub struct Fp8 {
@@ -46,6 +49,9 @@ pub struct Fp8 {
     few: [[Option<Kernel>; 2]; 2],
     widen: Kernel,
     narrow: Kernel,
+    scale: Kernel,
+    /// What that scales.
+    sums: Option<GpuMemory>,
     /// Rows are made FP8 for the matrix library: for weights with a scale a feature, and with
     /// several.
     narrows: [bool; 2],
@@ -84,6 +90,8 @@ impl Fp8 {
             few: [[few(a, "")?, few(a, "_blocks")?], [few(b, "")?, few(b, "_blocks")?]],
             widen: kernels.typed("widen_fp8", 0)?,
             narrow: kernels.typed("narrow_rows", 0)?,
+            scale: kernels.typed("scale_sums", 0)?,
+            sums: None,
             narrows,
             max_rows,
             scratch: None,
@@ -155,6 +163,9 @@ impl Fp8 {
         let narrowed =
             self.narrows.contains(&true).then(|| self.codes_bytes(pitch) + self.max_rows * pitch.div_ceil(BLOCK) * 4);
         self.reserve(narrowed.unwrap_or(0).max(outs * ins * self.element.size()))?;
+        if self.sums.is_none() {
+            self.sums = Some(GpuMemory::new(&self.context, FEW_SUMS * 4, "activations")?);
+        }
         self.chained &= ins == pitch && outs.is_multiple_of(4);
         let memory = Arc::new(GpuMemory::new(&self.context, outs.next_multiple_of(BRICK) * pitch, "weights")?);
         // What fills rows up, and the last brick.
@@ -333,6 +344,31 @@ impl Fp8 {
         let factors = if blocks { Factors::Blocks } else { Factors::Codes };
         let (w, codes) = (weight.address(), scratch.address());
         Ok(Some(Product { ins: pitch, w, x: codes, x_stride: pitch, factors, scales: x, ..*product }))
+    }
+
+    /// Has the matrix library compute what [`narrow`](Self::narrow) gave.
+    pub fn multiply(&self, stream: &Stream, blas: &mut Blas, counts: u64, product: &Product) -> Result<()> {
+        let Product { rows, outs, out, out_stride, into, factors, scales, .. } = *product;
+        let is_few = factors == Factors::Codes && rows * outs <= FEW_SUMS && out_stride.is_multiple_of(4);
+        let Some(sums) = self.sums.as_ref().filter(|_| is_few) else { return blas.run(stream, product) };
+        let sums = sums.address();
+        blas.run(
+            stream,
+            &Product { out: sums, out_stride: outs, into: Into::Single, factors: Factors::Bare, ..*product },
+        )?;
+        let arguments = api::ScaleSums {
+            sums,
+            of_rows: scales.x,
+            of_outs: scales.w,
+            out,
+            rows: counts,
+            out_features: outs as u32,
+            out_stride: out_stride as u32,
+            single: (into != Into::Working).into(),
+            adds: (into == Into::AddSingle).into(),
+        };
+        // SAFETY: there is room for the sums, as checked; all else is the product's.
+        unsafe { self.scale.overlap(stream, Grid::new((rows * outs).div_ceil(4 * 256), 256), &arguments) }
     }
 
     /// The address of a matrix in the working precision: its own, or that of the room

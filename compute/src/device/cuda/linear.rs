@@ -114,7 +114,7 @@ impl Linears {
         }
         if let Some(codes) = self.fp8.narrow(stream, counts, weight, &product)? {
             let way = if codes.factors == Factors::Blocks { Way::Blocks } else { Way::Codes };
-            match self.blas.run(stream, &codes) {
+            match self.fp8.multiply(stream, &mut self.blas, counts, &codes) {
                 Ok(()) => return Ok(()),
                 Err(error) => self.fp8.refused(way, &error),
             }
@@ -179,6 +179,9 @@ impl Linears {
         if let Some(chain) = self.chain(rows, weight, x, end) {
             return chain.push(stream, counts, x, rows, weight, bias, out, end, None);
         }
+        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, end)) {
+            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, end);
+        }
         self.flush(stream)?;
         if self.fp8.takes(rows, weight, x, end) {
             return self.fp8.run(stream, counts, x, rows, weight, bias, out, end);
@@ -222,6 +225,9 @@ impl Linears {
         if let Some(chain) = self.chain(rows, weight, x, End::Add) {
             chain.push(stream, counts, x, rows, weight, bias, out, End::Add, next)?;
             return Ok(next.is_some());
+        }
+        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, End::Add)) {
+            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, End::Add).map(|()| false);
         }
         self.flush(stream)?;
         if self.fp8.takes(rows, weight, x, End::Add) {
@@ -272,26 +278,31 @@ impl Linears {
         if let Some(chain) = self.chain(rows, weight, x, End::Swiglu) {
             return chain.push(stream, counts, x, rows, weight, bias, out, End::Swiglu, None);
         }
+        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, End::Swiglu))
+        {
+            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, End::Swiglu);
+        }
         if self.fp8.takes(rows, weight, x, End::Swiglu) {
             self.flush(stream)?;
             return self.fp8.run(stream, counts, x, rows, weight, bias, out, End::Swiglu);
         }
         self.plain(stream, counts, x, rows, weight, None, gate_up)?;
         self.flush(stream)?;
-        self.activate(stream, counts, gate_up, rows, bias, Gating::Silu, out)
+        self.activate(stream, counts, gate_up, (rows, 1), bias, Gating::Silu, out)
     }
 
-    /// What the gates leave of the features beside them, after the bias.
+    /// What the gates leave of the features beside them, after the bias; there are `copies` of each row.
     pub fn activate(
         &self,
         stream: &Stream,
         counts: u64,
         gate_up: &Buffer,
-        rows: usize,
+        (rows, copies): (usize, usize),
         bias: Option<&Vector>,
         gating: Gating,
         out: &Buffer,
     ) -> Result<()> {
+        let rows = rows * copies;
         assert!(gate_up.cols() == 2 * out.cols() && rows <= gate_up.rows() && rows <= out.rows(), "gate and up");
         let arguments = api::Glu {
             gate_up: gate_up.address(),
@@ -300,6 +311,8 @@ impl Linears {
             rows: counts,
             cols: out.cols() as u32,
             gating: gating.number(),
+            copies: copies as u32,
+            reserved: 0,
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048).min(8448), 256);
         // SAFETY: both hold `rows` rows, of 2 · cols and cols.

@@ -579,7 +579,7 @@ impl Device for CudaDevice {
 
     fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
         out.unscaled = None;
-        self.attempt(|d| d.linears.activate(&d.stream, d.counts(), gate_up, rows, None, gating, out));
+        self.attempt(|d| d.linears.activate(&d.stream, d.counts(), gate_up, (rows, 1), None, gating, out));
     }
 
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
