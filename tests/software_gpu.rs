@@ -109,8 +109,13 @@ fn keys_may_lie_with_lenders() {
 }
 
 #[test]
+fn keys_may_lie_in_the_hosts_memory() {
+    hold(&["tier", "--models", "qwen3"]);
+}
+
+#[test]
 fn steps_go_ahead_of_their_tokens() {
-    hold(&["together", "bereft", "--models", "llama2-mha"]);
+    hold(&["together", "bereft", "preempted", "--models", "llama2-mha"]);
 }
 
 #[test]
@@ -254,14 +259,20 @@ fn hoppers_copy_engine_is_not_sent_to_the_host_for_experts() {
 fn no_request_waits_for_the_choice_of_an_algorithm() {
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
-    command.args(["generate", "--device", "cuda:0", "--max-tokens", "2", "--chunk-tokens", "512", "--log", "debug"]);
-    command.args(["--max-sequences", "4", "--kv-tokens-per-node", "512", "--prompt", &"a b ".repeat(45), "--model"]);
+    command.args(["generate", "--device", "cuda:0", "--max-tokens", "2", "--chunk-tokens", "64", "--log", "debug"]);
+    command.args(["--max-sequences", "4", "--kv-tokens-per-node", "512", "--prompt", &"a b ".repeat(19), "--model"]);
     let ran = command.arg(model(folder.path())).env("LD_LIBRARY_PATH", libraries(&[])).output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr);
     assert!(ran.status.success(), "{said}");
     let (before, after) = said.split_once("learnt to compute").unwrap_or_else(|| panic!("{said}"));
-    let chosen = "algorithm was chosen";
-    assert!(before.contains(chosen) && !after.contains(chosen), "{said}");
+    let numbers = |text: &str, behind: &str| -> Vec<usize> {
+        let number = |rest: &str| rest.split([' ', ',']).next().unwrap().parse().unwrap();
+        text.split(behind).skip(1).map(number).collect()
+    };
+    // A device that is very slow, as this one on a busy machine, is spared the longer steps.
+    let longest = numbers(before, "the first steps tokens=")[0];
+    let [before, after] = [before, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
+    assert!(before.contains(&longest) && after.iter().all(|rows| *rows > longest), "{said}");
 }
 
 fn complete(server: &Server, body: &Value) -> impl Read {

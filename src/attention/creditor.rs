@@ -24,7 +24,7 @@ use crate::device::inbox::{InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords, Mailbox};
 use crate::device::room::RoomSize;
 use crate::device::{DirectEnds, HeldStep, HolderKernel, SlotBody};
-use crate::kv::exchange::SLOTS;
+use crate::kv::exchange::{Joins, SLOTS};
 use crate::kv::pool::KvPool;
 use crate::lane::creditor::{self, LoanGuard, Query, Verdict};
 use crate::lane::wire::{Fetch, LaneHello, LaneMessage, MAX_RING, SlotHeader, SlotNotify, Store};
@@ -95,6 +95,8 @@ struct Link {
     plan: u64,
     /// Where our device is told of queries, if it may be.
     words: Option<Arc<LaneWords>>,
+    /// In which steps.
+    joins: Option<Joins>,
     /// Where the debtor's is told of partials.
     debtor_words: Option<RemoteKey>,
     /// Of all of these, in this order.
@@ -184,7 +186,7 @@ impl Creditor {
     /// queries and partials by themselves from then on.
     fn meet(&mut self, peer: PeerId) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let layers = lane.layers().clone();
+        let (layers, joins) = (lane.layers().clone(), lane.link.joins);
         let Link { inbox, words: Some(words), debtor_words: Some(theirs), partial_key, .. } = &lane.link else {
             return self.expel(peer, "a device that reaches what was not offered");
         };
@@ -205,6 +207,7 @@ impl Creditor {
             Err(error) => Err(error.to_string()),
         };
         match joined {
+            Ok(()) if joins == Some(Joins::Prompts) => self.reply(peer, &LaneMessage::ReachedForPrompts),
             Ok(()) => {
                 if let Some(lane) = self.lanes.lane(peer) {
                     lane.link.near_landing = near;
@@ -307,8 +310,9 @@ impl Creditor {
             regions.push(self.transport.register(memory, access).map_err(text)?);
         }
         regions.extend(room.as_ref().map(|ours| ours.region));
-        let direct = hello.device_key.is_some() && self.transport.shares_memory() && self.kernel.joins();
-        let words = direct.then(|| LaneWords::new(layers.len()).map(Arc::new)).transpose();
+        let joins =
+            self.kernel.joins(hello.debtor).filter(|_| hello.device_key.is_some() && self.transport.shares_memory());
+        let words = joins.map(|_| LaneWords::new(layers.len()).map(Arc::new)).transpose();
         let words = words.map_err(text)?;
         if let Some(words) = &words {
             if let Some(inboxes) = self.kernel.inboxes() {
@@ -333,6 +337,7 @@ impl Creditor {
             rooms,
             plan,
             words,
+            joins,
             debtor_words,
             regions,
             partial_key,

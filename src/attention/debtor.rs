@@ -367,7 +367,10 @@ impl Debtor {
                 let header = SlotHeader::decode(&lane.link.port.inbox.header(slot)).ok();
                 match (lane.arrived(slot, header.as_ref()), header) {
                     (Some(posted_ns), Some(header)) => {
-                        lane.link.port.words.open(header.layer as usize);
+                        // Nobody would close it again: a gate belongs to the inbox that the rows are in.
+                        if !lane.is_near() {
+                            lane.link.port.words.open(header.layer as usize);
+                        }
                         self.stats.round_trip(posted_ns, &header, arrived_ns, lane.same_host());
                     }
                     _ => self.lanes.unasked(creditor),

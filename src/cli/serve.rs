@@ -78,10 +78,10 @@ pub struct Args {
     /// Share of the KV memory that may be lent; a node without a model lends all.
     #[arg(long, env = "DISTKV_LEND", value_parser = share, help_heading = "Memory")]
     lend: Option<f64>,
-    /// Threads that answer queries over lent memory.
-    #[arg(long, env = "DISTKV_CREDITOR_THREADS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Threads that answer queries over lent memory [default: 1; for --host-kv-memory half of --threads].
+    #[arg(long, env = "DISTKV_CREDITOR_THREADS", value_parser = clap::value_parser!(u16).range(1..=1024))]
     #[arg(help_heading = "Computing")]
-    creditor_threads: u16,
+    creditor_threads: Option<u16>,
     /// Key that clients must send as a bearer token.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
     api_key: Option<String>,
@@ -157,10 +157,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
     let files = args.model.path().map(model_arg::open).transpose()?;
     let kv_bytes = kv_bytes(&args, files.as_ref(), rank.as_ref())?;
+    let local = rank.as_ref().map_or(1, |rank| rank.local_size as usize);
+    let threads = args.engine.threads.unwrap_or_else(|| host::cores(launcher.as_ref(), local));
     let node = match &files {
         Some(files) => {
-            let local = rank.as_ref().map_or(1, |rank| rank.local_size as usize);
-            let threads = args.engine.threads.unwrap_or_else(|| host::cores(launcher.as_ref(), local));
             args.vllm.check(files, &args.engine)?;
             let mut parts = args.engine.model_parts(files, kv_bytes, threads)?;
             parts.spare_bytes = spare_bytes;
@@ -168,7 +168,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         }
         None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
     };
-    let host_tier = host_tier(&args, &config, &node)?;
+    let host_tier = host_tier(&args, &config, &node, threads)?;
     let ready = Arc::new(AtomicBool::new(false));
     // Before anybody is told that the node is there.
     let signals = runtime.block_on(async { Signals::watch() }).context("watching signals")?;
@@ -244,17 +244,19 @@ fn leave(node: Node, host_tier: Option<Node>, until: Instant) {
 /// Host memory beside an engine on a GPU: a lender in this process. The engine
 /// borrows from it as from any other, and its KV there is attended to by this
 /// host's cores, where it lies.
-fn host_tier(args: &Args, config: &NodeConfig, node: &Node) -> anyhow::Result<Option<Node>> {
+fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> anyhow::Result<Option<Node>> {
     let Some(bytes) = args.host_kv_memory else { return Ok(None) };
     let config = NodeConfig {
         join: vec![node.control_address().to_owned()],
         fabric_listen: SocketAddr::new(config.fabric_listen.ip(), 0),
         peers: None,
         lend: 1.0,
+        // The engine leaves the cores idle, and waits for these threads in every layer.
+        creditor_threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
         ..config.clone()
     };
     let DeviceName::Cuda(gpu) = args.engine.device else { return Ok(None) };
-    Ok(Some(Node::host_tier(&config, bytes.0, gpu, args.engine.kv_dtype.into())?))
+    Ok(Some(Node::host_tier(&config, bytes.0, gpu, node.instance(), args.engine.kv_dtype.into())?))
 }
 
 /// Waits until nothing is lent or borrowed any more, as long as it becomes less, and
@@ -336,8 +338,12 @@ async fn orphaned(launcher: Option<Launcher>) {
 fn node_config(args: &Args, rank: Option<&Rank>, way: &Way, http: Option<SocketAddr>) -> anyhow::Result<NodeConfig> {
     let fabric = way.listen;
     let lend = args.lend.unwrap_or(if args.no_model { 1.0 } else { 0.5 });
-    let mut config =
-        args.fabric.node(fabric, lend, args.creditor_threads.into(), !args.engine.no_pin && rank.is_none())?;
+    let mut config = args.fabric.node(
+        fabric,
+        lend,
+        args.creditor_threads.map_or(1, usize::from),
+        !args.engine.no_pin && rank.is_none(),
+    )?;
     config.rank = rank.map_or(0, |r| r.rank);
     if let DeviceName::Cuda(ordinal) = args.engine.device
         && !args.no_model

@@ -115,7 +115,7 @@ where
 /// The processor's cores, to attend to what lies in the host's memory.
 pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
     let options = CpuOptions { threads: config.creditor_threads, pin: config.pin, ..CpuOptions::default() };
-    Ok(Box::new(CpuHolder::new(options)?))
+    Ok(Box::new(CpuHolder::spinning(options, config.tuning.spin)?))
 }
 
 /// Fewest blocks with which an engine can do anything.

@@ -43,6 +43,9 @@ use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::schedule::scheduler::SchedulerConfig;
 
+/// How long threads spin that a GPU waits for: over a layer of its step. Waking them takes as long as one.
+const SPIN_BESIDE_GPU: Duration = Duration::from_millis(1);
+
 /// Times that rarely need a change.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
@@ -291,7 +294,7 @@ impl Node {
                 ahead: D::AHEAD,
                 inboxes: device.inboxes(),
                 deadline: config.tuning.deadline,
-                spin: config.tuning.spin,
+                spin: if D::AHEAD { SPIN_BESIDE_GPU } else { config.tuning.spin },
                 leases: assembly.link.leases.clone(),
                 strict: config.require_rdma || config.fabric != FabricChoice::Auto,
             },
@@ -344,9 +347,18 @@ impl Node {
 
     /// Starts a node that lends `bytes` of the host's memory beside a GPU whose engine
     /// keeps KV of `dtype`: the GPU attends to it where many rows ask for the same keys.
-    pub fn host_tier(config: &NodeConfig, bytes: usize, gpu: usize, dtype: KvDtype) -> Result<Self, NodeError> {
+    pub fn host_tier(
+        config: &NodeConfig,
+        bytes: usize,
+        gpu: usize,
+        engine: InstanceId,
+        dtype: KvDtype,
+    ) -> Result<Self, NodeError> {
         let element = Element::of_kv(dtype)?;
-        Self::lender_by(config, bytes, |config| Ok(Box::new(TierHolder::new(gpu, element, cpu_holder(config)?))))
+        let config = &NodeConfig { tuning: Tuning { spin: SPIN_BESIDE_GPU, ..config.tuning }, ..config.clone() };
+        Self::lender_by(config, bytes, |config| {
+            Ok(Box::new(TierHolder::new(gpu, engine, element, cpu_holder(config)?)?))
+        })
     }
 
     /// This instance.

@@ -89,6 +89,8 @@ pub struct Setup {
     pub whole_device: bool,
     /// The others run the model too, and lend their device's memory.
     pub device_lends: bool,
+    /// KV tokens of a host tier beside node 0's GPU, the last lender.
+    pub host_tier: usize,
 }
 
 impl Setup {
@@ -109,6 +111,7 @@ impl Setup {
             share_prompts: 0,
             whole_device: false,
             device_lends: false,
+            host_tier: 0,
         }
     }
 
@@ -179,21 +182,25 @@ impl Setup {
             true => Node::engine(&config, parts(Some(bytes(tokens)), None)),
             false => Node::lender(&config, bytes(tokens)),
         };
-        let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
+        let mut lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
         let join = lenders.iter().map(|l| l.control_address().to_string()).collect();
         let tap = self.taps.then(|| -> LogitTap {
             Box::new(move |_, position, row| seen.lock().unwrap().push((position, row.to_vec())))
         });
         let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0])), tap);
         let name = config.cluster.clone();
-        let node = engine(&NodeConfig { join, ..config }, parts)?;
+        let node = engine(&NodeConfig { join, ..config.clone() }, parts)?;
+        if let (DeviceName::Cuda(gpu), 1..) = (self.device, self.host_tier) {
+            let config = NodeConfig { join: vec![node.control_address().to_owned()], ..config };
+            lenders.push(Node::host_tier(&config, bytes(self.host_tier), gpu, node.instance(), self.kv_dtype)?);
+        }
         let cluster = Cluster { name, node, lenders, logits };
         let members = cluster.lenders.len();
         until("all members to be seen", || {
             cluster.node.view().ledger().instances.iter().filter(|i| !i.me && i.row.is_some()).count() == members
         });
         // The engine hears of what they lend a moment later.
-        let reach: usize = self.tokens.iter().sum();
+        let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
         until("all memory to be in reach", || cluster.node.stats().reach_tokens >= reach);
         Ok(cluster)
     }

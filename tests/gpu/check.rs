@@ -26,6 +26,7 @@ mod goldens;
 mod help;
 mod home;
 mod kernels;
+mod large;
 mod memory;
 mod packed;
 mod partials;
@@ -67,6 +68,8 @@ const CHECKS: &[(&str, Check)] = &[
     ("goldens", goldens::all_local),
     ("borrowed", goldens::most_elsewhere),
     ("lent", goldens::most_at_gpus),
+    ("tier", goldens::most_in_host_tier),
+    ("large", large::large),
     ("circle", circle::circle),
     ("home", home::home),
     ("shared", help::shared),
@@ -74,6 +77,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("nccl", home::nccl),
     ("together", together::together),
     ("bereft", together::bereft),
+    ("preempted", together::preempted),
     ("f16", goldens::half_precision),
     ("fp8_kv", goldens::fp8_kv),
     ("repeat", goldens::repeats),

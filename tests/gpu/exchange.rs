@@ -94,7 +94,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         logit_rows: &wanted,
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
-    let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all) }];
+    let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), near: true }];
     let [first, last] = [(); 2].map(|()| Event::new(stream.context(), true));
     let (first, last) = (first.map_err(failed)?, last.map_err(failed)?);
     let mut steps = || -> Result<f32, String> {

@@ -8,7 +8,7 @@ use distkv::node::device::DeviceName;
 use distkv::node::transports::FabricChoice;
 
 use crate::Settings;
-use crate::cluster::{Setup, prompt, tokens};
+use crate::cluster::{Cluster, Setup, prompt, tokens};
 use crate::golden::GoldenModel;
 use crate::smollm2;
 
@@ -102,10 +102,15 @@ fn setup(device: DeviceName, types: Types, nodes: &[usize]) -> Setup {
 
 fn run_setup(setup: &Setup, model: &GoldenModel, files: &ModelFiles) -> Run {
     let cluster = setup.start(files);
-    let tokens = tokens(cluster.submit(model.prompt.clone(), model.greedy.len(), true));
-    let logits = cluster.logits.lock().expect("no panic").clone();
-    cluster.assert_all_returned();
+    let run = ask(&cluster, model);
     cluster.stop();
+    run
+}
+
+fn ask(cluster: &Cluster, model: &GoldenModel) -> Run {
+    let tokens = tokens(cluster.submit(model.prompt.clone(), model.greedy.len(), true));
+    let logits = std::mem::take(&mut *cluster.logits.lock().expect("no panic"));
+    cluster.assert_all_returned();
     Run { tokens, logits }
 }
 
@@ -242,6 +247,28 @@ pub fn most_at_gpus(settings: &Settings) -> Result<String, String> {
         found.push(format!("{:?}: {:.4} ({})", types.kv, worst.0, worst.1));
     }
     Ok(format!("logits differ by so much of their spread at most: {}", found.join(", ")))
+}
+
+/// With most of the KV in the host's memory: the GPU attends to it for the prompt, the cores for the answer.
+pub fn most_in_host_tier(settings: &Settings) -> Result<String, String> {
+    let mut worst = 0f32;
+    for model in &models(settings) {
+        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+        let cpu = run(DeviceName::Cpu, model, ALL_BF16.held(), &[256]);
+        let setup = Setup { host_tier: 256, ..setup(settings.device, ALL_BF16, &[64]) };
+        let cluster = setup.start(&model.open(dir.path(), ALL_BF16.weights));
+        // The first prompt may be through before the lane has memory on the GPU.
+        let runs = [(); 2].map(|()| ask(&cluster, model));
+        let (lanes, recoveries) = (cluster.node.exchange().paths.lanes(), cluster.node.stats().recoveries);
+        cluster.stop();
+        if recoveries > 0 || !matches!(lanes[..], [lane] if lane.device_memory && !lane.direct) {
+            return Err(format!("{}: {recoveries} recoveries, and a prompt's rows went by {lanes:?}", model.name));
+        }
+        for gpu in &runs {
+            worst = worst.max(compare_runs(model, ALL_BF16, &[64, 256], &cpu, gpu)?);
+        }
+    }
+    Ok(format!("logits differ by {worst:.4} of their spread at most"))
 }
 
 /// Keys and values in E4M3, here and elsewhere.

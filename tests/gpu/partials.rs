@@ -105,7 +105,8 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
             let step =
                 StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-            let asked: Vec<_> = lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows }).collect();
+            let asked: Vec<_> =
+                lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, near: false }).collect();
             device.begin_step(&ROPE(8), &step, &pool, &asked).map_err(failed)?;
             let mut merged = vec![false; rows * heads];
             for layer in 0..LAYERS {

@@ -1,6 +1,7 @@
 //! Many answers at once, whose steps the GPU is given before their last tokens are known.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 
 use distkv::device::tensor::DType;
 use distkv::engine::{FinishReason, Output, Request, Stream};
@@ -160,4 +161,41 @@ pub fn bereft(settings: &Settings) -> Result<String, String> {
         return Err(format!("{} losses and {certain} tokens are too few to tell", stats.recoveries));
     }
     Ok(format!("{certain} tokens are the same after {} were computed again", stats.recomputed_tokens))
+}
+
+/// Answers that outgrow two engines' memory give way to each other, and are still those of an engine with room.
+pub fn preempted(settings: &Settings) -> Result<String, String> {
+    /// Of a prompt: its answer begins in its last rBlock, and needs two more.
+    const TOKENS: usize = 62;
+    const CROWD: u32 = 6;
+    /// A GPU may be through with some before the others have memory.
+    const ROUNDS: usize = 50;
+    let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+    let files = models(settings).into_iter().next().ok_or("there is no golden model")?.open(dir.path(), DType::Bf16);
+    let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[2000]);
+    (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
+    let all = |cluster: &Cluster| -> Result<Vec<Answer>, String> {
+        let streams = (0..CROWD).map(|i| ask(cluster, i, TOKENS, Vec::new())).collect::<Result<Vec<_>, _>>()?;
+        streams.into_iter().map(|stream| answer(stream, |_| {})).collect()
+    };
+    let roomy = setup.start(&files);
+    let want = all(&roomy)?;
+    roomy.stop();
+    setup.tokens = vec![256, 64];
+    let tight = setup.start(&files);
+    for _ in 0..ROUNDS {
+        for (got, want) in all(&tight)?.iter().zip(&want) {
+            if got.ids.get(..want.certain) != Some(&want.ids[..want.certain]) {
+                return Err(format!("an answer is {:?}, not {:?} (the first {})", got.ids, want.ids, want.certain));
+            }
+        }
+        tight.assert_all_returned();
+        let preemptions = tight.node.stats().preemptions;
+        if preemptions > 0 && tight.lenders[0].creditor_stats().rows.load(Ordering::Relaxed) > 0 {
+            tight.stop();
+            let compared = want.iter().map(|answer| answer.certain).sum::<usize>();
+            return Ok(format!("{compared} tokens are the same after {preemptions} preemptions"));
+        }
+    }
+    Err(format!("in {ROUNDS} rounds nobody was preempted, or nothing lent"))
 }

@@ -36,6 +36,7 @@ use super::paths::Paths;
 use super::ring::Ring;
 use super::wire::{Fetch, LANDING_SLOTS, LaneMessage, MAX_PLACEMENTS, Placement, PlanEntry};
 use crate::control::sabotage::Sabotage;
+use crate::kv::exchange::Joins;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
 use crate::schedule::errands;
 
@@ -353,7 +354,8 @@ impl<L> Debtor<L> {
                 lane.opening = None;
                 self.out_of_reach.remove(&creditor);
             }
-            Ok(LaneMessage::Reached) if lane.exports.device.is_some() => lane.agreed = true,
+            Ok(LaneMessage::Reached) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Always),
+            Ok(LaneMessage::ReachedForPrompts) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Prompts),
             Ok(LaneMessage::Stored(slots)) if lane.ring.stored(slots) => {}
             Ok(LaneMessage::Stored(_)) => self.lose(creditor, "it stored what was not written"),
             // It may lack what one transport needs and have the next.

@@ -9,7 +9,7 @@ use distkv_fabric::RemoteKey;
 use super::fetches::Fetches;
 use super::ring::Ring;
 use super::wire::{MAX_PLACEMENTS, Placement, PlanEntry, SlotHeader, put_plan};
-use crate::kv::exchange::SLOTS;
+use crate::kv::exchange::{Joins, MANY_QUERIES, SLOTS};
 
 /// A query to be written to the creditor's slot of the same number.
 pub struct Post<'a, L> {
@@ -68,8 +68,10 @@ pub struct Lane<L> {
     rows: Vec<Range<u32>>,
     row_count: u32,
     slot: u8,
-    /// Both devices reach the other's mailbox: so the next step is direct.
-    pub(super) agreed: bool,
+    /// Both devices reach the other's mailbox, from the next step on.
+    pub(super) agreed: Option<Joins>,
+    /// What of that holds in this step.
+    joins: Option<Joins>,
     /// In this step the devices exchange queries and partials by themselves.
     direct: bool,
     /// Set by a query's post, cleared by its partial's arrival.
@@ -91,7 +93,8 @@ impl<L> Lane<L> {
             rows: Vec::new(),
             row_count: 0,
             slot: 0,
-            agreed: false,
+            agreed: None,
+            joins: None,
             direct: false,
             awaiting: None,
         }
@@ -102,7 +105,7 @@ impl<L> Lane<L> {
         self.entries.clear();
         self.rows.clear();
         self.row_count = 0;
-        self.direct = self.agreed;
+        (self.joins, self.direct) = (self.agreed, self.agreed == Some(Joins::Always));
     }
 
     /// The step's queries and partials go by way of the hosts, whatever the devices have agreed
@@ -145,8 +148,14 @@ impl<L> Lane<L> {
     pub fn post(&mut self, layer: u32, posted_ns: u64) -> Post<'_, L> {
         self.slot = (layer as usize % SLOTS) as u8;
         self.awaiting = Some(Awaiting { layer, posted_ns });
-        let header =
-            SlotHeader { step: self.step, layer, rows: self.row_count, near: false, taken_ns: 0, answered_ns: 0 };
+        let header = SlotHeader {
+            step: self.step,
+            layer,
+            rows: self.row_count,
+            near: self.is_near(),
+            taken_ns: 0,
+            answered_ns: 0,
+        };
         Post { link: &mut self.link, key: &self.exports.queries, slot: self.slot, header, rows: &self.rows }
     }
 
@@ -166,7 +175,11 @@ impl<L> Lane<L> {
     /// Where the creditor's device takes queries, and where it is told of them; `None`
     /// where it is not, or where that is agreed on already.
     pub fn offer(&self) -> Option<(&RemoteKey, &RemoteKey)> {
-        if self.agreed { None } else { self.exports.device.as_ref().map(|words| (&self.exports.queries, words)) }
+        if self.agreed.is_some() {
+            None
+        } else {
+            self.exports.device.as_ref().map(|words| (&self.exports.queries, words))
+        }
     }
 
     /// The creditor's room, where the two sides share no memory and it has agreed to use rooms.
@@ -182,6 +195,14 @@ impl<L> Lane<L> {
     /// Whether the devices exchange the step's queries and partials by themselves.
     pub fn is_direct(&self) -> bool {
         self.direct
+    }
+
+    /// Whether the step's rows lie where the devices look for them, and do not travel with their header.
+    pub fn is_near(&self) -> bool {
+        match self.joins {
+            Some(Joins::Prompts) => u64::from(self.row_count) >= MANY_QUERIES * self.entries.len() as u64,
+            joins => joins.is_some(),
+        }
     }
 
     /// Rows of the step whose queries travel.

@@ -53,10 +53,13 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
 
 /// A creditor's word that a lane may be used.
 fn accepted() -> Vec<u8> {
+    accepted_with(None)
+}
+
+fn accepted_with(device_key: Option<RemoteKey>) -> Vec<u8> {
     let key = RemoteKey(vec![1]);
     let mut accept = Vec::new();
-    LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks: 16, ring: 0, device_key: None }
-        .encode(&mut accept);
+    LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks: 16, ring: 0, device_key }.encode(&mut accept);
     accept
 }
 
@@ -222,6 +225,30 @@ fn plans_over_what_is_not_the_debtors_are_refused() {
         assert!(rig.creditor.lane(0).unwrap().admit(&header).is_err(), "nothing of the step is answered");
     }
     assert_eq!(rig.step(right), Verdict::Planned { placed: 0 });
+}
+
+#[test]
+fn a_host_tier_has_the_rows_of_prompts_near_and_no_step_direct() {
+    for (answer, always) in [(LaneMessage::Reached, true), (LaneMessage::ReachedForPrompts, false)] {
+        let mut debtor = debtor(&["shm"]);
+        debtor.open(at(0), CREDITOR, &[Address("shm://a".into())], true);
+        debtor.linked(at(0), CREDITOR, ());
+        debtor.message(at(0), CREDITOR, &accepted_with(Some(RemoteKey(vec![2]))));
+        let begin = |debtor: &mut Debtor<()>, rows: u32| {
+            let entry = PlanEntry { rows, position: 4, loans: Vec::new() };
+            debtor.begin_step(at(1), [RemotePart { creditor: CREDITOR, rows: 0..rows, entry }]);
+        };
+        let ways = |debtor: &mut Debtor<()>| debtor.asked().next().map(|(_, lane)| (lane.is_near(), lane.is_direct()));
+        begin(&mut debtor, 16);
+        let mut bytes = Vec::new();
+        answer.encode(&mut bytes);
+        debtor.message(at(1), CREDITOR, &bytes);
+        assert_eq!(ways(&mut debtor), Some((false, false)), "a step goes on as it began");
+        for (rows, near) in [(16, true), (1, always)] {
+            begin(&mut debtor, rows);
+            assert_eq!(ways(&mut debtor), Some((near, always)), "{answer:?}, {rows} rows");
+        }
+    }
 }
 
 #[test]

@@ -104,6 +104,9 @@ pub enum LaneMessage {
     /// Each to the other, the debtor first: its device reaches the other's mailbox and
     /// words, so that steps may be [direct](StepPlan::direct).
     Reached,
+    /// A host tier → the engine of its own process, in the place of that: no step is direct, but the rows of
+    /// those with many queries a key may be [near](SlotHeader::near).
+    ReachedForPrompts,
     /// Debtor → creditor: rBlocks that lie in the ring.
     Store(Store),
     /// Creditor → debtor: so many slots of the ring are free again, the first ones
@@ -383,6 +386,7 @@ impl LaneMessage {
                 out.put_u32(*slots);
             }
             Self::Reached => out.put_u8(9),
+            Self::ReachedForPrompts => out.put_u8(10),
         }
     }
 
@@ -420,6 +424,7 @@ impl LaneMessage {
             }),
             8 => Self::Stored(r.u32()?),
             9 => Self::Reached,
+            10 => Self::ReachedForPrompts,
             _ => return Err(DecodeError::Invalid("an unknown lane message")),
         };
         r.finish()?;

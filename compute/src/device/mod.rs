@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use distkv_fabric::Memory;
 
-use crate::kv::exchange::QueryDtype;
+use crate::kv::exchange::{Joins, QueryDtype};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun};
 pub use crate::kv::step::{AttnSeq, RowSlot, StepInput};
@@ -171,6 +171,8 @@ pub struct LaneRows<'a> {
     pub creditor: InstanceId,
     /// Ascending, disjoint.
     pub rows: &'a [Range<u32>],
+    /// They go to the inbox that the lane has [joined](Device::join_lane).
+    pub near: bool,
 }
 
 /// An RMS norm.
@@ -568,9 +570,10 @@ pub trait HolderKernel: Send {
         Err(DeviceError::System(format!("queries at {queries:#x} and partials at {partials:#x} of no device")))
     }
 
-    /// Whether it can answer a debtor's device by itself: see [`join`](Self::join).
-    fn joins(&self) -> bool {
-        false
+    /// Whether it takes queries from this debtor's device, and when: see [`join`](Self::join).
+    fn joins(&self, debtor: InstanceId) -> Option<Joins> {
+        let _ = debtor;
+        None
     }
 
     /// As [`Device::inboxes`].

@@ -3,6 +3,18 @@
 /// Slots of a lane's mailbox, each way; a layer's exchange takes that of its number.
 pub const SLOTS: usize = 2;
 
+/// Queries that ask for a key, on average, from which on keys in the host's memory are better taken to a GPU.
+pub const MANY_QUERIES: u64 = 8;
+
+/// In which steps a creditor's device takes queries where the debtor's has put them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Joins {
+    /// In all, and it can answer a whole step by itself.
+    Always,
+    /// In those of [`MANY_QUERIES`] a sequence; the host's cores answer the others.
+    Prompts,
+}
+
 /// Element type of queries, and of the output of partials, on their way between
 /// instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -30,8 +30,7 @@ impl Debtor {
         let mut failed = Vec::new();
         for (creditor, lane) in self.lanes.asked_by(false) {
             let posted_ns = monotonic_ns();
-            let Post { link, key, slot, mut header, .. } = lane.post(layer as u32, posted_ns);
-            header.near = matches!(link.reach, Reach::Joined);
+            let Post { link, key, slot, header, .. } = lane.post(layer as u32, posted_ns);
             let outbox = &link.port.outbox;
             let geometry = *outbox.geometry();
             outbox.set_header(slot, &header.encode());
@@ -224,18 +223,22 @@ impl<D: Device> LayerHook<D> for Debtor {
             lane.link.sent = lane.link.port.words.sent();
             if lane.is_direct() {
                 lane.link.port.words.begin_direct();
-                if let Reach::Reached(theirs) = &lane.link.reach {
-                    let to_device = matches!(theirs, PeerInbox::Device(_));
-                    let device_memory = to_device && lane.link.port.words.device_inbox().is_some();
-                    device.join_lane(creditor, theirs.clone())?;
-                    lane.link.reach = Reach::Joined;
-                    let transport = self.transports[lane.link.transport].0.name();
-                    self.stats.paths.set_lane(creditor, Some(LaneEntry { transport, direct: true, device_memory }));
-                }
+            }
+            if lane.is_near()
+                && let Reach::Reached(theirs) = &lane.link.reach
+            {
+                let to_device = matches!(theirs, PeerInbox::Device(_));
+                let device_memory = to_device && lane.link.port.words.device_inbox().is_some();
+                device.join_lane(creditor, theirs.clone())?;
+                lane.link.reach = Reach::Joined;
+                let transport = self.transports[lane.link.transport].0.name();
+                self.stats
+                    .paths
+                    .set_lane(creditor, Some(LaneEntry { transport, direct: lane.is_direct(), device_memory }));
             }
         }
         let asked = self.lanes.lanes().filter(|(_, lane)| lane.row_count() > 0);
-        Ok(asked.map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows() }).collect())
+        Ok(asked.map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows(), near: lane.is_near() }).collect())
     }
 
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {

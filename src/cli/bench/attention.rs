@@ -230,7 +230,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
         }
         opened => opened?,
     }
-    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor, rows: std::slice::from_ref(&all) }])?;
+    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor, rows: std::slice::from_ref(&all), near: false }])?;
     device.end_step()?;
     let merges = Row::of(&mut device, LAUNCHES, |device, _| device.merge_again(shape, creditor, &mut o, &mut lse))?;
     let mut times = Histogram::<u64>::new(3)?;

@@ -26,7 +26,7 @@ fn message() -> impl Strategy<Value = LaneMessage> {
                 LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key }
             }
         ),
-        Just(LaneMessage::Reached),
+        prop_oneof![Just(LaneMessage::Reached), Just(LaneMessage::ReachedForPrompts)],
         any::<u32>().prop_map(LaneMessage::Stored),
         (any::<(u32, u32)>(), prop::collection::vec(any::<u32>(), 0..6))
             .prop_map(|((layer, first), blocks)| LaneMessage::Store(Store { layer, first, blocks })),

@@ -40,7 +40,7 @@ impl Lanes {
 
     /// Remembers which rows of the step have keys where.
     pub fn begin(&mut self, lanes: &[LaneRows<'_>]) -> Result<()> {
-        for LaneRows { creditor, rows } in lanes {
+        for LaneRows { creditor, rows, .. } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else {
                 return Err(DeviceError::System(format!("a step with keys at {creditor}, to which there is no lane")));
             };

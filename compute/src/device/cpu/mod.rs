@@ -367,8 +367,13 @@ pub struct CpuHolder {
 impl CpuHolder {
     /// Starts the threads.
     pub fn new(options: CpuOptions) -> Result<Self> {
+        Self::spinning(options, threads::SPIN)
+    }
+
+    /// The same, where they spin so long for the next queries before they sleep.
+    pub fn spinning(options: CpuOptions, spin: std::time::Duration) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
-        let threads = ThreadPool::new(options.threads, options.pin)?;
+        let threads = ThreadPool::spinning(options.threads, options.pin, spin)?;
         let attention = Attention::new(isa, threads.threads());
         Ok(Self { threads, attention, wide: Default::default() })
     }

@@ -34,7 +34,7 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
     let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
     let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges }]).unwrap();
+    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges, near: false }]).unwrap();
 }
 
 fn device(isa: Isa, threads: usize) -> CpuDevice {

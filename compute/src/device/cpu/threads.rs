@@ -21,7 +21,7 @@ use crossbeam_utils::CachePadded;
 use crate::device::{DeviceError, Result};
 
 /// Spinning is worth it while a step's forks follow each other.
-const SPIN: Duration = Duration::from_micros(50);
+pub const SPIN: Duration = Duration::from_micros(50);
 /// With more pool threads than cores a spinner keeps another one from working.
 const SPIN_CROWDED: Duration = Duration::from_micros(2);
 /// A spinner that lost its core for this long knows that others want it.
@@ -70,6 +70,7 @@ struct Shared {
     caller: Mutex<Option<Thread>>,
     stop: AtomicBool,
     cores: usize,
+    spin: Duration,
 }
 
 // SAFETY: `job` is written only by the one caller (`run` takes `&mut`) while no
@@ -92,6 +93,11 @@ impl ThreadPool {
     /// Starts a pool of `threads` threads, the caller's included. With `pin`
     /// each worker keeps to one core of the process's affinity mask.
     pub fn new(threads: usize, pin: bool) -> Result<Self> {
+        Self::spinning(threads, pin, SPIN)
+    }
+
+    /// The same, whose threads spin so long before they sleep.
+    pub fn spinning(threads: usize, pin: bool, spin: Duration) -> Result<Self> {
         let threads = threads.clamp(1, ACTIVE as usize);
         let allowed = allowed_cores();
         let shared = Arc::new(Shared {
@@ -103,6 +109,7 @@ impl ThreadPool {
             caller: Mutex::new(None),
             stop: AtomicBool::new(false),
             cores: allowed.len().max(1),
+            spin,
         });
         POOL_THREADS.fetch_add(threads, Ordering::Relaxed);
         let name = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
@@ -197,7 +204,7 @@ impl ThreadPool {
     fn wait(&mut self) {
         let shared = &*self.shared;
         let empty = || shared.state.load(Ordering::Acquire) & ACTIVE == 0;
-        if self.spinner.until(shared.cores, empty) {
+        if self.spinner.until(shared, empty) {
             return;
         }
         *lock(&shared.caller) = Some(std::thread::current());
@@ -267,7 +274,7 @@ fn work(shared: &Shared, index: usize) {
     let mut seen = 0;
     let epoch = |order| shared.state.load(order) & !(EPOCH - 1);
     loop {
-        if !spinner.until(shared.cores, || epoch(Ordering::Acquire) != seen) {
+        if !spinner.until(shared, || epoch(Ordering::Acquire) != seen) {
             let asleep = &shared.asleep[index - 1];
             loop {
                 asleep.store(true, Ordering::SeqCst);
@@ -318,7 +325,7 @@ struct Spinner {
 
 impl Spinner {
     /// Spins until `ready`, at most for a while; whether it was ready.
-    fn until(&mut self, cores: usize, ready: impl Fn() -> bool) -> bool {
+    fn until(&mut self, shared: &Shared, ready: impl Fn() -> bool) -> bool {
         if ready() {
             return true;
         }
@@ -327,7 +334,7 @@ impl Spinner {
             return false;
         }
         let start = Instant::now();
-        let limit = if is_crowded(cores, start) { SPIN_CROWDED } else { SPIN };
+        let limit = if is_crowded(shared.cores, start) { SPIN_CROWDED } else { shared.spin };
         let mut last = start;
         loop {
             for _ in 0..8 {

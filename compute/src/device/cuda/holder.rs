@@ -25,17 +25,16 @@ use super::attend::Ends;
 use super::copies::Copies;
 use super::driver::Context;
 use super::element::Element;
-use super::inbox::{Gated, Held, Inboxes};
+use super::inbox::{Inboxes, Met};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::{Pinned, Reached, copy_in, copy_out};
 use crate::device::inbox::{InboxMaker, InboxSize};
-use crate::device::mailbox::LaneWords;
 use crate::device::{
     AttentionShape, DeviceError, DirectEnds, HeldStep, HolderKernel, LayerAttention, Result, SlotBody,
 };
-use crate::kv::exchange::QueryDtype;
+use crate::kv::exchange::{Joins, QueryDtype};
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::BlockIndex;
+use crate::kv::rblock::{BlockIndex, InstanceId};
 
 /// Looks at the word before the driver is asked whether the GPU is well.
 const LOOKS: u32 = 1 << 14;
@@ -70,15 +69,8 @@ pub struct CudaHolder {
 /// A lane whose debtor's device reaches ours.
 struct Joined {
     answers: Answers,
-    size: InboxSize,
     layers: Arc<[LayerAttention]>,
-    words: Arc<LaneWords>,
-    /// Where queries are put, in the host's memory or the GPU's.
-    inbox: Gated,
-    /// Where the debtor takes partials.
-    theirs: Held,
-    /// What `inbox` is in, if not the GPU's.
-    _host: (Arc<Memory>, Reached),
+    met: Met,
 }
 
 impl CudaHolder {
@@ -153,7 +145,7 @@ impl CudaHolder {
 impl Drop for CudaHolder {
     fn drop(&mut self) {
         // Streams that wait for a debtor end now, or nobody could wait for them.
-        self.joined.values().for_each(|joined| joined.words.lose());
+        self.joined.values().for_each(|joined| joined.met.words.lose());
     }
 }
 
@@ -227,13 +219,12 @@ impl HolderKernel for CudaHolder {
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
-        let Some(Joined { size, inbox, theirs, .. }) = self.joined.get(&lane) else { return Err(unknown(lane)) };
-        let places = (inbox.slot(&size.geometry, index), theirs.at.slot(&size.geometry, index));
+        let places = self.joined.get(&lane).ok_or_else(|| unknown(lane))?.met.places(index);
         self.attend_in_place(layer, pool, step, places)
     }
 
-    fn joins(&self) -> bool {
-        self.joined.len() < MOST_JOINED
+    fn joins(&self, _: InstanceId) -> Option<Joins> {
+        (self.joined.len() < MOST_JOINED).then_some(Joins::Always)
     }
 
     fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
@@ -242,48 +233,40 @@ impl HolderKernel for CudaHolder {
 
     fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
         self.context.bind()?;
-        let DirectEnds { layers, geometry, inbox, words, theirs } = ends;
-        let size = InboxSize { layers: words.layers(), geometry, ring: 0 };
+        let (layers, geometry) = (ends.layers.clone(), ends.geometry);
+        let size = InboxSize { layers: ends.words.layers(), geometry, ring: 0 };
         let fits =
             geometry.dtype == self.element.query_dtype() && size.layers <= MOST_LAYERS && size.layers == layers.len();
-        if !self.joins() || !fits {
+        if self.joined.len() >= MOST_JOINED || !fits {
             return Err(DeviceError::Unsupported(format!("CUDA: answering {size:?} ahead")));
         }
-        let reached = Reached::new(&self.context, words.memory())?;
-        let joined = Joined {
-            answers: Answers::new(&self.context, &self.kernels, self.element, geometry.max_rows)?,
-            inbox: match words.device_inbox() {
-                Some(inbox) => Gated::on_device(&**inbox, size),
-                None => Gated::at(inbox.as_ptr() as u64, &reached),
-            },
-            theirs: Held::new(&self.context, theirs, size)?,
-            _host: (inbox, reached),
-            size,
-            layers,
-            words,
-        };
-        self.joined.insert(lane, joined);
+        let answers = Answers::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
+        self.joined.insert(lane, Joined { answers, layers, met: Met::new(&self.context, ends)? });
         Ok(())
     }
 
     fn answer_ahead(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         self.context.bind()?;
-        let Some(Joined { answers, size, layers, inbox, theirs, .. }) = self.joined.get_mut(&lane) else {
+        let Some(Joined { answers, layers, met }) = self.joined.get_mut(&lane) else {
             return Err(unknown(lane));
         };
         answers.take(pool, step)?;
         // Now, since the stream will wait for the debtor.
         layers.iter().try_for_each(|layer| answers.fit(layer, pool))?;
-        let (geometry, rows) = (size.geometry, answers.rows());
+        let (geometry, rows) = (met.geometry, answers.rows());
         for (layer, attention) in layers.iter().enumerate() {
-            let (q, o) = (inbox.slot(&geometry, layer), theirs.at.slot(&geometry, layer));
-            let gate = inbox.gate(layer);
+            let (q, o) = met.places(layer);
+            let gate = met.inbox.gate(layer);
             let exchange = geometry.with(attention.heads.head_dim);
             let lse = o + exchange.bytes(rows) as u64;
             // The debtor opens it again a step later: after the last layer that may be at once.
             let is_last = layer + 1 == layers.len();
-            let told =
-                api::OpenGate { gate: theirs.at.gate(layer), passed: gate, closes_first: is_last.into(), reserved: 0 };
+            let told = api::OpenGate {
+                gate: met.theirs.at.gate(layer),
+                passed: gate,
+                closes_first: is_last.into(),
+                reserved: 0,
+            };
             // SAFETY: both sides' gates and mailboxes are held by the lane, and have room
             // for these rows. The debtor opens the gate, or whoever ends the lane.
             unsafe {
@@ -346,7 +329,7 @@ impl HolderKernel for CudaHolder {
     }
 }
 
-fn unknown(lane: u64) -> DeviceError {
+pub(super) fn unknown(lane: u64) -> DeviceError {
     DeviceError::System(format!("CUDA: lane {lane} was not joined"))
 }
 

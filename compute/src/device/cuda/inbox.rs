@@ -15,7 +15,7 @@ use super::driver::{Context, NicWrites, Stream, failed};
 use super::memory::{Reached, WholePages};
 use crate::device::inbox::{DeviceInbox, InboxMaker, InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords};
-use crate::device::{DeviceError, Result};
+use crate::device::{DeviceError, DirectEnds, Result};
 use crate::kv::exchange::SLOTS;
 
 const FILE: sys::CUmemAllocationHandleType = sys::CUmemAllocationHandleType::CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR;
@@ -343,5 +343,43 @@ impl Held {
                 Self { at: Gated::on_device(&*inbox, size), _memory: Memory::Device { _inbox: inbox } }
             }
         })
+    }
+}
+
+/// Both inboxes of a lane, as a creditor's GPU has them.
+pub struct Met {
+    /// Where queries are put, in the host's memory or the GPU's.
+    pub inbox: Gated,
+    /// Where the debtor takes partials.
+    pub theirs: Held,
+    /// Of their slots.
+    pub geometry: Geometry,
+    /// Ours; they keep an inbox on the GPU.
+    pub words: Arc<LaneWords>,
+    /// What `inbox` is in, if not the GPU's.
+    _host: (Arc<distkv_fabric::Memory>, Reached),
+}
+
+impl Met {
+    /// Has them within reach; the holder reaches our inbox in the host's memory already.
+    pub fn new(context: &Arc<Context>, ends: DirectEnds) -> Result<Self> {
+        let DirectEnds { geometry, inbox, words, theirs, .. } = ends;
+        let size = InboxSize { layers: words.layers(), geometry, ring: 0 };
+        let reached = Reached::new(context, words.memory())?;
+        Ok(Self {
+            inbox: match words.device_inbox() {
+                Some(inbox) => Gated::on_device(&**inbox, size),
+                None => Gated::at(inbox.as_ptr() as u64, &reached),
+            },
+            theirs: Held::new(context, theirs, size)?,
+            geometry,
+            words,
+            _host: (inbox, reached),
+        })
+    }
+
+    /// Where a layer's queries are, and where its partials go.
+    pub fn places(&self, layer: usize) -> (u64, u64) {
+        (self.inbox.slot(&self.geometry, layer), self.theirs.at.slot(&self.geometry, layer))
     }
 }

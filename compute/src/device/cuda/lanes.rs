@@ -46,12 +46,18 @@ struct Lane {
     /// The creditor's inbox, once its device and ours reach each other's, and where partials come
     /// from then on.
     joined: Option<(Held, Gated)>,
+    /// The step uses these.
+    is_near: bool,
 }
 
 impl Lane {
+    fn near(&self) -> Option<&(Held, Gated)> {
+        self.joined.as_ref().filter(|_| self.is_near)
+    }
+
     /// Where the creditor puts partials.
     fn partials(&self) -> Gated {
-        self.joined.as_ref().map_or(self.inbox, |(_, near)| *near)
+        self.near().map_or(self.inbox, |(_, near)| *near)
     }
 }
 
@@ -139,6 +145,7 @@ impl Lanes {
             known: Vec::new(),
             counts: GpuMemory::new(&self.context, 2 * size_of::<u32>(), "a lane")?,
             joined: None,
+            is_near: false,
             port,
         };
         lane.counts.fill(stream, 0)?;
@@ -146,7 +153,7 @@ impl Lanes {
         Ok(())
     }
 
-    /// Queries go to the creditor's own inbox from now on, and its device is told.
+    /// Queries go to the creditor's own inbox from now on, in steps that are near, and its device is told.
     pub fn join(&mut self, creditor: InstanceId, theirs: PeerInbox) -> Result<()> {
         let Some(lane) = self.open.get_mut(&creditor) else { return Err(unknown(creditor)) };
         let (layers, geometry) = (lane.port.words.layers(), *lane.port.outbox.geometry());
@@ -180,8 +187,9 @@ impl Lanes {
 
     /// Tells the GPU which rows of the step have keys where.
     pub fn begin(&mut self, stream: &Stream, lanes: &[LaneRows<'_>]) -> Result<()> {
-        for LaneRows { creditor, rows } in lanes {
+        for LaneRows { creditor, rows, near } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else { return Err(unknown(*creditor)) };
+            lane.is_near = *near;
             let count = rows.iter().map(ExactSizeIterator::len).sum::<usize>();
             let all = || std::iter::once(count as u32).chain(rows.iter().cloned().flat_map(Range::into_iter));
             if lane.known.iter().copied().eq(all()) {
@@ -216,7 +224,7 @@ impl Lanes {
         let (geometry, width) = (lane.port.outbox.geometry(), shape.q_width());
         assert!(width <= geometry.width(), "queries wider than a mailbox");
         assert!(!qkv.is_single() && qkv.cols() >= width && qkv.cols().is_multiple_of(WIDE), "queries");
-        let theirs = lane.joined.as_ref().map(|(theirs, _)| theirs.at);
+        let theirs = lane.near().map(|(theirs, _)| theirs.at);
         let arguments = api::SendQueries {
             qkv: qkv.address(),
             rows: lane.rows.address(),
@@ -228,11 +236,15 @@ impl Lanes {
             q_stride: qkv.cols() as u32,
             width: width as u32,
         };
-        let most = 2 * self.context.properties().multiprocessors as usize;
-        let blocks = (rows * width).div_ceil(WIDE * THREADS as usize).min(most);
+        let (most, runs) = (2 * self.context.properties().multiprocessors as usize, rows * width / WIDE);
+        let grid = match runs {
+            // One block has nobody to wait for.
+            ..=1024 => Grid::new(1, runs.max(1).next_multiple_of(32) as u32),
+            _ => Grid::new(runs.div_ceil(THREADS as usize).min(most), THREADS),
+        };
         // SAFETY: the rows are the step's, which the buffer holds; the mailbox has room
         // for as many as `begin` lets by. The creditor's gates are held by the lane, one a layer.
-        unsafe { self.send.overlap(stream, Grid::new(blocks, THREADS), &arguments) }
+        unsafe { self.send.overlap(stream, grid, &arguments) }
     }
 
     /// Has the stream wait until a layer's partials are there, then merges them.
@@ -251,7 +263,7 @@ impl Lanes {
         // SAFETY: whoever carries the lane's messages opens the gate, also where the
         // lane is lost; `retire` frees the word.
         unsafe {
-            if lane.joined.is_some() {
+            if lane.near().is_some() {
                 // Nobody needs all multiprocessors meanwhile: engines of one GPU take turns.
                 let awaited = api::AwaitGate { gate };
                 stream.may_wait(|| self.wait.overlap(stream, Grid::new(1, 1), &awaited))?;
@@ -260,7 +272,7 @@ impl Lanes {
             }
         }
         self.merge(stream, shape, creditor, layer, rows, o, lse)?;
-        if lane.joined.is_some() && layer + 1 == lane.port.words.layers() {
+        if lane.near().is_some() && layer + 1 == lane.port.words.layers() {
             // SAFETY: the lane's own words.
             return unsafe { stream.write_word(lane.words.address(LaneWords::passed_at()), 1) };
         }

@@ -338,6 +338,12 @@ impl DeviceMemory for KvMemory {
     }
 
     fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> std::result::Result<(), String> {
+        let reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(reached) = reached.iter().find(|reached| std::ptr::eq(&**reached.memory(), to)) {
+            assert!(parts.iter().all(|(_, at)| at + len <= to.len()), "a copy beyond its target");
+            return self
+                .copy_out(&parts.iter().map(|&(from, at)| (from, reached.address(at))).collect::<Vec<_>>(), len);
+        }
         let copy = || {
             self.stream.context().bind()?;
             for &(from, at) in parts {

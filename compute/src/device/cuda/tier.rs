@@ -1,10 +1,11 @@
 //! The host's memory as a second tier of a GPU's: its cores attend to what lies there
 //! for steps with few queries a key, as in decoding. Where many rows ask for the same
 //! keys, as a prompt's do, a layer's keys go to the GPU once, piece by piece, and are
-//! attended to there.
+//! attended to there. Such rows of the engine on that GPU never leave its memory.
 
 #![allow(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use distkv_fabric::Memory;
@@ -14,14 +15,16 @@ use super::api;
 use super::attend::Ends;
 use super::driver::Context;
 use super::element::Element;
+use super::holder::unknown;
+use super::inbox::{Inboxes, Met};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::{GpuMemory, KvMemory, Pinned, Reached, copy_in};
-use crate::device::{AttnSeq, DeviceError, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
+use crate::device::inbox::InboxMaker;
+use crate::device::{AttnSeq, DeviceError, DirectEnds, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
+use crate::kv::exchange::{Joins, MANY_QUERIES};
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{BlockIndex, KvRun, KvShape};
+use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
-/// Queries that ask for a key, on average, from which on the keys go to the GPU.
-const MANY: u64 = 8;
 /// Bytes of the GPU's memory for a piece of a layer's keys: a share of what an engine's
 /// pool leaves free, and the most.
 const SHARE: usize = 4;
@@ -30,12 +33,15 @@ const MOST: usize = 128 << 20;
 /// What attends to a host tier, for one transport.
 pub struct TierHolder {
     cpu: Box<dyn HolderKernel>,
-    ordinal: usize,
+    /// That on the same GPU, in this process.
+    engine: InstanceId,
     element: Element,
     /// From the first step on that it is for; an error stays.
     gpu: Option<std::result::Result<Gpu, String>>,
     /// Mailboxes, which the GPU has to reach once it is used.
     mailboxes: Vec<Arc<Memory>>,
+    joined: BTreeMap<u64, Met>,
+    context: Arc<Context>,
 }
 
 /// The GPU's part.
@@ -43,6 +49,7 @@ struct Gpu {
     // Waits for the GPU before anything is freed: fields go in order.
     _drain: super::Drain,
     answers: Answers,
+    element: Element,
     merge: Kernel,
     reached: Vec<Reached>,
     /// The host's pool, page-locked where that can be had.
@@ -69,8 +76,9 @@ struct Piece {
 
 impl TierHolder {
     /// Beside GPU `ordinal`, whose engine computes in `element`; `cpu` are the cores.
-    pub fn new(ordinal: usize, element: Element, cpu: Box<dyn HolderKernel>) -> Self {
-        Self { cpu, ordinal, element, gpu: None, mailboxes: Vec::new() }
+    pub fn new(ordinal: usize, engine: InstanceId, element: Element, cpu: Box<dyn HolderKernel>) -> Result<Self> {
+        let context = Context::open(ordinal)?;
+        Ok(Self { cpu, engine, element, gpu: None, mailboxes: Vec::new(), joined: BTreeMap::new(), context })
     }
 
     /// Whether a step's keys are better taken to the GPU.
@@ -84,14 +92,14 @@ impl TierHolder {
             let keys = keys(seq);
             (asked, all) = (asked + keys * u64::from(seq.rows), all + keys);
         }
-        body.dtype == self.element.query_dtype() && all > 0 && asked >= MANY * all
+        body.dtype == self.element.query_dtype() && all > 0 && asked >= MANY_QUERIES * all
     }
 
     /// The GPU's part, made at its first use.
     fn gpu(&mut self) -> std::result::Result<&mut Gpu, String> {
-        let Self { ordinal, element, mailboxes, .. } = self;
+        let Self { context, element, mailboxes, .. } = self;
         let gpu = self.gpu.get_or_insert_with(|| {
-            let made = Gpu::new(*ordinal, *element, mailboxes).map_err(|error| error.to_string());
+            let made = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
             made.inspect_err(|error| tracing::warn!(error, "prompts over host memory are attended to by the cores"))
         });
         gpu.as_mut().map_err(|error| error.clone())
@@ -125,19 +133,53 @@ impl HolderKernel for TierHolder {
         if self.is_for_gpu(step, &body)
             && let Ok(gpu) = self.gpu()
         {
-            return gpu.attend(layer, pool, step, body);
+            return gpu.attend(layer, pool, step, (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64));
         }
         self.cpu.micro_attention(layer, pool, step, body)
+    }
+
+    // Others may be of a release that does not know of it, and each would take of the GPU's memory.
+    fn joins(&self, debtor: InstanceId) -> Option<Joins> {
+        (debtor == self.engine).then_some(Joins::Prompts)
+    }
+
+    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
+        Some(Arc::new(Inboxes::new(&self.context, 2 * MOST)))
+    }
+
+    fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
+        if ends.geometry.dtype != self.element.query_dtype() {
+            return Err(DeviceError::Unsupported(format!("CUDA: queries of {:?} in place", ends.geometry.dtype)));
+        }
+        self.gpu().map_err(DeviceError::System)?;
+        self.joined.insert(lane, Met::new(&self.context, ends)?);
+        Ok(())
+    }
+
+    fn attend_joined(
+        &mut self,
+        lane: u64,
+        (index, layer): (usize, &LayerAttention),
+        pool: &Arc<KvPool>,
+        step: &HeldStep<'_>,
+    ) -> Result<()> {
+        let places = self.joined.get(&lane).ok_or_else(|| unknown(lane))?.places(index);
+        self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, places)
+    }
+
+    fn part(&mut self, lane: u64) {
+        self.joined.remove(&lane);
     }
 }
 
 impl Gpu {
-    fn new(ordinal: usize, element: Element, mailboxes: &[Arc<Memory>]) -> Result<Self> {
-        let context = Context::open(ordinal)?;
+    fn new(context: Arc<Context>, element: Element, mailboxes: &[Arc<Memory>]) -> Result<Self> {
+        context.bind()?;
         let kernels = Arc::new(Kernels::load(&context, element)?);
         Ok(Self {
             _drain: super::Drain(context.clone()),
             answers: Answers::new(&context, &kernels, element, 0)?,
+            element,
             merge: kernels.typed("merge", 0)?,
             reached: mailboxes.iter().map(|memory| Reached::new(&context, memory)).collect::<Result<_>>()?,
             source: None,
@@ -155,7 +197,7 @@ impl Gpu {
         layer: &LayerAttention,
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
-        body: SlotBody<'_>,
+        (q, o): (u64, u64),
     ) -> Result<()> {
         let (shape, kv) = (&layer.heads, layer.kv);
         // A piece has one layer.
@@ -169,8 +211,7 @@ impl Gpu {
         }
         let Some((_, pieces)) = &self.step else { unreachable!("made above") };
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
-        let (width, bytes) = (shape.q_width(), rows * shape.q_width() * body.dtype.size());
-        let (q, o) = (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64);
+        let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
         for (i, part) in pieces.iter().enumerate() {
             copy_blocks(&self.answers, pool, kv, &part.from, piece)?;
             let step = HeldStep { id: part.id, seqs: &part.seqs, runs: &part.runs };
@@ -201,7 +242,7 @@ impl Gpu {
                 head_dim: shape.head_dim as u32,
             };
             let blocks = (rows * shape.heads).div_ceil(8).min(1024);
-            // SAFETY: both partials are of these rows, in order; the mailbox is page-locked.
+            // SAFETY: both partials are of these rows, in order; the GPU reaches the mailbox.
             unsafe { self.merge.launch(&self.answers.stream, Grid::new(blocks, 256), &arguments)? };
         }
         self.answers.stream.synchronize()
@@ -235,7 +276,9 @@ impl Gpu {
 /// Cuts a step's keys into pieces of so many blocks.
 fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
     let mut cut = Vec::new();
-    for (first, runs) in step.runs.chunks(blocks as usize).enumerate() {
+    // Without keys there is an answer too.
+    let none = step.runs.is_empty().then_some(step.runs);
+    for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
         let (begin, end) = (first as u32 * blocks, first as u32 * blocks + runs.len() as u32);
         let here = |seq: &AttnSeq| {
             let (from, to) = (seq.run.clamp(begin, end), (seq.run + seq.runs).clamp(begin, end));
