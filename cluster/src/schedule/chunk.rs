@@ -47,8 +47,8 @@ impl Chunk {
     /// With `free` rows in all, one costs about as much as with thousands, but the answers'
     /// tokens come with them for little, and none of them waits long. There are 8 for each
     /// answer: with fewer, prompts longer than their answers would pile up. Steps have a multiple
-    /// of that many rows: a device would fill others up. Where as many wait as have answers, they
-    /// come first: together they lose more than the answers do.
+    /// of that many rows: a device would fill others up. Where half as many wait as have answers, they
+    /// come first: the answers are held up once, and not for dozens of steps.
     pub fn beside(&self, running: usize, waiting: usize, left: usize) -> usize {
         let (free, most) = (self.free, self.rows());
         if free == 0 {
@@ -56,7 +56,7 @@ impl Chunk {
         }
         let usual = (9 * running + free / 2) / free;
         let crowd = (running + (left / free).saturating_mul(left) / PARTS) / free;
-        let first = if waiting > 1 && waiting >= running { (running + most) / free } else { 0 };
+        let first = if waiting > 1 && 2 * waiting >= running { (running + most) / free } else { 0 };
         let rows = usual.max(crowd).max(first).max(1).saturating_mul(free).saturating_sub(running);
         if rows <= most {
             return rows;
@@ -142,7 +142,7 @@ mod tests {
         // The more of them wait, the more at once.
         assert_eq!([6000, 12_000, 24_000, 120_000].map(|left| chunk.beside(1, 1, left)), [255, 511, 2047, 4095]);
         assert_eq!(chunk.beside(32, 1, usize::MAX), 4064);
-        assert_eq!([1, 2, 9, 10].map(|waiting| chunk.beside(10, waiting, 1000)), [246, 246, 246, 4086]);
+        assert_eq!([1, 2, 4, 5].map(|waiting| chunk.beside(10, waiting, 1000)), [246, 246, 246, 4086]);
         assert_eq!(Chunk::new(None, 4096, 0).beside(1, 1, 0), 4096);
         assert_eq!(Chunk::new(None, 64, 256).beside(1, 1, 0), 64, "not more than was asked for");
         // However many answers there are, prompts go on.

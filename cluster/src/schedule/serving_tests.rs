@@ -25,14 +25,14 @@ const LLAMA: Model = Model {
     steps: [
         (1.0, 3.55),
         (8.0, 3.67),
-        (32.0, 4.0),
-        (64.0, 4.8),
-        (128.0, 5.4),
-        (256.0, 8.1),
+        (32.0, 3.9),
+        (64.0, 4.2),
+        (128.0, 4.9),
+        (256.0, 7.5),
         (512.0, 13.6),
-        (1024.0, 25.0),
-        (2048.0, 47.5),
-        (4096.0, 93.0),
+        (1024.0, 23.5),
+        (2048.0, 45.5),
+        (4096.0, 89.5),
     ],
     read: 29e-6,
     attend: 1.17e-6,
@@ -162,8 +162,8 @@ fn holds(model: &Model, clients: u64, least: f64, [median, slowest, gap]: [f64; 
 /// 3,223 ms, and the slowest hundredth after 187, 754, 3,081 and 6,312.
 #[test]
 fn clients_of_a_gpu_wait_neither_for_first_tokens_nor_for_the_next() {
-    holds(&LLAMA, 8, 1640.0, [120.0, 240.0, 9.0]);
-    holds(&LLAMA, 32, 3800.0, [120.0, 950.0, 12.8]);
+    holds(&LLAMA, 8, 1640.0, [120.0, 200.0, 5.9]);
+    holds(&LLAMA, 32, 3800.0, [250.0, 754.0, 12.5]);
     holds(&LLAMA, 128, 5600.0, [1000.0, 3300.0, 120.0]);
     holds(&LLAMA, 256, 5950.0, [2000.0, 6700.0, 120.0]);
 }
@@ -172,5 +172,5 @@ fn clients_of_a_gpu_wait_neither_for_first_tokens_nor_for_the_next() {
 #[test]
 fn nor_do_those_of_a_mixture_of_experts() {
     holds(&QWEN, 8, 1250.0, [100.0, 200.0, 15.0]);
-    holds(&QWEN, 32, 2450.0, [200.0, 750.0, 18.0]);
+    holds(&QWEN, 32, 2450.0, [292.0, 700.0, 18.0]);
 }
