@@ -47,7 +47,7 @@ fn scale(largest: f32) -> (f32, f32) {
 
 /// Quantises a row for products with `dots`.
 pub(super) fn quantize(dots: DotIsa, x: &[f32], out: &mut [Block]) {
-    let (x, pairs) = (x.as_chunks().0, dots == DotIsa::Avx2);
+    let (x, pairs) = (x.as_chunks().0, dots.adds_pairs());
     #[cfg(target_arch = "x86_64")]
     if std::is_x86_feature_detected!("avx2") {
         // SAFETY: detected.

@@ -1,5 +1,5 @@
 //! Sums of products of 8-bit integers, four neighbours along k to a 32-bit
-//! lane: AVX-512 VNNI, AVX-VNNI, AVX2, and plain arrays as their oracle. The
+//! lane: AVX-512 and AVX2, with VNNI or without, and plain arrays as their oracle. The
 //! sums are of integers, so all of them are the same ones.
 #![allow(unsafe_code)]
 // Every method states its contract once, at the trait.
@@ -14,9 +14,11 @@ use super::simd::{Isa, Simd};
 pub(super) enum DotIsa {
     /// AVX-512 with its VNNI.
     Avx512Vnni,
+    /// AVX-512 without it.
+    Avx512,
     /// AVX2 with the VNNI of 256 bits.
     AvxVnni,
-    /// AVX2: pairs in 16 bits first.
+    /// AVX2 without it.
     Avx2,
     /// The oracle of tests: plain loops gain nothing over f32.
     #[cfg(test)]
@@ -27,17 +29,22 @@ impl DotIsa {
     /// The best one that goes with `isa`, if any does.
     pub fn of(isa: Isa) -> Option<Self> {
         let candidates: &[Self] = match isa {
-            // Products in f32 with 512 bits are twice as fast as integers without VNNI.
-            Isa::Avx512 => &[Self::Avx512Vnni, Self::AvxVnni],
+            Isa::Avx512 => &[Self::Avx512Vnni, Self::Avx512],
             Isa::Avx2 => &[Self::AvxVnni, Self::Avx2],
             Isa::Portable => &[],
         };
         candidates.iter().copied().find(|d| d.available())
     }
 
+    /// Whether pairs of products are added in 16 bits first.
+    pub fn adds_pairs(self) -> bool {
+        matches!(self, Self::Avx512 | Self::Avx2)
+    }
+
     /// Whether this processor has it.
     pub fn available(self) -> bool {
         match self {
+            Self::Avx512 => Isa::Avx512.available(),
             #[cfg(target_arch = "x86_64")]
             Self::Avx512Vnni => Isa::Avx512.available() && std::is_x86_feature_detected!("avx512vnni"),
             #[cfg(target_feature = "avx512bw")]
@@ -68,8 +75,8 @@ pub(super) type F<D> = <<D as Dot>::S as Simd>::F;
 pub(super) trait Dot: Copy + Send + Sync + 'static {
     /// The vectors.
     type S: Simd;
-    /// Codes are better [spread out](super::spread) for many rows: with two instructions a product and
-    /// 16 registers there is nothing left for what rows share.
+    /// Codes are better [spread out](super::spread) for many rows: with two instructions a product
+    /// there is nothing left for what rows share.
     const SPREADS: bool = false;
 
     /// The table's entry for each byte, which is below 16.
@@ -114,6 +121,8 @@ pub(super) unsafe fn dispatch_dot<K: DotKernel>(isa: DotIsa, kernel: K) {
     match isa {
         #[cfg(target_arch = "x86_64")]
         DotIsa::Avx512Vnni => unsafe { x86::run_avx512_vnni(kernel) },
+        #[cfg(target_arch = "x86_64")]
+        DotIsa::Avx512 => unsafe { x86::run_avx512(kernel) },
         #[cfg(all(target_arch = "x86_64", not(target_feature = "avx512bw")))]
         DotIsa::AvxVnni => unsafe { x86::run_avx_vnni(kernel) },
         #[cfg(all(target_arch = "x86_64", not(target_feature = "avx512bw")))]
@@ -135,6 +144,11 @@ mod x86 {
     #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx512vnni,avx2,fma,f16c,bmi2")]
     pub unsafe fn run_avx512_vnni<K: DotKernel>(kernel: K) {
         unsafe { kernel.run::<Avx512Vnni, 2>() }
+    }
+
+    #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c,bmi2")]
+    pub unsafe fn run_avx512<K: DotKernel>(kernel: K) {
+        unsafe { kernel.run::<Avx512Dot, 2>() }
     }
 
     #[cfg(not(target_feature = "avx512bw"))]
@@ -180,6 +194,57 @@ mod x86 {
 
     vnni!(Avx512Vnni, Avx512, __m512i, _mm512_broadcast_i32x4, _mm512_shuffle_epi8, _mm512_dpbusd_epi32);
     vnni!(AvxVnni, Avx2, __m256i, _mm256_broadcastsi128_si256, _mm256_shuffle_epi8, _mm256_dpbusd_avx_epi32);
+
+    #[derive(Clone, Copy)]
+    pub struct Avx512Dot;
+
+    #[inline]
+    #[target_feature(enable = "avx512f")]
+    fn now_512(mut a: __m512i) -> __m512i {
+        // SAFETY: it has no instruction.
+        unsafe { std::arch::asm!("/* {0} */", inout(zmm_reg) a, options(nomem, nostack, preserves_flags)) };
+        a
+    }
+
+    impl Dot for Avx512Dot {
+        type S = Avx512;
+        const SPREADS: bool = true;
+
+        #[inline(always)]
+        unsafe fn now(a: __m512i) -> __m512i {
+            unsafe { now_512(a) }
+        }
+        #[inline(always)]
+        unsafe fn look_up(table: &[u8; 16], codes: __m512i) -> __m512i {
+            unsafe { Avx512Vnni::look_up(table, codes) }
+        }
+        #[inline(always)]
+        unsafe fn start(less: u32, centre: u8) -> __m512i {
+            unsafe {
+                match centre {
+                    0 | 128 => _mm512_setzero_si512(),
+                    _ => _mm512_mullo_epi16(_mm512_set1_epi32(less as i32), _mm512_set1_epi16(centre.into())),
+                }
+            }
+        }
+        #[inline(always)]
+        unsafe fn small(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
+            unsafe { _mm512_add_epi16(acc, _mm512_maddubs_epi16(codes, x)) }
+        }
+        #[inline(always)]
+        unsafe fn whole(acc: __m512i) -> __m512i {
+            unsafe { _mm512_madd_epi16(acc, _mm512_set1_epi16(1)) }
+        }
+        #[inline(always)]
+        unsafe fn bytes(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
+            unsafe {
+                // As with AVX2; a mask gives x its sign.
+                let w = _mm512_xor_si512(codes, _mm512_set1_epi8(-128));
+                let signed = _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(w), _mm512_setzero_si512(), x);
+                _mm512_add_epi32(acc, Self::whole(_mm512_maddubs_epi16(_mm512_abs_epi8(w), signed)))
+            }
+        }
+    }
 
     #[derive(Clone, Copy)]
     pub struct Avx2Dot;

@@ -18,7 +18,7 @@ const QUANTIZED: &[DType] = DTYPES.split_at(3).1;
 /// What this machine has; says once what is left out.
 fn all() -> Vec<DotIsa> {
     static SAID: std::sync::Once = std::sync::Once::new();
-    let all = [DotIsa::Avx512Vnni, DotIsa::AvxVnni, DotIsa::Avx2, DotIsa::Plain];
+    let all = [DotIsa::Avx512Vnni, DotIsa::Avx512, DotIsa::AvxVnni, DotIsa::Avx2, DotIsa::Plain];
     SAID.call_once(|| {
         for dots in all.iter().filter(|d| !d.available()) {
             eprintln!("skipped: this processor has no {dots:?}");
@@ -29,7 +29,7 @@ fn all() -> Vec<DotIsa> {
 
 fn isa_of(dots: DotIsa) -> Isa {
     match dots {
-        DotIsa::Avx512Vnni => Isa::Avx512,
+        DotIsa::Avx512Vnni | DotIsa::Avx512 => Isa::Avx512,
         DotIsa::AvxVnni | DotIsa::Avx2 => Isa::Avx2,
         DotIsa::Plain => Isa::Portable,
     }
@@ -217,7 +217,7 @@ proptest! {
         let x: Vec<f32> = noise(seed, 4 * BLOCK).iter().map(|x| x * 2f32.powi(exponent)).collect();
         for isa in all() {
             for (block, x) in quantize(isa, &x).iter().zip(x.as_chunks::<BLOCK>().0) {
-                let want = &activations::plain(x, isa == DotIsa::Avx2);
+                let want = &activations::plain(x, isa.adds_pairs());
                 prop_assert_eq!(bytemuck::bytes_of(block), bytemuck::bytes_of(want), "{:?}", isa);
                 let sum = |codes: &[i8]| codes.iter().map(|&c| i32::from(c)).sum::<i32>();
                 let totals = [0..16, 16..32, 0..32].map(|part| block.scale * sum(&block.codes[part]) as f32);
