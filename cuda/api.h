@@ -58,6 +58,8 @@ struct PrefillPlan {
     uint32_t window;       // a row sees its last `window` positions; 0: all before it
     uint32_t tile_rows;    // packed rows a tile of the attention kernel that takes the plan
     uint32_t tile_keys;    // keys a tile of that kernel
+    uint32_t all;          // 1: no sequence is decoded, however few rows it has
+    uint32_t reserved;     // 0
 };
 
 // Kernels `attention_prefill_d<head_dim>_<T>` and, with a tensor map behind it,
@@ -141,7 +143,7 @@ struct AttentionWide {
     uint32_t window;       // a row sees its last `window` positions; 0: all before it
     float scale;           // on the scores, > 0
     uint32_t spread;       // blocks of these heads that one of the pool has room for
-    uint32_t shares;       // into which the keys of a sequence that decodes are cut
+    uint32_t shares;       // into which the keys of a sequence that decodes are cut; 0: all are prefilled
 };
 
 // Rows of the step. `rows` of a kernel below is the count of rows in use in the
@@ -588,6 +590,45 @@ struct LinearChain {
     uint32_t half;   // bytes of a half of the relay
     uint32_t fenced; // 1: rows are handed on in `out` and `next`, behind a fence; 0: through the relay
     uint32_t reserved; // 0
+};
+
+// Kernels `linear_many_n<features of a tile>_d<slices of a stage>_<T>`, behind two tensor maps (linear_many.cu):
+// y[r] = x[r] . W^T + bias.
+//   end 0: out T [rows, results] = y
+//   end 1: out T [rows, results] = silu(y[..results]) * y[results..]
+//   end 2: out f32 [rows, results] += y
+//   end 3: out f32 [splits, most_rows, results] = y, whose sums over `in` are split
+// Only rows in use are written. Results and stride are multiples of 8, but with tiles of 32 features.
+struct LinearMany {
+    const float *bias;    // [features]; or null
+    void *out;            // see above
+    const uint32_t *rows; // rows in use
+    uint32_t most_rows;   // that are multiplied
+    uint32_t in_features;
+    uint32_t results;     // of a row
+    uint32_t stride;      // elements from one row of out to the next
+    uint32_t end;
+    uint32_t tile_rows;   // a multiple of 8, up to 128
+    uint32_t splits;      // more than 1 with end 3 alone
+    uint32_t paired;      // 1: in clusters of two blocks, whose tiles have the same weights
+    uint32_t stages;      // of the ring, 2 ..= 32
+    uint32_t band;        // tiles of rows (or pairs of them) that go through all weights together
+    uint32_t widened;     // 1: the kernel before this one writes the weights
+    uint32_t reserved;    // 0
+};
+
+// Kernel `sum_splits_<T>`: x[r] += sums[0, r] + sums[1, r] + ..., then, where weights are given,
+// out[r] = x[r] / sqrt(mean(x[r]^2) + eps) * weight.
+struct SumSplits {
+    float *x;             // [rows, cols], the residual stream
+    const float *sums;    // [splits, most_rows, cols]
+    const float *weight;  // [cols]; or null
+    void *out;            // T [rows, cols]
+    const uint32_t *rows; // rows in use
+    uint32_t most_rows;
+    uint32_t cols;        // a multiple of 4, at most 8 for each thread
+    uint32_t splits;      // up to 4
+    float eps;
 };
 
 // --- FP8 weights ---

@@ -348,6 +348,7 @@ template <class T, uint32_t D> __device__ __forceinline__ void prefill(const Pre
         prefetch_map(map);
     }
     __syncthreads();
+    wait_for_previous();
     launch_next(); // decode attention takes the multiprocessors that this leaves
 
     if (threadIdx.x < 128) {

@@ -283,7 +283,7 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
     for (const uint32_t seqs = p.step->seqs; index < seqs; index++) {
         work.seq = p.seqs[index];
         work.packed_rows = work.seq.rows * work.group;
-        const uint32_t tiles = is_decode(work.seq, work.group) ? 0 : (work.packed_rows + 63) / 64;
+        const uint32_t tiles = p.shares > 0 && is_decode(work.seq, work.group) ? 0 : (work.packed_rows + 63) / 64;
         if (blockIdx.x < before + tiles) {
             break;
         }

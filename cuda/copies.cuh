@@ -10,11 +10,28 @@ namespace distkv {
 
 // What is read once is the first to leave the L2 cache.
 constexpr uint64_t EVICT_FIRST = 0x12f0000000000000; // what createpolicy.fractional.L2::evict_first gives
+constexpr uint64_t EVICT_NORMAL = 0x1000000000000000;
 
 // The box at (a, b), where it stays: it is read again soon.
 __device__ __forceinline__ void copy_box_2_kept(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes [%0], [%1, {%2, %3}], [%4];" ::"r"(to),
                  "l"(map), "r"(a), "r"(b), "r"(barrier)
+                 : "memory");
+}
+
+// The box at (a, b); `evict` is one of the two above.
+__device__ __forceinline__ void copy_box_2(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t evict) {
+    asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes.L2::cache_hint "
+                 "[%0], [%1, {%2, %3}], [%4], %5;" ::"r"(to),
+                 "l"(map), "r"(a), "r"(b), "r"(barrier), "l"(evict)
+                 : "memory");
+}
+
+// The same to this place, and this barrier, in both blocks of a cluster.
+__device__ __forceinline__ void copy_box_2_to_both(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t evict) {
+    asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes.multicast::cluster.L2::cache_hint "
+                 "[%0], [%1, {%2, %3}], [%4], %5, %6;" ::"r"(to),
+                 "l"(map), "r"(a), "r"(b), "r"(barrier), "h"(uint16_t(3)), "l"(evict)
                  : "memory");
 }
 

@@ -132,7 +132,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
     for (uint32_t wave = 0; wave < seqs; wave += THREADS) {
         const uint32_t mine = wave + threadIdx.x;
         uint32_t count = 0;
-        if (mine < seqs && !is_decode(p.seqs[mine], p.group)) {
+        if (mine < seqs && (p.all || !is_decode(p.seqs[mine], p.group))) {
             count = (p.seqs[mine].rows * p.group + p.tile_rows - 1) / p.tile_rows;
         }
         uint32_t total;

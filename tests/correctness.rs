@@ -3,6 +3,8 @@
 
 #[path = "common/cluster.rs"]
 mod cluster;
+#[path = "common/crowd.rs"]
+mod crowd;
 #[allow(dead_code)] // each test reads its own part
 #[path = "common/golden.rs"]
 mod golden;
@@ -281,4 +283,19 @@ fn smollm2_with_fast_products_parts_from_float32_only_where_rounding_decides() {
         assert!(2 * same > all, "on {nodes:?} only {same} tokens of {all} before they part");
         cluster.stop();
     }
+}
+
+#[test]
+fn batch_invariant_answers_are_the_same_in_a_crowd() {
+    let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
+    let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
+    for model in GoldenModel::all() {
+        let (dir, crowd) = (tempfile::tempdir().unwrap(), crowd::Crowd { requests: 24, longest: 100, answer: 6 });
+        assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);
+    }
+    // Quantised weights in f32 are where the kernels for few rows and for many differ on any processor.
+    let (files, crowd) = (load::open(&smollm2::path()).unwrap(), crowd::Crowd { requests: 12, longest: 40, answer: 4 });
+    let setup = Setup { math: Math::Exact, ..setup };
+    assert_eq!(crowd.others(&setup, &files), [0; 3]);
+    assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "this test says nothing");
 }

@@ -127,6 +127,19 @@ fn linear_layers_wait_for_what_they_read() {
     holds("linear", folder.path(), &fibers(&[]), "24");
 }
 
+/// Likewise, for many rows.
+#[test]
+fn a_row_among_many_is_the_same_in_any_tile() {
+    let folder = tempfile::tempdir().unwrap();
+    let told = ["barrier.cuh", "cluster.cuh", "copies.cuh", "matrix.cuh", "rows.cuh", "wgmma.cuh", "cuda_runtime.h"];
+    copy(folder.path(), &["quad.cuh", "gating.cuh", "sum_splits.cu", "api.h"], &told, "whole.h");
+    let here = format!("uint8_t *const memory = {DYNAMIC}");
+    let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
+    fs::write(folder.path().join("linear_many.cu"), body("cuda/linear_many.cu", "#define MANY(", &memory)).unwrap();
+    let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
+    holds("dense", folder.path(), &fibers(&whole), "24");
+}
+
 /// Likewise, for experts of many rows.
 #[test]
 fn experts_of_many_rows_multiply_their_own() {

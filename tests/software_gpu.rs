@@ -90,6 +90,24 @@ fn hoppers_own_kernels_compute_the_same() {
 }
 
 #[test]
+fn hopper_multiplies_many_rows_and_may_do_so_with_any() {
+    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["dense", "invariant", "--models", "qwen3-moe"]);
+    for kernel in ["linear_many_", "sum_splits_"] {
+        assert!(said.contains(kernel), "{kernel} was not used");
+    }
+}
+
+#[test]
+fn older_gpus_refuse_to_be_batch_invariant() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    command.args(["generate", "--device", "cuda:0", "--batch-invariant", "--prompt", "hi", "--model"]);
+    let ran = command.arg(model(folder.path())).env("LD_LIBRARY_PATH", libraries(&[])).output().unwrap();
+    let said = String::from_utf8_lossy(&ran.stderr);
+    assert!(!ran.status.success() && said.contains("--batch-invariant needs compute capability 9.0"), "{said}");
+}
+
+#[test]
 fn hopper_chains_products_of_quantised_weights() {
     let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["packed", "goldens", "--models", "gpt-oss"]);
     for kernel in ["_codes4_", "_codes8_", "_places4_"] {

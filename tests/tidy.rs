@@ -60,6 +60,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/bandwidth.rs",     // as above
     "compute/src/device/cuda/blas.rs",          // calls of cuBLASLt
     "compute/src/device/cuda/chain.rs",         // launches of kernels over addresses
+    "compute/src/device/cuda/dense.rs",         // launches of kernels over addresses
     "compute/src/device/cuda/choose.rs",        // as above
     "compute/src/device/cuda/copies.rs",        // launches of a kernel over addresses
     "compute/src/device/cuda/driver.rs",        // calls of the CUDA driver

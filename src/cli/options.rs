@@ -111,6 +111,10 @@ pub struct EngineOptions {
     /// Precision of activations inside matrix products.
     #[arg(long, env = "DISTKV_MATH", value_enum, default_value_t, help_heading = "Computing")]
     pub math: MathArg,
+    /// Give a request the same logits, to the last bit, whatever else runs or is cached, as long as its keys
+    /// stay with its device. Slower; on CPUs and Hopper GPUs.
+    #[arg(long, env = "DISTKV_BATCH_INVARIANT", help_heading = "Computing")]
+    pub batch_invariant: bool,
     /// Element type of keys and values. A GPU computes in it, and keeps its weights
     /// in it: bf16 or f16; files of another type are converted as they are loaded.
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
@@ -246,6 +250,7 @@ impl EngineOptions {
                 MathArg::Exact => Math::Exact,
                 MathArg::Fast => Math::Fast,
             },
+            batch_invariant: self.batch_invariant,
             schedule,
             max_model_len,
             max_waiting: self.max_waiting,

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use crate::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
-use crate::device::cuda::{CudaDevice, CudaOptions, Element, FENCED_BELOW};
+use crate::device::cuda::{CudaDevice, CudaOptions, Element};
 use crate::device::{Device, DeviceError, HolderKernel};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
@@ -132,8 +132,14 @@ fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
 
 impl EngineDevice for CpuDevice {
     fn make(pin: bool, model: &ModelParts) -> Result<Self, NodeError> {
-        let options =
-            CpuOptions { threads: model.threads, pin, math: model.math, max_rows: model.schedule.max_rows, isa: None };
+        let options = CpuOptions {
+            threads: model.threads,
+            pin,
+            math: model.math,
+            batch_invariant: model.batch_invariant,
+            max_rows: model.schedule.max_rows,
+            isa: None,
+        };
         // Before the weights are loaded: what cannot work is found out at once.
         blocks(&model.kv_shape(), model.kv_bytes.unwrap_or(0))?;
         Ok(Self::new(options)?)
@@ -154,14 +160,15 @@ impl EngineDevice for CudaDevice {
     fn make(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("asked for by its name") };
         let options = CudaOptions {
-            ordinal,
-            element: Element::of_kv(model.kv_dtype)?,
-            max_rows: model.schedule.max_rows,
-            max_seqs: model.schedule.max_sequences,
-            graphs: true,
             host_experts: model.host_experts,
             math: model.math,
-            fenced_below: FENCED_BELOW,
+            batch_invariant: model.batch_invariant,
+            ..CudaOptions::new(
+                ordinal,
+                Element::of_kv(model.kv_dtype)?,
+                model.schedule.max_rows,
+                model.schedule.max_sequences,
+            )
         };
         Ok(Self::new(options)?)
     }

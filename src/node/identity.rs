@@ -32,8 +32,9 @@ pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
         DeviceName::Cpu => format!("{:?}", model.math),
         DeviceName::Cuda(_) => "cuda".into(),
     };
+    let invariant = if model.batch_invariant { " batch-invariant" } else { "" };
     let mut hasher = blake3::Hasher::new_derive_key("distkv model fingerprint v1");
-    hasher.update(format!("{config:?} {dtype:?} {math}").as_bytes());
+    hasher.update(format!("{config:?} {dtype:?} {math}{invariant}").as_bytes());
     let mut add = |param: Param| {
         let Some(tensor) = weights.get(param) else { return Ok(()) };
         hasher.update(format!("{param:?} {} {}x{}", tensor.dtype, tensor.rows, tensor.cols).as_bytes());

@@ -156,6 +156,8 @@ pub struct ModelParts {
     pub threads: usize,
     /// Precision of activations inside products.
     pub math: Math,
+    /// Logits do not depend on what else a step computes.
+    pub batch_invariant: bool,
     /// Limits of a step.
     pub schedule: SchedulerConfig,
     /// Longest context.

@@ -79,6 +79,7 @@ pub struct Setup {
     pub taps: bool,
     pub threads: usize,
     pub math: Math,
+    pub batch_invariant: bool,
     pub tuning: Tuning,
     pub replicas: usize,
     /// Most rBlocks that planned moves take in a step.
@@ -105,6 +106,7 @@ impl Setup {
             taps: true,
             threads: 1,
             math: Math::Exact,
+            batch_invariant: false,
             tuning: Tuning::default(),
             replicas: 1,
             move_blocks: 4,
@@ -162,6 +164,7 @@ impl Setup {
             spare_bytes: 0,
             threads: self.threads,
             math: self.math,
+            batch_invariant: self.batch_invariant,
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,
                 chunk_rows: self.chunk,

@@ -427,6 +427,7 @@ static uint32_t atomicAdd(uint32_t *to, uint32_t v) {
     return before;
 }
 static void atomicAdd(float *to, float v) { *to += v; }
+static void atomicAdd(float4 *to, float4 v) { *to = {to->x + v.x, to->y + v.y, to->z + v.z, to->w + v.w}; }
 #define __nv_atomic_load_n(from, order, scope) __atomic_load_n(from, __ATOMIC_ACQUIRE)
 #define __nv_atomic_store_n(to, v, order, scope) (gpu::yield(), __atomic_store_n(to, v, __ATOMIC_RELEASE))
 #define __nv_atomic_thread_fence(order, scope) gpu::yield()

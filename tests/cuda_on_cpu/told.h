@@ -148,6 +148,14 @@ static uint4 shared_load_4(uint32_t from) {
 static void copy_box_2_kept(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier) {
     gpu::copy(to, *map, {a, b}, barrier);
 }
+constexpr uint64_t EVICT_FIRST = 1, EVICT_NORMAL = 0;
+static void copy_box_2(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t) {
+    gpu::copy(to, *map, {a, b}, barrier);
+}
+static void copy_box_2_to_both(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t) {
+    for (uint32_t block : {0u, 1u << gpu::BLOCK_SHIFT})
+        gpu::copy(block | gpu::offset_at(to), *map, {a, b}, block | gpu::offset_at(barrier));
+}
 static void copy_box_3(uint32_t to, const CUtensorMap *map, uint32_t b, uint32_t c, uint32_t barrier) {
     gpu::copy(to, *map, {0, b, c}, barrier);
 }

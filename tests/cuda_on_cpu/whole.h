@@ -108,7 +108,11 @@ namespace distkv {
 
 // ---- rows.cuh ----
 
-static uint32_t begin_kernel(const uint32_t *rows) { return *rows; }
+static uint32_t begin_kernel(const uint32_t *rows) {
+    if (!gpu::over)
+        wait_for_previous();
+    return *rows;
+}
 static void fetch_line(const void *) {}
 static bool is_aligned(const void *p) { return (reinterpret_cast<uint64_t>(p) & 15) == 0; }
 static float block_sum(float x) {

@@ -8,6 +8,8 @@
 
 #[path = "../common/cluster.rs"]
 mod cluster;
+#[path = "../common/crowd.rs"]
+mod crowd;
 #[allow(dead_code)] // each program uses its own part
 #[path = "../common/golden.rs"]
 mod golden;
@@ -18,6 +20,7 @@ mod smollm2;
 mod circle;
 mod crossing;
 mod decode;
+mod dense;
 mod exchange;
 mod experts;
 mod export;
@@ -25,6 +28,7 @@ mod fp8;
 mod goldens;
 mod help;
 mod home;
+mod invariant;
 mod kernels;
 mod large;
 mod memory;
@@ -60,6 +64,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("partials", partials::partials),
     ("held", partials::held),
     ("exchange", exchange::exchange),
+    ("dense", dense::dense),
     ("fp8", fp8::fp8),
     ("packed", packed::packed),
     ("handed", decode::handed),
@@ -81,6 +86,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("f16", goldens::half_precision),
     ("fp8_kv", goldens::fp8_kv),
     ("repeat", goldens::repeats),
+    ("invariant", invariant::invariant),
     ("smollm2", goldens::smollm2_answers),
     ("dmabuf", export::memory_for_a_nic),
     ("memory", memory::is_taken),

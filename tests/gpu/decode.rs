@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use distkv::device::cpu::Math;
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, Norm, RowSlot, StepInput};
@@ -22,16 +21,8 @@ const MAX_ROWS: usize = 32;
 
 fn gpu(settings: &Settings, fenced_below: u64) -> Result<CudaDevice, String> {
     let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks are for a GPU".into()) };
-    let options = CudaOptions {
-        ordinal,
-        element: Element::Bf16,
-        max_rows: MAX_ROWS,
-        max_seqs: MAX_ROWS,
-        graphs: false,
-        host_experts: 0,
-        math: Math::Exact,
-        fenced_below,
-    };
+    let options =
+        CudaOptions { graphs: false, fenced_below, ..CudaOptions::new(ordinal, Element::Bf16, MAX_ROWS, MAX_ROWS) };
     made(CudaDevice::new(options))
 }
 

@@ -2,9 +2,8 @@
 
 use std::os::fd::AsRawFd;
 
-use distkv::device::cpu::Math;
 use distkv::device::cuda::driver::Context;
-use distkv::device::cuda::{CudaDevice, CudaOptions, Element, FENCED_BELOW, WholePages};
+use distkv::device::cuda::{CudaDevice, CudaOptions, Element, WholePages};
 use distkv::kv::rblock::{KvDtype, KvShape};
 use distkv::node::device::DeviceName;
 use rustix::fs::SeekFrom;
@@ -19,16 +18,7 @@ const PIECE: usize = 256 << 20;
 /// that is the error.
 pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
     let DeviceName::Cuda(ordinal) = settings.device else { return Err("this check is for a GPU".into()) };
-    let options = CudaOptions {
-        ordinal,
-        element: Element::Bf16,
-        max_rows: 16,
-        max_seqs: 16,
-        graphs: false,
-        host_experts: 0,
-        math: Math::Exact,
-        fenced_below: FENCED_BELOW,
-    };
+    let options = CudaOptions { graphs: false, ..CudaOptions::new(ordinal, Element::Bf16, 16, 16) };
     let device = CudaDevice::new(options).map_err(|e| e.to_string())?;
     // No whole pages of the host by itself.
     let shape = KvShape { layers: 3, kv_heads: 1, head_dim: 80, block_tokens: 16, dtype: KvDtype::Bf16 };

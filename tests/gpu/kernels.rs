@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use distkv::device::cpu::reference;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv::device::cuda::{CudaDevice, CudaOptions, Element, FENCED_BELOW};
+use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{AttentionShape, AttnSeq, Choice, Device, HeadNorms, Norm, Pass, Rope, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
@@ -26,16 +26,7 @@ pub fn gpu(settings: &Settings, element: Element) -> Result<CudaDevice, String> 
 
 pub fn gpu_of(settings: &Settings, element: Element, math: Math) -> Result<CudaDevice, String> {
     let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks are for a GPU".into()) };
-    let options = CudaOptions {
-        ordinal,
-        element,
-        max_rows: MAX_ROWS,
-        max_seqs: 256,
-        graphs: true,
-        host_experts: 0,
-        math,
-        fenced_below: FENCED_BELOW,
-    };
+    let options = CudaOptions { math, ..CudaOptions::new(ordinal, element, MAX_ROWS, 256) };
     CudaDevice::new(options).map_err(|e| e.to_string())
 }
 

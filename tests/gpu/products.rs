@@ -4,7 +4,7 @@ use distkv::device::cpu::Math;
 use distkv::device::cuda::trial::Trial;
 use distkv::device::cuda::{Buffer, CudaDevice, Element, Matrix, Vector};
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttnSeq, Device, RowSlot, StepInput};
+use distkv::device::{AttnSeq, Device, Norm, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
@@ -75,6 +75,12 @@ impl Bench {
         Ok(buffer)
     }
 
+    fn vector(&mut self, values: &[f32]) -> Result<Vector, String> {
+        let bytes = bytemuck::cast_slice(values);
+        let raw = RawTensor { dtype: DType::F32, rows: 1, cols: values.len(), bytes, stored: None, scales: None };
+        self.device.load_vector(&[raw]).map_err(|e| e.to_string())
+    }
+
     /// What is in a buffer, beside what should be.
     fn compare(&mut self, what: &str, buffer: &Buffer, rows: usize, want: &[f32], limit: f64) -> Result<f64, String> {
         let mut got = vec![0.0; want.len()];
@@ -120,14 +126,7 @@ impl Bench {
         let before: Vec<f32> = (0..rows * outs).map(|_| random.random_range(-1.0..1.0)).collect();
         let bias: Option<Vec<f32>> =
             random.random_bool(0.5).then(|| (0..outs).map(|_| random.random_range(-1.0..1.0)).collect());
-        let bytes: Option<Vec<u8>> = bias.as_ref().map(|b| b.iter().flat_map(|v| v.to_le_bytes()).collect());
-        let vector: Option<Vector> = match &bytes {
-            None => None,
-            Some(bytes) => {
-                let raw = RawTensor { dtype: DType::F32, rows: 1, cols: outs, bytes, stored: None, scales: None };
-                Some(self.device.load_vector(&[raw]).map_err(|e| e.to_string())?)
-            }
-        };
+        let vector = bias.as_deref().map(|bias| self.vector(bias)).transpose()?;
         let tokens = vec![0; rows];
         let slots: Vec<RowSlot> = (0..rows as u32).map(|r| RowSlot { position: r, block: 0, offset: 0 }).collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
@@ -161,6 +160,18 @@ impl Bench {
         let error = self.compare(&format!("linear_add: {what}"), &residual, rows, &added, limit)?;
         if rows <= most {
             self.worst.0 = self.worst.0.max(error);
+        }
+        // Of fewer the next layer finishes the norm.
+        if rows > 32 {
+            let (weights, eps) = (&before[..outs], 0.1);
+            let norm = Norm { weight: &self.vector(weights)?, eps };
+            let mut residual = self.buffer(rows, outs, true, Some(&before))?;
+            self.device.linear_add_norm(&input, rows, &matrix, vector.as_ref(), &mut residual, norm, &mut out);
+            let normed = added.chunks_exact(outs).flat_map(|row| {
+                let root = (row.iter().map(|x| x * x).sum::<f32>() / outs as f32 + eps).sqrt();
+                row.iter().zip(weights).map(move |(x, weight)| x / root * weight)
+            });
+            self.compare(&format!("linear_add_norm: {what}"), &out, rows, &normed.collect::<Vec<_>>(), 2.0 * stored)?;
         }
         if outs.is_multiple_of(2) {
             let half = outs / 2;

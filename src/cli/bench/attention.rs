@@ -12,7 +12,7 @@ use super::report::{Output, Report};
 use crate::device::cpu::bandwidth::ReadSweep;
 use crate::device::cpu::{CpuHolder, CpuOptions, Math};
 use crate::device::cuda::driver::{Event, Graph, Stream};
-use crate::device::cuda::{CudaDevice, CudaOptions, Element, FENCED_BELOW};
+use crate::device::cuda::{CudaDevice, CudaOptions, Element};
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use crate::device::{
     AttentionShape, AttnSeq, Device, DeviceError, HeldStep, HolderKernel, LaneRows, LayerAttention, Rope, RowSlot,
@@ -181,14 +181,9 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     let Work { shape, kv, blocks, layout: (seqs, runs) } = work;
     let rows = args.batch * args.rows;
     let options = CudaOptions {
-        ordinal,
-        element: Element::of_kv(args.kv_dtype)?,
-        max_rows: rows,
-        max_seqs: args.batch,
         graphs: false,
-        host_experts: 0,
         math: Math::Fast,
-        fenced_below: FENCED_BELOW,
+        ..CudaOptions::new(ordinal, Element::of_kv(args.kv_dtype)?, rows, args.batch)
     };
     let mut device = CudaDevice::new(options)?;
     let pool = device.pool(*kv, *blocks)?;

@@ -72,8 +72,15 @@ impl Case {
     fn run(&self, dots: DotIsa, rows: Range<usize>) -> Vec<f32> {
         let Self { cols, threads, .. } = *self;
         let isa = Some(isa_of(dots));
-        let mut device =
-            CpuDevice::new(CpuOptions { threads, pin: false, math: Math::Fast, max_rows: 96, isa }).unwrap();
+        let mut device = CpuDevice::new(CpuOptions {
+            threads,
+            pin: false,
+            math: Math::Fast,
+            batch_invariant: false,
+            max_rows: 96,
+            isa,
+        })
+        .unwrap();
         device.products.dots = Some(dots);
         device.products.amx = false;
         let matrix = device.load_matrix(&self.tensors()).unwrap();

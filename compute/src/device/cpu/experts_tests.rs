@@ -82,7 +82,7 @@ proptest! {
         let (dtype, down_dtype) = if quantised { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
         for isa in isas() {
             let math = if fast { Math::Fast } else { Math::Exact };
-            let options = CpuOptions { threads, pin: false, math, max_rows: 40, isa: Some(isa) };
+            let options = CpuOptions { threads, pin: false, math, batch_invariant: false, max_rows: 40, isa: Some(isa) };
             let mut device = CpuDevice::new(options).unwrap();
             let (router, plain_router) = matrix(&mut device, DType::F32, experts, HIDDEN, seed);
             let mut layer = Experts {

@@ -89,6 +89,9 @@ pub struct CpuOptions {
     pub pin: bool,
     /// Precision of activations inside products.
     pub math: Math,
+    /// A row's results do not depend on the other rows of its step, to the last bit: all rows take the kernels
+    /// of prompts.
+    pub batch_invariant: bool,
     /// Most rows of a step.
     pub max_rows: usize,
     /// Instruction set of the kernels; `None` takes the one that the variable
@@ -100,7 +103,7 @@ impl Default for CpuOptions {
     /// A thread a core, pinned, exact, steps of up to 512 rows.
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
-        Self { threads, pin: true, math: Math::Exact, max_rows: 512, isa: None }
+        Self { threads, pin: true, math: Math::Exact, batch_invariant: false, max_rows: 512, isa: None }
     }
 }
 
@@ -183,7 +186,8 @@ impl Device for CpuDevice {
         if pool.on_host().is_none() {
             return Err(DeviceError::Unsupported("the CPU computes over KV in the host's memory only".into()));
         }
-        self.step.begin(rope, step, self.options.max_rows)?;
+        let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
+        self.step.begin(rope, &StepInput { decoding, ..*step }, self.options.max_rows)?;
         self.products.decoding = self.step.decoding;
         Ok(Pass::Run { rows: step.tokens.len(), logits: step.logit_rows.len() })
     }

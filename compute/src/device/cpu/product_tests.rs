@@ -107,7 +107,7 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
 }
 
 fn options(isa: Isa, threads: usize, math: Math) -> CpuOptions {
-    CpuOptions { threads, pin: false, math, max_rows: 64, isa: Some(isa) }
+    CpuOptions { threads, pin: false, math, batch_invariant: false, max_rows: 64, isa: Some(isa) }
 }
 
 /// Largest difference, relative to what the sum of magnitudes allows.

@@ -38,7 +38,15 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
 }
 
 fn device(isa: Isa, threads: usize) -> CpuDevice {
-    CpuDevice::new(CpuOptions { threads, pin: false, math: Math::Exact, max_rows: 64, isa: Some(isa) }).unwrap()
+    CpuDevice::new(CpuOptions {
+        threads,
+        pin: false,
+        math: Math::Exact,
+        batch_invariant: false,
+        max_rows: 64,
+        isa: Some(isa),
+    })
+    .unwrap()
 }
 
 fn filled(device: &mut CpuDevice, rows: usize, cols: usize, seed: u64) -> Buffer {

@@ -43,7 +43,7 @@ impl Answers {
         let room = (rows.max(FIRST_ROWS).next_power_of_two(), rows.clamp(FIRST_ROWS, MOST_SEQS).next_power_of_two());
         let step = memory(context, room)?;
         Ok(Self {
-            attention: Attention::new(context, kernels, element, room.0, room.1)?,
+            attention: Attention::new(context, kernels, element, room, false)?,
             at: step.addresses(0, 0),
             step,
             taken: Taken::default(),

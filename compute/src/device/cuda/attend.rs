@@ -21,27 +21,19 @@ use super::api;
 use super::buffer::Buffer;
 use super::driver::{Context, Stream};
 use super::element::Element;
-use super::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
+use super::fit::{Fast, Fit, Fitter};
+use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::GpuMemory;
-use super::rows::{Turned, others};
-use super::short::{Shares, Short, ShortStep};
+use super::rows::Turned;
+use super::short::{Shares, ShortStep};
 use super::step::{Addresses, Taken};
-use super::tiles::{Tile, Unit};
-use super::wide::{self, Wide};
+use super::tiles::Tile;
 use super::widen::Widened;
 use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{KvDtype, KvShape};
 
-/// Widths of heads for which there are tensor-core kernels.
-const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
-/// Widest group of query heads a KV head that one tile of the decode kernel takes.
-const MAX_GROUP: usize = super::DECODE_TILE;
 /// Columns (query rows times heads of a group) of the narrow decode kernel.
 const NARROW: usize = 8;
-/// Shared memory that the decode kernel leaves, in bytes: the block of the join
-/// that stands by beside it has its own.
-const JOIN_ROOM: u32 = 16 << 10;
 /// Blocks' shares are at least this many units.
 const LEAST_UNITS: u32 = 1;
 /// Shapes of heads that are kept ready: a model has one or two, a creditor's debtors may
@@ -75,54 +67,12 @@ struct Plan {
     fit: usize,
     /// Of this step.
     fresh: bool,
+    /// Those that decode.
+    decode_blocks: usize,
     items: GpuMemory,
     spans: GpuMemory,
     cuts: GpuMemory,
     prefill: GpuMemory,
-}
-
-/// The kernels for one pool and one shape of heads.
-struct Fit {
-    shape: AttentionShape,
-    /// Of the pool, as it is.
-    whole: KvShape,
-    /// As these heads have it: rBlocks of their size, of which each of the pool has room
-    /// for `spread`.
-    kv: KvShape,
-    spread: u32,
-    pool: u64,
-    blocks: u32,
-    kernels: Fast,
-    short: Option<Short>,
-}
-
-enum Fast {
-    /// Tensor cores.
-    Tiled(Box<Tiled>),
-    /// Tensor cores as well, for heads too wide for those.
-    Wide(Wide),
-    /// One warp a row and head.
-    Plain(Kernel),
-}
-
-struct Tiled {
-    decode: Kernel,
-    /// The same for up to [`NARROW`] columns a sequence.
-    narrow: Kernel,
-    join: Kernel,
-    unit: Unit,
-    slots: u32,
-    /// The pool as the copy engine of Hopper sees it; in the device's memory.
-    decode_map: Option<GpuMemory>,
-    prefill: Kernel,
-    /// Likewise, a layer each.
-    prefill_maps: Vec<TensorMap>,
-    /// Where keys are widened before the products.
-    widened: Option<Widened>,
-    prefill_grid: Grid,
-    tile_rows: u32,
-    tile_keys: u32,
-    parts: GpuMemory,
 }
 
 /// Attention's kernels and what they need between launches.
@@ -131,6 +81,8 @@ pub struct Attention {
     element: Element,
     max_rows: usize,
     max_seqs: usize,
+    /// All sequences are prefilled: there a row goes through its keys in their order, whatever is beside it.
+    batch_invariant: bool,
     decode_plan: Kernel,
     prefill_plan: Kernel,
     plans: Vec<Plan>,
@@ -145,14 +97,15 @@ impl Attention {
         context: &Arc<Context>,
         kernels: &Kernels,
         element: Element,
-        max_rows: usize,
-        max_seqs: usize,
+        (max_rows, max_seqs): (usize, usize),
+        batch_invariant: bool,
     ) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
             element,
             max_rows,
             max_seqs,
+            batch_invariant,
             decode_plan: kernels.plain("decode_plan", 0)?,
             prefill_plan: kernels.plain("prefill_plan", 0)?,
             plans: Vec::new(),
@@ -208,153 +161,10 @@ impl Attention {
             self.plans.clear();
             self.fits.clear();
         }
-        let Some((kv, spread)) = pool.shape().with_heads(shape.kv_heads, shape.head_dim) else {
-            return Err(others(shape));
-        };
-        let blocks = pool.blocks() * spread;
-        if Element::of_kv(kv.dtype)? != self.element {
-            return Err(DeviceError::Unsupported(format!("CUDA: {:?} KV on a device of {:?}", kv.dtype, self.element)));
-        }
-        let group = shape.heads / shape.kv_heads;
-        let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
-        let fast = match tiled {
-            true => Fast::Tiled(Box::new(self.tile(kernels, stream, shape, &kv, blocks, address)?)),
-            false if shape.head_dim == wide::HEAD_DIM => Fast::Wide(Wide::new(&self.context, kernels, &kv)?),
-            false if shape.head_dim > 256 => {
-                let known = "up to 256, and 512";
-                return Err(DeviceError::Unsupported(format!("CUDA: heads of {} elements; {known}", shape.head_dim)));
-            }
-            false => Fast::Plain(kernels.typed(&format!("attention_plain{}", of_pool(&kv)), 0)?),
-        };
-        let short = Short::new(self.context.properties(), kernels, self.element, shape, &kv)?;
-        let (shape, whole) = (*shape, *pool.shape());
-        self.fits.push(Fit { shape, whole, kv, spread, pool: address, blocks, kernels: fast, short });
+        let fitter = Fitter { context: &self.context, element: self.element, batch_invariant: self.batch_invariant };
+        self.fits.push(fitter.fit(kernels, stream, shape, pool, address)?);
         self.current = self.fits.len() - 1;
         Ok(true)
-    }
-
-    fn tile(
-        &self,
-        kernels: &Kernels,
-        stream: &Stream,
-        shape: &AttentionShape,
-        kv: &KvShape,
-        blocks_of_pool: u32,
-        address: u64,
-    ) -> Result<Tiled> {
-        let d = shape.head_dim;
-        let properties = self.context.properties();
-        let blocks = properties.multiprocessors;
-        let hopper = properties.capability == (9, 0);
-        let shared = properties.shared_memory;
-        let unit = Unit::new(kv);
-        let (element, of_pool) = (kv.dtype.size(), of_pool(kv));
-        let Some(slots) = unit.slots(d as u32, element as u32, shared) else {
-            return Err(DeviceError::Unsupported(format!("CUDA: heads of {d} in {shared} bytes of shared memory")));
-        };
-        // All that is left: with the least that suffices, the multiprocessor's memory
-        // would be divided so that nothing fits beside it.
-        let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(JOIN_ROOM));
-        let decode = kernels.typed(&format!("attention_decode_d{d}{of_pool}"), decode_shared)?;
-        let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{of_pool}"), decode_shared)?;
-        let rows_of = |blocks: u64| 2 * blocks * shape.kv_heads as u64 * u64::from(kv.block_tokens);
-        let decode_map = match hopper {
-            true => Some(self.decode_map(stream, shape, kv, address, rows_of(blocks_of_pool.into()), unit)?),
-            false => None,
-        };
-        let tile = Tile::new(d);
-        let sm90 = |kernels: &Kernels| kernels.typed(&format!("attention_prefill_sm90_d{d}"), tile.shared(d as u32));
-        let sm90_map = |address: u64, blocks: u64| self.prefill_map(d, kv.block_tokens, address, rows_of(blocks));
-        let hopper_takes = hopper && element == self.element.size();
-        let widened = match Widened::is_needed(properties, kv.dtype) {
-            true => Some(Widened::new(&self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
-            false => None,
-        };
-        let layers = 0..if hopper_takes { kv.layers as usize } else { 0 };
-        let stride = kv.layer_bytes() * blocks_of_pool as usize;
-        let layer = |layer| sm90_map(address + (layer * stride) as u64, blocks_of_pool.into());
-        let prefill_maps = layers.map(layer).collect::<Result<Vec<_>>>()?;
-        let (prefill, grid, tile_rows, tile_keys) = if hopper_takes {
-            (sm90(kernels)?, self.sm90_grid(tile), tile.rows, tile.keys)
-        } else {
-            let keys = if d == 256 { 32 } else { 64 };
-            let pitch = ((d as u32 * element as u32 / 16) | 1) * 16;
-            let kernel = kernels
-                .typed(&format!("attention_prefill_d{d}{of_pool}"), 64 * (d as u32 + 8) * 2 + 4 * keys * pitch)?;
-            let grid = Grid::new((blocks * kernel.occupancy(128)?) as usize, 128);
-            (kernel, grid, 64, keys)
-        };
-        let parts = 4 * 2 * blocks as usize * unit.together as usize * 16 * (d + 2);
-        let parts = GpuMemory::new(&self.context, parts, "attention")?;
-        Ok(Tiled {
-            decode,
-            narrow,
-            join: kernels.typed("decode_join", 0)?,
-            unit,
-            slots,
-            decode_map,
-            prefill,
-            prefill_maps,
-            widened,
-            prefill_grid: grid,
-            tile_rows,
-            tile_keys,
-            parts,
-        })
-    }
-
-    /// A layer's pool as Hopper's prefill kernel has it brought.
-    fn prefill_map(&self, d: usize, block_tokens: u32, address: u64, rows: u64) -> Result<TensorMap> {
-        let row_bytes = (d * self.element.size()) as u64;
-        let keys = Tile::new(d).keys;
-        let piece = (block_tokens & block_tokens.wrapping_neg()).min(keys & keys.wrapping_neg());
-        let wide = if d.is_multiple_of(64) { (64, d as u64 / 64) } else { (d as u64, 1) };
-        let tensor = Tensor {
-            address,
-            dims: &[wide.0, 8, wide.1, rows / 8],
-            strides: &[row_bytes, 128, 8 * row_bytes],
-            piece: &[64, 8, wide.1 as u32, piece / 8],
-            swizzle: Swizzle::Bytes128,
-            promotion: 256,
-        };
-        TensorMap::new(self.element, &tensor)
-    }
-
-    fn sm90_grid(&self, tile: Tile) -> Grid {
-        Grid::new(self.blocks(), tile.threads)
-    }
-
-    fn decode_map(
-        &self,
-        stream: &Stream,
-        shape: &AttentionShape,
-        kv: &KvShape,
-        address: u64,
-        rows: u64,
-        unit: Unit,
-    ) -> Result<GpuMemory> {
-        // In elements of two bytes, whatever they are.
-        let d = (shape.head_dim * kv.dtype.size() / 2) as u64;
-        let (width, swizzle) = match d {
-            d if d.is_multiple_of(64) => (64, Swizzle::Bytes128),
-            d if d.is_multiple_of(32) => (32, Swizzle::Bytes64),
-            d => (d, Swizzle::None),
-        };
-        let tensor = Tensor {
-            address,
-            dims: &[width, 8, d / width, rows * u64::from(kv.layers) / 8],
-            strides: &[2 * d, 2 * width, 16 * d],
-            piece: &[width as u32, 8, (d / width) as u32, unit.copied / 8],
-            swizzle,
-            promotion: 128,
-        };
-        let map = TensorMap::new(self.element, &tensor)?;
-        let mut staging = super::memory::Pinned::new(&self.context, map.bytes().len())?;
-        staging.bytes_mut()[..map.bytes().len()].copy_from_slice(map.bytes());
-        let memory = GpuMemory::new(&self.context, map.bytes().len(), "attention")?;
-        memory.upload(stream, 0, &staging, 0..map.bytes().len())?;
-        stream.synchronize()?;
-        Ok(memory)
     }
 
     /// The attention of one layer, launched for `rows` rows, of which the step may have
@@ -380,7 +190,7 @@ impl Attention {
         match &fit.kernels {
             Fast::Tiled(_) => {}
             Fast::Wide(wide) => {
-                let (decodes, prefills) = kinds(taken, &shape);
+                let (decodes, prefills) = kinds(taken, &shape, self.batch_invariant);
                 let seqs = if taken.plain_decode { rows } else { taken.seqs };
                 let arguments = api::AttentionWide {
                     qkv: q,
@@ -398,12 +208,12 @@ impl Attention {
                     window,
                     scale: shape.scale,
                     spread: fit.spread,
-                    shares: 1,
+                    shares: decodes.into(),
                 };
                 if decodes {
                     wide.decode(stream, seqs, arguments)?;
                 }
-                return if prefills { wide.prefill(stream, taken, arguments) } else { Ok(()) };
+                return if prefills { wide.prefill(stream, rows, seqs, arguments) } else { Ok(()) };
             }
             Fast::Plain(kernel) => {
                 let arguments = api::AttentionPlain {
@@ -431,7 +241,7 @@ impl Attention {
             }
         }
         let (blocks, kv_shape, spread) = (fit.blocks, fit.kv, fit.spread);
-        let (decodes, prefills) = kinds(taken, &shape);
+        let (decodes, prefills) = kinds(taken, &shape, self.batch_invariant);
         let (index, planned) = self.plan(stream, at, taken, window)?;
         let Some(Fit { kernels: Fast::Tiled(tiled), .. }) = self.fits.get(self.current) else {
             unreachable!("seen above")
@@ -464,11 +274,11 @@ impl Attention {
             unsafe {
                 match (widened, tiled.prefill_maps.get(layer)) {
                     (Some(Widened { prefill, map, .. }), _) => {
-                        let grid = self.sm90_grid(Tile::new(shape.head_dim));
+                        let grid = Grid::new(self.blocks(), Tile::new(shape.head_dim).threads);
                         prefill.launch_with_map(stream, grid, &arguments, map, false)?;
                     }
                     (None, Some(map)) => {
-                        tiled.prefill.launch_with_map(stream, tiled.prefill_grid, &arguments, map, false)?;
+                        tiled.prefill.launch_with_map(stream, tiled.prefill_grid, &arguments, map, true)?;
                     }
                     (None, None) => tiled.prefill.launch(stream, tiled.prefill_grid, &arguments)?,
                 }
@@ -514,8 +324,8 @@ impl Attention {
             // SAFETY: as above; the plan is of this step, and its memory and that
             // of the parts are of the sizes that api.h asks for.
             unsafe {
-                let grid = Grid::new(self.blocks(), tiled.unit.threads());
-                let narrow = taken.most * (shape.heads / shape.kv_heads) <= NARROW;
+                let grid = Grid::new(plan.decode_blocks, tiled.unit.threads());
+                let narrow = most_decoded(taken, &shape) * (shape.heads / shape.kv_heads) <= NARROW;
                 let kernel = if narrow { tiled.narrow } else { tiled.decode };
                 match planned && !prefills {
                     // It reads the plan, and KV, before it waits.
@@ -574,6 +384,7 @@ impl Attention {
                     window,
                     fit,
                     fresh: false,
+                    decode_blocks: 0,
                     items: GpuMemory::new(&self.context, items, "attention")?,
                     cuts: GpuMemory::new(&self.context, 20 * (self.blocks() + 1), "attention")?,
                     spans: GpuMemory::new(&self.context, 16 * (self.max_seqs + 1), "attention")?,
@@ -586,8 +397,13 @@ impl Attention {
         if std::mem::replace(&mut plan.fresh, true) {
             return Ok((index, false));
         }
-        let (decodes, prefills) = kinds(taken, shape);
+        let (decodes, prefills) = kinds(taken, shape, self.batch_invariant);
         if decodes {
+            plan.decode_blocks = self.context.properties().multiprocessors as usize;
+            if prefills && !tiled.prefill_maps.is_empty() {
+                let (tile_rows, block_tokens) = (tiled.tile_rows as usize, kv.block_tokens as usize);
+                plan.decode_blocks = beside_prefill(taken, shape, tile_rows, block_tokens, plan.decode_blocks);
+            }
             let arguments = api::DecodePlan {
                 step: at.step,
                 seqs: at.seqs,
@@ -602,7 +418,7 @@ impl Attention {
                 window,
                 box_rows: tiled.unit.copied,
                 together: tiled.unit.together,
-                grid: self.context.properties().multiprocessors,
+                grid: plan.decode_blocks as u32,
                 least: LEAST_UNITS,
                 reserved: 0,
             };
@@ -630,6 +446,8 @@ impl Attention {
                 window,
                 tile_rows,
                 tile_keys,
+                all: (!decodes).into(),
+                reserved: 0,
             };
             // SAFETY: as above.
             unsafe { self.prefill_plan.launch(stream, Grid::new(1, 1024), &arguments)? };
@@ -638,29 +456,55 @@ impl Attention {
     }
 }
 
-impl Fit {
-    fn is_of(&self, pool: &KvPool) -> bool {
-        let is_there = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
-        is_there && self.whole == *pool.shape()
-    }
-}
-
-impl Tiled {
-    /// Where the step's longer sequences are widened, if they are.
-    fn widened(&self, taken: &Taken) -> Option<&Widened> {
-        self.widened.as_ref().filter(|widened| widened.holds(taken))
-    }
-}
-
-/// What the names of kernels for a pool say of its element, where it is not the
-/// device's.
-pub fn of_pool(kv: &KvShape) -> &'static str {
-    if kv.dtype == KvDtype::Fp8 { "_fp8" } else { "" }
-}
-
 /// Whether a step has sequences to decode, and to prefill: the rule of
 /// `is_decode` in `cuda/paged_kv.cuh`.
-fn kinds(taken: &Taken, shape: &AttentionShape) -> (bool, bool) {
-    let decode = |rows: usize| rows * (shape.heads / shape.kv_heads) <= super::DECODE_TILE;
+fn kinds(taken: &Taken, shape: &AttentionShape, prefills_all: bool) -> (bool, bool) {
+    let decode = |rows: usize| !prefills_all && rows * (shape.heads / shape.kv_heads) <= super::DECODE_TILE;
     (taken.seqs > 0 && decode(taken.fewest), taken.seqs > 0 && !decode(taken.most))
+}
+
+/// Rows that a sequence which is decoded may have.
+fn most_decoded(taken: &Taken, shape: &AttentionShape) -> usize {
+    let decoded = super::DECODE_TILE / (shape.heads / shape.kv_heads);
+    if taken.several.is_some_and(|(fewest, _)| fewest <= decoded) { taken.most.min(decoded) } else { 1 }
+}
+
+/// Blocks that decode beside Hopper's prefill kernel: one for each multiprocessor that it leaves, where these are
+/// done sooner than `all` would be, some of which begin only behind it.
+fn beside_prefill(taken: &Taken, shape: &AttentionShape, tile_rows: usize, block_tokens: usize, all: usize) -> usize {
+    let (Some((_, longest)), (singles, pages)) = (taken.several, taken.single) else { return all };
+    // Each sequence may end in a tile that is not full.
+    let tiles =
+        ((taken.rows - singles) * (shape.heads / shape.kv_heads)).div_ceil(tile_rows) + taken.seqs - singles - 1;
+    let left = all.saturating_sub(tiles * shape.kv_heads);
+    // In the time that a block takes to decode with one key. Beside it, prefill takes three times as long for
+    // a key, and as long to begin as for 300.
+    let (decode, prefill) = (pages * block_tokens * shape.kv_heads, 3 * (longest * block_tokens + 300));
+    if most_decoded(taken, shape) == 1 && left > 0 && decode / left < prefill + decode / all { left } else { all }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0 };
+
+    /// 32 answers of so many pages each, and rows of a prompt.
+    fn mixed(pages: usize, rows: usize) -> Taken {
+        let (single, several) = ((32, 32 * pages), Some((rows, 40)));
+        Taken { rows: 32 + rows, seqs: 33, fewest: 1, most: rows, single, several, ..Taken::default() }
+    }
+
+    #[test]
+    fn decoding_makes_way_for_a_few_rows_of_a_prompt() {
+        let blocks = |pages, rows| beside_prefill(&mixed(pages, rows), &SHAPE, 128, 16, 132);
+        assert_eq!(blocks(70, 224), 76);
+        assert_eq!(blocks(2000, 224), 132, "long contexts need all multiprocessors");
+        assert_eq!([blocks(70, 480), blocks(70, 4064)], [132, 132], "too few are left, or none");
+    }
+
+    #[test]
+    fn the_end_of_a_prompt_may_be_decoded() {
+        assert_eq!([2, 4, 5].map(|rows| most_decoded(&mixed(1, rows), &SHAPE)), [2, 4, 1]);
+    }
 }

@@ -138,6 +138,11 @@ impl Matrix {
         self.memory.is_on_host()
     }
 
+    /// Whether they are of the working precision.
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(self.layout, Layout::Plain)
+    }
+
     /// What its codes stand for, where the weights are quantised and not an expert's.
     pub(super) fn packed(&self) -> Option<&Codes> {
         if let Layout::Packed(codes) = &self.layout { Some(codes) } else { None }

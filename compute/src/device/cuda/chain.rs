@@ -8,16 +8,16 @@
 use std::sync::Arc;
 
 use super::api;
-use super::buffer::{Buffer, FEW_ROWS, Matrix, Vector};
+use super::buffer::{FEW_ROWS, Matrix, Vector};
 use super::driver::{Context, Stream};
 use super::element::Element;
+use super::job::{End, Job, Next};
 use super::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
 use super::memory::GpuMemory;
 use super::packed::coding;
-use crate::device::{DeviceError, Norm, Result};
+use crate::device::{DeviceError, Result};
 
-/// Rows that the kernel exists for. One for 64 rows was no faster than the matrix library: 4.85 ms for a step of
-/// Llama-3-8B's shape on an H200, where that takes 4.80.
+/// Rows that the kernel exists for.
 const BUCKETS: [usize; 3] = [8, 16, FEW_ROWS];
 /// Times that quantised weights are read for the rows of one product, most.
 const TURNS: usize = 3;
@@ -53,19 +53,6 @@ const RELAY_HEAD: usize = 128;
 /// Weights are asked for at this share of what the memory's clock and width give: a
 /// little more than it delivers (0.92 to 0.94, an H200).
 pub(super) const PACE: f64 = 0.955;
-
-/// What becomes of a product; the numbers are the kernel's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// Stored in the working precision.
-    Plain = 0,
-    /// Gate and up features become activations.
-    Swiglu = 1,
-    /// Added to what is there, in f32.
-    Add = 2,
-    /// Stored in f32.
-    Logits = 3,
-}
 
 /// Kernels, by how weights lie.
 const KINDS: [&str; 8] =
@@ -227,7 +214,7 @@ impl Chain {
     }
 
     /// Whether a product can be queued.
-    pub fn takes(&self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> bool {
+    pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
         let outs = if end == End::Swiglu { 32 } else { 4 };
         rows <= FEW_ROWS
             && Lie::of(weight).is_some()
@@ -238,18 +225,8 @@ impl Chain {
     /// Queues `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says; with a
     /// norm, the norm of the sum goes to its buffer, not yet scaled: the sum's
     /// features are then a multiple of 64.
-    pub fn push(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-        end: End,
-        next: Option<(Norm<'_, Vector>, &Buffer)>,
-    ) -> Result<()> {
+    pub fn push(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<()> {
+        let Job { counts, x, rows, weight, bias, out, end } = job;
         let bucket = BUCKETS.iter().position(|&most| rows <= most).expect("few rows, as `takes` said");
         let follows = self.queue.last().is_some_and(|last| last.feeds(x.address(), weight.ins()));
         let lie = Lie::of(weight).expect("weights as `takes` said");
@@ -300,31 +277,23 @@ impl Chain {
     }
 
     /// Whether [`run_in_turns`](Self::run_in_turns) is faster than widening the weights.
-    pub fn takes_in_turns(&self, rows: usize, weight: &Matrix, x: &Buffer, out: &Buffer, end: End) -> bool {
+    pub fn takes_in_turns(&self, job: Job<'_>) -> bool {
+        let Job { rows, weight, x, out, .. } = job;
         weight.packed().is_some()
             && (FEW_ROWS + 1..=TURNS * FEW_ROWS).contains(&rows)
             && rows.next_multiple_of(FEW_ROWS) <= x.rows().min(out.rows())
-            && self.takes(FEW_ROWS, weight, x, end)
+            && self.takes(Job { rows: FEW_ROWS, ..job })
     }
 
     /// A product of more rows than the kernel has, by a launch for each so many: the last is for rows that
     /// are not in use too.
-    pub fn run_in_turns(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-        end: End,
-    ) -> Result<()> {
+    pub fn run_in_turns(&mut self, stream: &Stream, job: Job<'_>) -> Result<()> {
+        let Job { x, rows, out, .. } = job;
         let size = self.element.size();
         let (x_row, out_row) = (x.cols() * size, out.cols() * if out.is_single() { 4 } else { size });
         for first in (0..rows).step_by(FEW_ROWS) {
             self.flush(stream)?;
-            self.push(stream, counts, x, FEW_ROWS, weight, bias, out, end, None)?;
+            self.push(stream, Job { rows: FEW_ROWS, ..job }, None)?;
             self.queue[0].x += (first * x_row) as u64;
             self.queue[0].product.out += (first * out_row) as u64;
         }

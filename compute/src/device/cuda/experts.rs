@@ -11,10 +11,12 @@ use super::buffer::{Buffer, Matrix, Vector};
 use super::driver::{Context, Stream};
 use super::element::Element;
 use super::few::{self, Few, Work};
+use super::job::{End, Job};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::linear::Linears;
 use super::many::Many;
 use super::memory::{GpuMemory, Pinned};
+use super::options::CudaOptions;
 use super::packed::coding;
 use crate::device::cpu::affine::Form;
 use crate::device::experts::{Expert, Experts};
@@ -98,6 +100,8 @@ pub struct Mixtures {
     route_few: Kernel,
     place: Kernel,
     few: Few,
+    /// Any number of rows takes the kernels for many.
+    batch_invariant: bool,
     linear: Either,
     /// In its place on Hopper.
     many: Option<Many>,
@@ -109,7 +113,8 @@ pub struct Mixtures {
 
 impl Mixtures {
     /// Loads the kernels.
-    pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, element: Element) -> Result<Self> {
+    pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
+        let CudaOptions { element, batch_invariant, .. } = *options;
         Ok(Self {
             context: context.clone(),
             element,
@@ -117,6 +122,7 @@ impl Mixtures {
             route_few: kernels.plain("route_few", 0)?,
             place: kernels.plain("place", 0)?,
             few: Few::new(context, kernels, stream)?,
+            batch_invariant,
             linear: Either::new(kernels, "experts_linear", 64 << 10)?,
             many: Many::new(context, kernels, stream, element)?,
             combine: kernels.typed("combine", 0)?,
@@ -234,7 +240,9 @@ impl Mixtures {
         let (experts, chosen) = (layer.experts.len(), layer.routing.chosen);
         assert!(rows <= room.rows && (experts, chosen) == (room.experts, room.chosen), "a mixture's room");
         assert!(out.is_single(), "a mixture's rows");
-        linears.plain(stream, counts, routed, rows, &layer.router, None, &room.scores)?;
+        let router =
+            Job { counts, x: routed, rows, weight: &layer.router, bias: None, out: &room.scores, end: End::Logits };
+        linears.plain(stream, router)?;
         linears.flush(stream)?;
 
         let at = |part: usize| room.picks.address() + (part * room.rows * chosen * 4) as u64;
@@ -260,11 +268,11 @@ impl Mixtures {
         let Addresses { gate_up, down } = addresses;
         let work =
             Work { x, activated: &room.activated, out, route: &route, rows, gating: layer.gating, gate_up, down };
-        if self.few.route_and_run(stream, &work)? {
+        if !self.batch_invariant && self.few.route_and_run(stream, &work)? {
             return Ok(());
         }
         self.choose(stream, &route, rows)?;
-        if self.few.run(stream, &work)? {
+        if !self.batch_invariant && self.few.run(stream, &work)? {
             return Ok(());
         }
         assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
@@ -297,7 +305,7 @@ impl Mixtures {
     /// Which experts the rows are given to, and where those of each lie.
     fn choose(&self, stream: &Stream, route: &api::Route, rows: usize) -> Result<()> {
         let experts = route.experts as usize;
-        if rows <= ROUTED_AT_ONCE.0 && experts <= ROUTED_AT_ONCE.1 {
+        if !self.batch_invariant && rows <= ROUTED_AT_ONCE.0 && experts <= ROUTED_AT_ONCE.1 {
             // SAFETY: all rooms hold `rows` rows, or as many picks, as checked; `first` has a word for
             // each expert and one more.
             return unsafe { self.route_few.overlap(stream, Grid::new(1, PLACE_THREADS), route) };

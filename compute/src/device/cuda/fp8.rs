@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use super::api;
 use super::blas::{Blas, Factors, Into, Product, Scales};
-use super::buffer::{Buffer, Fp8Scales, Layout, Matrix, Vector};
-use super::chain::End;
+use super::buffer::{Fp8Scales, Layout, Matrix, Vector};
 use super::driver::{Context, Stream};
 use super::element::Element;
+use super::job::{End, Job};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::load::Loader;
 use super::memory::{GpuMemory, Pinned};
@@ -255,7 +255,7 @@ impl Fp8 {
     }
 
     /// Whether [`run`](Self::run) does a product.
-    pub fn takes(&self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> bool {
+    pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
         let outs = if end == End::Swiglu { 2 * BRICK } else { 1 };
         rows <= TIMES * FEW.0
             && x.cols().is_multiple_of(8)
@@ -275,22 +275,12 @@ impl Fp8 {
     }
 
     /// `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says.
-    pub fn run(
-        &self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-        end: End,
-    ) -> Result<()> {
+    pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
+        let Job { counts, x, rows, weight, bias, out, end } = job;
         let Some(scales) = weight.fp8() else { unreachable!("as `takes` said") };
         assert!(x.unscaled.is_none(), "only the chain's kernel scales its input");
-        let width = if end == End::Swiglu { weight.outs() / 2 } else { weight.outs() };
-        assert!(out.cols() == width && bias.is_none_or(|b| b.len() == weight.outs()), "a product of its size");
-        assert!(out.is_single() == matches!(end, End::Add | End::Logits), "sums are f32");
+        let width = job.results();
+        assert!(out.cols() == width, "a product of its size");
         let out_size = if out.is_single() { 4 } else { self.element.size() };
         let Some((kernel, bricks)) = self.kernel(weight, end) else { unreachable!("as `takes` said") };
         for first in (0..rows).step_by(FEW.0) {

@@ -1,5 +1,4 @@
-//! Linear layers: kernels of our own for few rows, where the weights' way from
-//! memory is all that counts, and the matrix library for many.
+//! Linear layers: which kernel of our own takes one, or whether the matrix library does.
 
 #![allow(unsafe_code)]
 
@@ -8,18 +7,32 @@ use std::sync::Arc;
 use super::CudaOptions;
 use super::api;
 use super::blas::{Blas, Factors, Into, Product, Scales};
-use super::buffer::{Buffer, FEW_ROWS, Matrix, Vector};
-use super::chain::{Chain, End};
+use super::buffer::{Buffer, FEW_ROWS, Vector};
+use super::chain::Chain;
+use super::dense::Dense;
 use super::driver::{Context, Stream};
 use super::element::Element;
 use super::fp8::Fp8;
+use super::job::{End, Job, Next};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::GpuMemory;
 use super::packed::Packed;
 use super::trial::{Trial, Way};
 use crate::device::cpu::Math;
 use crate::device::experts::Gating;
-use crate::device::{Norm, Result};
+use crate::device::{DeviceError, Result};
+
+/// What a sum has done of the norm behind it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Normed {
+    /// Nothing.
+    #[default]
+    No,
+    /// All but the division by the root mean square, which the next layer does.
+    Unscaled,
+    /// All.
+    Yes,
+}
 
 /// The linear layers of a device.
 pub struct Linears {
@@ -27,6 +40,9 @@ pub struct Linears {
     element: Element,
     blas: Blas,
     chain: Option<Chain>,
+    dense: Option<Dense>,
+    /// All goes through `dense`.
+    batch_invariant: bool,
     fp8: Fp8,
     packed: Packed,
     add: Kernel,
@@ -40,7 +56,7 @@ pub struct Linears {
 impl Linears {
     /// For steps of a device made so.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
-        let CudaOptions { element, max_rows, fenced_below, math, .. } = *options;
+        let CudaOptions { element, max_rows, fenced_below, math, batch_invariant, .. } = *options;
         let blas = Blas::new(context, element)?;
         let narrows = [Factors::Codes, Factors::Blocks].map(|of| math == Math::Fast && blas.multiplies(of));
         Ok(Self {
@@ -48,6 +64,8 @@ impl Linears {
             element,
             blas,
             chain: Chain::new(context, kernels, element, fenced_below)?,
+            dense: Dense::new(context, kernels, options)?,
+            batch_invariant,
             fp8: Fp8::new(context, kernels, stream, element, Self::room(max_rows), narrows)?,
             packed: Packed::new(context, kernels, element)?,
             add: kernels.typed("add", 0)?,
@@ -98,16 +116,10 @@ impl Linears {
     }
 
     /// Has the matrix library put `x · Wᵀ` at an address, or add it to what is there.
-    fn multiply(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        place: (u64, usize, Into),
-    ) -> Result<()> {
-        let mut product = product(x, rows, weight, place);
+    fn multiply(&mut self, stream: &Stream, job: Job<'_>, place: (u64, usize, Into)) -> Result<()> {
+        let Job { counts, x, weight, .. } = job;
+        assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
+        let mut product = product(job, place);
         if let Some(wide) = self.packed.wide(stream, weight)? {
             product.w = wide;
             return self.blas.run(stream, &product);
@@ -124,16 +136,17 @@ impl Linears {
     }
 
     /// The chain, where it takes the product.
-    fn chain(&mut self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> Option<&mut Chain> {
-        let relied_on = weight.fp8().is_none() || self.fp8.has_held(Way::Chain);
-        self.chain.as_mut().filter(|c| relied_on && c.takes(rows, weight, x, end))
+    fn chain(&mut self, job: Job<'_>) -> Option<&mut Chain> {
+        let relied_on = job.weight.fp8().is_none() || self.fp8.has_held(Way::Chain);
+        self.chain.as_mut().filter(|c| relied_on && c.takes(job))
     }
 
     /// A way that this product would be the first to take.
-    fn untried(&self, rows: usize, weight: &Matrix, x: &Buffer, end: End) -> Option<Way> {
-        let way = if self.chain.as_ref().is_some_and(|chain| chain.takes(rows, weight, x, end)) {
+    fn untried(&self, job: Job<'_>) -> Option<Way> {
+        let Job { x, rows, weight, .. } = job;
+        let way = if self.chain.as_ref().is_some_and(|chain| chain.takes(job)) {
             Some(Way::Chain)
-        } else if self.fp8.takes(rows, weight, x, end) {
+        } else if self.fp8.takes(job) {
             None
         } else {
             self.fp8.narrows(rows_of_product(x, rows), weight)
@@ -151,103 +164,103 @@ impl Linears {
         self.chain.as_mut().map_or(Ok(()), |chain| chain.flush(stream))
     }
 
-    /// `out = x · Wᵀ (+ bias)`, in `out`'s precision.
-    pub fn plain(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-    ) -> Result<()> {
-        check(x, rows, weight, out, weight.outs());
-        let (end, into) = if out.is_single() { (End::Logits, Into::Single) } else { (End::Plain, Into::Working) };
-        let place = (out.address(), out.cols(), into);
-        if let Some(way) = self.untried(rows, weight, x, end) {
-            let by = |linears: &mut Self| match linears.chain(rows, weight, x, end).filter(|_| way == Way::Chain) {
-                Some(chain) => chain.push(stream, counts, x, rows, weight, None, out, end, None),
-                None => linears.multiply(stream, counts, x, rows, weight, place),
+    /// Gives a job to the kernel of our own that takes it; `None` where it is left to the matrix library.
+    fn run_own(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Option<Normed>> {
+        job.check();
+        if self.batch_invariant || self.is_dense(job) {
+            self.flush(stream)?;
+            return self.run_dense(stream, job, next).map(Some);
+        }
+        // A row that is not divided by its root mean square overflows in f16; and
+        // neither other weights' kernels nor what the chain does not take could divide it.
+        let scaled_later = self.element == Element::Bf16
+            && (!self.fp8.used() || (self.fp8.is_chained() && self.fp8.has_held(Way::Chain)))
+            && self.packed.is_chained()
+            && job.weight.outs().is_multiple_of(64);
+        if let Some(chain) = self.chain(job) {
+            let next = next.filter(|_| scaled_later);
+            chain.push(stream, job, next)?;
+            return Ok(Some(next.map_or(Normed::No, |_| Normed::Unscaled)));
+        }
+        self.flush(stream)?;
+        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(job)) {
+            chain.run_in_turns(stream, job)?;
+        } else if self.fp8.takes(job) {
+            self.fp8.run(stream, job)?;
+        } else if self.packed.takes(job) {
+            self.packed.run(stream, job)?;
+        } else {
+            return Ok(None);
+        }
+        Ok(Some(Normed::No))
+    }
+
+    /// Whether [`Dense`] is the fastest for a job.
+    fn is_dense(&self, job: Job<'_>) -> bool {
+        let in_fp8 = self.fp8.narrows(rows_of_product(job.x, job.rows), job.weight).is_some();
+        let in_turns = self.chain.as_ref().is_some_and(|chain| chain.takes_in_turns(job));
+        self.dense.is_some() && Dense::is_fastest(&job) && !in_fp8 && !in_turns
+    }
+
+    /// By [`Dense`], whatever the weights are.
+    fn run_dense(&self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
+        let Some(dense) = self.dense.as_ref().filter(|_| Dense::takes(&job)) else {
+            let ins = job.weight.ins();
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: --batch-invariant with a layer of {ins} inputs; they must be a multiple of 8"
+            )));
+        };
+        let weights = match self.packed.wide(stream, job.weight)? {
+            Some(wide) => wide,
+            None => self.fp8.wide(stream, job.weight)?,
+        };
+        Ok(if dense.run(stream, job, weights, next)? { Normed::Yes } else { Normed::No })
+    }
+
+    /// A job whose product is [stored](End::stored_in).
+    pub fn plain(&mut self, stream: &Stream, job: Job<'_>) -> Result<()> {
+        job.check();
+        let Job { counts, rows, weight, bias, out, .. } = job;
+        let place = (out.address(), out.cols(), if out.is_single() { Into::Single } else { Into::Working });
+        if let Some(way) = self.untried(job).filter(|_| !self.batch_invariant) {
+            let by = |linears: &mut Self| match linears.chain(job).filter(|_| way == Way::Chain) {
+                Some(chain) => chain.push(stream, Job { bias: None, ..job }, None),
+                None => linears.multiply(stream, job, place),
             };
             self.fp8.tried(way, Trial::Held);
             self.try_way(stream, way, (out, rows), by, |linears| {
-                let product = Product { w: linears.fp8.wide(stream, weight)?, ..product(x, rows, weight, place) };
+                let product = Product { w: linears.fp8.wide(stream, weight)?, ..product(job, place) };
                 linears.blas.run(stream, &product)
             })?;
         }
-        if let Some(chain) = self.chain(rows, weight, x, end) {
-            return chain.push(stream, counts, x, rows, weight, bias, out, end, None);
+        if self.run_own(stream, job, None)?.is_some() {
+            return Ok(());
         }
-        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, end)) {
-            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, end);
-        }
-        self.flush(stream)?;
-        if self.fp8.takes(rows, weight, x, end) {
-            return self.fp8.run(stream, counts, x, rows, weight, bias, out, end);
-        }
-        if self.packed.takes(rows, weight, x) {
-            return self.packed.run(stream, counts, x, rows, weight, bias, out, end);
-        }
-        assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
-        self.multiply(stream, counts, x, rows, weight, place)?;
+        self.multiply(stream, job, place)?;
         let Some(bias) = bias else { return Ok(()) };
-        assert!(!out.is_single() && bias.len() == weight.outs() && out.cols() == weight.outs(), "a bias of its size");
+        assert!(!out.is_single() && out.cols() == weight.outs(), "rows for a bias");
         let arguments =
             api::AddBias { x: out.address(), bias: bias.address(), rows: counts, cols: out.cols() as u32, reserved: 0 };
         // SAFETY: `out` holds `rows` rows of `cols`, as checked.
         unsafe { self.add_bias.overlap(stream, wide(rows, out.cols()), &arguments) }
     }
 
-    /// `out += x · Wᵀ (+ bias)`, `out` in f32; where a norm is given, `normed` is
-    /// made from the sum for the layer that comes next, if that can be done at
-    /// once: true then.
-    pub fn add(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-        next: Option<(Norm<'_, Vector>, &Buffer)>,
-    ) -> Result<bool> {
-        check(x, rows, weight, out, weight.outs());
-        assert!(out.is_single() && out.cols() == weight.outs(), "a residual stream");
-        // A row that is not divided by its root mean square overflows in f16; and
-        // neither other weights' kernels nor what the chain does not take could divide it.
-        let scaled_later = self.element == Element::Bf16
-            && (!self.fp8.used() || (self.chain.is_some() && self.fp8.is_chained() && self.fp8.has_held(Way::Chain)))
-            && self.packed.is_chained()
-            && weight.outs().is_multiple_of(64);
-        let next = next.filter(|_| scaled_later);
-        if let Some(chain) = self.chain(rows, weight, x, End::Add) {
-            chain.push(stream, counts, x, rows, weight, bias, out, End::Add, next)?;
-            return Ok(next.is_some());
+    /// A job that ends in [a sum](End::Add), with the norm of that where it can be made at once.
+    pub fn add(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
+        if let Some(normed) = self.run_own(stream, job, next)? {
+            return Ok(normed);
         }
-        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, End::Add)) {
-            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, End::Add).map(|()| false);
-        }
-        self.flush(stream)?;
-        if self.fp8.takes(rows, weight, x, End::Add) {
-            self.fp8.run(stream, counts, x, rows, weight, bias, out, End::Add)?;
-            return Ok(false);
-        }
-        if self.packed.takes(rows, weight, x) {
-            self.packed.run(stream, counts, x, rows, weight, bias, out, End::Add)?;
-            return Ok(false);
-        }
+        let Job { counts, rows, bias, out, .. } = job;
         let Some(bias) = bias else {
-            self.multiply(stream, counts, x, rows, weight, (out.address(), out.cols(), Into::AddSingle))?;
-            return Ok(false);
+            self.multiply(stream, job, (out.address(), out.cols(), Into::AddSingle))?;
+            return Ok(Normed::No);
         };
         let size = Self::padded(self.max_rows) * out.cols() * self.element.size();
         if self.scratch.as_ref().is_none_or(|s| s.len() < size) {
             self.scratch = Some(GpuMemory::new(&self.context, size, "a sum with a bias")?);
         }
         let scratch = self.scratch.as_ref().map_or(0, GpuMemory::address);
-        self.multiply(stream, counts, x, rows, weight, (scratch, out.cols(), Into::Working))?;
+        self.multiply(stream, job, (scratch, out.cols(), Into::Working))?;
         let arguments = api::Add {
             x: out.address(),
             delta: scratch,
@@ -258,37 +271,17 @@ impl Linears {
         };
         // SAFETY: both hold `rows` rows of `cols`, as checked.
         unsafe { self.add.overlap(stream, wide(rows, out.cols()), &arguments)? };
-        Ok(false)
+        Ok(Normed::No)
     }
 
-    /// `out = silu(x · Gᵀ) · (x · Uᵀ)` with G the first half of the features and U
-    /// the second; `gate_up` is scratch.
-    pub fn swiglu(
-        &mut self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        gate_up: &Buffer,
-        out: &Buffer,
-    ) -> Result<()> {
-        check(x, rows, weight, gate_up, weight.outs());
-        if let Some(chain) = self.chain(rows, weight, x, End::Swiglu) {
-            return chain.push(stream, counts, x, rows, weight, bias, out, End::Swiglu, None);
+    /// A job that ends in [SwiGLU](End::Swiglu); `gate_up` is scratch.
+    pub fn swiglu(&mut self, stream: &Stream, job: Job<'_>, gate_up: &Buffer) -> Result<()> {
+        if self.run_own(stream, job, None)?.is_some() {
+            return Ok(());
         }
-        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(rows, weight, x, out, End::Swiglu))
-        {
-            return chain.run_in_turns(stream, counts, x, rows, weight, bias, out, End::Swiglu);
-        }
-        if self.fp8.takes(rows, weight, x, End::Swiglu) {
-            self.flush(stream)?;
-            return self.fp8.run(stream, counts, x, rows, weight, bias, out, End::Swiglu);
-        }
-        self.plain(stream, counts, x, rows, weight, None, gate_up)?;
+        self.plain(stream, Job { bias: None, out: gate_up, end: End::Plain, ..job })?;
         self.flush(stream)?;
-        self.activate(stream, counts, gate_up, (rows, 1), bias, Gating::Silu, out)
+        self.activate(stream, job.counts, gate_up, (job.rows, 1), job.bias, Gating::Silu, job.out)
     }
 
     /// What the gates leave of the features beside them, after the bias; there are `copies` of each row.
@@ -337,7 +330,7 @@ fn rows_of_product(x: &Buffer, rows: usize) -> usize {
 }
 
 /// A product of matrices of the working precision, to be put at an address.
-fn product(x: &Buffer, rows: usize, weight: &Matrix, (out, out_stride, into): (u64, usize, Into)) -> Product {
+fn product(Job { x, rows, weight, .. }: Job<'_>, (out, out_stride, into): (u64, usize, Into)) -> Product {
     Product {
         rows: rows_of_product(x, rows),
         outs: weight.outs(),
@@ -356,10 +349,4 @@ fn product(x: &Buffer, rows: usize, weight: &Matrix, (out, out_stride, into): (u
 /// A grid for a kernel that goes over all elements.
 fn wide(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
-}
-
-fn check(x: &Buffer, rows: usize, weight: &Matrix, out: &Buffer, outs: usize) {
-    assert!(x.cols() == weight.ins(), "{} features into a layer of {}", x.cols(), weight.ins());
-    assert!(rows <= x.rows() && rows <= out.rows() && outs <= out.cols(), "{rows} rows of {outs} features");
-    assert!(!x.is_single(), "a layer takes activations of the working precision");
 }

@@ -19,20 +19,24 @@ mod chain;
 mod choose;
 mod clock;
 mod copies;
+mod dense;
 pub mod driver;
 mod element;
 mod experts;
 mod few;
+mod fit;
 mod fp8;
 mod holder;
 pub mod images;
 mod inbox;
+mod job;
 mod kernels;
 mod lanes;
 mod linear;
 mod load;
 mod many;
 mod memory;
+mod options;
 mod pack;
 mod packed;
 mod pools;
@@ -45,6 +49,7 @@ mod step;
 mod symbols;
 mod tier;
 mod tiles;
+mod tiling;
 pub mod trial;
 mod turns;
 mod weights;
@@ -55,10 +60,10 @@ use std::sync::Arc;
 
 pub use blas::present as matrix_library;
 pub use buffer::{Buffer, Matrix, Vector};
-pub use chain::FENCED_BELOW;
 pub use element::Element;
 pub use holder::CudaHolder;
 pub use memory::WholePages;
+pub use options::CudaOptions;
 pub use tier::TierHolder;
 
 use attend::{Attention, Ends};
@@ -67,9 +72,10 @@ use clock::Clock;
 use driver::{Context, Stream};
 use experts::Mixtures;
 use inbox::Inboxes;
+use job::{End, Job};
 use kernels::Kernels;
 use lanes::Lanes;
-use linear::Linears;
+use linear::{Linears, Normed};
 use load::Loader;
 use memory::{GpuMemory, Place};
 use recorded::{Kind, MAX_RECORDED, Recorded};
@@ -78,7 +84,6 @@ use short::{NormsAt, ShortStep};
 use step::{Addresses, Capacity, StepMemory, Taken};
 use turns::Turns;
 
-use super::cpu::Math;
 use super::experts::{Experts, Gating};
 use super::inbox::{InboxMaker, PeerInbox};
 use super::mailbox::LanePort;
@@ -98,29 +103,6 @@ const DECODE_TILE: usize = 16;
 const FIRST_PAGES: usize = 1 << 16;
 /// Where in a step's metadata the number of logit rows is.
 const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
-
-/// How to make a CUDA device.
-#[derive(Clone, Copy, Debug)]
-pub struct CudaOptions {
-    /// Which GPU, from 0 on.
-    pub ordinal: usize,
-    /// Type of activations, weights and KV.
-    pub element: Element,
-    /// Most rows of a step.
-    pub max_rows: usize,
-    /// Most sequences, and rows of logits, of a step.
-    pub max_seqs: usize,
-    /// Record decode steps and replay them. Off for comparisons.
-    pub graphs: bool,
-    /// Layers of the model, from the first on, whose experts lie in the host's memory.
-    pub host_experts: usize,
-    /// Whether rows of prompts, and of many answers at once, are multiplied in FP8 where the weights
-    /// are: `Exact` leaves them in the working precision.
-    pub math: Math,
-    /// Launches of linear layers with fewer bytes of weights hand rows on behind a
-    /// fence: [`FENCED_BELOW`], or others for comparisons.
-    pub fenced_below: u64,
-}
 
 /// A GPU as a [`Device`].
 pub struct CudaDevice {
@@ -178,6 +160,7 @@ impl CudaDevice {
     /// Opens the GPU and loads the kernels.
     pub fn new(options: CudaOptions) -> Result<Self> {
         let context = Context::open(options.ordinal)?;
+        options.check(context.properties())?;
         let stream = Arc::new(Stream::new(&context, false)?);
         let kernels = Arc::new(Kernels::load(&context, options.element)?);
         let padded = Linears::padded(options.max_rows);
@@ -192,10 +175,16 @@ impl CudaDevice {
         Ok(Self {
             _drain: Drain(context.clone()),
             recorded: Recorded::default(),
-            rows: Rows::new(&context, &kernels, options.element, padded)?,
+            rows: Rows::new(&context, &kernels, options.element, padded, options.batch_invariant)?,
             linears: Linears::new(&context, &kernels, &stream, &options)?,
-            mixtures: Mixtures::new(&context, &kernels, &stream, options.element)?,
-            attention: Attention::new(&context, &kernels, options.element, padded, most.seqs)?,
+            mixtures: Mixtures::new(&context, &kernels, &stream, &options)?,
+            attention: Attention::new(
+                &context,
+                &kernels,
+                options.element,
+                (padded, most.seqs),
+                options.batch_invariant,
+            )?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             turns: Turns::new(&context, options.ordinal)?,
             clock: Clock::new(&context)?,
@@ -419,17 +408,13 @@ impl Device for CudaDevice {
 
     fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
         out.unscaled = None;
-        self.queue(|d| {
-            let counts = d.counts();
-            d.linears.plain(&d.stream, counts, x, rows, weight, bias, out)
-        });
+        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::stored_in(out) };
+        self.queue(|d| d.linears.plain(&d.stream, job));
     }
 
     fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        self.queue(|d| {
-            let counts = d.counts();
-            d.linears.add(&d.stream, counts, x, rows, weight, bias, out, None).map(drop)
-        });
+        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Add };
+        self.queue(|d| d.linears.add(&d.stream, job, None));
     }
 
     fn linear_swiglu(
@@ -442,10 +427,8 @@ impl Device for CudaDevice {
         out: &mut Buffer,
     ) {
         out.unscaled = None;
-        self.queue(|d| {
-            let counts = d.counts();
-            d.linears.swiglu(&d.stream, counts, x, rows, weight, bias, gate_up, out)
-        });
+        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Swiglu };
+        self.queue(|d| d.linears.swiglu(&d.stream, job, gate_up));
     }
 
     fn linear_add_norm(
@@ -458,12 +441,10 @@ impl Device for CudaDevice {
         norm: Norm<'_, Vector>,
         normed: &mut Buffer,
     ) {
-        let fused = self.queue(|d| {
-            let counts = d.counts();
-            d.linears.add(&d.stream, counts, x, rows, weight, bias, out, Some((norm, normed)))
-        });
-        normed.unscaled = fused.then_some(norm.eps);
-        if !fused {
+        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Add };
+        let fused = self.queue(|d| d.linears.add(&d.stream, job, Some((norm, normed))));
+        normed.unscaled = (fused == Normed::Unscaled).then_some(norm.eps);
+        if fused == Normed::No {
             self.rms_norm(out, rows, norm, normed);
         }
     }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::api;
 use super::buffer::{Buffer, Layout, Matrix, Vector};
-use super::chain::End;
 use super::driver::{Context, Stream};
 use super::element::Element;
+use super::job::{End, Job};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::{GpuMemory, Pinned, Place};
 use super::pack::{pack_expert, pack_matrix};
@@ -140,27 +140,15 @@ impl Packed {
     }
 
     /// Whether [`run`](Self::run) does a product.
-    pub fn takes(&self, rows: usize, weight: &Matrix, x: &Buffer) -> bool {
-        weight.packed().is_some() && rows <= MOST_ROWS && x.cols().is_multiple_of(4)
+    pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
+        weight.packed().is_some() && rows <= MOST_ROWS && x.cols().is_multiple_of(4) && end != End::Swiglu
     }
 
     /// `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says, which is not SwiGLU.
-    pub fn run(
-        &self,
-        stream: &Stream,
-        counts: u64,
-        x: &Buffer,
-        rows: usize,
-        weight: &Matrix,
-        bias: Option<&Vector>,
-        out: &Buffer,
-        end: End,
-    ) -> Result<()> {
+    pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
+        let Job { counts, x, weight, bias, out, end, .. } = job;
         let Some(codes) = weight.packed() else { unreachable!("as `takes` said") };
         assert!(x.unscaled.is_none() && !x.is_single(), "only the chain's kernel scales its input");
-        assert!(x.cols() == weight.ins() && rows <= x.rows() && rows <= out.rows(), "a product's rows");
-        assert!(out.cols() >= weight.outs() && bias.is_none_or(|b| b.len() == weight.outs()), "a product of its size");
-        assert!(out.is_single() == matches!(end, End::Add | End::Logits), "sums are f32");
         let end = match end {
             End::Plain => api::PACKED_WORKING,
             End::Add => api::PACKED_ADDED,

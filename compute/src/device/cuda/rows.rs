@@ -60,13 +60,21 @@ pub struct Rows {
     current: usize,
     first: usize,
     max_rows: usize,
+    /// Squares are added in one order, however many rows there are.
+    batch_invariant: bool,
     /// Between the device and the host.
     staging: Option<(GpuMemory, Pinned)>,
 }
 
 impl Rows {
     /// For steps of up to so many rows.
-    pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element, max_rows: usize) -> Result<Self> {
+    pub fn new(
+        context: &Arc<Context>,
+        kernels: &Kernels,
+        element: Element,
+        max_rows: usize,
+        batch_invariant: bool,
+    ) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
             element,
@@ -87,6 +95,7 @@ impl Rows {
             current: 0,
             first: 0,
             max_rows,
+            batch_invariant,
             staging: None,
         })
     }
@@ -229,7 +238,7 @@ impl Rows {
             cols: cols as u32,
             eps: norm.eps,
         };
-        let elements = if rows < 1024 { 256 } else { 1024 };
+        let elements = if rows < 1024 && !self.batch_invariant { 256 } else { 1024 };
         let grid = Grid::new(rows, (32 * cols.div_ceil(elements)).min(1024) as u32);
         // SAFETY: sizes were checked.
         unsafe { self.rms_norm.overlap(stream, grid, &arguments) }

@@ -88,6 +88,10 @@ pub struct Taken {
     pub deepest: usize,
     /// Where the pages of sequences of more than one row begin and end.
     pub long_pages: (usize, usize),
+    /// Sequences of one row, and their pages.
+    pub single: (usize, usize),
+    /// Of the others: the fewest rows that one has, and the most pages.
+    pub several: Option<(usize, usize)>,
     /// Every sequence has one row, and one row of logits.
     pub plain_decode: bool,
 }
@@ -250,6 +254,12 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
         taken.fewest = if taken.fewest == 0 { rows } else { taken.fewest.min(rows) };
         taken.most = taken.most.max(rows);
         taken.deepest = taken.deepest.max(seq.position as usize);
+        let pages = seq.runs as usize;
+        match taken.several {
+            _ if rows == 1 => taken.single = (taken.single.0 + 1, taken.single.1 + pages),
+            Some((fewest, most)) => taken.several = Some((fewest.min(rows), most.max(pages))),
+            None => taken.several = Some((rows, pages)),
+        }
         if rows > 1 && seq.runs > 0 {
             let (first, end) = taken.long_pages;
             let begin = seq.run as usize;
@@ -306,6 +316,8 @@ mod tests {
     fn what_a_step_holds_is_remembered() {
         let taken = Step::new().checked().unwrap();
         let expected = Taken {
+            single: (1, 1),
+            several: Some((2, 2)),
             rows: 3,
             seqs: 2,
             logits: 2,

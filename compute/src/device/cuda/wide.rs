@@ -5,11 +5,10 @@
 use std::sync::Arc;
 
 use super::api;
-use super::attend::of_pool;
 use super::driver::{Context, Stream};
+use super::fit::of_pool;
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::GpuMemory;
-use super::step::Taken;
 use crate::device::Result;
 use crate::kv::rblock::KvShape;
 
@@ -75,9 +74,9 @@ impl Wide {
     }
 
     /// The others.
-    pub fn prefill(&self, stream: &Stream, taken: &Taken, arguments: api::AttentionWide) -> Result<()> {
+    pub fn prefill(&self, stream: &Stream, rows: usize, seqs: usize, arguments: api::AttentionWide) -> Result<()> {
         let group = (arguments.heads / arguments.kv_heads) as usize;
-        let tiles = (taken.rows * group).div_ceil(ROWS) + taken.seqs;
+        let tiles = (rows * group).div_ceil(ROWS) + seqs;
         let grid = Grid { blocks: (tiles as u32, arguments.kv_heads, 1), threads: THREADS, cluster: 1 };
         // SAFETY: as above.
         unsafe { self.prefill.launch(stream, grid, &arguments) }

@@ -1,0 +1,91 @@
+// Linear layers of many rows (cuda/linear_many.cu, cuda/sum_splits.cu) on a GPU of fibers (gpu.h): random layers
+// beside plain products, each cut up in two ways.
+//
+//     dense CASES [SEED]
+#include "linear_many.cu"
+#include "sum_splits.cu"
+
+#include "cases.h"
+
+using namespace distkv;
+using namespace distkv::dense;
+
+struct Layer {
+    const uint32_t end = pick(0, 4), most_rows = pick(1, one_in(2) ? 280 : 70), rows = one_in(2) ? most_rows : pick(0, most_rows);
+    const uint32_t ins = 8 * pick(1, 70), results = one_in(5) ? pick(1, 70) : 8 * pick(1, 30);
+    const uint32_t features = end == SWIGLU ? 2 * results : results;
+    const std::vector<Element> x = elements(most_rows * ins, 1), weights = elements(features * ins, 0.1f);
+    const std::vector<float> bias = floats(one_in(2) ? features : 0), before = floats((most_rows + 1) * results);
+
+    static std::vector<float> floats(size_t count) {
+        std::vector<float> all;
+        for (Element value : elements(count, 1))
+            all.push_back(to_float(value));
+        return all;
+    }
+
+    float product(uint32_t row, uint32_t feature) const {
+        double sum = bias.empty() ? 0 : bias[feature];
+        for (uint32_t k = 0; k < ins; k++)
+            sum += to_float(x[row * ins + k]) * to_float(weights[feature * ins + k]);
+        return sum;
+    }
+
+    float should(uint32_t at) const {
+        const uint32_t row = at / results, feature = at % results;
+        if (row >= rows)
+            return before[at];
+        const float y = product(row, feature);
+        return end == SWIGLU ? y / (1 + expf(-y)) * product(row, feature + results) : end == ADD ? y + before[at] : y;
+    }
+
+    // By tiles of any kind; `splits` may become fewer.
+    std::vector<float> run(uint32_t seed, uint32_t &splits) const {
+        const uint32_t widths[] = {32, 48, 224}, kind = results % 8 != 0 ? 0 : pick(0, 3), n = widths[kind], depth = 4 >> kind;
+        void (*const kernels[])(const LinearManyArgs &) = {linear_many<Element, 32, 4>, linear_many<Element, 48, 2>, linear_many<Element, 224, 1>};
+        // Both are there once the kernel before has ended.
+        std::vector<Element> late(x.size(), {0xffff}), narrow(before.size());
+        std::vector<float> single(before.size(), NAN), sums(splits * most_rows * results, NAN);
+        gpu::previous = [&] {
+            late = x, single = before;
+            std::transform(before.begin(), before.end(), narrow.begin(), from_float<Element>);
+        };
+        LinearManyArgs a = {};
+        LinearMany &p = a.p;
+        p.bias = bias.empty() ? nullptr : bias.data(), p.rows = &rows, p.most_rows = most_rows;
+        p.in_features = ins, p.results = p.stride = results, p.band = pick(1, 4);
+        p.tile_rows = 8 * pick(most_rows > 70 ? 7 : 1, 17), p.paired = pick(0, 2);
+        p.stages = min(pick(2, 6), 228352 / (depth * (p.tile_rows + n) * 128));
+        p.splits = splits = min(splits, over(ins, 64 * depth)), p.end = splits > 1 ? SINGLE : end;
+        p.out = splits > 1 ? sums.data() : end >= ADD ? single.data() : static_cast<void *>(narrow.data());
+        a.weights = matrix(weights.data(), {ins, features}, {ins}, {64, end == SWIGLU || p.paired ? n / 2 : n});
+        a.x = matrix(late.data(), {ins, most_rows}, {ins}, {64, p.tile_rows});
+        gpu::cluster = 1 + p.paired;
+        gpu::launch(seed, gpu::cluster * pick(1, 4), MANY_THREADS, [&] { kernels[kind](a); });
+        gpu::previous = nullptr, gpu::cluster = 1;
+        if (splits > 1) {
+            const SumSplits sum = {single.data(), sums.data(), nullptr, nullptr, &rows, most_rows, results, splits, 0};
+            gpu::launch(seed, most_rows, 32, [&] { sum_splits<Element>(sum); });
+        }
+        if (end < ADD)
+            std::transform(narrow.begin(), narrow.end(), single.begin(), [](Element value) { return to_float(value); });
+        return single;
+    }
+};
+
+static bool check(uint32_t seed, double &worst) {
+    const Layer layer;
+    uint32_t one = 1, splits = layer.end == ADD && layer.results % 4 == 0 ? pick(1, 5) : 1;
+    const std::vector<float> whole = layer.run(seed, one), other = layer.run(seed, splits);
+    for (uint32_t at = 0; at < whole.size(); at++) {
+        const float should = layer.should(at), apart = fabsf(whole[at] - should) / (1 + fabsf(should));
+        if (!(apart <= (layer.end < ADD ? 5e-3f : 1e-5f)))
+            return fail("a result", whole[at], should);
+        if (!(fabsf(other[at] - whole[at]) <= (splits > 1 ? 1e-5f : 0)))
+            return fail("a result of other tiles", other[at], whole[at]);
+        worst = max(worst, double(apart));
+    }
+    return true;
+}
+
+int main(int count, char **words) { return run_cases(count, words, check); }
