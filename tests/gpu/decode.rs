@@ -172,7 +172,7 @@ pub fn handed(settings: &Settings) -> Result<String, String> {
         [1024, 16960, 1024, 1536],
     ];
     for (seed, shape) in shapes.into_iter().enumerate() {
-        for (rows, turns) in [(1, TURNS), (2, TURNS), (7, 6), (13, 6), (32, 6)] {
+        for (rows, turns) in [(1, TURNS), (2, TURNS), (7, 6), (13, 6), (16, 6)] {
             let layer = Layer::new(shape, rows, turns, seed as u64);
             let pools = (made(without.pool(kv, 2))?, made(behind.pool(kv, 2))?);
             let got = chain(&mut without, &pools.0, &layer)?;

@@ -466,21 +466,26 @@ fn kinds(taken: &Taken, shape: &AttentionShape, prefills_all: bool) -> (bool, bo
 /// Rows that a sequence which is decoded may have.
 fn most_decoded(taken: &Taken, shape: &AttentionShape) -> usize {
     let decoded = super::DECODE_TILE / (shape.heads / shape.kv_heads);
-    if taken.several.is_some_and(|(fewest, _)| fewest <= decoded) { taken.most.min(decoded) } else { 1 }
+    let Some(chunks) = taken.chunks() else { return taken.most.min(decoded) };
+    chunks.iter().map(|(rows, _)| *rows).filter(|rows| *rows <= decoded).max().unwrap_or(1)
 }
 
 /// Blocks that decode beside Hopper's prefill kernel: one for each multiprocessor that it leaves, where these are
 /// done sooner than `all` would be, some of which begin only behind it.
 fn beside_prefill(taken: &Taken, shape: &AttentionShape, tile_rows: usize, block_tokens: usize, all: usize) -> usize {
-    let (Some((_, longest)), (singles, pages)) = (taken.several, taken.single) else { return all };
-    // Each sequence may end in a tile that is not full.
-    let tiles =
-        ((taken.rows - singles) * (shape.heads / shape.kv_heads)).div_ceil(tile_rows) + taken.seqs - singles - 1;
+    let Some(chunks) = taken.chunks() else { return all };
+    let (mut pages, mut tiles, mut longest) = (taken.single.1, 0, 0);
+    for &(rows, own) in chunks {
+        match rows * (shape.heads / shape.kv_heads) {
+            ..=super::DECODE_TILE => pages += own,
+            packed => (tiles, longest) = (tiles + packed.div_ceil(tile_rows), longest.max(own)),
+        }
+    }
     let left = all.saturating_sub(tiles * shape.kv_heads);
     // In the time that a block takes to decode with one key. Beside it, prefill takes three times as long for
     // a key, and as long to begin as for 300.
     let (decode, prefill) = (pages * block_tokens * shape.kv_heads, 3 * (longest * block_tokens + 300));
-    if most_decoded(taken, shape) == 1 && left > 0 && decode / left < prefill + decode / all { left } else { all }
+    if left > 0 && decode / left < prefill + decode / all { left } else { all }
 }
 
 #[cfg(test)]
@@ -491,7 +496,7 @@ mod tests {
 
     /// 32 answers of so many pages each, and rows of a prompt.
     fn mixed(pages: usize, rows: usize) -> Taken {
-        let (single, several) = ((32, 32 * pages), Some((rows, 40)));
+        let (single, several) = ((32, 32 * pages), [(rows, 40); 8]);
         Taken { rows: 32 + rows, seqs: 33, fewest: 1, most: rows, single, several, ..Taken::default() }
     }
 

@@ -183,16 +183,21 @@ impl Blas {
     /// Computes it behind what the stream was given. A shape that is new is timed first.
     pub fn run(&mut self, stream: &Stream, product: &Product) -> Result<()> {
         self.plan(stream, product)?;
+        self.expect(product);
+        let plan = &self.plans[&key(product)];
+        plan.scale(product).map_err(|e| failed("describing a product", e))?;
+        let algorithm = plan.algorithm.as_ref();
+        self.matmul(stream, product, plan, algorithm, product.out).map_err(|e| failed(&format!("{product:?}"), e))
+    }
+
+    /// Has [`learn`](Self::learn) take it for one that was met.
+    pub fn expect(&mut self, product: &Product) {
         if let Some(largest) = &mut self.largest {
             let known = largest.entry(key(&Product { rows: 0, ..*product })).or_insert(*product);
             if known.rows <= product.rows {
                 *known = *product;
             }
         }
-        let plan = &self.plans[&key(product)];
-        plan.scale(product).map_err(|e| failed("describing a product", e))?;
-        let algorithm = plan.algorithm.as_ref();
-        self.matmul(stream, product, plan, algorithm, product.out).map_err(|e| failed(&format!("{product:?}"), e))
     }
 
     /// Chooses algorithms for fewer rows of the shapes that it has met; `fewer` tells of how many, by the most that were

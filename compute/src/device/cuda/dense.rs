@@ -70,11 +70,11 @@ impl Dense {
         let Job { x, rows, weight, end, .. } = *job;
         let fastest = match rows {
             0..=16 => false,
-            // Where the weights take much longer than a launch.
-            17..=FEW_ROWS => weight.is_plain() && weight.ins().min(weight.outs()) >= 4096,
+            17..=FEW_ROWS => weight.is_plain(),
             33..=128 | 193..=256 => true,
-            // Between those the library has tiles that fit better, and beyond them it is as fast. But it does
-            // not do SwiGLU, and would choose its algorithm for many logits only while answers wait.
+            // The library has tiles that fit these better.
+            129..=192 | 257..=320 | 385..=448 if weight.is_plain() && end != End::Logits => false,
+            // It is as fast, but does not do SwiGLU, and would choose its algorithm for logits while answers wait.
             _ => matches!(end, End::Swiglu | End::Logits),
         };
         fastest && Self::takes(job) && job.results().is_multiple_of(8) && x.unscaled.is_none()

@@ -276,10 +276,16 @@ impl Linears {
 
     /// A job that ends in [SwiGLU](End::Swiglu); `gate_up` is scratch.
     pub fn swiglu(&mut self, stream: &Stream, job: Job<'_>, gate_up: &Buffer) -> Result<()> {
+        let apart = Job { bias: None, out: gate_up, end: End::Plain, ..job };
+        apart.check();
+        if job.weight.is_plain() && !self.batch_invariant {
+            // Some numbers of rows are the library's, even where the largest is not.
+            self.blas.expect(&product(apart, (gate_up.address(), gate_up.cols(), Into::Working)));
+        }
         if self.run_own(stream, job, None)?.is_some() {
             return Ok(());
         }
-        self.plain(stream, Job { bias: None, out: gate_up, end: End::Plain, ..job })?;
+        self.plain(stream, apart)?;
         self.flush(stream)?;
         self.activate(stream, job.counts, gate_up, (job.rows, 1), job.bias, Gating::Silu, job.out)
     }

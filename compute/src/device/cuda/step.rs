@@ -90,10 +90,17 @@ pub struct Taken {
     pub long_pages: (usize, usize),
     /// Sequences of one row, and their pages.
     pub single: (usize, usize),
-    /// Of the others: the fewest rows that one has, and the most pages.
-    pub several: Option<(usize, usize)>,
+    /// Rows and pages of the first of the others.
+    pub several: [(usize, usize); 8],
     /// Every sequence has one row, and one row of logits.
     pub plain_decode: bool,
+}
+
+impl Taken {
+    /// Rows and pages of all sequences of several rows, unless they are many.
+    pub fn chunks(&self) -> Option<&[(usize, usize)]> {
+        self.several.get(..self.seqs - self.single.0)
+    }
 }
 
 /// A device's copy of a [`StepInput`], and the way there.
@@ -255,10 +262,10 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
         taken.most = taken.most.max(rows);
         taken.deepest = taken.deepest.max(seq.position as usize);
         let pages = seq.runs as usize;
-        match taken.several {
-            _ if rows == 1 => taken.single = (taken.single.0 + 1, taken.single.1 + pages),
-            Some((fewest, most)) => taken.several = Some((fewest.min(rows), most.max(pages))),
-            None => taken.several = Some((rows, pages)),
+        if rows == 1 {
+            taken.single = (taken.single.0 + 1, taken.single.1 + pages);
+        } else if let Some(free) = taken.several.iter_mut().find(|(rows, _)| *rows == 0) {
+            *free = (rows, pages);
         }
         if rows > 1 && seq.runs > 0 {
             let (first, end) = taken.long_pages;
@@ -317,7 +324,7 @@ mod tests {
         let taken = Step::new().checked().unwrap();
         let expected = Taken {
             single: (1, 1),
-            several: Some((2, 2)),
+            several: std::array::from_fn(|i| if i == 0 { (2, 2) } else { (0, 0) }),
             rows: 3,
             seqs: 2,
             logits: 2,

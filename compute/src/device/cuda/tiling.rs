@@ -77,8 +77,9 @@ impl Tiling {
         // All stages but one are on their way, for a microsecond.
         let ring = passes * slices / self.depth() as f64 / (stages - 1.0);
         let cache = tiles * slices * (features / self.cluster() as f64 + 0.74 * rows) / 79_000.0;
-        // Short runs of a feature are read more slowly.
-        let memory = (self.shape.features * self.shape.ins) as f64 / 2.3e6 * (1.0 + 0.062 / self.depth() as f64);
+        // Short runs of a feature are read more slowly, and so is all by fewer blocks.
+        let slower = (1.0 + 0.062 / self.depth() as f64) * (passes * blocks as f64 / tiles).sqrt().sqrt().sqrt();
+        let memory = (self.shape.features * self.shape.ins) as f64 / 2.3e6 * slower;
         let limits: f64 = [tensor_cores, ring, cache, memory].iter().map(|time| time.powi(4)).sum();
         limits.sqrt().sqrt() + passes * rows * features / if self.shape.may_split { 6500.0 } else { 13_000.0 }
     }
