@@ -54,6 +54,9 @@ pub fn invariant(settings: &Settings) -> Result<String, String> {
         }
     }
     let count = found.len();
+    if count == 0 {
+        return Err(format!("no golden model is called {:?}", settings.models));
+    }
     found.retain(|(_, others)| *others != [0; 3]);
     if !found.is_empty() {
         return Err(format!("answers that differ, in a crowd, cached, and computed again: {found:?}"));

@@ -217,7 +217,7 @@ impl TensorMap {
         };
         let rank = tensor.dims.len();
         assert!(tensor.strides.len() + 1 == rank && tensor.piece.len() == rank, "a tensor of one rank");
-        let steps = vec![1u32; rank];
+        let steps = &[1u32; 5][..rank];
         // SAFETY: all zeros is a valid map, of nothing; the call reads arrays of
         // `rank` (strides: one fewer) elements and writes the map.
         unsafe {
