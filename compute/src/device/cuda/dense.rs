@@ -12,7 +12,7 @@ use super::job::{End, Job, Next};
 use super::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
 use super::memory::GpuMemory;
 use super::options::CudaOptions;
-use super::tiling::{LARGEST_TILE, SHARED, Shape, Tiling, WIDTHS};
+use super::tiling::{LARGEST_TILE, SHARED, Shape, Tilings, WIDTHS};
 use crate::device::Result;
 
 /// Threads of a block.
@@ -39,6 +39,7 @@ pub struct Dense {
     blocks: usize,
     /// A tile of f32 for each of them; `None`: no sums are split.
     sums: Option<GpuMemory>,
+    tilings: Tilings,
 }
 
 impl Dense {
@@ -57,6 +58,7 @@ impl Dense {
             sum_splits: all.typed("sum_splits", 0)?.beside_others()?,
             blocks,
             sums: (!options.batch_invariant).then(sums).transpose()?,
+            tilings: Tilings::new(blocks),
         }))
     }
 
@@ -81,13 +83,13 @@ impl Dense {
     }
 
     /// Runs a job whose weights lie at `weights` in the working precision; true where that made the norm too.
-    pub fn run(&self, stream: &Stream, job: Job<'_>, weights: u64, next: Next<'_>) -> Result<bool> {
+    pub fn run(&mut self, stream: &Stream, job: Job<'_>, weights: u64, next: Next<'_>) -> Result<bool> {
         let Job { counts, x, rows, weight, bias, out, end } = job;
         assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
         let (ins, features, results) = (weight.ins(), weight.outs(), job.results());
         let ragged = !(results | out.cols()).is_multiple_of(8);
         let sums = self.sums.as_ref().filter(|_| end == End::Add && !ragged && results <= MOST_SUMMED);
-        let tiling = Tiling::best(Shape { rows, ins, features, ragged, may_split: sums.is_some() }, self.blocks);
+        let tiling = self.tilings.of(Shape { rows, ins, features, ragged, may_split: sums.is_some() });
         let sums = sums.filter(|_| tiling.splits > 1);
         assert!(sums.is_none_or(|sums| tiling.splits * rows * results * 4 <= sums.len()), "room for split sums");
         let map = |address, lines: usize, piece: usize, halved: bool| {

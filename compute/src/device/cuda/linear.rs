@@ -203,8 +203,8 @@ impl Linears {
     }
 
     /// By [`Dense`], whatever the weights are.
-    fn run_dense(&self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
-        let Some(dense) = self.dense.as_ref().filter(|_| Dense::takes(&job)) else {
+    fn run_dense(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
+        let Some(dense) = self.dense.as_mut().filter(|_| Dense::takes(&job)) else {
             let ins = job.weight.ins();
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: --batch-invariant with a layer of {ins} inputs; they must be a multiple of 8"

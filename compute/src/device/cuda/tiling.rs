@@ -2,6 +2,8 @@
 //!
 //! Times are estimated and not measured, so that two runs add their sums in the same order.
 
+use std::collections::VecDeque;
+
 /// The kernels: features of a tile, and slices of a stage. The first takes any number of features.
 pub const WIDTHS: [(usize, usize); 10] =
     [(32, 4), (48, 2), (64, 2), (96, 2), (128, 1), (160, 1), (192, 1), (224, 2), (224, 1), (256, 1)];
@@ -16,9 +18,11 @@ const LINE: usize = 2 * SLICE;
 const STAGES: usize = 32;
 /// Rows that go through all weights together: they stay in the L2 cache.
 const BAND: usize = 2048;
+/// More than any step has kinds of products.
+const REMEMBERED: usize = 32;
 
 /// A product.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     pub rows: usize,
     pub ins: usize,
@@ -30,7 +34,7 @@ pub struct Shape {
 }
 
 /// A product, cut up.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tiling {
     shape: Shape,
     /// In [`WIDTHS`].
@@ -43,9 +47,32 @@ pub struct Tiling {
     pub paired: bool,
 }
 
+/// The tilings that were chosen last. A choice takes longer than a launch, and all layers of a step need the same.
+pub struct Tilings {
+    blocks: usize,
+    newest_first: VecDeque<Tiling>,
+}
+
+impl Tilings {
+    /// For a GPU on which so many blocks are resident at once.
+    pub fn new(blocks: usize) -> Self {
+        Self { blocks, newest_first: VecDeque::with_capacity(REMEMBERED) }
+    }
+
+    /// The best for a product.
+    pub fn of(&mut self, shape: Shape) -> Tiling {
+        if let Some(known) = self.newest_first.iter().find(|tiling| tiling.shape == shape) {
+            return *known;
+        }
+        self.newest_first.truncate(REMEMBERED - 1);
+        self.newest_first.push_front(Tiling::best(shape, self.blocks));
+        self.newest_first[0]
+    }
+}
+
 impl Tiling {
     /// The one with which so many blocks are done soonest.
-    pub fn best(shape: Shape, blocks: usize) -> Self {
+    fn best(shape: Shape, blocks: usize) -> Self {
         let widths = 0..if shape.ragged { 1 } else { WIDTHS.len() };
         let splits: &[usize] = if shape.may_split { &[1, 2, 4] } else { &[1] };
         // Rows are shared evenly between as few tiles as one warpgroup has room for, or two.
@@ -164,6 +191,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_tiling_does_not_depend_on_those_before(
+            products in prop::collection::vec((1..12usize, any::<bool>(), any::<bool>()), 100),
+        ) {
+            let mut tilings = Tilings::new(132);
+            for (rows, ragged, may_split) in products {
+                let shape = Shape { rows: 24 * rows, ins: 4096, features: 4096, ragged, may_split };
+                prop_assert_eq!(tilings.of(shape), Tiling::best(shape, 132));
+                prop_assert!(tilings.newest_first.len() <= REMEMBERED);
+            }
+        }
+
         #[test]
         fn any_product_has_tiles_that_the_kernel_takes(
             (rows, ins, features) in (prop_oneof![1..600usize, 1..40_000usize], 1..4000usize, 1..40_000usize),
