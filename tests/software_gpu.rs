@@ -272,27 +272,6 @@ fn hoppers_copy_engine_is_not_sent_to_the_host_for_experts() {
     assert_eq!(generate(&["--host-experts", "all"]), (text, false));
 }
 
-/// How products are computed is chosen before a node is ready, for prompts of any length.
-#[test]
-fn no_request_waits_for_the_choice_of_an_algorithm() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
-    command.args(["generate", "--device", "cuda:0", "--max-tokens", "2", "--chunk-tokens", "64", "--log", "debug"]);
-    command.args(["--max-sequences", "4", "--kv-tokens-per-node", "512", "--prompt", &"a b ".repeat(19), "--model"]);
-    let ran = command.arg(model(folder.path())).env("LD_LIBRARY_PATH", libraries(&[])).output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{said}");
-    let (before, after) = said.split_once("learnt to compute").unwrap_or_else(|| panic!("{said}"));
-    let numbers = |text: &str, behind: &str| -> Vec<usize> {
-        let number = |rest: &str| rest.split([' ', ',']).next().unwrap().parse().unwrap();
-        text.split(behind).skip(1).map(number).collect()
-    };
-    // A device that is very slow, as this one on a busy machine, is spared the longer steps.
-    let longest = numbers(before, "the first steps tokens=")[0];
-    let [before, after] = [before, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
-    assert!(before.contains(&longest) && after.iter().all(|rows| *rows > longest), "{said}");
-}
-
 fn complete(server: &Server, body: &Value) -> impl Read {
     let request = ureq::post(format!("{}/v1/completions", server.url)).header("content-type", "application/json");
     request.send(&body.to_string()).unwrap().into_body().into_reader()

@@ -145,6 +145,33 @@ fn a_step_waits_for_creditors_on_the_same_gpu() {
     assert!(posted("auto") < 39);
 }
 
+/// How products are computed is chosen before a node is ready, for prompts of any length.
+#[test]
+fn no_request_waits_for_the_choice_of_an_algorithm() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let Some(model) = model(folder.path(), &libraries) else { return };
+    let numbers = |text: &str, behind: &str| -> Vec<usize> {
+        let number = |rest: &str| rest.split([' ', ',']).next().unwrap().parse().unwrap();
+        text.split(behind).skip(1).map(number).collect()
+    };
+    // Each prompt is the library's to multiply, and the longest step not always.
+    for (capability, chunk, tokens) in [(80, "64", 76), (90, "256", 150), (90, "384", 300), (90, "1024", 420)] {
+        let driver = ["DRIVER".into(), format!("CAPABILITY={capability}")];
+        compile("fake_cuda.c", &driver, &libraries.join("libcuda.so.1"));
+        let mut generate = distkv(&libraries, &["generate", &model, "--device", "cuda:0", "--log", "debug"]);
+        generate.args(["--max-tokens", "2", "--max-sequences", "4", "--kv-tokens-per-node", "1024"]);
+        let output = generate.args(["--chunk-tokens", chunk, "--prompt", &"!".repeat(tokens)]).output().unwrap();
+        let (_, said) = text(&output);
+        assert!(output.status.success(), "{said}");
+        let (before, after) = said.split_once("learnt to compute").unwrap_or_else(|| panic!("{said}"));
+        // A device that is very slow, as this one on a busy machine, is spared the longer steps.
+        let longest = numbers(before, "the first steps tokens=")[0];
+        let [all, late] = [&said, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
+        assert!(!all.is_empty() && late.iter().all(|rows| *rows > longest), "{said}");
+    }
+}
+
 #[test]
 fn what_has_no_room_on_the_gpu_is_refused_with_advice() {
     let folder = tempfile::tempdir().unwrap();

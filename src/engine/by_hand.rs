@@ -124,8 +124,9 @@ impl<'a, D: Device> ByHand<'a, D> {
     }
 }
 
-/// Tokens of the first prompts, before the longest. Small products in FP8 go another way, by their size.
-const SHORT: [usize; 4] = [64, 128, 256, 512];
+/// Tokens of the first prompts, before the longest. Small products in FP8 go another way, by their size, and on
+/// Hopper those of 192 rows are the first that the matrix library gets.
+const SHORT: [usize; 5] = [64, 128, 192, 256, 512];
 /// A device that needs longer for a short step is not asked for the next: there nobody notices what
 /// it takes to choose.
 const SLOW: Duration = Duration::from_millis(100);
