@@ -168,6 +168,22 @@ fn a_prompt_is_read_as_it_was_saved() {
 }
 
 #[test]
+fn a_batch_invariant_request_that_borrows_is_warned_of_once() {
+    let folder = tempfile::tempdir().unwrap();
+    write_model(folder.path());
+    let warnings = |room: &str, more: &[&str]| {
+        let mut generate = distkv(&["generate", folder.path().to_str().unwrap(), "--ignore-eos", "--nodes", "4"]);
+        let output = given(generate.args(["--max-tokens", "200", "--kv-tokens-per-node", room]).args(more), b"hello");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{said}");
+        said.matches("is not batch-invariant").count()
+    };
+    assert_eq!(warnings("96", &["--batch-invariant"]), 1);
+    assert_eq!(warnings("1024", &["--batch-invariant"]), 0);
+    assert_eq!(warnings("96", &[]), 0);
+}
+
+#[test]
 fn a_model_of_the_hubs_cache_is_served_by_its_name() {
     let cache = tempfile::tempdir().unwrap();
     let repo = cache.path().join("models--org--tiny");

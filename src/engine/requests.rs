@@ -27,6 +27,7 @@ pub(super) struct Client {
     max_tokens: usize,
     generated: usize,
     started: bool,
+    has_borrowed: bool,
     /// Those of the prompt's tokens, until they are reported.
     prompt_logprobs: Option<Vec<TokenLogprobs>>,
 }
@@ -88,9 +89,15 @@ impl Clients {
             max_tokens: request.max_tokens,
             generated: request.resume.len(),
             started: false,
+            has_borrowed: false,
             prompt_logprobs: request.prompt_logprobs.then(Vec::new),
         };
         self.by_seq.insert(seq, client);
+    }
+
+    /// Notes that a request was lent memory; true the first time.
+    pub(super) fn note_loan(&mut self, seq: SeqId) -> bool {
+        self.by_seq.get_mut(&seq).is_some_and(|client| !std::mem::replace(&mut client.has_borrowed, true))
     }
 
     /// Sequences whose clients have gone; they are forgotten here.

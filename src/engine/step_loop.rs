@@ -39,6 +39,8 @@ pub struct EngineConfig {
     pub max_model_len: usize,
     /// Most requests in the queue.
     pub max_waiting: usize,
+    /// Answers are to be the same whatever else runs, which only those with all their keys here are.
+    pub batch_invariant: bool,
 }
 
 /// What the engine shares with its handles.
@@ -118,7 +120,7 @@ pub struct Engine<D: Device> {
     next_seq: SeqId,
     /// Requests taken since the figures were published.
     taken: usize,
-    max_model_len: usize,
+    config: EngineConfig,
     logits: Vec<f32>,
     /// What they were computed from, where a prompt is to be embedded.
     hidden: Vec<f32>,
@@ -239,7 +241,7 @@ where
             fit: Fit::default(),
             next_seq: 1,
             taken: 0,
-            max_model_len: config.max_model_len,
+            config,
             logits: vec![0.0; config.schedule.max_logits * vocab],
             hidden: Vec::new(),
             choosing: None,
@@ -311,13 +313,17 @@ where
                     let generated = request.resume.len();
                     return self.clients.fail(seq, format!("all {generated} tokens have been generated already"));
                 }
-                let limit = request.prompt.len().saturating_add(request.max_tokens.max(1)).min(self.max_model_len);
+                let asked = request.prompt.len().saturating_add(request.max_tokens.max(1));
+                let limit = asked.min(self.config.max_model_len);
                 let scheduler = &mut self.turn.scheduler;
                 let mut sequence = scheduler.sequence(seq, request.prompt, limit, request.prompt_logprobs);
                 sequence.tokens.extend_from_slice(&request.resume);
                 scheduler.add(sequence);
             }
             Command::Granted { seq, loans } => {
+                if self.config.batch_invariant && self.clients.note_loan(seq) {
+                    tracing::warn!(seq, "a request borrows KV memory, so its answer is not batch-invariant");
+                }
                 for granted in &loans {
                     let creditor = granted.loan.creditor;
                     let borrowed = self.turn.borrows_from(creditor);

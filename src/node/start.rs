@@ -309,6 +309,7 @@ impl Node {
             schedule: model.schedule,
             max_model_len: model.max_model_len,
             max_waiting: model.max_waiting,
+            batch_invariant: model.batch_invariant,
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
