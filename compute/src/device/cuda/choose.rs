@@ -142,7 +142,7 @@ impl Chooser {
                 logits: logits.address(),
                 weights: self.weights.as_ref().map_or(0, GpuMemory::address),
                 params: self.parameters.0.address(),
-                entries: self.parameters.0.address() + entries_at(self.max_rows) as u64,
+                entries: self.parameters.0.address() + entries_at(rows) as u64,
                 masks: self.masks.as_ref().map_or(0, |(device, _)| device.address()),
                 tokens: at(0),
                 chosen: next.address(),
@@ -162,7 +162,7 @@ impl Chooser {
             let arguments = api::Logprobs {
                 logits: logits.address(),
                 tokens: at(0),
-                counts: self.parameters.0.address() + counts_at(self.max_rows) as u64,
+                counts: self.parameters.0.address() + counts_at(rows) as u64,
                 chosen: at(2),
                 top_tokens: at(3),
                 top: at(3 + TOP),
@@ -221,7 +221,7 @@ impl Chooser {
             };
             counts[row] = choice.logprobs.map_or(NONE, |n| n.min(TOP as u32).min(self.vocab as u32));
         }
-        let needed = parameter_bytes(self.max_rows, entries.len());
+        let needed = parameter_bytes(rows, entries.len());
         if needed > self.parameters.0.len() {
             let bytes = needed.next_power_of_two();
             self.parameters =
@@ -229,13 +229,12 @@ impl Chooser {
         }
         self.upload_masks(stream, choices.iter().filter_map(|choice| choice.allowed))?;
         let (device, host) = &mut self.parameters;
-        let mut put = |at: usize, bytes: &[u8]| {
-            host.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
-            device.upload(stream, at, host, at..at + bytes.len())
-        };
-        put(0, bytemuck::cast_slice(&params))?;
-        put(counts_at(self.max_rows), bytemuck::cast_slice(&counts))?;
-        put(entries_at(self.max_rows), bytemuck::cast_slice(&entries))
+        let mut put = |at: usize, bytes: &[u8]| host.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
+        put(0, bytemuck::cast_slice(&params));
+        put(counts_at(rows), bytemuck::cast_slice(&counts));
+        put(entries_at(rows), bytemuck::cast_slice(&entries));
+        // All in one: the GPU waits for each copy, however short.
+        device.upload(stream, 0, host, 0..needed)
     }
 
     fn upload_masks<'a>(&mut self, stream: &Stream, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<()> {
