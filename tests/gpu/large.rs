@@ -17,7 +17,7 @@ const LAYERS: usize = 4;
 const PROMPT: usize = 624;
 const ANSWER: usize = 16;
 /// Rows of a step, and so few that other kernels compute them.
-const CHUNKS: [usize; 2] = [48, 32];
+const CHUNKS: [usize; 2] = [48, 16];
 /// Distance of logits as a share of their length, beyond which they say nothing: unrelated ones have 1.4.
 const TELLING: f64 = 0.4;
 
