@@ -12,9 +12,11 @@ use distkv_fabric::verbs::device::{Near, Pkey, VerbsConfig};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::device::cpu::Math;
+use crate::device::tensor::DType;
 use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use crate::model::config::ModelConfig;
 use crate::model::load::ModelFiles;
+use crate::model::weights::{LayerParam, Param};
 use crate::node::device::DeviceName;
 use crate::node::host;
 use crate::node::rank::{self, Rank};
@@ -221,12 +223,17 @@ impl EngineOptions {
             // a few of them.
             DeviceName::Cuda(_) => (4096, 256, if files.config.mixture.is_some() { 512 } else { 256 }, None),
         };
+        // On an H200 they take 1.4 times as long as one. Not so where weights are widened first, or have experts.
+        let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
+        let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && files.config.mixture.is_none();
+        let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
         let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
         let max_sequences = self.max_sequences.unwrap_or(sequences) as usize;
         let schedule = SchedulerConfig {
             max_rows: chunk_rows + max_sequences,
             chunk_rows,
             free_rows,
+            light_rows,
             longest_step: self.max_inter_token_ms.or(longest).map(|ms| Duration::from_millis(ms.into())),
             max_logits: max_sequences,
             max_sequences,

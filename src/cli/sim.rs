@@ -212,6 +212,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         chunk_rows: args.chunk,
         longest_step: None,
         free_rows: 0,
+        light_rows: None,
         max_logits: args.sequences,
         max_sequences: args.sequences,
         replicas: 1,

@@ -170,6 +170,7 @@ impl Setup {
                 chunk_rows: self.chunk,
                 longest_step: None,
                 free_rows: 0,
+                light_rows: None,
                 max_logits: max_sequences,
                 max_sequences,
                 replicas: self.replicas,

@@ -16,6 +16,8 @@ const GROWTH: f64 = 1.25;
 /// Where the waiting tokens would fill `n` steps of free rows, a step computes `n / PARTS` of them:
 /// a few prompts hardly hold answers up, and a crowd of them is soon done.
 const PARTS: usize = 1000;
+/// Light steps are taken only where so many compute all that waits: a long prompt would lose too much time in them.
+const LIGHT_STEPS: usize = 16;
 
 /// The length of chunks. See the module's page.
 #[derive(Debug)]
@@ -26,6 +28,7 @@ pub struct Chunk {
     rows: f64,
     /// See [`SchedulerConfig::free_rows`](super::scheduler::SchedulerConfig::free_rows).
     free: usize,
+    light: Option<usize>,
 }
 
 impl Chunk {
@@ -33,7 +36,12 @@ impl Chunk {
     pub fn new(longest: Option<Duration>, most: usize, free: usize) -> Self {
         let (longest, most) = (longest.map(|longest| longest.as_nanos() as f64), most as f64);
         let rows = if longest.is_some() { most.min(4.0 * LEAST) } else { most };
-        Self { longest, most, rows, free }
+        Self { longest, most, rows, free, light: None }
+    }
+
+    /// With [light steps](super::scheduler::SchedulerConfig::light_rows) of so many rows.
+    pub fn light(self, light: Option<usize>) -> Self {
+        Self { light, ..self }
     }
 
     /// Tokens of prompts that the next step may have beside running answers.
@@ -48,7 +56,8 @@ impl Chunk {
     /// tokens come with them for little, and none of them waits long. There are 8 for each
     /// answer: with fewer, prompts longer than their answers would pile up. Steps have a multiple
     /// of that many rows: a device would fill others up. Where half as many wait as have answers, they
-    /// come first: the answers are held up once, and not for dozens of steps.
+    /// come first: the answers are held up once, and not for dozens of steps. Where nothing calls for even
+    /// `free` rows, a light step does.
     pub fn beside(&self, running: usize, waiting: usize, left: usize) -> usize {
         let (free, most) = (self.free, self.rows());
         if free == 0 {
@@ -57,7 +66,8 @@ impl Chunk {
         let usual = (9 * running + free / 2) / free;
         let crowd = (running + (left / free).saturating_mul(left) / PARTS) / free;
         let first = if waiting > 1 && 2 * waiting >= running { (running + most) / free } else { 0 };
-        let rows = usual.max(crowd).max(first).max(1).saturating_mul(free).saturating_sub(running);
+        let least = self.light.filter(|light| left <= LIGHT_STEPS * light).unwrap_or(free);
+        let rows = usual.max(crowd).max(first).saturating_mul(free).max(least).saturating_sub(running);
         if rows <= most {
             return rows;
         }
@@ -133,6 +143,14 @@ mod tests {
         let rows = chunk.rows();
         chunk.observe(3, 4.5 * MS, 4.0 * MS);
         assert_eq!(chunk.rows(), rows);
+    }
+
+    #[test]
+    fn short_prompts_beside_few_answers_take_light_steps() {
+        let chunk = Chunk::new(None, 4096, 256).light(Some(128));
+        assert_eq!([1, 14, 15, 200].map(|running| running + chunk.beside(running, 1, 1000)), [128, 128, 256, 1792]);
+        assert_eq!([2048, 2049].map(|left| chunk.beside(8, 1, left)), [120, 248]);
+        assert_eq!(chunk.beside(4, 2, 2000), 4092, "a crowd still comes first");
     }
 
     #[test]

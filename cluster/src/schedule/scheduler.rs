@@ -53,6 +53,8 @@ pub struct SchedulerConfig {
     /// Rows of a step with which each costs hardly more than among thousands; 0: prompts beside
     /// running answers are cut like others.
     pub free_rows: usize,
+    /// Fewer rows than those, with which a step takes little longer than with one, where the device has such a size.
+    pub light_rows: Option<usize>,
     /// Most rows of logits of a step.
     pub max_logits: usize,
     /// Most sequences at once.
@@ -166,7 +168,7 @@ impl Scheduler {
             admitted: Vec::new(),
             asks: Vec::new(),
             errands: Errands::new(config.move_blocks),
-            chunk: Chunk::new(config.longest_step, config.chunk_rows, config.free_rows),
+            chunk: Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows),
             lendable: 0,
             reported: 0,
             lend_cap: 0,

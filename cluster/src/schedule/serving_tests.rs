@@ -18,6 +18,7 @@ struct Model {
     attend: f64,
     /// What the program tells the scheduler of it.
     free_rows: usize,
+    light_rows: Option<usize>,
 }
 
 /// Llama-3-8B's shape.
@@ -37,6 +38,7 @@ const LLAMA: Model = Model {
     read: 29e-6,
     attend: 1.17e-6,
     free_rows: 256,
+    light_rows: Some(128),
 };
 
 /// Qwen3-30B-A3B's: a few hundred rows need all experts, whose weights take longer than their products.
@@ -56,10 +58,13 @@ const QWEN: Model = Model {
     read: 22e-6,
     attend: 1.17e-6,
     free_rows: 512,
+    light_rows: None,
 };
 
 /// Milliseconds that the host takes between steps.
 const HOST: f64 = 0.15;
+/// Milliseconds within which the clients of a benchmark begin.
+const AT_ONCE: f64 = 3.0;
 
 impl Model {
     /// Milliseconds of a step of so many rows; the device fills some numbers of them up.
@@ -77,8 +82,9 @@ impl Model {
     }
 }
 
-/// What clients see who all begin within 3 ms, and ask again soon after they have an answer.
+/// What clients see who begin within `spread` milliseconds, and ask again soon after they have an answer.
 struct Seen {
+    clients: u64,
     tokens_per_s: f64,
     /// Milliseconds, sorted.
     first: Vec<f64>,
@@ -90,12 +96,13 @@ impl Seen {
     const PROMPT: usize = 1000;
     const ANSWER: usize = 256;
 
-    fn of(model: &Model, clients: u64) -> Self {
+    fn of(model: &Model, clients: u64, spread: f64) -> Self {
         let config = SchedulerConfig {
             max_rows: 4096 + 256,
             chunk_rows: 4096,
             longest_step: None,
             free_rows: model.free_rows,
+            light_rows: model.light_rows,
             max_logits: 256,
             max_sequences: 256,
             replicas: 1,
@@ -106,7 +113,7 @@ impl Seen {
         let (mut now, mut tokens, mut next) = (0.0, 0, clients);
         let mut random = ChaCha8Rng::seed_from_u64(clients);
         // When each will ask; when each asked, and when it had its last token.
-        let mut coming: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..3.0), id)).collect();
+        let mut coming: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..spread), id)).collect();
         let mut asked: BTreeMap<u64, (f64, Option<f64>)> = BTreeMap::new();
         let (mut first, mut between) = (Vec::new(), Vec::new());
         while !asked.is_empty() || !coming.is_empty() {
@@ -142,14 +149,14 @@ impl Seen {
         }
         first.sort_by(f64::total_cmp);
         between.sort_by(f64::total_cmp);
-        Self { tokens_per_s: f64::from(tokens) / now * 1e3, first, between }
+        Self { clients, tokens_per_s: f64::from(tokens) / now * 1e3, first, between }
     }
 }
 
 /// Tokens a second that are the least, and milliseconds that the median and the slowest first token, and the slowest
 /// hundredth of the next ones, may take at most.
-fn holds(model: &Model, clients: u64, least: f64, [median, slowest, gap]: [f64; 3]) {
-    let Seen { tokens_per_s, first, between } = Seen::of(model, clients);
+fn holds(seen: Seen, least: f64, [median, slowest, gap]: [f64; 3]) {
+    let Seen { clients, tokens_per_s, first, between } = seen;
     let at = |of: &[f64], share: f64| of[(of.len() as f64 * share) as usize];
     let seen = (at(&first, 0.5), at(&first, 0.99), at(&between, 0.99));
     println!("{clients} clients: {tokens_per_s:.0} tokens/s; first p50, p99, between p99, ms: {seen:.1?}");
@@ -162,15 +169,23 @@ fn holds(model: &Model, clients: u64, least: f64, [median, slowest, gap]: [f64; 
 /// 3,223 ms, and the slowest hundredth after 187, 754, 3,081 and 6,312.
 #[test]
 fn clients_of_a_gpu_wait_neither_for_first_tokens_nor_for_the_next() {
-    holds(&LLAMA, 8, 1640.0, [120.0, 200.0, 5.9]);
-    holds(&LLAMA, 32, 3800.0, [250.0, 754.0, 12.5]);
-    holds(&LLAMA, 128, 5600.0, [1000.0, 3300.0, 120.0]);
-    holds(&LLAMA, 256, 5950.0, [2000.0, 6700.0, 120.0]);
+    holds(Seen::of(&LLAMA, 8, AT_ONCE), 1640.0, [120.0, 200.0, 5.9]);
+    holds(Seen::of(&LLAMA, 32, AT_ONCE), 3800.0, [250.0, 754.0, 12.5]);
+    holds(Seen::of(&LLAMA, 128, AT_ONCE), 5600.0, [1000.0, 3300.0, 120.0]);
+    holds(Seen::of(&LLAMA, 256, AT_ONCE), 5950.0, [2000.0, 6700.0, 120.0]);
 }
 
 /// Likewise: 796 and 1,742 tokens/s, 143 and 292 ms, 152 and 510.
 #[test]
 fn nor_do_those_of_a_mixture_of_experts() {
-    holds(&QWEN, 8, 1250.0, [100.0, 200.0, 15.0]);
-    holds(&QWEN, 32, 2450.0, [292.0, 700.0, 18.0]);
+    holds(Seen::of(&QWEN, 8, AT_ONCE), 1250.0, [100.0, 200.0, 15.0]);
+    holds(Seen::of(&QWEN, 32, AT_ONCE), 2450.0, [292.0, 700.0, 18.0]);
+}
+
+/// Clients that stay together seldom hold each other's answers up. Those that do not must fare as well.
+#[test]
+fn nor_do_a_few_that_are_out_of_step() {
+    for spread in [30.0, 100.0, 300.0, 1200.0] {
+        holds(Seen::of(&LLAMA, 8, spread), 1550.0, [181.0, 200.0, 5.9]);
+    }
 }

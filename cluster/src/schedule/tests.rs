@@ -37,6 +37,7 @@ impl World {
             chunk_rows: CHUNK,
             longest_step: None,
             free_rows: 0,
+            light_rows: None,
             max_logits: 8,
             max_sequences: 8,
             replicas: 1,

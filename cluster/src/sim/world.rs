@@ -84,6 +84,7 @@ impl Config {
                 chunk_rows: 24,
                 longest_step: None,
                 free_rows: 0,
+                light_rows: None,
                 max_logits: 16,
                 max_sequences: 8,
                 replicas: 1,
