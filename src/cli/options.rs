@@ -223,7 +223,7 @@ impl EngineOptions {
             // a few of them.
             DeviceName::Cuda(_) => (4096, 256, if files.config.mixture.is_some() { 512 } else { 256 }, None),
         };
-        // On an H200 they take 1.4 times as long as one. Not so where weights are widened first, or have experts.
+        // On an H200 128 rows take 1.4 times as long as one. Not so with experts, or weights that are widened first.
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
         let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && files.config.mixture.is_none();
         let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
