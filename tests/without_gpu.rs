@@ -155,6 +155,7 @@ fn no_request_waits_for_the_choice_of_an_algorithm() {
         let number = |rest: &str| rest.split([' ', ',']).next().unwrap().parse().unwrap();
         text.split(behind).skip(1).map(number).collect()
     };
+    let mut reached_its_chunk = false;
     // Each prompt is the library's to multiply, and the longest step not always.
     for (capability, chunk, tokens) in [(80, "64", 76), (90, "256", 150), (90, "384", 300), (90, "1024", 420)] {
         let driver = ["DRIVER".into(), format!("CAPABILITY={capability}")];
@@ -169,7 +170,9 @@ fn no_request_waits_for_the_choice_of_an_algorithm() {
         let longest = numbers(before, "the first steps tokens=")[0];
         let [all, late] = [&said, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
         assert!(!all.is_empty() && late.iter().all(|rows| *rows > longest), "{said}");
+        reached_its_chunk |= capability == 90 && longest.to_string() == chunk;
     }
+    assert!(reached_its_chunk, "no first steps were as long as a chunk: this test says nothing");
 }
 
 #[test]
