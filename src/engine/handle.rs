@@ -192,8 +192,8 @@ pub struct EngineStats {
     /// Tokens whose KV the memory in reach holds at most, here and with
     /// creditors.
     pub reach_tokens: usize,
-    /// By the device's clock, where it has one: nanoseconds of steps since start, and
-    /// between two steps of which one followed the other.
+    /// By the device's clock, where it has one: nanoseconds of computing since start, and
+    /// of waiting for the host in steps that followed another.
     pub device_ns: (u64, u64),
     /// How long a decode step takes, as fitted to those of late.
     pub perf: Option<PerfModel>,

@@ -246,7 +246,7 @@ impl Collector for EngineCollector {
                 metric.encode(encoder.encode_descriptor(name, help, Some(&Unit::Seconds), metric.metric_type())?)
             };
             seconds("gpu_computing", "Time of the GPU in steps, by its own clock", computing)?;
-            seconds("gpu_idle", "Time of the GPU between steps that followed each other", idle)?;
+            seconds("gpu_idle", "Time that the GPU waited for its next step, or for how to choose tokens", idle)?;
         }
         let kind = ConstGauge::new(0u64).metric_type();
         let mut family = encoder.encode_descriptor("rblocks", "rBlocks, by what they are used for", None, kind)?;

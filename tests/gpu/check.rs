@@ -28,6 +28,7 @@ mod fp8;
 mod goldens;
 mod help;
 mod home;
+mod idle;
 mod invariant;
 mod kernels;
 mod large;
@@ -70,6 +71,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("handed", decode::handed),
     ("short", decode::short),
     ("choices", kernels::choices),
+    ("idle", idle::idle),
     ("goldens", goldens::all_local),
     ("borrowed", goldens::most_elsewhere),
     ("lent", goldens::most_at_gpus),

@@ -53,10 +53,7 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
     });
     cluster.assert_all_returned();
     let (computing, idle) = cluster.node.stats().device_ns;
-    println!(
-        "    idle between steps: {:.2}% of the GPU's time",
-        100.0 * idle as f64 / (computing + idle).max(1) as f64
-    );
+    println!("    idle: {:.2}% of the GPU's time", 100.0 * idle as f64 / (computing + idle).max(1) as f64);
     cluster.stop();
     let mut gaps = histogram();
     let mut all = Tally::default();

@@ -478,9 +478,9 @@ pub trait Device: Send {
 /// A step by a device's own clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepTime {
-    /// From its first kernel to the choice of its tokens.
+    /// From its first kernel to the choice of its tokens, but for what is `idle`.
     pub computed: Duration,
-    /// From the end of the step before to that.
+    /// Waiting for the host: since the step before, and between its logits and that choice.
     pub idle: Duration,
 }
 

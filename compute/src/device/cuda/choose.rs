@@ -36,7 +36,7 @@ pub struct Chooser {
     vocab: usize,
     clusters: bool,
     /// Parameters of the rows, counts of logprobs, entries: on the device and on
-    /// their way there.
+    /// their way there. All in one: the GPU waits for each copy, however short.
     parameters: (GpuMemory, Pinned),
     /// What rows under a grammar may choose: on the device and on its way there.
     masks: Option<(GpuMemory, Pinned)>,
@@ -48,6 +48,15 @@ pub struct Chooser {
     asked: Vec<(u32, Option<u32>)>,
     /// The results are there.
     done: Event,
+}
+
+/// Choices that lie ready on the host.
+pub struct Staged {
+    rows: usize,
+    greedy: bool,
+    logprobs: bool,
+    parameter_bytes: usize,
+    mask_bytes: usize,
 }
 
 impl Chooser {
@@ -90,6 +99,25 @@ impl Chooser {
         rows <= self.max_rows && vocab == self.vocab
     }
 
+    /// Does the host's part of `choices` from `rows` rows of logits; [`run`](Self::run) comes next.
+    pub fn stage(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<Staged> {
+        assert!(choices.iter().all(|c| (c.row as usize) < rows), "a choice outside the logits");
+        let plain =
+            |c: &Choice<'_>| c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none();
+        let greedy = choices.iter().all(plain);
+        let logprobs = choices.iter().any(|c| c.logprobs.is_some());
+        let mut staged = Staged { rows, greedy, logprobs, parameter_bytes: 0, mask_bytes: 0 };
+        if !greedy || logprobs {
+            // What was uploaded for the last choice has been used.
+            self.done.synchronize()?;
+            staged.parameter_bytes = self.stage_parameters(rows, choices)?;
+            staged.mask_bytes = self.stage_masks(choices.iter().filter_map(|choice| choice.allowed))?;
+        }
+        self.asked.clear();
+        self.asked.extend(choices.iter().map(|choice| (choice.row, choice.logprobs)));
+        Ok(staged)
+    }
+
     /// See [`Device::choose`](crate::device::Device::choose). `counts` is the
     /// address of the number of rows in use, and `next` where the next step looks for the
     /// tokens.
@@ -98,23 +126,20 @@ impl Chooser {
         stream: &Stream,
         counts: u64,
         logits: &Buffer,
-        rows: usize,
-        choices: &[Choice<'_>],
+        staged: Staged,
         next: &GpuMemory,
     ) -> Result<()> {
+        let Staged { rows, greedy, logprobs, parameter_bytes, mask_bytes } = staged;
         let vocab = self.vocab;
         assert!(
             logits.is_single() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
             "logits"
         );
-        assert!(choices.iter().all(|c| (c.row as usize) < rows), "a choice outside the logits");
         assert!(rows * size_of::<u32>() <= next.len(), "tokens for the next step");
-        let plain =
-            |c: &Choice<'_>| c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none();
-        let greedy = choices.iter().all(plain);
-        let logprobs = choices.iter().any(|c| c.logprobs.is_some());
-        if !greedy || logprobs {
-            self.upload(stream, rows, choices)?;
+        for (memory, bytes) in [(self.masks.as_mut(), mask_bytes), (Some(&mut self.parameters), parameter_bytes)] {
+            if let Some((device, host)) = memory.filter(|_| bytes > 0) {
+                device.upload(stream, 0, host, 0..bytes)?;
+            }
         }
         let at = |word: usize| self.results.address() + (word * self.max_rows * 4) as u64;
         if greedy {
@@ -175,14 +200,10 @@ impl Chooser {
             // SAFETY: as above.
             unsafe { self.logprobs.overlap(stream, grid, &arguments)? };
         }
-        self.asked.clear();
-        self.asked.extend(choices.iter().map(|choice| (choice.row, choice.logprobs)));
         self.done.record(stream)
     }
 
-    fn upload(&mut self, stream: &Stream, rows: usize, choices: &[Choice<'_>]) -> Result<()> {
-        // What was uploaded for the last choice has been used.
-        self.done.synchronize()?;
+    fn stage_parameters(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<usize> {
         let mut entries: Vec<api::SampleEntry> = Vec::new();
         let none = api::SampleRow {
             unit: 0,
@@ -227,34 +248,32 @@ impl Chooser {
             self.parameters =
                 (GpuMemory::new(&self.context, bytes, "choosing tokens")?, Pinned::new(&self.context, bytes)?);
         }
-        self.upload_masks(stream, choices.iter().filter_map(|choice| choice.allowed))?;
-        let (device, host) = &mut self.parameters;
+        let host = &mut self.parameters.1;
         let mut put = |at: usize, bytes: &[u8]| host.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, bytemuck::cast_slice(&params));
         put(counts_at(rows), bytemuck::cast_slice(&counts));
         put(entries_at(rows), bytemuck::cast_slice(&entries));
-        // All in one: the GPU waits for each copy, however short.
-        device.upload(stream, 0, host, 0..needed)
+        Ok(needed)
     }
 
-    fn upload_masks<'a>(&mut self, stream: &Stream, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<()> {
+    fn stage_masks<'a>(&mut self, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<usize> {
         let words = self.vocab.div_ceil(32);
         let bytes = masks.clone().count() * words * 4;
         if bytes == 0 {
-            return Ok(());
+            return Ok(0);
         }
         if self.masks.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
             let room = bytes.next_power_of_two();
             self.masks =
                 Some((GpuMemory::new(&self.context, room, "choosing tokens")?, Pinned::new(&self.context, room)?));
         }
-        let Some((device, host)) = &mut self.masks else { unreachable!("made above") };
+        let Some((_, host)) = &mut self.masks else { unreachable!("made above") };
         for (mask, to) in masks.zip(host.bytes_mut().chunks_exact_mut(words * 4)) {
             let given: &[u8] = bytemuck::cast_slice(&mask[..mask.len().min(words)]);
             to[..given.len()].copy_from_slice(given);
             to[given.len()..].fill(0);
         }
-        device.upload(stream, 0, host, 0..bytes)
+        Ok(bytes)
     }
 
     /// Waits for what the kernels write, and adds it to `chosen`.

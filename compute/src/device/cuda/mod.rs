@@ -319,6 +319,7 @@ impl CudaDevice {
         if recorded && (lanes.is_empty() || self.lanes.can_be_recorded()?) {
             let creditors = lanes.iter().map(|lane| lane.creditor).collect();
             if self.recorded.begin(&self.stream, Kind { rows: padded, shares, creditors })? {
+                self.clock.pass(&self.stream)?;
                 return Ok(Pass::Replayed);
             }
             (rows, logits) = (padded, padded);
@@ -386,7 +387,8 @@ impl Device for CudaDevice {
     fn end_step(&mut self) -> Result<()> {
         self.attempt(|_| Ok(()));
         let ended = self.recorded.end(&self.stream, self.failed.take());
-        self.turns.give(&self.stream).and(ended)
+        self.turns.give(&self.stream).and(ended)?;
+        self.clock.pass(&self.stream)
     }
 
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
@@ -645,9 +647,11 @@ impl Device for CudaDevice {
             self.chooser = Some(Chooser::new(&self.context, &self.kernels, most, logits.cols())?);
         }
         let counts = self.at.step + LOGIT_ROWS;
-        let Self { chooser: Some(chooser), stream, chosen, .. } = self else { unreachable!("made above") };
-        chooser.run(stream, counts, logits, rows, choices, chosen)?;
-        self.clock.end(&self.stream)?;
+        let Self { chooser: Some(chooser), stream, chosen, clock, .. } = self else { unreachable!("made above") };
+        let staged = chooser.stage(rows, choices)?;
+        clock.choose(stream)?;
+        chooser.run(stream, counts, logits, staged, chosen)?;
+        clock.end(stream)?;
         Ok(true)
     }
 
