@@ -67,6 +67,11 @@ fn experts_get_the_rows_that_choose_them() {
 }
 
 #[test]
+fn tokens_are_chosen_as_on_the_host() {
+    hold(&["choices"]);
+}
+
+#[test]
 fn a_gpu_that_waits_for_a_choice_is_idle() {
     hold(&["idle"]);
 }

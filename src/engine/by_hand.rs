@@ -98,8 +98,8 @@ impl<'a, D: Device> ByHand<'a, D> {
     /// leaves the choice to the host.
     fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
         let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
-        let mut sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
-        let likeliest = Choice { ..sampler.choice(0, vocab) };
+        let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
+        let likeliest = sampler.choice(0, vocab);
         let choices: Vec<Choice<'_>> = (0..rows as u32).map(|row| Choice { row, ..likeliest }).collect();
         let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
         let started = Instant::now();

@@ -38,7 +38,7 @@ fn late_choice(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, D
     device.stream().synchronize()?;
     let waiting = Instant::now();
     let prompt: Vec<u32> = (0..VOCAB as u32).cycle().take(1 << 20).collect();
-    let mut sampler = Sampler::new(&SamplingParams { repetition_penalty: 1.1, ..Default::default() }, &prompt, 0);
+    let sampler = Sampler::new(&SamplingParams { repetition_penalty: 1.1, ..Default::default() }, &prompt, 0);
     let choice = sampler.choice(0, VOCAB);
     let late = waiting.elapsed();
     device.choose(&mut logits, &[choice])?;

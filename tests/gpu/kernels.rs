@@ -453,7 +453,7 @@ pub fn choices(settings: &Settings) -> Result<String, String> {
             .map(|_| random.random_bool(0.3).then(|| (0..vocab.div_ceil(32)).map(|_| random.random()).collect()))
             .collect();
         let asked: Vec<Choice<'_>> = there
-            .iter_mut()
+            .iter()
             .enumerate()
             .map(|(row, sampler)| Choice { allowed: masks[row].as_deref(), ..sampler.choice(row as u32, vocab) })
             .collect();

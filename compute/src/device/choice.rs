@@ -23,7 +23,7 @@ pub struct Choice<'a> {
     pub bias: &'a [(u32, f32)],
     /// A bit for each token that may be chosen, the lowest first; else all may.
     pub allowed: Option<&'a [u32]>,
-    /// Tokens seen, with how often each was generated.
+    /// Distinct tokens seen, in rising order, with how often each was generated.
     pub seen: &'a [(u32, u32)],
     /// Divides positive logits of tokens seen, multiplies negative ones.
     pub repetition: f32,

@@ -231,7 +231,7 @@ impl Sampler {
     /// The next token's choice, to be made from row `row` of logits by a device.
     /// The sampler stays as it is until [`accept`](Self::accept) takes the token
     /// in. The same as [`sample`](Self::sample) but for the rounding of sums.
-    pub fn choice(&mut self, row: u32, vocab: usize) -> Choice<'_> {
+    pub fn choice(&self, row: u32, vocab: usize) -> Choice<'_> {
         let greedy = self.params.is_greedy();
         let unit = if greedy { 0.0 } else { unit(&mut self.rng.clone()) };
         let params = &self.params;
@@ -244,7 +244,7 @@ impl Sampler {
             unit,
             bias: self.early.as_ref().map_or(&params.logit_bias, |(bias, _)| bias),
             allowed: None,
-            seen: self.penalties.as_mut().map_or(&[], |penalties| penalties.pairs(vocab)),
+            seen: self.penalties.as_ref().map_or(&[], |penalties| penalties.pairs(vocab)),
             repetition: params.repetition_penalty,
             presence: params.presence_penalty,
             frequency: params.frequency_penalty,
@@ -285,7 +285,7 @@ impl Sampler {
             }
         }
         let biased = !bias.is_empty();
-        if let Some(penalties) = &mut self.penalties {
+        if let Some(penalties) = &self.penalties {
             penalties.apply(logits);
         }
         if let Some(allowed) = allowed {

@@ -2,11 +2,11 @@
 
 #![allow(unsafe_code)]
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::api;
 use super::buffer::Buffer;
+use super::choices::{self, counts_at, entries_at};
 use super::driver::{Context, Event, Stream};
 use super::kernels::{Grid, Kernel, Kernels};
 use super::memory::{GpuMemory, Pinned};
@@ -16,8 +16,6 @@ use crate::device::{Choice, Chosen, DeviceError, Logprobs, Result};
 const TOP: usize = 20;
 /// Largest vocabulary of the kernel.
 const MAX_VOCAB: usize = 1 << 18;
-/// No logprobs for this row.
-const NONE: u32 = u32::MAX;
 /// Blocks that share a row.
 const CLUSTER: u32 = 8;
 
@@ -75,7 +73,7 @@ impl Chooser {
             true => None,
             false => Some(GpuMemory::new(context, max_rows * vocab.next_multiple_of(4) * 4, "choosing tokens")?),
         };
-        let bytes = parameter_bytes(max_rows, max_rows * 64);
+        let bytes = choices::bytes(max_rows, max_rows * 64);
         Ok(Self {
             context: context.clone(),
             argmax: kernels.plain("argmax", 0)?,
@@ -180,7 +178,7 @@ impl Chooser {
             let threads = if rows < 32 { 1024 } else { 512 };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
             // SAFETY: as above; parameters and entries were uploaded for `rows`
-            // rows, and name tokens of the vocabulary.
+            // rows, and the kernel passes over tokens outside the vocabulary.
             unsafe { kernel.overlap(stream, grid, &arguments)? };
         }
         if logprobs {
@@ -204,56 +202,13 @@ impl Chooser {
     }
 
     fn stage_parameters(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<usize> {
-        let mut entries: Vec<api::SampleEntry> = Vec::new();
-        let none = api::SampleRow {
-            unit: 0,
-            entry: 0,
-            entries: 0,
-            temperature: 0.0,
-            top_p: 1.0,
-            min_p: 0.0,
-            top_k: 0,
-            repetition: 1.0,
-            presence: 0.0,
-            frequency: 0.0,
-            mask: 0,
-        };
-        let mut params = vec![none; rows];
-        let mut counts = vec![NONE; rows];
-        let mut masks = 0;
-        for choice in choices {
-            masks += u32::from(choice.allowed.is_some());
-            let first = entries.len();
-            fold(choice, &mut entries);
-            let row = choice.row as usize;
-            params[row] = api::SampleRow {
-                // Exact: a multiple of 2⁻⁵³.
-                unit: (choice.unit * (1u64 << 53) as f64) as u64,
-                entry: first as u32,
-                entries: (entries.len() - first) as u32,
-                temperature: choice.temperature,
-                top_p: choice.top_p,
-                min_p: choice.min_p,
-                top_k: choice.top_k,
-                repetition: choice.repetition,
-                presence: choice.presence,
-                frequency: choice.frequency,
-                mask: if choice.allowed.is_some() { masks } else { 0 },
-            };
-            counts[row] = choice.logprobs.map_or(NONE, |n| n.min(TOP as u32).min(self.vocab as u32));
-        }
-        let needed = parameter_bytes(rows, entries.len());
+        let needed = choices::room(rows, choices);
         if needed > self.parameters.0.len() {
             let bytes = needed.next_power_of_two();
             self.parameters =
                 (GpuMemory::new(&self.context, bytes, "choosing tokens")?, Pinned::new(&self.context, bytes)?);
         }
-        let host = &mut self.parameters.1;
-        let mut put = |at: usize, bytes: &[u8]| host.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, bytemuck::cast_slice(&params));
-        put(counts_at(rows), bytemuck::cast_slice(&counts));
-        put(entries_at(rows), bytemuck::cast_slice(&entries));
-        Ok(needed)
+        Ok(choices::write(self.parameters.1.bytes_mut(), rows, choices, TOP.min(self.vocab) as u32))
     }
 
     fn stage_masks<'a>(&mut self, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<usize> {
@@ -299,30 +254,4 @@ impl Chooser {
         }
         Ok(())
     }
-}
-
-/// Bias and penalties of a choice, a token once.
-fn fold(choice: &Choice<'_>, entries: &mut Vec<api::SampleEntry>) {
-    let mut by_token: BTreeMap<u32, api::SampleEntry> = BTreeMap::new();
-    let empty = |token| api::SampleEntry { token, generated: 0, seen: 0, bias: 0.0 };
-    for &(token, bias) in choice.bias {
-        by_token.entry(token).or_insert(empty(token)).bias += bias;
-    }
-    for &(token, generated) in choice.seen {
-        let entry = by_token.entry(token).or_insert(empty(token));
-        (entry.generated, entry.seen) = (generated, 1);
-    }
-    entries.extend(by_token.into_values());
-}
-
-const fn counts_at(rows: usize) -> usize {
-    rows * size_of::<api::SampleRow>()
-}
-
-const fn entries_at(rows: usize) -> usize {
-    (counts_at(rows) + rows * 4).next_multiple_of(16)
-}
-
-const fn parameter_bytes(rows: usize, entries: usize) -> usize {
-    entries_at(rows) + entries * size_of::<api::SampleEntry>()
 }

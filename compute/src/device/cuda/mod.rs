@@ -16,6 +16,7 @@ mod bandwidth;
 mod blas;
 mod buffer;
 mod chain;
+mod choices;
 mod choose;
 mod clock;
 mod copies;
