@@ -201,6 +201,35 @@ impl EngineOptions {
         self.max_model_len.filter(|len| *len > 0).unwrap_or(model.max_positions)
     }
 
+    /// Limits of a step, for a model with or without `experts` whose dense layers have such `weights`.
+    fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
+        let (chunk, sequences, free_rows, longest) = match self.device {
+            // Of so many each row costs hardly more than of hundreds. A whole chunk takes most of a second on two
+            // cores; shorter ones cost no throughput.
+            DeviceName::Cpu => (256, 64, 32, Some(250)),
+            // So many on an H200: 250 operations for each byte of the weights. Of a mixture more: each expert has
+            // a few of them.
+            DeviceName::Cuda(_) => (4096, 256, if experts { 512 } else { 256 }, None),
+        };
+        // On an H200 128 rows take 1.4 times as long as one. Not so with experts, or weights that are widened first.
+        let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && !experts;
+        let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
+        let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
+        let max_sequences = self.max_sequences.unwrap_or(sequences) as usize;
+        SchedulerConfig {
+            max_rows: chunk_rows + max_sequences,
+            chunk_rows,
+            free_rows,
+            light_rows,
+            longest_step: self.max_inter_token_ms.or(longest).map(|ms| Duration::from_millis(ms.into())),
+            max_logits: max_sequences,
+            max_sequences,
+            replicas: self.kv_replicas as usize,
+            move_blocks: (self.move_tokens as usize).div_ceil(self.block_tokens),
+            share_prompts: self.share_prompts,
+        }
+    }
+
     /// What a node is told of a model.
     pub fn model_parts(
         &self,
@@ -215,32 +244,8 @@ impl EngineOptions {
                 files.config.max_positions
             );
         }
-        let (chunk, sequences, free_rows, longest) = match self.device {
-            // Of so many each row costs hardly more than of hundreds. A whole chunk takes most of a second on two
-            // cores; shorter ones cost no throughput.
-            DeviceName::Cpu => (256, 64, 32, Some(250)),
-            // So many on an H200: 250 operations for each byte of the weights. Of a mixture more: each expert has
-            // a few of them.
-            DeviceName::Cuda(_) => (4096, 256, if files.config.mixture.is_some() { 512 } else { 256 }, None),
-        };
-        // On an H200 128 rows take 1.4 times as long as one. Not so with experts, or weights that are widened first.
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
-        let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && files.config.mixture.is_none();
-        let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
-        let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
-        let max_sequences = self.max_sequences.unwrap_or(sequences) as usize;
-        let schedule = SchedulerConfig {
-            max_rows: chunk_rows + max_sequences,
-            chunk_rows,
-            free_rows,
-            light_rows,
-            longest_step: self.max_inter_token_ms.or(longest).map(|ms| Duration::from_millis(ms.into())),
-            max_logits: max_sequences,
-            max_sequences,
-            replicas: self.kv_replicas as usize,
-            move_blocks: (self.move_tokens as usize).div_ceil(self.block_tokens),
-            share_prompts: self.share_prompts,
-        };
+        let schedule = self.schedule(weights, files.config.mixture.is_some());
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
@@ -488,6 +493,23 @@ mod tests {
         assert_eq!(parse("2M"), Ok(2_000_000));
         assert!(parse("8 parsecs").is_err_and(|e| e.contains("parsecs")));
         assert!(parse("GiB").is_err());
+    }
+
+    #[test]
+    fn only_plain_dense_weights_on_a_gpu_take_light_steps() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            engine: EngineOptions,
+        }
+        let light = |device, weights, experts| {
+            let line: Line = clap::Parser::parse_from(["distkv", "--device", device]);
+            line.engine.schedule(Some(weights), experts).light_rows
+        };
+        assert_eq!(light("cuda:0", DType::Bf16, false), Some(128));
+        assert_eq!(light("cuda:0", DType::Bf16, true), None);
+        assert_eq!(light("cuda:0", DType::Q4_0, false), None);
+        assert_eq!(light("cpu", DType::Bf16, false), None);
     }
 
     #[test]
