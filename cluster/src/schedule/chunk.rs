@@ -13,9 +13,11 @@ const LEAST: f64 = 16.0;
 /// long as reading the weights takes longer, is not for many.
 const GROWTH: f64 = 1.25;
 
-/// Where the waiting tokens would fill `n` steps of free rows, a step computes `n / PARTS` of them:
-/// a few prompts hardly hold answers up, and a crowd of them is soon done.
-const PARTS: usize = 1000;
+/// Where the waiting tokens would fill `n` steps of free rows, a step computes `n` rows for each prompt of
+/// so many tokens that they would make: a few prompts hardly hold answers up, and a crowd of them is soon done.
+const PROMPT: usize = 1000;
+/// Long prompts count for no more than there are, or than these: they are no crowd, but must end too.
+const FEW: usize = 8;
 /// Light steps are taken only where so many compute all that waits: a long prompt would lose too much time in them.
 const LIGHT_STEPS: usize = 16;
 
@@ -64,7 +66,8 @@ impl Chunk {
             return most;
         }
         let usual = (9 * running + free / 2) / free;
-        let crowd = (running + (left / free).saturating_mul(left) / PARTS) / free;
+        let counted = left.min(waiting.max(FEW) * PROMPT);
+        let crowd = (running + (left / free).saturating_mul(counted) / PROMPT) / free;
         let first = if waiting > 1 && 2 * waiting >= running { (running + most) / free } else { 0 };
         let least = self.light.filter(|light| left <= LIGHT_STEPS * light).unwrap_or(free);
         let rows = usual.max(crowd).max(first).saturating_mul(free).max(least).saturating_sub(running);
@@ -158,7 +161,8 @@ mod tests {
         let chunk = Chunk::new(None, 4096, 256);
         assert_eq!([1, 32, 64, 128, 256].map(|running| chunk.beside(running, 1, 0)), [255, 224, 448, 1152, 2048]);
         // The more of them wait, the more at once.
-        assert_eq!([6000, 12_000, 24_000, 120_000].map(|left| chunk.beside(1, 1, left)), [255, 511, 2047, 4095]);
+        assert_eq!([6, 16, 24].map(|waiting| 50 + chunk.beside(50, waiting, waiting * 1000)), [512, 1024, 2048]);
+        assert_eq!([6000, 24_000, 48_000, 240_000].map(|left| 1 + chunk.beside(1, 1, left)), [256, 512, 1280, 4096]);
         assert_eq!(chunk.beside(32, 1, usize::MAX), 4064);
         assert_eq!([1, 2, 4, 5].map(|waiting| chunk.beside(10, waiting, 1000)), [246, 246, 246, 4086]);
         assert_eq!(Chunk::new(None, 4096, 0).beside(1, 1, 0), 4096);

@@ -1,5 +1,5 @@
 //! The scheduler under load, by the time that an H200 takes for steps in bf16: what clients see, without a GPU.
-//! With 8 clients of Llama-3-8B's shape this is what was measured there; with more, median first tokens come up to half too early.
+//! For Llama-3-8B's shape this is within 7% of what was measured there, but median first tokens come up to 15% too early.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::scheduler::SchedulerConfig;
 use super::tests::World;
+use crate::sim::workload::Synthetic;
 
 /// What an H200 takes for a model.
 struct Model {
@@ -92,11 +93,17 @@ struct Seen {
 }
 
 impl Seen {
-    const SECONDS: f64 = 12.0;
-    const PROMPT: usize = 1000;
-    const ANSWER: usize = 256;
+    const SECONDS: f64 = 18.0;
+    const ANSWER: u32 = 256;
 
     fn of(model: &Model, clients: u64, spread: f64) -> Self {
+        Self::with_prompts(model, clients, spread, (1000, 1000))
+    }
+
+    /// The lengths are those that `distkv bench serve` draws from this range.
+    fn with_prompts(model: &Model, clients: u64, spread: f64, prompt: (u32, u32)) -> Self {
+        let answer = (Self::ANSWER, Self::ANSWER);
+        let jobs = Synthetic { requests: 1000, rate: 1.0, prompt, answer, long_share: 0.0, long: prompt }.jobs(1);
         let config = SchedulerConfig {
             max_rows: 4096 + 256,
             chunk_rows: 4096,
@@ -109,7 +116,7 @@ impl Seen {
             move_blocks: 0,
             share_prompts: 0,
         };
-        let mut world = World::with(config, clients as u32 * 80, 0);
+        let mut world = World::with(config, clients as u32 * (prompt.1 + Self::ANSWER + 16).div_ceil(16), 0);
         let (mut now, mut tokens, mut next) = (0.0, 0, clients);
         let mut random = ChaCha8Rng::seed_from_u64(clients);
         // When each will ask; when each asked, and when it had its last token.
@@ -122,7 +129,7 @@ impl Seen {
             }
             for (time, id) in coming.extract_if(.., |(time, _)| *time <= now) {
                 asked.insert(id, (time, None));
-                world.add(id, Self::PROMPT, Self::ANSWER);
+                world.add(id, jobs[id as usize].prompt as usize, Self::ANSWER as usize);
             }
             let done = world.step();
             let items = &world.batch.items;
@@ -188,4 +195,11 @@ fn nor_do_a_few_that_are_out_of_step() {
     for spread in [30.0, 100.0, 300.0, 1200.0] {
         holds(Seen::of(&LLAMA, 8, spread), 1550.0, [181.0, 200.0, 5.9]);
     }
+}
+
+/// A few long prompts are no crowd for whose sake the answers should wait. vLLM gave 2,561 tokens/s, first tokens after
+/// 747 and 1,893 ms, and the slowest hundredth of the next ones after 28.
+#[test]
+fn nor_do_those_with_long_prompts_among_short_ones() {
+    holds(Seen::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000)), 3000.0, [200.0, 1800.0, 25.0]);
 }
