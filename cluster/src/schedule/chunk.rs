@@ -13,10 +13,10 @@ const LEAST: f64 = 16.0;
 /// long as reading the weights takes longer, is not for many.
 const GROWTH: f64 = 1.25;
 
-/// Where the waiting tokens would fill `n` steps of free rows, a step computes `n` rows for each prompt of
-/// so many tokens that they would make: a few prompts hardly hold answers up, and a crowd of them is soon done.
+/// A crowd is counted in prompts of so many tokens. For each of them a step computes one in `free` of all waiting
+/// tokens: a few prompts hardly hold answers up, and a crowd of them is soon done.
 const PROMPT: usize = 1000;
-/// Long prompts count for no more than there are, or than these: they are no crowd, but must end too.
+/// A crowd counts for no more prompts than wait, or than these: a few long ones are no crowd, but must end too.
 const FEW: usize = 8;
 /// Light steps are taken only where so many compute all that waits: a long prompt would lose too much time in them.
 const LIGHT_STEPS: usize = 16;

@@ -1,5 +1,5 @@
 //! The scheduler under load, by the time that an H200 takes for steps in bf16: what clients see, without a GPU.
-//! For Llama-3-8B's shape this is within 7% of what was measured there, but median first tokens come up to 15% too early.
+//! For Llama-3-8B's shape this is within 10% of what was measured there, but median first tokens come up to 15% too early.
 
 use std::collections::BTreeMap;
 
