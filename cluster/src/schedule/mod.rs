@@ -22,6 +22,4 @@ mod recovery_tests;
 pub mod scheduler;
 pub mod sequence;
 #[cfg(test)]
-mod serving_tests;
-#[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -13,11 +13,11 @@ use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 const CHUNK: usize = 64;
 pub(super) const LENDER: InstanceId = InstanceId(9);
 
-pub(super) struct World {
+pub(crate) struct World {
     pub(super) scheduler: Scheduler,
     pool: Arc<KvPool>,
     prefix: Arc<Mutex<PrefixCache>>,
-    pub(super) batch: Batch,
+    pub(crate) batch: Batch,
     /// Blocks a creditor has free, and which loans it gave.
     pub(super) lendable: usize,
     loans: BTreeMap<LoanId, usize>,
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    pub(super) fn with(config: SchedulerConfig, blocks: u32, lendable: usize) -> Self {
+    pub(crate) fn with(config: SchedulerConfig, blocks: u32, lendable: usize) -> Self {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
         let prefix = Arc::new(Mutex::new(PrefixCache::new(b"test", 16)));
@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    pub(super) fn add(&mut self, id: SeqId, prompt: usize, generate: usize) {
+    pub(crate) fn add(&mut self, id: SeqId, prompt: usize, generate: usize) {
         let tokens = (0..prompt as u32).map(|i| i * 31 + id as u32 * 7).collect();
         self.add_tokens(id, tokens, generate);
     }
@@ -78,7 +78,7 @@ impl World {
 
     /// One turn as the engine takes it. Sequences that reach their limit are
     /// removed; which.
-    pub(super) fn step(&mut self) -> Vec<SeqId> {
+    pub(crate) fn step(&mut self) -> Vec<SeqId> {
         let mut moves = Vec::new();
         self.scheduler.plan_moves(&mut moves);
         self.scheduler.moved(&mut moves);

@@ -29,4 +29,6 @@ pub mod workload;
 pub mod world;
 
 #[cfg(test)]
+mod serving_tests;
+#[cfg(test)]
 mod tests;

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::scheduler::SchedulerConfig;
-use super::tests::World;
-use crate::sim::workload::Synthetic;
+use super::workload::Synthetic;
+use crate::schedule::batch::BatchItem;
+use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::tests::World;
 
 /// What an H200 takes for a model.
 struct Model {
@@ -133,7 +134,7 @@ impl Seen {
             }
             let done = world.step();
             let items = &world.batch.items;
-            let attended = |item: &super::batch::BatchItem| {
+            let attended = |item: &BatchItem| {
                 let (rows, before) = (item.rows.len() as f64, f64::from(item.position));
                 if rows == 1.0 { model.read * before } else { model.attend * rows * (before + rows / 2.0) }
             };
