@@ -116,7 +116,7 @@ fn main() {
 }
 
 fn attention() {
-    use distkv::cli::bench::attention::{Args, run};
+    use distkv::bench::attention::{Args, run};
     use distkv::kv::rblock::KvDtype;
     let all = [
         (9, 3, 64, 8192, 1, 1),

@@ -1,9 +1,9 @@
-//! Compiles the CUDA kernels where an nvcc is found and embeds them; writes the
-//! structs of `cuda/api.h` in Rust. Without nvcc the build succeeds, and the
-//! program says what it lacks.
+//! Compiles the CUDA kernels and embeds them, and generates the Rust structs of `cuda/api.h`. Without nvcc the
+//! build succeeds, and the program reports at run time that it has no kernels.
 //!
-//! `DISTKV_NVCC` names the compiler, or is `none`. Otherwise: `CUDA_HOME`, the
-//! one that `scripts/setup --cuda` brought, `PATH`, `/usr/local/cuda`.
+//! - `DISTKV_NVCC` names the compiler, or is `none`. Otherwise the search order is `CUDA_HOME`, the compiler that
+//!   `scripts/setup --cuda` installed, `PATH`, `/usr/local/cuda`.
+//! - `DISTKV_CUDA_TARGETS` is a comma-separated subset of `sm_80`, `sm_90a` and `ptx`; the default is all three.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// Machine code for A100 and H100/H200 (`a`: with wgmma); what is newer compiles
-/// the PTX when the program starts.
-const TARGETS: &[&str] =
-    &["arch=compute_80,code=sm_80", "arch=compute_90a,code=sm_90a", "arch=compute_80,code=compute_80"];
+/// Code generation targets by name: machine code for A100 and for H100/H200 (the `a` enables wgmma), and PTX
+/// that the driver compiles at startup on newer GPUs.
+const TARGETS: &[(&str, &str)] = &[
+    ("sm_80", "arch=compute_80,code=sm_80"),
+    ("sm_90a", "arch=compute_90a,code=sm_90a"),
+    ("ptx", "arch=compute_80,code=compute_80"),
+];
 
 /// The first nvcc with `--compress-mode`.
 const OLDEST: (u32, u32) = (12, 8);
@@ -27,7 +30,7 @@ fn main() {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo names the output"));
     println!("cargo::rerun-if-changed=../cuda");
     println!("cargo::rerun-if-changed=build.rs");
-    for name in ["DISTKV_NVCC", "CUDA_HOME"] {
+    for name in ["DISTKV_NVCC", "DISTKV_CUDA_TARGETS", "CUDA_HOME"] {
         println!("cargo::rerun-if-env-changed={name}");
     }
     if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
@@ -53,20 +56,20 @@ fn main() {
     };
     let text = format!(
         "/// Why no kernels are embedded; empty where they are.\npub const WITHOUT_KERNELS: &str = {missing:?};\n\n\
-         /// The kernels, one image a file.\npub static IMAGES: &[Image] = &[\n{images}];\n"
+         /// The kernels, one image per source file.\npub static IMAGES: &[Image] = &[\n{images}];\n"
     );
     fs::write(out.join("cuda_images.rs"), text).expect("the output folder can be written");
 }
 
-/// The release of a compiler that runs: "Cuda compilation tools, release 12.8, V12.8.93".
+/// Parses the version of a working compiler from "Cuda compilation tools, release 12.8, V12.8.93".
 fn release(nvcc: &Path) -> Option<(u32, u32)> {
-    let said = Command::new(nvcc).arg("--version").output().ok().filter(|said| said.status.success())?;
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    let (major, minor) = said.split_once("release ")?.1.split([',', '\n']).next()?.split_once('.')?;
+    let output = Command::new(nvcc).arg("--version").output().ok().filter(|output| output.status.success())?;
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let (major, minor) = output.split_once("release ")?.1.split([',', '\n']).next()?.split_once('.')?;
     Some((major.parse().ok()?, minor.trim().parse().ok()?))
 }
 
-/// The compiler, or why there is none.
+/// Finds the compiler. The error is the reason that the program reports when a GPU is requested.
 fn nvcc(root: &Path) -> Result<PathBuf, String> {
     match env::var("DISTKV_NVCC").ok().filter(|v| !v.is_empty()) {
         Some(none) if none == "none" => return Err("it was built with DISTKV_NVCC=none".into()),
@@ -96,26 +99,48 @@ fn nvcc(root: &Path) -> Result<PathBuf, String> {
     Err(because)
 }
 
-/// Compiles every `cuda/*.cu`: name, image, the assembler's report.
+/// The `-gencode` values that `DISTKV_CUDA_TARGETS` selects.
+fn targets() -> Vec<&'static str> {
+    let Some(names) = env::var("DISTKV_CUDA_TARGETS").ok().filter(|names| !names.is_empty()) else {
+        return TARGETS.iter().map(|(_, gencode)| *gencode).collect();
+    };
+    let gencode = |name: &str| match TARGETS.iter().find(|(known, _)| *known == name.trim()) {
+        Some((_, gencode)) => *gencode,
+        None => panic!("DISTKV_CUDA_TARGETS: unknown target {name:?}; the targets are sm_80, sm_90a and ptx"),
+    };
+    names.split(',').map(gencode).collect()
+}
+
+/// Collects the CUDA files below `folder`, keyed by their include path. Comments and blank lines are stripped,
+/// so that editing them recompiles nothing.
+fn read_sources(cuda: &Path, folder: &Path, into: &mut BTreeMap<String, String>) {
+    for path in fs::read_dir(folder).expect("cuda/ is part of the tree").flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            read_sources(cuda, &path, into);
+        } else if path.extension().is_some_and(|e| e == "cu" || e == "cuh" || e == "h") {
+            let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+            // The blank lines of api.h separate its declarations; see `dependencies`.
+            let keep_blank = path.ends_with("api.h");
+            let code = text.lines().filter_map(|line| {
+                let code = line.split("//").next().unwrap_or("").trim_end();
+                (!code.is_empty() || keep_blank && line.is_empty()).then(|| format!("{code}\n"))
+            });
+            into.insert(path.strip_prefix(cuda).expect("it is below cuda/").display().to_string(), code.collect());
+        }
+    }
+}
+
+/// Compiles every `.cu` file. Returns the name, the fat binary and the ptxas report of each.
 fn compile(nvcc: &Path, root: &Path, out: &Path) -> Vec<(String, PathBuf, PathBuf)> {
     let version = Command::new(nvcc).arg("--version").output().expect("it ran before").stdout;
-    let mut files: Vec<_> = fs::read_dir(root.join("cuda")).expect("cuda/ is part of the tree").flatten().collect();
-    files.sort_by_key(|file| file.path());
-    let text = |path: &Path| {
-        let text = fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-        // Comments do not count.
-        text.lines().map(|line| line.split("//").next().unwrap_or("").trim_end().to_owned() + "\n").collect::<String>()
-    };
+    let (cuda, targets, mut files) = (root.join("cuda"), targets(), BTreeMap::new());
+    read_sources(&cuda, &cuda, &mut files);
     let mut compiler = DefaultHasher::new();
-    (version, TARGETS).hash(&mut compiler);
-    let headers = files.iter().filter(|f| f.path().extension().is_some_and(|e| e == "h" || e == "cuh"));
-    let headers: BTreeMap<_, _> =
-        headers.map(|file| (file.file_name().to_string_lossy().into_owned(), text(&file.path()))).collect();
-    let sources: Vec<PathBuf> =
-        files.iter().map(|f| f.path()).filter(|p| p.extension().is_some_and(|e| e == "cu")).collect();
-    // Debug, release, tests and lints have output folders of their own; the
-    // kernels are the same in all of them.
-    let shared = root.join(".cache").is_dir().then(|| root.join(".cache/kernels"));
+    (version, &targets).hash(&mut compiler);
+    let image = |source: &str| out.join(source.replace('/', "_")).with_extension("fatbin");
+    let sources: Vec<&String> = files.keys().filter(|path| path.ends_with(".cu")).collect();
+    // Debug, release, test and lint builds have separate output folders, but share the compiled kernels.
+    let cache = root.join(".cache").is_dir().then(|| root.join(".cache/kernels"));
     let jobs = env::var("NUM_JOBS").ok().and_then(|n| n.parse().ok()).unwrap_or(1usize).clamp(1, sources.len().max(1));
     let next = std::sync::atomic::AtomicUsize::new(0);
     std::thread::scope(|scope| {
@@ -123,32 +148,27 @@ fn compile(nvcc: &Path, root: &Path, out: &Path) -> Vec<(String, PathBuf, PathBu
             scope.spawn(|| {
                 while let Some(source) = sources.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
                     let mut hasher = compiler.clone();
-                    seen(&text(source), &headers).hash(&mut hasher);
-                    one(nvcc, source, hasher.finish(), out, shared.as_deref());
+                    dependencies(&files[*source], &files).hash(&mut hasher);
+                    let mut command = Command::new(nvcc);
+                    command.args(targets.iter().flat_map(|target| ["-gencode", target]));
+                    command.arg("-I").arg(&cuda).arg(cuda.join(source));
+                    compile_file(command, hasher.finish(), &image(source), cache.as_deref());
                 }
             });
         }
     });
-    sources
-        .iter()
-        .map(|source| {
-            let name = source.file_stem().expect("a file").to_str().expect("an ASCII name").to_owned();
-            let image = out.join(&name).with_extension("fatbin");
-            (name, image.clone(), image.with_extension("txt"))
-        })
-        .collect()
+    sources.into_iter().map(|source| (source.clone(), image(source), image(source).with_extension("txt"))).collect()
 }
 
-/// A source and what it sees of the headers: all of those that it includes, but of
-/// `api.h` only what it names, and what has no name, so that a change there concerns few
-/// kernels.
-fn seen<'a>(source: &'a str, headers: &'a BTreeMap<String, String>) -> Vec<&'a str> {
+/// The text that a source depends on: itself and the headers that it includes. Of `api.h` only the declarations
+/// that it names are included, so that a change there recompiles few kernels.
+fn dependencies<'a>(source: &'a str, headers: &'a BTreeMap<String, String>) -> Vec<&'a str> {
     let mut seen = vec![source];
     let mut next = 0;
     while let Some(text) = seen.get(next).copied() {
         next += 1;
         for name in text.lines().filter_map(|line| line.strip_prefix("#include \"")?.split('"').next()) {
-            let header = headers.get(name).unwrap_or_else(|| panic!("cuda/{name} is not there"));
+            let header = headers.get(name).unwrap_or_else(|| panic!("cuda/{name} does not exist"));
             if name != "api.h" && !seen.contains(&header.as_str()) {
                 seen.push(header);
             }
@@ -169,34 +189,28 @@ fn seen<'a>(source: &'a str, headers: &'a BTreeMap<String, String>) -> Vec<&'a s
     seen
 }
 
-fn one(nvcc: &Path, source: &Path, hash: u64, out: &Path, shared: Option<&Path>) {
-    let name = source.file_stem().expect("a file").to_str().expect("an ASCII name");
-    let image = out.join(name).with_extension("fatbin");
+/// Runs `command` to produce `image` and its report, unless `cache` has both under `hash`.
+fn compile_file(mut command: Command, hash: u64, image: &Path, cache: Option<&Path>) {
+    let name = image.file_stem().expect("a file").to_str().expect("an ASCII name");
     let report = image.with_extension("txt");
-    let kept = shared.map(|folder| folder.join(format!("{name}-{hash:016x}.fatbin")));
-    if let Some(kept) = &kept
-        && fs::copy(kept.with_extension("txt"), &report).is_ok()
-        && fs::copy(kept, &image).is_ok()
+    let cached = cache.map(|folder| folder.join(format!("{name}-{hash:016x}.fatbin")));
+    if let Some(cached) = &cached
+        && fs::copy(cached.with_extension("txt"), &report).is_ok()
+        && fs::copy(cached, image).is_ok()
     {
         return;
     }
-    let mut command = Command::new(nvcc);
     command.args(["-fatbin", "-std=c++17", "-O3", "--compress-mode=size", "-Xptxas", "-v", "-Werror", "all-warnings"]);
-    for target in TARGETS {
-        command.arg("-gencode").arg(target);
-    }
-    command.arg("-o").arg(&image).arg(source);
-    let done = command.output().unwrap_or_else(|e| panic!("{}: {e}", nvcc.display()));
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success(), "{} failed:\n{}{said}", source.display(), String::from_utf8_lossy(&done.stdout));
-    fs::write(&report, said.as_bytes()).expect("the output folder can be written");
-    if let Some(kept) = kept {
-        // Another build may write the same file: whole, or not at all. What
-        // cannot be kept is compiled again.
-        let folder = kept.parent().expect("a folder");
+    let done = command.arg("-o").arg(image).output().unwrap_or_else(|e| panic!("cannot run nvcc: {e}"));
+    let output = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success(), "nvcc failed on {name}:\n{}{output}", String::from_utf8_lossy(&done.stdout));
+    fs::write(&report, output.as_bytes()).expect("the output folder can be written");
+    if let Some(cached) = cached {
+        // Written by rename, because another build may write the same entry. A failure only costs a recompile.
+        let folder = cached.parent().expect("a folder");
         let _ = fs::create_dir_all(folder);
         let part = folder.join(format!("{name}-{}.part", std::process::id()));
-        for (from, to) in [(&report, kept.with_extension("txt")), (&image, kept.clone())] {
+        for (from, to) in [(&*report, cached.with_extension("txt")), (image, cached.clone())] {
             if fs::copy(from, &part).is_ok() {
                 let _ = fs::rename(&part, to);
             }
@@ -204,7 +218,7 @@ fn one(nvcc: &Path, source: &Path, hash: u64, out: &Path, shared: Option<&Path>)
     }
 }
 
-/// The structs of the header, in Rust. See the header for what it may hold.
+/// Translates the structs and constants of the header to Rust. The header documents the supported syntax.
 fn structs(header: &str) -> String {
     let mut text = String::new();
     let mut docs: Vec<String> = Vec::new();
@@ -254,13 +268,13 @@ fn structs(header: &str) -> String {
                 earlier if text.contains(&format!("pub struct {earlier} {{")) => earlier,
                 _ => fail(),
             };
-            // As many of them as a number or a constant says.
+            // An array, whose length is a literal or a constant.
             let (name, kind) = match name.strip_suffix(']').and_then(|name| name.split_once('[')) {
                 Some((name, count)) if count.parse::<usize>().is_ok() => (name, format!("[{kind}; {count}]")),
                 Some((name, count)) => (name, format!("[{kind}; {count} as usize]")),
                 None => (name, kind.to_owned()),
             };
-            // A name that says all has no comment.
+            // A field without a comment is documented by its name.
             let comment = if comment.trim().is_empty() { name } else { comment.trim() };
             for doc in docs.drain(..).chain([comment.to_owned()]) {
                 writeln!(text, "    /// {doc}").expect("a string");

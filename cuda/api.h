@@ -49,7 +49,7 @@ struct PrefillPlan {
     const Step *step;      // [1]
     const Seq *seqs;       // [step.seqs]
     const Page *pages;     // all pages of the sequences
-    uint32_t *plan;        // [8 + 8 * capacity], 16-byte aligned; see prefill_plan.cuh
+    uint32_t *plan;        // [8 + 8 * capacity], 16-byte aligned; see attention/prefill_plan.cuh
     uint32_t capacity;     // tiles: at least max_rows * group / tile_rows + max_seqs
     uint32_t group;        // heads / kv_heads
     uint32_t kv_heads;     // key/value heads
@@ -164,7 +164,7 @@ struct Embed {
     uint32_t vocab;
 };
 
-// Quantised weights: see packed.cuh. `codes` and `scales` are of features that all have
+// Quantised weights: see gemm/quantized.cuh. `codes` and `scales` are of features that all have
 // the same type in the file.
 
 constexpr uint32_t PACKED_WORKING = 0; // stored in T
@@ -410,7 +410,7 @@ struct ExpertsLinear {
     uint32_t experts;
     uint32_t feature_bytes;  // of the weights
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
 };
 
 // Kernel `experts_many_<T>`, on Hopper: the same, and what the gates leave of it.
@@ -430,7 +430,7 @@ struct ExpertsMany {
     uint32_t gating;         // GATING_SILU and so on
     uint32_t feature_bytes;  // of the weights
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
 };
 
 constexpr uint32_t EXPERTS_FEW_PLACES = 1024; // most places of the kernels for few rows
@@ -470,7 +470,7 @@ struct ExpertsFew {
     float scale;
     uint32_t feature_bytes;  // of the weights
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (strips.cuh)
+    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
 };
 
 // Kernel `combine_<T>`: out[r] += the sum of what its experts made of it, weighted.
@@ -546,8 +546,8 @@ struct Argmax {
 // --- Linear layers of few rows ---
 
 // One product of the kernels `linear_m<rows>_<T>` (rows = 8, 16 or 32), and
-// `linear_m<rows>_fp8_<T>` where weights are FP8 (fp8.cuh), which run up to four of
-// them one after another; linear.cuh says how they are passed.
+// `linear_m<rows>_fp8_<T>` where weights are FP8 (gemm/fp8.cuh), which run up to four of
+// them one after another; gemm/chain_launch.cuh says how they are passed.
 //   y[r] = scale[r] * (x[r] . W^T) + bias; scale[r] = 1 / rms of the row that x
 //   is made from where `x_squares` is given (x is then that row times the
 //   norm's weight), else 1.
@@ -583,7 +583,7 @@ struct Linear {
 
 // What the products of one launch have in common.
 struct LinearChain {
-    uint32_t *relay; // of this kernel alone: 128 bytes, zeros at first, and two halves of 0xff (linear_relay.cuh)
+    uint32_t *relay; // of this kernel alone: 128 bytes, zeros at first, and two halves of 0xff (gemm/chain_relay.cuh)
     uint32_t count;  // products, 1 ..= 4, each but the first of what the one before it makes
     uint32_t stages; // of the ring
     uint32_t stage;  // bytes of one: the most that one of the products needs
@@ -592,7 +592,7 @@ struct LinearChain {
     uint32_t reserved; // 0
 };
 
-// Kernels `linear_many_n<features of a tile>_d<slices of a stage>_<T>`, behind two tensor maps (linear_many.cu):
+// Kernels `linear_many_n<features of a tile>_d<slices of a stage>_<T>`, behind two tensor maps (gemm/gemm_sm90.cu):
 // y[r] = x[r] . W^T + bias.
 //   end 0: out T [rows, results] = y
 //   end 1: out T [rows, results] = silu(y[..results]) * y[results..]
@@ -645,7 +645,7 @@ struct SumSplits {
 //   end 3: out f32 [rows, out] = y
 // With end 1 out / 2 is a multiple of 16. Only rows in use are written.
 struct LinearFp8 {
-    const void *weights;    // [out, in] (fp8.cuh), 16-byte aligned
+    const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
     const float *scales;    // see above
     const void *x;          // T [rows, x_stride], 16-byte aligned
     const float *bias;      // [out] or null
@@ -665,7 +665,7 @@ struct LinearFp8 {
 // written.
 struct PackFp8 {
     const void *codes;      // e4m3 [elements], 16-byte aligned
-    void *weights;          // [out, in] (fp8.cuh), 16-byte aligned
+    void *weights;          // [out, in] (gemm/fp8.cuh), 16-byte aligned
     uint32_t *flag;         // [1] set to 1 by a code that is not a number
     uint64_t first;         // of the matrix's elements, row by row; a multiple of 16
     uint64_t elements;      // a multiple of 16
@@ -675,7 +675,7 @@ struct PackFp8 {
 
 // Kernel `widen_fp8_<T>`: out = T(W * scales).
 struct WidenFp8 {
-    const void *weights;    // [out, in] (fp8.cuh), 16-byte aligned
+    const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
     const float *scales;    // see above
     void *out;              // T [out, in], 16-byte aligned
     uint32_t in_features;   // a multiple of 16
@@ -688,7 +688,7 @@ struct WidenFp8 {
 // element becomes 448; or one for each 128 elements of it.
 struct NarrowRows {
     const void *x;          // T [rows, x_stride], 16-byte aligned
-    void *codes;            // e4m3 [rows, in] as weights lie (fp8.cuh), 16-byte aligned
+    void *codes;            // e4m3 [rows, in] as weights lie (gemm/fp8.cuh), 16-byte aligned
     float *scales;          // [rows], or [ceil(in / 128), all_rows]
     const uint32_t *rows;   // [1] rows in use
     uint32_t x_stride;      // elements from one row of x to the next, a multiple of 8
@@ -711,8 +711,8 @@ struct ScaleSums {
 };
 
 // ---- Decode attention ----
-// decode_plan.cu, once a step (and distinct window); attention_decode.cu and
-// decode_join.cu, once a layer. See decode.cuh for `box_rows` and
+// attention/decode_plan.cu, once a step (and distinct window); attention/decode.cu and
+// attention/decode_merge.cu, once a layer. See attention/decode.cuh for `box_rows` and
 // `together`. With `grid` the blocks of the attention kernel, what lies between them takes
 //   items    48 * (grid + max_seqs * kv_heads / together) bytes
 //   spans    16 * (max_seqs + 1) bytes
@@ -770,7 +770,7 @@ struct DecodePlan {
     uint32_t head_dim;
     uint32_t block_tokens; // a multiple of 16
     uint32_t window;       // 0: none
-    uint32_t box_rows;     // rows of a box, see decode.cuh
+    uint32_t box_rows;     // rows of a box, see attention/decode.cuh
     uint32_t together;     // kv heads that a block takes at once
     uint32_t grid;         // blocks of the attention kernel
     uint32_t least;        // units that a block is given at least
@@ -817,7 +817,7 @@ struct DecodeJoin {
 };
 
 // `decode_short_d<head_dim>_g<g>_<T>`: `rope_append` and attention of rows that are a
-// sequence each and attend to few positions; see decode_short.cu. Positions that no
+// sequence each and attend to few positions; see attention/decode_short.cu. Positions that no
 // page holds are left out; the row's own is attended to and need not be in a page.
 struct DecodeShort {
     const void *qkv;       // T [rows, (heads + 2 kv_heads) * head_dim], as the linear layer left it
@@ -864,7 +864,7 @@ struct SendQueries {
 };
 
 // Kernel `merge_<T>`: merges the partials that lie in a mailbox into (o, lse), in
-// place; see state.cuh. Its stream has waited for `gate` before, which is closed again
+// place; see attention/partial.cuh. Its stream has waited for `gate` before, which is closed again
 // here.
 struct Merge {
     const void *remote_o;    // T [count, heads * head_dim], 16-byte aligned

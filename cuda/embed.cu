@@ -1,6 +1,6 @@
 // Rows by their number: of the embedding table by token, of the residual stream
 // by what needs logits.
-#include "rows.cuh"
+#include "driver/rows.cuh"
 
 namespace distkv {
 

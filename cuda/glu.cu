@@ -1,6 +1,6 @@
 // The gated activation between the two halves of a feed-forward layer.
-#include "gating.cuh"
-#include "rows.cuh"
+#include "gemm/activation.cuh"
+#include "driver/rows.cuh"
 
 namespace distkv {
 

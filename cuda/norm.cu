@@ -1,6 +1,6 @@
 // RMS norm, and what is added before it: a projection's output and its bias
 // into the residual stream.
-#include "rows.cuh"
+#include "driver/rows.cuh"
 
 namespace distkv {
 

@@ -1,21 +1,11 @@
 //! Our logits and tokens against other programs': transformers in f32 on small
 //! seeded models of every family and option, llama.cpp on the real model.
 
-#[path = "common/cluster.rs"]
-mod cluster;
-#[path = "common/crowd.rs"]
-mod crowd;
-#[allow(dead_code)] // each test reads its own part
-#[path = "common/golden.rs"]
-mod golden;
-#[allow(dead_code)] // each test reads its own part
-#[path = "common/smollm2.rs"]
-mod smollm2;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cluster::{Setup, tokens};
+use crate::common::cluster::{Setup, tokens};
+use crate::common::golden::GoldenModel;
 use distkv::device::cpu::quant::dequantize_row;
 use distkv::device::cpu::{Math, reference};
 use distkv::device::tensor::DType;
@@ -24,7 +14,6 @@ use distkv::model::load::{self, ModelFiles};
 use distkv::model::safetensors::{Naming, tensor_name};
 use distkv::model::synth::{Scaling, synth_fp8_to};
 use distkv::node::transports::FabricChoice;
-use golden::GoldenModel;
 use half::bf16;
 
 /// Largest difference of logits, as a share of their spread.
@@ -194,7 +183,7 @@ fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
             rows.into_iter().map(|(position, row)| (position, row.iter().map(|x| x.to_bits()).collect())).collect()
         };
         // One token more than whole rBlocks: all but that one will be cached.
-        let prompt = cluster::prompt(1, 97);
+        let prompt = crate::common::cluster::prompt(1, 97);
         let first = tokens(cluster.submit(prompt.clone(), 24, false));
         let alone = rows();
         assert_eq!(alone.len(), 24);
@@ -202,7 +191,8 @@ fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
         assert!(cluster.node.stats().cached_tokens >= 96, "nothing was cached");
         assert!(first == second && alone == rows(), "{name}: another answer with a cached prefix");
 
-        let others: Vec<_> = (2..9).map(|i| cluster.submit(cluster::prompt(i, 30 * i as usize), 40, false)).collect();
+        let others: Vec<_> =
+            (2..9).map(|i| cluster.submit(crate::common::cluster::prompt(i, 30 * i as usize), 40, false)).collect();
         let among = tokens(cluster.submit(prompt, 24, false));
         others.into_iter().for_each(|stream| drop(tokens(stream)));
         let all = rows();
@@ -242,12 +232,12 @@ fn a_scale_is_part_of_what_a_model_is() {
 
 #[test]
 fn smollm2_answers_as_llama_cpp_does_where_rounding_does_not_decide() {
-    let files = distkv::model::load::open(&smollm2::path()).unwrap();
+    let files = distkv::model::load::open(&crate::common::smollm2::path()).unwrap();
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]);
     setup.threads = 2;
     let cluster = setup.start(&files);
     let mut exact = 0;
-    for greedy in smollm2::golden().greedy {
+    for greedy in crate::common::smollm2::golden().greedy {
         let mut found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
         // What follows the end of the text is nobody's business.
         if let Some(end) = found.iter().position(|t| files.config.eos.contains(t)) {
@@ -267,13 +257,13 @@ fn smollm2_answers_as_llama_cpp_does_where_rounding_does_not_decide() {
 
 #[test]
 fn smollm2_with_fast_products_parts_from_float32_only_where_rounding_decides() {
-    let files = distkv::model::load::open(&smollm2::path()).unwrap();
+    let files = distkv::model::load::open(&crate::common::smollm2::path()).unwrap();
     for nodes in [&[512][..], &[64, 64, 64, 64]] {
         let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
         (setup.threads, setup.math) = (2, Math::Fast);
         let cluster = setup.start(&files);
         let (mut same, mut all) = (0, 0);
-        for greedy in smollm2::golden().greedy {
+        for greedy in crate::common::smollm2::golden().greedy {
             let found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
             let (common, end) =
                 greedy.common(&found, &files.config.eos).unwrap_or_else(|e| panic!("on {nodes:?}: {e}"));
@@ -290,11 +280,15 @@ fn batch_invariant_answers_are_the_same_in_a_crowd() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
     for model in GoldenModel::all() {
-        let (dir, crowd) = (tempfile::tempdir().unwrap(), crowd::Crowd { requests: 24, longest: 100, answer: 6 });
+        let (dir, crowd) =
+            (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests: 24, longest: 100, answer: 6 });
         assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);
     }
     // Quantised weights in f32 are where the kernels for few rows and for many differ on any processor.
-    let (files, crowd) = (load::open(&smollm2::path()).unwrap(), crowd::Crowd { requests: 12, longest: 40, answer: 4 });
+    let (files, crowd) = (
+        load::open(&crate::common::smollm2::path()).unwrap(),
+        crate::common::crowd::Crowd { requests: 12, longest: 40, answer: 4 },
+    );
     let setup = Setup { math: Math::Exact, ..setup };
     assert_eq!(crowd.others(&setup, &files), [0; 3]);
     assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "this test says nothing");

@@ -59,6 +59,12 @@ fn holds(name: &str, folder: &Path, options: &[&str], cases: &str) {
     assert!(ran.status.success(), "{said}{}", String::from_utf8_lossy(&ran.stderr));
 }
 
+fn write(folder: &Path, name: &str, text: impl AsRef<[u8]>) {
+    let path = folder.join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
 fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
@@ -70,18 +76,18 @@ fn attention_to_short_contexts_is_attention() {
     let structs: String = ["Step", "Slot", "Seq", "Page", "DecodeShort"]
         .map(|name| format!("struct {name} {{{}\n}};\n", between(&header, &format!("struct {name} {{"), "\n};")))
         .concat();
-    fs::write(folder.path().join("structs.inc"), format!("namespace distkv {{\n{structs}}}\n")).unwrap();
-    fs::write(folder.path().join("kernel.inc"), kernel(&read("cuda/decode_short.cu"))).unwrap();
+    write(folder.path(), "structs.inc", format!("namespace distkv {{\n{structs}}}\n"));
+    write(folder.path(), "kernel.inc", kernel(&read("cuda/attention/decode_short.cu")));
     holds("short", folder.path(), &["-fsanitize=address,undefined"], "3");
 }
 
 /// Kernels' files as they are, beside headers in whose place another stands.
 fn copy(folder: &Path, files: &[&str], told: &[&str], by: &str) {
     for name in files {
-        fs::write(folder.join(name), read(&format!("cuda/{name}"))).unwrap();
+        write(folder, name, read(&format!("cuda/{name}")));
     }
     for name in told {
-        fs::write(folder.join(name), format!("#include \"{by}\"\n")).unwrap();
+        write(folder, name, format!("#include \"{by}\"\n"));
     }
 }
 
@@ -100,26 +106,26 @@ const DYNAMIC: &str = "gpu::my_block().shared.data() + gpu::SHARED_BASE;";
 fn linear_layers_wait_for_what_they_read() {
     let folder = tempfile::tempdir().unwrap();
     let files = [
-        "linear_chain.cuh",
-        "linear.cuh",
-        "linear_tile.cuh",
-        "linear_multiply.cuh",
-        "linear_finish.cuh",
-        "linear_relay.cuh",
-        "fp8.cuh",
-        "pairs.cuh",
-        "packed.cuh",
+        "gemm/chain.cuh",
+        "gemm/chain_launch.cuh",
+        "gemm/chain_tile.cuh",
+        "gemm/chain_mainloop.cuh",
+        "gemm/chain_epilogue.cuh",
+        "gemm/chain_relay.cuh",
+        "gemm/fp8.cuh",
+        "gemm/dequantize.cuh",
+        "gemm/quantized.cuh",
         "api.h",
     ];
     let told = [
-        "halves.cuh",
-        "barrier.cuh",
-        "cluster.cuh",
-        "copies.cuh",
-        "e4m3.cuh",
-        "wgmma.cuh",
-        "words.cuh",
-        "rows.cuh",
+        "driver/half2.cuh",
+        "driver/barrier.cuh",
+        "driver/cluster.cuh",
+        "driver/tma.cuh",
+        "driver/e4m3.cuh",
+        "driver/wgmma.cuh",
+        "driver/atomics.cuh",
+        "driver/rows.cuh",
         "cuda.h",
         "cuda_runtime.h",
     ];
@@ -131,11 +137,19 @@ fn linear_layers_wait_for_what_they_read() {
 #[test]
 fn a_row_among_many_is_the_same_in_any_tile() {
     let folder = tempfile::tempdir().unwrap();
-    let told = ["barrier.cuh", "cluster.cuh", "copies.cuh", "matrix.cuh", "rows.cuh", "wgmma.cuh", "cuda_runtime.h"];
-    copy(folder.path(), &["quad.cuh", "gating.cuh", "sum_splits.cu", "api.h"], &told, "whole.h");
+    let told = [
+        "driver/barrier.cuh",
+        "driver/cluster.cuh",
+        "driver/tma.cuh",
+        "driver/mma.cuh",
+        "driver/rows.cuh",
+        "driver/wgmma.cuh",
+        "cuda_runtime.h",
+    ];
+    copy(folder.path(), &["driver/quad.cuh", "gemm/activation.cuh", "gemm/split_k.cu", "api.h"], &told, "whole.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
-    fs::write(folder.path().join("linear_many.cu"), body("cuda/linear_many.cu", "#define MANY(", &memory)).unwrap();
+    write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define MANY(", &memory));
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
     holds("dense", folder.path(), &fibers(&whole), "24");
 }
@@ -145,19 +159,27 @@ fn a_row_among_many_is_the_same_in_any_tile() {
 fn experts_of_many_rows_multiply_their_own() {
     let folder = tempfile::tempdir().unwrap();
     let told = [
-        "barrier.cuh",
-        "copies.cuh",
-        "matrix.cuh",
-        "halves.cuh",
-        "rows.cuh",
-        "shared.cuh",
-        "wgmma.cuh",
+        "driver/barrier.cuh",
+        "driver/tma.cuh",
+        "driver/mma.cuh",
+        "driver/half2.cuh",
+        "driver/rows.cuh",
+        "driver/shared_memory.cuh",
+        "driver/wgmma.cuh",
         "cuda.h",
         "cuda_runtime.h",
     ];
     copy(
         folder.path(),
-        &["experts_many.cuh", "strips.cuh", "pairs.cuh", "packed.cuh", "quad.cuh", "gating.cuh", "api.h"],
+        &[
+            "moe/gemm_sm90.cuh",
+            "moe/quantized.cuh",
+            "gemm/dequantize.cuh",
+            "gemm/quantized.cuh",
+            "driver/quad.cuh",
+            "gemm/activation.cuh",
+            "api.h",
+        ],
         &told,
         "whole.h",
     );
@@ -165,9 +187,9 @@ fn experts_of_many_rows_multiply_their_own() {
         ("extern __shared__ __align__(1024) uint8_t memory[];", &*format!("uint8_t *const memory = {DYNAMIC}")),
         ("__shared__ many::Work work;", "many::Work &work = gpu::own<many::Work>([] {});"),
     ];
-    for name in ["experts_many.cu", "experts_many_packed.cu"] {
+    for name in ["moe/gemm_sm90.cu", "moe/gemm_sm90_quantized.cu"] {
         let kernel = body(&format!("cuda/{name}"), "// As ", &memory);
-        fs::write(folder.path().join(name), kernel).unwrap();
+        write(folder.path(), name, kernel);
     }
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
     holds("many", folder.path(), &fibers(&whole), "20");
@@ -177,15 +199,31 @@ fn experts_of_many_rows_multiply_their_own() {
 #[test]
 fn experts_of_a_row_are_those_it_chooses() {
     let folder = tempfile::tempdir().unwrap();
-    let told =
-        ["barrier.cuh", "copies.cuh", "matrix.cuh", "halves.cuh", "rows.cuh", "words.cuh", "cuda.h", "cuda_runtime.h"];
+    let told = [
+        "driver/barrier.cuh",
+        "driver/tma.cuh",
+        "driver/mma.cuh",
+        "driver/half2.cuh",
+        "driver/rows.cuh",
+        "driver/atomics.cuh",
+        "cuda.h",
+        "cuda_runtime.h",
+    ];
     copy(
         folder.path(),
-        &["experts_few.cuh", "strips.cuh", "pairs.cuh", "packed.cuh", "route.cuh", "gating.cuh", "api.h"],
+        &[
+            "moe/gemv.cuh",
+            "moe/quantized.cuh",
+            "gemm/dequantize.cuh",
+            "gemm/quantized.cuh",
+            "moe/router.cuh",
+            "gemm/activation.cuh",
+            "api.h",
+        ],
         &told,
         "whole.h",
     );
-    for name in ["experts_few.cu", "experts_both.cu"] {
+    for name in ["moe/gemv.cu", "moe/gemv_fused.cu"] {
         let kernel = read(&format!("cuda/{name}"))
             .replace(
                 "extern __shared__ __align__(128) uint8_t memory[];",
@@ -193,7 +231,7 @@ fn experts_of_a_row_are_those_it_chooses() {
             )
             .replace("__shared__ List list;", "List &list = gpu::own<List>([] {});")
             .replace("__shared__ Downs downs;", "Downs &downs = gpu::own<Downs>([] {});");
-        fs::write(folder.path().join(name), &kernel[..kernel.find("// Any grid").expect("entry points")]).unwrap();
+        write(folder.path(), name, &kernel[..kernel.find("// Any grid").expect("entry points")]);
     }
     holds("experts", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "32");
 }
@@ -217,16 +255,19 @@ fn in_turn(text: &str) -> String {
 #[test]
 fn decode_attention_is_attention() {
     let folder = tempfile::tempdir().unwrap();
-    let files = ["decode.cuh", "paged_kv.cuh", "state.cuh", "api.h"];
-    let told = ["barrier.cuh", "copies.cuh", "matrix.cuh", "e4m3.cuh", "cuda.h", "cuda_runtime.h"];
+    let files = ["attention/decode.cuh", "attention/paged_kv.cuh", "attention/partial.cuh", "api.h"];
+    let told =
+        ["driver/barrier.cuh", "driver/tma.cuh", "driver/mma.cuh", "driver/e4m3.cuh", "cuda.h", "cuda_runtime.h"];
     copy(folder.path(), &files, &told, "matrix.h");
     let here = format!("uint8_t *const dynamic = {DYNAMIC}");
     let shared = [("extern __shared__ __align__(1024) uint8_t dynamic[];", &*here)];
-    let decode = body("cuda/attention_decode.cu", "// The narrow ones leave", &shared);
-    let join = in_turn(&body("cuda/decode_join.cu", "extern \"C\"", &[]));
-    let plan = in_turn(&read("cuda/decode_plan.cu"));
-    for (name, text) in [("attention_decode.cu", decode), ("decode_plan.cu", plan), ("decode_join.cu", join)] {
-        fs::write(folder.path().join(name), text).unwrap();
+    let decode = body("cuda/attention/decode.cu", "// The narrow ones leave", &shared);
+    let join = in_turn(&body("cuda/attention/decode_merge.cu", "extern \"C\"", &[]));
+    let plan = in_turn(&read("cuda/attention/decode_plan.cu"));
+    for (name, text) in
+        [("attention/decode.cu", decode), ("attention/decode_plan.cu", plan), ("attention/decode_merge.cu", join)]
+    {
+        write(folder.path(), name, text);
     }
     for architecture in ["-D__CUDA_ARCH__=900", "-D__CUDA_ARCH__=800"] {
         holds("decode", folder.path(), &fibers(&[architecture]), "12");
@@ -237,9 +278,24 @@ fn decode_attention_is_attention() {
 #[test]
 fn prefill_attention_is_attention() {
     let folder = tempfile::tempdir().unwrap();
-    let files = ["prefill_plan.cuh", "prefill_feed.cuh", "quad.cuh", "paged_kv.cuh", "state.cuh", "api.h"];
-    let told =
-        ["barrier.cuh", "copies.cuh", "matrix.cuh", "e4m3.cuh", "wgmma.cuh", "shared.cuh", "cuda.h", "cuda_runtime.h"];
+    let files = [
+        "attention/prefill_plan.cuh",
+        "attention/prefill_producer.cuh",
+        "driver/quad.cuh",
+        "attention/paged_kv.cuh",
+        "attention/partial.cuh",
+        "api.h",
+    ];
+    let told = [
+        "driver/barrier.cuh",
+        "driver/tma.cuh",
+        "driver/mma.cuh",
+        "driver/e4m3.cuh",
+        "driver/wgmma.cuh",
+        "driver/shared_memory.cuh",
+        "cuda.h",
+        "cuda_runtime.h",
+    ];
     copy(folder.path(), &files, &told, "matrix.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let hopper = [
@@ -261,14 +317,14 @@ fn prefill_attention_is_attention() {
         ("__shared__ uint32_t drawn;", "uint32_t &drawn = *(uint32_t *)(&lookup + 1);"),
     ];
     let entries = "#ifdef __CUDA_ARCH_FEAT_SM90_ALL\n#define BODY";
-    let hopper = body("cuda/attention_prefill_sm90.cu", entries, &hopper) + "}\n";
-    let any = body("cuda/attention_prefill.cu", "#define PREFILL(", &any) + "}\n";
+    let hopper = body("cuda/attention/prefill_sm90.cu", entries, &hopper) + "}\n";
+    let any = body("cuda/attention/prefill.cu", "#define PREFILL(", &any) + "}\n";
     // Both call their threads so.
-    let plan = in_turn(&read("cuda/prefill_plan.cu")).replace("THREADS", "PLAN_THREADS");
+    let plan = in_turn(&read("cuda/attention/prefill_plan.cu")).replace("THREADS", "PLAN_THREADS");
     for (name, text) in
-        [("attention_prefill_sm90.cu", hopper), ("attention_prefill.cu", any), ("prefill_plan.cu", plan)]
+        [("attention/prefill_sm90.cu", hopper), ("attention/prefill.cu", any), ("attention/prefill_plan.cu", plan)]
     {
-        fs::write(folder.path().join(name), text).unwrap();
+        write(folder.path(), name, text);
     }
     holds("prefill", folder.path(), &fibers(&["-DHOPPER", "-D__CUDA_ARCH_FEAT_SM90_ALL"]), "20");
     holds("prefill", folder.path(), &fibers(&[]), "12");
@@ -278,9 +334,14 @@ fn prefill_attention_is_attention() {
 #[test]
 fn queries_leave_whole_and_partials_are_merged() {
     let folder = tempfile::tempdir().unwrap();
-    copy(folder.path(), &["gates.cu", "state.cuh", "api.h"], &["rows.cuh", "cuda.h", "cuda_runtime.h"], "gpu.h");
-    for name in ["merge.cu", "send_queries.cu"] {
-        fs::write(folder.path().join(name), body(&format!("cuda/{name}"), "DISTKV_KERNELS(", &[])).unwrap();
+    copy(
+        folder.path(),
+        &["exchange/gates.cu", "attention/partial.cuh", "api.h"],
+        &["driver/rows.cuh", "cuda.h", "cuda_runtime.h"],
+        "gpu.h",
+    );
+    for name in ["exchange/merge.cu", "exchange/send_queries.cu"] {
+        write(folder.path(), name, body(&format!("cuda/{name}"), "DISTKV_KERNELS(", &[]));
     }
     holds("merge", folder.path(), &fibers(&[]), "200");
 }

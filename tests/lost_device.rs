@@ -1,15 +1,12 @@
 //! A device that breaks down in the middle of a step: its requests fail, what was
 //! borrowed is given back, and the node says that it ends.
 
-#[path = "common/cluster.rs"]
-mod cluster;
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use cluster::{Setup, model, outcome, prompt, tokens, until};
+use crate::common::cluster::{Setup, model, outcome, prompt, tokens, until};
 use distkv::device::cpu::{Buffer, CpuDevice, Matrix, Vector};
 use distkv::device::experts::{Experts, Gating};
 use distkv::device::mailbox::LanePort;

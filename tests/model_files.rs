@@ -1,19 +1,12 @@
 //! Models on disk against what other programs make of them.
 
-#[path = "common/golden.rs"]
-#[allow(dead_code)]
-mod golden;
-#[path = "common/smollm2.rs"]
-#[allow(dead_code)]
-mod smollm2;
-
+use crate::common::golden::GoldenModel;
 use distkv::device::tensor::DType;
 use distkv::model::hf;
 use distkv::model::load;
 use distkv::model::safetensors::place;
 use distkv::model::synth;
 use distkv::model::weights::{LayerParam, Param};
-use golden::GoldenModel;
 use safetensors::SafeTensors;
 
 #[test]
@@ -53,9 +46,9 @@ fn golden_models_have_the_rotations_and_windows_of_transformers() {
 
 #[test]
 fn smollm2_text_becomes_the_tokens_of_llama_cpp_and_text_again() {
-    let files = load::open(&smollm2::path()).unwrap();
+    let files = load::open(&crate::common::smollm2::path()).unwrap();
     let tokenizer = files.tokenizer.as_ref().unwrap();
-    let golden = smollm2::golden();
+    let golden = crate::common::smollm2::golden();
     assert!(golden.tokens.len() >= 18);
     let prompts = golden.greedy.iter().map(|g| (&g.prompt, &g.ids));
     for (text, ids) in golden.tokens.iter().map(|t| (&t.text, &t.ids)).chain(prompts) {
@@ -72,10 +65,10 @@ fn smollm2_text_becomes_the_tokens_of_llama_cpp_and_text_again() {
 
 #[test]
 fn smollm2_chats_by_the_template_in_its_file() {
-    let files = load::open(&smollm2::path()).unwrap();
+    let files = load::open(&crate::common::smollm2::path()).unwrap();
     let question = serde_json::json!({"role": "user", "content": "What is 2+2?"});
     let prompt = files.chat().unwrap().render(&[question], None, true).unwrap();
-    assert!(smollm2::golden().greedy.iter().any(|g| g.prompt == prompt), "{prompt}");
+    assert!(crate::common::smollm2::golden().greedy.iter().any(|g| g.prompt == prompt), "{prompt}");
     assert_eq!(files.config.eos, [0, 2]);
 }
 

@@ -1,21 +1,15 @@
 //! Whole models and nodes on a GPU in software (`scripts/software-gpu`): the checks that
 //! `scripts/gpu-check` runs on a real one, those that are soon done.
 
-#[path = "../fabric/tests/software_hca/place.rs"]
-mod place;
-#[allow(dead_code)] // each program uses its own part
-#[path = "common/server.rs"]
-mod server;
-
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::common::server::Server;
 use distkv::device::cuda::images::IMAGES;
 use serde_json::{Value, json};
-use server::Server;
 
 /// Builds the GPU, of any kind that its script knows; the first of the tests does, and the others wait for it.
 fn libraries(kind: &[&str]) -> PathBuf {
@@ -166,7 +160,7 @@ fn also_where_gpus_do_not_reach_each_other() {
 /// adapters do not reach it, and where their writes are to be flushed, too.
 #[test]
 fn adapters_reach_the_gpus_memory() {
-    let adapter = place::path();
+    let adapter = crate::common::hca_path::path();
     for is in [None, Some(("SOFTWARE_HCA_DMABUFS", "0")), Some(("FAKE_CUDA_FLUSHED", "1"))] {
         let is: Vec<_> = is.into_iter().chain([("DISTKV_LIBIBVERBS", &*adapter)]).collect();
         hold_where(&is, &["rdma", "--models", "llama2-mha"]);

@@ -7,95 +7,96 @@ use std::path::{Path, PathBuf};
 
 /// The files that may contain unsafe code. A new one needs a reason.
 const UNSAFE: &[&str] = &[
-    "fabric/src/gpu.rs",                        // who promises that a range of a GPU's memory stays
-    "fabric/src/memory.rs",                     // mapping shared memory
-    "fabric/src/nccl/library.rs",               // NCCL, opened at run time
-    "fabric/src/nccl/pair.rs",                  // its copies without a transport around them
-    "fabric/src/nccl/wires.rs",                 // copies between ranges of GPUs' memory, which it holds
-    "fabric/src/nccl/wires/tests.rs",           // a queue of no GPU
-    "fabric/src/ofi/endpoint.rs",               // calls of libfabric, which reads and writes messages
-    "fabric/src/ofi/survey.rs",                 // what libfabric lists
-    "fabric/src/ofi/sys.rs",                    // libfabric, opened at run time
-    "fabric/src/shm/ring.rs",                   // atomics in memory that two processes map
-    "fabric/src/tcp/batch.rs",                  // io_uring submissions point into registered regions
-    "fabric/src/tcp/io.rs",                     // sending from and receiving into registered regions
-    "fabric/src/verbs/device/open.rs",          // calls of libibverbs, freed in order
-    "fabric/src/verbs/device/reach.rs",         // registers what it was promised to stay
-    "fabric/src/verbs/objects.rs",              // calls of libibverbs; chains of requests on the stack
-    "fabric/src/verbs/request.rs",              // requests as the library takes them, written in place
-    "fabric/src/verbs/sys.rs",                  // libibverbs, opened at run time
-    "fabric/src/verbs/sys/types.rs",            // pointers to functions of libibverbs and its drivers
-    "fabric/tests/software_hca.rs",             // calls the software HCA as C programs do
-    "fabric/tests/software_hca/rig.rs",         // as above
-    "fabric/tests/verbs_device.rs",             // a range that stands for a GPU's
-    "fabric/tests/verbs_faults/gpu.rs",         // host memory that stands for a GPU's
-    "fabric/tests/verbs_hot_path/rig.rs",       // functions that callgrind finds by name
-    "tests/dist/main.rs",                       // names libibverbs for the process, before it has threads
-    "fabric/tests/verbs_hot_path/quiet.rs",     // a seccomp filter that counts system calls
-    "compute/src/device/cpu/activations.rs",    // instruction sets
-    "compute/src/device/cpu/amx.rs",            // tile instructions; asking the kernel for them
-    "compute/src/device/cpu/attention.rs",      // threads write disjoint rows; instruction sets
-    "compute/src/device/cpu/attention_few.rs",  // instruction sets
-    "compute/src/device/cpu/attention_many.rs", // instruction sets
-    "compute/src/device/cpu/bandwidth.rs",      // instruction sets
-    "compute/src/device/cpu/buffer.rs",         // aligned memory that threads share by rows
-    "compute/src/device/cpu/dot.rs",            // instruction sets
-    "compute/src/device/cpu/experts.rs",        // threads write disjoint rows
-    "compute/src/device/cpu/format.rs",         // instruction sets
-    "compute/src/device/cpu/format_blocks.rs",  // instruction sets
-    "compute/src/device/cpu/format_dots.rs",    // instruction sets
-    "compute/src/device/cpu/gemm.rs",           // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/gemv.rs",           // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/gemv_dots.rs",      // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/kv_view.rs",        // the pool's bytes as keys and values
-    "compute/src/device/cpu/matrix.rs",         // threads pack disjoint panels
-    "compute/src/device/cpu/product.rs",        // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/reference.rs",      // the pool's bytes as keys and values
-    "compute/src/device/cpu/row_kernels.rs",    // instruction sets
-    "compute/src/device/cpu/rows.rs",           // threads write disjoint rows
-    "compute/src/device/cpu/simd.rs",           // instruction sets
-    "compute/src/device/cpu/spread.rs",         // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/threads.rs",        // a loop's closure lent to the workers while its caller waits
-    "compute/src/device/cuda/attend.rs",        // launches of kernels over addresses
-    "compute/src/device/cuda/bandwidth.rs",     // as above
-    "compute/src/device/cuda/blas.rs",          // calls of cuBLASLt
-    "compute/src/device/cuda/chain.rs",         // launches of kernels over addresses
-    "compute/src/device/cuda/dense.rs",         // launches of kernels over addresses
-    "compute/src/device/cuda/choose.rs",        // as above
-    "compute/src/device/cuda/copies.rs",        // launches of a kernel over addresses
-    "compute/src/device/cuda/driver.rs",        // calls of the CUDA driver
-    "compute/src/device/cuda/experts.rs",       // launches of kernels over addresses
-    "compute/src/device/cuda/few.rs",           // launches of kernels over addresses
-    "compute/src/device/cuda/fp8.rs",           // launches of kernels over addresses
-    "compute/src/device/cuda/holder.rs",        // launches; words that a GPU and its host both write
-    "compute/src/device/cuda/inbox.rs",         // memory of GPUs that several processes map
-    "compute/src/device/cuda/kernels.rs",       // launches of kernels; tensor maps
-    "compute/src/device/cuda/lanes.rs",         // launches; words that a GPU and its host both write
-    "compute/src/device/cuda/linear.rs",        // launches of kernels over addresses
-    "compute/src/device/cuda/load.rs",          // as above
-    "compute/src/device/cuda/many.rs",          // launches of kernels over addresses
-    "compute/src/device/cuda/memory.rs",        // the GPU's memory, and the host's that it reaches
-    "compute/src/device/cuda/packed.rs",        // launches of kernels over addresses
-    "compute/src/device/cuda/quiet.rs",         // asks after streams of others
-    "compute/src/device/cuda/rows.rs",          // launches of kernels over addresses
-    "compute/src/device/cuda/short.rs",         // launches of kernels over addresses
-    "compute/src/device/cuda/symbols.rs",       // looks functions of libraries up
-    "compute/src/device/cuda/tier.rs",          // launches of a kernel over addresses
-    "compute/src/device/cuda/wide.rs",          // likewise
-    "compute/src/device/cuda/widen.rs",         // launches of kernels over addresses
-    "compute/src/device/disk/block.rs",         // threads and the kernel write to disjoint memory
-    "compute/src/device/disk/cached.rs",        // a system call that no crate has
-    "compute/src/device/disk/reader.rs",        // a ring of memory that is read into
-    "compute/src/device/disk/tests.rs",         // memory to read into
-    "compute/src/device/disk/uring.rs",         // reads that io_uring is given
-    "compute/src/device/mailbox.rs",            // slots while the peer does not write them; words that both write
-    "compute/src/device/nvtx.rs",               // a library for profilers, opened at run time
-    "src/cli/pmi.rs",                           // a socket of the launcher's, by its number
-    "src/main.rs",                              // sets a variable of the CUDA driver before there are threads
-    "src/model/mapping.rs",                     // mapping files of weights
-    "tests/gpu/check.rs",                       // as src/main.rs
-    "tests/gpu/exchange.rs",                    // holds a stream back until a word is written
-    "tests/cpu_allocations.rs",                 // an allocator that counts
+    "fabric/src/gpu.rs",                           // who promises that a range of a GPU's memory stays
+    "fabric/src/memory.rs",                        // mapping shared memory
+    "fabric/src/nccl/library.rs",                  // NCCL, opened at run time
+    "fabric/src/nccl/pair.rs",                     // its copies without a transport around them
+    "fabric/src/nccl/wires.rs",                    // copies between ranges of GPUs' memory, which it holds
+    "fabric/src/nccl/wires/tests.rs",              // a queue of no GPU
+    "fabric/src/ofi/endpoint.rs",                  // calls of libfabric, which reads and writes messages
+    "fabric/src/ofi/survey.rs",                    // what libfabric lists
+    "fabric/src/ofi/sys.rs",                       // libfabric, opened at run time
+    "fabric/src/shm/ring.rs",                      // atomics in memory that two processes map
+    "fabric/src/tcp/batch.rs",                     // io_uring submissions point into registered regions
+    "fabric/src/tcp/io.rs",                        // sending from and receiving into registered regions
+    "fabric/src/verbs/device/open.rs",             // calls of libibverbs, freed in order
+    "fabric/src/verbs/device/reach.rs",            // registers what it was promised to stay
+    "fabric/src/verbs/objects.rs",                 // calls of libibverbs; chains of requests on the stack
+    "fabric/src/verbs/request.rs",                 // requests as the library takes them, written in place
+    "fabric/src/verbs/sys.rs",                     // libibverbs, opened at run time
+    "fabric/src/verbs/sys/types.rs",               // pointers to functions of libibverbs and its drivers
+    "fabric/tests/hca_conformance.rs",             // calls the software HCA as C programs do
+    "fabric/tests/common/rig.rs",                  // as above
+    "fabric/tests/software_hca/",                  // implements the C interface of libibverbs
+    "fabric/tests/verbs_device.rs",                // a range that stands for a GPU's
+    "fabric/tests/verbs_faults/gpu.rs",            // host memory that stands for a GPU's
+    "fabric/tests/verbs_hot_path/rig.rs",          // functions that callgrind finds by name
+    "tests/dist/mod.rs",                           // names libibverbs for the process, before it has threads
+    "fabric/tests/verbs_hot_path/quiet.rs",        // a seccomp filter that counts system calls
+    "compute/src/device/cpu/activations.rs",       // instruction sets
+    "compute/src/device/cpu/amx.rs",               // tile instructions; asking the kernel for them
+    "compute/src/device/cpu/attention.rs",         // threads write disjoint rows; instruction sets
+    "compute/src/device/cpu/attention_few.rs",     // instruction sets
+    "compute/src/device/cpu/attention_many.rs",    // instruction sets
+    "compute/src/device/cpu/bandwidth.rs",         // instruction sets
+    "compute/src/device/cpu/buffer.rs",            // aligned memory that threads share by rows
+    "compute/src/device/cpu/dot.rs",               // instruction sets
+    "compute/src/device/cpu/experts.rs",           // threads write disjoint rows
+    "compute/src/device/cpu/format.rs",            // instruction sets
+    "compute/src/device/cpu/format_blocks.rs",     // instruction sets
+    "compute/src/device/cpu/format_dots.rs",       // instruction sets
+    "compute/src/device/cpu/gemm.rs",              // instruction sets; threads write disjoint columns
+    "compute/src/device/cpu/gemv.rs",              // instruction sets; threads write disjoint columns
+    "compute/src/device/cpu/gemv_dots.rs",         // instruction sets; threads write disjoint columns
+    "compute/src/device/cpu/kv_view.rs",           // the pool's bytes as keys and values
+    "compute/src/device/cpu/matrix.rs",            // threads pack disjoint panels
+    "compute/src/device/cpu/product.rs",           // instruction sets; threads write disjoint columns
+    "compute/src/device/cpu/reference.rs",         // the pool's bytes as keys and values
+    "compute/src/device/cpu/row_kernels.rs",       // instruction sets
+    "compute/src/device/cpu/rows.rs",              // threads write disjoint rows
+    "compute/src/device/cpu/simd.rs",              // instruction sets
+    "compute/src/device/cpu/spread.rs",            // instruction sets; threads write disjoint columns
+    "compute/src/device/cpu/threads.rs",           // a loop's closure lent to the workers while its caller waits
+    "compute/src/device/cuda/attention/paged.rs",  // launches of kernels over addresses
+    "compute/src/device/cuda/driver/bandwidth.rs", // as above
+    "compute/src/device/cuda/gemm/cublaslt.rs",    // calls of cuBLASLt
+    "compute/src/device/cuda/gemm/chain.rs",       // launches of kernels over addresses
+    "compute/src/device/cuda/gemm/sm90.rs",        // launches of kernels over addresses
+    "compute/src/device/cuda/sampling/sampler.rs", // as above
+    "compute/src/device/cuda/exchange/batched_copy.rs", // launches of a kernel over addresses
+    "compute/src/device/cuda/driver/mod.rs",       // calls of the CUDA driver
+    "compute/src/device/cuda/moe/experts.rs",      // launches of kernels over addresses
+    "compute/src/device/cuda/moe/gemv.rs",         // launches of kernels over addresses
+    "compute/src/device/cuda/gemm/fp8.rs",         // launches of kernels over addresses
+    "compute/src/device/cuda/exchange/holder.rs",  // launches; words that a GPU and its host both write
+    "compute/src/device/cuda/exchange/inbox.rs",   // memory of GPUs that several processes map
+    "compute/src/device/cuda/driver/kernels.rs",   // launches of kernels; tensor maps
+    "compute/src/device/cuda/exchange/lanes.rs",   // launches; words that a GPU and its host both write
+    "compute/src/device/cuda/gemm/linear.rs",      // launches of kernels over addresses
+    "compute/src/device/cuda/gemm/load.rs",        // as above
+    "compute/src/device/cuda/moe/gemm_sm90.rs",    // launches of kernels over addresses
+    "compute/src/device/cuda/driver/memory.rs",    // the GPU's memory, and the host's that it reaches
+    "compute/src/device/cuda/gemm/quantized.rs",   // launches of kernels over addresses
+    "compute/src/device/cuda/driver/deferred_free.rs", // asks after streams of others
+    "compute/src/device/cuda/rows.rs",             // launches of kernels over addresses
+    "compute/src/device/cuda/attention/short.rs",  // launches of kernels over addresses
+    "compute/src/device/cuda/driver/symbols.rs",   // looks functions of libraries up
+    "compute/src/device/cuda/exchange/host_tier.rs", // launches of a kernel over addresses
+    "compute/src/device/cuda/attention/head512.rs", // likewise
+    "compute/src/device/cuda/attention/dequantize_kv.rs", // launches of kernels over addresses
+    "compute/src/device/disk/block.rs",            // threads and the kernel write to disjoint memory
+    "compute/src/device/disk/cached.rs",           // a system call that no crate has
+    "compute/src/device/disk/reader.rs",           // a ring of memory that is read into
+    "compute/src/device/disk/tests.rs",            // memory to read into
+    "compute/src/device/disk/uring.rs",            // reads that io_uring is given
+    "compute/src/device/mailbox.rs",               // slots while the peer does not write them; words that both write
+    "compute/src/device/nvtx.rs",                  // a library for profilers, opened at run time
+    "src/cli/pmi.rs",                              // a socket of the launcher's, by its number
+    "src/main.rs",                                 // sets a variable of the CUDA driver before there are threads
+    "src/model/mapping.rs",                        // mapping files of weights
+    "tests/gpu/check.rs",                          // as src/main.rs
+    "tests/gpu/exchange.rs",                       // holds a stream back until a word is written
+    "compute/tests/cpu_allocations.rs",            // an allocator that counts
 ];
 
 /// For each module of the library: the modules it may import. `main` and `lib`
@@ -103,7 +104,8 @@ const UNSAFE: &[&str] = &[
 const IMPORTS: &[(&str, &[&str])] = &[
     ("codec", &["kv"]),
     ("e4m3", &[]),
-    ("kv", &["e4m3"]),
+    ("kv", &[]),
+    ("log", &[]),
     ("control", &["codec", "kv"]),
     ("schedule", &["kv"]),
     ("lane", &["codec", "kv", "control", "schedule"]),
@@ -115,9 +117,12 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("node", &["kv", "control", "schedule", "device", "attention", "model", "engine"]),
     ("ingress", &["codec", "kv", "control", "model", "engine", "node"]),
     ("server", &["kv", "control", "schedule", "device", "attention", "model", "engine", "node", "ingress"]),
+    ("args", &["log", "kv", "control", "schedule", "sim", "device", "attention", "model", "engine", "node"]),
+    ("bench", &["e4m3", "kv", "control", "schedule", "sim", "device", "model", "engine", "node", "args"]),
     (
         "cli",
         &[
+            "log",
             "e4m3",
             "kv",
             "control",
@@ -130,12 +135,14 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "node",
             "ingress",
             "server",
+            "args",
+            "bench",
         ],
     ),
 ];
 
 /// Modules that may import the fabric.
-const ON_THE_FABRIC: &[&str] = &["attention", "engine", "node", "server", "cli"];
+const ON_THE_FABRIC: &[&str] = &["attention", "engine", "node", "server", "args", "bench", "cli"];
 /// What `kv` and `device` may know of it: memory to register, and its errors.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
@@ -180,8 +187,8 @@ const MAX_FUNCTION: usize = 100;
 /// Functions that are longer; none is added.
 const LONG_FUNCTIONS: &[(&str, &str)] = &[
     ("compute/src/device/cpu/attention.rs", "run"), // two parallel loops and what they share
-    ("compute/src/device/cuda/attend.rs", "run"),   // the arguments of four kernels
-    ("compute/src/kv/tests.rs", "apply"),           // a match over every operation
+    ("compute/src/device/cuda/attention/paged.rs", "run"), // the arguments of four kernels
+    ("kv/src/tests.rs", "apply"),                   // a match over every operation
     ("fabric/tests/layout/verbs.rs", "constant_values"), // a table
     ("tests/gpu/partials.rs", "partials"),          // a check, step by step
 ];
@@ -200,7 +207,7 @@ fn tree() -> Vec<File> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::new();
     for folder in
-        ["src", "cluster/src", "compute/src", "fabric/src", "fabric/tests", "tests", "benches", "fuzz/fuzz_targets"]
+        ["src", "cluster", "compute", "fabric/src", "fabric/tests", "kv", "tests", "benches", "fuzz/fuzz_targets"]
     {
         collect(&root.join(folder), &mut paths);
     }
@@ -232,8 +239,11 @@ fn without_comments(text: &str) -> String {
     text.lines().map(code).collect()
 }
 
-/// The module a file of `src/`, `cluster/src/` or `compute/src/` belongs to.
+/// The module a file of `src/`, `cluster/src/`, `compute/src/` or `kv/src/` belongs to.
 fn module(path: &str) -> Option<&str> {
+    if path.starts_with("kv/src/") {
+        return Some("kv");
+    }
     let rest = path.split_once("src/").filter(|(above, _)| ["", "cluster/", "compute/"].contains(above))?.1;
     let name = rest.split(['/', '.']).next()?;
     (!["main", "lib"].contains(&name)).then_some(name)
@@ -347,8 +357,10 @@ fn unsafe_code_lives_where_it_is_named() {
         let uses =
             ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern", "unsafe trait", "unsafe(", "allow(unsafe_code)"];
         if uses.iter().any(|word| file.code.contains(word)) {
-            found.insert(file.path.clone());
-            if !UNSAFE.contains(&file.path.as_str()) {
+            let folder = |entry: &str| entry.ends_with('/') && file.path.starts_with(entry);
+            if let Some(entry) = UNSAFE.iter().find(|entry| **entry == file.path || folder(entry)) {
+                found.insert(*entry);
+            } else {
                 faults.push(format!("{}: unsafe code outside the list in tests/tidy.rs", file.path));
             }
         }
@@ -437,7 +449,7 @@ fn tests_use_ephemeral_ports() {
 fn the_rules_are_read_as_meant() {
     let code = "use crate::{kv::{pool, table}, control::x};\nuse crate::engine; crate::device::cpu::f()";
     assert_eq!(imported(code).into_iter().collect::<Vec<_>>(), ["control", "device", "engine", "kv"]);
-    assert_eq!(module("compute/src/kv/table.rs"), Some("kv"));
+    assert_eq!(module("kv/src/table.rs"), Some("kv"));
     assert_eq!(module("src/engine.rs"), Some("engine"));
     assert_eq!(module("src/lib.rs"), None);
     assert!(has("use std::time::Instant;", "Instant") && !has("InstantX", "Instant") && !has("MyInstant", "Instant"));

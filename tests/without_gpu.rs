@@ -1,17 +1,14 @@
 //! What happens around a GPU, with libraries that only pretend to be NVIDIA's
 //! (`fake_cuda.c`): an old driver, and a GPU that breaks down under a server.
 
-#[path = "common/server.rs"]
-mod server;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::common::server::Server;
 use distkv::model::load;
 use distkv::model::weights::{LayerParam, Param};
 use serde_json::{Value, json};
-use server::Server;
 
 /// Long enough that only a hang reaches it.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -8,4 +8,4 @@ pub mod lane;
 pub mod schedule;
 pub mod sim;
 
-pub use distkv_compute::kv;
+pub use distkv_kv as kv;

@@ -17,4 +17,5 @@ macro_rules! invariant {
 
 pub mod device;
 pub mod e4m3;
-pub mod kv;
+
+pub use distkv_kv as kv;

@@ -4,10 +4,6 @@
 //!
 //!     cargo test -p distkv-fabric --test huge_pages -- --ignored --skip device
 
-#[path = "suite/node.rs"]
-#[expect(dead_code, reason = "the suite uses the rest")]
-mod node;
-
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,7 +14,7 @@ use distkv_fabric::verbs::device::{Context, Mr, MrAccess, Pd};
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Access, Error, Memory, Pages, Transport};
 
-use node::{Node, bytes, drive, join, pattern, write};
+use crate::common::node::{Node, bytes, drive, join, pattern, write};
 
 const MIB: usize = 1 << 20;
 const LARGE: usize = 2 * MIB;
@@ -153,7 +149,8 @@ fn pages_that_a_limit_refuses_are_found_out_when_memory_is_made() {
     let enter = "echo $$ > \"$0/cgroup.procs\" && exec \"$@\"";
     let mut child = Command::new("sh");
     child.args(["-c", enter]).arg(group.folder()).arg(std::env::current_exe().unwrap());
-    let child = child.args(["--exact", "limited", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
+    let child =
+        child.args(["--exact", "huge_pages::limited", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
     let said = String::from_utf8_lossy(&child.stdout);
     assert!(child.status.success() && said.contains("limited: "), "{:?}: {said}", child.status);
     println!("{}", said.lines().find(|line| line.contains("limited: ")).unwrap_or_default());
@@ -182,7 +179,8 @@ fn transparent_ones_come_second() {
     fs::write(SHARED, "advise").unwrap();
     // This process has asked before, and was given none: another one asks.
     let mut child = Command::new(std::env::current_exe().unwrap());
-    let child = child.args(["--exact", "transparent", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
+    let child =
+        child.args(["--exact", "huge_pages::transparent", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
     assert!(child.status.success(), "{}", String::from_utf8_lossy(&child.stdout));
     assert!(String::from_utf8_lossy(&child.stdout).contains("pages: transparent"), "it ran");
 }

@@ -20,12 +20,12 @@ macro_rules! layout {
     ($rust:ident, $c:literal, $extent:ident, { $($field:ident $(= $path:literal)?),* $(,)? }) => {{
         #[allow(dead_code)]
         fn all($rust { $($field: _),* }: &$rust) {}
-        let fields = vec![$(crate::Field {
+        let fields = vec![$(crate::layout::Field {
             path: c_name!(stringify!($field) $(, $path)?),
             offset: std::mem::offset_of!($rust, $field),
-            size: crate::size_of_field(|s: &$rust| &raw const s.$field),
+            size: crate::layout::size_of_field(|s: &$rust| &raw const s.$field),
         }),*];
-        crate::Layout { c_type: $c, extent: crate::Extent::$extent, size: std::mem::size_of::<$rust>(), fields }
+        crate::layout::Layout { c_type: $c, extent: crate::layout::Extent::$extent, size: std::mem::size_of::<$rust>(), fields }
     }};
 }
 
@@ -35,9 +35,7 @@ macro_rules! constants {
     };
 }
 
-#[path = "layout/ofi.rs"]
 mod ofi;
-#[path = "layout/verbs.rs"]
 mod verbs;
 
 use std::fmt::Write;

@@ -1,7 +1,7 @@
 //! Every interleaving of the shared-memory transport's sleep protocol, walked
 //! by loom: no entry is left to a sleeper that nobody wakes.
 //!
-//! `RUSTFLAGS="--cfg loom" cargo test -p distkv-fabric --test loom_bell --release`
+//! `RUSTFLAGS="--cfg loom" cargo test -p distkv-fabric --test fabric --release loom_bell`
 #![cfg(loom)]
 
 #[path = "../src/shm/bell.rs"]

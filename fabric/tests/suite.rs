@@ -1,14 +1,7 @@
 //! One suite, every transport: the cases in `suite/cases.rs` run over each.
 
-#[path = "suite/cases.rs"]
 mod cases;
-#[path = "suite/death.rs"]
 mod death;
-#[path = "suite/node.rs"]
-mod node;
-#[path = "software_hca/place.rs"]
-mod place;
-#[path = "suite/rdma.rs"]
 mod rdma_devices;
 
 use distkv_fabric::nccl::{NcclTransport, library};
@@ -29,7 +22,7 @@ macro_rules! suite {
                 #[test]
                 $(#[$attribute])*
                 fn $case() {
-                    crate::cases::$case($make);
+                    crate::suite::cases::$case($make);
                 }
     };
 }
@@ -123,23 +116,23 @@ fn make_ofi_rdma() -> Box<dyn distkv_fabric::Transport> {
     ofi("verbs", &std::env::var("DISTKV_TEST_RDMA_ADDRESS").expect("the address of an RDMA port"))
 }
 
-suite_for!(loopback, crate::make_loopback, [], the_guard_decides);
-suite_for!(tcp, crate::make_tcp, [], the_guard_decides);
-suite_for!(tcp_insecure, crate::make_tcp_insecure, [], the_guard_decides);
-suite_for!(shm, crate::make_shm, []);
-suite_for!(nccl, crate::make_nccl, [], the_guard_decides);
-suite_for!(ofi, crate::make_ofi, [], the_guard_decides);
-suite_for!(ofi_sockets, crate::make_ofi_sockets, [], the_guard_decides);
-suite_for!(verbs, crate::rdma_devices::make_verbs, [], the_guard_decides);
+suite_for!(loopback, crate::suite::make_loopback, [], the_guard_decides);
+suite_for!(tcp, crate::suite::make_tcp, [], the_guard_decides);
+suite_for!(tcp_insecure, crate::suite::make_tcp_insecure, [], the_guard_decides);
+suite_for!(shm, crate::suite::make_shm, []);
+suite_for!(nccl, crate::suite::make_nccl, [], the_guard_decides);
+suite_for!(ofi, crate::suite::make_ofi, [], the_guard_decides);
+suite_for!(ofi_sockets, crate::suite::make_ofi_sockets, [], the_guard_decides);
+suite_for!(verbs, crate::suite::rdma_devices::make_verbs, [], the_guard_decides);
 suite_for!(
     ofi_rdma,
-    crate::make_ofi_rdma,
+    crate::suite::make_ofi_rdma,
     [#[ignore = "needs an RDMA device: scripts/softroce brings one"]],
     the_guard_decides
 );
 suite_for!(
     rdma,
-    crate::rdma_devices::make_rdma,
+    crate::suite::rdma_devices::make_rdma,
     [#[ignore = "needs an RDMA device: scripts/softroce brings one"]],
     the_guard_decides
 );

@@ -2,11 +2,7 @@
 //! allocations and system calls, which are none, and under
 //! `scripts/verbs-instructions` the instructions.
 
-#[path = "software_hca/place.rs"]
-mod place;
-#[path = "verbs_hot_path/quiet.rs"]
 mod quiet;
-#[path = "verbs_hot_path/rig.rs"]
 mod rig;
 
 use std::process::Command;
@@ -54,7 +50,7 @@ fn posts_and_polls_allocate_nothing() {
 fn posts_and_polls_make_no_system_call() {
     for case in CASES {
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "without_system_calls", "--ignored", "--test-threads=1", "--nocapture"])
+            .args(["--exact", "verbs_hot_path::without_system_calls", "--ignored", "--test-threads=1", "--nocapture"])
             .env(ORDERS, case.name())
             .output()
             .unwrap();

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use super::web::{Trust, hint};
+use crate::args::api_base;
 use crate::engine::{EngineHandle, FinishReason, Output, Request};
 use crate::model::chat::{Chat, ChatTemplate};
 use crate::model::sampler::SamplingParams;
@@ -116,7 +117,7 @@ impl Server {
         model: Option<&str>,
         mut request: Value,
     ) -> anyhow::Result<Self> {
-        let mut server = Self { agent: trust.agent(None)?, base: base(url), api_key, request: Value::Null };
+        let mut server = Self { agent: trust.agent(None)?, base: api_base(url), api_key, request: Value::Null };
         let model = match model {
             Some(model) => json!(model),
             None => {
@@ -178,13 +179,6 @@ impl Answers for Server {
     }
 }
 
-/// `http://host:8000`, `host:8000/v1/` and the like, up to and with `/v1`.
-pub(super) fn base(url: &str) -> String {
-    let bare = url.trim_end_matches('/');
-    let bare = bare.strip_suffix("/v1").unwrap_or(bare);
-    if bare.contains("://") { format!("{bare}/v1") } else { format!("http://{bare}/v1") }
-}
-
 fn error_of(body: &Value) -> Option<String> {
     let error = body.get("error").filter(|error| !error.is_null())?;
     let message = error.get("message").unwrap_or(error);
@@ -224,9 +218,9 @@ mod tests {
     #[test]
     fn a_server_is_named_as_clients_of_openai_do() {
         for url in ["http://a:1", "http://a:1/", "a:1", "a:1/v1", "http://a:1/v1/"] {
-            assert_eq!(base(url), "http://a:1/v1");
+            assert_eq!(api_base(url), "http://a:1/v1");
         }
-        assert_eq!(base("https://a"), "https://a/v1");
+        assert_eq!(api_base("https://a"), "https://a/v1");
     }
 
     #[test]

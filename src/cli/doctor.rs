@@ -15,9 +15,9 @@ use distkv_fabric::select::Kind;
 use distkv_fabric::verbs::device::SYSFS;
 use distkv_fabric::{ofi, tcp};
 
-use super::options::RdmaOptions;
 use super::status;
 use super::web::Trust;
+use crate::args::options::RdmaOptions;
 use serde::Serialize;
 
 /// Look at this machine: fabric transports, RDMA devices, limits, processor.

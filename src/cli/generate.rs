@@ -11,11 +11,11 @@ use clap::ArgGroup;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::bench::report::Report;
-use super::model_arg::ModelArg;
-use super::options::{EngineOptions, FabricOptions};
-use super::text_file;
+use crate::args::model::ModelArg;
+use crate::args::options::{EngineOptions, FabricOptions};
+use crate::args::text_file;
 use crate::attention::exchange::Stage;
+use crate::bench::report::Report;
 use crate::engine::{FinishReason, Output, Request};
 use crate::model::chat::Chat;
 use crate::model::load::ModelFiles;

@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 pub use host::{HostArgs, run as run_host};
 use hostfile::Host;
 
-use super::log::say;
+use crate::log::say;
 
 /// Arguments of `distkv launch`.
 #[derive(clap::Args)]

@@ -1,7 +1,6 @@
 //! The command line: one file a subcommand.
 
 pub mod answers;
-pub mod bench;
 mod clients;
 mod control_metrics;
 pub mod doctor;
@@ -9,17 +8,12 @@ pub mod generate;
 pub mod http;
 pub mod join;
 pub mod launch;
-pub mod log;
 pub mod model;
-pub mod model_arg;
-pub mod options;
 pub mod pmi;
-pub mod requests;
 pub mod run;
 pub mod serve;
 pub mod sim;
 pub mod status;
-pub mod text_file;
 pub mod vllm;
 pub mod web;
 
@@ -31,7 +25,8 @@ use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
 use tracing_subscriber::EnvFilter;
 
-use log::LogFormat;
+use crate::bench;
+use crate::log::{self, LogFormat};
 
 /// RDMA-first LLM serving: the KV cache of all nodes is one pool.
 #[derive(Parser)]

@@ -8,8 +8,8 @@ use clap::builder::PossibleValue;
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::options::Bytes;
-use super::{model_arg, text_file};
+use crate::args::options::Bytes;
+use crate::args::{model as model_arg, text_file};
 use crate::device::tensor::DType;
 use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use crate::model::load::{self, ModelFiles};

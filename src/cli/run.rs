@@ -12,12 +12,12 @@ use tokio::sync::Notify;
 
 use super::answers::{Answers, LocalModel, Piece, Server};
 use super::generate::own_cluster;
-use super::log::say;
-use super::model_arg::ModelArg;
-use super::options::{EngineOptions, FabricOptions};
 use super::serve::defaults;
-use super::text_file;
 use super::web::Trust;
+use crate::args::model::ModelArg;
+use crate::args::options::{EngineOptions, FabricOptions};
+use crate::args::text_file;
+use crate::log::say;
 use crate::model::sampler::SamplingParams;
 use crate::node::device::DeviceName;
 use crate::node::{Node, host};

@@ -10,8 +10,8 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
-use super::requests::{Tokens, TraceFormat, read_trace};
-use super::text_file;
+use crate::args::requests::{Tokens, TraceFormat, read_trace};
+use crate::args::text_file;
 use crate::schedule::scheduler::SchedulerConfig;
 use crate::sim::cost::CostModel;
 use crate::sim::fault::{self, Timed};

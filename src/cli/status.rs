@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
-use super::options::Bytes;
 use super::web::{Trust, hint};
+use crate::args::options::Bytes;
 
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -4,7 +4,7 @@
 use anyhow::bail;
 use clap::ValueEnum;
 
-use super::options::{EngineOptions, KvDtypeArg};
+use crate::args::options::{EngineOptions, KvDtypeArg};
 use crate::device::cuda::driver;
 use crate::device::tensor::DType;
 use crate::model::load::ModelFiles;

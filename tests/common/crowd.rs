@@ -4,7 +4,7 @@ use distkv::engine::{Output, Request, Stream};
 use distkv::model::load::ModelFiles;
 use distkv::model::sampler::SamplingParams;
 
-use crate::cluster::{Cluster, Setup, prompt};
+use super::cluster::{Cluster, Setup, prompt};
 
 /// Requests that are sent at once.
 pub struct Crowd {

@@ -1,12 +1,12 @@
-// Decode attention (cuda/decode_plan.cu, attention_decode.cu, decode_join.cu) on a GPU
+// Decode attention (cuda/attention/decode_plan.cu, attention/decode.cu, attention/decode_merge.cu) on a GPU
 // of fibers (gpu.h) beside plain attention: random sequences, windows, pools and rings.
 //
 //     decode CASES [SEED]
 #include "matrix.h"
 
-#include "attention_decode.cu"
-#include "decode_join.cu"
-#include "decode_plan.cu"
+#include "attention/decode.cu"
+#include "attention/decode_merge.cu"
+#include "attention/decode_plan.cu"
 
 #include "attention.h"
 
@@ -32,7 +32,7 @@ struct Case : Sequences {
             add(one_in(8) ? 0 : pick(0, one_in(3) ? 600 : 150), count);
         }
         fill();
-        // As compute/src/device/cuda/tiles.rs has it.
+        // As compute/src/device/cuda/attention/tiles.rs has it.
         together = 1, box_rows = tokens % 64 == 0 ? 64 : tokens % 32 == 0 ? 32 : 16;
         if (64 % tokens == 0) {
             for (together = 8; kv_heads % together != 0 || together > 64 / tokens;)

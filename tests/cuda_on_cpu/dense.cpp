@@ -1,9 +1,9 @@
-// Linear layers of many rows (cuda/linear_many.cu, cuda/sum_splits.cu) on a GPU of fibers (gpu.h): random layers
+// Linear layers of many rows (cuda/gemm/gemm_sm90.cu, cuda/gemm/split_k.cu) on a GPU of fibers (gpu.h): random layers
 // beside plain products, each cut up in two ways.
 //
 //     dense CASES [SEED]
-#include "linear_many.cu"
-#include "sum_splits.cu"
+#include "gemm/gemm_sm90.cu"
+#include "gemm/split_k.cu"
 
 #include "cases.h"
 

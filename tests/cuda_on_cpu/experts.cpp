@@ -1,9 +1,9 @@
-// Experts of few rows (cuda/experts_few.cuh) on a GPU of fibers (gpu.h): random layers beside plain sums, by both
+// Experts of few rows (cuda/moe/gemv.cuh) on a GPU of fibers (gpu.h): random layers beside plain sums, by both
 // kernels, or in one launch, whose blocks choose the experts by themselves and meet between the halves.
 //
 //     experts CASES [SEED]
-#include "experts_both.cu"
-#include "experts_few.cu"
+#include "moe/gemv_fused.cu"
+#include "moe/gemv.cu"
 
 #include "quantised.h"
 

@@ -1,6 +1,6 @@
 // A GPU whose threads are fibers of one thread of the CPU: what kernels and their headers
 // take from the language. With told.h it stands in the place of headers that tell a GPU how;
-// matrix.h stands in that of matrix.cuh and e4m3.cuh.
+// matrix.h stands in that of driver/mma.cuh and driver/e4m3.cuh.
 //
 // Which thread goes on is drawn from a seed, blocks and warps of a sudden faster or
 // slower than others; copies, sums sent to another block and words stored without a

@@ -1,9 +1,9 @@
-// Linear layers of few rows (cuda/linear_chain.cuh) on a GPU of fibers (gpu.h): random chains
+// Linear layers of few rows (cuda/gemm/chain.cuh) on a GPU of fibers (gpu.h): random chains
 // of products beside plain ones, with weights as wide as x, in FP8 or quantised, each run by several
 // seeds, with fences and without, which must come to the same bits.
 //
 //     linear CASES [SEED]
-#include "linear_chain.cuh"
+#include "gemm/chain.cuh"
 
 #include "cases.h"
 

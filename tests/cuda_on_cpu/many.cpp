@@ -1,9 +1,9 @@
-// Linear layers of experts with many rows (cuda/experts_many.cuh) on a GPU of fibers (gpu.h): random layers beside
+// Linear layers of experts with many rows (cuda/moe/gemm_sm90.cuh) on a GPU of fibers (gpu.h): random layers beside
 // plain products, with weights of the working precision and quantised ones.
 //
 //     many CASES [SEED]
-#include "experts_many.cu"
-#include "experts_many_packed.cu"
+#include "moe/gemm_sm90.cu"
+#include "moe/gemm_sm90_quantized.cu"
 
 #include "quantised.h"
 

@@ -1,5 +1,5 @@
 // What a warp does together, on a GPU of fibers: votes, matrices of 8 x 8 and their
-// products, as cuda/matrix.cuh and cuda/e4m3.cuh have them.
+// products, as cuda/driver/mma.cuh and cuda/driver/e4m3.cuh have them.
 #pragma once
 #include "gpu.h"
 
@@ -79,7 +79,7 @@ static uint32_t __shfl_up_sync(uint32_t, uint32_t x, uint32_t step) {
 
 namespace distkv {
 
-// ---- matrix.cuh ----
+// ---- driver/mma.cuh ----
 
 static float fast_exp2(float x) { return exp2f(x); }
 
@@ -95,7 +95,7 @@ template <class T> static float unpack(uint32_t word, uint32_t upper) {
     return to_float(two[upper]);
 }
 
-// ---- halves.cuh ----
+// ---- driver/half2.cuh ----
 
 template <class T> uint32_t low_twice(uint32_t word) { return (word & 0xffff) * 0x10001; }
 template <class T> uint32_t high_twice(uint32_t word) { return (word >> 16) * 0x10001; }
@@ -206,7 +206,7 @@ template <class T> static void multiply(float (&c)[4], const uint32_t (&a)[4], u
     });
 }
 
-// ---- e4m3.cuh ----
+// ---- driver/e4m3.cuh ----
 
 struct E4m3 {
     uint8_t bits;

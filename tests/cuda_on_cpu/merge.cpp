@@ -1,4 +1,4 @@
-// What a lane's kernels do (cuda/merge.cu, cuda/send_queries.cu, cuda/gates.cu) on a GPU of
+// What a lane's kernels do (cuda/exchange/merge.cu, cuda/exchange/send_queries.cu, cuda/exchange/gates.cu) on a GPU of
 // fibers (gpu.h). Merging beside the formula: random rows, empty parts, lse far apart, what
 // nobody may read poisoned. Queries: all there once it is said, and counted.
 //
@@ -6,9 +6,9 @@
 #include "gpu.h"
 
 #include "api.h"
-#include "gates.cu"
-#include "merge.cu"
-#include "send_queries.cu"
+#include "exchange/gates.cu"
+#include "exchange/merge.cu"
+#include "exchange/send_queries.cu"
 
 #include "cases.h"
 

@@ -1,16 +1,16 @@
 // Prefill attention on a GPU of fibers (gpu.h) beside plain attention: Hopper's
-// (cuda/attention_prefill_sm90.cu) with HOPPER, else the one for any
-// (cuda/attention_prefill.cu).
+// (cuda/attention/prefill_sm90.cu) with HOPPER, else the one for any
+// (cuda/attention/prefill.cu).
 //
 //     prefill CASES [SEED]
 #include "matrix.h"
 
 #ifdef HOPPER
-#include "attention_prefill_sm90.cu"
+#include "attention/prefill_sm90.cu"
 #else
-#include "attention_prefill.cu"
+#include "attention/prefill.cu"
 #endif
-#include "prefill_plan.cu"
+#include "attention/prefill_plan.cu"
 
 #include "attention.h"
 

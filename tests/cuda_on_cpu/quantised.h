@@ -1,4 +1,4 @@
-// Random matrices of experts, of the working precision or quantised as cuda/strips.cuh says.
+// Random matrices of experts, of the working precision or quantised as cuda/moe/quantized.cuh says.
 #pragma once
 #include "api.h"
 #include "cases.h"

@@ -1,4 +1,4 @@
-// Attention to short contexts (cuda/decode_short.cu) with the GPU's threads run as
+// Attention to short contexts (cuda/attention/decode_short.cu) with the GPU's threads run as
 // threads of the CPU, beside plain attention: so that addresses, alignments and sums
 // are checked where there is no GPU. What a GPU's memory model allows is not.
 //

@@ -1,12 +1,12 @@
-// What kernels take from barrier.cuh, cluster.cuh, copies.cuh, wgmma.cuh, words.cuh and
-// rows.cuh, on the GPU of gpu.h, which ends with this.
+// What kernels take from driver/barrier.cuh, driver/cluster.cuh, driver/tma.cuh, driver/wgmma.cuh, driver/atomics.cuh and
+// driver/rows.cuh, on the GPU of gpu.h, which ends with this.
 #pragma once
 
 namespace distkv {
 
 static uint8_t shared[1]; // what a kernel calls its memory
 
-// ---- rows.cuh ----
+// ---- driver/rows.cuh ----
 
 static float to_float(__half x) { return float(x.value); }
 template <> __half from_float<__half>(float x) { return {_Float16(x)}; }
@@ -39,7 +39,7 @@ static float lanes_sum(float x, uint32_t lanes = 32) {
     return x;
 }
 
-// ---- words.cuh ----
+// ---- driver/atomics.cuh ----
 
 static uint32_t load_word(const uint32_t *from) {
     gpu::yield();
@@ -64,7 +64,7 @@ static void add_to_word(uint32_t *to, uint32_t v) {
 static void fence_stores() { gpu::yield(); } // other stores are at once seen here
 static void fence_copies() {}
 
-// ---- barrier.cuh ----
+// ---- driver/barrier.cuh ----
 
 // What is not in the block's memory is what a kernel calls all of it.
 static uint32_t shared_address(const void *p) {
@@ -78,7 +78,7 @@ static void wait_for_previous() {
         gpu::wait(gpu::before);
 }
 static void launch_next() { gpu::me().next_launched = gpu::launches; }
-static void begin_kernel() { // of rows.cuh
+static void begin_kernel() { // of driver/rows.cuh
     wait_for_previous();
     launch_next();
 }
@@ -143,7 +143,7 @@ static uint4 shared_load_4(uint32_t from) {
     return v;
 }
 
-// ---- copies.cuh ----
+// ---- driver/tma.cuh ----
 
 static void copy_box_2_kept(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier) {
     gpu::copy(to, *map, {a, b}, barrier);
@@ -186,7 +186,7 @@ static void copy_box_5(uint32_t to, const CUtensorMap *map, uint32_t d, uint32_t
 }
 static void prefetch_map(const void *) {}
 
-// ---- wgmma.cuh ----
+// ---- driver/wgmma.cuh ----
 
 static uint64_t operand(uint32_t address, uint32_t column, uint32_t eight) {
     return uint64_t((address & 0x3ffff) >> 4) | uint64_t(column >> 4) << 16 | uint64_t(eight >> 4) << 32;
@@ -269,7 +269,7 @@ template <class T, uint32_t N> struct Wgmma {
     }
 };
 
-// ---- cluster.cuh ----
+// ---- driver/cluster.cuh ----
 
 static uint32_t cluster_rank_again() { return gpu::me().block % gpu::cluster; }
 static uint32_t cluster_blocks_again() { return gpu::cluster; }

@@ -106,7 +106,7 @@ static uint64_t __shfl_up_sync(uint32_t, uint64_t x, uint32_t step) {
 
 namespace distkv {
 
-// ---- rows.cuh ----
+// ---- driver/rows.cuh ----
 
 static uint32_t begin_kernel(const uint32_t *rows) {
     if (!gpu::over)
@@ -129,7 +129,7 @@ static float block_sum(float x) {
     extern "C" void name##_bf16(const distkv::Struct p) { distkv::name<__nv_bfloat16>(p); }                             \
     extern "C" void name##_f16(const distkv::Struct p) { distkv::name<__half>(p); }
 
-// ---- cluster.cuh ----
+// ---- driver/cluster.cuh ----
 
 static uint32_t cluster_rank() { return cluster_rank_again(); }
 static uint32_t cluster_blocks() { return cluster_blocks_again(); }

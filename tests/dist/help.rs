@@ -5,9 +5,9 @@ use distkv::kv::rblock::KvDtype;
 use distkv::node::transports::FabricChoice;
 use serde_json::json;
 
-use crate::cluster::{Setup, model, prompt, tokens, until};
-use crate::recovery::{held, next};
-use crate::{difference, run};
+use super::recovery::{held, next};
+use super::{difference, run};
+use crate::common::cluster::{Setup, model, prompt, tokens, until};
 
 const PROMPT: usize = 3_000;
 

@@ -6,8 +6,8 @@ use distkv::node::Node;
 use distkv::node::transports::FabricChoice;
 use serde_json::json;
 
-use crate::cluster::{Cluster, Setup, model, prompt, tokens, until};
-use crate::recovery::{alone, held, next};
+use super::recovery::{alone, held, next};
+use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
 
 const PROMPT: usize = 2_700;
 

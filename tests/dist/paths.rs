@@ -19,8 +19,8 @@ use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
 use distkv_fabric::{Access, Address, Event, Memory, Transport};
 
-use crate::cluster::until;
-use crate::with_software_hca;
+use super::with_software_hca;
+use crate::common::cluster::until;
 
 const CREDITOR: InstanceId = InstanceId(7);
 const SHAPE: KvShape = KvShape { layers: 1, kv_heads: 2, head_dim: 16, block_tokens: 16, dtype: KvDtype::F32 };

@@ -14,7 +14,7 @@ use distkv::node::transports::FabricChoice;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::cluster::{Cluster, Setup, model, outcome, prompt, tokens, until};
+use crate::common::cluster::{Cluster, Setup, model, outcome, prompt, tokens, until};
 
 const FOUR_NODES: [usize; 4] = [1024; 4];
 const PROMPT: usize = 2_700;

@@ -1,7 +1,7 @@
 //! Products of the GPU with weights of any kind, beside plain arithmetic.
 
 use distkv::device::cpu::Math;
-use distkv::device::cuda::trial::Trial;
+use distkv::device::cuda::fp8_trial::Trial;
 use distkv::device::cuda::{Buffer, CudaDevice, Element, Matrix, Vector};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{AttnSeq, Device, Norm, RowSlot, StepInput};

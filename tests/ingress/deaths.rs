@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::cluster::{Client, Node, model, name, until};
+use super::cluster::{Client, Node, model, name, until};
 
 const TOKENS: usize = 400;
 

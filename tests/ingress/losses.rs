@@ -7,7 +7,7 @@ use distkv::ingress::wire::Said;
 use distkv::kv::rblock::InstanceId;
 use distkv::model::sampler::SamplingParams;
 
-use crate::scripted::{Flag, Heard, MAX_TOKENS, Stage, VOCAB, frames, outputs, request, rest, token};
+use super::scripted::{Flag, Heard, MAX_TOKENS, Stage, VOCAB, frames, outputs, request, rest, token};
 
 const PROMPT: [u32; 4] = [5, 6, 7, 8];
 
@@ -40,7 +40,7 @@ async fn fail(heard: &mut Heard, fault: Fault, said: usize, keep: Flag) {
     let token = |index: usize| Said::Token {
         index: index as u32,
         id: token(&PROMPT, index),
-        logprobs: Some(crate::scripted::logprobs(index)),
+        logprobs: Some(super::scripted::logprobs(index)),
     };
     let odd = |change: fn(&mut u32, &mut Option<distkv::model::sampler::TokenLogprobs>)| {
         let Said::Token { index, mut id, mut logprobs } = token(index) else { unreachable!() };
@@ -64,7 +64,7 @@ async fn fail(heard: &mut Heard, fault: Fault, said: usize, keep: Flag) {
             heard.say(token(index + 1)).await;
         }
         Fault::FrameOfAnotherAnswer => {
-            let other = crate::scripted::keys().answer(&[0; 16]).say(token(index));
+            let other = super::scripted::keys().answer(&[0; 16]).say(token(index));
             heard.write(&other).await;
         }
         Fault::OtherKey => {
@@ -81,7 +81,7 @@ async fn fail(heard: &mut Heard, fault: Fault, said: usize, keep: Flag) {
         Fault::EndsEarly => heard.say(Said::Finished(distkv::engine::FinishReason::Length)).await,
         Fault::TakesTwice => heard.say(Said::Taken).await,
         Fault::PromptAgain => {
-            heard.say(Said::PromptLogprobs { last: true, logprobs: vec![crate::scripted::logprobs(1); 3] }).await;
+            heard.say(Said::PromptLogprobs { last: true, logprobs: vec![super::scripted::logprobs(1); 3] }).await;
         }
     }
     if !matches!(fault, Fault::Closes | Fault::Silent) {

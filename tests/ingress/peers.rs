@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::scripted::{Engine, Ledger, PATIENCE, Stage, identity, keys, outputs, request, rest};
+use super::scripted::{Engine, Ledger, PATIENCE, Stage, identity, keys, outputs, request, rest};
 
 /// A node whose engine is `engine`, as instance 2.
 struct Node {
@@ -239,6 +239,6 @@ async fn an_answer_can_be_heard_by_who_ordered_it() {
         said.push(frame);
     }
     said.retain(|said| *said != Said::Alive);
-    assert_eq!(said, crate::scripted::frames(&order.request));
+    assert_eq!(said, super::scripted::frames(&order.request));
     assert!(matches!(said.last(), Some(Said::Finished(FinishReason::Length))) && arrived.is_empty());
 }

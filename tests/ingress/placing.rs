@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Node, model, name};
+use super::cluster::{Node, model, name};
 
 fn prompt(i: usize, len: usize) -> Value {
     json!((0..len).map(|k| (k * 31 + i * 97) % 2048).collect::<Vec<_>>())

@@ -10,8 +10,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream, crypto};
 
-use crate::http::{PATIENCE, Server};
-use crate::toy::{self, says};
+use super::http::{PATIENCE, Server};
+use super::toy::{self, says};
 
 /// Asks whether a page of `origin` may ask; the origin that is allowed.
 fn preflight(server: &Server, origin: &str) -> Option<String> {

@@ -1,11 +1,11 @@
 //! `distkv bench serve` against a server of ours.
 
 use clap::Parser;
-use distkv::cli::bench::serve;
+use distkv::bench::serve;
 use serde_json::Value;
 
-use crate::http::Server;
-use crate::toy::says;
+use super::http::Server;
+use super::toy::says;
 
 #[derive(Parser)]
 struct Cli {

@@ -6,8 +6,8 @@ use distkv::engine::{FinishReason, Request};
 use distkv::model::sampler::SamplingParams;
 use serde_json::{Value, json};
 
-use crate::http::Server;
-use crate::toy::{self, says};
+use super::http::Server;
+use super::toy::{self, says};
 
 /// A server that answers "fine" and keeps the requests it was sent.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use distkv::engine::{FinishReason, Output, Request};
 use serde_json::{Value, json};
 
-use crate::http::Server;
-use crate::toy::{self, BOS, EOS, says};
+use super::http::Server;
+use super::toy::{self, BOS, EOS, says};
 
 /// A server that answers `text` and keeps the requests it was sent.
 fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<Request>>>) {

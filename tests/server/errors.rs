@@ -5,8 +5,8 @@ use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, 
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 
-use crate::http::Server;
-use crate::toy::{self, says};
+use super::http::Server;
+use super::toy::{self, says};
 
 #[test]
 fn bad_requests_name_the_field() {

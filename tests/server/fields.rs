@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use distkv::engine::{FinishReason, Request};
 use serde_json::{Value, json};
 
-use crate::http::Server;
-use crate::toy;
+use super::http::Server;
+use super::toy;
 
 /// A server that keeps the requests it was sent.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {

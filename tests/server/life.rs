@@ -12,8 +12,8 @@ use distkv::engine::FinishReason;
 use distkv::server::ServerState;
 use serde_json::json;
 
-use crate::http::{PATIENCE, Reply, Server, chunk, head};
-use crate::toy::{self, Submitted, says};
+use super::http::{PATIENCE, Reply, Server, chunk, head};
+use super::toy::{self, Submitted, says};
 
 /// A request whose answer is the last on its connection.
 const ASKS: &str = "POST /v1/completions HTTP/1.1\r\nHost: toy\r\nConnection: close\r\n\

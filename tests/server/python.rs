@@ -12,8 +12,8 @@ use distkv::model::sampler::Sampler;
 use distkv::server::Model;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::http::Server;
-use crate::toy::{self, BOS, EOS, VOCAB};
+use super::http::Server;
+use super::toy::{self, BOS, EOS, VOCAB};
 
 /// Tokens of a block of the pretended prefix cache.
 const BLOCK: usize = 16;

@@ -18,8 +18,8 @@ use distkv::server::{Model, ModelText};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, Setup, model};
-use crate::http::Server;
+use super::http::Server;
+use crate::common::cluster::{Cluster, Setup, model};
 
 /// `<|im_end|>` of the toy tokenizer.
 const TURN_END: u32 = 259;

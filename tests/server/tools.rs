@@ -4,8 +4,8 @@ use distkv::engine::FinishReason;
 use distkv::server::{Model, TextModel};
 use serde_json::{Value, json};
 
-use crate::http::Server;
-use crate::toy::{self, ToyText};
+use super::http::Server;
+use super::toy::{self, ToyText};
 
 /// The toy with a template that shows how its model writes.
 fn styled(template: &'static str, says: &'static str) -> Server {

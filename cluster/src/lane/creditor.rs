@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use distkv_compute::device::LayerAttention;
+use distkv_kv::heads::LayerAttention;
 
 use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use distkv_compute::device::{AttentionShape, LayerAttention};
 use distkv_fabric::Notify;
 use distkv_fabric::RemoteKey;
+use distkv_kv::heads::{AttentionShape, LayerAttention};
 
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::kv::exchange::QueryDtype;

@@ -26,6 +26,7 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 
 use crate::kv::exchange::{Joins, QueryDtype};
+pub use crate::kv::heads::{AttentionShape, LayerAttention};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun};
 pub use crate::kv::step::{AttnSeq, RowSlot, StepInput};
@@ -54,48 +55,6 @@ pub enum DeviceError {
 
 /// Result of a device call.
 pub type Result<T> = std::result::Result<T, DeviceError>;
-
-/// How the heads lie in a fused QKV row: `heads` query heads, then `kv_heads`
-/// key heads, then `kv_heads` value heads, each of `head_dim` elements.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct AttentionShape {
-    /// Query heads.
-    pub heads: usize,
-    /// Key/value heads; divides `heads`.
-    pub kv_heads: usize,
-    /// Elements a head.
-    pub head_dim: usize,
-    /// Factor on the scores, usually 1/sqrt(head_dim).
-    pub scale: f32,
-}
-
-impl AttentionShape {
-    /// Elements of all query heads of one row.
-    pub const fn q_width(&self) -> usize {
-        self.heads * self.head_dim
-    }
-
-    /// Elements of all key (or value) heads of one row.
-    pub const fn kv_width(&self) -> usize {
-        self.kv_heads * self.head_dim
-    }
-
-    /// Elements of a fused QKV row.
-    pub const fn qkv_width(&self) -> usize {
-        self.q_width() + 2 * self.kv_width()
-    }
-}
-
-/// Attention in one layer of a model.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct LayerAttention {
-    /// Its heads.
-    pub heads: AttentionShape,
-    /// A token sees so many, itself included; `None`: all before it.
-    pub window: Option<u32>,
-    /// Layer of the pool where its keys and values are.
-    pub kv: usize,
-}
 
 /// Weights of the norms of each query and key head, and of each value head where those
 /// are normed too.

@@ -2,7 +2,7 @@
 
 use distkv_fabric::ofi::sys::*;
 
-use crate::{Layout, claims, differences};
+use super::{Layout, claims, differences};
 
 fn structs() -> Vec<Layout> {
     vec![

@@ -4,7 +4,7 @@ use std::mem::offset_of;
 
 use distkv_fabric::verbs::sys::*;
 
-use crate::{Layout, claims, differences};
+use super::{Layout, claims, differences};
 
 /// Members of the unions in a send request: the path here and the one in C.
 macro_rules! paths {

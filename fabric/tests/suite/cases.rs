@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use distkv_fabric::{Access, Address, Error, Event, MAX_SEND, Notify, QUEUE_LIMIT, RemoteKey, Write, WriteGuard};
 
-use crate::node::{Make, Node, Seen, bytes, drive, join, pair, pattern, rounds, write};
+use crate::common::node::{Make, Node, Seen, bytes, drive, join, pair, pattern, rounds, write};
 
 pub fn hello_is_handed_over(make: Make) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));

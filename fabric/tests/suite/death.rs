@@ -8,7 +8,7 @@ use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
 use distkv_fabric::{Access, Address, Error, RemoteKey};
 
-use crate::node::{Node, Seen, drive, join, rounds, write};
+use crate::common::node::{Node, Seen, drive, join, rounds, write};
 
 /// Tells the child what to do: kind, address and key.
 const ORDERS: &str = "DISTKV_TEST_PEER";
@@ -36,7 +36,7 @@ fn a_killed_peer_is_seen_as_closed(kind: Kind) {
     let hex: String = key.0.iter().map(|byte| format!("{byte:02x}")).collect();
     let mut child = Reaped(
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "death::child", "--ignored", "--test-threads=1"])
+            .args(["--exact", "suite::death::child", "--ignored", "--test-threads=1"])
             .env(ORDERS, format!("{kind} {} {hex}", node.transport.address()))
             .stdout(Stdio::null())
             .spawn()

@@ -8,10 +8,10 @@ use distkv_fabric::secure::{Refused, Secret};
 use distkv_fabric::verbs::Config;
 use distkv_fabric::{Error, Stats, Transport};
 
-use crate::node::{Seen, drive};
-use crate::rig::living;
-use crate::wire::Wire;
-use crate::world::{Verbs, config, devices, node, with, works, works_anew};
+use super::world::{Verbs, config, devices, node, with, works, works_anew};
+use crate::common::node::{Seen, drive};
+use crate::common::rig::living;
+use crate::common::wire::Wire;
 
 fn knock(host: &Verbs) -> TcpStream {
     TcpStream::connect(host.transport.address().0.strip_prefix("verbs://").unwrap()).unwrap()
@@ -160,7 +160,7 @@ fn a_record_that_is_changed_later_closes_the_connection() {
     // A write asks for a region: the next word on the control channel.
     let (_landing, _, key) = host.target(100);
     let (_source, local) = member.region(100, distkv_fabric::Access::LocalOnly);
-    member.transport.write(peer, crate::node::write(local, 100, &key, Some(1))).unwrap();
+    member.transport.write(peer, crate::common::node::write(local, 100, &key, Some(1))).unwrap();
     drive([&mut host, &mut member], |[host, member]| {
         wire.hand_on();
         !host.closed().is_empty() && !member.closed().is_empty()

@@ -4,9 +4,9 @@
 use distkv_fabric::verbs::wire::MAX_NOTED;
 use distkv_fabric::{Access, Transport};
 
-use crate::node::{drive, pattern, write};
-use crate::rig::requests;
-use crate::world::{config, devices, pair};
+use super::world::{config, devices, pair};
+use crate::common::node::{drive, pattern, write};
+use crate::common::rig::requests;
 
 #[test]
 fn where_posts_are_answered_nothing_else_is_sent() {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::{Access, Error, Transport};
 
-use crate::node::{bytes, drive, join, pattern, write};
-use crate::rig::knob;
-use crate::world::{assert_lost, config, devices, ends, node, pair, two_rails, works, works_anew};
+use super::world::{assert_lost, config, devices, ends, node, pair, two_rails, works, works_anew};
+use crate::common::node::{bytes, drive, join, pattern, write};
+use crate::common::rig::knob;
 
 fn cut(on: bool) {
     knob("software_hca_cut", (0, c_int::from(on)));
@@ -229,8 +229,8 @@ fn a_stale_key_is_counted_whether_the_owners_device_tells_of_it_or_not() {
 fn a_peer_that_closes_or_dies_has_broken_nothing() {
     let _devices = devices();
     for goes in [
-        |a: &mut crate::world::Verbs, peer| a.transport.disconnect(peer),
-        |a: &mut crate::world::Verbs, _| {
+        |a: &mut super::world::Verbs, peer| a.transport.disconnect(peer),
+        |a: &mut super::world::Verbs, _| {
             *a = node(config());
         },
     ] {

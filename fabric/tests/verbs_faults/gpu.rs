@@ -12,7 +12,7 @@ use distkv_fabric::verbs::device::{
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Dmabuf, GpuRange, Memory};
 
-use crate::guest::DEVICES;
+use super::guest::DEVICES;
 
 const LEN: usize = 1 << 20;
 const BOUNCE: usize = 256 << 10;

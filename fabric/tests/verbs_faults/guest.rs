@@ -9,8 +9,8 @@ use distkv_fabric::verbs::device::VerbsConfig;
 use distkv_fabric::verbs::{Config, VerbsTransport};
 use distkv_fabric::{Access, Address, Error, RemoteKey, Transport};
 
-use crate::node::{Node, bytes, drive, join, pattern, write};
-use crate::world::{Verbs, assert_lost, ends, secret, works, works_anew};
+use super::world::{Verbs, assert_lost, ends, secret, works, works_anew};
+use crate::common::node::{Node, bytes, drive, join, pattern, write};
 
 /// Two RDMA devices, one on each end of the wire: `rxe0,rxe1`.
 pub const DEVICES: &str = "DISTKV_TEST_VERBS_DEVICES";
@@ -189,7 +189,7 @@ fn a_killed_peer_is_gone() {
     let hex: String = key.0.iter().map(|byte| format!("{byte:02x}")).collect();
     let mut child = Reaped(
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "guest::peer", "--ignored", "--test-threads=1"])
+            .args(["--exact", "verbs_faults::guest::peer", "--ignored", "--test-threads=1"])
             .env(ORDERS, format!("{} {hex}", node.transport.address()))
             .stdout(Stdio::null())
             .spawn()

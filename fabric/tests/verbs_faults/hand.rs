@@ -9,8 +9,8 @@ use distkv_fabric::verbs::sys::IBV_WR_RDMA_WRITE_WITH_IMM;
 use distkv_fabric::verbs::wire::{Control, Endpoint, Landed, Said, Target};
 use distkv_fabric::{PeerId, RemoteKey, Transport};
 
-use crate::rig::{End, SHAPE, Shape, Wr, gid};
-use crate::world::{Verbs, secret};
+use super::world::{Verbs, secret};
+use crate::common::rig::{End, SHAPE, Shape, Wr, gid};
 
 /// Requests under way at most.
 const DEPTH: u32 = 64;

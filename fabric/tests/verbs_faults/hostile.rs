@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use distkv_fabric::verbs::wire::{Control, Landed, MAX_RIDING, Noted, Said, Target};
 use distkv_fabric::{Access, Error, MAX_SEND, Memory, PeerId, RemoteKey, Transport, WriteGuard};
 
-use crate::hand::{Hand, region};
-use crate::node::{bytes, drive, join, pattern};
-use crate::world::{Verbs, config, devices, node, works};
+use super::hand::{Hand, region};
+use super::world::{Verbs, config, devices, node, works};
+use crate::common::node::{bytes, drive, join, pattern};
 
 const LEN: usize = 8192;
 /// What the guard lets through: the front.
@@ -323,7 +323,7 @@ fn the_window_of_another_connection_opens_nothing() {
         owner.writes((address, rkey), &before()[..6]);
         owner.notifies(5);
         drive([&mut scene.host], |[host]| host.notified() == [5]);
-        scene.host.seen.retain(|seen| !matches!(seen, crate::node::Seen::Notified(..)));
+        scene.host.seen.retain(|seen| !matches!(seen, crate::common::node::Seen::Notified(..)));
         scene.end_of_the_hand("a write that its key does not allow");
         drop(owner);
     }

@@ -6,9 +6,9 @@ use distkv_fabric::verbs::device::Pkey;
 use distkv_fabric::verbs::{Config, VerbsTransport};
 use distkv_fabric::{Access, Error, Transport};
 
-use crate::node::{bytes, drive, join, pattern, write};
-use crate::rig::{knob, lib};
-use crate::world::{Verbs, assert_lost, config, devices, ends, node, pair, secret, two_rails, works, works_anew};
+use super::world::{Verbs, assert_lost, config, devices, ends, node, pair, secret, two_rails, works, works_anew};
+use crate::common::node::{bytes, drive, join, pattern, write};
+use crate::common::rig::{knob, lib};
 
 fn port(device: c_int, up: bool) {
     knob("software_hca_port", (device, c_int::from(up)));

@@ -3,10 +3,10 @@
 
 use distkv_fabric::{Access, Transport};
 
-use crate::hand::Hand;
-use crate::node::{drive, join, pattern, write};
-use crate::rig::living;
-use crate::world::{config, devices, pair, works};
+use super::hand::Hand;
+use super::world::{config, devices, pair, works};
+use crate::common::node::{drive, join, pattern, write};
+use crate::common::rig::living;
 
 #[test]
 fn two_hundred_connections_lose_no_receive_and_leave_nothing() {

@@ -7,8 +7,8 @@ use distkv_fabric::verbs::device::VerbsConfig;
 use distkv_fabric::verbs::{Config, VerbsTransport};
 use distkv_fabric::{Access, Error, PeerId, Transport};
 
-use crate::node::{Node, bytes, drive, join, pattern, write};
-use crate::rig;
+use crate::common::node::{Node, bytes, drive, join, pattern, write};
+use crate::common::rig;
 
 pub type Verbs = Node<VerbsTransport>;
 

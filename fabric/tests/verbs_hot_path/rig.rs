@@ -7,7 +7,7 @@ use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::verbs::{Config, VerbsTransport};
 use distkv_fabric::{Access, Event, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
 
-use crate::place;
+use crate::common::hca_path;
 
 /// Bytes of the regions.
 const LEN: usize = 64 << 10;
@@ -41,7 +41,7 @@ pub struct Rig {
 }
 
 fn bind() -> VerbsTransport {
-    let lib = Box::leak(Box::new(Lib::open(&place::path()).unwrap()));
+    let lib = Box::leak(Box::new(Lib::open(&hca_path::path()).unwrap()));
     let ports = VerbsConfig { devices: vec!["soft0".into()], ..Default::default() };
     let config = Config { ports, ..Default::default() };
     VerbsTransport::over(lib, ([127, 0, 0, 1], 0).into(), Secret::new([7; 32]), config).unwrap()

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::driver::Context;
+use super::driver::memory::GpuMemory;
 use super::element::Element;
-use super::memory::GpuMemory;
-use super::packed::Codes;
+use super::gemm::quantized::Codes;
 use crate::device::Result;
 use crate::device::cpu::affine::Form;
 
@@ -112,11 +112,11 @@ pub(super) struct Fp8Scales {
 pub(super) enum Layout {
     /// In the working precision.
     Plain,
-    /// See `cuda/fp8.cuh`.
+    /// See `cuda/gemm/fp8.cuh`.
     Fp8(Fp8Scales),
-    /// Quantised: see `cuda/packed.cuh`.
+    /// Quantised: see `cuda/gemm/quantized.cuh`.
     Packed(Codes),
-    /// Quantised, of an expert: see `cuda/strips.cuh`.
+    /// Quantised, of an expert: see `cuda/moe/quantized.cuh`.
     Strips(Form),
 }
 

@@ -9,81 +9,48 @@
 //! Activations, weights and KV are of one [`Element`]; the residual stream,
 //! sums, lse and logits are f32.
 
-mod answers;
 pub mod api;
-mod attend;
-mod bandwidth;
-mod blas;
+mod attention;
 mod buffer;
-mod chain;
-mod choices;
-mod choose;
-mod clock;
-mod copies;
-mod dense;
 pub mod driver;
 mod element;
-mod experts;
-mod few;
-mod fit;
-mod fp8;
-mod holder;
-pub mod images;
-mod inbox;
-mod job;
-mod kernels;
-mod lanes;
-mod linear;
-mod load;
-mod many;
-mod memory;
+mod exchange;
+mod gemm;
+mod moe;
 mod options;
-mod pack;
-mod packed;
-mod pools;
-mod quiet;
-mod recorded;
-mod refusal;
 mod rows;
-mod short;
+mod sampling;
 mod step;
-mod symbols;
-mod tier;
-mod tiles;
-mod tiling;
-pub mod trial;
-mod turns;
-mod weights;
-mod wide;
-mod widen;
 
 use std::sync::Arc;
 
-pub use blas::present as matrix_library;
 pub use buffer::{Buffer, Matrix, Vector};
+pub use driver::images;
+pub use driver::memory::WholePages;
 pub use element::Element;
-pub use holder::CudaHolder;
-pub use memory::WholePages;
+pub use exchange::holder::CudaHolder;
+pub use exchange::host_tier::TierHolder;
+pub use gemm::cublaslt::present as matrix_library;
+pub use gemm::fp8_trial;
 pub use options::CudaOptions;
-pub use tier::TierHolder;
 
-use attend::{Attention, Ends};
-use choose::Chooser;
-use clock::Clock;
+use attention::paged::{Attention, Ends};
+use attention::short::{NormsAt, ShortStep};
+use driver::clock::Clock;
+use driver::graphs::{Kind, MAX_RECORDED, Recorded};
+use driver::kernels::Kernels;
+use driver::memory::{GpuMemory, Place};
+use driver::step_lock::Turns;
 use driver::{Context, Stream};
-use experts::Mixtures;
-use inbox::Inboxes;
-use job::{End, Job};
-use kernels::Kernels;
-use lanes::Lanes;
-use linear::{Linears, Normed};
-use load::Loader;
-use memory::{GpuMemory, Place};
-use recorded::{Kind, MAX_RECORDED, Recorded};
+use exchange::inbox::Inboxes;
+use exchange::lanes::Lanes;
+use gemm::job::{End, Job};
+use gemm::linear::{Linears, Normed};
+use gemm::load::Loader;
+use moe::experts::Mixtures;
 use rows::Rows;
-use short::{NormsAt, ShortStep};
+use sampling::sampler::Chooser;
 use step::{Addresses, Capacity, StepMemory, Taken};
-use turns::Turns;
 
 use super::experts::{Experts, Gating};
 use super::inbox::{InboxMaker, PeerInbox};
@@ -98,7 +65,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 
 /// Query heads and rows that one tile of the decode kernel takes: a sequence of
-/// at most so many is decoded, any other prefilled (`cuda/paged_kv.cuh`).
+/// at most so many is decoded, any other prefilled (`cuda/attention/paged_kv.cuh`).
 const DECODE_TILE: usize = 16;
 /// Pages of a step there is room for at first.
 const FIRST_PAGES: usize = 1 << 16;
@@ -309,7 +276,7 @@ impl CudaDevice {
         self.clock.begin(&self.stream)?;
         self.at = self.step.addresses(self.taken.rows, self.taken.seqs);
         let (mut rows, mut logits) = (self.taken.rows, self.taken.logits);
-        let padded = recorded::padded(rows);
+        let padded = driver::graphs::padded(rows);
         let fits = self.attention.is_fit(pool);
         // There queries are turned where nobody else sees them.
         let grown = self.grow_every.is_some_and(|every| self.taken.deepest + self.taken.most > every);

@@ -1,8 +1,8 @@
 //! How to make a CUDA device.
 
-use super::chain::FENCED_BELOW;
 use super::driver::Properties;
 use super::element::Element;
+use super::gemm::chain::FENCED_BELOW;
 use crate::device::cpu::Math;
 use crate::device::{DeviceError, Result};
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::api;
 use super::buffer::{Buffer, Matrix, Vector};
+use super::driver::kernels::{Grid, Kernel, Kernels};
+use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Stream};
 use super::element::Element;
-use super::kernels::{Grid, Kernel, Kernels};
-use super::memory::{GpuMemory, Pinned};
 use super::step::Addresses;
 use crate::device::{AttentionShape, DeviceError, Growth, HeadNorms, Norm, Result, Rope};
 use crate::kv::rblock::{KvDtype, KvShape};

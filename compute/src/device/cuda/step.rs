@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use super::api;
+use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Event, Stream};
-use super::memory::{GpuMemory, Pinned};
 use crate::device::nvtx::range;
 use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepInput};
 use crate::kv::rblock::KvRun;

@@ -1,0 +1,255 @@
+//! Which kernels attend to one pool with one shape of heads.
+
+use std::sync::Arc;
+
+use super::dequantize_kv::Widened;
+use super::head512::{self, Wide};
+use super::short::Short;
+use super::tiles::{Tile, Unit};
+use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
+use crate::device::cuda::driver::memory::GpuMemory;
+use crate::device::cuda::driver::{Context, Stream};
+use crate::device::cuda::element::Element;
+use crate::device::cuda::rows::others;
+use crate::device::cuda::step::Taken;
+use crate::device::{AttentionShape, DeviceError, Result};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{KvDtype, KvShape};
+
+/// Widths of heads for which there are tensor-core kernels.
+const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
+/// Widest group of query heads a KV head that one tile of the decode kernel takes.
+const MAX_GROUP: usize = crate::device::cuda::DECODE_TILE;
+/// Shared memory that the decode kernel leaves, in bytes: the block of the join
+/// that stands by beside it has its own.
+const JOIN_ROOM: u32 = 16 << 10;
+
+/// The kernels for one pool and one shape of heads.
+pub struct Fit {
+    pub shape: AttentionShape,
+    /// Of the pool, as it is.
+    pub whole: KvShape,
+    /// As these heads have it: rBlocks of their size, of which each of the pool has room
+    /// for `spread`.
+    pub kv: KvShape,
+    pub spread: u32,
+    pub pool: u64,
+    pub blocks: u32,
+    pub kernels: Fast,
+    pub short: Option<Short>,
+}
+
+/// What attends.
+pub enum Fast {
+    /// Tensor cores.
+    Tiled(Box<Tiled>),
+    /// Tensor cores as well, for heads too wide for those.
+    Wide(Wide),
+    /// One warp a row and head.
+    Plain(Kernel),
+}
+
+/// The kernels for tensor cores, and what they need.
+pub struct Tiled {
+    pub decode: Kernel,
+    /// The same for up to 8 columns a sequence.
+    pub narrow: Kernel,
+    pub join: Kernel,
+    pub unit: Unit,
+    pub slots: u32,
+    /// The pool as the copy engine of Hopper sees it; in the device's memory.
+    pub decode_map: Option<GpuMemory>,
+    pub prefill: Kernel,
+    /// Likewise, a layer each.
+    pub prefill_maps: Vec<TensorMap>,
+    /// Where keys are widened before the products.
+    pub widened: Option<Widened>,
+    pub prefill_grid: Grid,
+    pub tile_rows: u32,
+    pub tile_keys: u32,
+    pub parts: GpuMemory,
+}
+
+/// The device that they are chosen for.
+pub struct Fitter<'a> {
+    pub context: &'a Arc<Context>,
+    pub element: Element,
+    pub batch_invariant: bool,
+}
+
+impl Fitter<'_> {
+    /// For a pool that lies at `address`.
+    pub fn fit(
+        &self,
+        kernels: &Kernels,
+        stream: &Stream,
+        shape: &AttentionShape,
+        pool: &KvPool,
+        address: u64,
+    ) -> Result<Fit> {
+        let Some((kv, spread)) = pool.shape().with_heads(shape.kv_heads, shape.head_dim) else {
+            return Err(others(shape));
+        };
+        let blocks = pool.blocks() * spread;
+        if Element::of_kv(kv.dtype)? != self.element {
+            return Err(DeviceError::Unsupported(format!("CUDA: {:?} KV on a device of {:?}", kv.dtype, self.element)));
+        }
+        let group = shape.heads / shape.kv_heads;
+        let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
+        let fast = match tiled {
+            true => Fast::Tiled(Box::new(self.tile(kernels, stream, shape, &kv, blocks, address)?)),
+            false if shape.head_dim == head512::HEAD_DIM => Fast::Wide(Wide::new(self.context, kernels, &kv)?),
+            false if shape.head_dim > 256 => {
+                let known = "up to 256, and 512";
+                return Err(DeviceError::Unsupported(format!("CUDA: heads of {} elements; {known}", shape.head_dim)));
+            }
+            false => Fast::Plain(kernels.typed(&format!("attention_plain{}", of_pool(&kv)), 0)?),
+        };
+        let short = Short::new(self.context.properties(), kernels, self.element, shape, &kv)?;
+        let short = short.filter(|_| !self.batch_invariant);
+        let (shape, whole) = (*shape, *pool.shape());
+        Ok(Fit { shape, whole, kv, spread, pool: address, blocks, kernels: fast, short })
+    }
+
+    fn tile(
+        &self,
+        kernels: &Kernels,
+        stream: &Stream,
+        shape: &AttentionShape,
+        kv: &KvShape,
+        blocks_of_pool: u32,
+        address: u64,
+    ) -> Result<Tiled> {
+        let d = shape.head_dim;
+        let properties = self.context.properties();
+        let blocks = properties.multiprocessors;
+        let hopper = properties.capability == (9, 0);
+        let shared = properties.shared_memory;
+        let unit = Unit::new(kv);
+        let (element, of_pool) = (kv.dtype.size(), of_pool(kv));
+        let Some(slots) = unit.slots(d as u32, element as u32, shared) else {
+            return Err(DeviceError::Unsupported(format!("CUDA: heads of {d} in {shared} bytes of shared memory")));
+        };
+        // All that is left: with the least that suffices, the multiprocessor's memory
+        // would be divided so that nothing fits beside it.
+        let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(JOIN_ROOM));
+        let decode = kernels.typed(&format!("attention_decode_d{d}{of_pool}"), decode_shared)?;
+        let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{of_pool}"), decode_shared)?;
+        let rows_of = |blocks: u64| 2 * blocks * shape.kv_heads as u64 * u64::from(kv.block_tokens);
+        let decode_map = match hopper {
+            true => Some(self.decode_map(stream, shape, kv, address, rows_of(blocks_of_pool.into()), unit)?),
+            false => None,
+        };
+        let tile = Tile::new(d);
+        let sm90 = |kernels: &Kernels| kernels.typed(&format!("attention_prefill_sm90_d{d}"), tile.shared(d as u32));
+        let sm90_map = |address: u64, blocks: u64| self.prefill_map(d, kv.block_tokens, address, rows_of(blocks));
+        let hopper_takes = hopper && element == self.element.size();
+        // Whether keys are widened depends on how many a step has.
+        let widened = match Widened::is_needed(properties, kv.dtype) && !self.batch_invariant {
+            true => Some(Widened::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
+            false => None,
+        };
+        let layers = 0..if hopper_takes { kv.layers as usize } else { 0 };
+        let stride = kv.layer_bytes() * blocks_of_pool as usize;
+        let layer = |layer| sm90_map(address + (layer * stride) as u64, blocks_of_pool.into());
+        let prefill_maps = layers.map(layer).collect::<Result<Vec<_>>>()?;
+        let (prefill, grid, tile_rows, tile_keys) = if hopper_takes {
+            (sm90(kernels)?, Grid::new(blocks as usize, tile.threads), tile.rows, tile.keys)
+        } else {
+            let keys = if d == 256 { 32 } else { 64 };
+            let pitch = ((d as u32 * element as u32 / 16) | 1) * 16;
+            let kernel = kernels
+                .typed(&format!("attention_prefill_d{d}{of_pool}"), 64 * (d as u32 + 8) * 2 + 4 * keys * pitch)?;
+            let grid = Grid::new((blocks * kernel.occupancy(128)?) as usize, 128);
+            (kernel, grid, 64, keys)
+        };
+        let parts = 4 * 2 * blocks as usize * unit.together as usize * 16 * (d + 2);
+        let parts = GpuMemory::new(self.context, parts, "attention")?;
+        Ok(Tiled {
+            decode,
+            narrow,
+            join: kernels.typed("decode_join", 0)?,
+            unit,
+            slots,
+            decode_map,
+            prefill,
+            prefill_maps,
+            widened,
+            prefill_grid: grid,
+            tile_rows,
+            tile_keys,
+            parts,
+        })
+    }
+
+    /// A layer's pool as Hopper's prefill kernel has it brought.
+    fn prefill_map(&self, d: usize, block_tokens: u32, address: u64, rows: u64) -> Result<TensorMap> {
+        let row_bytes = (d * self.element.size()) as u64;
+        let keys = Tile::new(d).keys;
+        let piece = (block_tokens & block_tokens.wrapping_neg()).min(keys & keys.wrapping_neg());
+        let wide = if d.is_multiple_of(64) { (64, d as u64 / 64) } else { (d as u64, 1) };
+        let tensor = Tensor {
+            address,
+            dims: &[wide.0, 8, wide.1, rows / 8],
+            strides: &[row_bytes, 128, 8 * row_bytes],
+            piece: &[64, 8, wide.1 as u32, piece / 8],
+            swizzle: Swizzle::Bytes128,
+            promotion: 256,
+        };
+        TensorMap::new(self.element, &tensor)
+    }
+
+    fn decode_map(
+        &self,
+        stream: &Stream,
+        shape: &AttentionShape,
+        kv: &KvShape,
+        address: u64,
+        rows: u64,
+        unit: Unit,
+    ) -> Result<GpuMemory> {
+        // In elements of two bytes, whatever they are.
+        let d = (shape.head_dim * kv.dtype.size() / 2) as u64;
+        let (width, swizzle) = match d {
+            d if d.is_multiple_of(64) => (64, Swizzle::Bytes128),
+            d if d.is_multiple_of(32) => (32, Swizzle::Bytes64),
+            d => (d, Swizzle::None),
+        };
+        let tensor = Tensor {
+            address,
+            dims: &[width, 8, d / width, rows * u64::from(kv.layers) / 8],
+            strides: &[2 * d, 2 * width, 16 * d],
+            piece: &[width as u32, 8, (d / width) as u32, unit.copied / 8],
+            swizzle,
+            promotion: 128,
+        };
+        let map = TensorMap::new(self.element, &tensor)?;
+        let mut staging = crate::device::cuda::driver::memory::Pinned::new(self.context, map.bytes().len())?;
+        staging.bytes_mut()[..map.bytes().len()].copy_from_slice(map.bytes());
+        let memory = GpuMemory::new(self.context, map.bytes().len(), "attention")?;
+        memory.upload(stream, 0, &staging, 0..map.bytes().len())?;
+        stream.synchronize()?;
+        Ok(memory)
+    }
+}
+
+impl Fit {
+    /// Whether it was made for this pool.
+    pub fn is_of(&self, pool: &KvPool) -> bool {
+        let is_there = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
+        is_there && self.whole == *pool.shape()
+    }
+}
+
+impl Tiled {
+    /// Where the step's longer sequences are widened, if they are.
+    pub fn widened(&self, taken: &Taken) -> Option<&Widened> {
+        self.widened.as_ref().filter(|widened| widened.holds(taken))
+    }
+}
+
+/// What the names of kernels for a pool say of its element, where it is not the
+/// device's.
+pub fn of_pool(kv: &KvShape) -> &'static str {
+    if kv.dtype == KvDtype::Fp8 { "_fp8" } else { "" }
+}

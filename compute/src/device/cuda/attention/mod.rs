@@ -1,0 +1,9 @@
+//! Paged MicroAttention for prefill and decode. The kernels are in `cuda/attention/`.
+
+pub mod dequantize_kv;
+pub mod head512;
+pub mod kernel_set;
+pub mod paged;
+pub mod pools;
+pub mod short;
+pub mod tiles;

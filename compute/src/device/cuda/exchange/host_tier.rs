@@ -1,0 +1,358 @@
+//! The host's memory as a second tier of a GPU's: its cores attend to what lies there
+//! for steps with few queries a key, as in decoding. Where many rows ask for the same
+//! keys, as a prompt's do, a layer's keys go to the GPU once, piece by piece, and are
+//! attended to there. Such rows of the engine on that GPU never leave its memory.
+
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use distkv_fabric::Memory;
+
+use super::holder::unknown;
+use super::inbox::{Inboxes, Met};
+use super::responder::Answers;
+use crate::device::cuda::api;
+use crate::device::cuda::attention::paged::Ends;
+use crate::device::cuda::driver::Context;
+use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
+use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, Reached, copy_in};
+use crate::device::cuda::element::Element;
+use crate::device::inbox::InboxMaker;
+use crate::device::{AttnSeq, DeviceError, DirectEnds, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
+use crate::kv::exchange::{Joins, MANY_QUERIES};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
+
+/// Bytes of the GPU's memory for a piece of a layer's keys: a share of what an engine's
+/// pool leaves free, and the most.
+const SHARE: usize = 4;
+const MOST: usize = 128 << 20;
+
+/// What attends to a host tier, for one transport.
+pub struct TierHolder {
+    cpu: Box<dyn HolderKernel>,
+    /// That on the same GPU, in this process.
+    engine: InstanceId,
+    element: Element,
+    /// From the first step on that it is for; an error stays.
+    gpu: Option<std::result::Result<Gpu, String>>,
+    /// Mailboxes, which the GPU has to reach once it is used.
+    mailboxes: Vec<Arc<Memory>>,
+    joined: BTreeMap<u64, Met>,
+    context: Arc<Context>,
+}
+
+/// The GPU's part.
+struct Gpu {
+    // Waits for the GPU before anything is freed: fields go in order.
+    _drain: crate::device::cuda::Drain,
+    answers: Answers,
+    element: Element,
+    merge: Kernel,
+    reached: Vec<Reached>,
+    /// The host's pool, page-locked where that can be had.
+    source: Option<(Arc<Memory>, Option<Reached>)>,
+    /// A piece of one layer, and its shape.
+    piece: Option<(KvPool, KvShape)>,
+    /// Of the step at hand.
+    step: Option<(u64, Vec<Piece>)>,
+    /// Partials of a piece that is not the first, with the words that merging needs.
+    later: Option<GpuMemory>,
+    rows: Option<(GpuMemory, Pinned, usize)>,
+    pieces: u64,
+    context: Arc<Context>,
+}
+
+/// What of a step's keys is on the GPU at once.
+struct Piece {
+    id: u64,
+    seqs: Vec<AttnSeq>,
+    runs: Vec<KvRun>,
+    /// Blocks of the host's pool, each to the block of its number.
+    from: Vec<BlockIndex>,
+}
+
+impl TierHolder {
+    /// Beside GPU `ordinal`, whose engine computes in `element`; `cpu` are the cores.
+    pub fn new(ordinal: usize, engine: InstanceId, element: Element, cpu: Box<dyn HolderKernel>) -> Result<Self> {
+        let context = Context::open(ordinal)?;
+        Ok(Self { cpu, engine, element, gpu: None, mailboxes: Vec::new(), joined: BTreeMap::new(), context })
+    }
+
+    /// Whether a step's keys are better taken to the GPU.
+    fn is_for_gpu(&self, step: &HeldStep<'_>, body: &SlotBody<'_>) -> bool {
+        let keys = |seq: &AttnSeq| {
+            let runs = &step.runs[seq.run as usize..(seq.run + seq.runs) as usize];
+            runs.iter().map(|run| u64::from(run.tokens)).sum::<u64>()
+        };
+        let (mut asked, mut all) = (0, 0);
+        for seq in step.seqs {
+            let keys = keys(seq);
+            (asked, all) = (asked + keys * u64::from(seq.rows), all + keys);
+        }
+        body.dtype == self.element.query_dtype() && all > 0 && asked >= MANY_QUERIES * all
+    }
+
+    /// The GPU's part, made at its first use.
+    fn gpu(&mut self) -> std::result::Result<&mut Gpu, String> {
+        let Self { context, element, mailboxes, .. } = self;
+        let gpu = self.gpu.get_or_insert_with(|| {
+            let made = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
+            made.inspect_err(|error| tracing::warn!(error, "prompts over host memory are attended to by the cores"))
+        });
+        gpu.as_mut().map_err(|error| error.clone())
+    }
+}
+
+impl HolderKernel for TierHolder {
+    fn reach(&mut self, memory: &Arc<Memory>) -> Result<()> {
+        self.mailboxes.push(memory.clone());
+        if let Some(Ok(gpu)) = &mut self.gpu {
+            gpu.reached.push(Reached::new(&gpu.context, memory)?);
+        }
+        self.cpu.reach(memory)
+    }
+
+    fn release(&mut self, memory: &Arc<Memory>) {
+        self.mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, memory));
+        if let Some(Ok(gpu)) = &mut self.gpu {
+            gpu.reached.retain(|reached| !Arc::ptr_eq(reached.memory(), memory));
+        }
+        self.cpu.release(memory);
+    }
+
+    fn micro_attention(
+        &mut self,
+        layer: &LayerAttention,
+        pool: &Arc<KvPool>,
+        step: &HeldStep<'_>,
+        body: SlotBody<'_>,
+    ) -> Result<()> {
+        if self.is_for_gpu(step, &body)
+            && let Ok(gpu) = self.gpu()
+        {
+            return gpu.attend(layer, pool, step, (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64));
+        }
+        self.cpu.micro_attention(layer, pool, step, body)
+    }
+
+    // Others may be of a release that does not know of it, and each would take of the GPU's memory.
+    fn joins(&self, debtor: InstanceId) -> Option<Joins> {
+        (debtor == self.engine).then_some(Joins::Prompts)
+    }
+
+    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
+        Some(Arc::new(Inboxes::new(&self.context, 2 * MOST)))
+    }
+
+    fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
+        if ends.geometry.dtype != self.element.query_dtype() {
+            return Err(DeviceError::Unsupported(format!("CUDA: queries of {:?} in place", ends.geometry.dtype)));
+        }
+        self.gpu().map_err(DeviceError::System)?;
+        self.joined.insert(lane, Met::new(&self.context, ends)?);
+        Ok(())
+    }
+
+    fn attend_joined(
+        &mut self,
+        lane: u64,
+        (index, layer): (usize, &LayerAttention),
+        pool: &Arc<KvPool>,
+        step: &HeldStep<'_>,
+    ) -> Result<()> {
+        let places = self.joined.get(&lane).ok_or_else(|| unknown(lane))?.places(index);
+        self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, places)
+    }
+
+    fn part(&mut self, lane: u64) {
+        self.joined.remove(&lane);
+    }
+}
+
+impl Gpu {
+    fn new(context: Arc<Context>, element: Element, mailboxes: &[Arc<Memory>]) -> Result<Self> {
+        context.bind()?;
+        let kernels = Arc::new(Kernels::load(&context, element)?);
+        Ok(Self {
+            _drain: crate::device::cuda::Drain(context.clone()),
+            answers: Answers::new(&context, &kernels, element, 0)?,
+            element,
+            merge: kernels.typed("merge", 0)?,
+            reached: mailboxes.iter().map(|memory| Reached::new(&context, memory)).collect::<Result<_>>()?,
+            source: None,
+            piece: None,
+            step: None,
+            later: None,
+            rows: None,
+            pieces: 0,
+            context,
+        })
+    }
+
+    fn attend(
+        &mut self,
+        layer: &LayerAttention,
+        pool: &Arc<KvPool>,
+        step: &HeldStep<'_>,
+        (q, o): (u64, u64),
+    ) -> Result<()> {
+        let (shape, kv) = (&layer.heads, layer.kv);
+        // A piece has one layer.
+        let layer = LayerAttention { kv: 0, ..*layer };
+        self.context.bind()?;
+        self.reach(pool.memory());
+        self.fit(pool.shape())?;
+        let Some((piece, _)) = &self.piece else { unreachable!("made by `fit`") };
+        if self.step.as_ref().is_none_or(|(id, _)| *id != step.id) {
+            self.step = Some((step.id, cut(step, piece.blocks(), &mut self.pieces)));
+        }
+        let Some((_, pieces)) = &self.step else { unreachable!("made above") };
+        let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
+        let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
+        for (i, part) in pieces.iter().enumerate() {
+            copy_blocks(&self.answers, pool, kv, &part.from, piece)?;
+            let step = HeldStep { id: part.id, seqs: &part.seqs, runs: &part.runs };
+            self.answers.take(piece, &step)?;
+            if i == 0 {
+                let ends = Ends { q, q_stride: width, o, lse: o + bytes as u64 };
+                self.answers.attend(&layer, piece, ends)?;
+                continue;
+            }
+            let all = bytes + rows * shape.heads * 4;
+            if self.later.as_ref().is_none_or(|later| later.len() < all) {
+                self.answers.stream.synchronize()?;
+                self.later = Some(GpuMemory::new(&self.context, all.next_power_of_two(), "partials of a host tier")?);
+            }
+            let theirs = self.later.as_ref().expect("made above").address();
+            let ends = Ends { q, q_stride: width, o: theirs, lse: theirs + bytes as u64 };
+            self.answers.attend(&layer, piece, ends)?;
+            let list = all_rows(&self.context, &self.answers, &mut self.rows, rows)?;
+            let arguments = api::Merge {
+                remote_o: theirs,
+                rows: list,
+                // A word behind the list that nobody waits for.
+                gate: list + (rows as u64 + 1) * 4,
+                begun: 0,
+                o,
+                lse: o + bytes as u64,
+                heads: shape.heads as u32,
+                head_dim: shape.head_dim as u32,
+            };
+            let blocks = (rows * shape.heads).div_ceil(8).min(1024);
+            // SAFETY: both partials are of these rows, in order; the GPU reaches the mailbox.
+            unsafe { self.merge.launch(&self.answers.stream, Grid::new(blocks, 256), &arguments)? };
+        }
+        self.answers.stream.synchronize()
+    }
+
+    /// Locks the pages of the host's pool, for copies at the speed of the bus.
+    fn reach(&mut self, memory: &Arc<Memory>) {
+        if self.source.as_ref().is_none_or(|(source, _)| !Arc::ptr_eq(source, memory)) {
+            let reached = Reached::new(&self.context, memory);
+            let reached = reached.inspect_err(|error| tracing::warn!(%error, "copies out of the host tier are slower"));
+            self.source = Some((memory.clone(), reached.ok()));
+        }
+    }
+
+    /// Makes room for a piece of a layer.
+    fn fit(&mut self, shape: &KvShape) -> Result<()> {
+        if self.piece.as_ref().is_some_and(|(_, of)| of == shape) {
+            return Ok(());
+        }
+        self.answers.stream.synchronize()?;
+        (self.piece, self.step) = (None, None);
+        let one = KvShape { layers: 1, ..*shape };
+        let bytes = (self.context.free_memory()? / SHARE).min(MOST).max(one.block_bytes());
+        let memory =
+            KvMemory::new(&self.answers.stream, self.answers.kernels(), bytes / one.block_bytes() * one.block_bytes())?;
+        self.piece = Some((KvPool::on_device(one, Arc::new(memory)), *shape));
+        Ok(())
+    }
+}
+
+/// Cuts a step's keys into pieces of so many blocks.
+fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
+    let mut cut = Vec::new();
+    // Without keys there is an answer too.
+    let none = step.runs.is_empty().then_some(step.runs);
+    for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
+        let (begin, end) = (first as u32 * blocks, first as u32 * blocks + runs.len() as u32);
+        let here = |seq: &AttnSeq| {
+            let (from, to) = (seq.run.clamp(begin, end), (seq.run + seq.runs).clamp(begin, end));
+            AttnSeq { run: from - begin, runs: to - from, ..*seq }
+        };
+        *pieces += 1;
+        cut.push(Piece {
+            id: *pieces,
+            seqs: step.seqs.iter().map(here).collect(),
+            runs: runs.iter().zip(0..).map(|(run, block)| KvRun { block, ..*run }).collect(),
+            from: runs.iter().map(|run| run.block).collect(),
+        });
+    }
+    cut
+}
+
+/// Copies one layer of blocks of the host's pool to the beginning of a piece; blocks that
+/// are neighbours go together.
+fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
+    let bytes = pool.shape().layer_bytes();
+    let to = piece.device_address().ok_or_else(|| DeviceError::System("CUDA: a piece on the host".into()))?;
+    let mut at = 0;
+    for run in from.chunk_by(|a, b| a + 1 == *b) {
+        let (begin, len) = (pool.offset(layer, run[0]), run.len() * bytes);
+        copy_in(&answers.stream, to + at as u64, pool.memory(), begin, len)?;
+        at += len;
+    }
+    Ok(())
+}
+
+/// Where the GPU finds the list of all rows, and a word behind it that is 0.
+fn all_rows(
+    context: &Arc<Context>,
+    answers: &Answers,
+    list: &mut Option<(GpuMemory, Pinned, usize)>,
+    rows: usize,
+) -> Result<u64> {
+    if list.as_ref().is_none_or(|(.., of)| *of != rows) {
+        answers.stream.synchronize()?;
+        let bytes = (rows + 2) * size_of::<u32>();
+        let (device, mut host) = (GpuMemory::new(context, bytes, "a host tier")?, Pinned::new(context, bytes)?);
+        let words: &mut [u32] = bytemuck::cast_slice_mut(&mut host.bytes_mut()[..bytes]);
+        words[0] = rows as u32;
+        words[1..=rows].iter_mut().zip(0..).for_each(|(word, row)| *word = row);
+        device.upload(&answers.stream, 0, &host, 0..bytes)?;
+        *list = Some((device, host, rows));
+    }
+    Ok(list.as_ref().expect("made above").0.address())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_hold_every_run_of_every_sequence_once() {
+        let run = |block| KvRun { block, position: block * 16, tokens: 16 };
+        let runs: Vec<_> = (10..17).map(run).collect();
+        let seqs = [(0, 3, 0, 2), (3, 1, 2, 0), (4, 9, 2, 5)];
+        let seqs = seqs.map(|(row, rows, run, runs)| AttnSeq { row, rows, position: 500, run, runs });
+        let mut pieces = 0;
+        let cut = cut(&HeldStep { id: 1, seqs: &seqs, runs: &runs }, 3, &mut pieces);
+        assert_eq!((cut.len(), pieces), (3, 3));
+        for (seq, of) in seqs.iter().enumerate() {
+            let mut found = Vec::new();
+            for piece in &cut {
+                let AttnSeq { row, rows, run, runs, .. } = piece.seqs[seq];
+                assert_eq!((row, rows), (of.row, of.rows));
+                for i in run as usize..(run + runs) as usize {
+                    assert_eq!((piece.runs[i].block, piece.runs[i].position), (i as u32, piece.from[i] * 16));
+                    found.push(piece.from[i]);
+                }
+            }
+            assert_eq!(found, (of.run..of.run + of.runs).map(|i| i + 10).collect::<Vec<_>>());
+        }
+    }
+}

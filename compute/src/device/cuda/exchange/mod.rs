@@ -1,0 +1,9 @@
+//! The GPU side of DistAttention: queries, partials and KV between debtor and creditor. The kernels are in
+//! `cuda/exchange/`.
+
+pub mod batched_copy;
+pub mod holder;
+pub mod host_tier;
+pub mod inbox;
+pub mod lanes;
+pub mod responder;

@@ -1,0 +1,469 @@
+//! Linear layers through cuBLASLt, for steps of many rows: for each shape the
+//! fastest of the algorithms that the library proposes, timed once.
+
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::ffi::c_void;
+use std::sync::Arc;
+
+use cudarc::cublaslt::result::{self, CublasError};
+use cudarc::cublaslt::sys;
+
+use crate::device::cuda::driver::memory::GpuMemory;
+use crate::device::cuda::driver::{Context, Event, Stream};
+use crate::device::cuda::element::Element;
+use crate::device::{DeviceError, Result};
+
+/// Scratch of a product; what NVIDIA advises for Hopper.
+const WORKSPACE: usize = 32 << 20;
+/// Algorithms tried for a shape.
+const CANDIDATES: usize = 12;
+/// The same where more rows of it are known: such a step is short, and a request waits while the
+/// library loads each algorithm's kernel.
+const FEW_CANDIDATES: usize = 3;
+/// Numbers of rows that differ by less than this share of them have one algorithm: steps with
+/// prompts have any number, and a request must not wait for each.
+const ROWS_SHARE: usize = 8;
+/// Times that each is run: the first does not count.
+const RUNS: usize = 4;
+
+fn failed(what: &str, error: CublasError) -> DeviceError {
+    DeviceError::System(format!("cuBLASLt: {what}: {:?}", error.0))
+}
+
+/// How the scales of FP8 factors lie: numbers of the library's `cublasLtMatmulMatrixScale_t`.
+const OUTER_VEC_32F: i32 = 3;
+const VEC128_32F: i32 = 4;
+const BLK128X128_32F: i32 = 5;
+
+/// What becomes of a product.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Into {
+    /// Stored in the working precision.
+    Working,
+    /// Stored in single precision.
+    Single,
+    /// Added to what is there, in single precision.
+    AddSingle,
+}
+
+/// What lies at the addresses of a product's factors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Factors {
+    /// Elements of the working precision.
+    Working,
+    /// FP8 codes without scales.
+    Bare,
+    /// FP8 codes, with a scale for each row of either.
+    Codes,
+    /// FP8 codes, with a scale for each 128 × 128 of the weights, and for 128 elements of a row.
+    Blocks,
+}
+
+/// Where the scales of FP8 factors are; 0 where there are none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scales {
+    /// Of the weights: f32 `[outs]`, or `[ceil(outs / 128), ins / 128 rounded up to fours]`.
+    pub w: u64,
+    /// Of the activations: f32 `[rows]`, or `[ins / 128, rows]`.
+    pub x: u64,
+}
+
+/// `out[rows, outs] (+)= x[rows, ins] · w[outs, ins]ᵀ`, addresses on the device.
+#[derive(Clone, Copy, Debug)]
+pub struct Product {
+    /// Rows.
+    pub rows: usize,
+    /// Output features.
+    pub outs: usize,
+    /// Input features.
+    pub ins: usize,
+    /// Weights.
+    pub w: u64,
+    /// Activations; rows are `x_stride` elements apart.
+    pub x: u64,
+    /// Elements from one row of `x` to the next.
+    pub x_stride: usize,
+    /// Result; rows are `out_stride` elements apart.
+    pub out: u64,
+    /// Elements from one row of `out` to the next.
+    pub out_stride: usize,
+    /// What becomes of it.
+    pub into: Into,
+    /// What it is made from.
+    pub factors: Factors,
+    /// With FP8.
+    pub scales: Scales,
+}
+
+/// Whether the library is on this machine.
+pub fn present() -> Result<()> {
+    // SAFETY: looks for the library, and opens it where it is.
+    match unsafe { sys::is_culib_present() } {
+        true => crate::device::cuda::driver::symbols::matrices(),
+        false => Err(DeviceError::Unsupported(
+            "CUDA: libcublasLt.so.13 was not found; it comes with the CUDA toolkit, and as nvidia-cublas from PyPI \
+             (name its folder in LD_LIBRARY_PATH)"
+                .into(),
+        )),
+    }
+}
+
+type Key = (usize, usize, usize, usize, usize, Into, Factors);
+/// Rows as [`alike`] has them, output and input features, what becomes of the result, and what it is
+/// made from.
+type Likes = (usize, usize, usize, Into, Factors);
+
+/// Descriptors of one shape, and the algorithm chosen for it.
+struct Plan {
+    operation: sys::cublasLtMatmulDesc_t,
+    w: sys::cublasLtMatrixLayout_t,
+    x: sys::cublasLtMatrixLayout_t,
+    out: sys::cublasLtMatrixLayout_t,
+    algorithm: Option<sys::cublasLtMatmulAlgo_t>,
+}
+
+/// cuBLASLt, with the shapes that it has met. A new one is timed, for which the library loads
+/// kernels. In a recorded step, which may wait for others, all are known.
+pub struct Blas {
+    handle: sys::cublasLtHandle_t,
+    context: Arc<Context>,
+    workspace: GpuMemory,
+    element: Element,
+    plans: BTreeMap<Key, Plan>,
+    algorithms: BTreeMap<Likes, sys::cublasLtMatmulAlgo_t>,
+    /// Of each shape the last product of the most rows, until [`learn`](Self::learn).
+    largest: Option<BTreeMap<Key, Product>>,
+}
+
+// SAFETY: handles that one thread at a time uses: `Blas` is borrowed mutably.
+unsafe impl Send for Blas {}
+
+impl Blas {
+    /// Opens the library.
+    pub fn new(context: &Arc<Context>, element: Element) -> Result<Self> {
+        present()?;
+        context.bind()?;
+        let workspace = GpuMemory::new(context, WORKSPACE, "the matrix library")?;
+        let handle = result::create_handle().map_err(|e| failed("starting", e))?;
+        Ok(Self {
+            handle,
+            context: context.clone(),
+            workspace,
+            element,
+            plans: BTreeMap::new(),
+            algorithms: BTreeMap::new(),
+            largest: Some(BTreeMap::new()),
+        })
+    }
+
+    /// Whether the library multiplies such factors on this GPU.
+    pub fn multiplies(&self, factors: Factors) -> bool {
+        // Any addresses do: nothing is computed.
+        let scales = Scales { w: 256, x: 256 };
+        let (rows, outs, ins) = (256, 4096, 4096);
+        let product = Product {
+            rows,
+            outs,
+            ins,
+            w: 0,
+            x: 0,
+            x_stride: ins,
+            out: 0,
+            out_stride: outs,
+            into: Into::Working,
+            factors,
+            scales,
+        };
+        let found = Plan::new(self.element, &product).and_then(|plan| self.candidates(&plan));
+        found.is_ok_and(|found| !found.is_empty())
+    }
+
+    /// Computes it behind what the stream was given. A shape that is new is timed first.
+    pub fn run(&mut self, stream: &Stream, product: &Product) -> Result<()> {
+        self.plan(stream, product)?;
+        self.expect(product);
+        let plan = &self.plans[&key(product)];
+        plan.scale(product).map_err(|e| failed("describing a product", e))?;
+        let algorithm = plan.algorithm.as_ref();
+        self.matmul(stream, product, plan, algorithm, product.out).map_err(|e| failed(&format!("{product:?}"), e))
+    }
+
+    /// Has [`learn`](Self::learn) take it for one that was met.
+    pub fn expect(&mut self, product: &Product) {
+        if let Some(largest) = &mut self.largest {
+            let known = largest.entry(key(&Product { rows: 0, ..*product })).or_insert(*product);
+            if known.rows <= product.rows {
+                *known = *product;
+            }
+        }
+    }
+
+    /// Chooses algorithms for fewer rows of the shapes that it has met; `fewer` tells of how many, by the most that were
+    /// computed. The last of those steps was not the first of its kind, so that their memory has grown to its size;
+    /// what is in it may be written over.
+    pub fn learn<I: Iterator<Item = usize>>(&mut self, stream: &Stream, fewer: impl Fn(usize) -> I) {
+        for product in self.largest.take().into_iter().flat_map(BTreeMap::into_values) {
+            for rows in fewer(product.rows) {
+                assert!(rows <= product.rows, "memory was made for {} rows", product.rows);
+                if let Err(error) = self.plan(stream, &Product { rows, ..product }) {
+                    // Whoever needs it is told, or has another way.
+                    tracing::info!(rows, %error, "a product is not known yet");
+                }
+            }
+        }
+    }
+
+    fn plan(&mut self, stream: &Stream, product: &Product) -> Result<()> {
+        if !self.plans.contains_key(&key(product)) {
+            let mut plan = Plan::new(self.element, product).map_err(|e| failed("describing a product", e))?;
+            let likes = (alike(product.rows), product.outs, product.ins, product.into, product.factors);
+            plan.algorithm = self.algorithms.get(&likes).copied().filter(|known| self.fits(&plan, known));
+            if plan.algorithm.is_none() {
+                self.context.quiet().alone(|| self.tune(stream, product, &mut plan))?;
+                self.algorithms.extend(plan.algorithm.map(|chosen| (likes, chosen)));
+            }
+            self.plans.insert(key(product), plan);
+        }
+        Ok(())
+    }
+
+    /// Whether an algorithm computes this shape too.
+    fn fits(&self, plan: &Plan, algorithm: &sys::cublasLtMatmulAlgo_t) -> bool {
+        // SAFETY: all handles live; the result is plain data, which the library fills.
+        unsafe {
+            let mut needs: sys::cublasLtMatmulHeuristicResult_t = std::mem::zeroed();
+            let Plan { operation, w, x, out, .. } = plan;
+            let checked =
+                sys::cublasLtMatmulAlgoCheck(self.handle, *operation, *w, *x, *out, *out, algorithm, &mut needs);
+            checked.result().is_ok() && needs.workspaceSize <= WORKSPACE
+        }
+    }
+
+    fn tune(&self, stream: &Stream, product: &Product, plan: &mut Plan) -> Result<()> {
+        let mut found = self.proposals(product, plan)?;
+        let shape = (product.outs, product.ins, product.into, product.factors);
+        let alike = |&(rows, outs, ins, .., into, of): &Key| rows > product.rows && (outs, ins, into, of) == shape;
+        if self.plans.keys().any(alike) {
+            found.truncate(FEW_CANDIDATES);
+        }
+        // A sum must not be added to twice: those of the timing go elsewhere. Other
+        // results are written over by the product itself.
+        let elsewhere = match product.into {
+            Into::AddSingle => {
+                let memory = GpuMemory::new(&self.context, product.rows * product.out_stride * 4, "timing products")?;
+                memory.fill(stream, 0)?;
+                Some(memory)
+            }
+            Into::Working | Into::Single => None,
+        };
+        let out = elsewhere.as_ref().map_or(product.out, GpuMemory::address);
+        // In a step the weights come from memory, not from the cache: it is
+        // emptied before each run.
+        let cache = GpuMemory::new(&self.context, 2 * self.context.properties().l2, "timing products")?;
+        let marks = [Event::new(&self.context, true)?, Event::new(&self.context, true)?];
+        let mut best = f32::INFINITY;
+        for algorithm in found {
+            let mut fastest = f32::INFINITY;
+            for run in 0..RUNS {
+                cache.fill(stream, run as u8)?;
+                marks[0].record(stream)?;
+                if self.matmul(stream, product, plan, Some(&algorithm), out).is_err() {
+                    break;
+                }
+                marks[1].record(stream)?;
+                marks[1].synchronize()?;
+                if run > 0 {
+                    fastest = fastest.min(marks[1].since(&marks[0])?);
+                }
+            }
+            if fastest < best {
+                best = fastest;
+                plan.algorithm = Some(algorithm);
+            }
+        }
+        if plan.algorithm.is_none() {
+            return Err(DeviceError::Unsupported(format!("cuBLASLt has no algorithm that runs {product:?}")));
+        }
+        tracing::debug!(?product, milliseconds = best, "a product's algorithm was chosen");
+        Ok(())
+    }
+
+    fn proposals(&self, product: &Product, plan: &Plan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
+        self.candidates(plan).map_err(|e| failed(&format!("no algorithm for {product:?}"), e))
+    }
+
+    fn candidates(&self, plan: &Plan) -> std::result::Result<Vec<sys::cublasLtMatmulAlgo_t>, CublasError> {
+        let preference = result::create_matmul_pref()?;
+        let bytes = WORKSPACE;
+        // SAFETY: the attribute is a usize, read during the call; all handles live;
+        // the results are plain data of which `count` are written.
+        unsafe {
+            let attribute = sys::cublasLtMatmulPreferenceAttributes_t::CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES;
+            result::set_matmul_pref_attribute(preference, attribute, (&raw const bytes).cast(), size_of::<usize>())?;
+            let mut found: [sys::cublasLtMatmulHeuristicResult_t; CANDIDATES] = std::mem::zeroed();
+            let mut count = 0;
+            let asked = sys::cublasLtMatmulAlgoGetHeuristic(
+                self.handle,
+                plan.operation,
+                plan.w,
+                plan.x,
+                plan.out,
+                plan.out,
+                preference,
+                CANDIDATES as i32,
+                found.as_mut_ptr(),
+                &mut count,
+            )
+            .result();
+            result::destroy_matmul_pref(preference)?;
+            asked?;
+            Ok(found[..count.max(0) as usize].iter().map(|f| f.algo).collect())
+        }
+    }
+
+    fn matmul(
+        &self,
+        stream: &Stream,
+        product: &Product,
+        plan: &Plan,
+        algorithm: Option<&sys::cublasLtMatmulAlgo_t>,
+        out: u64,
+    ) -> std::result::Result<(), CublasError> {
+        let (alpha, beta) = (1.0f32, if product.into == Into::AddSingle { 1.0f32 } else { 0.0 });
+        let algorithm = algorithm.map_or(std::ptr::null(), std::ptr::from_ref);
+        // SAFETY: the descriptors say what lies at the addresses, which the caller
+        // of `run` took from memory that lives as long as the device.
+        unsafe {
+            result::matmul(
+                self.handle,
+                plan.operation,
+                (&raw const alpha).cast(),
+                (&raw const beta).cast(),
+                product.w as *const c_void,
+                plan.w,
+                product.x as *const c_void,
+                plan.x,
+                out as *const c_void,
+                plan.out,
+                out as *mut c_void,
+                plan.out,
+                algorithm,
+                self.workspace.address() as *mut c_void,
+                WORKSPACE,
+                stream.raw().cast(),
+            )
+        }
+    }
+}
+
+impl Drop for Blas {
+    fn drop(&mut self) {
+        // SAFETY: made in `new`; nothing can be done about a refusal.
+        let _ = unsafe { result::destroy_handle(self.handle) };
+    }
+}
+
+/// The most rows that are computed by the same algorithm as `rows` are.
+fn alike(rows: usize) -> usize {
+    rows.next_multiple_of((rows.next_power_of_two() / (2 * ROWS_SHARE)).max(1))
+}
+
+fn key(p: &Product) -> Key {
+    (p.rows, p.outs, p.ins, p.x_stride, p.out_stride, p.into, p.factors)
+}
+
+impl Plan {
+    /// The library is column-major: a row-major `[a, b]` is its `b × a`. So the
+    /// result is `outs × rows` = op(W) · X with W, `ins × outs`, transposed.
+    fn new(element: Element, p: &Product) -> std::result::Result<Self, CublasError> {
+        let working = match element {
+            Element::Bf16 => sys::cudaDataType::CUDA_R_16BF,
+            Element::F16 => sys::cudaDataType::CUDA_R_16F,
+        };
+        let single = sys::cudaDataType::CUDA_R_32F;
+        let out = if p.into == Into::Working { working } else { single };
+        let operation = result::create_matmul_desc(sys::cublasComputeType_t::CUBLAS_COMPUTE_32F, single)?;
+        let transposed = 1i32;
+        let attribute = sys::cublasLtMatmulDescAttributes_t::CUBLASLT_MATMUL_DESC_TRANSA;
+        // SAFETY: the attribute is an i32, read during the call.
+        unsafe {
+            result::set_matmul_desc_attribute(operation, attribute, (&raw const transposed).cast(), size_of::<i32>())?;
+        }
+        let layout = result::create_matrix_layout;
+        let factor = if p.factors == Factors::Working { working } else { sys::cudaDataType::CUDA_R_8F_E4M3 };
+        let plan = Self {
+            operation,
+            w: layout(factor, p.ins as u64, p.outs as u64, p.ins as i64)?,
+            x: layout(factor, p.ins as u64, p.rows as u64, p.x_stride as i64)?,
+            out: layout(out, p.outs as u64, p.rows as u64, p.out_stride as i64)?,
+            algorithm: None,
+        };
+        let modes = match p.factors {
+            Factors::Working | Factors::Bare => return Ok(plan),
+            Factors::Codes => [OUTER_VEC_32F; 2],
+            Factors::Blocks => [BLK128X128_32F, VEC128_32F],
+        };
+        use sys::cublasLtMatmulDescAttributes_t as A;
+        for (attribute, mode) in
+            [A::CUBLASLT_MATMUL_DESC_A_SCALE_MODE, A::CUBLASLT_MATMUL_DESC_B_SCALE_MODE].into_iter().zip(modes)
+        {
+            // SAFETY: the attribute is an i32, read during the call.
+            unsafe {
+                result::set_matmul_desc_attribute(operation, attribute, (&raw const mode).cast(), size_of::<i32>())?;
+            }
+        }
+        plan.scale(p)?;
+        Ok(plan)
+    }
+
+    /// Names the scales of FP8 factors.
+    fn scale(&self, p: &Product) -> std::result::Result<(), CublasError> {
+        use sys::cublasLtMatmulDescAttributes_t as A;
+        if matches!(p.factors, Factors::Working | Factors::Bare) {
+            return Ok(());
+        }
+        let Scales { w, x } = &p.scales;
+        for (attribute, address) in
+            [(A::CUBLASLT_MATMUL_DESC_A_SCALE_POINTER, w), (A::CUBLASLT_MATMUL_DESC_B_SCALE_POINTER, x)]
+        {
+            // SAFETY: the attribute is an address, read during the call.
+            unsafe {
+                result::set_matmul_desc_attribute(
+                    self.operation,
+                    attribute,
+                    std::ptr::from_ref(address).cast(),
+                    size_of::<u64>(),
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Plan {
+    fn drop(&mut self) {
+        // SAFETY: made in `new`, not used afterwards; nothing can be done about a
+        // refusal.
+        unsafe {
+            let _ = result::destroy_matmul_desc(self.operation);
+            for layout in [self.w, self.x, self.out] {
+                let _ = result::destroy_matrix_layout(layout);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_numbers_of_rows_have_an_algorithm_of_their_own() {
+        assert_eq!([1, 9, 16, 17, 100, 128, 2049, 2304, 4096].map(alike), [1, 9, 16, 18, 104, 128, 2304, 2304, 4096]);
+        let kinds: std::collections::BTreeSet<_> = (65..=8192).map(alike).collect();
+        assert_eq!(kinds.len(), 7 * ROWS_SHARE);
+        assert!((1..=8192).all(|rows| alike(rows) >= rows && (alike(rows) - rows) * ROWS_SHARE < rows));
+    }
+}

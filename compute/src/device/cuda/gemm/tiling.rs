@@ -1,0 +1,220 @@
+//! How a linear layer of many rows is cut into tiles (`cuda/gemm/gemm_sm90.cu`).
+//!
+//! Times are estimated and not measured, so that two runs add their sums in the same order.
+
+use std::collections::VecDeque;
+
+/// The kernels: features of a tile, and slices of a stage. The first takes any number of features.
+pub const WIDTHS: [(usize, usize); 10] =
+    [(32, 4), (48, 2), (64, 2), (96, 2), (128, 1), (160, 1), (192, 1), (224, 2), (224, 1), (256, 1)];
+/// Sums of a tile, most.
+pub const LARGEST_TILE: usize = 128 * 256;
+/// Shared memory of a block: all of a multiprocessor.
+pub const SHARED: usize = 232_448;
+/// Input features of a slice, and their bytes.
+const SLICE: usize = 64;
+const LINE: usize = 2 * SLICE;
+/// Stages of the ring, most.
+const STAGES: usize = 32;
+/// Rows that go through all weights together: they stay in the L2 cache.
+const BAND: usize = 2048;
+/// More than any step has kinds of products.
+const REMEMBERED: usize = 32;
+
+/// A product.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shape {
+    pub rows: usize,
+    pub ins: usize,
+    pub features: usize,
+    /// Results cannot be stored 8 at a time.
+    pub ragged: bool,
+    /// Several blocks may share the input features of a tile.
+    pub may_split: bool,
+}
+
+/// A product, cut up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tiling {
+    shape: Shape,
+    /// In [`WIDTHS`].
+    pub width: usize,
+    /// Of a tile.
+    pub rows: usize,
+    /// Blocks that share a tile's input features.
+    pub splits: usize,
+    /// Blocks come in clusters of two, whose tiles have the same weights.
+    pub paired: bool,
+}
+
+/// The tilings that were chosen last. A choice takes longer than a launch, and all layers of a step need the same.
+pub struct Tilings {
+    blocks: usize,
+    newest_first: VecDeque<Tiling>,
+}
+
+impl Tilings {
+    /// For a GPU on which so many blocks are resident at once.
+    pub fn new(blocks: usize) -> Self {
+        Self { blocks, newest_first: VecDeque::with_capacity(REMEMBERED) }
+    }
+
+    /// The best for a product.
+    pub fn of(&mut self, shape: Shape) -> Tiling {
+        if let Some(known) = self.newest_first.iter().find(|tiling| tiling.shape == shape) {
+            return *known;
+        }
+        self.newest_first.truncate(REMEMBERED - 1);
+        self.newest_first.push_front(Tiling::best(shape, self.blocks));
+        self.newest_first[0]
+    }
+}
+
+impl Tiling {
+    /// The one with which so many blocks are done soonest.
+    fn best(shape: Shape, blocks: usize) -> Self {
+        let widths = 0..if shape.ragged { 1 } else { WIDTHS.len() };
+        let splits: &[usize] = if shape.may_split { &[1, 2, 4] } else { &[1] };
+        // Rows are shared evenly between as few tiles as one warpgroup has room for, or two.
+        let heights = [(128, false), (128, true), (64, false), (64, true)].map(|(most, paired)| {
+            let tiles = shape.rows.div_ceil(most).next_multiple_of(1 + usize::from(paired));
+            (shape.rows.div_ceil(tiles).next_multiple_of(8), paired)
+        });
+        let cuts = widths.flat_map(|width| splits.iter().map(move |&splits| (width, splits)));
+        cuts.flat_map(|(width, splits)| heights.map(|(rows, paired)| Self { shape, width, rows, splits, paired }))
+            .filter(|tiling| tiling.is_possible(blocks))
+            .min_by_key(|tiling| (1e3 * tiling.microseconds(blocks)) as u64)
+            .expect("the narrowest tiles of 64 rows are possible")
+    }
+
+    /// A pair has rows for both; each split has something to add up, and room for its sums.
+    fn is_possible(&self, blocks: usize) -> bool {
+        let stages = self.shape.ins.div_ceil(SLICE * self.depth());
+        (!self.paired || self.shape.rows > 64)
+            && self.stages() >= 3
+            && (self.splits == 1 || (self.splits <= stages && self.tiles() <= blocks))
+    }
+
+    /// A soft maximum of four limits, and the ends of tiles. The rates are fitted to times on an H200.
+    fn microseconds(&self, blocks: usize) -> f64 {
+        let [features, rows, stages] = [self.features(), self.rows, self.stages()].map(|count| count as f64);
+        let (tiles, passes) = (self.tiles() as f64, self.tiles().div_ceil(blocks) as f64);
+        let slices = self.shape.ins.div_ceil(SLICE * self.splits) as f64;
+        let tensor_cores = passes * slices * self.rows.div_ceil(64) as f64 * (features + 5.4) / 850.0;
+        // All stages but one are on their way, for a microsecond.
+        let ring = passes * slices / self.depth() as f64 / (stages - 1.0);
+        let cache = tiles * slices * (features / self.cluster() as f64 + 0.74 * rows) / 79_000.0;
+        // Short runs of a feature are read more slowly, and so is all by fewer blocks.
+        let slower = (1.0 + 0.062 / self.depth() as f64) * (passes * blocks as f64 / tiles).sqrt().sqrt().sqrt();
+        let memory = (self.shape.features * self.shape.ins) as f64 / 2.3e6 * slower;
+        let limits: f64 = [tensor_cores, ring, cache, memory].iter().map(|time| time.powi(4)).sum();
+        limits.sqrt().sqrt() + passes * rows * features / if self.shape.may_split { 6500.0 } else { 13_000.0 }
+    }
+
+    /// Of a tile.
+    pub fn features(&self) -> usize {
+        WIDTHS[self.width].0
+    }
+
+    fn depth(&self) -> usize {
+        WIDTHS[self.width].1
+    }
+
+    /// Blocks of a cluster.
+    pub fn cluster(&self) -> usize {
+        1 + usize::from(self.paired)
+    }
+
+    /// Rows of a cluster's tiles.
+    fn height(&self) -> usize {
+        self.rows * self.cluster()
+    }
+
+    /// All of them, each split by itself.
+    fn tiles(&self) -> usize {
+        self.shape.rows.div_ceil(self.height())
+            * self.shape.features.div_ceil(self.features())
+            * self.splits
+            * self.cluster()
+    }
+
+    /// The fewest of so many blocks that are done as soon as all would be.
+    pub fn grid(&self, blocks: usize) -> usize {
+        self.tiles().div_ceil(self.tiles().div_ceil(blocks)).next_multiple_of(self.cluster())
+    }
+
+    /// Clusters, one below the other, that go through all weights together.
+    pub fn band(&self) -> usize {
+        let bands = (self.shape.rows + BAND / 2) / BAND;
+        self.shape.rows.div_ceil(self.height() * bands.max(1))
+    }
+
+    /// Bytes of a stage, and of what is beside the ring.
+    fn bytes(&self) -> (usize, usize) {
+        let lines = self.rows + self.features();
+        (self.depth() * lines * LINE, 1024 + self.rows.next_multiple_of(64).saturating_sub(lines) * LINE)
+    }
+
+    /// Of the ring.
+    pub fn stages(&self) -> usize {
+        let (stage, beside) = self.bytes();
+        ((SHARED - beside) / stage).min(STAGES)
+    }
+
+    /// Bytes of a block's shared memory.
+    pub fn shared(&self) -> usize {
+        let (stage, beside) = self.bytes();
+        self.stages() * stage + beside
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Features and rows of a tile, and splits, that an H200 was fastest with.
+    #[test]
+    fn llama_3_8b_has_the_tiles_that_were_measured() {
+        let tile = |rows, (ins, features)| {
+            let best = Tiling::best(Shape { rows, ins, features, ragged: false, may_split: features == 4096 }, 132);
+            (best.features(), best.rows, best.splits)
+        };
+        let layer = [(4096, 6144), (4096, 4096), (4096, 28672), (14336, 4096)];
+        assert_eq!(layer.map(|product| tile(32, product)), [(48, 32, 1), (64, 32, 2), (224, 32, 1), (64, 32, 2)]);
+        assert_eq!(
+            layer.map(|product| tile(256, product)),
+            [(192, 64, 1), (128, 128, 2), (224, 128, 1), (128, 128, 2)]
+        );
+        assert_eq!(tile(4096, layer[2]), (256, 128, 1));
+    }
+
+    proptest! {
+        #[test]
+        fn a_tiling_does_not_depend_on_those_before(
+            products in prop::collection::vec((1..12usize, any::<bool>(), any::<bool>()), 100),
+        ) {
+            let mut tilings = Tilings::new(132);
+            for (rows, ragged, may_split) in products {
+                let shape = Shape { rows: 24 * rows, ins: 4096, features: 4096, ragged, may_split };
+                prop_assert_eq!(tilings.of(shape), Tiling::best(shape, 132));
+                prop_assert!(tilings.newest_first.len() <= REMEMBERED);
+            }
+        }
+
+        #[test]
+        fn any_product_has_tiles_that_the_kernel_takes(
+            (rows, ins, features) in (prop_oneof![1..600usize, 1..40_000usize], 1..4000usize, 1..40_000usize),
+            (ragged, may_split) in any::<(bool, bool)>(),
+            clusters in 1..=66usize,
+        ) {
+            let blocks = 2 * clusters;
+            let tiling = Tiling::best(Shape { rows, ins: 8 * ins, features, ragged, may_split }, blocks);
+            prop_assert!(tiling.shared() <= SHARED && tiling.stages() >= 2 && tiling.band() > 0);
+            prop_assert!(tiling.grid(blocks) <= blocks && tiling.grid(blocks).is_multiple_of(tiling.cluster()));
+            prop_assert!(!ragged || tiling.features() == 32);
+            prop_assert!(tiling.splits == 1 || (may_split && tiling.splits * rows * features <= blocks * LARGEST_TILE));
+        }
+    }
+}

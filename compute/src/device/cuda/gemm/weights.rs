@@ -1,0 +1,139 @@
+//! Weights on their way into a device: which form each kind takes there.
+
+use std::sync::Arc;
+
+use super::fp8;
+use super::load::{self, Loader};
+use super::quantized::Packed;
+use crate::device::cuda::CudaDevice;
+use crate::device::cuda::buffer::Layout;
+use crate::device::cuda::buffer::{Matrix, Vector};
+use crate::device::cuda::driver::memory::{GpuMemory, Place};
+use crate::device::tensor::{DType, RawTensor};
+use crate::device::{DeviceError, Result};
+
+impl CudaDevice {
+    /// See [`Device::load_matrix`].
+    pub(crate) fn matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        width(parts)?;
+        if parts.iter().all(fp8::is_fp8) && !parts.is_empty() {
+            return self.load_fp8(parts);
+        }
+        if Packed::takes_in(parts) {
+            self.context.bind()?;
+            return self.linears.packed().load(&self.stream, parts);
+        }
+        self.place(Place::Gpu, parts)
+    }
+
+    /// See [`Device::load_expert`].
+    pub(crate) fn expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        width(parts)?;
+        if Packed::takes_in(parts) {
+            self.context.bind()?;
+            return self.linears.packed().load_expert(self.experts_at, &self.stream, parts);
+        }
+        self.place(self.experts_at, parts)
+    }
+
+    fn place(&mut self, place: Place, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        let (element, cols) = (self.options.element, width(parts)?);
+        let (memory, elements) = self.load_parts(parts, element.suffix(), element.size(), place)?;
+        let outs = elements / cols.max(1);
+        Ok(Matrix::new(memory, outs, cols, Layout::Plain))
+    }
+
+    /// See [`Device::load_vector`].
+    pub(crate) fn vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
+        if parts.iter().any(fp8::is_fp8) {
+            return Err(DeviceError::Unsupported("CUDA: a vector in FP8".into()));
+        }
+        let (memory, elements) = self.load_parts(parts, DType::F32.to_string().as_str(), 4, Place::Gpu)?;
+        Ok(Vector::new(memory, elements))
+    }
+
+    /// Waits until all weights are there; what loading needed is given back.
+    pub fn loaded(&mut self) -> Result<()> {
+        self.context.bind()?;
+        self.linears.packed().loaded();
+        match self.loader.take() {
+            Some(loader) => loader.finish(&self.stream)?,
+            None => self.stream.synchronize()?,
+        }
+        self.linears.fp8().check(&self.stream)
+    }
+
+    /// Weights come in the background: gives the stream all that is on its way, so
+    /// that what it is given next finds them. For whatever reads weights.
+    pub(crate) fn settle(&mut self) -> Result<()> {
+        let Some(loader) = self.loader.as_mut().filter(|loader| loader.is_busy()) else { return Ok(()) };
+        let settled = loader.settle(&self.stream);
+        if settled.is_err() {
+            self.loader = None;
+        }
+        settled
+    }
+
+    /// Begins to load a matrix that is all FP8; else as [`load_parts`](Self::load_parts).
+    fn load_fp8(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        self.context.bind()?;
+        if self.loader.is_none() {
+            self.loader = Some(Loader::new(&self.context)?);
+        }
+        let Self { loader: Some(loader), kernels, stream, linears, .. } = self else { unreachable!("made above") };
+        let matrix = linears.fp8().load(loader, stream, kernels, parts);
+        if matrix.is_err() {
+            self.loader = None;
+        }
+        matrix
+    }
+
+    /// Begins to load `parts`, one behind the other; elements of all. They are there
+    /// for whatever comes after [`settle`](Self::settle).
+    fn load_parts(
+        &mut self,
+        parts: &[RawTensor<'_>],
+        to: &str,
+        size: usize,
+        place: Place,
+    ) -> Result<(Arc<GpuMemory>, usize)> {
+        self.context.bind()?;
+        if self.loader.is_none() {
+            self.loader = Some(Loader::new(&self.context)?);
+        }
+        let Self { loader: Some(loader), kernels, stream, context, linears, .. } = self else {
+            unreachable!("made above")
+        };
+        let elements = parts.iter().map(|p| p.rows * p.cols).sum::<usize>();
+        let memory = Arc::new(GpuMemory::at(place, context, elements * size, "weights")?);
+        let mut at = 0;
+        parts.iter().filter(|part| !fp8::is_fp8(part)).try_for_each(crate::device::fp8::check)?;
+        for part in parts {
+            let begun = if fp8::is_fp8(part) {
+                linears.fp8().load_widened(loader, stream, kernels, part, &memory, at)
+            } else if let Some(bytes) = load::widened(part) {
+                let part = RawTensor { dtype: DType::F32, bytes: &bytes, stored: None, scales: None, ..*part };
+                // Before the bytes go.
+                loader.load(stream, kernels, &part, to, size, &memory, at).and_then(|()| loader.settle(stream))
+            } else {
+                loader.load(stream, kernels, part, to, size, &memory, at)
+            };
+            if let Err(error) = begun {
+                // What was loaded so far lacks something: nobody may go on with it.
+                self.loader = None;
+                return Err(error);
+            }
+            at += part.rows * part.cols;
+        }
+        Ok((memory, elements))
+    }
+}
+
+/// Input features of a matrix, which all its parts must have.
+fn width(parts: &[RawTensor<'_>]) -> Result<usize> {
+    let cols = parts.first().map_or(0, |part| part.cols);
+    match parts.iter().all(|part| part.cols == cols) {
+        true => Ok(cols),
+        false => Err(DeviceError::Unsupported("stacked weights of different widths".into())),
+    }
+}

@@ -1,0 +1,106 @@
+//! Linear layers of experts with many rows, as in prompts, on Hopper, with what their gates leave: see
+//! `cuda/moe/gemm_sm90.cuh`.
+
+#![allow(unsafe_code)]
+
+use std::sync::Arc;
+
+use super::experts::{Either, Picks, Weights};
+use crate::device::Result;
+use crate::device::cuda::api;
+use crate::device::cuda::buffer::{Buffer, Matrix};
+use crate::device::cuda::driver::kernels::{Grid, Kernels, Swizzle, Tensor, TensorMap};
+use crate::device::cuda::driver::memory::GpuMemory;
+use crate::device::cuda::driver::{Context, Stream};
+use crate::device::cuda::element::Element;
+use crate::device::experts::Gating;
+
+/// Places of a tile, and features of its halves.
+const TILE: usize = 128;
+/// Threads of a block, and bytes of its memory.
+const THREADS: u32 = 384;
+const SHARED: u32 = 197_632;
+
+/// The kernels.
+pub struct Many {
+    element: Element,
+    blocks: usize,
+    kernel: Either,
+    /// Which tile is next, for the blocks; zeros between launches.
+    drawn: GpuMemory,
+}
+
+impl Many {
+    /// Loads them, where the GPU has what they need.
+    pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, element: Element) -> Result<Option<Self>> {
+        if context.properties().capability != (9, 0) {
+            return Ok(None);
+        }
+        let drawn = GpuMemory::new(context, 8, "activations")?;
+        drawn.fill(stream, 0)?;
+        Ok(Some(Self {
+            element,
+            blocks: context.properties().multiprocessors as usize,
+            kernel: Either::new(kernels, "experts_many", SHARED)?,
+            drawn,
+        }))
+    }
+
+    /// How the copy engine finds tiles of matrices that are not quantised.
+    pub fn maps<'a>(&self, matrices: impl Iterator<Item = &'a Matrix>) -> Result<Vec<[u64; 16]>> {
+        let map = |matrix: &Matrix| {
+            let tensor = Tensor {
+                address: matrix.address(),
+                dims: &[matrix.ins() as u64, matrix.outs() as u64],
+                strides: &[matrix.ins() as u64 * 2],
+                piece: &[64, TILE as u32],
+                swizzle: Swizzle::Bytes128,
+                promotion: 128,
+            };
+            TensorMap::new(self.element, &tensor).map(TensorMap::words)
+        };
+        matrices.map(map).collect()
+    }
+
+    /// What each expert makes of its places, for which rows of `x` are told by `source`, or lie as those of `out` do
+    /// where it is 0; with a gate, what that leaves of the other half of the features. False where the kernels do
+    /// not take it.
+    pub fn run(
+        &self,
+        stream: &Stream,
+        x: &Buffer,
+        source: u64,
+        picks: &Picks,
+        weights: &Weights,
+        gating: Option<Gating>,
+        out: &Buffer,
+    ) -> Result<bool> {
+        let outs = if gating.is_some() { 2 * out.cols() } else { out.cols() };
+        if !out.cols().is_multiple_of(8) || (weights.form.is_none() && weights.maps.is_none()) {
+            return Ok(false);
+        }
+        let arguments = api::ExpertsMany {
+            x: x.address(),
+            source,
+            maps: weights.maps.as_ref().map_or(0, GpuMemory::address),
+            weights: weights.addresses.address(),
+            out: out.address(),
+            first: picks.first,
+            drawn: self.drawn.address(),
+            in_features: x.cols() as u32,
+            out_features: outs as u32,
+            chosen: picks.chosen as u32,
+            experts: picks.experts as u32,
+            gated: gating.is_some().into(),
+            gating: gating.map_or(0, Gating::number),
+            feature_bytes: weights.feature_bytes as u32,
+            reserved: 0,
+            coding: weights.coding,
+        };
+        let tiles = (picks.rows * picks.chosen / TILE + picks.experts) * outs.div_ceil(2 * TILE);
+        let grid = Grid::new(tiles.min(self.blocks), THREADS);
+        // SAFETY: the matrices have these widths, as checked when room was made, and an expert has at most all rows.
+        unsafe { self.kernel.of(weights).overlap(stream, grid, &arguments)? };
+        Ok(true)
+    }
+}

@@ -1,0 +1,5 @@
+//! Mixture-of-experts layers: routing and the grouped GEMMs. The kernels are in `cuda/moe/`.
+
+pub mod experts;
+pub mod gemm_sm90;
+pub mod gemv;

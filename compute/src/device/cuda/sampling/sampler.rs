@@ -1,0 +1,257 @@
+//! Tokens chosen where the logits lie: only their numbers come to the host.
+
+#![allow(unsafe_code)]
+
+use std::sync::Arc;
+
+use super::params::{self, counts_at, entries_at};
+use crate::device::cuda::api;
+use crate::device::cuda::buffer::Buffer;
+use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
+use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
+use crate::device::cuda::driver::{Context, Event, Stream};
+use crate::device::{Choice, Chosen, DeviceError, Logprobs, Result};
+
+/// Most alternatives of a row of logprobs.
+const TOP: usize = 20;
+/// Largest vocabulary of the kernel.
+const MAX_VOCAB: usize = 1 << 18;
+/// Blocks that share a row.
+const CLUSTER: u32 = 8;
+
+/// Results of a row: token, flag, logprob of the token, `TOP` tokens, `TOP`
+/// logprobs; arrays of rows each.
+const WORDS: usize = 3 + 2 * TOP;
+
+/// The kernels and their memory.
+pub struct Chooser {
+    context: Arc<Context>,
+    argmax: Kernel,
+    sample: Option<Kernel>,
+    sample_global: Kernel,
+    logprobs: Kernel,
+    max_rows: usize,
+    vocab: usize,
+    clusters: bool,
+    /// Parameters of the rows, counts of logprobs, entries: on the device and on
+    /// their way there. All in one: the GPU waits for each copy, however short.
+    parameters: (GpuMemory, Pinned),
+    /// What rows under a grammar may choose: on the device and on its way there.
+    masks: Option<(GpuMemory, Pinned)>,
+    /// In the host's memory, where the kernels write them: a copy takes longer.
+    results: Pinned,
+    /// Weights of rows that do not fit shared memory.
+    weights: Option<GpuMemory>,
+    /// Rows that a token was asked for, and how many alternatives.
+    asked: Vec<(u32, Option<u32>)>,
+    /// The results are there.
+    done: Event,
+}
+
+/// Choices that lie ready on the host.
+pub struct Staged {
+    rows: usize,
+    greedy: bool,
+    logprobs: bool,
+    parameter_bytes: usize,
+    mask_bytes: usize,
+}
+
+impl Chooser {
+    /// For up to `max_rows` rows of `vocab` logits.
+    pub fn new(context: &Arc<Context>, kernels: &Kernels, max_rows: usize, vocab: usize) -> Result<Self> {
+        if vocab > MAX_VOCAB {
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: choosing from a vocabulary of {vocab}; the kernel takes {MAX_VOCAB}"
+            )));
+        }
+        let properties = context.properties();
+        let clusters = properties.capability.0 >= 9;
+        let shared = vocab.div_ceil(CLUSTER as usize).div_ceil(4) * 16;
+        let fits = clusters && shared + (8 << 10) <= properties.shared_memory as usize;
+        let weights = match fits {
+            true => None,
+            false => Some(GpuMemory::new(context, max_rows * vocab.next_multiple_of(4) * 4, "choosing tokens")?),
+        };
+        let bytes = params::bytes(max_rows, max_rows * 64);
+        Ok(Self {
+            context: context.clone(),
+            argmax: kernels.plain("argmax", 0)?,
+            sample: fits.then(|| kernels.plain("sample", shared as u32)).transpose()?,
+            sample_global: kernels.plain("sample_global", 0)?,
+            logprobs: kernels.plain("logprobs", 0)?,
+            max_rows,
+            vocab,
+            clusters,
+            parameters: (GpuMemory::new(context, bytes, "choosing tokens")?, Pinned::new(context, bytes)?),
+            masks: None,
+            results: Pinned::new(context, max_rows * WORDS * 4)?,
+            weights,
+            asked: Vec::new(),
+            done: Event::new(context, false)?,
+        })
+    }
+
+    /// Rows and vocabulary that it was made for.
+    pub fn fits(&self, rows: usize, vocab: usize) -> bool {
+        rows <= self.max_rows && vocab == self.vocab
+    }
+
+    /// Does the host's part of `choices` from `rows` rows of logits; [`run`](Self::run) comes next.
+    pub fn stage(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<Staged> {
+        assert!(choices.iter().all(|c| (c.row as usize) < rows), "a choice outside the logits");
+        let plain =
+            |c: &Choice<'_>| c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none();
+        let greedy = choices.iter().all(plain);
+        let logprobs = choices.iter().any(|c| c.logprobs.is_some());
+        let mut staged = Staged { rows, greedy, logprobs, parameter_bytes: 0, mask_bytes: 0 };
+        if !greedy || logprobs {
+            // What was uploaded for the last choice has been used.
+            self.done.synchronize()?;
+            staged.parameter_bytes = self.stage_parameters(rows, choices)?;
+            staged.mask_bytes = self.stage_masks(choices.iter().filter_map(|choice| choice.allowed))?;
+        }
+        self.asked.clear();
+        self.asked.extend(choices.iter().map(|choice| (choice.row, choice.logprobs)));
+        Ok(staged)
+    }
+
+    /// See [`Device::choose`](crate::device::Device::choose). `counts` is the
+    /// address of the number of rows in use, and `next` where the next step looks for the
+    /// tokens.
+    pub fn run(
+        &mut self,
+        stream: &Stream,
+        counts: u64,
+        logits: &Buffer,
+        staged: Staged,
+        next: &GpuMemory,
+    ) -> Result<()> {
+        let Staged { rows, greedy, logprobs, parameter_bytes, mask_bytes } = staged;
+        let vocab = self.vocab;
+        assert!(
+            logits.is_single() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
+            "logits"
+        );
+        assert!(rows * size_of::<u32>() <= next.len(), "tokens for the next step");
+        for (memory, bytes) in [(self.masks.as_mut(), mask_bytes), (Some(&mut self.parameters), parameter_bytes)] {
+            if let Some((device, host)) = memory.filter(|_| bytes > 0) {
+                device.upload(stream, 0, host, 0..bytes)?;
+            }
+        }
+        let at = |word: usize| self.results.address() + (word * self.max_rows * 4) as u64;
+        if greedy {
+            let (cluster, threads) = match rows {
+                _ if !self.clusters => (1, 1024),
+                0..=16 => (8, 1024),
+                17..=64 => (8, 512),
+                _ => (1, 1024),
+            };
+            let arguments = api::Argmax {
+                logits: logits.address(),
+                tokens: at(0),
+                chosen: next.address(),
+                flags: at(1),
+                rows: counts,
+                vocab: vocab as u32,
+                stride: vocab as u32,
+            };
+            let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
+            // SAFETY: the logits hold `rows` rows and the results have room for
+            // them, as checked.
+            unsafe { self.argmax.overlap(stream, grid, &arguments)? };
+        } else {
+            let arguments = api::Sample {
+                logits: logits.address(),
+                weights: self.weights.as_ref().map_or(0, GpuMemory::address),
+                params: self.parameters.0.address(),
+                entries: self.parameters.0.address() + entries_at(rows) as u64,
+                masks: self.masks.as_ref().map_or(0, |(device, _)| device.address()),
+                tokens: at(0),
+                chosen: next.address(),
+                flags: at(1),
+                rows: counts,
+                vocab: vocab as u32,
+                stride: vocab as u32,
+            };
+            let (kernel, cluster) = self.sample.map_or((self.sample_global, 1), |kernel| (kernel, CLUSTER));
+            let threads = if rows < 32 { 1024 } else { 512 };
+            let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
+            // SAFETY: as above; parameters and entries were uploaded for `rows`
+            // rows, and the kernel passes over tokens outside the vocabulary.
+            unsafe { kernel.overlap(stream, grid, &arguments)? };
+        }
+        if logprobs {
+            let arguments = api::Logprobs {
+                logits: logits.address(),
+                tokens: at(0),
+                counts: self.parameters.0.address() + counts_at(rows) as u64,
+                chosen: at(2),
+                top_tokens: at(3),
+                top: at(3 + TOP),
+                rows: counts,
+                vocab: vocab as u32,
+                stride: vocab as u32,
+            };
+            let cluster = if self.clusters { CLUSTER } else { 1 };
+            let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads: 1024, cluster };
+            // SAFETY: as above.
+            unsafe { self.logprobs.overlap(stream, grid, &arguments)? };
+        }
+        self.done.record(stream)
+    }
+
+    fn stage_parameters(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<usize> {
+        let needed = params::room(rows, choices);
+        if needed > self.parameters.0.len() {
+            let bytes = needed.next_power_of_two();
+            self.parameters =
+                (GpuMemory::new(&self.context, bytes, "choosing tokens")?, Pinned::new(&self.context, bytes)?);
+        }
+        Ok(params::write(self.parameters.1.bytes_mut(), rows, choices, TOP.min(self.vocab) as u32))
+    }
+
+    fn stage_masks<'a>(&mut self, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<usize> {
+        let words = self.vocab.div_ceil(32);
+        let bytes = masks.clone().count() * words * 4;
+        if bytes == 0 {
+            return Ok(0);
+        }
+        if self.masks.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
+            let room = bytes.next_power_of_two();
+            self.masks =
+                Some((GpuMemory::new(&self.context, room, "choosing tokens")?, Pinned::new(&self.context, room)?));
+        }
+        let Some((_, host)) = &mut self.masks else { unreachable!("made above") };
+        for (mask, to) in masks.zip(host.bytes_mut().chunks_exact_mut(words * 4)) {
+            let given: &[u8] = bytemuck::cast_slice(&mask[..mask.len().min(words)]);
+            to[..given.len()].copy_from_slice(given);
+            to[given.len()..].fill(0);
+        }
+        Ok(bytes)
+    }
+
+    /// Waits for what the kernels write, and adds it to `chosen`.
+    pub fn read(&mut self, chosen: &mut Vec<Chosen>) -> Result<()> {
+        self.done.synchronize()?;
+        let words: &[u32] = bytemuck::cast_slice(self.results.bytes());
+        let max_rows = self.max_rows;
+        for (row, logprobs) in self.asked.drain(..) {
+            let row = row as usize;
+            let (token, flag) = (words[row], words[max_rows + row]);
+            let top = |n: u32| {
+                let tokens = &words[3 * max_rows + row * TOP..][..n as usize];
+                let values = &words[(3 + TOP) * max_rows + row * TOP..][..n as usize];
+                tokens.iter().zip(values).map(|(&token, &bits)| (token, f32::from_bits(bits))).collect()
+            };
+            chosen.push(Chosen {
+                token: (flag == 0).then_some(token),
+                logprobs: logprobs.map(|n| Logprobs {
+                    chosen: f32::from_bits(words[2 * max_rows + row]),
+                    top: top(n.min(TOP as u32).min(self.vocab as u32)),
+                }),
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+// Packs the queries of some rows into a creditor's mailbox, and says so.
+//
+// Launch: any grid of blocks of up to 1024 threads. One block is through soonest.
+#include "driver/rows.cuh"
+
+namespace distkv {
+namespace {
+
+template <class T>
+__device__ __forceinline__ void send_queries(const SendQueries &p) {
+    // No kernel writes the list, so it is on its way while this one waits.
+    const uint32_t count = p.rows[0], first = count > 0 ? p.rows[1] : 0;
+    begin_kernel();
+    const uint32_t launches = threadIdx.x == 0 ? p.counts[1] + 1 : 0;
+    const T *const qkv = static_cast<const T *>(p.qkv);
+    each_run<WIDE>(count, p.width, [&](uint32_t row, uint32_t col) {
+        const Run<T, WIDE> *const from =
+            reinterpret_cast<const Run<T, WIDE> *>(qkv + uint64_t(row == 0 ? first : p.rows[1 + row]) * p.q_stride + col);
+        *reinterpret_cast<Run<T, WIDE> *>(static_cast<T *>(p.out) + uint64_t(row) * p.width + col) = *from;
+    });
+    __syncthreads();
+    if (threadIdx.x != 0) {
+        return;
+    }
+    // The last block to come by speaks for all. What it has seen of the others' stores, its fence makes
+    // visible to the whole system with its own.
+    if (gridDim.x > 1) {
+        __threadfence();
+        if (atomicAdd(&p.counts[0], 1) + 1 != gridDim.x) {
+            return;
+        }
+        p.counts[0] = 0;
+    }
+    p.counts[1] = launches;
+    __nv_atomic_thread_fence(__NV_ATOMIC_ACQ_REL, __NV_THREAD_SCOPE_SYSTEM);
+    if (p.gate)
+        *static_cast<volatile uint32_t *>(p.gate) = 1;
+    if (p.left)
+        *static_cast<volatile uint32_t *>(p.left) = nanoseconds();
+    *static_cast<volatile uint32_t *>(p.sent) = launches;
+}
+
+} // namespace
+} // namespace distkv
+
+DISTKV_KERNELS(send_queries, SendQueries, 1024)

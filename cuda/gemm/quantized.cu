@@ -1,0 +1,270 @@
+// Linear layers with quantised weights (gemm/quantized.cuh says how they lie).
+//
+// `packed_few`: the weights' way from memory is the time. A nibble becomes a number of the
+// working precision by an OR with the exponent of one that is as large as its mantissa is
+// long, which adds a constant to all of them; the matrix unit multiplies these, and ones.
+// Scale, offset and that constant are applied to the sums of the elements that share them.
+// Four warps share the chunks of a feature.
+#include "driver/mma.cuh"
+#include "gemm/quantized.cuh"
+
+namespace distkv {
+
+constexpr uint32_t PACKED_FEATURES = 32, PACKED_SPLITS = 4, PACKED_ROWS = 32;
+
+using PackedSums = float[PACKED_SPLITS][PACKED_ROWS][PACKED_FEATURES + 1];
+
+// The elements of x that a lane multiplies of the 16 from `k` on (gemm/quantized.cuh), zeros where there are none.
+template <class T> __device__ __forceinline__ uint2 four(const T *row, uint32_t k, uint32_t lane, uint32_t in) {
+    const auto two = [&](uint32_t at) { return row != nullptr && at < in ? *reinterpret_cast<const uint32_t *>(row + at) : 0; };
+    return {two(k + lane * 2), two(k + lane * 2 + 8)};
+}
+
+// What a warp reads of a chunk: this lane's part of two features.
+template <uint32_t PLANES, uint32_t GROUPS> struct PackedChunk {
+    uint32_t words[2][PLANES][4], scales[2][GROUPS];
+
+    // `pitch`: from one chunk's scales to the next.
+    __device__ __forceinline__ void read(const uint4 *const (&codes)[2], const uint4 *const (&scales)[2], uint32_t pitch, uint32_t chunk,
+                                         uint32_t chunks) {
+#pragma unroll
+        for (uint32_t i = 0; i < 2; i++) {
+            const bool is = codes[i] != nullptr && chunk < chunks;
+#pragma unroll
+            for (uint32_t plane = 0; plane < PLANES; plane++) {
+                const uint4 v = is ? codes[i][(chunk * PLANES + plane) * 4] : uint4{0, 0, 0, 0};
+                words[i][plane][0] = v.x, words[i][plane][1] = v.y, words[i][plane][2] = v.z, words[i][plane][3] = v.w;
+            }
+#pragma unroll
+            for (uint32_t g = 0; g < GROUPS; g += 4) {
+                const uint4 v = is ? scales[i][uint64_t(chunk) * pitch + g / 4] : uint4{0, 0, 0, 0};
+                this->scales[i][g] = v.x, this->scales[i][g + 1] = v.y;
+                this->scales[i][g + 2] = v.z, this->scales[i][g + 3] = v.w;
+            }
+        }
+    }
+};
+
+// What 4 nibbles stand for, a byte each.
+__device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t nibbles) {
+    const uint32_t index = nibbles & 0x7777, upper = (nibbles & 0x8888) >> 1;
+    return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
+}
+
+template <class T> __device__ __forceinline__ void put(const PackedLinear &p, uint32_t row, uint32_t feature, float sum) {
+    const uint64_t to = uint64_t(row) * p.out_stride + feature;
+    if (p.end == PACKED_WORKING) {
+        static_cast<T *>(p.out)[to] = from_float<T>(sum);
+    } else {
+        float *out = static_cast<float *>(p.out) + to;
+        *out = p.end == PACKED_ADDED ? *out + sum : sum;
+    }
+}
+
+// Multiplies the rows with the weights of a block's PACKED_FEATURES features.
+template <class T, uint32_t FORM, uint32_t GROUPS>
+__device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows, PackedSums &sums) {
+    constexpr bool HALF = __is_same(T, __half);
+    constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
+    // Nibbles of what codes stand for, and of the codes.
+    constexpr uint32_t NIBBLES = FORM == PACKED_NIBBLES ? 1 : 2, PLANES = FORM == PACKED_BYTES ? 2 : 1;
+    constexpr float ADDED = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % PACKED_SPLITS;
+    const uint32_t tile = warp / PACKED_SPLITS * 16, block = blockIdx.x * PACKED_FEATURES, in = p.in_features;
+    const uint32_t chunks = (in + PACKED_CHUNK - 1) / PACKED_CHUNK;
+    const uint32_t one[4] = {ONES, ONES, ONES, ONES};
+    const uint4 *codes[2], *scales[2];
+#pragma unroll
+    for (uint32_t i = 0; i < 2; i++) {
+        const uint32_t feature = block + tile + lane / 4 + 8 * i;
+        const uint64_t at = uint64_t(feature) * chunks;
+        const bool is = feature < p.out_features;
+        codes[i] = is ? reinterpret_cast<const uint4 *>(p.codes) + at * PLANES * 4 + quad : nullptr;
+        scales[i] = is ? reinterpret_cast<const uint4 *>(p.scales) + feature * GROUPS / 4 : nullptr;
+    }
+    const uint32_t pitch = terms_pitch(p.out_features) * GROUPS / 4;
+    for (uint32_t row = 0; row < rows; row += PACKED_ROWS) {
+        const uint32_t count = min(rows - row, PACKED_ROWS);
+        const T *x[PACKED_ROWS / 8];
+#pragma unroll
+        for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+            const uint32_t at = t * 8 + lane / 4;
+            x[t] = at < count ? static_cast<const T *>(p.x) + uint64_t(row + at) * p.x_stride : nullptr;
+        }
+        float sum[PACKED_ROWS / 8][4] = {};
+        PackedChunk<PLANES, GROUPS> now, next;
+        now.read(codes, scales, pitch, split, chunks);
+        for (uint32_t chunk = split; chunk < chunks; chunk += PACKED_SPLITS) {
+            next.read(codes, scales, pitch, chunk + PACKED_SPLITS, chunks);
+#pragma unroll
+            for (uint32_t step = 0; step < 4; step++) {
+                uint32_t bytes[2][2] = {};
+                if (FORM == PACKED_TABLE) {
+#pragma unroll
+                    for (uint32_t i = 0; i < 2; i++) {
+                        bytes[i][0] = look_up(p.coding.table, now.words[i][0][step]);
+                        bytes[i][1] = look_up(p.coding.table, now.words[i][0][step] >> 16);
+                    }
+                }
+#pragma unroll
+                for (uint32_t half = 0; half < 2; half++) {
+                    uint32_t a[NIBBLES][4];
+#pragma unroll
+                    for (uint32_t i = 0; i < NIBBLES * 4; i++) {
+                        const uint32_t pair = 2 * half + i / 2 % 2, nibble = i / 4;
+                        uint32_t two;
+                        if (FORM == PACKED_TABLE) {
+                            two = __byte_perm(bytes[i % 2][0], bytes[i % 2][1], pair * 0x11 | (pair + 4) * 0x1100) >> 4 * nibble;
+                        } else {
+                            two = now.words[i % 2][nibble % PLANES][step] >> 4 * pair;
+                        }
+                        a[nibble][i % 4] = (two & 0x000f000f) | EXPONENT;
+                    }
+                    const uint32_t group = GROUPS == 8 ? step * 2 + half : step;
+                    const Terms left(now.scales[0][group]), right(now.scales[1][group]);
+                    const float less[2] = {left.offset - ADDED * left.scale, right.offset - ADDED * right.scale};
+#pragma unroll
+                    for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+                        if (t * 8 < count) {
+                            const uint2 v = four(x[t], chunk * PACKED_CHUNK + step * 32 + half * 16, quad, in);
+                            float c[4] = {}, all[4] = {};
+                            if (NIBBLES == 2) {
+                                multiply<T>(c, a[NIBBLES - 1], v.x, v.y);
+#pragma unroll
+                                for (uint32_t i = 0; i < 4; i++) {
+                                    c[i] *= 16.0f;
+                                }
+                            }
+                            multiply<T>(c, a[0], v.x, v.y);
+                            multiply<T>(all, one, v.x, v.y);
+#pragma unroll
+                            for (uint32_t i = 0; i < 4; i++) {
+                                sum[t][i] += (i < 2 ? left.scale : right.scale) * c[i] + less[i / 2] * all[i];
+                            }
+                        }
+                    }
+                }
+            }
+            now = next;
+        }
+        __syncthreads(); // the sums of the rows before are read
+#pragma unroll
+        for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+#pragma unroll
+            for (uint32_t i = 0; i < 4; i++) {
+                sums[split][t * 8 + quad * 2 + i % 2][tile + lane / 4 + i / 2 * 8] = sum[t][i];
+            }
+        }
+        __syncthreads();
+        for (uint32_t i = threadIdx.x; i < count * PACKED_FEATURES; i += blockDim.x) {
+            const uint32_t at = i / PACKED_FEATURES, feature = i % PACKED_FEATURES;
+            if (block + feature < p.out_features) {
+                float all = 0.0f;
+#pragma unroll
+                for (uint32_t s = 0; s < PACKED_SPLITS; s++) {
+                    all += sums[s][at][feature];
+                }
+                put<T>(p, row + at, block + feature, all * p.unit + (p.bias != nullptr ? p.bias[block + feature] : 0.0f));
+            }
+        }
+    }
+}
+
+template <class T> __device__ __forceinline__ void packed_few(const PackedLinear &p) {
+    __shared__ PackedSums sums;
+    const uint32_t rows = begin_kernel(p.rows);
+    const bool halves = p.coding.halves != 0;
+    if (p.coding.form == PACKED_NIBBLES) {
+        halves ? packed_rows<T, PACKED_NIBBLES, 8>(p, rows, sums) : packed_rows<T, PACKED_NIBBLES, 4>(p, rows, sums);
+    } else if (p.coding.form == PACKED_BYTES) {
+        halves ? packed_rows<T, PACKED_BYTES, 8>(p, rows, sums) : packed_rows<T, PACKED_BYTES, 4>(p, rows, sums);
+    } else {
+        halves ? packed_rows<T, PACKED_TABLE, 8>(p, rows, sums) : packed_rows<T, PACKED_TABLE, 4>(p, rows, sums);
+    }
+}
+
+// The 8 elements of a feature from a multiple of 8 on: a word of each lane has two of them.
+struct Eight {
+    uint32_t words[2][4], both;
+
+    template <class P> __device__ __forceinline__ void read(const P &p, uint32_t feature, uint32_t element) {
+        const uint32_t chunks = (p.in_features + PACKED_CHUNK - 1) / PACKED_CHUNK, chunk = element / PACKED_CHUNK;
+        const uint32_t planes = p.coding.form == PACKED_BYTES ? 2 : 1, halves = p.coding.halves;
+        both = p.scales[((chunk * terms_pitch(p.out_features) + feature) * 4 << halves) + (element % PACKED_CHUNK << halves) / 32];
+        const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PACKED_WORDS) + element / 32 % 4;
+#pragma unroll
+        for (uint32_t lane = 0; lane < 4; lane++) {
+            words[0][lane] = from[lane * 4], words[1][lane] = planes == 2 ? from[PACKED_WORDS + lane * 4] : 0;
+        }
+    }
+
+    template <class P> __device__ __forceinline__ void widen(const P &p, uint32_t element, float (&to)[WIDE]) const {
+        // 2^23, whose last bit is 1: converting an integer takes eight times as long as subtracting.
+        constexpr uint32_t LARGE = 0x4b000000;
+        const Terms terms(both);
+        const float scale = terms.scale * p.unit, offset = terms.offset * p.unit;
+        const uint32_t pair = element / 8 % 4;
+        // The codes of four elements, a byte each.
+        const auto nibbles = [&](uint32_t plane, uint32_t lane) {
+            return __byte_perm(words[plane][lane], words[plane][lane + 1], pair < 2 ? 0x6420 : 0x7531) >> pair % 2 * 4 & 0x0f0f0f0f;
+        };
+#pragma unroll
+        for (uint32_t lane = 0; lane < 4; lane += 2) {
+            uint32_t codes = nibbles(0, lane);
+            if (p.coding.form == PACKED_BYTES) {
+                codes |= nibbles(1, lane) << 4;
+            } else if (p.coding.form == PACKED_TABLE) {
+                codes = look_up(p.coding.table, __byte_perm(codes | codes >> 4, 0, 0x4420));
+            }
+#pragma unroll
+            for (uint32_t i = 0; i < 4; i++) {
+                to[2 * lane + i] = scale * (__uint_as_float(__byte_perm(codes, LARGE, 0x7440 + i)) - __uint_as_float(LARGE)) + offset;
+            }
+        }
+    }
+};
+
+// All of a matrix in T, row by row, for the matrix library.
+template <class T> __device__ __forceinline__ void widen_packed(const WidenPacked &p) {
+    constexpr uint32_t OWN = 4; // features whose codes are on their way together
+    begin_kernel();
+    each_run<WIDE>((p.out_features + OWN - 1) / OWN, p.in_features, [&](uint32_t some, uint32_t element) {
+        const auto feature = [&](uint32_t i) { return min(some * OWN + i, p.out_features - 1); };
+        Eight eights[OWN];
+#pragma unroll
+        for (uint32_t i = 0; i < OWN; i++) {
+            eights[i].read(p, feature(i), element);
+        }
+#pragma unroll
+        for (uint32_t i = 0; i < OWN; i++) {
+            float x[WIDE];
+            eights[i].widen(p, element, x);
+            store(static_cast<T *>(p.out) + uint64_t(feature(i)) * p.in_features + element, x);
+        }
+    });
+}
+
+} // namespace distkv
+
+// 32 features a block.
+DISTKV_KERNELS(packed_few, PackedLinear, 32 * distkv::PACKED_FEATURES / 16 * distkv::PACKED_SPLITS, 1)
+// Any grid.
+DISTKV_KERNELS(widen_packed, WidenPacked, 256)
+
+// As `embed`. Any grid.
+extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedPacked p) {
+    using namespace distkv;
+    each_run<WIDE>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
+        uint32_t token = p.tokens[row];
+        if (token & CHOSEN) {
+            token = p.chosen[token & ~CHOSEN];
+        }
+        float x[WIDE] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
+        if (token < p.out_features) {
+            Eight eight;
+            eight.read(p, token, c);
+            eight.widen(p, c, x);
+        }
+        store(p.out + uint64_t(row) * p.in_features + c, x);
+    });
+}

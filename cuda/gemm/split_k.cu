@@ -1,0 +1,67 @@
+// Behind a linear layer whose sums were split (gemm/gemm_sm90.cu): adds them to the residual stream, in their
+// order, and norms that. A block a row.
+#include "driver/rows.cuh"
+
+namespace distkv {
+
+constexpr uint32_t MOST_SPLITS = 4, QUADS = 2; // runs of four elements that a thread has
+
+template <class T> __device__ __forceinline__ void sum_splits(const SumSplits &p) {
+    launch_next(); // the next layer's weights come meanwhile
+    const uint32_t row = blockIdx.x, rows = count_of(p.rows);
+    const uint64_t at = uint64_t(row) * p.cols, split = uint64_t(p.most_rows) * p.cols;
+    const auto column = [](uint32_t quad) { return (threadIdx.x + quad * blockDim.x) * 4; };
+    float x[QUADS][4], w[QUADS][4] = {}, squares = 0.0f;
+#pragma unroll
+    for (uint32_t quad = 0; quad < QUADS; quad++) {
+        if (p.weight != nullptr && column(quad) < p.cols) {
+            load(p.weight + column(quad), w[quad]);
+        }
+    }
+    wait_for_previous();
+    if (row >= rows) {
+        return;
+    }
+    // All is asked for before any is needed.
+    float sums[QUADS][MOST_SPLITS][4] = {};
+#pragma unroll
+    for (uint32_t quad = 0; quad < QUADS; quad++) {
+        const uint64_t from = at + min(column(quad), p.cols - 4);
+        load(p.x + from, x[quad]);
+#pragma unroll
+        for (uint32_t s = 0; s < MOST_SPLITS; s++) {
+            if (s < p.splits) {
+                load(p.sums + s * split + from, sums[quad][s]);
+            }
+        }
+    }
+#pragma unroll
+    for (uint32_t quad = 0; quad < QUADS; quad++) {
+        if (column(quad) < p.cols) {
+#pragma unroll
+            for (uint32_t i = 0; i < 4; i++) {
+                x[quad][i] += (sums[quad][0][i] + sums[quad][1][i]) + (sums[quad][2][i] + sums[quad][3][i]);
+                squares += x[quad][i] * x[quad][i];
+            }
+            store(p.x + at + column(quad), x[quad]);
+        }
+    }
+    if (p.weight == nullptr) {
+        return;
+    }
+    const float factor = rsqrtf(block_sum(squares) / float(p.cols) + p.eps);
+#pragma unroll
+    for (uint32_t quad = 0; quad < QUADS; quad++) {
+        if (column(quad) < p.cols) {
+#pragma unroll
+            for (uint32_t i = 0; i < 4; i++) {
+                x[quad][i] = x[quad][i] * factor * w[quad][i];
+            }
+            store(static_cast<T *>(p.out) + at + column(quad), x[quad]);
+        }
+    }
+}
+
+} // namespace distkv
+
+DISTKV_KERNELS(sum_splits, SumSplits, 1024)

@@ -1,0 +1,6 @@
+//! Helpers that several test modules share.
+
+pub mod hca_path;
+pub mod node;
+pub mod rig;
+pub mod wire;

@@ -1,0 +1,13 @@
+//! Command-line arguments that the subcommands and the benchmarks share.
+
+pub mod model;
+pub mod options;
+pub mod requests;
+pub mod text_file;
+
+/// Base URL of the OpenAI API of the server at `url`, which may be given with or without `/v1`.
+pub fn api_base(url: &str) -> String {
+    let bare = url.trim_end_matches('/');
+    let bare = bare.strip_suffix("/v1").unwrap_or(bare);
+    if bare.contains("://") { format!("{bare}/v1") } else { format!("http://{bare}/v1") }
+}

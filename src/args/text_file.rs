@@ -1,0 +1,80 @@
+//! Text as people save it: in UTF-8 or not, with the line ends of any system.
+
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
+
+use crate::log::say;
+
+/// Reads a text file.
+pub fn read(path: &Path) -> anyhow::Result<String> {
+    decode(&path.display().to_string(), &std::fs::read(path)?)
+}
+
+/// The text that `bytes` are; says so where they are not UTF-8. `name` is for messages.
+pub fn decode(name: &str, bytes: &[u8]) -> anyhow::Result<String> {
+    let (text, encoding) = text_of(bytes).context("it is no text")?;
+    if encoding != UTF_8 {
+        say(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
+    }
+    Ok(text)
+}
+
+fn text_of(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
+    let (encoding, marked) = match Encoding::for_bom(bytes) {
+        Some((encoding, _)) => (encoding, true),
+        None if std::str::from_utf8(bytes).is_ok() => (UTF_8, false),
+        None => (WINDOWS_1252, false),
+    };
+    let (text, malformed) = encoding.decode_with_bom_removal(bytes);
+    if malformed {
+        bail!("it is marked as {}, and holds bytes that are none", encoding.name());
+    }
+    if text.contains('\0') {
+        bail!("it holds zero bytes; text in UTF-16 must begin with a byte order mark");
+    }
+    // What Windows-1252 has no character for is in no text of it.
+    if !marked && encoding == WINDOWS_1252 && text.contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
+        bail!("it is neither UTF-8 nor Windows-1252; save it as UTF-8");
+    }
+    Ok((text.replace("\r\n", "\n"), encoding))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_is_the_same_however_it_is_saved() {
+        let text = "„Grüße“ – 5 €\nçà\n";
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| {
+            "\u{feff}"
+                .encode_utf16()
+                .chain(text.replace('\n', "\r\n").encode_utf16().collect::<Vec<_>>())
+                .flat_map(bytes)
+                .collect()
+        };
+        let saved: [(&str, Vec<u8>); 6] = [
+            ("UTF-8", text.into()),
+            ("UTF-8", format!("\u{feff}{text}").into()),
+            ("UTF-8", text.replace('\n', "\r\n").into()),
+            ("UTF-16LE", utf16(u16::to_le_bytes)),
+            ("UTF-16BE", utf16(u16::to_be_bytes)),
+            ("windows-1252", WINDOWS_1252.encode(text).0.into()),
+        ];
+        for (encoding, bytes) in saved {
+            let (read, found) = text_of(&bytes).unwrap();
+            assert_eq!((read.as_str(), found.name()), (text, encoding));
+        }
+    }
+
+    #[test]
+    fn what_is_no_text_is_refused() {
+        let refused = |bytes: &[u8]| text_of(bytes).unwrap_err().to_string();
+        assert!(refused(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR").contains("zero bytes"));
+        assert!(refused(b"h\0i\0").contains("byte order mark"));
+        assert!(refused(b"\x81\x8d").contains("save it as UTF-8"));
+        assert!(refused(b"\xff\xfeh\0\x00\xd8").contains("UTF-16LE"));
+    }
+}

@@ -1,0 +1,183 @@
+//! `distkv bench model`: prefill and decode of a model by batch and depth,
+//! beside the floor that the machine's read bandwidth sets in the same run.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+
+use super::kv::fill;
+use super::report::{Output, Report, histogram};
+use crate::args::model::ModelArg;
+use crate::args::options::EngineOptions;
+use crate::device::cpu::bandwidth::ReadSweep;
+use crate::device::cpu::{CpuDevice, Math};
+use crate::device::cuda::CudaDevice;
+use crate::device::{self, Device, nvtx};
+use crate::engine::by_hand::ByHand;
+use crate::model::config::{Mixture, ModelConfig};
+use crate::model::transformer::Transformer;
+use crate::model::weights::{LayerParam, Param};
+use crate::node::device::{DeviceName, EngineDevice};
+
+/// What to measure.
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("what").args(["MODEL", "model"]).required(true).multiple(true))]
+#[command(after_help = "Example:
+  distkv model synth --shape bench-125m --dtype bf16 --seed 1 --out m && distkv bench model --model m --depth 0,8192")]
+pub struct Args {
+    #[command(flatten)]
+    model: ModelArg,
+    /// Prompt tokens of the prefill measurements; 0 leaves it out.
+    #[arg(long, value_delimiter = ',', default_value = "512")]
+    prefill: Vec<usize>,
+    /// Tokens already in the KV cache when a decode measurement begins.
+    #[arg(long, value_delimiter = ',', default_value = "0,8192")]
+    depth: Vec<usize>,
+    /// Sequences decoded together.
+    #[arg(long, value_delimiter = ',', default_value = "1")]
+    batch: Vec<usize>,
+    /// Decode steps, or prefills, of each measurement.
+    #[arg(long, default_value_t = 64)]
+    steps: usize,
+    #[command(flatten)]
+    engine: EngineOptions,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Runs the benchmark.
+pub fn run(args: Args) -> anyhow::Result<()> {
+    match args.engine.device {
+        DeviceName::Cpu => {
+            let mut sweep = ReadSweep::new(args.engine.threads())?;
+            run_on::<CpuDevice>(&args, move |_| Ok(sweep.sweep()))
+        }
+        DeviceName::Cuda(_) => run_on::<CudaDevice>(&args, |device| Ok(device.read_bandwidth()?)),
+    }
+}
+
+/// Runs it on one kind of device; `sweep` measures the bytes a second that the
+/// device reads.
+fn run_on<D: EngineDevice>(args: &Args, mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>) -> anyhow::Result<()>
+where
+    D::Matrix: 'static,
+    D::Vector: 'static,
+    D::Buffer: 'static,
+{
+    let files = args.model.open()?;
+    let config = files.config.clone();
+    let deepest = args.depth.iter().copied().max().unwrap_or(0);
+    let batch = args.batch.iter().copied().max().unwrap_or(1);
+    ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");
+    ensure!(files.weights.total_bytes() > 0, "the model has no weights");
+    let longest = args.prefill.iter().copied().max().unwrap_or(0);
+    let threads = args.engine.threads();
+    let mut parts = args.engine.model_parts(&files, None, threads)?;
+    let shape = parts.kv_shape();
+    // One prompt is prefilled at a time: its KV may lie where sequences' will.
+    let blocks_a_sequence = shape.blocks_for(deepest + args.steps);
+    let blocks = (blocks_a_sequence * batch).max(shape.blocks_for(longest)).max(4);
+    parts.kv_bytes = Some(blocks * shape.block_bytes());
+    (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
+    let rows = parts.schedule.max_rows;
+    nvtx::open();
+    let mut device = D::make(!args.engine.no_pin, &parts)?;
+    let started = Instant::now();
+    let mut model = Transformer::load(&mut device, &config, files.weights.as_ref(), rows, batch, &mut parts.progress)?;
+    let pool = device.pool(shape, parts.kv_bytes, 0)?;
+    let loading = started.elapsed();
+    fill(&pool)?;
+    let mut report = Report::new(format!(
+        "{} on {}: {} layers, hidden {}, {:.1} MB of weights, KV {:?}",
+        files.name,
+        device.describe(),
+        config.layers,
+        config.hidden,
+        files.weights.total_bytes() as f64 / 1e6,
+        parts.kv_dtype,
+    ));
+    report.figure("weights loaded", files.weights.total_bytes() as f64 / loading.as_secs_f64() / 1e9, "GB/s");
+    // Of an embedding that is no output projection a step reads a row a sequence.
+    let embedding = files.weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
+    let read_a_step = files.weights.total_bytes() - embedding.map_or(0, |table| table.bytes.len() as u64);
+    // Of experts those that some row chooses, if all are equally likely.
+    let expert = |param| files.weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
+    let an_expert = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
+    let idle = |batch: usize| {
+        let idle = |mixture: &Mixture| {
+            let experts = mixture.experts as f64;
+            experts * (1.0 - mixture.routing.chosen as f64 / experts).powi(batch as i32)
+        };
+        (0..config.layers).filter_map(|layer| config.experts(layer)).map(idle).sum::<f64>()
+    };
+    let left_out = |batch| idle(batch) * an_expert.iter().sum::<usize>() as f64;
+    let mut bench = ByHand::new(&mut device, &mut model, &pool, batch, blocks_a_sequence);
+
+    for &prefill in args.prefill.iter().filter(|&&tokens| tokens > 0) {
+        let repeats = args.steps.clamp(1, 8);
+        let (mut times, mut best) = (histogram(), Duration::MAX);
+        finite(&mut bench, |b| b.prompt(prefill))?;
+        for _ in 0..repeats {
+            let took = finite(&mut bench, |b| b.prompt(prefill))?;
+            times.saturating_record(took.as_nanos() as u64);
+            best = best.min(took);
+        }
+        let median = times.value_at_quantile(0.5) as f64 / 1e9;
+        report.latency(format!("prefill {prefill}"), times);
+        report.figure(format!("prefill {prefill} median"), prefill as f64 / median, "tokens/s");
+        report.figure(format!("prefill {prefill} best"), prefill as f64 / best.as_secs_f64(), "tokens/s");
+        report.figure(format!("prefill {prefill}"), flops(&config, prefill) / median / 1e12, "TFLOP/s");
+    }
+    let mut best = sweep(bench.device)?;
+    for &depth in &args.depth {
+        for &batch in &args.batch {
+            // The floor is measured before and after, since the machine drifts.
+            let mut bandwidth = sweep(bench.device)?;
+            let mut times = histogram();
+            finite(&mut bench, |b| b.decode(batch, depth))?;
+            for step in 0..args.steps {
+                let took = finite(&mut bench, |b| b.decode(batch, depth + step))?;
+                times.saturating_record(took.as_nanos() as u64);
+            }
+            bandwidth = bandwidth.max(sweep(bench.device)?);
+            best = best.max(bandwidth);
+            let median = times.value_at_quantile(0.5) as f64 / 1e9;
+            let kv = (batch * (depth + args.steps / 2) * shape.token_bytes()) as f64;
+            let bytes = read_a_step as f64 - left_out(batch) + kv;
+            let name = format!("decode batch {batch} depth {depth}");
+            report.latency(name.clone(), times);
+            report.figure(format!("{name} median"), batch as f64 / median, "tokens/s");
+            report.figure(format!("{name} bytes read"), bytes / median / 1e9, "GB/s");
+            report.figure(format!("{name} of read bandwidth"), bytes / median / bandwidth, "");
+        }
+    }
+    report.figure("read bandwidth", best / 1e9, "GB/s");
+    report.figure("threads", threads as f64, "");
+    report.figure("exact f32 activations", f64::from(u8::from(matches!(parts.math, Math::Exact))), "");
+    report.emit(&args.output)
+}
+
+/// A step whose logits are numbers: how long it took.
+fn finite<D: Device>(
+    bench: &mut ByHand<'_, D>,
+    step: impl FnOnce(&mut ByHand<'_, D>) -> device::Result<Duration>,
+) -> anyhow::Result<Duration> {
+    let took = step(bench)?;
+    ensure!(bench.is_finite(), "the model computed no finite logits");
+    Ok(took)
+}
+
+/// Operations of a prefill of `tokens` tokens: two a weight and token in the
+/// linear layers, and those of the pairs of positions that attend to each other.
+fn flops(config: &ModelConfig, tokens: usize) -> f64 {
+    let shape = &config.attention;
+    let features = |layer| {
+        let chosen = config.experts(layer).map_or(0, |mixture| mixture.routing.chosen * mixture.ffn);
+        3 * (config.plain_ffn(layer) + chosen)
+    };
+    // The last feed-forward is computed for one token only.
+    let features: usize = (0..config.layers - 1).map(features).sum();
+    let weights = config.hidden * (config.layers * (shape.qkv_width() + shape.q_width()) + features);
+    let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
+    2.0 * weights as f64 * tokens as f64 + 4.0 * (config.layers * shape.q_width()) as f64 * pairs
+}

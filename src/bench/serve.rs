@@ -1,0 +1,364 @@
+//! `distkv bench serve`: load on any server that speaks OpenAI's API, and what its
+//! clients see of it.
+//!
+//! With `--clients` each client waits for its answer before it asks again. With `--rate`
+//! and `--trace` requests have times of their own, and latencies count from those, so
+//! that a server that falls behind cannot hide it.
+
+mod client;
+mod events;
+mod figures;
+mod form;
+mod load;
+#[cfg(test)]
+mod mock;
+mod prompts;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::{Map, Value};
+
+use super::report::{Output, Report};
+use crate::args::api_base;
+use crate::args::requests::{Tokens, TraceFormat, read_trace};
+use crate::sim::workload::{Job, Synthetic};
+use client::Client;
+use figures::{Figures, Limits};
+use form::{Form, Route};
+use load::{Asker, Pace, drive};
+use prompts::{Scale, Source};
+
+/// What to measure.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  distkv bench serve http://127.0.0.1:8000 --clients 1,4,16 --prompt 1K --answer 128
+  distkv bench serve http://127.0.0.1:8000 --rate 2 --limit-ttft-ms 500 --limit-itl-ms 50
+  distkv bench serve http://127.0.0.1:8000 --trace conversation.jsonl --speed 2 --plot latency.svg")]
+pub struct Args {
+    /// The server.
+    #[arg(env = "DISTKV_URL", default_value = "http://127.0.0.1:8000")]
+    url: String,
+    /// One of its models; by default the first.
+    #[arg(short, long, value_name = "NAME")]
+    model: Option<String>,
+    /// Its key; also read from OPENAI_API_KEY.
+    #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
+    api_key: Option<String>,
+    /// What is asked.
+    #[arg(long, value_enum, default_value_t)]
+    route: Route,
+    /// Clients, each of which asks again once it has its answer; several numbers are measured
+    /// one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "1", help_heading = "Load")]
+    clients: Vec<usize>,
+    /// Instead: requests a second, at random times (Poisson), whether the server keeps up or not.
+    #[arg(long, value_delimiter = ',', conflicts_with = "clients", help_heading = "Load")]
+    rate: Vec<f64>,
+    /// Instead: the times and lengths of a trace.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["clients", "rate"], help_heading = "Load")]
+    trace: Option<PathBuf>,
+    /// Its format; told by its first line unless given.
+    #[arg(long, requires = "trace", help_heading = "Load")]
+    format: Option<TraceFormat>,
+    /// The trace runs this many times as fast.
+    #[arg(long, requires = "trace", default_value_t = 1.0, help_heading = "Load")]
+    speed: f64,
+    /// Most requests of each measurement.
+    #[arg(long, help_heading = "Load")]
+    requests: Option<usize>,
+    /// Time for each measurement, seconds; then the last answers are awaited. By default 30,
+    /// unless --requests or --trace says when it ends.
+    #[arg(long, help_heading = "Load")]
+    seconds: Option<f64>,
+    /// Requests before each measurement that are not counted; by default one per client.
+    #[arg(long, value_name = "COUNT", help_heading = "Load")]
+    warm_up: Option<usize>,
+    /// Time after which a request has failed, seconds.
+    #[arg(long, default_value_t = 600.0, help_heading = "Load")]
+    timeout: f64,
+    /// Tokens of a prompt, such as 1K or 1K-8K: random words, new in each run.
+    #[arg(long, value_name = "A-B", default_value = "512", conflicts_with = "trace", help_heading = "Requests")]
+    prompt: Tokens,
+    /// Tokens of its answer.
+    #[arg(long, value_name = "A-B", default_value = "128", conflicts_with = "trace", help_heading = "Requests")]
+    answer: Tokens,
+    /// Tokens with which all prompts begin alike, for prefix caches.
+    #[arg(long, value_name = "TOKENS", conflicts_with = "trace", help_heading = "Requests")]
+    shared_prefix: Option<u32>,
+    /// Prompts from a file instead, one per line: text, or JSON with `prompt` or `messages`, and
+    /// more `fields` of this request.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "shared_prefix", "trace"])]
+    #[arg(help_heading = "Requests")]
+    prompts: Option<PathBuf>,
+    /// Let the model end its answers; else servers that know `ignore_eos` or `min_tokens` are
+    /// told to give all tokens of --answer.
+    #[arg(long, help_heading = "Requests")]
+    natural_end: bool,
+    /// More fields of each request, a JSON object: '{"temperature": 0}'.
+    #[arg(long, value_name = "JSON", value_parser = fields, help_heading = "Requests")]
+    fields: Option<Map<String, Value>>,
+    /// Same seed, same times and lengths.
+    #[arg(long, default_value_t = 1, help_heading = "Requests")]
+    seed: u64,
+    #[command(flatten)]
+    limits: Limits,
+    #[command(flatten)]
+    output: Output,
+}
+
+fn fields(text: &str) -> Result<Map<String, Value>, String> {
+    serde_json::from_str(text).map_err(|error| format!("it is no JSON object: {error}"))
+}
+
+/// Time for a measurement that nothing else ends, seconds.
+const SECONDS: f64 = 30.0;
+/// Lengths drawn for clients that ask until the time is over; then they repeat.
+const LENGTHS: usize = 10_000;
+
+/// One measurement.
+struct Load {
+    /// What it is called among others.
+    name: String,
+    pace: Pace,
+    jobs: Vec<Job>,
+    time: Option<Duration>,
+    warm_up: usize,
+}
+
+/// Runs the benchmark.
+pub fn run(args: Args) -> anyhow::Result<()> {
+    let positive = |name: &str, value: f64| {
+        ensure!(value > 0.0 && value <= 1e9, "{name} {value}: it must be above 0");
+        Ok(())
+    };
+    args.rate.iter().try_for_each(|rate| positive("--rate", *rate))?;
+    [("--speed", args.speed), ("--timeout", args.timeout), ("--seconds", args.seconds.unwrap_or(1.0))]
+        .into_iter()
+        .try_for_each(|(name, value)| positive(name, value))?;
+    ensure!(args.clients.iter().all(|clients| (1..=65_536).contains(clients)), "--clients must be 1 to 65536");
+    ensure!(args.requests != Some(0), "--requests must be at least 1");
+    let loads = loads(&args)?;
+    // One thread: it does little else than wait, and what it measures is its own clock.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the client")?;
+    let (report, fault) = runtime.block_on(measure(&args, loads))?;
+    // Ends the requests that Ctrl-C has left.
+    drop(runtime);
+    report.emit(&args.output)?;
+    match fault {
+        Some(fault) => bail!("no request was answered: {fault}"),
+        None => Ok(()),
+    }
+}
+
+/// The measurements that `args` ask for.
+fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
+    let time = args.seconds.map(Duration::from_secs_f64);
+    if let Some(path) = &args.trace {
+        let mut jobs = read_trace(path, args.format, args.requests.unwrap_or(usize::MAX), args.speed)?;
+        jobs.retain(|job| time.is_none_or(|time| job.at < time));
+        return Ok(vec![Load {
+            name: String::new(),
+            pace: Pace::Timed,
+            jobs,
+            time: None,
+            warm_up: args.warm_up.unwrap_or(1),
+        }]);
+    }
+    let time = time.or_else(|| args.requests.is_none().then(|| Duration::from_secs_f64(SECONDS)));
+    let jobs = |rate: f64, most: usize| {
+        let (prompt, answer) = ((args.prompt.0, args.prompt.1), (args.answer.0, args.answer.1));
+        let made = Synthetic { requests: most, rate, prompt, answer, long_share: 0.0, long: prompt };
+        let mut jobs = made.jobs(args.seed);
+        if let Some(tokens) = args.shared_prefix {
+            jobs.iter_mut().for_each(|job| (job.shared, job.shared_tokens) = (vec![0], tokens));
+        }
+        jobs
+    };
+    if !args.rate.is_empty() {
+        let load = |rate: &f64| {
+            // More than will come in this time, but for a chance of one in a million.
+            let expected = time.map_or(f64::MAX, |time| rate * time.as_secs_f64());
+            let enough = (expected + 5.0 * expected.sqrt() + 10.0) as usize;
+            let mut jobs = jobs(*rate, args.requests.unwrap_or(usize::MAX).min(enough));
+            jobs.retain(|job| time.is_none_or(|time| job.at < time));
+            let name = if args.rate.len() > 1 { format!("{rate}/s: ") } else { String::new() };
+            Load { name, pace: Pace::Timed, jobs, time: None, warm_up: args.warm_up.unwrap_or(1) }
+        };
+        return Ok(args.rate.iter().map(load).collect());
+    }
+    let load = |clients: &usize| {
+        let name = if args.clients.len() > 1 { format!("{}: ", people(*clients)) } else { String::new() };
+        let jobs = jobs(1.0, args.requests.unwrap_or(LENGTHS));
+        Load { name, pace: Pace::Clients(*clients), jobs, time, warm_up: args.warm_up.unwrap_or(*clients) }
+    };
+    Ok(args.clients.iter().map(load).collect())
+}
+
+/// Finds out how the server is to be asked, and what the report must say about it.
+async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Asker, Vec<&'static str>)> {
+    let keys = [args.api_key.clone(), std::env::var("OPENAI_API_KEY").ok()];
+    let key = keys.into_iter().flatten().find(|key| !key.is_empty());
+    let patience = Duration::from_secs_f64(args.timeout);
+    let client = Client::new(&api_base(&args.url), key.as_deref(), patience).await?;
+    let extra = args.fields.clone().unwrap_or_default();
+    let form = Form::find(&client, args.route, args.model.as_deref(), extra, args.natural_end).await?;
+    let mut notes = Vec::new();
+    if !args.natural_end && !form.optional.ignore_eos {
+        notes.push("the server takes neither ignore_eos nor min_tokens: answers may end early");
+    }
+    if let Some(path) = &args.prompts {
+        let source = Source::File(prompts::from_file(path)?);
+        return Ok((Asker { client, form, source }, notes));
+    }
+    let mut lengths: Vec<_> = loads.iter().flat_map(|load| &load.jobs).map(|job| job.prompt).collect();
+    lengths.sort_unstable();
+    let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1);
+    let scale = form.scale(&client, median).await?;
+    if scale.is_none() {
+        notes.push("the server does not count a prompt's tokens: each word is taken for one");
+    }
+    let source = Source::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
+    Ok((Asker { client, form, source }, notes))
+}
+
+/// Measures one load after the other; also a fault, if there was nothing else.
+async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Option<client::Fault>)> {
+    let (asker, notes) = prepare(args, &loads).await?;
+    let mut report = Report::new(format!("{} at {}: {}", asker.form.model, args.url, describe(args)));
+    notes.into_iter().for_each(|note| report.note(note));
+    let asker = Arc::new(asker);
+    let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
+    let (mut fault, mut number) = (None, 0);
+    for Load { name, pace, jobs, time, warm_up } in loads {
+        // Requests of different numbers have different prompts.
+        let mut numbered = |jobs: Vec<Job>, most: usize| {
+            let first = number;
+            number += most as u64;
+            (first..).zip(jobs.into_iter().cycle()).take(most)
+        };
+        if warm_up > 0 {
+            let clients = match pace {
+                Pace::Clients(clients) => clients,
+                Pace::Timed => 1,
+            };
+            let (jobs, pace, begin) = (numbered(jobs.clone(), warm_up), Pace::Clients(clients), Instant::now());
+            let mut warm = Figures::new(args.limits, begin);
+            let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
+            if let Some(fault) = warm.all_failed() {
+                bail!("{}: {fault}", args.url);
+            }
+            if stopped {
+                report.note("stopped by Ctrl-C during the warm-up");
+                break;
+            }
+        }
+        let endless = time.is_some() && args.requests.is_none();
+        let most = if endless { 1 << 40 } else { jobs.len() };
+        let bar = bar(&name, (!endless).then_some(most as u64));
+        let (jobs, begin) = (numbered(jobs, most), Instant::now());
+        let mut figures = Figures::new(args.limits, begin);
+        let watch = |figures: &Figures| {
+            bar.set_position(figures.ended());
+            if figures.failed() > 0 {
+                bar.set_message(format!(", {} failed", figures.failed()));
+            }
+        };
+        let stopped = drive(&asker, jobs, pace, time, &mut figures, begin, &mut interrupt, watch).await;
+        bar.finish_and_clear();
+        fault = figures.all_failed().cloned().filter(|_| !stopped);
+        figures.tell(&name, &mut report);
+        if stopped {
+            report.note("stopped by Ctrl-C: what had not been answered is not counted");
+            break;
+        }
+    }
+    Ok((report, fault))
+}
+
+fn describe(args: &Args) -> String {
+    let list = |numbers: Vec<String>| numbers.join(", ");
+    match &args.trace {
+        Some(path) => format!("{} at {} times its speed", path.display(), args.speed),
+        None if args.rate.is_empty() => list(args.clients.iter().map(|clients| people(*clients)).collect()),
+        None => format!("{} requests/s", list(args.rate.iter().map(f64::to_string).collect())),
+    }
+}
+
+fn people(clients: usize) -> String {
+    if clients == 1 { "1 client".into() } else { format!("{clients} clients") }
+}
+
+fn bar(name: &str, requests: Option<u64>) -> ProgressBar {
+    let bar = requests.map_or_else(ProgressBar::no_length, ProgressBar::new);
+    let of = if requests.is_some() { "/{len}" } else { "" };
+    if let Ok(style) = ProgressStyle::with_template(&format!("{{prefix}}{{pos}}{of} requests{{msg}}, {{elapsed}}")) {
+        bar.set_style(style);
+    }
+    bar.set_prefix(name.to_owned());
+    bar
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn loads_of(args: &[&str]) -> Vec<Load> {
+        loads(&Cli::try_parse_from([&["bench"], args].concat()).unwrap().args).unwrap()
+    }
+
+    #[test]
+    fn arrivals_are_those_of_the_seed_at_the_rate_that_was_asked_for() {
+        let times = |args: &[&str]| loads_of(args)[0].jobs.iter().map(|job| job.at).collect::<Vec<_>>();
+        let ten = times(&["--rate", "10", "--seconds", "100"]);
+        // Five standard deviations.
+        assert!(ten.len().abs_diff(1000) < 158, "{}", ten.len());
+        assert!(ten.is_sorted() && ten.last().unwrap().as_secs_f64() > 95.0);
+        // Poisson: the gaps spread as widely as they are long.
+        let gaps: Vec<f64> = ten.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
+        let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
+        let deviation = (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
+        assert!((0.8..1.2).contains(&(deviation / mean)), "{deviation} {mean}");
+        assert_eq!(ten, times(&["--rate", "10", "--seconds", "100"]));
+        assert_ne!(ten, times(&["--rate", "10", "--seconds", "100", "--seed", "2"]));
+        assert_eq!(times(&["--rate", "10", "--requests", "7"]).len(), 7);
+    }
+
+    #[test]
+    fn a_measurement_has_an_end() {
+        let ends = |args: &[&str]| loads_of(args).iter().map(|load| (load.pace, load.time)).collect::<Vec<_>>();
+        let (one, four) = (Pace::Clients(1), Pace::Clients(4));
+        assert_eq!(ends(&[]), [(one, Some(Duration::from_secs(30)))]);
+        assert_eq!(ends(&["--clients", "1,4", "--requests", "9"]), [(one, None), (four, None)]);
+        let trace = tempfile::NamedTempFile::new().unwrap();
+        let text = "TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 00:00:01,3,4\n2023-11-16 00:00:05,5,6\n";
+        std::fs::write(trace.path(), text).unwrap();
+        let path = trace.path().to_str().unwrap();
+        let load = &loads_of(&["--trace", path, "--speed", "2"])[0];
+        assert_eq!((load.pace, load.jobs.len(), load.jobs[1].at), (Pace::Timed, 2, Duration::from_secs(2)));
+        assert_eq!(loads_of(&["--trace", path, "--seconds", "3"])[0].jobs.len(), 1);
+    }
+
+    #[test]
+    fn options_that_contradict_each_other_are_refused() {
+        for args in [
+            &["--rate", "1", "--clients", "2"][..],
+            &["--trace", "a", "--rate", "1"],
+            &["--speed", "2"],
+            &["--trace", "a", "--prompt", "1"],
+        ] {
+            assert!(Cli::try_parse_from([&["bench"], args].concat()).is_err(), "{args:?}");
+        }
+    }
+}

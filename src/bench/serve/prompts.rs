@@ -1,0 +1,219 @@
+//! Texts of about so many tokens, for any tokenizer.
+
+use std::path::Path;
+
+use anyhow::{Context, anyhow, ensure};
+use serde_json::{Map, Value, json};
+
+use crate::args::text_file;
+use crate::sim::toy::mix;
+use crate::sim::workload::Job;
+
+/// Common words of four letters: one token each for most models, and five for one of
+/// bytes, so the words of a text tell its tokens.
+const WORDS: &str = "able also area army away baby back ball band bank base beat been best bill bird blue boat body \
+    book born both call came camp card care case cash cell city club cold come cook cool copy cost dark data date days \
+    dead deal deep door down draw drop each east easy edge else even ever face fact fair fall farm fast fear feel feet \
+    file fill film find fine fire firm fish five flat food foot form four free from full fund game gave girl give goal \
+    goes gold gone good gray grew grow hair half hall hand hard have head hear heat help here high hill hold home hope \
+    hour huge idea into iron item join jump just keep kind king knew know lady lake land last late lead left less life \
+    lift like line list live long look lord lose loss lost love made mail main make many mark mass mean meet mile milk \
+    mind mine miss moon more most move much must name near neck need news next nice nine none north note okay once only \
+    open over page paid pair park part past path plan play poor pull push race rain read real rest rice rich ride ring \
+    rise road rock role roof room rule safe sale salt same sand save seat seed seem sell send ship shop show side sign \
+    sing site size skin slow snow soft soil some song soon sort step stop such suit sure take talk tall task team tell \
+    term test text than that them then they thin this thus time tiny told tone took tour town tree trip true turn type \
+    unit upon used user vary vast very view vote wait walk wall want warm wash wave weak wear week well went were west \
+    what when wide wife wild will wind wine wing wire wise wish with wood word work year your zone";
+
+/// What a request asks.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Prompt {
+    /// A text, in a chat the user's only message.
+    Text(String),
+    /// A conversation.
+    Messages(Value),
+}
+
+/// What a request of a file says.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Asked {
+    /// What it asks.
+    pub prompt: Prompt,
+    /// More fields of it.
+    pub fields: Map<String, Value>,
+}
+
+impl From<Prompt> for Asked {
+    fn from(prompt: Prompt) -> Self {
+        Self { prompt, fields: Map::new() }
+    }
+}
+
+/// How many tokens the server counts for so many words: `fixed + each * words`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Scale {
+    /// Those of the chat template.
+    pub fixed: f64,
+    /// Those of a word.
+    pub each: f64,
+}
+
+impl Scale {
+    /// The scale on which lie two pairs of words and tokens.
+    pub fn through(few: (usize, u64), many: (usize, u64)) -> Option<Self> {
+        let words = many.0.checked_sub(few.0).filter(|words| *words > 0)?;
+        let each = many.1.checked_sub(few.1).filter(|tokens| *tokens > 0)? as f64 / words as f64;
+        Some(Self { fixed: (few.1 as f64 - each * few.0 as f64).max(0.0), each })
+    }
+
+    /// The words of a prompt of `tokens`.
+    pub fn words(self, tokens: u32) -> usize {
+        ((f64::from(tokens) - self.fixed) / self.each).round().max(1.0) as usize
+    }
+}
+
+/// Where prompts come from.
+pub enum Source {
+    /// Words by chance, as many as a request's length wants; `salt` makes them new.
+    Random {
+        /// Words for tokens.
+        scale: Scale,
+        /// Another one, other words.
+        salt: u64,
+    },
+    /// A file's, in turns.
+    File(Vec<Asked>),
+}
+
+impl Source {
+    /// What a request says; `own` is its number.
+    pub fn ask(&self, job: &Job, own: u64) -> Asked {
+        match self {
+            Self::File(all) => all[own as usize % all.len()].clone(),
+            Self::Random { scale, salt } => {
+                let run = (f64::from(job.shared_tokens) / scale.each).max(1.0);
+                let word = |i: usize| {
+                    // Another word than in any other request, unless the two share this part.
+                    match job.shared.get((i as f64 / run) as usize) {
+                        Some(name) => mix(mix(*salt, *name), i as u64),
+                        None => mix(mix(*salt, !own), i as u64),
+                    }
+                };
+                Prompt::Text(text((0..scale.words(job.prompt)).map(word))).into()
+            }
+        }
+    }
+}
+
+/// The words that `chosen` numbers stand for.
+pub fn text(chosen: impl Iterator<Item = u64>) -> String {
+    let words: Vec<&str> = WORDS.split(' ').filter(|word| word.len() == 4).collect();
+    let mut text = String::new();
+    for number in chosen {
+        text.push_str(words[(number % words.len() as u64) as usize]);
+        text.push(' ');
+    }
+    text.pop();
+    text
+}
+
+/// The prompts of a file: one per line, as text or as JSON with `prompt` or `messages`, which may
+/// have more `fields` for its request.
+pub fn from_file(path: &Path) -> anyhow::Result<Vec<Asked>> {
+    let shown = path.display();
+    let text = text_file::read(path).with_context(|| format!("--prompts {shown}"))?;
+    let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+    let prompts: Vec<_> = lines
+        .map(|(line, number)| asked(line).map_err(|fault| anyhow!("--prompts {shown}: line {number} is JSON {fault}")))
+        .collect::<anyhow::Result<_>>()?;
+    ensure!(!prompts.is_empty(), "--prompts {shown}: there is no prompt in it");
+    Ok(prompts)
+}
+
+fn asked(line: &str) -> Result<Asked, &'static str> {
+    let Ok(Value::Object(mut object)) = serde_json::from_str(line) else { return Ok(Prompt::Text(line.into()).into()) };
+    let prompt = match (object.remove("prompt"), object.remove("messages")) {
+        (Some(Value::String(text)), _) => Prompt::Text(text),
+        (None, Some(messages @ Value::Array(_))) => Prompt::Messages(messages),
+        _ => return Err("without `prompt` (a text) or `messages` (a list)"),
+    };
+    match object.remove("fields") {
+        None => Ok(prompt.into()),
+        Some(Value::Object(fields)) => Ok(Asked { prompt, fields }),
+        Some(_) => Err("whose `fields` are no object"),
+    }
+}
+
+impl Prompt {
+    /// As the messages of a chat.
+    pub fn messages(self) -> Value {
+        match self {
+            Self::Text(text) => json!([{"role": "user", "content": text}]),
+            Self::Messages(messages) => messages,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn job(prompt: u32, shared: &[u64], shared_tokens: u32) -> Job {
+        Job { at: Duration::ZERO, prompt, answer: 1, shared: shared.into(), shared_tokens }
+    }
+
+    fn words(source: &Source, job: &Job, own: u64) -> Vec<String> {
+        let Prompt::Text(text) = source.ask(job, own).prompt else { panic!("no text") };
+        text.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn a_prompt_has_the_tokens_that_were_asked_for() {
+        // A model of bytes with a template of 12 tokens.
+        let tokens = |words: usize| 12 + 5 * words as u64 - 1;
+        let scale = Scale::through((4, tokens(4)), (16, tokens(16))).unwrap();
+        let source = Source::Random { scale, salt: 1 };
+        for asked in [20, 100, 1001] {
+            let got = tokens(words(&source, &job(asked, &[], 0), 0).len());
+            assert!(got.abs_diff(u64::from(asked)) <= 3, "{got} for {asked}");
+        }
+        assert_eq!(words(&source, &job(1, &[], 0), 0).len(), 1, "there is always a prompt");
+        assert_eq!(Scale::through((4, 9), (16, 9)), None, "a server that counts nothing");
+    }
+
+    #[test]
+    fn prompts_have_nothing_in_common_unless_they_are_told_to() {
+        let scale = Scale { fixed: 0.0, each: 1.0 };
+        let (source, later) = (Source::Random { scale, salt: 1 }, Source::Random { scale, salt: 2 });
+        let same = |a: &[String], b: &[String]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
+        let alone = job(100, &[], 0);
+        assert_eq!(words(&source, &alone, 1), words(&source, &alone, 1));
+        assert!(same(&words(&source, &alone, 1), &words(&source, &alone, 2)) < 3);
+        assert!(same(&words(&source, &alone, 1), &words(&later, &alone, 1)) < 3);
+        let together = job(100, &[7], 64);
+        assert!((64..67).contains(&same(&words(&source, &together, 1), &words(&source, &together, 2))));
+        let (a, b) = (words(&source, &job(100, &[7, 8], 32), 1), words(&source, &job(100, &[7, 9], 32), 1));
+        assert!((32..35).contains(&same(&a, &b)));
+    }
+
+    #[test]
+    fn a_file_has_a_prompt_per_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            from_file(file.path())
+        };
+        let messages = json!([{"role": "user", "content": "c"}]);
+        let prompts = read(&format!("a b\r\n\n{{\"prompt\": \"b\\nb\"}}\n{{\"messages\": {messages}}}\n")).unwrap();
+        let all = [Prompt::Text("a b".into()), Prompt::Text("b\nb".into()), Prompt::Messages(messages)];
+        assert_eq!(prompts, all.map(Asked::from));
+        let own = read("{\"prompt\": \"a\", \"fields\": {\"top_k\": 3}}").unwrap();
+        assert_eq!((own[0].prompt.clone(), own[0].fields["top_k"].clone()), (Prompt::Text("a".into()), json!(3)));
+        assert!(read("{\"prompt\": \"a\", \"fields\": 3}").unwrap_err().to_string().contains("`fields` are no object"));
+        assert!(read("a\n{\"text\": 1}\n").unwrap_err().to_string().contains("line 2 is JSON without"));
+        assert!(read("\n").unwrap_err().to_string().contains("no prompt in it"));
+    }
+}

@@ -1,0 +1,21 @@
+//! The integration tests of the program, in one binary.
+//!
+//! Run them with cargo-nextest, which gives each test its own process: some set environment variables.
+
+mod common;
+mod correctness;
+mod cuda_kernels;
+mod cuda_on_cpu;
+mod dist;
+mod doctor;
+mod ingress;
+mod launch;
+mod lost_device;
+mod manual;
+mod model_files;
+mod server;
+mod sim;
+mod software_gpu;
+mod terminal;
+mod tidy;
+mod without_gpu;
