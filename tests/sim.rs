@@ -15,7 +15,7 @@ use distkv::sim::world::{Config, World};
 fn seeds(range: std::ops::Range<u64>) -> Vec<Report> {
     let half = range.start + (range.end - range.start) / 2;
     let run = |seeds: std::ops::Range<u64>| {
-        seeds.map(|seed| World::new(Config::small(seed, None)).run().report).collect::<Vec<_>>()
+        seeds.map(|seed| World::new(Config::small(seed)).run().report).collect::<Vec<_>>()
     };
     std::thread::scope(|scope| {
         let first = scope.spawn(|| run(range.start..half));
@@ -54,7 +54,7 @@ fn every_request_ends_with_its_own_tokens_whatever_breaks() {
 
 #[test]
 fn the_same_seed_is_the_same_world() {
-    let run = |seed| World::new(Config { keep_log: true, ..Config::small(seed, None) }).run();
+    let run = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
     for seed in [1, 2] {
         let (first, second) = (run(seed), run(seed));
         assert!(first.log == second.log, "seed {seed} ran differently");
@@ -65,7 +65,7 @@ fn the_same_seed_is_the_same_world() {
 
 /// A world without faults whose instances are `small`.
 fn calm(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
-    let config = Config::small(1, None);
+    let config = Config::small(1);
     let cost = CostModel::small(64);
     let setup = Setup { cost, lend, ..config.setup.clone() };
     Config { instances, setup, jobs, faults: Vec::new(), ..config }

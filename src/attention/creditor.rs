@@ -132,7 +132,7 @@ impl Creditor {
         kernel: Box<dyn HolderKernel>,
         stats: Arc<CreditorStats>,
     ) -> Self {
-        let lanes = creditor::Creditor::new(book, None);
+        let lanes = creditor::Creditor::new(book);
         let (inbox, meeting, echo) = (Vec::new(), Vec::new(), Echo::default());
         Self { transport, kernel, lanes, exported: None, stats, inbox, plans: 0, meeting, echo }
     }

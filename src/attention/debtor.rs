@@ -149,7 +149,6 @@ impl Debtor {
             shape: *pool.shape(),
             transports: usable.iter().map(|(transport, _)| transport.name()).collect(),
             deadline: config.deadline,
-            sabotage: None,
         });
         Ok(Self {
             config,

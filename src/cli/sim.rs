@@ -131,7 +131,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let mut log = args.world_log.clone();
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
         let config = match args.small {
-            true => Config::small(seed, None),
+            true => Config::small(seed),
             false => config(&args, &cost, seed, trace.as_deref())?,
         };
         let baseline = args.baseline.map(|baseline| against(&config, baseline));
@@ -220,7 +220,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         share_prompts: args.share_prompts,
     };
     let lease = Duration::from_secs(10);
-    let setup = Setup { cost: cost.clone(), lend: args.lend, lease, schedule, sabotage: None };
+    let setup = Setup { cost: cost.clone(), lend: args.lend, lease, schedule };
     Ok(Config {
         mode: "pooled".into(),
         seed,

@@ -229,7 +229,7 @@ where
         let engine = Self {
             device: parts.device,
             model: parts.model,
-            turn: Turn::new(scheduler, config.schedule.move_blocks > 0, None),
+            turn: Turn::new(scheduler, config.schedule.move_blocks > 0),
             start: Instant::now(),
             pool: parts.pool,
             prefix: parts.prefix,

@@ -5,7 +5,6 @@ use std::time::Duration;
 use core::net::SocketAddr;
 
 use super::row::{MAX_ADDRESS, MAX_ADDRESSES, Profile, Tier};
-use super::sabotage::Sabotage;
 use super::seal::KEY_BYTES;
 use crate::kv::rblock::{InstanceId, KvShape};
 
@@ -43,8 +42,6 @@ pub struct Config {
     /// Time between two announcements to those in `join`: soon while alone,
     /// then rarely, to find parts of the cluster that were cut off.
     pub announce: (Duration, Duration),
-    /// A planted bug.
-    pub sabotage: Option<Sabotage>,
 }
 
 impl Config {
@@ -66,7 +63,6 @@ impl Config {
             hello_timeout: ms(2000),
             ask_timeout: ms(1000),
             announce: (ms(200), ms(5000)),
-            sabotage: None,
         }
     }
 

@@ -83,10 +83,8 @@ pub struct Controller {
 
 impl Controller {
     /// A controller that knows nobody yet. Begin with an [`Input::Tick`].
-    pub fn new(config: Config, mut rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
+    pub fn new(config: Config, rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
-        let mut gossip = Gossip::default();
-        (rmanager.sabotage, gossip.ledger_mut().sabotage) = (config.sabotage, config.sabotage);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let me = Member { address: config.gossip, instance: config.instance, life: 0 };
         Ok(Self {
@@ -95,7 +93,7 @@ impl Controller {
             rmanager,
             debts: Debts::default(),
             swim: Swim::new(me, rng.random()),
-            gossip,
+            gossip: Gossip::default(),
             links: Links::default(),
             planning: Planning::default(),
             leases: BTreeMap::new(),

@@ -7,22 +7,20 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::row::Row;
-use super::sabotage::Sabotage;
 use crate::kv::rblock::InstanceId;
+use crate::planted::{Bug, planted};
 
 /// The newest row known of every instance. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     rows: BTreeMap<InstanceId, Arc<Row>>,
-    /// A planted bug.
-    pub(super) sabotage: Option<Sabotage>,
 }
 
 impl Ledger {
     /// Takes a row in. False: one as new was known already, nothing changed.
     pub fn merge(&mut self, row: Row) -> bool {
         match self.rows.get_mut(&row.instance) {
-            Some(known) if known.stamp >= row.stamp && self.sabotage != Some(Sabotage::Merge) => false,
+            Some(known) if known.stamp >= row.stamp && !planted(Bug::Merge) => false,
             Some(known) => {
                 *known = Arc::new(row);
                 true

@@ -26,7 +26,6 @@ pub mod plan;
 mod planning;
 pub mod rmanager;
 pub mod row;
-pub mod sabotage;
 pub mod seal;
 pub mod slack;
 pub mod swim;

@@ -11,10 +11,10 @@ use distkv_fabric::Memory;
 
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::Debt;
-use super::sabotage::Sabotage;
 use crate::kv::pool::KvPool;
 use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
+use crate::planted::{Bug, planted};
 
 /// The memory to lend from.
 pub enum PoolSource {
@@ -141,8 +141,6 @@ pub struct RManager {
     next_loan: u32,
     epoch: u32,
     draining: bool,
-    /// A planted bug.
-    pub(super) sabotage: Option<Sabotage>,
 }
 
 impl RManager {
@@ -163,7 +161,6 @@ impl RManager {
             next_loan: 1,
             epoch: 1,
             draining: false,
-            sabotage: None,
         }
     }
 
@@ -276,7 +273,7 @@ impl RManager {
             let filling = pool.table().begin_fill(*block, loan);
             debug_assert_eq!(filling, Ok(()));
         }
-        if self.sabotage == Some(Sabotage::Reservation) {
+        if planted(Bug::Reservation) {
             let _ = pool.table().free_loan(loan, &reserved);
         }
         let record = LoanRecord { loan, epoch: self.epoch, debtor, request, blocks: reserved, pool };

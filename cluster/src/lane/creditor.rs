@@ -21,11 +21,11 @@ use distkv_kv::heads::LayerAttention;
 
 use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
-use crate::control::sabotage::Sabotage;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvRun, LoanId};
 use crate::kv::step::AttnSeq;
 use crate::kv::table::{RBlockTable, State};
+use crate::planted::{Bug, planted};
 
 /// Lets a debtor write only into blocks that are lent to it and not yet complete.
 pub struct LoanGuard {
@@ -33,8 +33,6 @@ pub struct LoanGuard {
     pub book: Arc<LentPool>,
     /// of which pool.
     pub pool: Arc<KvPool>,
-    /// A planted bug.
-    pub sabotage: Option<Sabotage>,
 }
 
 impl LoanGuard {
@@ -54,7 +52,7 @@ impl LoanGuard {
         (first..=last).all(|block| {
             let loan = fillable_loan(self.pool.table(), block as u32);
             loan.and_then(|loan| self.book.loan(loan)).is_some_and(|terms| terms.debtor == hello.debtor)
-                || self.sabotage == Some(Sabotage::Lease)
+                || planted(Bug::Lease)
         })
     }
 }
@@ -131,20 +129,18 @@ pub struct Lane<L> {
     plan: ReadyPlan,
     /// The debtor's device reaches ours.
     reached: bool,
-    sabotage: Option<Sabotage>,
 }
 
 /// The creditor's end. See the module's page. `P` names a debtor's connection.
 pub struct Creditor<P, L> {
     book: Arc<LentPool>,
     lanes: BTreeMap<P, Lane<L>>,
-    sabotage: Option<Sabotage>,
 }
 
 impl<P: Copy + Ord, L> Creditor<P, L> {
     /// An end without lanes, over what `book` says is lent.
-    pub fn new(book: Arc<LentPool>, sabotage: Option<Sabotage>) -> Self {
-        Self { book, lanes: BTreeMap::new(), sabotage }
+    pub fn new(book: Arc<LentPool>) -> Self {
+        Self { book, lanes: BTreeMap::new() }
     }
 
     /// A debtor's first words; untrusted. What it said and the pool that its lane
@@ -160,7 +156,7 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
 
     /// The guard of `pool`'s memory.
     pub fn guard(&self, pool: &Arc<KvPool>) -> LoanGuard {
-        LoanGuard { book: self.book.clone(), pool: pool.clone(), sabotage: self.sabotage }
+        LoanGuard { book: self.book.clone(), pool: pool.clone() }
     }
 
     /// Makes the lane of a debtor that was greeted. A debtor has one: what an earlier
@@ -171,10 +167,10 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         let its = |lane: &Lane<L>| lane.hello.debtor == hello.debtor;
         let earlier: Vec<P> = self.lanes.iter().filter(|(_, lane)| its(lane)).map(|(&peer, _)| peer).collect();
         let earlier = earlier.into_iter().filter_map(|peer| Some((peer, self.close(peer)?))).collect();
-        let (book, sabotage) = (self.book.clone(), self.sabotage);
+        let book = self.book.clone();
         let (layers, plan) = (hello.layers().into(), ReadyPlan::default());
         let (placed, reached) = (BTreeMap::new(), false);
-        self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, plan, reached, sabotage });
+        self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, plan, reached });
         earlier
     }
 
@@ -232,7 +228,7 @@ impl<L> Lane<L> {
             return Err(format!("{} query rows at position {}", e.rows, e.position));
         }
         let revision = self.book.ended();
-        if revision != self.plan.revision && self.sabotage != Some(Sabotage::Lease) {
+        if revision != self.plan.revision && !planted(Bug::Lease) {
             let table = self.pool.table();
             self.placed.retain(|loan, runs| {
                 // A part that was given back is at the end.
@@ -252,7 +248,7 @@ impl<L> Lane<L> {
                 return Err(format!("rBlock {} placed with {} tokens at {}", p.block, p.tokens, p.position));
             }
             if let Err(error) = self.pool.table().publish(p.block, p.loan)
-                && !self.is_blind()
+                && !skips_loan_checks()
             {
                 if self.check_loan(p.loan, None).is_err() {
                     continue;
@@ -281,10 +277,10 @@ impl<L> Lane<L> {
             for view in &entry.loans {
                 self.check_loan(view.loan, Some(view.epoch))?;
                 let placed = self.placed.get(&view.loan).map_or(&[][..], Vec::as_slice);
-                let visible = match self.sabotage {
+                let visible = match planted(Bug::Epoch) {
                     // Its former life would have had the others.
-                    Some(Sabotage::Epoch) => placed.len().min(view.visible as usize),
-                    _ => view.visible as usize,
+                    true => placed.len().min(view.visible as usize),
+                    false => view.visible as usize,
                 };
                 let visible = placed.get(..visible).ok_or_else(|| {
                     format!("{visible} rBlocks asked of loan {}, {} placed", view.loan.0, placed.len())
@@ -336,7 +332,7 @@ impl<L> Lane<L> {
         let kept = |loan: LoanId, runs: &[KvRun]| runs.iter().all(|run| table.was_visible(run.block, loan));
         let over = |(loan, epoch, runs): &&(LoanId, u32, Range<usize>)| {
             self.check_loan(*loan, Some(*epoch)).is_err()
-                || !(kept(*loan, &self.plan.runs[runs.clone()]) || self.is_blind())
+                || !(kept(*loan, &self.plan.runs[runs.clone()]) || skips_loan_checks())
         };
         match self.plan.loans.iter().find(over) {
             Some((loan, ..)) => Err(format!("loan {} ended during the step", loan.0)),
@@ -389,7 +385,7 @@ impl<L> Lane<L> {
     fn check_loan(&self, loan: LoanId, epoch: Option<u32>) -> Result<(), String> {
         let its = |terms: &Arc<LoanRecord>| terms.debtor == self.hello.debtor && Arc::ptr_eq(&terms.pool, &self.pool);
         match (self.book.loan(loan).filter(its), epoch) {
-            _ if self.is_blind() => Ok(()),
+            _ if skips_loan_checks() => Ok(()),
             (None, _) => Err(format!("loan {} is not this debtor's, or is over", loan.0)),
             (Some(terms), Some(epoch)) if terms.epoch != epoch => {
                 Err(format!("loan {} is in epoch {}, not {epoch}", loan.0, terms.epoch))
@@ -397,9 +393,9 @@ impl<L> Lane<L> {
             (Some(_), _) => Ok(()),
         }
     }
+}
 
-    /// A planted bug: it answers whatever became of a loan.
-    fn is_blind(&self) -> bool {
-        matches!(self.sabotage, Some(Sabotage::Lease | Sabotage::Epoch))
-    }
+/// True if a planted bug makes the creditor skip its loan checks.
+fn skips_loan_checks() -> bool {
+    planted(Bug::Lease) || planted(Bug::Epoch)
 }

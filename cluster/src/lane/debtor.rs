@@ -35,9 +35,9 @@ use super::fetches::Landed;
 use super::paths::Paths;
 use super::ring::Ring;
 use super::wire::{Fetch, LANDING_SLOTS, LaneMessage, MAX_PLACEMENTS, Placement, PlanEntry};
-use crate::control::sabotage::Sabotage;
 use crate::kv::exchange::Joins;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
+use crate::planted::{Bug, planted};
 use crate::schedule::errands;
 
 /// What a debtor's end is set up with.
@@ -49,8 +49,6 @@ pub struct Config {
     pub transports: Vec<&'static str>,
     /// How long a lane may take to open, and an rBlock to come home.
     pub deadline: Duration,
-    /// A planted bug.
-    pub sabotage: Option<Sabotage>,
 }
 
 /// What the driver is to do.
@@ -264,7 +262,7 @@ impl<L> Debtor<L> {
                 false => self.not_reached(creditor, self.at(&way, reason)),
             };
         }
-        if self.config.sabotage == Some(Sabotage::Epoch) && idle {
+        if planted(Bug::Epoch) && idle {
             return self.dial(now, creditor, way);
         }
         self.lose(creditor, reason);
@@ -346,7 +344,7 @@ impl<L> Debtor<L> {
     /// A message has come from a creditor; untrusted.
     pub fn message(&mut self, now: Duration, creditor: InstanceId, payload: &[u8]) {
         let Some(lane) = self.lanes.get_mut(&creditor) else { return };
-        let expected = lane.opening.is_some() || self.config.sabotage == Some(Sabotage::Epoch);
+        let expected = lane.opening.is_some() || planted(Bug::Epoch);
         match LaneMessage::decode(payload) {
             Ok(LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key }) if expected => {
                 lane.exports = Exports { queries: query_key, pool: pool_key, blocks, device: device_key };
@@ -379,7 +377,7 @@ impl<L> Debtor<L> {
     /// A creditor's partial was not the awaited one ([`Lane::arrived`]): whatever it
     /// is, it is not merged.
     pub fn unasked(&mut self, creditor: InstanceId) {
-        if self.config.sabotage != Some(Sabotage::LatePartial) {
+        if !planted(Bug::LatePartial) {
             self.reject(creditor, "it answered what was not asked");
         }
     }
@@ -402,9 +400,7 @@ impl<L> Debtor<L> {
     /// bytes land (shared memory), this look before each write is what keeps it from
     /// that.
     fn mind_lease(&mut self, now: Duration, creditor: InstanceId) {
-        if self.leases.get(&creditor).is_some_and(|until| *until <= now)
-            && self.config.sabotage != Some(Sabotage::Lease)
-        {
+        if self.leases.get(&creditor).is_some_and(|until| *until <= now) && !planted(Bug::Lease) {
             self.lose(creditor, "its loans were not renewed in time");
         }
     }
@@ -485,7 +481,7 @@ impl<L> Debtor<L> {
     pub fn give_up(&mut self) {
         let late = |(&creditor, lane): (&InstanceId, &mut Lane<L>)| {
             let late = lane.awaiting.is_some();
-            if self.config.sabotage == Some(Sabotage::LatePartial) {
+            if planted(Bug::LatePartial) {
                 lane.awaiting = None;
                 return None;
             }

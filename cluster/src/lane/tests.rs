@@ -75,7 +75,7 @@ impl Rig {
     fn new() -> Self {
         let pool = Arc::new(KvPool::new(SHAPE, 16).unwrap());
         let manager = RManager::new(PoolSource::Pool { pool, prefix: None }, 1.0, DEADLINE);
-        let mut creditor = Creditor::new(manager.lent_pool().clone(), None);
+        let mut creditor = Creditor::new(manager.lent_pool().clone());
         let mut debtor = debtor(&["tcp"]);
         debtor.open(at(0), CREDITOR, &[Address("tcp://a".into())], false);
         assert!(matches!(debtor.poll_order(), Some(Order::Connect { creditor: CREDITOR, transport: 0, .. })));
@@ -140,7 +140,7 @@ impl Rig {
 }
 
 fn debtor(transports: &[&'static str]) -> Debtor<()> {
-    Debtor::new(Config { shape: SHAPE, transports: transports.to_vec(), deadline: DEADLINE, sabotage: None })
+    Debtor::new(Config { shape: SHAPE, transports: transports.to_vec(), deadline: DEADLINE })
 }
 
 fn view(grant: &Grant) -> LoanView {

@@ -15,9 +15,9 @@ use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
 use super::doubts::Doubts;
 use super::fetches::Landed;
 use super::wire::{LoanView, Placement, PlanEntry};
-use crate::control::sabotage::Sabotage;
 use crate::kv::moves::Held;
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, Spill};
 use crate::schedule::errands::Fetch;
 use crate::schedule::scheduler::{Ask, Scheduler};
@@ -78,13 +78,12 @@ pub struct Turn {
     spills: Vec<Spill>,
     moves: Vec<BlockMove>,
     fetches: Vec<Fetch>,
-    sabotage: Option<Sabotage>,
 }
 
 impl Turn {
     /// The turn of an idle engine. `plans` says that its sequences' KV is moved by
     /// plan.
-    pub fn new(scheduler: Scheduler, plans: bool, sabotage: Option<Sabotage>) -> Self {
+    pub fn new(scheduler: Scheduler, plans: bool) -> Self {
         Self {
             scheduler,
             batch: Batch::default(),
@@ -96,7 +95,6 @@ impl Turn {
             spills: Vec::new(),
             moves: Vec::new(),
             fetches: Vec::new(),
-            sabotage,
         }
     }
 
@@ -125,7 +123,7 @@ impl Turn {
 
     /// A creditor is gone, and what it held with it.
     pub fn creditor_lost(&mut self, lanes: &mut impl Lanes, creditor: InstanceId) {
-        if self.is_deaf() {
+        if planted(Bug::Lease) || planted(Bug::Epoch) {
             return;
         }
         lanes.debtor().close(creditor);
@@ -137,18 +135,13 @@ impl Turn {
 
     /// Loans ended without our doing, and what lay under them is gone.
     pub fn loans_lost(&mut self, loans: impl IntoIterator<Item = (InstanceId, LoanId)>) {
-        if self.is_deaf() {
+        if planted(Bug::Lease) || planted(Bug::Epoch) {
             return;
         }
         for (creditor, loan) in loans {
             self.drop_grants(creditor, Some(loan));
             self.scheduler.lose(creditor, Some(loan));
         }
-    }
-
-    /// A planted bug: it does not hear of what it lost.
-    fn is_deaf(&self) -> bool {
-        matches!(self.sabotage, Some(Sabotage::Lease | Sabotage::Epoch))
     }
 
     // ---- what it wants of the control plane -------------------------------------------

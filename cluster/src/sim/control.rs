@@ -10,7 +10,6 @@ use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
 use crate::control::row::Profile;
-use crate::control::sabotage::Sabotage;
 use crate::control::slack::Slack;
 use crate::kv::moves::{Errand, Held};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
@@ -93,8 +92,6 @@ pub struct Identity {
     pub instances: usize,
     /// Shape of its KV.
     pub shape: KvShape,
-    /// A planted bug.
-    pub sabotage: Option<Sabotage>,
 }
 
 /// A controller, and what is in flight for it.
@@ -147,7 +144,6 @@ impl Control {
         let config = Config {
             shape: Some(identity.shape),
             join: others.map(gossip).collect(),
-            sabotage: identity.sabotage,
             ..Config::new(identity.instance, CLUSTER, profile, gossip(identity.slot))
         };
         let controller = Controller::new(config, rmanager, seed);

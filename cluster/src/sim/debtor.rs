@@ -12,7 +12,6 @@ use super::cost::CostModel;
 use super::network::Slot;
 use super::packet::{LaneCall, Packet};
 use super::toy::{Memory, Partial};
-use crate::control::sabotage::Sabotage;
 use crate::kv::exchange::{QueryDtype, SLOTS};
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
 use crate::lane::debtor::{self, BlockMove, Order, RemotePart};
@@ -70,7 +69,7 @@ pub struct Debtor {
 
 impl Debtor {
     /// A debtor without lanes.
-    pub fn new(instance: InstanceId, life: u64, shape: KvShape, cost: &CostModel, sabotage: Option<Sabotage>) -> Self {
+    pub fn new(instance: InstanceId, life: u64, shape: KvShape, cost: &CostModel) -> Self {
         let mut hello = Vec::new();
         LaneHello {
             debtor: instance,
@@ -86,7 +85,7 @@ impl Debtor {
             device_key: None,
         }
         .encode(&mut hello);
-        let config = debtor::Config { shape, transports: vec![TRANSPORT], deadline: DEADLINE, sabotage };
+        let config = debtor::Config { shape, transports: vec![TRANSPORT], deadline: DEADLINE };
         Self {
             lanes: debtor::Debtor::new(config),
             memory: Memory::new(cost.blocks, cost.block_tokens),

@@ -16,7 +16,6 @@ use super::toy;
 use crate::control::controller::LocalStats;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::control::sabotage::Sabotage;
 use crate::control::slack::Slack;
 use crate::kv::pool::KvPool;
 use crate::kv::prefix::PrefixCache;
@@ -136,8 +135,6 @@ pub struct Setup {
     pub lease: Duration,
     /// Limits of a step.
     pub schedule: SchedulerConfig,
-    /// A planted bug.
-    pub sabotage: Option<Sabotage>,
 }
 
 /// A request here.
@@ -203,15 +200,15 @@ impl Instance {
         // The slot in the low bits, so that logs can be read.
         let id = InstanceId(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
-        let identity = Identity { instance: id, slot, host, instances, shape, sabotage: setup.sabotage };
+        let identity = Identity { instance: id, slot, host, instances, shape };
         let scheduler = Scheduler::new(setup.schedule, pool.clone(), prefix.clone());
         Self {
             id,
             control: Control::new(&identity, rmanager, seed),
-            turn: Turn::new(scheduler, setup.schedule.move_blocks > 0, setup.sabotage),
+            turn: Turn::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
-            debtor: Debtor::new(id, life, shape, &setup.cost, setup.sabotage),
-            lender: Lender::new(slot, book, &setup.cost, setup.sabotage),
+            debtor: Debtor::new(id, life, shape, &setup.cost),
+            lender: Lender::new(slot, book, &setup.cost),
             pool,
             prefix,
             setup,

@@ -14,7 +14,6 @@ use super::network::Slot;
 use super::packet::{LaneCall, Packet};
 use super::toy::Memory;
 use crate::control::rmanager::LentPool;
-use crate::control::sabotage::Sabotage;
 use crate::kv::rblock::KvRun;
 use crate::lane::creditor::{Creditor, LoanGuard, ReadyPlan, Verdict};
 use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
@@ -54,8 +53,8 @@ pub struct Lender {
 
 impl Lender {
     /// A lender over what `book` says is lent.
-    pub fn new(slot: Slot, book: Arc<LentPool>, cost: &CostModel, sabotage: Option<Sabotage>) -> Self {
-        let (lanes, conns) = (Creditor::new(book, sabotage), BTreeSet::new());
+    pub fn new(slot: Slot, book: Arc<LentPool>, cost: &CostModel) -> Self {
+        let (lanes, conns) = (Creditor::new(book), BTreeSet::new());
         Self { slot, cost: cost.clone(), lanes, conns, calls: Vec::new(), answered: 0, refused: 0 }
     }
 

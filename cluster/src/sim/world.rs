@@ -19,7 +19,6 @@ use super::report::{Report, Times, Violation};
 use super::toy;
 use super::workload::{Job, Synthetic};
 use crate::control::row::Stamp;
-use crate::control::sabotage::Sabotage;
 use crate::kv::rblock::InstanceId;
 use crate::schedule::scheduler::SchedulerConfig;
 
@@ -60,7 +59,7 @@ pub struct Config {
 impl Config {
     /// A small world of `seed` in which much goes wrong: a few instances of a
     /// few dozen rBlocks, requests that outgrow them, faults by chance.
-    pub fn small(seed: u64, sabotage: Option<Sabotage>) -> Self {
+    pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
         let blocks = rng.random_range(16..48);
@@ -91,7 +90,6 @@ impl Config {
                 move_blocks: 4,
                 share_prompts: 32,
             },
-            sabotage,
         };
         let faults = fault::chance(&mut rng, instances, Duration::from_secs(25));
         Self {

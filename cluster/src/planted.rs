@@ -1,0 +1,51 @@
+//! Planted bugs: deliberate defects that tests enable to prove that the simulator's checker detects them.
+//!
+//! Outside this crate's unit tests, [`planted`] is the constant `false` and nothing can enable a bug, so the guarded
+//! branches are dead code in a serving node.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    /// The creditor grants rBlocks without reserving them.
+    Reservation,
+    /// Loans are used after they end: the creditor serves their queries and accepts writes to rBlocks that the debtor
+    /// does not hold, and the debtor ignores lease expiry and loan-loss events.
+    Lease,
+    /// A restarted creditor serves the loans of its previous process: the debtor reconnects to the same address, and
+    /// neither side checks the loan's epoch.
+    Epoch,
+    /// The ledger ignores stamps, so an older row can replace a newer one.
+    Merge,
+    /// After a timeout, the debtor merges the stale partial that an earlier step left in its mailbox.
+    LatePartial,
+}
+
+#[cfg(not(test))]
+#[inline(always)]
+pub(crate) const fn planted(_: Bug) -> bool {
+    false
+}
+
+#[cfg(test)]
+thread_local! {
+    /// A simulation runs entirely on its caller's thread, so concurrent tests do not affect each other.
+    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(test)]
+pub(crate) fn planted(bug: Bug) -> bool {
+    PLANTED.get() == Some(bug)
+}
+
+/// Calls `run` with `bug` enabled on this thread. The bug is disabled afterwards, even if `run` panics.
+#[cfg(test)]
+pub(crate) fn with_bug<T>(bug: Bug, run: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            PLANTED.set(None);
+        }
+    }
+    let _reset = Reset;
+    PLANTED.set(Some(bug));
+    run()
+}
