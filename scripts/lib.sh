@@ -1,23 +1,22 @@
-# Shared by the scripts beside it; sourced, not run.
+# Helpers for scripts/, benches/ and tests/scenarios/. Source this file; do not run it.
 
 set -Eeuo pipefail
-# What ends a script without a word of its own is named.
+# Report the location of a command that fails without printing an error.
 trap 'printf "error: %s, line %s: code %s\n" "${BASH_SOURCE[0]}" "$LINENO" "$?" >&2' ERR
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 CACHE="$ROOT/.cache"
 DEMO_MODEL="${DEMO_MODEL:-$CACHE/models/SmolLM2-135M-Instruct}"
-# The same in 4 bits, with goldens made by llama.cpp.
+# The demo model quantized to 4 bits; its golden outputs come from llama.cpp.
 TEST_MODEL="$CACHE/models/SmolLM2-135M-Instruct.Q4_1.gguf"
-# A toolchain that setup installed is found by scripts whose shell does not know
-# it, and before an older one of the system's.
-export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
+# Tools that scripts/setup installed take precedence over older ones of the system.
+export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$CACHE/nextest/bin:$PATH"
 
 if [ -t 2 ]; then bold=$'\033[1m' plain=$'\033[0m'; else bold="" plain=""; fi
 say() { printf '\n%s== %s%s\n' "$bold" "$*" "$plain" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-# distkv_bin [demo]: the binary to run: $DISTKV_BIN, or an optimised build of this tree;
-# with `demo` one that is there sooner, for what measures nothing and needs no GPU.
+# distkv_bin [demo]: prints the binary to run: $DISTKV_BIN, or a release build of this tree.
+# `demo` selects a build that compiles faster, for scripts that measure nothing and need no GPU.
 distkv_bin() {
     if [ -n "${DISTKV_BIN:-}" ]; then
         [ -x "$DISTKV_BIN" ] || die "DISTKV_BIN=$DISTKV_BIN is not an executable"
@@ -32,8 +31,15 @@ distkv_bin() {
     fi
 }
 
-# Nodes of a cluster on this machine. Every node listens on ports of the
-# system's choice and says them on stderr, which goes to $NODES/NAME.log.
+# test_binary NAME: prints the path of a test binary, given the JSON messages of `cargo test --no-run` on stdin.
+test_binary() {
+    python3 -c 'import json, sys
+messages = [json.loads(line) for line in sys.stdin]
+print(next(m["executable"] for m in messages if m.get("executable") and m["target"]["name"] == sys.argv[1]))' "$1"
+}
+
+# A cluster on this machine. Every node listens on ephemeral ports and prints them on stderr,
+# which goes to $NODES/NAME.log.
 NODES=""
 declare -A NODE_PID=()
 
@@ -48,7 +54,7 @@ nodes_begin() {
 start_node() {
     local name="$1" deadline=$((SECONDS + ${NODE_DEADLINE:-120}))
     shift
-    # That of an earlier node of this name must not be taken for its word.
+    # Truncate first: the log of an earlier node of this name has a ready line too.
     : >"$NODES/$name.log"
     "$BIN" serve --listen 127.0.0.1:0 --fabric-listen 127.0.0.1:0 "$@" >"$NODES/$name.out" 2>"$NODES/$name.log" &
     NODE_PID[$name]=$!
@@ -66,12 +72,12 @@ start_node() {
     done
 }
 
-# What a node said of itself.
+# Addresses and ID that a node printed at startup.
 node_url() { sed -n 's|^distkv: instance .*\(http://[^ ]*\) .*|\1|p' "$NODES/$1.log"; }
 node_fabric() { sed -n 's|^distkv: instance .* fabric \([^ ]*\)$|\1|p' "$NODES/$1.log"; }
 node_instance() { sed -n 's|^distkv: instance \([^ ]*\) .*|\1|p' "$NODES/$1.log"; }
 
-# stop_node NAME: SIGTERM, then its own exit code.
+# stop_node NAME: sends SIGTERM and returns the node's exit code.
 stop_node() {
     local pid="${NODE_PID[$1]}" code=0
     unset "NODE_PID[$1]"
