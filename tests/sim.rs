@@ -1,6 +1,5 @@
-//! The cluster in simulation: many seeds of faults, every token checked. A seed
-//! that fails is a bug report: `distkv sim --small --seed N --world-log FILE` runs it
-//! again.
+//! Cluster simulations over many seeds with fault injection, verifying every output token. To reproduce a failing seed,
+//! run `distkv sim --small --seed N --world-log FILE`.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use distkv::sim::report::Report;
 use distkv::sim::workload::{Job, Synthetic};
 use distkv::sim::world::{Config, World};
 
-/// Runs the seeds on both cores; what each saw.
+/// Runs the seeds on two threads and returns their reports.
 fn seeds(range: std::ops::Range<u64>) -> Vec<Report> {
     let half = range.start + (range.end - range.start) / 2;
     let run = |seeds: std::ops::Range<u64>| {
@@ -20,21 +19,21 @@ fn seeds(range: std::ops::Range<u64>) -> Vec<Report> {
     std::thread::scope(|scope| {
         let first = scope.spawn(|| run(range.start..half));
         let mut rest = run(half..range.end);
-        let mut all = first.join().expect("a world panicked");
+        let mut all = first.join().expect("no simulation panics");
         all.append(&mut rest);
         all
     })
 }
 
 #[test]
-fn every_request_ends_with_its_own_tokens_whatever_breaks() {
-    let count = std::env::var("DISTKV_TEST_SEEDS").map_or(240, |n| n.parse().expect("a number of seeds"));
+fn every_request_gets_the_correct_tokens_under_faults() {
+    let count = std::env::var("DISTKV_TEST_SEEDS").map_or(240, |n| n.parse().expect("DISTKV_TEST_SEEDS is a number"));
     let reports = seeds(0..count);
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
         assert_eq!(report.finished + report.too_long, 24, "seed {}", report.seed);
     }
-    // The seeds came by everything that they are there for.
+    // The seeds must have exercised every path that this test is meant to cover.
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let seen = [
         ("loans", sum(|r| r.loans)),
@@ -53,17 +52,17 @@ fn every_request_ends_with_its_own_tokens_whatever_breaks() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_world() {
+fn simulation_is_deterministic() {
     let run = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
     for seed in [1, 2] {
         let (first, second) = (run(seed), run(seed));
-        assert!(first.log == second.log, "seed {seed} ran differently");
-        let json = |report| serde_json::to_string(report).expect("figures");
+        assert!(first.log == second.log, "seed {seed} is not deterministic");
+        let json = |report| serde_json::to_string(report).expect("a report serializes to JSON");
         assert_eq!(json(&first.report), json(&second.report));
     }
 }
 
-/// A world without faults whose instances are `small`.
+/// A fault-free configuration with 64 rBlocks per instance.
 fn calm(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);
     let cost = CostModel::small(64);
@@ -76,7 +75,7 @@ fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
     let job = |prompt| vec![Job { at: Duration::ZERO, prompt, answer: 8, shared: Vec::new(), shared_tokens: 0 }];
     let alone = World::new(calm(1, 0.0, job(300))).run().report;
     assert_eq!((alone.finished, alone.too_long), (0, 1), "64 rBlocks of 4 tokens hold 256");
-    // 4 instances of which 3 lend 0.95 of 64 blocks: 60 each.
+    // Each of the 3 creditors lends 95% of its 64 blocks, which is 60.
     let pooled = World::new(calm(4, 0.95, job(920))).run().report;
     assert_eq!(pooled.violation, None);
     assert_eq!((pooled.finished, pooled.longest), (1, 928), "{pooled:?}");
@@ -84,11 +83,11 @@ fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
 }
 
 #[test]
-fn a_creditor_that_dies_costs_a_pause_and_no_token() {
+fn creditor_crash_delays_requests_but_loses_no_tokens() {
     let jobs =
         Synthetic { requests: 6, rate: 10.0, prompt: (300, 400), answer: (60, 60), long_share: 0.0, long: (1, 1) };
     let mut config = calm(3, 0.9, jobs.jobs(5));
-    // Its device is slow enough for the fault to come in the middle.
+    // Slow the steps down so that the crash happens while requests are running.
     config.setup.cost.fixed_ns = 1e8;
     config.faults = vec![Timed { at_ms: 4000, fault: Fault::Crash { node: 2, back_ms: 3000 } }];
     let report = World::new(config).run().report;

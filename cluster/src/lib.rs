@@ -1,6 +1,5 @@
-//! What decides, as values that neither read a clock nor touch a socket: the control
-//! plane, the scheduler and both ends of a lane. And the simulation, which runs many of
-//! them in virtual time.
+//! Cluster logic as sans-IO state machines (no clocks, no sockets): the control plane, the scheduler and both ends of a
+//! lane. Also the simulator, which runs many instances of them in virtual time.
 
 pub mod codec;
 pub mod control;

@@ -1,5 +1,4 @@
-//! The controller as debtor: asks creditors, takes their answers in, gives
-//! loans back, and tells the engine.
+//! The debtor side of the controller: requests loans, handles the replies, repays loans and notifies the engine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +11,12 @@ use super::perf::PerfModel;
 use super::row::{Row, TierRow};
 use crate::kv::rblock::{InstanceId, LoanId};
 
-/// Round trips to creditors to whom none was measured, on this host and elsewhere, µs.
+/// Assumed round-trip times in µs to an unmeasured creditor on this host and on another host.
 const NEAR_US: u32 = 5;
 const FAR_US: u32 = 50;
 
 impl Controller {
-    /// Corrects the row of a creditor by what it has just answered, until its
-    /// next row comes.
+    /// Adjusts the local copy of a creditor's row after a grant, refusal or repayment, until its next row arrives.
     pub(super) fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow)) {
         let row = self.gossip.ledger_mut().get_mut(creditor);
         if let Some(tier) = row.and_then(|row| row.tiers.first_mut()) {
@@ -26,14 +24,14 @@ impl Controller {
         }
     }
 
-    /// Who can lend this instance how much, as far as known.
+    /// Estimates each reachable creditor's lendable blocks and speed from the ledger.
     fn lendable(&self) -> Lenders {
         let Some(shape) = self.config.shape else { return Lenders::new() };
         let links: BTreeMap<_, _> = self.links.rows().map(|link| (link.peer, link)).collect();
         let lender = |row: &Row| {
             let near = row.profile.host == self.config.profile.host;
-            // On a host lanes go other ways than the control plane, which alone has measured what
-            // has no bandwidth.
+            // Within a host, lanes use a different transport than the control plane. A link without a bandwidth was
+            // measured only by heartbeats, so its round-trip time does not apply.
             let measured = links.get(&row.instance).filter(|link| link.mb_s > 0 || !near);
             let rtt_us = measured.map_or(if near { NEAR_US } else { FAR_US }, |link| link.rtt_us);
             let perf = PerfModel::of(row, self.local.perf, self.config.tier);
@@ -73,7 +71,7 @@ impl Controller {
         }
     }
 
-    /// As [`borrow`](Self::borrow), from those who have nothing to do.
+    /// Like [`borrow`](Self::borrow), but only from idle instances.
     pub(super) fn ask_for_help(&mut self, now: Duration, request: u64, blocks: u32) {
         let busy: Vec<_> = self.in_reach().filter(|row| !self.helps(row)).map(|row| row.instance).collect();
         self.borrow(now, request, blocks, &busy, None);
@@ -114,8 +112,7 @@ impl Controller {
         loans.into_iter().for_each(|loan| self.repay(now, loan));
     }
 
-    /// Tells the creditor of a loan that is no longer held. Should that not
-    /// reach it, the lease ends the loan.
+    /// Notifies the creditor that a loan is no longer held. If the message is lost, the lease expires instead.
     pub(super) fn repay(&mut self, now: Duration, loan: Loan) {
         let blocks = loan.blocks.len() as u32;
         self.correct(loan.creditor, |tier| {
@@ -125,17 +122,16 @@ impl Controller {
         self.send_to(now, loan.creditor, &Message::Repay { loan: loan.loan, epoch: loan.epoch });
     }
 
-    /// Tells the creditor how much of a loan is needed still. The next heartbeat
-    /// says so again.
+    /// Tells the creditor how many blocks of a loan are still needed. Every later heartbeat repeats the count.
     pub(super) fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: u32) {
         if self.debts.shrink(creditor, loan, keep) {
-            // With all the others: its answer counts as a renewal of every loan.
+            // Send all of this creditor's loans, because the acknowledgment counts as a renewal of every one.
             self.beat(now, creditor);
         }
     }
 
-    /// Loans are gone. Those of a borrowing under way were never told of: the
-    /// borrowing fails.
+    /// Handles lost loans. The engine has not seen the loans of a borrow that is still in progress, so that borrow
+    /// fails instead.
     pub(super) fn lost(&mut self, now: Duration, loans: Vec<Loan>) {
         self.stats.lost += loans.len() as u64;
         let (unfinished, told): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));

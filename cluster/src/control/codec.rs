@@ -1,5 +1,4 @@
-//! The bytes of control messages and of datagrams: version, kind, then the
-//! fields in order.
+//! Wire format of control messages and datagrams: a version byte, a type byte, then the fields in order.
 
 use super::gossip::MAX_STAMPS;
 use super::message::*;
@@ -8,7 +7,7 @@ use super::row::*;
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::kv::rblock::{InstanceId, LoanId};
 
-/// As errors name it.
+/// Protocol name used in version-mismatch errors.
 const PROTOCOL: &str = "control protocol";
 
 const HELLO: u8 = 1;
@@ -47,7 +46,7 @@ impl Reader<'_> {
             service: match self.u8()? {
                 0 => Service::Serving,
                 1 => Service::Draining,
-                _ => return Err(DecodeError::Invalid("an unknown service")),
+                _ => return Err(DecodeError::Invalid("unknown service state in a ledger row")),
             },
             shape: self.option(Self::shape)?,
             shapeable_bytes: self.u64()?,
@@ -55,7 +54,7 @@ impl Reader<'_> {
                 let tier = match r.u8()? {
                     0 => Tier::Device,
                     1 => Tier::Host,
-                    _ => return Err(DecodeError::Invalid("an unknown tier")),
+                    _ => return Err(DecodeError::Invalid("unknown memory tier in a ledger row")),
                 };
                 let (total, free) = (r.u32()?, r.u32()?);
                 Ok(TierRow { tier, total, free, lent: r.u32()?, lend_cap: r.u32()? })
@@ -70,7 +69,9 @@ impl Reader<'_> {
                 let mut ns = || Some(f32::from_bits(r.u32().ok()?)).filter(|ns| *ns >= 0.0);
                 let model = (|| Some(PerfModel { fixed_ns: ns()?, row_ns: ns()?, key_ns: ns()? }))();
                 let finite = |m: &PerfModel| (m.fixed_ns + m.row_ns + m.key_ns).is_finite();
-                model.filter(finite).ok_or(DecodeError::Invalid("a performance model that is no time"))
+                model
+                    .filter(finite)
+                    .ok_or(DecodeError::Invalid("performance model is truncated, negative or not finite"))
             })?,
             links: self.list("links", MAX_LINKS, 16, |r| {
                 Ok(LinkRow { peer: r.instance()?, rtt_us: r.u32()?, mb_s: r.u32()? })
@@ -83,7 +84,7 @@ impl Reader<'_> {
             role: match self.u8()? {
                 0 => Role::Engine,
                 1 => Role::Lender,
-                _ => return Err(DecodeError::Invalid("an unknown role")),
+                _ => return Err(DecodeError::Invalid("unknown instance role in a ledger row")),
             },
             model: self.option(|r| r.array())?,
             host: self.u64()?,
@@ -91,7 +92,7 @@ impl Reader<'_> {
             control: self.list("control addresses", MAX_ADDRESSES, 4, |r| r.text("control address", MAX_ADDRESS))?,
             creditor: self.list("creditor addresses", MAX_ADDRESSES, 4, |r| r.text("creditor address", MAX_ADDRESS))?,
             http: self.text("http address", MAX_ADDRESS)?,
-            peers: self.option(|r| r.text("address for peers", MAX_ADDRESS))?,
+            peers: self.option(|r| r.text("peer address", MAX_ADDRESS))?,
         })
     }
 
@@ -103,19 +104,22 @@ impl Reader<'_> {
             3 => Refusal::Draining,
             4 => Refusal::Invalid,
             5 => Refusal::NotLending,
-            _ => return Err(DecodeError::Invalid("an unknown refusal")),
+            _ => return Err(DecodeError::Invalid("unknown reason for refusing a loan")),
         })
     }
 
-    /// Ascending, disjoint, not empty ranges.
+    /// Reads block ranges, which must be non-empty, ascending and disjoint.
     fn ranges(&mut self) -> Result<Vec<BlockRange>> {
         let mut end = 0;
         self.list("blocks", MAX_RANGES, 8, |r| {
             let range = BlockRange { start: r.u32()?, count: r.u32()? };
             if range.count == 0 || range.start < end {
-                return Err(DecodeError::Invalid("blocks that are not ascending"));
+                return Err(DecodeError::Invalid("granted block ranges are empty, unsorted or overlapping"));
             }
-            end = range.start.checked_add(range.count).ok_or(DecodeError::Invalid("blocks that are not ascending"))?;
+            end = range
+                .start
+                .checked_add(range.count)
+                .ok_or(DecodeError::Invalid("granted block range overflows u32"))?;
             Ok(range)
         })
     }
@@ -146,7 +150,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message> {
         REPAY => r.loan().map(|(loan, epoch)| Message::Repay { loan, epoch })?,
         REPAID => r.loan().map(|(loan, epoch)| Message::Repaid { loan, epoch })?,
         LAPSED => r.loan().map(|(loan, epoch)| Message::Lapsed { loan, epoch })?,
-        _ => return Err(DecodeError::Invalid("an unknown kind of message")),
+        _ => return Err(DecodeError::Invalid("unknown control message type")),
     };
     r.finish()?;
     Ok(message)
@@ -165,7 +169,7 @@ pub(super) fn decode_packet(bytes: &[u8]) -> Result<Packet> {
             answer: r.bool()?,
         }),
         ROWS => Packet::Rows(r.list("rows", MAX_ROWS, 8, Reader::row)?),
-        _ => return Err(DecodeError::Invalid("an unknown kind of message")),
+        _ => return Err(DecodeError::Invalid("unknown control datagram type")),
     };
     r.finish()?;
     Ok(packet)
@@ -231,7 +235,7 @@ fn put_profile(out: &mut Vec<u8>, profile: &Profile) {
     out.put_option(&profile.peers, put_text);
 }
 
-/// Bytes of a row.
+/// Encoded size of `row` in bytes.
 pub(super) fn row_len(row: &Row) -> usize {
     let mut bytes = Vec::with_capacity(512);
     put_row(&mut bytes, row);

@@ -1,4 +1,4 @@
-//! Every message and datagram comes back as it was, and nothing else does.
+//! Round-trip and malformed-input tests for control messages and datagrams.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -122,11 +122,11 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn a_message_comes_back_as_it_was(message in message()) {
+    fn messages_round_trip(message in message()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         prop_assert_eq!(Message::decode(&bytes), Ok(message));
-        // Every prefix is an error, and so is one byte more.
+        // Every truncation is an error, and so is a trailing byte.
         for end in 0..bytes.len() {
             prop_assert!(Message::decode(&bytes[..end]).is_err());
         }
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn a_datagram_comes_back_as_it_was(packet in packet(), damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
+    fn datagrams_round_trip(packet in packet(), damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
         let mut bytes = Vec::new();
         packet.encode(&mut bytes);
         if let Packet::Rows(rows) = &packet {
@@ -157,12 +157,12 @@ proptest! {
         if let Ok(packet) = Packet::decode(&bytes) {
             let mut again = Vec::new();
             packet.encode(&mut again);
-            prop_assert_eq!(again, bytes, "one datagram has one encoding");
+            prop_assert_eq!(again, bytes, "the datagram encoding must be canonical");
         }
     }
 
     #[test]
-    fn damaged_bytes_give_a_message_or_an_error(message in message(), damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
+    fn corrupted_messages_do_not_panic(message in message(), damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         for (at, value) in damage {
@@ -172,12 +172,12 @@ proptest! {
         if let Ok(message) = Message::decode(&bytes) {
             let mut again = Vec::new();
             message.encode(&mut again);
-            prop_assert_eq!(again, bytes, "one message has one encoding");
+            prop_assert_eq!(again, bytes, "the message encoding must be canonical");
         }
     }
 
     #[test]
-    fn any_bytes_give_a_message_or_an_error(mut bytes in vec(any::<u8>(), 0..300), kind in 0u8..12) {
+    fn random_bytes_do_not_panic(mut bytes in vec(any::<u8>(), 0..300), kind in 0u8..12) {
         let _ = Message::decode(&bytes);
         if bytes.len() > 1 {
             bytes[..2].copy_from_slice(&[VERSION, kind]);
@@ -188,19 +188,19 @@ proptest! {
 }
 
 #[test]
-fn a_long_list_is_refused_before_it_is_read() {
+fn oversized_list_is_rejected_before_reading() {
     let mut bytes = vec![VERSION, HEARTBEAT];
     bytes.extend_from_slice(&1u64.to_le_bytes());
     bytes.extend_from_slice(&u32::MAX.to_le_bytes());
     let refused = DecodeError::TooMany { what: "loans", count: u32::MAX as usize, limit: MAX_RENEWALS };
     assert_eq!(Message::decode(&bytes), Err(refused));
-    let unknown = DecodeError::Invalid("an unknown kind of message");
+    let unknown = DecodeError::Invalid("unknown control message type");
     assert_eq!(Message::decode(&[VERSION, 99]), Err(unknown));
 }
 
 #[test]
-fn another_release_is_refused_with_advice() {
+fn version_mismatch_error_says_what_to_do() {
     let refused = Message::decode(&[VERSION + 1, HELLO]).unwrap_err().to_string();
-    let told = format!("version {} of the control protocol, this node speaks {VERSION}: run the same", VERSION + 1);
-    assert!(refused.contains(&told), "{refused}");
+    let expected = format!("version {} of the control protocol, this node speaks {VERSION}: run the same", VERSION + 1);
+    assert!(refused.contains(&expected), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! What a controller is told at its start.
+//! Controller configuration.
 
 use std::time::Duration;
 
@@ -8,44 +8,41 @@ use super::row::{MAX_ADDRESS, MAX_ADDRESSES, Profile, Tier};
 use super::seal::KEY_BYTES;
 use crate::kv::rblock::{InstanceId, KvShape};
 
-/// What a controller is told at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This instance: one process life.
+    /// Id of this instance; a restarted process gets a new one.
     pub instance: InstanceId,
-    /// Which cluster it means to join.
+    /// Id of the cluster to join.
     pub cluster: [u8; 16],
-    /// The key under which its datagrams are sealed.
+    /// Key that encrypts and authenticates datagrams.
     pub key: [u8; KEY_BYTES],
-    /// What others are told of it.
+    /// The static part of this instance's ledger row.
     pub profile: Profile,
-    /// Shape of its model's KV, if it runs one.
+    /// KV shape of the model; `None` for an instance that only lends memory.
     pub shape: Option<KvShape>,
-    /// Where its datagrams arrive, as others see it.
+    /// Datagram address that is advertised to other members.
     pub gossip: SocketAddr,
-    /// Where to ask to be let in.
+    /// Seed addresses to contact in order to join the cluster.
     pub join: Vec<SocketAddr>,
-    /// Names the job that this instance was launched in: of those in `join` only
-    /// members of the same answer. `None`: whoever is there.
+    /// Id of the launcher job that started this instance. If set, only seeds of the same job accept the join.
     pub job: Option<u64>,
-    /// Tier of the instance's pool.
+    /// Memory tier of this instance's pool.
     pub tier: Tier,
-    /// Time between heartbeats to creditors.
+    /// Interval between heartbeats to creditors.
     pub heartbeat: Duration,
-    /// A connection that heartbeats go over and nothing comes back for this
-    /// long is closed.
+    /// A connection that carries heartbeats is closed if nothing is received on it for this long.
     pub lost_after: Duration,
-    /// A connection without a Hello after this long is closed.
+    /// Handshake timeout: a connection is closed if no `Hello` arrives within this time.
     pub hello_timeout: Duration,
-    /// A creditor that does not answer for this long has refused.
+    /// A loan request that gets no reply within this time counts as refused.
     pub ask_timeout: Duration,
-    /// Time between two announcements to those in `join`: soon while alone,
-    /// then rarely, to find parts of the cluster that were cut off.
+    /// Intervals between announcements to the `join` addresses: a short one while this instance has no peers, and a
+    /// long one afterwards, to heal network partitions.
     pub announce: (Duration, Duration),
 }
 
 impl Config {
-    /// The usual times; no key but what the cluster's name gives.
+    /// Default timeouts and an all-zero key.
     pub fn new(instance: InstanceId, cluster: [u8; 16], profile: Profile, gossip: SocketAddr) -> Self {
         let ms = Duration::from_millis;
         Self {
@@ -82,16 +79,12 @@ impl Config {
     }
 }
 
-/// A configuration that no controller can run with.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Too many addresses.
-    #[error("{0} addresses of one endpoint: give at most {MAX_ADDRESSES}")]
+    #[error("an endpoint has {0} addresses: give at most {MAX_ADDRESSES}")]
     Addresses(usize),
-    /// An address is too long.
     #[error("the address {0:?} is longer than {MAX_ADDRESS} bytes")]
     Address(String),
-    /// Times that contradict each other.
-    #[error("a member must be allowed to be silent for longer than one heartbeat")]
+    #[error("the heartbeat interval must be nonzero and shorter than the connection timeout")]
     Times,
 }

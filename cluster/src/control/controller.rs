@@ -1,10 +1,8 @@
-//! The controller: one instance's whole control plane as a value that inputs
-//! change and outputs leave.
+//! The controller: one instance's control plane as a sans-IO state machine.
 //!
-//! **The driving contract, in one sentence:** call [`handle`] with the time and
-//! one input, then [`poll_output`] until it gives `None`, and call `handle`
-//! with [`Input::Tick`] no later than [`deadline`]; time never goes back, and
-//! the same seed and inputs give the same outputs.
+//! To drive it, call [`handle`] with the current time and one input, then call [`poll_output`] until it returns `None`.
+//! Call `handle` with [`Input::Tick`] no later than [`deadline`]. Time must be monotonic. The same seed and inputs give
+//! the same outputs.
 //!
 //! [`handle`]: Controller::handle
 //! [`poll_output`]: Controller::poll_output
@@ -33,19 +31,17 @@ use super::seal::{NONCE_BYTES, Seal};
 use super::swim::{Member, Swim};
 use crate::kv::rblock::InstanceId;
 
-/// A row that matters to others (memory lent or given back) is told this long
-/// after the one before, at the earliest.
+/// Minimum interval between publications of this instance's row after an urgent change (memory lent or repaid).
 const SOON: Duration = Duration::from_millis(20);
 
-/// For so long the memory of a creditor does not count to whom no lane opens.
+/// How long a creditor's memory is ignored after the engine fails to open a lane to it.
 const OUT_OF_REACH: Duration = Duration::from_secs(30);
 
-/// Whose datagrams are not taken is said once in this time.
+/// Rejected datagrams are logged at most once per host in this interval.
 const UNHEARD: Duration = Duration::from_secs(60);
-/// Most hosts of which that is said in that time.
+/// Maximum number of hosts logged per interval.
 const MAX_UNHEARD: usize = 16;
 
-/// One instance's control plane.
 pub struct Controller {
     pub(super) config: Config,
     pub(super) seal: Seal,
@@ -55,22 +51,22 @@ pub struct Controller {
     pub(super) gossip: Gossip,
     pub(super) links: Links,
     pub(super) planning: Planning,
-    /// How long the loans of each creditor last unrenewed.
+    /// Lease duration of each creditor.
     pub(super) leases: BTreeMap<InstanceId, Duration>,
     pub(super) rng: ChaCha8Rng,
     pub(super) outputs: VecDeque<Output>,
     pub(super) stats: ControlStats,
     pub(super) local: LocalStats,
     pub(super) stamp: Stamp,
-    /// When each row last brought news.
+    /// Time of the last update of each instance's row.
     pub(super) news: BTreeMap<InstanceId, Duration>,
-    /// Hosts whose datagrams were not taken, and when that was said.
+    /// Hosts whose datagrams were rejected, with the time at which that was logged.
     unheard: BTreeMap<IpAddr, Duration>,
-    /// Creditors announced to the engine: up, and with a row.
+    /// Creditors reported to the engine (up, with a known row), mapped to their incarnation.
     pub(super) announced: BTreeMap<InstanceId, u32>,
-    /// Of those, the ones to whom the engine can open no lane, and until when that counts.
+    /// Announced creditors to which the engine could not open a lane, with the end of their backoff.
     pub(super) out_of_reach: BTreeMap<InstanceId, Duration>,
-    /// When it was called last.
+    /// Time of the last call to `handle`.
     pub(super) last: Duration,
     pub(super) beat_next: Duration,
     pub(super) row_last: Duration,
@@ -82,7 +78,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// A controller that knows nobody yet. Begin with an [`Input::Tick`].
+    /// Creates a controller with no known peers. The first input should be an [`Input::Tick`].
     pub fn new(config: Config, rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -117,7 +113,7 @@ impl Controller {
         })
     }
 
-    /// Takes in one input at `now`, the time since any fixed moment.
+    /// Processes one input. `now` is monotonic time since an arbitrary origin.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
         self.forgive(now);
         self.out_of_reach.retain(|_, until| now < *until);
@@ -166,12 +162,12 @@ impl Controller {
         self.maintain(now);
     }
 
-    /// The next thing to be done; `None` when all is done for now.
+    /// Returns the next action for the driver, or `None` if there is none pending.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Tick`] is due at the latest.
+    /// Latest time at which [`Input::Tick`] must be delivered; `None` after leaving the cluster.
     pub fn deadline(&self) -> Option<Duration> {
         if self.left {
             return None;
@@ -184,42 +180,39 @@ impl Controller {
         fixed.into_iter().chain(rest.into_iter().flatten()).min()
     }
 
-    /// Figures since the start.
     pub fn stats(&self) -> ControlStats {
         ControlStats { garbage: self.stats.garbage + self.swim.refused(), ..self.stats }
     }
 
-    /// The creditor's side of this instance.
     pub fn rmanager(&self) -> &RManager {
         &self.rmanager
     }
 
-    /// The debtor's side of this instance.
     pub fn debts(&self) -> &Debts {
         &self.debts
     }
 
-    /// This instance.
+    /// Id of this instance.
     pub fn own(&self) -> InstanceId {
         self.config.instance
     }
 
-    /// Members that are up, without this one.
+    /// Number of live members, excluding this instance.
     pub fn members(&self) -> usize {
         self.swim.up().len()
     }
 
-    /// The newest rows known, this instance's own among them.
+    /// The newest known rows, including this instance's own.
     pub fn ledger(&self) -> &Ledger {
         self.gossip.ledger()
     }
 
-    /// Rows of the members whose memory suits this instance.
+    /// Rows of the members whose memory is compatible with this instance's KV shape.
     pub fn creditors(&self) -> impl Iterator<Item = &Row> {
         self.announced.keys().filter_map(|instance| self.gossip.ledger().get(*instance))
     }
 
-    /// Of those, the ones to whom the engine has lanes or may have.
+    /// The [`creditors`](Self::creditors) that are not in backoff after a failed lane connection.
     pub(super) fn in_reach(&self) -> impl Iterator<Item = &Row> {
         self.creditors().filter(|row| !self.out_of_reach.contains_key(&row.instance))
     }
@@ -229,8 +222,8 @@ impl Controller {
     fn datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
         let Some(plain) = self.seal.open(bytes) else {
             self.stats.unsealed += 1;
-            if self.unheard(now, from, "it has another key or is of another cluster".into()) {
-                // It cannot read this either, and so says the same on its side.
+            if self.unheard(now, from, "decryption failed: the sender uses a different cluster name or key".into()) {
+                // The sender cannot decrypt this reply either, so it logs the mismatch too.
                 self.post(from, &Packet::Rows(Vec::new()));
             }
             return;
@@ -259,7 +252,7 @@ impl Controller {
         }
     }
 
-    /// Says whose datagrams are not taken, and why: once in a while a host. Did it?
+    /// Logs a rejected datagram, rate-limited per host. Returns true if it was logged.
     pub(super) fn unheard(&mut self, now: Duration, from: SocketAddr, reason: String) -> bool {
         self.unheard.retain(|_, at| now.saturating_sub(*at) < UNHEARD);
         let new = self.unheard.len() < MAX_UNHEARD && !self.unheard.contains_key(&from.ip());
@@ -272,14 +265,14 @@ impl Controller {
 
     fn learn(&mut self, now: Duration, row: Row) {
         let instance = row.instance;
-        // Rows of the dead still travel for a moment.
+        // Rows of dead members keep circulating for a short time; ignore them.
         if self.swim.up().contains_key(&instance) && self.gossip.learn(row) {
             self.news.insert(instance, now);
             self.announce_creditor(instance);
         }
     }
 
-    /// Tells the engine of a member whose memory suits it, once a life.
+    /// Reports a compatible creditor to the engine, once per incarnation.
     fn announce_creditor(&mut self, instance: InstanceId) {
         let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
         let Some((host, endpoints)) = self.creditor(instance) else { return };
@@ -316,8 +309,10 @@ impl Controller {
         };
         match (known, message) {
             (None, Message::Hello { cluster, instance }) => self.hello(now, conn, cluster, instance),
-            (None, _) => self.garbage(conn, "a message before the Hello".into()),
-            (Some(_), Message::Hello { .. }) => self.garbage(conn, "a second Hello".into()),
+            (None, _) => self.garbage(conn, "received a message before the Hello handshake".into()),
+            (Some(_), Message::Hello { .. }) => {
+                self.garbage(conn, "received a second Hello on the same connection".into())
+            }
             (Some(from), message) => {
                 self.links.heard(now, conn);
                 self.peer_says(now, conn, from, message);
@@ -329,10 +324,10 @@ impl Controller {
         let accepted = self.links.get(conn).is_some_and(|link| link.dialed.is_none());
         if cluster != self.config.cluster {
             self.stats.foreign += 1;
-            return self.drop_link(conn, "it belongs to another cluster".into());
+            return self.drop_link(conn, "the peer belongs to a different cluster".into());
         }
         if instance == self.config.instance {
-            return self.drop_link(conn, "the address is this instance's own".into());
+            return self.drop_link(conn, "the peer is this instance itself".into());
         }
         if accepted {
             self.greet(conn);
@@ -347,7 +342,7 @@ impl Controller {
 
     fn peer_says(&mut self, now: Duration, conn: u64, from: InstanceId, message: Message) {
         match message {
-            // Taken care of where the message was read.
+            // Handled by the caller.
             Message::Hello { .. } => {}
             Message::Heartbeat { sent_us, loans } => {
                 let lent = self.rmanager.lent();
@@ -366,7 +361,7 @@ impl Controller {
                 let sent = Duration::from_micros(sent_us);
                 if let Some(rtt) = now.checked_sub(sent) {
                     self.links.measured(from, rtt);
-                    // It heard the renewal after it was sent.
+                    // The creditor renewed after the heartbeat was sent, so the send time is a safe lease start.
                     self.lease_until(from, sent);
                 }
             }
@@ -392,7 +387,8 @@ impl Controller {
                 self.send(conn, &answer);
             }
             Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
-                // It reserved after it was asked. Older loans end earlier.
+                // The lease began no earlier than the loan request. If older loans exist, they expire first, so their
+                // deadline stays.
                 if !self.debts.owes(from)
                     && let Some(ask) = self.debts.asked(from, ticket)
                 {
@@ -435,7 +431,7 @@ impl Controller {
         }
     }
 
-    /// Loans of `creditor` were in force at `since`, and are for a lease.
+    /// Tells the engine that the loans from `creditor` are valid for one lease duration from `since`.
     fn lease_until(&mut self, creditor: InstanceId, since: Duration) {
         if let Some(lease) = self.leases.get(&creditor) {
             self.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
@@ -453,19 +449,19 @@ impl Controller {
         self.links.closed(conn);
     }
 
-    /// Host and endpoints of a member whose memory suits this instance.
+    /// Returns the host id and lane endpoints of `instance` if its memory is compatible with this instance.
     fn creditor(&self, instance: InstanceId) -> Option<(u64, Vec<String>)> {
         let mine = self.config.shape?;
         let row = self.gossip.ledger().get(instance)?;
-        // A lender's shape may be cut anew; an engine's is its model's.
+        // A memory-only lender can reformat its pool; an engine's shape is fixed by its model.
         let suits = row.profile.role == Role::Lender || row.shape == Some(mine);
         (suits && !row.profile.creditor.is_empty()).then(|| (row.profile.host, row.profile.creditor.clone()))
     }
 
     // ---- time -----------------------------------------------------------------
 
-    /// Whoever was not called for so long (stopped, starved, suspended) has
-    /// heard nobody, and must not conclude that nobody spoke.
+    /// Extends timeouts after this process was stopped, starved or suspended. It could not receive anything in that
+    /// time, so the silence says nothing about its peers.
     fn forgive(&mut self, now: Duration) {
         let gap = now.saturating_sub(self.last);
         if gap > self.config.heartbeat * 2 && self.last > Duration::ZERO {
@@ -532,7 +528,7 @@ impl Controller {
         }
     }
 
-    /// Puts this instance's row out, if it says anything new.
+    /// Publishes this instance's row if it has changed.
     pub(super) fn publish(&mut self) {
         let mut row = self.row();
         let known = self.gossip.ledger().get(row.instance);
@@ -544,7 +540,7 @@ impl Controller {
         self.gossip.learn(row);
     }
 
-    /// The row goes out as soon as the last one is not too fresh.
+    /// Schedules the next row publication as early as the rate limit allows.
     pub(super) fn tell_soon(&mut self) {
         self.row_next = self.row_next.min(self.row_last + SOON.max(pace(self.swim.up().len()) / 4));
     }
@@ -598,9 +594,8 @@ impl Controller {
         }
     }
 
-    /// Says something to an instance, over a connection that may have to be
-    /// made first. What cannot be said now is dropped: asks have a time limit,
-    /// loans a lease, heartbeats a successor.
+    /// Sends a message to `instance`, connecting first if necessary. Undeliverable messages are dropped, which is safe:
+    /// loan requests time out, leases expire and heartbeats repeat.
     pub(super) fn send_to(&mut self, now: Duration, instance: InstanceId, message: &Message) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);

@@ -1,6 +1,5 @@
-//! The debtor's side: which asks are out, which loans are held, for which
-//! request. A borrowing is all or nothing: what was granted before it fell
-//! short is repaid.
+//! The debtor's bookkeeping: pending loan requests and held loans, per inference request. A borrow is all or nothing:
+//! if it cannot be completed, the loans already granted for it are repaid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,78 +10,65 @@ use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 /// A loan that this instance holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loan {
-    /// Who lent.
     pub creditor: InstanceId,
-    /// Its id there.
+    /// Unique per creditor.
     pub loan: LoanId,
     /// Epoch of the creditor's pool.
     pub epoch: u32,
-    /// The request it is for.
     pub request: u64,
-    /// The blocks, ascending.
+    /// Indices in the creditor's pool, ascending.
     pub blocks: Vec<BlockIndex>,
 }
 
-/// An ask to be sent to a creditor.
+/// A request for a loan from one creditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ask {
-    /// Names it.
+    /// Matches the reply to this request.
     pub ticket: u64,
-    /// Whom to ask.
     pub creditor: InstanceId,
-    /// For which request.
+    /// The inference request that needs the blocks.
     pub request: u64,
-    /// How many blocks.
     pub blocks: u32,
-    /// An answer later than this is as good as a refusal.
+    /// Reply deadline; a timeout counts as a refusal.
     pub until: Duration,
 }
 
-/// Why a borrowing failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BorrowError {
-    /// All creditors together cannot lend that much now.
+    /// The creditors together do not have enough lendable blocks.
     #[error("{wanted} rBlocks are needed and the cluster can lend {lendable} now")]
     Short {
-        /// Blocks asked for.
         wanted: u32,
-        /// Blocks that the creditors not yet asked, as far as known, can lend.
+        /// Estimated blocks available from the creditors that have not refused.
         lendable: u32,
     },
-    /// The request has a borrowing under way: wait for its end.
+    /// The request already has a borrow in progress.
     #[error("the request is already borrowing")]
     Busy,
-    /// Repaid or cancelled before it was answered.
-    #[error("cancelled")]
+    /// The request was repaid or canceled before all creditors replied.
+    #[error("the borrow was canceled")]
     Cancelled,
-    /// This instance runs no model, so it has nothing to borrow for.
-    #[error("this instance runs no model")]
+    #[error("cannot borrow KV memory: this instance runs no model")]
     NoShape,
 }
 
-/// What became of a borrowing once an answer was taken in.
+/// The state of a borrow after a creditor's reply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Answers are outstanding.
+    /// More replies are pending.
     Waiting,
-    /// All is there.
     Done {
-        /// For which request.
         request: u64,
-        /// Whose blocks sum up to what was asked for.
+        /// Loans that add up to the requested number of blocks.
         loans: Vec<Loan>,
     },
-    /// It fell short: repay `repay`.
     Failed {
-        /// For which request.
         request: u64,
-        /// Why.
         error: BorrowError,
-        /// Granted in vain.
+        /// Loans already granted for this borrow, which the caller must repay.
         repay: Vec<Loan>,
     },
-    /// The answer was to nothing outstanding; a grant among such must be
-    /// repaid.
+    /// The reply matches no pending loan request. If it was a grant, the caller must repay it.
     Unknown,
 }
 
@@ -95,13 +81,13 @@ struct Borrowing {
 }
 
 impl Borrowing {
-    /// Of `lendable`, those that have not refused.
+    /// Returns `lendable` without the creditors that have refused.
     fn others(&self, lendable: &Lenders) -> Lenders {
         lendable.iter().filter(|(i, _)| !self.refused.contains(i)).map(|(i, n)| (*i, *n)).collect()
     }
 }
 
-/// Everything this instance owes or has asked for.
+/// This instance's held loans and pending loan requests.
 #[derive(Default)]
 pub struct Debts {
     next_ticket: u64,
@@ -111,59 +97,57 @@ pub struct Debts {
 }
 
 impl Debts {
-    /// Loans held, by creditor and id.
+    /// Held loans, ordered by creditor and id.
     pub fn loans(&self) -> impl Iterator<Item = &Loan> {
         self.loans.values()
     }
 
-    /// Blocks borrowed.
+    /// Total number of borrowed blocks.
     pub fn borrowed(&self) -> u32 {
         self.loans.values().map(|loan| loan.blocks.len() as u32).sum()
     }
 
-    /// Blocks borrowed, by creditor.
+    /// Number of borrowed blocks per creditor.
     pub fn by_creditor(&self) -> BTreeMap<InstanceId, u32> {
         let mut owed = BTreeMap::new();
         self.loans.values().for_each(|loan| *owed.entry(loan.creditor).or_default() += loan.blocks.len() as u32);
         owed
     }
 
-    /// Whose loans are held.
+    /// The distinct creditors of the held loans.
     pub fn creditors(&self) -> impl Iterator<Item = InstanceId> + '_ {
         let mut last = None;
         self.loans.keys().map(|(creditor, _)| *creditor).filter(move |c| last.replace(*c) != Some(*c))
     }
 
-    /// Is any loan of `creditor` held?
+    /// Returns true if any loan from `creditor` is held.
     pub fn owes(&self, creditor: InstanceId) -> bool {
         self.loans.range((creditor, LoanId(0))..).next().is_some_and(|((c, _), _)| *c == creditor)
     }
 
-    /// Loans to renew with `creditor`.
     pub fn renewals(&self, creditor: InstanceId) -> Vec<Renewal> {
         let range = (creditor, LoanId(0))..=(creditor, LoanId(u32::MAX));
         let renewal = |loan: &Loan| Renewal { loan: loan.loan, epoch: loan.epoch, blocks: loan.blocks.len() as u32 };
         self.loans.range(range).map(|(_, loan)| renewal(loan)).collect()
     }
 
-    /// Asks that `creditor` has not answered.
+    /// Total blocks in the pending loan requests to `creditor`.
     pub fn outstanding(&self, creditor: InstanceId) -> u32 {
         self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.blocks).sum()
     }
 
-    /// An ask that `creditor` has not answered.
+    /// Looks up a pending loan request.
     pub fn asked(&self, creditor: InstanceId, ticket: u64) -> Option<&Ask> {
         self.tickets.get(&ticket).filter(|ask| ask.creditor == creditor)
     }
 
-    /// Nothing held and nothing asked for.
+    /// Returns true if no loan is held or requested.
     pub fn is_empty(&self) -> bool {
         self.loans.is_empty() && self.tickets.is_empty()
     }
 
-    /// Begins to borrow `wanted` blocks for `request` from `lendable` (who can
-    /// lend, how much), but not from those in `avoid`; returns the asks to send,
-    /// to be answered by `until`.
+    /// Starts borrowing `wanted` blocks for `request` from the creditors in `lendable`, excluding `avoid`. Returns the
+    /// loan requests to send; their replies are due by `until`.
     pub fn borrow(
         &mut self,
         until: Duration,
@@ -175,7 +159,7 @@ impl Debts {
         if self.borrowings.contains_key(&request) {
             return Err(BorrowError::Busy);
         }
-        // Whoever is to be avoided is taken to have refused.
+        // Treat the creditors to avoid as if they had already refused.
         let borrowing = Borrowing { wanted, refused: avoid.iter().copied().collect(), ..Borrowing::default() };
         let others = borrowing.others(lendable);
         let shares = choose(wanted, &others).map_err(|lendable| BorrowError::Short { wanted, lendable })?;
@@ -183,8 +167,7 @@ impl Debts {
         Ok(self.ask(until, request, shares))
     }
 
-    /// A creditor granted. [`Progress::Unknown`]: nobody waits for it (any
-    /// more), repay it.
+    /// Records a grant. On [`Progress::Unknown`] no borrow is waiting for the loan, and the caller must repay it.
     pub fn granted(
         &mut self,
         creditor: InstanceId,
@@ -197,8 +180,7 @@ impl Debts {
         let mut blocks = Vec::with_capacity(ask.blocks as usize);
         let granted: u64 = ranges.iter().map(|r| u64::from(r.count)).sum();
         let key = (creditor, loan);
-        // A grant of something else than was asked for, or of a loan that is
-        // already held, is a creditor's error: as good as a refusal.
+        // A grant of the wrong size, or of a loan that is already held, is a creditor bug. Treat it as a refusal.
         if granted != u64::from(ask.blocks) || self.loans.contains_key(&key) {
             return self.refuse(ask.until, ask, &BTreeMap::new()).0;
         }
@@ -214,8 +196,8 @@ impl Debts {
         Progress::Done { request: ask.request, loans }
     }
 
-    /// A creditor refused, or did not answer: the rest is asked of the others
-    /// in `lendable`, less those that refused before.
+    /// Records a refusal or timeout, and requests the missing blocks from the creditors in `lendable` that have not
+    /// refused yet.
     pub fn refused(
         &mut self,
         until: Duration,
@@ -229,8 +211,7 @@ impl Debts {
         }
     }
 
-    /// Ends a borrowing that is under way; its loans are to be repaid. `None`:
-    /// there is none.
+    /// Cancels a borrow in progress and returns the loans to repay, or `None` if there is no such borrow.
     pub fn cancel(&mut self, request: u64) -> Option<Vec<Loan>> {
         let borrowing = self.borrowings.remove(&request)?;
         borrowing.outstanding.iter().for_each(|ticket| {
@@ -239,18 +220,17 @@ impl Debts {
         Some(borrowing.granted.iter().filter_map(|key| self.loans.remove(key)).collect())
     }
 
-    /// Gives up the loans of `request`, to be repaid.
+    /// Removes and returns the loans of `request`, for the caller to repay.
     pub fn repay_request(&mut self, request: u64) -> Vec<Loan> {
         self.remove_where(|loan| loan.request == request)
     }
 
-    /// Gives up one loan, to be repaid.
+    /// Removes and returns one loan, for the caller to repay.
     pub fn repay_loan(&mut self, creditor: InstanceId, loan: LoanId) -> Option<Loan> {
         self.loans.remove(&(creditor, loan))
     }
 
-    /// Gives up all but the first `keep` blocks of a loan. False: no such loan,
-    /// or nothing to give up.
+    /// Truncates a loan to its first `keep` blocks. Returns false if the loan is unknown or is left unchanged.
     pub fn shrink(&mut self, creditor: InstanceId, loan: LoanId, keep: u32) -> bool {
         match self.loans.get_mut(&(creditor, loan)) {
             Some(held) if (1..held.blocks.len()).contains(&(keep as usize)) => {
@@ -261,7 +241,7 @@ impl Debts {
         }
     }
 
-    /// The creditor says that this loan is gone.
+    /// Removes a loan that its creditor reported as lapsed, provided that the epoch matches.
     pub fn lapsed(&mut self, creditor: InstanceId, loan: LoanId, epoch: u32) -> Option<Loan> {
         let key = (creditor, loan);
         if self.loans.get(&key)?.epoch != epoch {
@@ -270,35 +250,33 @@ impl Debts {
         self.loans.remove(&key)
     }
 
-    /// A creditor is gone: its loans, and the tickets it will not answer.
+    /// Removes and returns the loans of a dead creditor, along with the tickets of the requests still pending there.
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
         let lost = self.remove_where(|loan| loan.creditor == creditor);
         (lost, self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.ticket).collect())
     }
 
-    /// Is this loan held?
     pub fn holds(&self, creditor: InstanceId, loan: LoanId) -> bool {
         self.loans.contains_key(&(creditor, loan))
     }
 
-    /// Was `loan`, which has just been lost, part of a borrowing that is still
-    /// under way? The borrowing cannot succeed then: cancel it.
+    /// Returns true if the lost `loan` belongs to a borrow in progress, which the caller must then cancel.
     pub fn was_for_borrowing(&self, loan: &Loan) -> bool {
         let key = (loan.creditor, loan.loan);
         self.borrowings.get(&loan.request).is_some_and(|b| b.granted.contains(&key))
     }
 
-    /// Blocks that the borrowing of `request`, which is under way, is for.
+    /// Size in blocks of the borrow in progress for `request`.
     pub fn wanted(&self, request: u64) -> Option<u32> {
         self.borrowings.get(&request).map(|b| b.wanted)
     }
 
-    /// Asks whose answer is overdue.
+    /// Loan requests that have timed out.
     pub fn overdue(&self, now: Duration) -> Vec<Ask> {
         self.tickets.values().filter(|ask| ask.until <= now).copied().collect()
     }
 
-    /// When the next answer will be overdue.
+    /// The earliest reply deadline.
     pub fn next_overdue(&self) -> Option<Duration> {
         self.tickets.values().map(|ask| ask.until).min()
     }
@@ -349,36 +327,34 @@ impl Debts {
     }
 }
 
-/// Least rBlocks of a loan's part, where a loan that one creditor could give
-/// alone is taken from several. Every row's query goes to each of them, so a
-/// part must be worth more attention than its query takes on the wire.
+/// Minimum rBlocks per creditor when a borrow that one creditor could satisfy is split. Every query goes to each
+/// creditor, so a part must hold enough attention work to outweigh sending the query.
 const MIN_PART: u32 = 512;
 
-/// A creditor to whom a loan of the same size takes this many times as long as to the best is of
-/// another class: cores that lend beside GPUs, a network beside shared memory.
+/// Ratio of estimated step times that separates speed classes of creditors, such as CPUs from GPUs, or a network from
+/// shared memory.
 const CLASS: f64 = 4.0;
 
-/// A creditor, as who wants to borrow sees it.
+/// A debtor's estimate of a potential creditor.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Lender {
-    /// rBlocks that it can lend.
+    /// Lendable rBlocks.
     pub blocks: u32,
-    /// It is on this instance's own host.
     pub near: bool,
-    /// What a step takes for queries to travel there and partials back, ns.
+    /// Communication time per step for queries and partials, in ns.
     pub step_ns: f64,
-    /// And for it to attend to each rBlock.
+    /// Attention time per rBlock, in ns.
     pub block_ns: f64,
 }
 
-/// Who can lend.
 pub type Lenders = BTreeMap<InstanceId, Lender>;
 
-/// Whom to ask for how much. First come those whose part of a step takes about as little as the
-/// fastest's, if all were with them; of these, those on the same host. A large loan is taken from
-/// several of them, from each by what it has free: so they attend to it at the same time, and none
-/// is emptied for the others' sake. Of those further off, to whom queries are dear, as few as will
-/// do: the freest. `Err`: what all can lend together.
+/// Splits a borrow of `wanted` blocks among creditors, or returns the total lendable blocks if they are too few.
+///
+/// Creditors are ranked by speed class (estimated as if each held the whole loan), then same host first, then most free
+/// blocks. A large loan is spread over the fastest same-host creditors in proportion to their free blocks, so that they
+/// attend in parallel and none is exhausted. Queries to the remaining creditors are expensive, so as few of them as
+/// possible are used.
 pub fn choose(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>, u32> {
     let time = |of: &Lender| (of.step_ns + of.block_ns * f64::from(wanted)).max(1.0);
     let mut creditors: Vec<_> = lendable.iter().filter(|(_, of)| of.blocks > 0).collect();
@@ -393,7 +369,7 @@ pub fn choose(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>,
     let mut shares = Vec::new();
     for (index, (instance, of)) in creditors.into_iter().enumerate() {
         let share = match together.get(index) {
-            // Never more than it has, as `shared` is never more than `free`.
+            // The share never exceeds this creditor's blocks, because `shared <= free`.
             Some(its) => {
                 let share = (shared * its).div_ceil(free);
                 (shared, free) = (shared - share, free - its);
@@ -418,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_to_be_avoided_is_asked_neither_first_nor_when_another_refuses() {
+    fn avoided_creditor_is_not_used_even_after_a_refusal() {
         let lendable = [(1, 50), (2, 20), (3, 10)].map(|(i, n)| (InstanceId(i), lender(n, false))).into();
         let (until, mut debts) = (Duration::from_secs(1), Debts::default());
         let asks = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)]).unwrap();
@@ -427,7 +403,7 @@ mod tests {
         let error = BorrowError::Short { wanted: 15, lendable: 10 };
         assert_eq!(progress, Progress::Failed { request: 7, error, repay: Vec::new() });
         assert!(asks.is_empty());
-        // None of the borrowing is left: the next one may ask anybody.
+        // The failed borrow leaves no state behind, so the next one may use any creditor.
         let asks = debts.borrow(until, 7, 15, &lendable, &[]).unwrap();
         assert_eq!(asks[0].creditor, InstanceId(1));
         let short = BorrowError::Short { wanted: 31, lendable: 30 };
@@ -435,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_loan_is_spread_over_those_nearby_and_a_small_one_is_not() {
+    fn only_large_loans_are_spread_over_same_host_creditors() {
         let lendable =
             [(1, 9000), (2, 2000), (3, 4000), (4, 8000)].map(|(i, n)| (InstanceId(i), lender(n, i > 1))).into();
         let choose = |wanted| choose(wanted, &lendable).map(|s| s.iter().map(|(i, n)| (i.0, *n)).collect());
@@ -445,15 +421,15 @@ mod tests {
         assert_eq!(choose(30_000), Err(23_000));
     }
     #[test]
-    fn gpus_come_before_cores_unless_the_way_to_them_takes_longer() {
-        // An 8B model's rBlocks: 2 MiB of a GPU's memory take 0.5 µs, of the host's 40.
+    fn gpu_creditors_are_preferred_unless_latency_dominates() {
+        // An rBlock of an 8B model is 2 MiB: 0.5 µs to read from GPU memory, 40 µs from host memory.
         let gpu =
             |blocks, near| Lender { block_ns: 500.0, step_ns: if near { 3e5 } else { 2e6 }, ..lender(blocks, near) };
         let cores = Lender { block_ns: 4e4, step_ns: 1e5, ..lender(100_000, true) };
         let lendable =
             [(1, cores), (2, gpu(4000, true)), (3, gpu(3000, false))].map(|(i, of)| (InstanceId(i), of)).into();
         let whom = |wanted| choose(wanted, &lendable).unwrap().into_iter().map(|(i, _)| i.0).collect::<Vec<_>>();
-        assert_eq!(whom(4), [1], "that is soon read");
+        assert_eq!(whom(4), [1], "latency dominates for a small loan");
         assert_eq!(whom(3000), [2]);
         assert_eq!(whom(6000), [2, 3]);
         assert_eq!(whom(9000), [2, 3, 1]);

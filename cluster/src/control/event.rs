@@ -1,4 +1,4 @@
-//! What happens to a controller, and what it wants done.
+//! Inputs and outputs of the controller.
 
 use core::net::SocketAddr;
 
@@ -11,281 +11,208 @@ use super::plan::{Held, Move};
 use super::row::LinkRow;
 use crate::kv::rblock::{InstanceId, LoanId};
 
-/// The engine's share of the instance's ledger row.
+/// The part of the instance's ledger row that the engine supplies.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LocalStats {
-    /// Requests in the batch.
+    /// Requests in the running batch.
     pub running: u32,
-    /// Requests in the queue.
+    /// Requests in the waiting queue.
     pub waiting: u32,
-    /// rBlocks that the first of them needs of others, being too long for this
-    /// instance alone; else 0.
+    /// rBlocks that the first waiting request must borrow because it is too long for this instance alone, or 0.
     pub wanted: u32,
-    /// Tokens generated a second, smoothed.
+    /// Smoothed output tokens per second.
     pub tokens_s: u32,
-    /// How its steps take time, once that is known.
+    /// Fitted step-time model; `None` until enough steps have run.
     pub perf: Option<PerfModel>,
 }
 
-/// What happens to a controller. Connections are named by the driver and never
-/// named alike twice.
+/// An event for the controller. The driver assigns connection ids (`conn`) and never reuses one.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
-    /// A datagram; untrusted.
+    /// An untrusted datagram was received.
     Datagram {
-        /// Where it came from: where an answer goes.
+        /// Source address, to which replies are sent.
         from: SocketAddr,
-        /// What.
         bytes: &'a [u8],
     },
-    /// A connection asked for by [`Output::Connect`] is open.
+    /// A connection requested by [`Output::Connect`] is established.
     PeerConnected {
-        /// Its name from now on.
         conn: u64,
-        /// As it was asked for.
+        /// The address given in `Output::Connect`.
         address: &'a str,
     },
-    /// One that was asked for did not come about.
-    ConnectFailed {
-        /// As it was asked for.
-        address: &'a str,
-    },
-    /// A peer connected to us.
-    PeerAccepted {
-        /// Its name from now on.
-        conn: u64,
-    },
-    /// A message; untrusted.
-    PeerMessage {
-        /// From where.
-        conn: u64,
-        /// What.
-        bytes: &'a [u8],
-    },
-    /// A connection is gone. Not told of those closed by
-    /// [`Output::Disconnect`] (harmless if it is).
-    PeerClosed {
-        /// Which.
-        conn: u64,
-    },
-    /// The engine needs blocks elsewhere; ends in [`Output::Granted`] or
-    /// [`Output::Refused`].
+    /// A connection requested by [`Output::Connect`] failed.
+    ConnectFailed { address: &'a str },
+    /// An incoming connection was accepted.
+    PeerAccepted { conn: u64 },
+    /// An untrusted message was received on a connection.
+    PeerMessage { conn: u64, bytes: &'a [u8] },
+    /// A connection was closed. Optional for connections closed by [`Output::Disconnect`].
+    PeerClosed { conn: u64 },
+    /// The engine needs to borrow blocks. Results in [`Output::Granted`] or [`Output::Refused`].
     Borrow {
-        /// For this request.
         request: u64,
-        /// So many.
         blocks: u32,
-        /// Not from these.
+        /// Creditors that must not be used.
         avoid: &'a [InstanceId],
-        /// From this one alone, where one is named.
+        /// If set, the only creditor that may be used.
         only: Option<InstanceId>,
     },
-    /// As `Borrow`, from instances that have nothing to do: to help with a long prompt.
-    Help {
-        /// For this request.
-        request: u64,
-        /// So many.
-        blocks: u32,
-    },
-    /// The engine's requests: what a plan is made from. Answered by
-    /// [`Output::Moves`].
+    /// Like `Borrow`, but only from idle instances, which then share the attention work of a long prompt.
+    Help { request: u64, blocks: u32 },
+    /// Triggers migration planning from the engine's current requests. Results in [`Output::Moves`].
     Plan {
-        /// Those that run.
+        /// Running requests.
         requests: Vec<Held>,
-        /// What each waiting one needs, rBlocks, first come first.
+        /// rBlocks needed by each waiting request, in arrival order.
         queue: Vec<u32>,
     },
-    /// Of one loan only the first `keep` blocks, at least 1, are needed still.
-    ShrinkLoan {
-        /// From whom.
-        creditor: InstanceId,
-        /// Which.
-        loan: LoanId,
-        /// How many.
-        keep: u32,
-    },
-    /// A request needs none of its loans any more, nor the borrowing that may
-    /// be under way.
-    RepayRequest {
-        /// Which.
-        request: u64,
-    },
-    /// The engine can open no lane to a creditor: its memory does not count for a while.
-    OutOfReach {
-        /// Whom.
-        creditor: InstanceId,
-    },
-    /// One loan is not needed any more.
-    RepayLoan {
-        /// From whom.
-        creditor: InstanceId,
-        /// Which.
-        loan: LoanId,
-    },
-    /// Ask here too to be let in.
+    /// Only the first `keep` blocks of a loan (at least 1) are still needed.
+    ShrinkLoan { creditor: InstanceId, loan: LoanId, keep: u32 },
+    /// Repays all loans of a request and cancels its pending borrow, if any.
+    RepayRequest { request: u64 },
+    /// The engine failed to open a lane to a creditor. The creditor's memory is ignored for a backoff period.
+    OutOfReach { creditor: InstanceId },
+    /// Repays one loan.
+    RepayLoan { creditor: InstanceId, loan: LoanId },
+    /// Adds a seed address for joining the cluster.
     Join(SocketAddr),
-    /// The engine's figures.
+    /// Updates the engine's statistics in this instance's row.
     LocalRow(LocalStats),
-    /// What the best path of a lane to an instance takes.
+    /// Measured latency and bandwidth of a lane's fastest path.
     LaneMeasured(LinkRow),
-    /// Time has passed.
+    /// Runs due timers.
     Tick,
-    /// Take nothing new; see [`Output::Drained`].
+    /// Stops granting loans; see [`Output::Drained`].
     Drain,
-    /// Leave the cluster and close every connection.
+    /// Leaves the cluster and closes every connection.
     Leave,
 }
 
-/// What a controller wants done.
+/// An action for the driver or a notification for the engine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Send a datagram; it may be lost.
+    /// Send a datagram, best effort.
     Datagram {
-        /// Where to.
         to: SocketAddr,
-        /// What, sealed.
+        /// Already encrypted.
         bytes: Vec<u8>,
     },
-    /// Connect to a control address.
+    /// Connect to a peer's control address.
     Connect {
-        /// Where.
         address: String,
     },
-    /// Send a message, in order.
+    /// Send a message on a connection, preserving order.
     Send {
-        /// Where to.
         conn: u64,
-        /// What.
         bytes: Vec<u8>,
     },
-    /// Close a connection.
     Disconnect {
-        /// Which.
         conn: u64,
     },
-    /// A borrowing went well.
+    /// A borrow succeeded.
     Granted {
-        /// For this request.
         request: u64,
-        /// Together as many blocks as asked for; by creditor and loan.
+        /// Loans that add up to the requested number of blocks.
         loans: Vec<Loan>,
     },
-    /// A borrowing did not; nothing of it is held.
+    /// A borrow failed; none of its blocks are held.
     Refused {
-        /// For this request.
         request: u64,
-        /// Why.
         reason: BorrowError,
     },
-    /// What the engine should move, in place of what the last such output said.
+    /// The current migration plan, which replaces the previous one.
     Moves(Vec<Move>),
-    /// The loans of a creditor are certainly in force until then; whether they
-    /// are after it only the creditor knows. Told before the first is granted and
-    /// with each renewal. A process that was stopped must look before it writes.
+    /// The loans from `creditor` are guaranteed valid until `until`; after that only the creditor knows. Emitted before
+    /// the first grant and on each renewal. The debtor must check the deadline before every write, because its process
+    /// may have been paused.
     LeaseUntil {
-        /// Whose.
         creditor: InstanceId,
-        /// As the time given to `handle`.
+        /// On the clock passed to `handle`.
         until: std::time::Duration,
     },
-    /// A creditor whose loans are held is draining: what it holds ready and is
-    /// not used should go back. Told with each plan while it lasts.
+    /// A creditor of this instance is draining, so borrowed blocks that are still unused should be returned. Repeated
+    /// with each plan while this holds.
     CreditorLeaves {
-        /// Who.
         creditor: InstanceId,
     },
-    /// Loans that were [granted](Output::Granted) are gone, and with them the
-    /// KV in their blocks.
+    /// Loans that were [granted](Output::Granted) are lost, together with the KV stored in their blocks.
     LoansLost {
-        /// Which.
         loans: Vec<Loan>,
     },
-    /// A member whose memory may be borrowed is there; told again when it
-    /// returns.
+    /// A member with compatible memory is up. Emitted again when it rejoins.
     CreditorUp {
-        /// Who.
         instance: InstanceId,
-        /// Names its host.
         host: u64,
-        /// Where its creditor is reached, best first.
+        /// Addresses at which to open lanes, in order of preference.
         endpoints: Vec<String>,
     },
-    /// It is gone. Its loans follow as [`Output::LoansLost`].
+    /// A creditor is down. [`Output::LoansLost`] follows for its loans.
     CreditorDown {
-        /// Who.
         instance: InstanceId,
     },
-    /// For the log.
     Note(Note),
-    /// Draining is done: nothing is lent or borrowed.
+    /// Draining is complete: nothing is lent or borrowed.
     Drained,
 }
 
-/// Things worth a line in the log.
+/// An event for the driver to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// A member is up.
+    /// A member joined.
     Up(InstanceId),
-    /// A member is down that had not said it would leave.
+    /// A member went down unannounced.
     Down(InstanceId),
-    /// A member is gone that had said it would leave.
+    /// A member left after draining.
     Left(InstanceId),
-    /// This instance was taken for dead by others and returned.
+    /// This instance was wrongly declared dead and rejoined with the given incarnation.
     Renewed(u32),
-    /// Datagrams of a host are not taken.
+    /// Datagrams from a host are being rejected.
     Unheard {
-        /// From where the first came.
+        /// Source of the first rejected datagram.
         from: SocketAddr,
-        /// Why.
         reason: String,
     },
-    /// A connection was closed for what came over it.
-    Dropped {
-        /// Which.
-        conn: u64,
-        /// Why.
-        reason: String,
-    },
-    /// A creditor refused.
+    /// A connection was closed because of a malformed or unexpected message.
+    Dropped { conn: u64, reason: String },
+    /// A creditor refused a loan request.
     CreditorRefused(InstanceId, Refusal),
-    /// A debtor's loan ended without being repaid.
+    /// A loan granted by this instance ended without being repaid.
     Lapsed {
-        /// Whose.
         debtor: InstanceId,
-        /// Which.
         loan: LoanId,
-        /// Blocks freed.
+        /// Number of blocks freed.
         blocks: u32,
     },
 }
 
-/// Figures since the start.
+/// Counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlStats {
-    /// Messages that were none, or out of place; their connections were closed.
+    /// Malformed or unexpected messages and datagrams. Such a message closes its connection.
     pub garbage: u64,
-    /// Hellos of another cluster.
+    /// Handshakes from a different cluster.
     pub foreign: u64,
-    /// Datagrams that were not sealed with the cluster's key.
+    /// Datagrams that could not be decrypted with the cluster key.
     pub unsealed: u64,
     /// Datagrams sent.
     pub datagrams: u64,
-    /// Their bytes.
+    /// Total size of the datagrams sent.
     pub datagram_bytes: u64,
-    /// Loans given.
+    /// Loans granted as a creditor.
     pub granted: u64,
-    /// Asks refused as creditor.
+    /// Loan requests refused as a creditor.
     pub refused: u64,
-    /// Loans given that ended without being repaid.
+    /// Granted loans that ended without being repaid.
     pub lapsed: u64,
-    /// Loans taken that were lost.
+    /// Loans lost as a debtor.
     pub lost: u64,
-    /// Moves planned for throughput.
+    /// Migrations planned to increase throughput.
     pub planned_throughput: u64,
-    /// Moves planned to cancel debt circles.
+    /// Migrations planned to cancel debt cycles.
     pub planned_circles: u64,
-    /// Moves planned because a creditor was short of memory.
+    /// Migrations planned because a creditor was low on memory.
     pub planned_short: u64,
-    /// Moves planned because a creditor was leaving.
+    /// Migrations planned because a creditor was draining.
     pub planned_leaves: u64,
 }

@@ -1,11 +1,9 @@
-//! How the ledger's rows travel: news is pushed to a few peers, and what was
-//! missed is found by comparing digests.
+//! Ledger replication by push gossip and anti-entropy.
 //!
-//! A round: rows that are *hot* (new here) are sent to [`PUSH_PEERS`] random
-//! members, each row in [`PUSH_ROUNDS`] rounds; and one page of the digest, the
-//! stamps of a range of instances, goes to one random member, who answers with
-//! what it has newer and with the stamps of what it lacks. Pushing reaches most
-//! within O(log N) rounds; the digests reach the rest, and whoever was cut off.
+//! Each round, *hot* (recently updated) rows are pushed to [`PUSH_PEERS`] random members; a row stays hot for
+//! [`PUSH_ROUNDS`] rounds. One digest page (the stamps of a range of instances) also goes to a random member, which
+//! replies with its newer rows and, if it is missing updates, with its own stamps. Pushes reach most members within
+//! O(log N) rounds; digests reach the rest, including members that were partitioned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,49 +18,47 @@ use super::row::{Row, Stamp};
 use super::swim::Member;
 use crate::kv::rblock::InstanceId;
 
-/// Time between rounds.
+/// Interval between gossip rounds.
 pub const ROUND: Duration = Duration::from_millis(100);
-/// Members that a hot row is sent to in a round.
+/// Number of members to which hot rows are pushed per round.
 const PUSH_PEERS: usize = 2;
-/// Rounds in which a row is hot.
+/// Number of rounds for which a row stays hot.
 const PUSH_ROUNDS: u8 = 2;
-/// Most stamps of one digest page: they fit into one datagram.
+/// Maximum stamps per digest page, so that a page fits in one datagram.
 pub const MAX_STAMPS: usize = 64;
-/// Bytes of rows put into one datagram.
+/// Byte budget for the rows in one datagram.
 pub const MAX_ROW_BYTES: usize = 1180;
-/// Most datagrams of hot rows a round and peer.
+/// Maximum datagrams of hot rows per round and peer.
 const MAX_PUSH: usize = 4;
 
-/// The rows, and what is to be done to spread them.
+/// The ledger and its replication state.
 #[derive(Default)]
 pub struct Gossip {
     ledger: Ledger,
-    /// Rounds that each is still hot for, and when it became so.
+    /// For each hot row: the remaining push rounds, and the value of `learned` when it became hot.
     hot: BTreeMap<InstanceId, (u8, u64)>,
-    /// Rows learned so far.
+    /// Number of row updates merged so far.
     learned: u64,
-    /// The instance with which the next digest page begins; 0: the first.
+    /// Instance id at which the next digest page starts.
     page: u64,
     next: Duration,
 }
 
 impl Gossip {
-    /// The rows known.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// As [`ledger`](Self::ledger), for corrections.
     pub fn ledger_mut(&mut self) -> &mut Ledger {
         &mut self.ledger
     }
 
-    /// When the next round is due.
+    /// Time of the next round.
     pub fn deadline(&self) -> Duration {
         self.next
     }
 
-    /// Takes a row in, one's own or one that came. True: it is news.
+    /// Merges a local or received row. Returns true if it was newer, in which case it becomes hot.
     pub fn learn(&mut self, row: Row) -> bool {
         let instance = row.instance;
         let news = self.ledger.merge(row);
@@ -73,13 +69,12 @@ impl Gossip {
         news
     }
 
-    /// Forgets an instance that is gone.
     pub fn forget(&mut self, instance: InstanceId) {
         self.ledger.remove(instance);
         self.hot.remove(&instance);
     }
 
-    /// A round, if one is due: what to send to whom.
+    /// Runs a gossip round if one is due, passing each outgoing packet to `send`.
     pub fn round<R: Rng>(
         &mut self,
         now: Duration,
@@ -94,8 +89,8 @@ impl Gossip {
         if up.is_empty() {
             return;
         }
-        // The newest first: where a round has no room for all, as when a whole
-        // cluster starts, what is older has most likely arrived by other ways.
+        // Newest first: if not all rows fit in a round, as at cluster startup, older ones have probably already spread
+        // through other members.
         let mut order: Vec<InstanceId> = self.hot.keys().copied().collect();
         order.sort_by_key(|instance| std::cmp::Reverse(self.hot.get(instance).map(|(_, learned)| *learned)));
         let hot: Vec<&Row> = order.iter().filter_map(|instance| self.ledger.get(*instance)).collect();
@@ -107,7 +102,7 @@ impl Gossip {
                 send(peer.address, Packet::Rows(rows.clone()));
             }
         }
-        // Those that found no room stay as hot as they were.
+        // Rows that did not fit keep their remaining rounds.
         for instance in &order[..pushed.min(order.len())] {
             match self.hot.get_mut(instance) {
                 Some((rounds, _)) if *rounds > 1 => *rounds -= 1,
@@ -119,9 +114,8 @@ impl Gossip {
         send(choose(up, rng).address, Packet::Digest(digest));
     }
 
-    /// Answers a digest page: the rows that are newer here, and, where the page
-    /// has something newer, a page of this side's stamps (once: the answer to
-    /// an answer is only rows).
+    /// Replies to a digest page with the rows that are newer locally. If the peer has newer rows, also replies with the
+    /// local stamps, unless the page is itself a reply.
     pub fn compare(&self, digest: &Digest, reply: &mut impl FnMut(Packet)) {
         let theirs: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
         let mine = || self.ledger.range(digest.from, digest.until);
@@ -139,8 +133,7 @@ impl Gossip {
         }
     }
 
-    /// Stamps from `from` on, before `until`, as many as a page holds; and where
-    /// the next page begins, if there is more.
+    /// Builds a digest page of the stamps in `from..until`. Also returns the start of the next page, if any.
     fn page(&self, from: InstanceId, until: Option<InstanceId>) -> (Digest, Option<InstanceId>) {
         let mut rows = self.ledger.range(from, until);
         let stamps: Vec<_> = rows.by_ref().take(MAX_STAMPS).map(|row| (row.instance, row.stamp)).collect();
@@ -149,7 +142,7 @@ impl Gossip {
     }
 }
 
-/// Rows in groups that fit into one datagram each; at most `most` groups.
+/// Packs rows into at most `max_batches` groups that each fit in one datagram.
 fn batches(rows: Vec<&Row>, most: usize) -> Vec<Vec<Row>> {
     let mut groups: Vec<Vec<Row>> = Vec::new();
     let mut room = 0;
@@ -172,13 +165,11 @@ fn batches(rows: Vec<&Row>, most: usize) -> Vec<Vec<Row>> {
 
 fn choose<'a, R: Rng>(up: &'a BTreeMap<InstanceId, Member>, rng: &mut R) -> &'a Member {
     let n = rng.random_range(0..up.len());
-    up.values().nth(n).expect("below the length")
+    up.values().nth(n).expect("the random index is less than the number of members")
 }
 
-/// Time between two versions of one's own row in a cluster of `members`: the
-/// more there are, the rarer each speaks, so that what a node takes in and
-/// passes on stays within some tens of kilobytes a second, and within what the
-/// rounds have room for.
+/// Interval between updates of an instance's own row in a cluster of `members`. It grows with the cluster, so that
+/// gossip traffic per node stays at tens of kilobytes per second and within the capacity of the rounds.
 pub fn pace(members: usize) -> Duration {
     Duration::from_millis(15 * members as u64).clamp(Duration::from_millis(100), Duration::from_secs(15))
 }

@@ -1,7 +1,6 @@
-//! Connections of the control plane: dialed when there is something to say to
-//! an instance, kept while they are used. Nothing is said to an instance before
-//! whoever answered at its address has proved to be that very instance: a
-//! message to an earlier life must not reach the next one.
+//! Control-plane connections: opened on demand and closed when idle. Messages are queued until the handshake confirms
+//! that the peer is the intended instance, so a message for a dead process never reaches its successor at the same
+//! address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,95 +8,91 @@ use std::time::Duration;
 use super::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
-/// A connection over which nothing has passed for this long is closed.
+/// A connection without traffic for this long is closed.
 const IDLE: Duration = Duration::from_secs(30);
-/// An address that could not be reached is not dialed again for this long.
+/// Backoff before redialing an unreachable address.
 const REDIAL: Duration = Duration::from_millis(100);
-/// Most messages that wait for a connection to one instance.
+/// Maximum number of messages queued per instance while connecting.
 const MAX_QUEUE: usize = 1024;
 
-/// A connection.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// The address dialed; `None`: accepted.
+    /// The dialed address; `None` for an incoming connection.
     pub dialed: Option<String>,
-    /// Whom it was dialed for.
+    /// The instance expected at the dialed address.
     wanted: Option<InstanceId>,
-    /// Who is at its other end, once it said so.
+    /// The peer, known after its `Hello`.
     pub instance: Option<InstanceId>,
-    /// When it opened.
     pub opened: Duration,
-    /// When anything last came over it.
+    /// Time of the last received message.
     pub heard: Duration,
-    /// When anything last passed, either way.
+    /// Time of the last message in either direction.
     used: Duration,
 }
 
 struct Dial {
     instance: InstanceId,
-    /// Not before this; `None`: under way.
+    /// Earliest time to retry; `None` while the dial is in progress.
     again: Option<Duration>,
 }
 
-/// All of them.
+/// The connection table.
 #[derive(Default)]
 pub struct Links {
     links: BTreeMap<u64, Link>,
-    /// The connection used for each instance.
+    /// The connection used to send to each instance.
     of: BTreeMap<InstanceId, u64>,
     dials: BTreeMap<String, Dial>,
     queues: BTreeMap<InstanceId, Vec<Vec<u8>>>,
     rtt_us: BTreeMap<InstanceId, u32>,
-    /// Of the lanes that lead to a creditor.
+    /// Measurements of the lanes to creditors.
     lanes: BTreeMap<InstanceId, LinkRow>,
 }
 
-/// What a message to an instance needs.
+/// The outcome of routing a message to an instance.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Route {
-    /// Send it here.
+    /// Send the message on this connection.
     Send(u64),
-    /// It waits; connect to its address.
+    /// The message is queued; the caller must connect to the instance.
     Connect,
-    /// It waits for a connection that is coming.
+    /// A connection is already being established.
     Wait,
-    /// It was dropped: the instance could not be reached just now.
+    /// The message was dropped because the instance is currently unreachable.
     Unreachable,
 }
 
-/// Why a connection is closed after its Hello.
+/// The reason for closing a connection after its `Hello`.
 pub type Rejection = &'static str;
 
 impl Links {
-    /// Open connections, by name.
+    /// Open connections, by id.
     pub fn open(&self) -> &BTreeMap<u64, Link> {
         &self.links
     }
 
-    /// A connection.
     pub fn get(&self, conn: u64) -> Option<&Link> {
         self.links.get(&conn)
     }
 
-    /// What was measured, for the row: of lanes where that is known.
+    /// Link measurements for this instance's row. Lane measurements take precedence over heartbeat round trips.
     pub fn rows(&self) -> impl Iterator<Item = LinkRow> + '_ {
         let here = self.rtt_us.iter().filter(|(peer, _)| !self.lanes.contains_key(peer));
         let here = here.map(|(peer, rtt_us)| LinkRow { peer: *peer, rtt_us: *rtt_us, mb_s: 0 });
         self.lanes.values().copied().chain(here)
     }
 
-    /// What the best path of a lane takes.
+    /// Records the latency and bandwidth of a lane's fastest path.
     pub fn lane_measured(&mut self, row: LinkRow) {
         self.lanes.insert(row.peer, row);
     }
 
-    /// The measured round trip to an instance.
+    /// Smoothed heartbeat round-trip time to `instance`.
     pub fn rtt_us(&self, instance: InstanceId) -> Option<u32> {
         self.rtt_us.get(&instance).copied()
     }
 
-    /// How `bytes` get to `instance`, whose address is `address`; keeps them
-    /// where they must wait.
+    /// Decides how to deliver `bytes` to `instance` at `address`, and queues them if there is no connection yet.
     pub fn route(&mut self, now: Duration, instance: InstanceId, address: Option<&str>, bytes: &[u8]) -> Route {
         if let Some(conn) = self.of.get(&instance) {
             if let Some(link) = self.links.get_mut(conn) {
@@ -122,20 +117,20 @@ impl Links {
         Route::Connect
     }
 
-    /// A dialed connection is open.
+    /// Registers an established outgoing connection.
     pub fn connected(&mut self, now: Duration, conn: u64, address: &str) {
         let wanted = self.dials.remove(address).map(|dial| dial.instance);
         let dialed = Some(address.to_owned());
         self.links.insert(conn, Link { dialed, wanted, instance: None, opened: now, heard: now, used: now });
     }
 
-    /// A peer connected.
+    /// Registers an incoming connection.
     pub fn accepted(&mut self, now: Duration, conn: u64) {
         let link = Link { dialed: None, wanted: None, instance: None, opened: now, heard: now, used: now };
         self.links.insert(conn, link);
     }
 
-    /// An address could not be reached; what waited for it is dropped.
+    /// Records a failed dial and drops the messages queued for that instance.
     pub fn failed(&mut self, now: Duration, address: &str) {
         if let Some(dial) = self.dials.get_mut(address) {
             dial.again = Some(now + REDIAL);
@@ -143,7 +138,7 @@ impl Links {
         }
     }
 
-    /// Who is at the other end; what waited for it is to be sent now.
+    /// Completes the handshake and returns the queued messages, which the caller must now send.
     pub fn hello(&mut self, now: Duration, conn: u64, instance: InstanceId) -> Result<Vec<Vec<u8>>, Rejection> {
         let Some(link) = self.links.get_mut(&conn) else { return Ok(Vec::new()) };
         if let Some(wanted) = link.wanted.filter(|wanted| *wanted != instance) {
@@ -157,7 +152,6 @@ impl Links {
         Ok(self.queues.remove(&instance).unwrap_or_default())
     }
 
-    /// Something came over a connection.
     pub fn heard(&mut self, now: Duration, conn: u64) {
         if let Some(link) = self.links.get_mut(&conn) {
             link.heard = now;
@@ -165,14 +159,14 @@ impl Links {
         }
     }
 
-    /// A round trip to an instance was measured.
+    /// Folds a round-trip sample into the moving average for `instance`.
     pub fn measured(&mut self, instance: InstanceId, rtt: Duration) {
         let rtt = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).max(1);
         let smooth = self.rtt_us.entry(instance).or_insert(rtt);
         *smooth = ((u64::from(*smooth) * 7 + u64::from(rtt)) / 8).max(1) as u32;
     }
 
-    /// Counts `gap`, in which this instance was not running, for no silence.
+    /// Extends all timeouts by `gap`, a period in which this instance was paused.
     pub fn prolong(&mut self, gap: Duration) {
         for link in self.links.values_mut() {
             link.heard += gap;
@@ -181,7 +175,7 @@ impl Links {
         }
     }
 
-    /// A connection is gone: forgets it.
+    /// Removes a closed connection.
     pub fn closed(&mut self, conn: u64) {
         let Some(link) = self.links.remove(&conn) else { return };
         if let Some(wanted) = link.wanted.filter(|_| link.instance.is_none()) {
@@ -194,7 +188,7 @@ impl Links {
         };
     }
 
-    /// An instance is gone: its connections, to be closed.
+    /// Forgets a dead instance and returns its connections, for the caller to close.
     pub fn remove(&mut self, instance: InstanceId) -> Vec<u64> {
         self.queues.remove(&instance);
         self.rtt_us.remove(&instance);
@@ -206,8 +200,8 @@ impl Links {
         conns
     }
 
-    /// Connections to close: without a Hello for `hello_timeout`; silent for
-    /// `lost_after` though heartbeats go over them (`beating`); unused.
+    /// Returns the connections to close: those without a `Hello` after `hello_timeout`, those that carry heartbeats
+    /// (`beating`) but have received nothing for `lost_after`, and idle ones.
     pub fn stale(
         &self,
         now: Duration,
@@ -219,7 +213,7 @@ impl Links {
         self.links.iter().filter(|(_, link)| over(link)).map(|(conn, _)| *conn).collect()
     }
 
-    /// When the next connection will be stale.
+    /// Time at which the next connection becomes stale.
     pub fn deadline(
         &self,
         hello_timeout: Duration,

@@ -1,4 +1,4 @@
-//! The controller as member: who comes and goes, and what that means for loans.
+//! Membership handling in the controller: joins, departures and their effect on loans.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::row::Stamp;
 use super::swim::Change;
 use crate::kv::rblock::InstanceId;
 
-/// Most members that are told by the one that leaves.
+/// Maximum number of members to which a leaving instance sends its final row.
 const FAREWELLS: usize = 32;
 
 impl Controller {
@@ -24,7 +24,7 @@ impl Controller {
             match change {
                 Change::Up(member) => {
                     self.outputs.push_back(Output::Note(Note::Up(member.instance)));
-                    // It knows nothing of us yet.
+                    // The new member does not have this instance's row yet.
                     self.tell_soon();
                 }
                 Change::Down(member) => self.down(now, member.instance),
@@ -38,9 +38,8 @@ impl Controller {
         }
     }
 
-    /// Its loans to this instance are lost with it. What it borrowed here stays
-    /// its own until the leases end: it may only be cut off, and still be
-    /// writing.
+    /// Handles a member going down. Loans from it are lost. Loans to it stay reserved until their leases expire,
+    /// because it may only be partitioned and may still be writing to them.
     pub(super) fn down(&mut self, now: Duration, instance: InstanceId) {
         for conn in self.links.remove(instance) {
             self.outputs.push_back(Output::Disconnect { conn });
@@ -62,8 +61,8 @@ impl Controller {
         }
     }
 
-    /// A later process answers at its address, so its own is dead: nothing of
-    /// it can write any more.
+    /// Handles a new process taking over the address of `instance`. The old process is certainly dead and can no longer
+    /// write, so loans to it end immediately.
     pub(super) fn replaced(&mut self, now: Duration, instance: InstanceId) {
         self.down(now, instance);
         let ended = self.rmanager.debtor_gone(instance);
@@ -72,7 +71,7 @@ impl Controller {
     }
 
     pub(super) fn leave(&mut self, now: Duration) {
-        // Others are told that it leaves by its own wish before they miss it.
+        // Publish the draining state first, so that peers report a planned departure rather than a failure.
         self.draining = true;
         self.publish();
         let last = Packet::Rows(self.gossip.ledger().get(self.config.instance).cloned().into_iter().collect());
@@ -87,15 +86,15 @@ impl Controller {
         self.left = true;
     }
 
-    /// Asks to be let in: soon again while alone, then rarely, to find parts of the
-    /// cluster that were cut off.
+    /// Sends join requests to the seed addresses: frequently while this instance has no peers, and rarely afterwards,
+    /// to heal network partitions.
     pub(super) fn announce(&mut self, now: Duration) {
         let alone = self.swim.up().is_empty();
         self.announce_next = now + if alone { self.config.announce.0 } else { self.config.announce.1 };
         let (known, unknown): (Vec<_>, Vec<_>) =
             self.config.join.iter().partition(|address| self.swim.up().values().any(|m| m.address == **address));
         if self.config.job.is_some() && !known.is_empty() {
-            // The other ports are nobody's, or another job's.
+            // The remaining seed ports are unused or belong to another job.
             self.config.join = known;
             return;
         }

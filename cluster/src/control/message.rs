@@ -1,5 +1,5 @@
-//! What control planes say to each other. The bytes are in `codec.rs`; every
-//! list has a limit that holds on both sides.
+//! Control-plane protocol messages. The wire format is in `codec.rs`. Every list has a length limit that both sender
+//! and receiver observe.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,205 +8,166 @@ use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 
 pub use crate::codec::DecodeError;
 
-/// Version of the wire format; a peer of another is refused.
+/// Wire format version. Peers with a different version are rejected.
 pub const VERSION: u8 = 4;
-/// Most loans renewed by one heartbeat; more go in further heartbeats.
+/// Maximum number of loans renewed per heartbeat; additional loans go into further heartbeats.
 pub const MAX_RENEWALS: usize = 1024;
-/// Most block ranges of one grant; what is more scattered is refused.
+/// Maximum number of block ranges per grant; a more fragmented reservation is refused.
 pub const MAX_RANGES: usize = 32 * 1024;
-/// Most rows in one datagram.
+/// Maximum number of ledger rows per datagram.
 pub const MAX_ROWS: usize = 64;
 
-/// What a member does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Runs a model.
     Engine,
-    /// Lends memory only.
+    /// Only lends memory.
     Lender,
 }
 
-/// Whether a member takes new work.
+/// Indicates whether a member accepts new work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Service {
-    /// Yes.
     Serving,
-    /// It is about to leave: nothing new, no new loans.
+    /// Shutting down: accepts no new requests and grants no new loans.
     Draining,
 }
 
-/// A debtor still wants this loan.
+/// A debtor's request to extend the lease of a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
-    /// Which.
     pub loan: LoanId,
-    /// Its epoch.
     pub epoch: u32,
-    /// Blocks of it.
+    /// Number of leading blocks that are still needed; the creditor frees the rest.
     pub blocks: u32,
 }
 
-/// Why a creditor refused.
+/// A creditor's reason for refusing a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    /// Not that many blocks are free.
+    /// Not enough free blocks.
     NoRoom,
-    /// The share that may be lent is lent.
+    /// The loan would exceed the share of the pool that may be lent.
     LendCap,
-    /// Its pool has another KV shape.
+    /// The creditor's pool has a different KV shape.
     Shape,
-    /// It is about to leave.
+    /// The creditor is shutting down.
     Draining,
-    /// It asked for nothing, or for what no pool can give.
+    /// The debtor requested zero blocks.
     Invalid,
-    /// It lends no memory.
+    /// The creditor has no memory to lend, or has run out of loan ids.
     NotLending,
 }
 
-/// `count` consecutive blocks from `start`.
+/// `count` consecutive blocks beginning at `start`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRange {
-    /// First block.
     pub start: BlockIndex,
-    /// Blocks.
     pub count: u32,
 }
 
-/// One message.
+/// A message on a control connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Who speaks, and in which cluster. The first message on every
-    /// connection, both ways.
-    Hello {
-        /// Which cluster it means to join.
-        cluster: [u8; 16],
-        /// Its id: one process life.
-        instance: InstanceId,
-    },
-    /// Debtor → creditor: I am alive, and these loans of yours I still need.
+    /// Handshake that identifies the sender; the first message in each direction on every connection.
+    Hello { cluster: [u8; 16], instance: InstanceId },
+    /// Debtor → creditor: signals liveness and renews loans.
     Heartbeat {
-        /// The debtor's clock, microseconds; comes back in the answer.
+        /// Send time on the debtor's clock in microseconds; echoed in the reply.
         sent_us: u64,
-        /// Loans held from the receiver.
+        /// Loans that the sender holds from the receiver.
         loans: Vec<Renewal>,
     },
-    /// Creditor → debtor: heard, and renewed but for those that
-    /// [`Lapsed`](Self::Lapsed) names.
+    /// Creditor → debtor: acknowledges a heartbeat. Its loans were renewed, except those reported by a preceding
+    /// [`Lapsed`](Self::Lapsed).
     Heard {
-        /// As it was sent.
+        /// Copied from the heartbeat.
         sent_us: u64,
     },
-    /// Debtor → creditor: reserve `blocks` before any data moves.
+    /// Debtor → creditor: requests a loan of `blocks` rBlocks, which are reserved before any data moves.
     TryMoveKvCache {
-        /// The debtor's name for this ask.
+        /// Id chosen by the debtor; echoed in the reply.
         ticket: u64,
-        /// The request that needs them.
+        /// The inference request that needs the blocks.
         request: u64,
-        /// How many.
         blocks: u32,
-        /// Of which shape.
         shape: KvShape,
     },
-    /// Creditor → debtor: reserved.
+    /// Creditor → debtor: the requested blocks are reserved.
     Granted {
-        /// The ask.
         ticket: u64,
-        /// The loan.
         loan: LoanId,
-        /// Epoch of the creditor's pool: its block indices mean nothing in
-        /// another.
+        /// Epoch of the creditor's pool. The block indices are valid only in this epoch.
         epoch: u32,
-        /// Ends unless renewed by a heartbeat within this time.
+        /// The loan expires unless a heartbeat renews it within this time.
         lease_ms: u32,
-        /// Ascending, disjoint.
+        /// Ascending and disjoint.
         blocks: Vec<BlockRange>,
     },
-    /// Creditor → debtor: not reserved, nothing changed.
+    /// Creditor → debtor: the loan is refused and nothing was reserved.
     Refused {
-        /// The ask.
         ticket: u64,
-        /// Why.
         reason: Refusal,
-        /// Blocks that could be lent just now.
+        /// Blocks that the creditor could lend at the time of the refusal.
         free: u32,
     },
     /// Debtor → creditor: the loan is no longer needed.
-    Repay {
-        /// Which.
-        loan: LoanId,
-        /// Its epoch.
-        epoch: u32,
-    },
-    /// Creditor → debtor: the loan is closed, its blocks are free.
-    Repaid {
-        /// Which.
-        loan: LoanId,
-        /// Its epoch.
-        epoch: u32,
-    },
-    /// Creditor → debtor: there is no such loan (any more): its lease ended, or
-    /// the creditor took you for gone.
-    Lapsed {
-        /// Which.
-        loan: LoanId,
-        /// Its epoch.
-        epoch: u32,
-    },
+    Repay { loan: LoanId, epoch: u32 },
+    /// Creditor → debtor: the loan is closed and its blocks are free.
+    Repaid { loan: LoanId, epoch: u32 },
+    /// Creditor → debtor: the loan is unknown or has ended, because its lease expired or the debtor was considered
+    /// dead.
+    Lapsed { loan: LoanId, epoch: u32 },
 }
 
-/// One datagram, before sealing.
+/// The plaintext of a datagram.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Packet {
-    /// A message of the membership protocol.
+    /// A SWIM membership message.
     Swim(Vec<u8>),
-    /// The same, of one that asks to be let in by members of its own job only.
-    Join {
-        /// Names the job.
-        job: u64,
-        /// The message.
-        swim: Vec<u8>,
-    },
-    /// How new the sender's rows of a range of instances are.
+    /// A SWIM join request that only members of the same launcher job accept.
+    Join { job: u64, swim: Vec<u8> },
+    /// The stamps of the sender's ledger rows for a range of instances.
     Digest(Digest),
-    /// Rows, each of which counts if it is newer.
+    /// Ledger rows; the receiver keeps each row that is newer than its copy.
     Rows(Vec<Row>),
 }
 
-/// A page of the ledger's digest.
+/// One page of the ledger digest, used for anti-entropy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// First instance that it speaks of.
+    /// Inclusive lower bound of the instance ids covered.
     pub from: InstanceId,
-    /// The first instance that it does not speak of any more; `None`: none.
+    /// Exclusive upper bound; `None` if unbounded.
     pub until: Option<InstanceId>,
-    /// What the sender has of these, ascending.
+    /// The sender's stamps in this range, ascending by id.
     pub stamps: Vec<(InstanceId, Stamp)>,
-    /// It answers another one: answer with rows only.
+    /// True if this digest replies to another digest. The receiver then sends only rows.
     pub answer: bool,
 }
 
 impl Packet {
-    /// Reads a datagram that was opened. Total.
+    /// Decodes a decrypted datagram. Never panics, whatever the input.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         super::codec::decode_packet(bytes)
     }
 
-    /// Appends its bytes. Lists must be within their limits.
+    /// Appends the encoded datagram to `out`. Lists must be within their limits.
     pub fn encode(&self, out: &mut Vec<u8>) {
         super::codec::encode_packet(self, out);
     }
 }
 
 impl Message {
-    /// Reads a message. Total: any bytes give a message or an error.
+    /// Decodes a message. Never panics, whatever the input.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         super::codec::decode(bytes)
     }
 
-    /// Appends the message's bytes. Lists must be within their limits.
+    /// Appends the encoded message to `out`. Lists must be within their limits.
     pub fn encode(&self, out: &mut Vec<u8>) {
         super::codec::encode(self, out);
     }

@@ -1,13 +1,14 @@
-//! The control plane, sans-IO: membership, the ledger, lending and borrowing.
-//! No socket, clock, thread or unseeded chance is in here, so the same code
-//! runs in a node and, thousands of seeds a night, in a simulator.
+//! The control plane: membership, the ledger, lending and borrowing. It is sans-IO (no sockets, clocks, threads or
+//! unseeded randomness), so the same code runs in a node and in the simulator.
 //!
-//! [`controller`] joins the rest: [`swim`] (who is there), [`gossip`] and
-//! [`ledger`] (what is known of all instances, a [`row`] each), [`rmanager`]
-//! (what this instance lends), [`debts`] (what it borrows), [`message`] (what is
-//! said), [`seal`] (who is heard), [`plan`] and [`perf`] (what should move, and
-//! what that is judged by), [`placement`] (where a request runs), [`view`] (what
-//! people see), [`slack`] (what the scheduler is told of the others).
+//! - [`controller`]: the state machine that ties the other modules together
+//! - [`swim`]: membership and failure detection
+//! - [`ledger`], [`row`], [`gossip`]: the state of every instance, and how it is replicated
+//! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
+//! - [`message`], [`seal`]: the protocol, and datagram encryption
+//! - [`plan`], [`perf`]: KV migration planning and its performance model
+//! - [`placement`]: request routing
+//! - [`slack`], [`view`]: summaries of the ledger for the scheduler and for users
 
 mod borrowing;
 mod codec;

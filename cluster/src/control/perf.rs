@@ -1,33 +1,32 @@
-//! The performance model of an instance (paper, section on planning): how long
-//! a step takes, by its batch and by the keys it attends to; and how an
-//! instance learns its own while it runs.
+//! An instance's performance model (paper, section on planning): step time as a function of batch size and attended
+//! keys, fitted online.
 
 use serde::{Deserialize, Serialize};
 
 use super::row::{Row, Tier};
 
-/// `T(β, S) = (fixed + row · β) + key · S`: a step of β rows that attend to S
-/// keys in all takes T. The first two terms are the paper's W(β) / f(β), which
-/// is nearly affine (weights are read once, then each row costs arithmetic);
-/// the last is Σ S_r / g(S). Nanoseconds.
+/// Step time in nanoseconds for β batch rows that attend to S keys in total: `T(β, S) = (fixed + row · β) + key · S`.
+///
+/// The first two terms are the paper's W(β) / f(β), which is nearly affine because the weights are read once and each
+/// row adds compute. The last term is Σ S_r / g(S).
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PerfModel {
-    /// Of any step.
+    /// Cost per step.
     pub fixed_ns: f32,
-    /// Of each row.
+    /// Cost per batch row.
     pub row_ns: f32,
-    /// Of each key attended to by a row (all layers).
+    /// Cost per key that a row attends to, over all layers.
     pub key_ns: f32,
 }
 
-/// Stands for an instance that has not said how its steps take time.
+/// Default for an instance that has not published a model.
 pub const NOMINAL: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
-/// How many times as fast a GPU attends to keys in its memory as cores do to those in theirs, about.
+/// Approximate speedup of attention on a GPU over attention on a CPU.
 const GPU_FASTER: f32 = 50.0;
 
 impl PerfModel {
-    /// That of another instance: what it has told, or else as ours (`own`), but for the kind of
-    /// memory, of which ours is `tier`.
+    /// The model published in `row`. If there is none, estimates it from the local model `own`, scaled for the
+    /// difference between the local memory `tier` and the row's.
     pub fn of(row: &Row, own: Option<Self>, tier: Tier) -> Self {
         let own = own.unwrap_or(NOMINAL);
         let slower = match (tier, row.tier()) {
@@ -38,14 +37,13 @@ impl PerfModel {
         row.perf.unwrap_or(Self { key_ns: own.key_ns * slower, ..own })
     }
 
-    /// That of memory without a model, whose keys take so long each.
+    /// The model of a memory-only lender whose attention takes `key_ns` per key.
     pub fn of_memory(key_ns: f32) -> Self {
-        // Not 0: others divide by it.
+        // `fixed_ns` must not be 0, because the planner divides by the step time.
         Self { fixed_ns: 1.0, row_ns: 0.0, key_ns }
     }
 
-    /// The same to three digits, so that a row that carries it does not change
-    /// with every step.
+    /// Rounds to three significant digits, so that the ledger row does not change on every step.
     pub fn rounded(self) -> Self {
         let round = |ns: f32| {
             let unit = 10f32.powi(ns.max(1e-3).log10().floor() as i32 - 2);
@@ -54,30 +52,27 @@ impl PerfModel {
         Self { fixed_ns: round(self.fixed_ns), row_ns: round(self.row_ns), key_ns: round(self.key_ns) }
     }
 
-    /// Time of a step of `rows` rows that attend to `keys` keys in all, ns.
+    /// Predicted time in ns of a step with `rows` rows that attend to `keys` keys in total.
     pub fn step_ns(&self, rows: f64, keys: f64) -> f64 {
         f64::from(self.fixed_ns) + f64::from(self.row_ns) * rows + f64::from(self.key_ns) * keys
     }
 }
 
-/// What a step weighs after one more: about the last 500 steps count.
+/// Exponential forgetting factor per step; roughly the last 500 steps count.
 const FORGET: f64 = 1.0 - 1.0 / 512.0;
-/// Steps before there is a model.
+/// Minimum number of samples before a model is reported.
 const MIN_STEPS: u64 = 32;
-/// A step further from the model than this many times the usual distance is
-/// taken to be that far: a pause of the process is no news of the device.
+/// Residuals are clipped to this multiple of the typical residual, so that a process pause does not skew the fit.
 const OUTLIER: f64 = 4.0;
-/// Pull towards zero of what the steps do not tell, relative to what they do.
+/// Relative ridge regularization, which pulls undetermined coefficients toward zero.
 const RIDGE: f64 = 1e-9;
 
-/// Learns a [`PerfModel`] from an instance's steps, one after the other: least
-/// squares of the relative error with exponential forgetting, in its
-/// information form (the sums, not their inverse), so that steps which are all
-/// alike do no harm: what they cannot tell apart is shared out. No coefficient
-/// is negative.
+/// Fits a [`PerfModel`] online by non-negative least squares on the relative error, with exponential forgetting.
 ///
-/// Give it steps of one kind, of one row a sequence: a key costs less where
-/// many rows of a prompt read it together.
+/// It keeps the normal equations rather than their inverse (information form), so a run of identical steps is harmless:
+/// time that cannot be attributed is shared among the coefficients.
+///
+/// Feed it only decode steps (one row per sequence). Keys are cheaper in prefill, where many rows read them together.
 #[derive(Clone, Debug, Default)]
 pub struct Fit {
     /// Σ w x xᵀ, x = (1, rows, keys).
@@ -86,28 +81,26 @@ pub struct Fit {
     xy: [f64; 3],
     /// Σ w y².
     yy: f64,
-    /// Usual relative distance of a step from the model.
+    /// Moving average of the absolute relative residual.
     spread: f64,
     steps: u64,
     theta: [f64; 3],
 }
 
 impl Fit {
-    /// Takes in a step of `rows` rows that attended to `keys` keys in all and
-    /// took `ns` nanoseconds.
+    /// Adds a sample: a step with `rows` rows attended to `keys` keys in total and took `ns` nanoseconds.
     pub fn step(&mut self, rows: u32, keys: u64, ns: u64) {
         let x = [1.0, f64::from(rows), keys as f64];
         let mut y = (ns as f64).max(1.0);
         let predicted: f64 = self.theta.iter().zip(x).map(|(t, x)| t * x).sum();
         if self.steps >= MIN_STEPS && predicted > 0.0 {
-            // Never so narrow that a change for good is not followed: what is
-            // clipped widens it.
+            // The bound has a floor and clipped samples widen it, so the fit still follows a lasting change.
             let far = OUTLIER * self.spread.max(1e-3);
             let distance = ((y - predicted) / predicted).clamp(-far, far);
             y = predicted * (1.0 + distance);
             self.spread += (distance.abs() - self.spread) / 32.0;
         }
-        // The error that counts is relative: a long step is not worth more.
+        // Minimize the relative error, so that long steps do not dominate.
         let weight = 1.0 / (y * y);
         for i in 0..3 {
             for j in 0..3 {
@@ -123,20 +116,19 @@ impl Fit {
         }
     }
 
-    /// Steps taken in.
+    /// Number of samples so far.
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// The model, once enough steps were seen.
+    /// The fitted model; `None` until there are enough samples.
     pub fn model(&self) -> Option<PerfModel> {
         let [fixed, row, key] = self.theta;
         let model = PerfModel { fixed_ns: fixed as f32, row_ns: row as f32, key_ns: key as f32 };
         (self.steps >= MIN_STEPS).then_some(model)
     }
 
-    /// The best coefficients of which none is negative: of three, exactly, by
-    /// trying each set of those that are not zero.
+    /// Solves the non-negative least-squares problem exactly by trying every subset of the three coefficients.
     fn solve(&self) -> [f64; 3] {
         let mut best = ([0.0; 3], f64::INFINITY);
         for set in (1usize..8).rev() {
@@ -148,7 +140,7 @@ impl Fit {
                     error += theta[i] * self.xx[i][j] * theta[j];
                 }
             }
-            // The larger set where there is nothing between them.
+            // On a tie, keep the subset that was tried first; the full set comes first.
             if theta.iter().all(|t| *t >= 0.0) && error < best.1 - 1e-12 * self.yy {
                 best = (theta, error);
             }
@@ -156,15 +148,15 @@ impl Fit {
         best.0
     }
 
-    /// Least squares over the coefficients in `set` (bits), the others zero.
-    /// `None`: a column has never been other than zero.
+    /// Least squares over the coefficients in the bitmask `set`, with the others fixed at zero. Returns `None` if the
+    /// system is singular, for example if an input has always been zero.
     fn solve_set(&self, set: usize) -> Option<[f64; 3]> {
         let used: Vec<usize> = (0..3).filter(|i| set >> i & 1 == 1).collect();
         let scale: Vec<f64> = used.iter().map(|&i| self.xx[i][i].sqrt()).collect();
         if scale.iter().any(|s| !s.is_finite() || *s <= 0.0) {
             return None;
         }
-        // Scaled so that the diagonal is 1, then eliminated with pivots.
+        // Scale to a unit diagonal, then run Gauss-Jordan elimination with partial pivoting.
         let n = used.len();
         let mut a = [[0.0; 4]; 3];
         for i in 0..n {
@@ -210,7 +202,7 @@ mod tests {
         (got - truth).abs() <= share * truth
     }
 
-    /// A step of `rng`'s choice and its time by `model`, with noise.
+    /// A random step and its duration under `model`, with relative `noise`.
     fn step(rng: &mut ChaCha8Rng, model: &PerfModel, noise: f64) -> (u32, u64, u64) {
         let rows = rng.random_range(1..=64);
         let keys = u64::from(rows) * rng.random_range(100..8000);
@@ -219,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_model_behind_noise() {
+    fn recovers_the_model_from_noisy_samples() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let mut fit = Fit::default();
         assert_eq!(fit.model(), None);
@@ -234,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_that_are_alike_still_give_a_model_that_predicts_them() {
+    fn degenerate_samples_still_give_accurate_predictions() {
         let mut fit = Fit::default();
         for _ in 0..5000 {
             fit.step(8, 4000, 7_000_000);
@@ -242,7 +234,7 @@ mod tests {
         let got = fit.model().unwrap();
         assert!((got.step_ns(8.0, 4000.0) - 7e6).abs() < 7e4, "{got:?}");
         assert!(got.fixed_ns >= 0.0 && got.row_ns >= 0.0 && got.key_ns >= 0.0);
-        // No key at all: that column tells nothing.
+        // With zero keys in every sample, `key_ns` is undetermined.
         let mut fit = Fit::default();
         for rows in 0..500u32 {
             fit.step(rows % 7 + 1, 0, 1_000_000 + u64::from(rows % 7 + 1) * 1000);
@@ -253,7 +245,7 @@ mod tests {
 
     #[test]
     fn no_coefficient_is_negative() {
-        // Times that fall with the rows: the best line has a negative slope.
+        // Step time decreases with the row count, so the unconstrained fit has a negative slope.
         let mut fit = Fit::default();
         for i in 0..400u32 {
             let rows = i % 30 + 1;
@@ -264,12 +256,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_no_news_and_a_change_is() {
+    fn ignores_pauses_but_tracks_lasting_changes() {
         let mut rng = ChaCha8Rng::seed_from_u64(2);
         let mut fit = Fit::default();
         for i in 0..1000 {
             let (rows, keys, ns) = step(&mut rng, &TRUTH, 0.02);
-            // Now and then the process stands still for a second.
+            // The process occasionally pauses for one second.
             fit.step(rows, keys, if i % 100 == 50 { 1_000_000_000 } else { ns });
         }
         let got = fit.model().unwrap();

@@ -1,73 +1,70 @@
-//! Where a request runs: a pure function of the ledger and of this instance's
-//! own figures.
+//! Request routing, as a pure function of the ledger and the local load.
 //!
-//! *Here*, as long as it neither has to wait nor to borrow here: nothing is
-//! gained by a way over the network, and the prefix cache here may know the
-//! prompt's beginning. Otherwise where there is room for it; of instances that
-//! are about as busy the one to which its beginning belongs, so that a
-//! conversation, or a prompt that many share, finds its cache again. Queues are
-//! left only for much shorter ones, and an instance at work only for one that is
-//! almost idle, so that requests do not chase figures that are a moment old.
+//! A request runs locally if it neither has to wait nor to borrow: forwarding gains nothing, and the local prefix cache
+//! may hit. Otherwise it goes to an instance with enough free blocks. Among similarly loaded instances the prompt's
+//! prefix hash decides, so that a conversation or a shared prompt returns to its prefix cache.
+//!
+//! Because load figures are slightly stale, a request leaves a queue only for a much shorter one, and leaves an
+//! instance with free capacity only for a much less loaded one.
 
 use super::ledger::Ledger;
 use super::message::{Role, Service};
 use super::row::Row;
 use crate::kv::rblock::InstanceId;
 
-/// How many times as busy one instance must be as another before a request goes
-/// there for that reason alone, and how many requests more: fewer cost a step
-/// less than computing a known beginning anew would.
+/// `(factor, margin)`: a request that fits locally is forwarded only if the local request count exceeds `factor *
+/// remote + margin`. A smaller imbalance costs less than losing a prefix cache hit.
 const BUSIER: (u32, u32) = (2, 8);
-/// Instances whose requests differ by no more are about as busy.
+/// Instances whose request counts differ by at most this much count as equally loaded.
 const ABOUT: u32 = 2;
-/// The same as [`BUSIER`] of queues, where nobody has room.
+/// Like [`LOAD_IMBALANCE`], but for queue lengths when no instance has free capacity.
 const LONGER: (u32, u32) = (2, 1);
 
-/// What of a request decides.
+/// The properties of a request that determine its placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// Tokens for which it should find room.
+    /// KV cache capacity needed, in tokens.
     pub tokens: usize,
-    /// Names its beginning: equal for prompts that begin alike.
+    /// Hash of the start of the prompt; equal for prompts that share a prefix.
     pub beginning: u64,
 }
 
-/// What of an instance decides.
+/// An instance's load and KV cache usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Tokens an rBlock of its.
+    /// Tokens per rBlock.
     pub block_tokens: u32,
-    /// Its rBlocks.
+    /// Pool size in rBlocks.
     pub total: u32,
-    /// Of these nobody's, or kept only for prefix reuse.
+    /// rBlocks that are unallocated or held only by the prefix cache.
     pub free: u32,
-    /// Requests in its batch.
+    /// Requests in the running batch.
     pub running: u32,
-    /// Requests that found no room yet.
+    /// Requests waiting for free blocks.
     pub waiting: u32,
-    /// Requests on their way to it, which its figures do not show.
+    /// Requests already routed to the instance but not yet counted in `running` or `waiting`.
     pub queued: u32,
 }
 
 impl Load {
-    /// Its own memory holds `tokens`, once it is free.
+    /// Returns true if `tokens` fit in the instance's own pool when it is empty.
     fn holds(&self, tokens: usize) -> bool {
         self.blocks(tokens) <= u64::from(self.total)
     }
 
-    /// A request of `tokens` begins at once, in its own memory. Those on their
-    /// way are taken to be as large.
+    /// Returns true if a request of `tokens` can start immediately without borrowing. `queued` requests are assumed to
+    /// be of the same size.
     fn has_room(&self, tokens: usize) -> bool {
         let wanted = self.blocks(tokens).saturating_mul(u64::from(self.queued) + 1);
         self.waiting == 0 && wanted <= u64::from(self.free)
     }
 
-    /// Requests it is at, or will be.
+    /// Running, waiting and queued requests.
     fn requests(&self) -> u32 {
         self.running.saturating_add(self.line())
     }
 
-    /// Requests before one that comes now.
+    /// Number of requests ahead of a new arrival.
     fn line(&self) -> u32 {
         self.waiting.saturating_add(self.queued)
     }
@@ -77,19 +74,16 @@ impl Load {
     }
 }
 
-/// An instance that runs the same model and takes requests in.
+/// An instance that runs the same model and accepts forwarded requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Which.
     pub instance: InstanceId,
-    /// Where it takes them, `ip:port`.
+    /// `ip:port` to which requests are forwarded.
     pub address: String,
-    /// Its figures.
     pub load: Load,
 }
 
-/// The instances to which `own` can hand its requests: up, serving, of the same
-/// model, within reach.
+/// The instances to which `own` can forward requests: serving, reachable and running the same model.
 pub fn candidates(own: InstanceId, ledger: &Ledger) -> Vec<Candidate> {
     let Some(model) = ledger.get(own).and_then(|row| row.profile.model) else { return Vec::new() };
     let candidate = |row: &Row| {
@@ -110,7 +104,7 @@ pub fn candidates(own: InstanceId, ledger: &Ledger) -> Vec<Candidate> {
     ledger.rows().filter_map(candidate).collect()
 }
 
-/// Which of `others` a request goes to; `None`: it runs here.
+/// Selects the instance in `others` that should run a request, or `None` to run it locally.
 pub fn place<'a>(demand: Demand, here: &Load, others: &'a [Candidate]) -> Option<&'a Candidate> {
     let tokens = demand.tokens;
     let much_less = |a: u32, b: u32, (times, more): (u32, u32)| a.saturating_mul(times).saturating_add(more) < b;
@@ -121,24 +115,24 @@ pub fn place<'a>(demand: Demand, here: &Load, others: &'a [Candidate]) -> Option
     let shorter = || {
         let holding = others.iter().filter(|other| other.load.holds(tokens));
         let shortest = holding.min_by_key(|other| (other.load.line(), other.load.running, other.instance))?;
-        // What only borrowing makes room for here need not wait there.
+        // A request that could only run here by borrowing counts as one place further back in the local queue.
         let line = if here.holds(tokens) { here.line() } else { here.line().saturating_add(1) };
         much_less(shortest.load.line(), line, LONGER).then_some(shortest)
     };
     roomy.or_else(shorter)
 }
 
-/// Of `others` one of the least busy at which a request begins at once.
+/// Selects one of the least loaded instances in `others` that can start the request immediately.
 pub fn with_room(demand: Demand, others: &[Candidate]) -> Option<&Candidate> {
     let roomy = || others.iter().filter(|other| other.load.has_room(demand.tokens));
     let least = roomy().map(|other| other.load.requests()).min()?;
     let about = roomy().filter(|other| other.load.requests() <= least.saturating_add(ABOUT));
-    // The greatest of random figures that are the same wherever they are drawn:
-    // when an instance goes or comes, only its own beginnings move.
+    // Rendezvous hashing: every node picks the same instance for a prefix, and when an instance joins or leaves, only
+    // its own prefixes move.
     about.max_by_key(|other| (mix(demand.beginning ^ mix(other.instance.0)), other.instance))
 }
 
-/// SplitMix64's finaliser.
+/// The SplitMix64 finalizer.
 fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -165,37 +159,37 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_here_stays_here() {
+    fn request_that_fits_runs_locally() {
         assert_eq!(placed(160, load(10, 3, 0), &[load(100, 0, 0)]), None);
         assert_eq!(placed(160, load(10, 3, 0), &[]), None);
     }
 
     #[test]
-    fn who_would_have_to_wait_or_borrow_goes_where_there_is_room() {
+    fn request_that_would_wait_or_borrow_is_forwarded() {
         assert_eq!(placed(161, load(10, 0, 0), &[load(10, 0, 0), load(11, 5, 0), load(50, 10, 0)]), Some(2));
         assert_eq!(placed(16, load(50, 9, 1), &[load(50, 9, 1), load(1, 9, 0)]), Some(2));
-        // Those that are on their way take room too.
+        // Queued requests also consume capacity.
         let burst = Load { queued: 4, ..load(10, 0, 0) };
         assert_eq!(placed(40, burst, &[load(10, 0, 0)]), Some(1));
     }
 
     #[test]
-    fn where_nobody_has_room_a_queue_is_left_for_a_much_shorter_one_only() {
+    fn full_cluster_forwards_only_to_a_much_shorter_queue() {
         assert_eq!(placed(160, load(0, 5, 3), &[load(0, 5, 2), load(0, 5, 1)]), None);
         assert_eq!(placed(160, load(0, 5, 4), &[load(0, 5, 2), load(0, 5, 1)]), Some(2));
-        // To where it can never run by itself it does not go: here it may borrow.
+        // A request too long for the other instance's pool stays here, where it can borrow.
         assert_eq!(placed(1601, load(0, 5, 40), &[load(0, 5, 0)]), None);
     }
 
     #[test]
-    fn a_crowd_goes_to_who_is_almost_idle() {
+    fn busy_instance_forwards_only_to_a_nearly_idle_one() {
         assert_eq!(placed(160, load(90, 8, 0), &[load(90, 0, 0)]), None);
         assert_eq!(placed(160, load(90, 9, 0), &[load(90, 0, 0)]), Some(1));
         assert_eq!(placed(160, load(90, 20, 0), &[load(90, 7, 0)]), None);
     }
 
     #[test]
-    fn what_begins_alike_meets_again_and_the_rest_spreads() {
+    fn prefix_routing_is_stable_and_balanced() {
         let full = load(0, 0, 1);
         let count = |loads: &[Load]| {
             let mut counts = vec![0; loads.len()];
@@ -208,7 +202,7 @@ mod tests {
         };
         let counts = count(&[load(90, 2, 0), load(90, 0, 0), load(90, 1, 0), load(90, 3, 0)]);
         assert!(counts[..3].iter().all(|n| (1200..1470).contains(n)) && counts[3] == 0, "{counts:?}");
-        // One that goes takes along only what belonged to it.
+        // Removing an instance only moves the prefixes that mapped to it.
         let all = others(&[load(90, 0, 0); 5]);
         for beginning in (0..200).map(mix) {
             let demand = Demand { tokens: 160, beginning };
@@ -234,9 +228,9 @@ mod tests {
     }
 
     proptest! {
-        /// Nobody is sent where it is no better, nor back from there.
+        /// A request is forwarded only to a better instance, which does not forward it back.
         #[test]
-        fn a_move_is_a_gain_and_is_not_taken_back(
+        fn forwarding_improves_placement_and_does_not_bounce(
             tokens in 1usize..4000, beginning in any::<u64>(), here in any_load(), loads in vec(any_load(), 0..6)
         ) {
             let others = others(&loads);

@@ -1,25 +1,19 @@
-//! The gManager's planning, as one pure function that every instance runs for
-//! itself: from the ledger and its own requests, which rBlocks should move
-//! where, and why (paper, v2: greedy pairing by a performance model; v1: debt
-//! circles). A plan is advice: the creditor's reservation decides.
+//! KV migration planning (the paper's gManager), as a pure function that every instance runs for itself. From the
+//! ledger and the local requests it decides which rBlocks should move where. A plan is only advisory: the creditor can
+//! still refuse the reservation. "Home" is the instance that runs the request.
 //!
-//! It says these things, in this order, each on the state that the moves before
-//! it leave behind:
+//! The planner runs these passes in order, each on the state left by the preceding moves:
 //!
-//! 1. *Debt circles* (A owes B owes … owes A): each member brings its own share
-//!    home, if it has room.
-//! 2. *Recall*: a creditor that leaves, or has become short itself, is relieved
-//!    by its largest debtor: to a third, or home.
-//! 3. *Greedy*: while this instance is starved (requests wait for memory, or
-//!    those that run will have outgrown it within the horizon), its longest
-//!    request is paired with the freest and nearest creditor, and as many
-//!    rBlocks move as make the pair's summed throughput greatest.
-//! 4. *Homecoming*: what lies with a creditor although there is room for it here
-//!    comes home where both are faster so.
+//! 1. *Debt cycles* (A owes B, B owes … owes A; paper v1): each member moves its share home if it has capacity.
+//! 2. *Recall*: blocks move off a draining creditor, and the largest debtor moves blocks off a creditor that is low on
+//!    memory. They go to another creditor, or else home.
+//! 3. *Greedy offload* (paper v2): while this instance is short of memory (requests are waiting, or running ones will
+//!    outgrow the pool within the horizon), its longest request is paired with the best creditor. The number of rBlocks
+//!    moved maximizes the pair's combined throughput.
+//! 4. *Repatriation*: remote blocks move home if they fit and the combined throughput improves.
 //!
-//! What would be taken back by the next plan is not done: home only where this
-//! instance is not starved afterwards, to a creditor only what leaves it twice
-//! its low water, and nothing below the hysteresis.
+//! To avoid oscillation, blocks move home only if this instance is not short afterwards, a creditor always keeps twice
+//! its low watermark free, and gains below the hysteresis threshold are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,25 +27,24 @@ use crate::kv::moves::Errand;
 pub use crate::kv::moves::Held;
 use crate::kv::rblock::{InstanceId, KvShape};
 
-/// Most requests of the queue that a plan makes room for.
+/// Maximum number of waiting requests that a plan considers.
 const QUEUE: usize = 256;
-/// Creditors tried for one request before the plan ends.
+/// Number of creditors tried for a request before giving up.
 const TRIES: usize = 4;
 
-/// What a plan may do.
+/// Tuning parameters of the planner.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Most moves of one plan.
+    /// Maximum number of moves per plan.
     pub max_moves: usize,
-    /// An instance with less than this share of its blocks free is short.
+    /// Low watermark: an instance is low on memory if less than this fraction of its blocks is free.
     pub low_water: f64,
-    /// Tokens that each running request will generate before the plan's moves
-    /// are done: room for them is found before they come.
+    /// Lookahead in tokens per running request. Capacity for this growth is freed in advance, because moves take time.
     pub horizon: u32,
-    /// Relative gain of a pair's throughput for which as many blocks as this
-    /// instance's whole pool may move; for fewer, in proportion.
+    /// Relative throughput gain required to move as many blocks as the whole local pool; smaller moves require
+    /// proportionally less.
     pub hysteresis: f64,
-    /// Round trip to a peer to which none was measured, µs.
+    /// Assumed round-trip time in µs to a peer that has not been measured.
     pub rtt_us: u32,
 }
 
@@ -61,88 +54,78 @@ impl Default for Limits {
     }
 }
 
-/// This instance, as only it knows itself. Counts are rBlocks.
+/// The planning instance's local state, which is more detailed than its ledger row. Counts are in rBlocks.
 #[derive(Clone, Debug)]
 pub struct Own {
-    /// Who.
     pub instance: InstanceId,
-    /// Shape of its KV.
     pub shape: KvShape,
-    /// Its pool.
+    /// Pool size.
     pub total: u32,
-    /// Of these nobody's, or kept only for prefix reuse.
+    /// Unallocated, or held only by the prefix cache.
     pub free: u32,
-    /// Its running requests.
+    /// Running requests.
     pub requests: Vec<Held>,
-    /// What each waiting request needs, first come first.
+    /// Blocks needed by each waiting request, in arrival order.
     pub queue: Vec<u32>,
-    /// What creditors hold ready for it: lent, and not filled yet.
+    /// Blocks borrowed from each creditor but not filled yet.
     pub reserved: BTreeMap<InstanceId, u32>,
-    /// Who owes it how much.
+    /// Blocks lent to each debtor.
     pub lent: Vec<Debt>,
-    /// Its links as measured.
     pub links: Vec<LinkRow>,
-    /// Who refused it of late: not asked.
+    /// Creditors to skip because they recently refused or were unreachable.
     pub refused: BTreeSet<InstanceId>,
-    /// How its steps take time.
     pub perf: Option<PerfModel>,
-    /// The kind of its memory.
     pub tier: Tier,
-    /// What a plan may do.
     pub limits: Limits,
 }
 
-/// A place of KV.
+/// The location of KV blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Place {
-    /// With the instance whose request it is.
+    /// On the instance that runs the request.
     Home,
-    /// With a creditor.
+    /// On a creditor.
     At(InstanceId),
 }
 
-/// Why a move is planned.
+/// The reason for a planned move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// Debtor and creditor together generate more tokens a second.
+    /// The move increases the combined throughput of debtor and creditor.
     Throughput {
-        /// Without the move, by the model.
+        /// Predicted tokens per second without the move.
         before: f64,
-        /// With it.
+        /// Predicted tokens per second with the move.
         after: f64,
     },
-    /// A owes B owes … owes A.
+    /// The move helps to cancel a debt cycle: A owes B, B owes … owes A.
     DebtCircle {
-        /// A, B, …; this instance first.
+        /// The members of the cycle in order, starting with this instance.
         circle: Vec<InstanceId>,
-        /// What each owes the next at least, rBlocks.
+        /// The smallest debt in the cycle, in rBlocks.
         blocks: u32,
     },
-    /// The creditor has become short of memory itself.
+    /// The creditor is low on memory.
     CreditorShort {
-        /// rBlocks it has free.
+        /// The creditor's free rBlocks.
         free: u32,
-        /// With fewer than this it is short.
+        /// The creditor's low watermark, in rBlocks.
         low_water: u32,
     },
-    /// The creditor is about to leave.
+    /// The creditor is draining.
     CreditorLeaves,
 }
 
-/// rBlocks of one request that should be elsewhere.
+/// A planned migration of some of one request's rBlocks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Move {
-    /// Whose KV.
     pub request: u64,
-    /// How many rBlocks, never 0.
+    /// Never 0.
     pub blocks: u32,
-    /// Where they are.
     pub from: Place,
-    /// Where they should be.
     pub to: Place,
-    /// Why.
     pub why: Reason,
 }
 
@@ -157,14 +140,12 @@ impl From<&Move> for Errand {
     }
 }
 
-/// What this instance should move, by the ledger and its own state. The same
-/// arguments give the same plan; once it is carried out, the next is empty.
+/// Plans this instance's migrations. The result is deterministic, and once it has been executed the next plan is empty.
 pub fn plan(ledger: &Ledger, own: &Own) -> Vec<Move> {
     let mut planner = Planner::new(ledger, own);
-    // Nobody is in a circle to whom nothing is owed.
+    // An instance without debtors cannot be part of a debt cycle.
     let mut graph = (!own.lent.is_empty()).then(|| Debts::new(ledger, own));
-    // Each on what the others leave behind, until none has anything to add: a
-    // move to a creditor can make the room in which another block comes home.
+    // Repeat until no pass adds a move: offloading can free the capacity that lets other blocks move home.
     loop {
         let before = planner.moves.len();
         if let Some(graph) = &mut graph {
@@ -179,14 +160,15 @@ pub fn plan(ledger: &Ledger, own: &Own) -> Vec<Move> {
     }
 }
 
-/// A creditor as the plan so far leaves it.
+/// A creditor's state after the moves planned so far.
 struct Creditor {
-    /// rBlocks it can lend and stay above twice its low water.
+    /// rBlocks that it can lend while keeping twice its low watermark free.
     spare: u32,
     free: u32,
     low_water: u32,
-    /// Owed by this instance, and is this its largest debtor?
+    /// Blocks that this instance stores on the creditor.
     mine: u32,
+    /// True if this instance is the creditor's largest debtor.
     largest: bool,
     leaves: bool,
     batch: f64,
@@ -200,13 +182,14 @@ impl Creditor {
         let low_water = water(row.total(), own.limits.low_water);
         let block = f64::from(own.shape.block_tokens);
         let rtt = own.links.iter().find(|link| link.peer == row.instance).map_or(own.limits.rtt_us, |l| l.rtt_us);
-        // Nobody who owes lends on, least of all to whom it owes.
+        // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
         let suits = !own.refused.contains(&row.instance) && !owes && row.waiting == 0;
-        // What it has lent to us and we have not filled is there for us still.
+        // Blocks already lent to this instance but not filled are still available to it.
         let reserved = own.reserved.get(&row.instance).copied().unwrap_or(0);
         let lendable = if suits { row.lendable(&own.shape).saturating_add(reserved) } else { 0 };
-        // What a lender without a model could cut is not free yet, nor short.
+        // A memory-only lender that is not formatted for this shape reports no usable free blocks, but is not low on
+        // memory.
         let cut = row.shape.as_ref() == Some(&own.shape);
         let free = if cut { row.free().saturating_add(reserved) } else { lendable };
         let owed = row.owed_by(own.instance);
@@ -229,7 +212,7 @@ impl Creditor {
     }
 }
 
-/// Blocks below which an instance of `total` blocks is short.
+/// The low watermark, in blocks, of a pool of `total` blocks.
 fn water(total: u32, share: f64) -> u32 {
     (f64::from(total) * share).ceil() as u32
 }
@@ -237,13 +220,13 @@ fn water(total: u32, share: f64) -> u32 {
 struct Planner<'a> {
     own: &'a Own,
     free: u32,
-    /// Own requests that a move may concern: the longest, and those that owe.
+    /// Local requests that may be moved: the longest ones, and all that have remote blocks.
     requests: BTreeMap<u64, Held>,
     creditors: BTreeMap<InstanceId, Creditor>,
-    /// Keys here, and with creditors, over all running requests.
+    /// Keys of all running requests that are stored locally and on creditors, respectively.
     keys_here: f64,
     keys_away: f64,
-    /// rBlocks that running requests fill within the horizon.
+    /// rBlocks that the running requests will fill within the horizon.
     growth: u32,
     perf: PerfModel,
     moves: Vec<Move>,
@@ -257,7 +240,7 @@ impl<'a> Planner<'a> {
         let keys_away = away as f64 * block;
         let growth =
             own.requests.len() as u64 * u64::from(own.limits.horizon) / u64::from(own.shape.block_tokens.max(1));
-        // As many of the longest as there can be moves, and whoever owes.
+        // Keep only as many of the longest requests as a plan can move, plus all with remote blocks.
         let mut longest: Vec<&Held> = own.requests.iter().filter(|r| r.local > 0).collect();
         let most = own.limits.max_moves + 1;
         if longest.len() > most {
@@ -284,16 +267,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    // ---- what this instance can run --------------------------------------------
+    // ---- throughput model --------------------------------------------------------
 
-    /// Requests that run once `free` blocks are free: those that run now, less
-    /// those that outgrow the memory, plus those of the queue that fit (of the
-    /// first that does not, the part that does: its room may come from several
-    /// moves); and how many blocks the latter fill.
+    /// Predicts the batch size with `free` free blocks: the running requests, minus those preempted for lack of memory,
+    /// plus the waiting ones that fit. The first request that does not fit counts fractionally, because several moves
+    /// may together admit it. Also returns the blocks that the admitted requests fill.
     fn batch_with(&self, free: u32) -> (f64, f64) {
         let running = self.own.requests.len() as f64;
         if free < self.growth {
-            // Whoever is preempted gives up an average request's blocks.
+            // Assume that each preemption frees an average request's blocks.
             let held = f64::from(self.own.total.saturating_sub(self.own.free).max(1));
             let each = (held / running.max(1.0)).max(1.0);
             let preempted = f64::from(self.growth - free) / each;
@@ -313,21 +295,20 @@ impl<'a> Planner<'a> {
         (running + fits, f64::from(free - self.growth - room))
     }
 
-    /// Blocks that would have to be free for everything that runs or waits.
+    /// Free blocks needed to admit all waiting requests and let the running ones grow.
     fn wanted(&self) -> u32 {
         let queue = self.own.queue.iter().take(QUEUE).fold(0u32, |sum, need| sum.saturating_add(*need));
         self.growth.saturating_add(queue)
     }
 
-    /// Blocks that can come home without starving this instance.
+    /// Number of blocks that can move home without leaving this instance short of memory.
     fn room(&self) -> u32 {
         let kept = self.wanted().saturating_add(water(self.own.total, self.own.limits.low_water));
         self.free.saturating_sub(kept)
     }
 
-    /// Tokens a second of this instance if `blocks` more of its blocks lie with
-    /// `creditor` (fewer, where negative). Its keys here and those with each creditor are
-    /// attended to at the same time; `others` is what all but this creditor need.
+    /// Predicted tokens per second of this instance after moving `blocks` blocks to `creditor` (or home, if negative).
+    /// Local and remote attention run in parallel; `others` is the time in ns of the slowest other creditor.
     fn throughput(&self, creditor: &Creditor, blocks: i64, others: f64) -> f64 {
         let moved = blocks as f64 * f64::from(self.own.shape.block_tokens);
         let free = (i64::from(self.free) + blocks).clamp(0, i64::from(u32::MAX)) as u32;
@@ -338,8 +319,8 @@ impl<'a> Planner<'a> {
         batch / (self.perf.step_ns(batch, 0.0) + local.max(remote)) * 1e9
     }
 
-    /// What `creditor` needs in a step for this instance's keys, once `blocks` more of them
-    /// are there, ns; the way there and back included.
+    /// Time in ns per step that `creditor` needs for this instance's keys after receiving `blocks` more blocks,
+    /// including the round trips.
     fn away_ns(&self, creditor: &Creditor, blocks: i64) -> f64 {
         let blocks = (i64::from(creditor.mine) + blocks).max(0);
         if blocks == 0 {
@@ -349,13 +330,13 @@ impl<'a> Planner<'a> {
         f64::from(creditor.perf.key_ns) * keys + f64::from(self.own.shape.layers) * creditor.rtt_ns
     }
 
-    /// What the slowest of all creditors but `instance` needs, ns.
+    /// Time in ns per step of the slowest creditor other than `instance`.
     fn others_ns(&self, instance: InstanceId) -> f64 {
         let others = self.creditors.iter().filter(|(id, c)| **id != instance && c.mine > 0);
         others.map(|(_, c)| self.away_ns(c, 0)).fold(0.0, f64::max)
     }
 
-    // ---- the four decisions ------------------------------------------------------
+    // ---- the four passes ---------------------------------------------------------
 
     fn circles(&mut self, graph: &mut Debts) {
         if self.keys_away == 0.0 {
@@ -364,7 +345,7 @@ impl<'a> Planner<'a> {
         while self.moves.len() < self.own.limits.max_moves && self.room() > 0 {
             let Some((circle, blocks)) = graph.circle(self.own.instance) else { return };
             let creditor = circle[1];
-            // Each circle is looked at once, whether or not all of it can come.
+            // Visit each cycle only once, even if not all of its blocks fit at home.
             graph.cancel(&circle, blocks);
             let why = Reason::DebtCircle { circle, blocks };
             let room = self.room();
@@ -420,8 +401,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Brings home what lies with a creditor although there is room for it here
-    /// and both would be faster so: a query that need not travel.
+    /// Moves remote blocks home if they fit and the saved round trips raise the combined throughput.
     fn homecoming(&mut self) {
         if self.own.perf.is_none() || self.keys_away <= 0.0 {
             return;
@@ -442,8 +422,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The count of blocks that makes the pair's summed throughput greatest,
-    /// and that throughput before and after. `None`: not worth a move.
+    /// Returns the number of blocks to move that maximizes the pair's combined throughput, and the throughput before
+    /// and after. Returns `None` if the gain is below the hysteresis threshold.
     fn best_count(&self, creditor: InstanceId, local: u32) -> Option<(u32, f64, f64)> {
         let c = &self.creditors[&creditor];
         let most = local.min(c.spare);
@@ -452,8 +432,8 @@ impl<'a> Planner<'a> {
             let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
             self.throughput(c, i64::from(blocks), others) + c.throughput(keys)
         };
-        // The batch changes where another request fits; in between, fewer
-        // blocks are better or an even share of the keys is: halves find it.
+        // Candidates: each count at which another request fits in the batch, plus successive halves of the limit, which
+        // approximate the best split of the attention work in between.
         let mut counts: BTreeSet<u32> = (0..8).map(|half| most >> half).collect();
         let mut need = self.growth;
         counts.insert(need.saturating_sub(self.free));
@@ -474,7 +454,7 @@ impl<'a> Planner<'a> {
         (after > before * (1.0 + worth)).then_some((blocks, before, after))
     }
 
-    /// Creditors that suit, the freest, nearest and fastest first.
+    /// The best `TRIES` eligible creditors, ranked by spare blocks, latency and attention speed.
     fn best(&self, suits: impl Fn(InstanceId, &Creditor) -> bool) -> Vec<InstanceId> {
         let usual = f64::from(self.own.limits.rtt_us.max(1)) * 1e3;
         let slower = |c: &Creditor| f64::from(c.perf.key_ns / self.perf.key_ns.max(1e-3)).max(1.0);
@@ -490,7 +470,7 @@ impl<'a> Planner<'a> {
         found.into_iter().map(|(_, instance)| instance).collect()
     }
 
-    // ---- moves, and the state they leave -----------------------------------------
+    // ---- recording moves ---------------------------------------------------------
 
     fn lend_out(&mut self, request: u64, creditor: InstanceId, blocks: u32, why: Reason) {
         let (Some(held), Some(c)) = (self.requests.get_mut(&request), self.creditors.get_mut(&creditor)) else {
@@ -504,7 +484,7 @@ impl<'a> Planner<'a> {
         self.moves.push(Move { request, blocks, from: Place::Home, to: Place::At(creditor), why });
     }
 
-    /// Brings up to `most` blocks home from `creditor`; how many.
+    /// Plans to move up to `limit` blocks home from `creditor`. Returns the number of blocks planned.
     fn bring_home(&mut self, creditor: InstanceId, most: u32, why: &Reason) -> u32 {
         let mut moved = 0;
         for (request, blocks) in self.owed(creditor, most) {
@@ -521,7 +501,7 @@ impl<'a> Planner<'a> {
         moved
     }
 
-    /// Moves up to `most` blocks from one creditor to another; how many.
+    /// Plans to move up to `limit` blocks from one creditor to another. Returns the number of blocks planned.
     fn rehome(&mut self, from: InstanceId, to: InstanceId, most: u32, why: &Reason) -> u32 {
         let mut moved = 0;
         for (request, blocks) in self.owed(from, most) {
@@ -539,8 +519,8 @@ impl<'a> Planner<'a> {
         moved
     }
 
-    /// Whose blocks at `creditor` go, `most` in all: those of whom least is
-    /// there, so that as few requests as can be stay in its debt.
+    /// Selects up to `limit` blocks on `creditor` as `(request, blocks)` pairs. Requests with the fewest blocks there
+    /// go first, so that as few requests as possible still depend on the creditor.
     fn owed(&self, creditor: InstanceId, most: u32) -> Vec<(u64, u32)> {
         let of = |r: &Held| Some((*r.remote.get(&creditor)?, r.request));
         let mut owing: Vec<_> = self.requests.values().filter_map(of).collect();
@@ -566,7 +546,7 @@ impl<'a> Planner<'a> {
             }
         }
         if let Some(c) = self.creditors.get_mut(&creditor) {
-            // Not counted as spare: what was just given back is not taken again.
+            // Do not add to `spare`, so that the same plan does not borrow these blocks again.
             c.free += blocks;
             c.mine -= blocks.min(c.mine);
             c.keys -= f64::from(blocks) * f64::from(self.own.shape.block_tokens);
@@ -587,10 +567,10 @@ fn take(c: &mut Creditor, blocks: u32, own: &Own) {
     c.keys += f64::from(blocks) * f64::from(own.shape.block_tokens);
 }
 
-/// Who owes whom: the debt graph.
+/// Directed graph of debts, with edges from debtor to creditor.
 struct Debts {
     names: Vec<InstanceId>,
-    /// Of each debtor: creditor and rBlocks, by creditor.
+    /// For each debtor: `(creditor index, rBlocks)`, sorted by creditor.
     owes: Vec<Vec<(usize, u32)>>,
 }
 
@@ -603,7 +583,7 @@ impl Debts {
         let mut owes = vec![Vec::new(); names.len()];
         let me = names.binary_search(&own.instance).unwrap_or(0);
         for (creditor, name) in names.iter().enumerate() {
-            // Its own debtors, and its own debts, this instance knows best.
+            // For this instance's own loans, local state is fresher than the ledger.
             let debts = if creditor == me { Some(&own.lent) } else { ledger.get(*name).map(|row| &row.debts) };
             for debt in debts.into_iter().flatten() {
                 if let Ok(debtor) = names.binary_search(&debt.debtor)
@@ -624,8 +604,8 @@ impl Debts {
         Self { names, owes }
     }
 
-    /// The shortest circle through `me` (of the shortest, the first by name),
-    /// beginning with it, and what each owes the next at least.
+    /// Finds the shortest cycle through `me` by breadth-first search, breaking ties by id. Returns its members,
+    /// starting with `me`, and its smallest debt.
     fn circle(&self, me: InstanceId) -> Option<(Vec<InstanceId>, u32)> {
         let start = self.names.binary_search(&me).ok()?;
         let mut from = vec![None; self.names.len()];
@@ -659,7 +639,7 @@ impl Debts {
         self.owes[debtor].iter().find(|(c, _)| *c == creditor).map_or(0, |(_, blocks)| *blocks)
     }
 
-    /// Takes `blocks` off every debt of the circle.
+    /// Subtracts `blocks` from every debt in the cycle.
     fn cancel(&mut self, circle: &[InstanceId], blocks: u32) {
         let at: Vec<_> = circle.iter().filter_map(|name| self.names.binary_search(name).ok()).collect();
         for (debtor, creditor) in at.iter().zip(at.iter().cycle().skip(1)) {

@@ -1,5 +1,4 @@
-//! The controller as gManager: plans for its own instance, and remembers what
-//! it decided and why.
+//! The controller as gManager: runs the migration planner for this instance and records recent decisions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,16 +10,15 @@ use super::plan::{Held, Limits, Move, Own, Reason, plan};
 use super::view::DecisionEntry;
 use crate::kv::rblock::InstanceId;
 
-/// How long a refusal speaks against planning with its creditor again.
+/// How long the planner avoids a creditor after a refusal.
 const REFUSED: Duration = Duration::from_secs(2);
-/// Decisions remembered, for people.
+/// Number of recent decisions kept for `distkv status`.
 const REMEMBERED: usize = 64;
 
-/// What was planned of late.
 #[derive(Default)]
 pub(super) struct Planning {
     refused: BTreeMap<InstanceId, Duration>,
-    /// The plan that is being carried out.
+    /// The plan being executed.
     current: Vec<Move>,
     decisions: VecDeque<(Duration, Move)>,
 }
@@ -30,7 +28,7 @@ impl Planning {
         self.refused.insert(creditor, now + REFUSED);
     }
 
-    /// Decisions of late, the last one first.
+    /// Recent decisions, newest first.
     pub(super) fn view(&self, now: Duration) -> Vec<DecisionEntry> {
         let entry =
             |(at, planned): &(Duration, Move)| DecisionEntry::new(now.saturating_sub(*at).as_millis() as u64, planned);
@@ -38,7 +36,7 @@ impl Planning {
     }
 }
 
-/// Would `a` and `b` move the same request's KV the same way, for a like reason?
+/// Returns true if `a` and `b` have the same request, source, destination and kind of reason.
 fn alike(a: &Move, b: &Move) -> bool {
     let kind = std::mem::discriminant::<Reason>;
     a.request == b.request && a.from == b.from && a.to == b.to && kind(&a.why) == kind(&b.why)
@@ -87,7 +85,7 @@ impl Controller {
         };
         let leaving: Vec<_> = self.debts.creditors().filter(leaves).collect();
         self.outputs.extend(leaving.into_iter().map(|creditor| Output::CreditorLeaves { creditor }));
-        // Said again while it is not done: a move may have been given up.
+        // Repeat an unfinished plan, because the engine may have abandoned a migration.
         if !moves.is_empty() || !self.planning.current.is_empty() {
             self.planning.current.clone_from(&moves);
             self.outputs.push_back(Output::Moves(moves));

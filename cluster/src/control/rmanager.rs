@@ -1,6 +1,5 @@
-//! rManager: one instance's memory as creditor. Reserves before any data
-//! moves, first come first served; a refusal moves nothing; never borrows
-//! onward (paper, section "rManager").
+//! The rManager: manages the memory that an instance lends (paper, section "rManager"). Blocks are reserved first come,
+//! first served, before any data moves. A refusal changes nothing, and a creditor never borrows to fill a loan.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,44 +21,38 @@ pub enum PoolSource {
     Pool {
         /// Shared with the engine.
         pool: Arc<KvPool>,
-        /// The engine's prefix cache: what only it holds is given up for a
-        /// debtor.
+        /// The engine's prefix cache. Blocks held only by the cache are evicted to satisfy a loan.
         prefix: Option<Arc<Mutex<PrefixCache>>>,
     },
-    /// So many bytes of memory of a lender without a model: cut to the first
-    /// debtor's shape, and anew for another shape once nothing is lent. Bytes
-    /// that one left are never read by the next: a block is read as far as its
-    /// debtor has filled it.
+    /// Preallocated memory, and its size in bytes, of an instance without a model. It is formatted for the first
+    /// debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads data left by a previous
+    /// one, because a block is read only as far as its current debtor has filled it.
     Memory(Arc<Memory>, usize),
-    /// As `Memory`, allocated when it is cut: where no transport and no kernel will
-    /// touch it.
+    /// Like `Memory`, but allocated when formatted. Only for memory that no transport or kernel accesses.
     Bytes(usize),
-    /// Nothing is lent.
+    /// No memory is lent.
     Nothing,
 }
 
-/// One loan as the creditor's threads need it. Immutable.
+/// Immutable description of a loan, shared with the creditor's attention threads.
 pub struct LoanRecord {
-    /// Its id.
     pub loan: LoanId,
-    /// Epoch of the pool it is in.
+    /// Epoch of `pool`.
     pub epoch: u32,
-    /// Who borrowed.
     pub debtor: InstanceId,
-    /// Its request.
+    /// The debtor's inference request.
     pub request: u64,
-    /// Its blocks, ascending.
+    /// Ascending.
     pub blocks: Vec<BlockIndex>,
-    /// The pool they are in.
     pub pool: Arc<KvPool>,
 }
 
-/// What is lent, for the threads that answer queries over it. Ask once a step,
-/// not once a layer: this takes locks, [`RBlockTable::visible`] does not.
+/// Thread-safe view of the active loans, for the threads that serve attention queries. Query it once per step, not per
+/// layer: it takes locks, whereas [`RBlockTable::visible`] does not.
 ///
-/// A loan may end while a query over it is being answered. Check `visible`
-/// before reading the blocks and [`RBlockTable::was_visible`] after: if that
-/// holds, the bytes were the loan's all the time (a loan's id never returns).
+/// A loan may end while a query is being served. Check `visible` before reading the blocks and
+/// [`RBlockTable::was_visible`] afterwards. If both hold, the blocks belonged to the loan throughout, because loan ids
+/// are never reused.
 ///
 /// [`RBlockTable::visible`]: crate::kv::table::RBlockTable::visible
 /// [`RBlockTable::was_visible`]: crate::kv::table::RBlockTable::was_visible
@@ -72,23 +65,22 @@ pub struct LentPool {
 }
 
 impl LentPool {
-    /// The pool to lend from; `None` until a lender's memory is cut.
+    /// The pool to lend from; `None` until a memory-only lender has been formatted.
     pub fn current(&self) -> Option<Arc<KvPool>> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Rises whenever [`current`](Self::current) changes: register the new
-    /// memory then.
+    /// Incremented whenever [`current`](Self::current) changes; the caller must then register the new memory.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// A loan that has not ended.
+    /// Looks up an active loan.
     pub fn loan(&self, loan: LoanId) -> Option<Arc<LoanRecord>> {
         self.loans.read().unwrap_or_else(PoisonError::into_inner).get(&loan).cloned()
     }
 
-    /// Rises whenever a loan, or a part of one, ends.
+    /// Incremented whenever a loan ends or shrinks.
     pub fn ended(&self) -> u64 {
         self.ended.load(Ordering::Acquire)
     }
@@ -102,7 +94,7 @@ impl LentPool {
         self.loans.write().unwrap_or_else(PoisonError::into_inner).insert(record.loan, record);
     }
 
-    /// A part of a loan has ended.
+    /// Replaces the record of a loan that has shrunk.
     fn replace(&self, record: Arc<LoanRecord>) {
         self.insert(record);
         self.ended.fetch_add(1, Ordering::Release);
@@ -119,18 +111,15 @@ struct Lent {
     until: Duration,
 }
 
-/// A granted loan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Its id.
     pub loan: LoanId,
-    /// Epoch of the pool.
+    /// Epoch of the creditor's pool.
     pub epoch: u32,
-    /// Its blocks.
     pub blocks: Vec<BlockRange>,
 }
 
-/// One instance's memory as creditor.
+/// Grants, renews and ends the loans of one instance's memory.
 pub struct RManager {
     source: PoolSource,
     lend: f64,
@@ -144,8 +133,7 @@ pub struct RManager {
 }
 
 impl RManager {
-    /// Lends up to the share `lend` (0 ..= 1) of `source`; a loan that is not
-    /// renewed for `lease` ends.
+    /// Lends at most the fraction `lend` (0 to 1) of `source`. A loan expires unless it is renewed within `lease`.
     pub fn new(source: PoolSource, lend: f64, lease: Duration) -> Self {
         let shared = Arc::new(LentPool::default());
         if let PoolSource::Pool { pool, .. } = &source {
@@ -164,37 +152,35 @@ impl RManager {
         }
     }
 
-    /// For the threads that answer queries.
     pub fn lent_pool(&self) -> &Arc<LentPool> {
         &self.shared
     }
 
-    /// The pool as it is cut now.
+    /// The current pool; `None` until a memory-only lender has been formatted.
     pub fn pool(&self) -> Option<Arc<KvPool>> {
         self.shared.current()
     }
 
-    /// How long a loan lasts without renewal.
     pub fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// Refuses everything new from now on.
+    /// Refuses all further loan requests.
     pub fn drain(&mut self) {
         self.draining = true;
     }
 
-    /// Blocks lent.
+    /// Number of blocks currently lent.
     pub fn lent(&self) -> u32 {
         self.lent
     }
 
-    /// Most blocks that may be lent of the pool as it is cut now.
+    /// Maximum number of blocks of the current pool that may be lent.
     pub fn lend_cap(&self) -> u32 {
         self.pool().map_or(0, |pool| self.share(pool.blocks()))
     }
 
-    /// Blocks that are nobody's, or kept only for prefix reuse.
+    /// Number of blocks that are unallocated or held only by the prefix cache.
     pub fn free(&self) -> u32 {
         let Some(pool) = self.pool() else { return 0 };
         let cached = match &self.source {
@@ -206,7 +192,7 @@ impl RManager {
         (pool.table().counts().free + cached).min(pool.blocks())
     }
 
-    /// Bytes that could be cut to any shape and lent.
+    /// Lendable bytes that can still be formatted for any KV shape.
     pub fn shapeable_bytes(&self) -> u64 {
         match self.source {
             PoolSource::Bytes(bytes) | PoolSource::Memory(_, bytes) if self.loans.is_empty() => {
@@ -216,21 +202,20 @@ impl RManager {
         }
     }
 
-    /// Loans, by id.
+    /// Active loans, ordered by id.
     pub fn loans(&self) -> impl Iterator<Item = &Arc<LoanRecord>> {
         self.loans.values().map(|lent| &lent.record)
     }
 
-    /// What each debtor owes, by instance.
+    /// Blocks lent to each debtor, ordered by debtor id.
     pub fn debts(&self) -> Vec<Debt> {
         let mut owed: BTreeMap<InstanceId, u32> = BTreeMap::new();
         self.loans().for_each(|record| *owed.entry(record.debtor).or_default() += record.blocks.len() as u32);
         owed.into_iter().map(|(debtor, blocks)| Debt { debtor, blocks }).collect()
     }
 
-    /// Reserves `blocks` of `shape` for a debtor's request; nothing changes
-    /// where it is refused. From here on the blocks may be written and, as far
-    /// as the debtor says they are filled, attended to.
+    /// Reserves `blocks` rBlocks of `shape` for a debtor's request. A refusal reserves nothing. After a grant the
+    /// debtor may write the blocks, and query the parts that it reports as filled.
     pub fn reserve(
         &mut self,
         now: Duration,
@@ -255,7 +240,7 @@ impl RManager {
             let PoolSource::Pool { prefix: Some(prefix), .. } = &self.source else { return None };
             let mut prefix = prefix.lock().unwrap_or_else(PoisonError::into_inner);
             let missing = blocks.saturating_sub(pool.table().counts().free) as usize;
-            // Prefixes are not given up for a debtor who is refused anyway.
+            // Do not evict cached prefixes if the loan would be refused anyway.
             if prefix.evictable(pool.table()) < missing {
                 return None;
             }
@@ -284,12 +269,9 @@ impl RManager {
         Ok(Grant { loan, epoch: self.epoch, blocks: ranges })
     }
 
-    /// Prolongs a loan, of which the debtor needs the first `blocks` blocks
-    /// still: the others are free again. False: the debtor has no such loan (any
-    /// more).
+    /// Renews a loan and frees all but its first `blocks` blocks. Returns false if the debtor holds no such loan.
     ///
-    /// A renewal that is late, from before the debtor gave a part back, names
-    /// more blocks than the loan has left and changes none.
+    /// A delayed renewal from before a shrink names more blocks than the loan has left, and frees nothing.
     pub fn renew(&mut self, now: Duration, debtor: InstanceId, loan: LoanId, epoch: u32, blocks: u32) -> bool {
         let Some(lent) = self.loans.get_mut(&loan) else { return false };
         if lent.record.debtor != debtor || lent.record.epoch != epoch {
@@ -301,8 +283,7 @@ impl RManager {
             let before = lent.record.clone();
             let kept = before.blocks[..keep].to_vec();
             lent.record = Arc::new(LoanRecord { blocks: kept, pool: before.pool.clone(), ..*before });
-            // Whoever attends to the loan must see the change before its memory
-            // can be another's.
+            // Attention threads must see the shorter loan before the freed blocks can be reused.
             self.shared.replace(lent.record.clone());
             let freed = before.pool.table().free_loan(loan, &before.blocks[keep..]);
             debug_assert_eq!(freed, Ok((before.blocks.len() - keep) as u32));
@@ -311,7 +292,7 @@ impl RManager {
         true
     }
 
-    /// Ends a loan at its debtor's word. False: it has no such loan (any more).
+    /// Ends a loan at its debtor's request. Returns false if the debtor holds no such loan.
     pub fn repay(&mut self, debtor: InstanceId, loan: LoanId, epoch: u32) -> bool {
         let its = self.loans.get(&loan).is_some_and(|l| l.record.debtor == debtor && l.record.epoch == epoch);
         if its {
@@ -320,23 +301,22 @@ impl RManager {
         its
     }
 
-    /// Ends the loans whose lease is over, and says which.
+    /// Ends and returns the loans whose lease has expired.
     pub fn expire(&mut self, now: Duration) -> Vec<Arc<LoanRecord>> {
         self.end_where(|lent| lent.until <= now)
     }
 
-    /// Prolongs every lease by `gap`, in which this instance was not running and
-    /// could hear no renewal.
+    /// Extends every lease by `gap`, a period in which this instance was paused and could not receive renewals.
     pub fn prolong(&mut self, gap: Duration) {
         self.loans.values_mut().for_each(|lent| lent.until += gap);
     }
 
-    /// Ends the loans of a debtor whose process is certainly dead, and says which.
+    /// Ends and returns the loans of a debtor whose process is known to be dead.
     pub fn debtor_gone(&mut self, debtor: InstanceId) -> Vec<Arc<LoanRecord>> {
         self.end_where(|lent| lent.record.debtor == debtor)
     }
 
-    /// When the next lease is over.
+    /// The earliest lease expiry.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.loans.values().map(|lent| lent.until).min()
     }
@@ -345,7 +325,7 @@ impl RManager {
         (f64::from(blocks) * self.lend) as u32
     }
 
-    /// The pool if it has `shape`, cut now if need be.
+    /// Returns a pool of `shape`, formatting the memory first if that is necessary and allowed.
     fn pool_of(&mut self, shape: &KvShape) -> Result<Arc<KvPool>, Refusal> {
         let current = self.pool();
         if let Some(pool) = current.as_ref().filter(|pool| pool.shape() == shape) {
@@ -362,7 +342,7 @@ impl RManager {
         if block == 0 || bytes / block == 0 {
             return Err(Refusal::NoRoom);
         }
-        // The old pool's memory goes before the new one's comes.
+        // Release the old pool before allocating the new one.
         self.shared.set_current(None);
         drop(current);
         let blocks = u32::try_from(bytes / block).unwrap_or(u32::MAX - 1);
@@ -391,7 +371,7 @@ impl RManager {
     }
 }
 
-/// Ascending block indices as ranges.
+/// Coalesces ascending block indices into ranges.
 pub fn ranges(blocks: &[BlockIndex]) -> Vec<BlockRange> {
     let mut ranges: Vec<BlockRange> = Vec::new();
     for &block in blocks {

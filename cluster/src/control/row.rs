@@ -1,9 +1,8 @@
-//! One instance's line in the global debt ledger: everything that others need
-//! to know to borrow from it, to plan around it, and to send requests to it.
+//! An instance's row in the ledger: everything that other instances need to borrow from it, plan migrations and route
+//! requests to it.
 //!
-//! A row is a full state, never a difference: whoever holds the newest needs no
-//! older one, and taking a row in twice changes nothing. Of two rows of one
-//! instance the greater ([`Stamp`]) is newer.
+//! A row is a full snapshot, never a delta, so merging is idempotent and only the newest row matters. Of two rows of
+//! one instance, the one with the greater [`Stamp`] is newer.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,164 +10,149 @@ use super::message::{Role, Service};
 use super::perf::PerfModel;
 use crate::kv::rblock::{InstanceId, KvShape};
 
-/// Most tiers in a row.
 pub const MAX_TIERS: usize = 4;
-/// Most debtors named in a row. Where more owe, the largest are named, and
-/// [`TierRow::lent`] still counts all.
+/// Maximum number of debtors listed in a row. Only the largest are listed; [`TierRow::lent`] still counts all.
 pub const MAX_DEBTORS: usize = 32;
-/// Most peers in a row to which the link was measured: the most used ones.
+/// Maximum number of measured links listed in a row.
 pub const MAX_LINKS: usize = 16;
-/// Most addresses of one endpoint.
+/// Maximum number of addresses per endpoint.
 pub const MAX_ADDRESSES: usize = 8;
-/// Longest address, bytes.
+/// Maximum length of an address in bytes.
 pub const MAX_ADDRESS: usize = 256;
 
-/// Kinds of memory.
+/// The kind of memory that holds a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tier {
-    /// The device's own.
+    /// GPU memory.
     Device,
-    /// The host's.
+    /// CPU memory.
     Host,
 }
 
-/// rBlocks of one tier. Counts are rBlocks of the instance's shape.
+/// Usage of one memory tier, in rBlocks of the instance's KV shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierRow {
-    /// Which.
     pub tier: Tier,
-    /// In all.
     pub total: u32,
-    /// Nobody's, or kept only for prefix reuse.
+    /// Unallocated, or held only by the prefix cache.
     pub free: u32,
-    /// Lent to debtors.
     pub lent: u32,
-    /// Most that may be lent.
+    /// Upper limit of `lent`.
     pub lend_cap: u32,
 }
 
-/// What one debtor owes the row's instance.
+/// The memory that one debtor has borrowed from the row's instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Debt {
-    /// Who.
     pub debtor: InstanceId,
-    /// rBlocks, of all its loans.
+    /// rBlocks, summed over all of the debtor's loans.
     pub blocks: u32,
 }
 
-/// A link as the row's instance measured it.
+/// Measurements of the link from the row's instance to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRow {
-    /// To whom.
     pub peer: InstanceId,
-    /// An exchange of a token's queries and partials, microseconds; before that was
-    /// measured the round trip of a small message, smoothed.
+    /// Round-trip time in microseconds of one token's queries and partials or, until that has been measured, the
+    /// smoothed round-trip time of a heartbeat.
     pub rtt_us: u32,
-    /// Bandwidth of bulk writes, MB/s; 0 where none was measured yet.
+    /// Bandwidth of bulk writes in MB/s; 0 if not measured yet.
     pub mb_s: u32,
 }
 
-/// What does not change while the instance lives.
+/// The part of a row that is constant for the lifetime of an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
-    /// What it does.
     pub role: Role,
-    /// Fingerprint of its model, if it runs one.
+    /// Model fingerprint; `None` for an instance that only lends memory.
     pub model: Option<[u8; 32]>,
-    /// Names the host: equal for instances that can share memory.
+    /// Host id; equal for instances that can share memory.
     pub host: u64,
-    /// Rank under a launcher, else 0.
+    /// Rank assigned by a launcher, or 0.
     pub rank: u32,
-    /// Where its control plane is reached, best first.
+    /// Control-plane addresses, in order of preference.
     pub control: Vec<String>,
-    /// Where its creditor is reached, best first.
+    /// Addresses at which debtors open lanes, in order of preference.
     pub creditor: Vec<String>,
-    /// `host:port` of its HTTP server; empty without one.
+    /// `host:port` of the HTTP server; empty if there is none.
     pub http: String,
-    /// `ip:port` at which other instances hand it requests; `None` where it
-    /// takes none in, or where they cannot reach its HTTP server.
+    /// `ip:port` to which other instances forward requests; `None` if this instance accepts no forwarded requests or
+    /// its HTTP server is unreachable from other nodes.
     pub peers: Option<String>,
 }
 
-/// How new a row is. Compared first by incarnation, then by version.
+/// Logical timestamp of a row, ordered by incarnation and then by version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Raised by a member that was taken for dead and was not.
+    /// Incremented when a member rejoins after being wrongly declared dead.
     pub incarnation: u32,
-    /// Raised with every change.
+    /// Incremented on every change of the row.
     pub version: u32,
 }
 
-/// An instance's row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
-    /// Whose.
     pub instance: InstanceId,
-    /// How new.
     pub stamp: Stamp,
-    /// What does not change.
     pub profile: Profile,
-    /// Takes new work?
     pub service: Service,
-    /// Shape of the pool as it is cut now.
+    /// Current KV shape of the pool; `None` if there is no pool yet.
     pub shape: Option<KvShape>,
-    /// Bytes that can still be cut to any shape and lent (a lender without a
-    /// model of which nothing is lent), else 0.
+    /// Lendable bytes that can still be formatted for any KV shape. Nonzero only for an instance without a model and
+    /// without active loans.
     pub shapeable_bytes: u64,
-    /// Its memory.
     pub tiers: Vec<TierRow>,
-    /// Who owes it how much, greatest first.
+    /// Memory lent to each debtor, largest first.
     pub debts: Vec<Debt>,
-    /// rBlocks it borrowed itself.
+    /// rBlocks that this instance has borrowed.
     pub borrowed: u32,
-    /// Requests in the batch.
+    /// Requests in the running batch.
     pub running: u32,
-    /// Requests in the queue.
+    /// Requests in the waiting queue.
     pub waiting: u32,
-    /// rBlocks that its first waiting request needs of others, being too long
-    /// for it alone; else 0.
+    /// rBlocks that the first waiting request must borrow because it is too long for this instance alone, or 0.
     pub wanted: u32,
-    /// Tokens generated a second, smoothed.
+    /// Smoothed output tokens per second.
     pub tokens_s: u32,
-    /// How its steps take time, as fitted; `None` before it has run enough.
+    /// Fitted step-time model; `None` until enough steps have run.
     pub perf: Option<PerfModel>,
-    /// Links to the peers it exchanges most with.
+    /// Measured links to peers, at most [`MAX_LINKS`].
     pub links: Vec<LinkRow>,
 }
 
 impl Row {
-    /// Bytes of the row in a datagram.
+    /// Size of the row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
         super::codec::row_len(self)
     }
 
-    /// The kind of its memory.
+    /// The tier of the instance's pool.
     pub fn tier(&self) -> Tier {
         self.tiers.first().map_or(Tier::Host, |of| of.tier)
     }
 
-    /// rBlocks of all tiers.
+    /// Total rBlocks over all tiers.
     pub fn total(&self) -> u32 {
         self.tiers.iter().map(|t| t.total).sum()
     }
 
-    /// Free rBlocks of all tiers.
+    /// Free rBlocks over all tiers.
     pub fn free(&self) -> u32 {
         self.tiers.iter().map(|t| t.free).sum()
     }
 
-    /// Lent rBlocks of all tiers.
+    /// Lent rBlocks over all tiers.
     pub fn lent(&self) -> u32 {
         self.tiers.iter().map(|t| t.lent).sum()
     }
 
-    /// Most rBlocks that may be lent.
+    /// Maximum number of rBlocks that may be lent, over all tiers.
     pub fn lend_cap(&self) -> u32 {
         self.tiers.iter().map(|t| t.lend_cap).sum()
     }
 
-    /// rBlocks of `shape` that a debtor may hope to borrow.
+    /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
         if self.service == Service::Draining {
             0
@@ -180,7 +164,7 @@ impl Row {
         }
     }
 
-    /// What `debtor` owes it.
+    /// rBlocks that `debtor` has borrowed from this instance.
     pub fn owed_by(&self, debtor: InstanceId) -> u32 {
         self.debts.iter().find(|d| d.debtor == debtor).map_or(0, |d| d.blocks)
     }

@@ -1,41 +1,36 @@
-//! The seal on everything that travels as a datagram: authenticated encryption
-//! under the cluster's key, so that whoever does not have it can neither read
-//! nor say anything.
+//! Authenticated encryption of datagrams with the cluster key. Without the key, they cannot be read or forged.
 //!
-//! XChaCha20-Poly1305. The nonce is random, 24 bytes, and travels in front; at
-//! that length chance does not repeat within any cluster's life. A sealed
-//! datagram can be recorded and sent again: what is inside must bear that (SWIM
-//! counts probes and incarnations, rows have stamps).
+//! The cipher is XChaCha20-Poly1305. The random 24-byte nonce precedes the ciphertext and is long enough for collisions
+//! to be negligible. There is no replay protection, so payloads must tolerate replays: SWIM numbers its probes and
+//! incarnations, and ledger rows have stamps.
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 
-/// Bytes of a cluster key.
 pub const KEY_BYTES: usize = 32;
-/// Bytes of a nonce.
 pub const NONCE_BYTES: usize = 24;
-/// Bytes by which sealing lengthens what is sealed.
+/// Bytes added by sealing: version, nonce and authentication tag.
 pub const OVERHEAD: usize = 1 + NONCE_BYTES + 16;
-/// Version of the datagrams' format.
+/// Version of the sealed datagram format.
 const VERSION: u8 = 1;
 
-/// Seals and opens datagrams of one cluster.
+/// Encrypts and decrypts the datagrams of one cluster.
 pub struct Seal {
     cipher: XChaCha20Poly1305,
     cluster: [u8; 16],
 }
 
 impl Seal {
-    /// For the cluster of that name and key.
+    /// The cluster id is authenticated as associated data.
     pub fn new(key: &[u8; KEY_BYTES], cluster: [u8; 16]) -> Self {
         Self { cipher: XChaCha20Poly1305::new(key.into()), cluster }
     }
 
-    /// `[version, nonce, ciphertext, tag]`. Never seal twice with one nonce.
+    /// Returns `[version, nonce, ciphertext, tag]`. A nonce must never be reused.
     pub fn seal(&self, nonce: [u8; NONCE_BYTES], plain: &[u8]) -> Vec<u8> {
         let payload = Payload { msg: plain, aad: &self.cluster };
         let sealed = self.cipher.encrypt(&XNonce::from(nonce), payload);
-        // Only fails for messages of gigabytes.
+        // Encryption fails only for messages of many gigabytes.
         let sealed = sealed.unwrap_or_default();
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD);
         out.push(VERSION);
@@ -44,8 +39,7 @@ impl Seal {
         out
     }
 
-    /// What was sealed; `None` for anything that was not sealed with this key
-    /// for this cluster.
+    /// Returns the plaintext, or `None` unless `bytes` was sealed with this key for this cluster.
     pub fn open(&self, bytes: &[u8]) -> Option<Vec<u8>> {
         let (&version, rest) = bytes.split_first()?;
         let (nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>()?;
@@ -62,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_and_cluster_open_and_no_bit_may_change() {
+    fn wrong_key_wrong_cluster_and_tampering_are_rejected() {
         let seal = Seal::new(&[7; 32], [1; 16]);
         let sealed = seal.seal([9; 24], b"rows");
         assert_eq!(sealed.len(), 4 + OVERHEAD);
         assert_eq!(seal.open(&sealed).as_deref(), Some(&b"rows"[..]));
-        assert_eq!(Seal::new(&[8; 32], [1; 16]).open(&sealed), None, "another key");
-        assert_eq!(Seal::new(&[7; 32], [2; 16]).open(&sealed), None, "another cluster");
+        assert_eq!(Seal::new(&[8; 32], [1; 16]).open(&sealed), None, "wrong key");
+        assert_eq!(Seal::new(&[7; 32], [2; 16]).open(&sealed), None, "wrong cluster");
         for byte in 0..sealed.len() {
             for bit in 0..8 {
                 let mut bent = sealed.clone();

@@ -1,39 +1,36 @@
-//! What an instance's scheduler is told of the memory of others: how much they
-//! have free, whether they need it themselves, and how much of its own it is to
-//! keep for a prompt elsewhere.
+//! Summary of the cluster's memory for the local scheduler: how much other instances can lend, and how much local
+//! memory to keep free for a long prompt on another instance.
 
 use super::controller::Controller;
 use super::message::Service;
 use super::row::Row;
 use crate::kv::moves::Helpers;
 
-/// Memory elsewhere, by the ledger, in rBlocks of the instance's shape.
+/// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slack {
-    /// Free, and may be lent.
+    /// Blocks that other instances can lend now.
     pub free: usize,
-    /// Of that, with members that have no prompt waiting.
+    /// The part of `free` on instances with no waiting requests.
     pub spare: usize,
-    /// Lent at most.
+    /// Total lending cap of the other instances.
     pub cap: usize,
-    /// To be kept free here for a prompt elsewhere that is too long for its
-    /// instance.
+    /// Local blocks to keep free for a remote prompt that is too long for its own instance.
     pub hold: usize,
-    /// Who could help.
+    /// Idle instances that could share the attention work of a long prompt.
     pub help: Helpers,
 }
 
 impl Controller {
-    /// Could this instance help with a long prompt? Not one that owes: it must not lend.
+    /// Returns true if the instance of `row` can help with a long prompt. A debtor cannot, because it must not lend.
     pub(super) fn helps(&self, row: &Row) -> bool {
         let idle = row.running == 0 && row.waiting == 0 && row.borrowed == 0 && row.service == Service::Serving;
         let near = row.profile.host == self.config.profile.host && row.tier() == self.config.tier;
-        // What is nearly full would be emptied for it.
+        // Helping would use up the remaining memory of a nearly full instance.
         let roomy = || self.config.shape.is_some_and(|shape| row.lendable(&shape) > row.total() / 4);
         idle && near && roomy()
     }
 
-    /// What others have of memory, and what of it is wanted.
     pub fn slack(&self) -> Slack {
         let Some(shape) = self.config.shape else { return Slack::default() };
         let mut slack = Slack::default();
@@ -55,12 +52,13 @@ impl Controller {
                 (Service::Serving, false) => free as usize,
             };
         }
-        // One prompt at a time, so that two do not each gather a half: of those
-        // that want memory the one whose instance has the least name is first.
+        // Serve one oversized prompt at a time, so that two do not each gather half of the memory. The instance with
+        // the lowest id goes first.
         let own = (self.local.wanted > 0).then_some((self.config.instance, 0));
         let others = self.creditors().filter(|row| row.wanted > 0).map(|row| (row.instance, row.wanted));
         if let Some((_, wanted)) = others.chain(own).min() {
-            // All lend to it but itself, whose cap is taken to be like ours.
+            // Reserve a proportional share. `slack.cap` includes the requester's cap instead of the local one; the two
+            // are assumed to be equal.
             let (mine, lent) = (u64::from(self.rmanager.lend_cap()), self.rmanager.lent());
             let share = (u64::from(wanted) * mine).div_ceil((slack.cap as u64).max(1));
             slack.hold = (share.min(mine) as usize).saturating_sub(lent as usize);

@@ -1,16 +1,13 @@
-//! Who is alive: SWIM by the crate `foca`, driven by our time and our seed.
+//! Membership and failure detection: SWIM from the `foca` crate, driven by the caller's clock and seed.
 //!
-//! Every member probes another every [`PROBE_PERIOD`], directly and then
-//! through others; one that does not answer is suspected, and after
-//! [`SUSPICION`] without refutation it is down. A member that was taken for
-//! dead and was not hears so and returns under a new life.
+//! Every [`PROBE_PERIOD`] each member probes another, first directly and then through other members. A member that does
+//! not reply becomes suspect, and is declared down unless it refutes that within [`SUSPICION`]. A member that was
+//! wrongly declared down learns of it and rejoins with a new incarnation (`life`).
 //!
-//! **Who was cut off itself convicts nobody.** To a member whose own cable is out
-//! all others look dead, and its news of that would end them once the cable is
-//! back. So a suspicion is told twice, the second time at a moment when this
-//! member hears somebody: only who does not refute that is convicted. Where nobody
-//! is heard, the others are out of *this* member's reach: it takes them for gone,
-//! tells nobody, and finds them again as a newcomer would.
+//! **An isolated member must not declare others down.** All peers look dead to it, and spreading that after the
+//! partition heals would evict healthy members. A suspicion is therefore broadcast twice, the second time only when
+//! this member is receiving traffic, and only a suspect that fails to refute the second is declared down. If there is
+//! no traffic at all, this member drops its peers locally, without a broadcast, and later rejoins like a new member.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -25,35 +22,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::rblock::InstanceId;
 
-/// Time between two probes by one member. Its own answer is waited for
-/// [`PROBE_RTT`], then others are asked.
+/// Interval between a member's probes.
 pub const PROBE_PERIOD: Duration = Duration::from_millis(200);
-/// Longest round trip of a direct probe.
+/// Timeout of a direct probe, after which indirect probes are sent.
 pub const PROBE_RTT: Duration = Duration::from_millis(80);
-/// How long a suspected member may take to refute, at least.
+/// Minimum time that a suspect has to refute the suspicion.
 pub const SUSPICION: Duration = Duration::from_millis(1000);
-/// Half of it is over when the member is told a second time.
+/// Half of [`SUSPICION`]; the suspicion is rebroadcast after the first half.
 const HALF: Duration = Duration::from_millis(500);
-/// Who has heard nobody for this long has lost its own connection: others speak
-/// to each member several times in it.
+/// A member that receives nothing for this long considers itself isolated. Normally several messages arrive in this
+/// time.
 const DEAF: Duration = Duration::from_millis(300);
-/// Longest SWIM message, before sealing.
+/// Maximum size of a SWIM message before encryption.
 pub const MAX_PACKET: usize = 1200;
 
 const fn some(n: usize) -> NonZeroUsize {
-    NonZeroUsize::new(n).expect("not 0")
+    NonZeroUsize::new(n).expect("the argument is a nonzero constant")
 }
 
-/// A member, as all others know it.
+/// A member's identity in the SWIM protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where its datagrams go.
+    /// Datagram address.
     pub address: SocketAddr,
-    /// The instance there: one process life.
+    /// Unique per process.
     pub instance: InstanceId,
-    /// Raised each time it was taken for dead and returned, and by a process that
-    /// hears of an earlier one at its address: so the living one of the two is the
-    /// last to raise it, whatever their clocks say.
+    /// Incarnation number. Incremented when the member rejoins after being declared dead, and when a process learns of
+    /// a predecessor at its address. The live process therefore wins an address conflict, without relying on clocks.
     pub life: u32,
 }
 
@@ -73,44 +68,43 @@ impl Identity for Member {
     }
 }
 
-/// A change of who is there.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It is up.
     Up(Member),
-    /// It is down: dead, cut off, or gone by its own wish.
+    /// The member died, is partitioned or has left.
     Down(Member),
-    /// It is dead for certain: another process answers at its address.
+    /// The member is certainly dead, because another process now uses its address.
     Replaced(Member),
-    /// The others had taken this instance for dead; it goes on in a new life.
+    /// This instance was declared dead and has rejoined with a new incarnation.
     Renewed(Member),
 }
 
-/// Membership of one instance.
+/// One instance's view of the membership.
 pub struct Swim {
     foca: Foca<Member, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
     io: Io,
     up: BTreeMap<InstanceId, Member>,
     accused: BTreeMap<InstanceId, Accused>,
-    /// Taken for gone when nobody was heard.
+    /// Members dropped locally while this instance was isolated.
     out_of_reach: VecDeque<Member>,
-    /// When anybody was heard last.
+    /// Time of the last message from any member.
     heard: Duration,
     size: usize,
     refused: u64,
 }
 
-/// A member in the second half of its suspicion, which it has not refuted so far.
+/// A suspect that has not refuted within the first half of the suspicion period.
 struct Accused {
     member: Member,
     token: u8,
-    /// It has been told again.
+    /// True once the suspicion has been broadcast a second time.
     told: bool,
-    /// When that was; before, when the first half was over.
+    /// Time of the second broadcast or, before it, the end of the first half.
     since: Duration,
 }
 
-/// What foca hands out, until it is collected.
+/// Buffers foca's datagrams, timers and notifications until they are drained.
 #[derive(Default)]
 struct Io {
     now: Duration,
@@ -134,7 +128,7 @@ impl Runtime<Member> for &mut Io {
             Notification::MemberDown(member) => Heard::Down(member.clone()),
             Notification::Rename(before, after) => Heard::Rename(before.clone(), after.clone()),
             Notification::Rejoin(me) => Heard::Renewed(me.clone()),
-            // Told by the counts of members, and by `Rejoin`.
+            // Redundant with the member count and with `Rejoin`.
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         });
     }
@@ -150,7 +144,6 @@ impl Runtime<Member> for &mut Io {
 }
 
 impl Swim {
-    /// Alone until it hears of others.
     pub fn new(me: Member, seed: u64) -> Self {
         let foca = Foca::new(me, config(2), ChaCha8Rng::seed_from_u64(seed), PostcardCodec);
         Self {
@@ -165,25 +158,25 @@ impl Swim {
         }
     }
 
-    /// This instance, in its present life.
+    /// This instance's current identity.
     pub fn me(&self) -> &Member {
         self.foca.identity()
     }
 
-    /// Others that are up.
+    /// Live members, excluding this instance.
     pub fn up(&self) -> &BTreeMap<InstanceId, Member> {
         &self.up
     }
 
-    /// Messages that made no sense.
+    /// Number of messages and operations that foca rejected.
     pub fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// Asks whoever is at `address` to be let in.
+    /// Sends a join request to `address`.
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
         self.io.now = now;
-        // Whoever has the address takes it for meant: the rest is unknown here.
+        // The seed's id is unknown; the receiver accepts an announcement by its address alone.
         let seed = Member { address, instance: InstanceId(0), life: 0 };
         if address != self.me().address {
             let done = self.foca.announce(seed, &mut self.io);
@@ -191,8 +184,7 @@ impl Swim {
         }
     }
 
-    /// Asks some of those that were out of reach to be let in again, others each
-    /// time.
+    /// Sends join requests to up to three of the members dropped during isolation, in rotation.
     pub fn announce_to_lost(&mut self, now: Duration) {
         let some = self.out_of_reach.len().min(3);
         self.out_of_reach.rotate_left(some);
@@ -200,54 +192,54 @@ impl Swim {
         lost.into_iter().for_each(|address| self.announce(now, address));
     }
 
-    /// Something came from another member, so this one is not cut off: those that
-    /// are suspected are told so again, and have the time to refute it.
+    /// Records traffic from another member, which proves that this instance is not isolated. Pending suspicions are
+    /// rebroadcast, and the suspects get time to refute them.
     pub fn hear(&mut self, now: Duration) {
         (self.io.now, self.heard) = (now, now);
         let untold: Vec<_> = self.accused.values().filter(|a| !a.told).map(|a| a.member.clone()).collect();
         for member in untold {
             let Some(incarnation) = self.suspected(&member) else { continue };
-            // Only what is new is passed on.
+            // foca only disseminates state changes, so increment the incarnation.
             let suspect = foca::Member::new(member.clone(), incarnation.saturating_add(1), State::Suspect);
             let done = self.foca.apply_many(std::iter::once(suspect), true, &mut self.io);
             self.count(done);
-            if let Some(accused) = self.accused.get_mut(&member.instance) {
-                (accused.told, accused.since) = (true, now);
+            if let Some(suspect) = self.accused.get_mut(&member.instance) {
+                (suspect.told, suspect.since) = (true, now);
             }
         }
     }
 
-    /// Counts `gap`, in which this instance was not running, for no silence.
+    /// Extends the isolation and suspicion timeouts by `gap`, a period in which this instance was paused.
     pub fn prolong(&mut self, gap: Duration) {
         self.heard += gap;
-        self.accused.values_mut().for_each(|accused| accused.since += gap);
+        self.accused.values_mut().for_each(|suspect| suspect.since += gap);
     }
 
-    /// Takes in a SWIM message, as it was before sealing.
+    /// Processes a decrypted SWIM message.
     pub fn receive(&mut self, now: Duration, bytes: &[u8], changes: &mut Vec<Change>) {
         self.hear(now);
         let done = self.foca.handle_data(bytes, &mut self.io);
         self.count(done);
-        let refuted = |accused: &&Accused| self.suspected(&accused.member).is_none();
-        let refuted: Vec<_> = self.accused.values().filter(refuted).map(|accused| accused.member.instance).collect();
+        let refuted = |suspect: &&Accused| self.suspected(&suspect.member).is_none();
+        let refuted: Vec<_> = self.accused.values().filter(refuted).map(|suspect| suspect.member.instance).collect();
         for instance in refuted {
             self.accused.remove(&instance);
         }
         self.collect(changes);
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Duration, changes: &mut Vec<Change>) {
         self.io.now = now;
         while let Some(entry) = self.io.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
-                // foca (2.0.0) changes nothing at the end of a suspicion that was
-                // refuted, but tells the member that it is down.
+                // When a refuted suspicion times out, foca 2.0.0 keeps the member up but still tells it that it is
+                // down. So this timer is intercepted.
                 Timer::ChangeSuspectToDown { member_id, incarnation, token } => {
                     if self.suspected(&member_id) == Some(incarnation) {
                         let name = member_id.instance;
-                        let accused = Accused { member: member_id, token, told: false, since: now };
-                        self.accused.entry(name).or_insert(accused);
+                        let suspect = Accused { member: member_id, token, told: false, since: now };
+                        self.accused.entry(name).or_insert(suspect);
                     }
                 }
                 timer => {
@@ -257,23 +249,23 @@ impl Swim {
             }
         }
         while let Some(name) = self.accused.values().find(|a| a.since + HALF <= now).map(|a| a.member.instance) {
-            if let Some(accused) = self.accused.remove(&name) {
-                self.judge(now, accused);
+            if let Some(suspect) = self.accused.remove(&name) {
+                self.judge(now, suspect);
             }
         }
         self.collect(changes);
     }
 
-    /// The time to refute is over.
-    fn judge(&mut self, now: Duration, accused: Accused) {
-        let Accused { member, token, told, .. } = accused;
+    /// Handles a suspect whose time to refute has expired.
+    fn judge(&mut self, now: Duration, suspect: Accused) {
+        let Accused { member, token, told, .. } = suspect;
         let Some(incarnation) = self.suspected(&member) else { return };
         if told && now.saturating_sub(self.heard) < DEAF {
             let convict = Timer::ChangeSuspectToDown { member_id: member, incarnation, token };
             let done = self.foca.handle_timer(convict, &mut self.io);
             return self.count(done);
         }
-        // Down for us, and then forgotten: neither it nor anybody else is told.
+        // This instance is isolated: mark the member down locally and forget it, without any broadcast.
         let down = foca::Member::new(member.clone(), incarnation, State::Down);
         let done = self.foca.apply_many(std::iter::once(down), false, &mut self.io);
         self.count(done);
@@ -284,7 +276,7 @@ impl Swim {
         self.out_of_reach.push_back(member);
     }
 
-    /// Says goodbye.
+    /// Announces that this instance is leaving the cluster.
     pub fn leave(&mut self, now: Duration) {
         self.io.now = now;
         let done = self.foca.leave_cluster(&mut self.io);
@@ -293,25 +285,25 @@ impl Swim {
         self.io.heard.clear();
     }
 
-    /// When [`tick`](Self::tick) is due.
+    /// Time at which [`tick`](Self::tick) is next due.
     pub fn deadline(&self) -> Option<Duration> {
         let timer = self.io.timers.keys().next().map(|(at, _)| *at);
-        timer.into_iter().chain(self.accused.values().map(|accused| accused.since + HALF)).min()
+        timer.into_iter().chain(self.accused.values().map(|suspect| suspect.since + HALF)).min()
     }
 
-    /// The next message to be sealed and sent.
+    /// The next SWIM message to encrypt and send.
     pub fn next_datagram(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.io.datagrams.pop_front()
     }
 
-    /// The incarnation at which a member is suspected; `None`: it is not.
+    /// The SWIM incarnation at which `member` is suspected, or `None` if it is not.
     fn suspected(&self, member: &Member) -> Option<u16> {
         let mut members = self.foca.iter_membership_state();
         members.find(|m| m.id() == member && m.state() == State::Suspect).map(foca::Member::incarnation)
     }
 
     fn count(&mut self, done: Result<(), foca::Error>) {
-        // foca leaves its state as it was where it refuses a message.
+        // Errors only need counting: foca's state is unchanged when it rejects a message.
         self.refused += u64::from(done.is_err());
     }
 
@@ -330,8 +322,8 @@ impl Swim {
                         changes.push(Change::Down(member));
                     }
                 }
-                // Another process, or another life, at the same address. If the
-                // one before was up, so is this one, and nothing else is said.
+                // A new process or incarnation at the same address. If the old identity was up, the new one is too, and
+                // foca sends no separate notification.
                 Heard::Rename(before, after) => {
                     let was_up = self.up.remove(&before.instance).is_some();
                     if before.instance != after.instance {
@@ -350,21 +342,18 @@ impl Swim {
         let size = (self.up.len() + 1).next_power_of_two().max(2);
         if size != self.size {
             self.size = size;
-            // The periods stay, so the change is one that foca allows.
+            // foca allows this reconfiguration because the periods do not change.
             let done = self.foca.set_config(config(size));
             self.count(done);
         }
     }
 }
 
-/// For a cluster of about `size` members: news is passed on often enough to
-/// reach all of them.
+/// SWIM configuration for about `size` members, with enough retransmissions for an update to reach all of them.
 fn config(size: usize) -> foca::Config {
-    // Whoever knows passes on, so a member hears each piece about this many
-    // times, and of `size`² pairs all are to have heard: 4 log₁₀ left 1 in 2000
-    // pairs at 256 members to chance, which took tens of seconds.
-    // The least is for small clusters: a suspicion that is lost each time it is
-    // sent cannot be refuted.
+    // Every member retransmits, so each receives an update about this many times, and all `size`² pairs must learn of
+    // each other. A factor of 4 missed 1 in 2000 pairs at 256 members, which took tens of seconds to repair. The
+    // minimum is for small clusters, where a suspicion cannot be refuted if every transmission of it is lost.
     let transmissions = (6.0 * ((size + 1) as f64).log10()).max(6.0);
     let every = |ms, members| Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: some(members) });
     foca::Config {
@@ -390,7 +379,7 @@ mod tests {
         Duration::from_millis(n)
     }
 
-    /// Members on a network without delay; `dead` ones neither hear nor speak.
+    /// Members on a zero-latency network. `dead` members neither send nor receive.
     struct World {
         members: Vec<Swim>,
         dead: Vec<bool>,
@@ -435,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn all_find_each_other_through_one_and_a_dead_one_is_known_within_two_seconds() {
+    fn members_join_through_one_seed_and_detect_a_death_within_two_seconds() {
         let mut world = World::new(12);
         world.run(ms(3000));
         assert!(world.members.iter().all(|m| m.up().len() == 11));
@@ -444,14 +433,18 @@ mod tests {
         world.run(ms(4000));
         for (i, changes) in world.changes.iter().enumerate().filter(|(i, _)| *i != 5) {
             let found = changes.iter().find(|(_, c)| matches!(c, Change::Down(m) if m.instance == InstanceId(6)));
-            let after = found.expect("noticed").0 - died;
-            assert!(after <= ms(2000), "member {i} knew after {after:?}");
-            assert_eq!(changes.iter().filter(|(_, c)| matches!(c, Change::Down(_))).count(), 1, "and nobody else");
+            let after = found.expect("every member detects the death").0 - died;
+            assert!(after <= ms(2000), "member {i} detected the death after {after:?}");
+            assert_eq!(
+                changes.iter().filter(|(_, c)| matches!(c, Change::Down(_))).count(),
+                1,
+                "false failure detection"
+            );
         }
     }
 
     #[test]
-    fn one_that_was_only_away_returns_in_a_new_life() {
+    fn partitioned_member_rejoins_with_a_new_incarnation() {
         let mut world = World::new(5);
         world.run(ms(2000));
         world.dead[2] = true;
@@ -459,13 +452,13 @@ mod tests {
         assert!(world.members[0].up().len() == 3);
         world.dead[2] = false;
         world.run(ms(6000));
-        assert!(world.members.iter().all(|m| m.up().len() == 4), "all are back");
+        assert!(world.members.iter().all(|m| m.up().len() == 4), "the partitioned member must rejoin");
         assert!(world.members[2].me().life > 0);
         assert!(world.changes[2].iter().any(|(_, c)| matches!(c, Change::Renewed(_))));
     }
 
     #[test]
-    fn a_restarted_process_replaces_the_one_before_it() {
+    fn restarted_process_replaces_its_predecessor() {
         let mut world = World::new(4);
         world.run(ms(2000));
         let (old, seed) = (world.members[3].me().clone(), world.members[0].me().address);
@@ -478,11 +471,11 @@ mod tests {
         }
         world.members[3].leave(world.now);
         world.run(ms(1000));
-        assert!(world.members[0].up().len() == 2, "who leaves is gone at once");
+        assert!(world.members[0].up().len() == 2, "a leaving member must be removed promptly");
     }
 
     #[test]
-    fn rubbish_changes_nothing() {
+    fn malformed_messages_do_not_change_membership() {
         let mut world = World::new(3);
         world.run(ms(1000));
         let mut changes = Vec::new();

@@ -1,5 +1,4 @@
-//! The global debt ledger as one instance sees it, for `/cluster`, `status`
-//! and people.
+//! Serializable view of the ledger for the `/cluster` route and `distkv status`.
 
 use std::time::Duration;
 
@@ -13,44 +12,41 @@ use super::plan::{Move, Place, Reason};
 use super::row::{Debt, LinkRow, Row, TierRow};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 
-/// All that is known of the cluster.
+/// One instance's view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LedgerView {
-    /// Members that are up, this one first, then by id.
+    /// Live members: this instance first, then the others by id.
     pub instances: Vec<InstanceEntry>,
-    /// Loans that this instance gave or took.
+    /// Loans in which this instance is the creditor or the debtor.
     pub loans: Vec<LoanEntry>,
-    /// Who owes whom how much, of all instances.
+    /// Debts between all instances.
     pub debts: Vec<DebtEntry>,
-    /// Connections of this instance's control plane to members.
+    /// This instance's control connections.
     pub links: Vec<LinkEntry>,
-    /// What its last plans decided, the latest first.
+    /// This instance's recently planned migrations, newest first.
     pub decisions: Vec<DecisionEntry>,
-    /// Its figures since the start.
+    /// This instance's counters since startup.
     pub control: ControlStats,
 }
 
-/// A planned move of one request's rBlocks.
+/// A planned migration of one request's rBlocks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DecisionEntry {
-    /// Milliseconds since it was planned.
+    /// Milliseconds since the migration was planned.
     pub age_ms: u64,
-    /// Whose KV.
     pub request: u64,
-    /// How many rBlocks.
     pub blocks: u32,
-    /// An instance, or `home`.
+    /// An instance id, or `home` for the instance that runs the request.
     pub from: String,
-    /// As `from`.
+    /// An instance id, or `home`.
     pub to: String,
     /// `throughput`, `debt_circle`, `creditor_short` or `creditor_leaves`.
     pub why: String,
-    /// The figures behind it.
+    /// Human-readable explanation of `why`.
     pub because: String,
 }
 
 impl DecisionEntry {
-    /// `planned`, decided so many milliseconds ago.
     pub fn new(age_ms: u64, planned: &Move) -> Self {
         let place = |place: Place| match place {
             Place::Home => "home".to_string(),
@@ -60,85 +56,76 @@ impl DecisionEntry {
         let (from, to) = (place(*from), place(*to));
         let (why, because) = match why {
             Reason::Throughput { before, after } => {
-                ("throughput", format!("debtor and creditor together {before:.1} -> {after:.1} tokens/s by the model"))
+                ("throughput", format!("predicted debtor + creditor throughput: {before:.1} -> {after:.1} tokens/s"))
             }
             Reason::DebtCircle { circle, blocks } => {
                 let names: Vec<_> = circle.iter().chain(circle.first()).map(|of| id(*of)).collect();
-                ("debt_circle", format!("{}, each {blocks} rBlocks or more", names.join(" owes ")))
+                ("debt_circle", format!("{}, at least {blocks} rBlocks each", names.join(" owes ")))
             }
-            Reason::CreditorShort { free, low_water } => {
-                ("creditor_short", format!("{free} rBlocks free there, short below {low_water}"))
-            }
-            Reason::CreditorLeaves => ("creditor_leaves", "it is draining".to_string()),
+            Reason::CreditorShort { free, low_water } => (
+                "creditor_short",
+                format!("the creditor has {free} free rBlocks, below its low watermark of {low_water}"),
+            ),
+            Reason::CreditorLeaves => ("creditor_leaves", "the creditor is draining".to_string()),
         };
         Self { age_ms, request: *request, blocks: *blocks, from, to, why: why.into(), because }
     }
 }
 
-/// One member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct InstanceEntry {
-    /// Its id, 16 hexadecimal digits.
+    /// 16 hexadecimal digits.
     pub id: String,
-    /// This is the instance that was asked.
+    /// True for the instance that produced this view.
     pub me: bool,
-    /// How often it was taken for dead and was not.
+    /// Incarnation: the number of times the member rejoined after being declared dead.
     pub life: u32,
-    /// Its own words; `None` before they came.
+    /// `None` until the member's first row arrives.
     pub row: Option<RowEntry>,
-    /// Milliseconds since its row last changed here.
+    /// Milliseconds since the local copy of the row last changed.
     pub row_age_ms: u64,
 }
 
-/// What an instance says of itself. Counts are rBlocks, of all tiers.
+/// An instance's ledger row. Block counts are rBlocks, summed over all tiers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowEntry {
-    /// Engine or lender.
     pub role: Role,
-    /// Rank under a launcher.
+    /// Rank assigned by a launcher, or 0.
     pub rank: u32,
-    /// Names the host.
+    /// Host id.
     pub host: u64,
-    /// Address of its HTTP server; empty without one.
+    /// Address of the HTTP server; empty if there is none.
     pub http: String,
-    /// Address at which other instances hand it requests, if it takes any in.
+    /// Address to which other instances forward requests, if the instance accepts them.
     pub peers: Option<String>,
-    /// Fingerprint of its model, hexadecimal.
+    /// Model fingerprint in hexadecimal.
     pub model: Option<String>,
-    /// Version of the row.
     pub version: u32,
-    /// Takes new work?
     pub service: Service,
-    /// In all.
     pub total: u32,
-    /// Nobody's, or kept only for prefix reuse.
+    /// Unallocated, or held only by the prefix cache.
     pub free: u32,
-    /// Lent to debtors.
     pub lent: u32,
-    /// Most that may be lent.
+    /// Upper limit of `lent`.
     pub lend_cap: u32,
-    /// Borrowed from creditors.
     pub borrowed: u32,
-    /// Shape of the pool as it is cut now.
+    /// Current KV shape of the pool.
     pub shape: Option<KvShape>,
-    /// Bytes that can still be cut to any shape and lent.
+    /// Lendable bytes that can still be formatted for any KV shape.
     pub shapeable_bytes: u64,
-    /// The same by tier.
+    /// Block counts per memory tier.
     pub tiers: Vec<TierRow>,
-    /// Requests in the batch.
+    /// Requests in the running batch.
     pub running: u32,
-    /// Requests in the queue.
+    /// Requests in the waiting queue.
     pub waiting: u32,
-    /// Tokens generated a second.
+    /// Output tokens per second.
     pub tokens_s: u32,
-    /// How its steps take time.
     pub perf: Option<PerfModel>,
-    /// Links it measured.
     pub links: Vec<LinkRow>,
 }
 
 impl Controller {
-    /// Everything known, for people.
     pub fn view(&self, now: Duration) -> LedgerView {
         let me = self.config.instance;
         let ms = |since: Duration| now.saturating_sub(since).as_millis() as u64;
@@ -224,57 +211,51 @@ impl From<&Row> for RowEntry {
     }
 }
 
-/// What one instance owes another.
+/// The total that one instance has borrowed from another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtEntry {
-    /// Who lends.
     pub creditor: String,
-    /// Who borrows.
     pub debtor: String,
-    /// rBlocks.
+    /// Number of rBlocks.
     pub blocks: u32,
 }
 
 impl DebtEntry {
-    /// One line of a creditor's row.
     pub fn new(creditor: InstanceId, debt: &Debt) -> Self {
         Self { creditor: id(creditor), debtor: id(debt.debtor), blocks: debt.blocks }
     }
 }
 
-/// One loan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoanEntry {
-    /// Who lends.
     pub creditor: String,
-    /// Who borrows.
     pub debtor: String,
-    /// Its id at the creditor.
+    /// Unique per creditor.
     pub loan: LoanId,
     /// Epoch of the creditor's pool.
     pub epoch: u32,
-    /// The debtor's request.
+    /// The debtor's inference request.
     pub request: u64,
-    /// rBlocks.
+    /// Number of rBlocks.
     pub blocks: u32,
 }
 
-/// One connection.
+/// A control connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkEntry {
-    /// This instance.
+    /// This instance's id.
     pub from: String,
-    /// The member.
+    /// The peer's id.
     pub to: String,
-    /// Its control address, if this instance dialed it.
+    /// The peer's control address, if this instance opened the connection.
     pub dialed: Option<String>,
-    /// Milliseconds since it opened.
+    /// Milliseconds since the connection was opened.
     pub age_ms: u64,
-    /// Round trip of a heartbeat, microseconds, smoothed; where one was sent.
+    /// Smoothed heartbeat round-trip time in microseconds; `None` if no heartbeat has been acknowledged.
     pub rtt_us: Option<u32>,
 }
 
-/// As everything outside shows an id.
+/// Formats an instance id for display.
 pub fn id(instance: InstanceId) -> String {
     instance.to_string()
 }

@@ -1,5 +1,4 @@
-//! What must hold in a simulated world: of each instance after every event, of
-//! all together once nothing happens any more.
+//! Invariants of a simulation: per instance after every event, and cluster-wide once it is quiescent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -9,9 +8,8 @@ use crate::control::row::{Row, Stamp};
 use crate::kv::block_table::Placement;
 use crate::kv::rblock::{InstanceId, LoanId};
 
-/// What holds of one instance at any time: every physical block is exactly one
-/// of free, reserved, filling, live or held; what is lent is the sum of the
-/// loans, block by block; what is held, the sequences and the prefix cache hold.
+/// Checks one instance's memory. Every block is in exactly one state (free, reserved, filling, live or held), the lent
+/// blocks are exactly those of the loans, and only sequences, fetches and the prefix cache hold blocks.
 pub fn instance(it: &Instance) -> Result<(), String> {
     let table = it.pool.table();
     let counts = table.check_invariants()?;
@@ -22,15 +20,21 @@ pub fn instance(it: &Instance) -> Result<(), String> {
         for block in &record.blocks {
             let owner = table.entry(*block).and_then(|entry| entry.loan());
             if owner != Some(record.loan) {
-                return Err(format!("loan {} has block {block}, which is {owner:?}'s", record.loan.0));
+                return Err(format!(
+                    "loan {} lists block {block}, whose loan in the rBlock table is {owner:?}",
+                    record.loan.0
+                ));
             }
         }
     }
     if lent != manager.lent() || lent != counts.reserved + counts.lent {
-        return Err(format!("loans of {lent} blocks, {} counted, {counts:?} in the table", manager.lent()));
+        return Err(format!(
+            "loans total {lent} blocks, but the rManager counts {} and the table has {counts:?}",
+            manager.lent()
+        ));
     }
     if lent > manager.lend_cap() {
-        return Err(format!("{lent} blocks lent, at most {} may be", manager.lend_cap()));
+        return Err(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap()));
     }
     let mut held = BTreeSet::new();
     for sequence in it.sequences().filter_map(|seq| it.turn.scheduler.get(seq)) {
@@ -38,70 +42,74 @@ pub fn instance(it: &Instance) -> Result<(), String> {
             if let Placement::Local(block) = placement {
                 held.insert(block.index);
                 if table.entry(block.index).is_none_or(|entry| entry.refs == 0 || entry.loan().is_some()) {
-                    return Err(format!("sequence {} keeps KV in block {}, not its own", sequence.id, block.index));
+                    return Err(format!(
+                        "sequence {} stores KV in block {}, which is free or lent",
+                        sequence.id, block.index
+                    ));
                 }
             }
         }
         let placed: usize = sequence.loans.iter().map(|loan| loan.placed).sum();
         if placed != sequence.table.remote() {
             let remote = sequence.table.remote();
-            return Err(format!("sequence {} has {remote} blocks with creditors, {placed} placed", sequence.id));
+            return Err(format!("sequence {} has {remote} remote blocks, but its loans hold {placed}", sequence.id));
         }
     }
     held.extend(it.turn.scheduler.fetches().iter().map(|fetch| fetch.local.index));
     let cached = it.prefix.lock().unwrap_or_else(PoisonError::into_inner).len();
     let most = held.len() + cached;
     if (counts.held as usize) < held.len().max(cached) || counts.held as usize > most {
-        return Err(format!("{} blocks held, {} by sequences and {cached} by the cache", counts.held, held.len()));
+        return Err(format!(
+            "{} blocks are held, but sequences hold {} and the prefix cache {cached}",
+            counts.held,
+            held.len()
+        ));
     }
     Ok(())
 }
 
-/// What holds of one instance's ledger at any time: a row is never newer than
-/// its owner's own, and, while it is there, never gives way to an older one.
-/// `seen` is what the last call saw.
+/// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
+/// carries the stamps from the previous call.
 pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), String> {
     let ledger = it.control.controller().ledger();
     let now: BTreeMap<InstanceId, Stamp> = ledger.rows().map(|row| (row.instance, row.stamp)).collect();
     for (instance, stamp) in &now {
         if seen.get(instance).is_some_and(|before| stamp < before) {
-            return Err(format!("the row of {instance} goes back from {:?} to {stamp:?}", seen.get(instance)));
+            return Err(format!("the stamp of {instance}'s row regressed from {:?} to {stamp:?}", seen.get(instance)));
         }
         let owner = all.iter().find(|other| other.id == *instance);
         let own = owner.and_then(|owner| owner.control.controller().ledger().get(*instance));
         if let Some(own) = own.filter(|own| own.stamp < *stamp) {
-            return Err(format!("{instance} has written {:?}, and {stamp:?} is known of it", own.stamp));
+            return Err(format!("{instance} has only published {:?}, but a peer has its row at {stamp:?}", own.stamp));
         }
     }
     *seen = now;
     Ok(())
 }
 
-/// What holds of all ledgers once nothing has happened for a while: each has
-/// the row that each living instance wrote last, and no other's.
+/// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
 pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
-    // What a debtor has learned of a creditor's memory itself it may correct.
+    // Ignore the tiers, which a debtor corrects locally after grants and refusals.
     let plain = |row: &Row| Row { tiers: Vec::new(), ..row.clone() };
     let own = |it: &Instance| it.control.controller().ledger().get(it.id).map(plain);
     let written: Vec<_> = all.iter().map(|it| (it.id, own(it))).collect();
     for it in all {
         let ledger = it.control.controller().ledger();
         if let Some(row) = ledger.rows().find(|row| all.iter().all(|other| other.id != row.instance)) {
-            return Err(format!("{} has a row of {}, which is no more", it.id, row.instance));
+            return Err(format!("{} still has a row of dead instance {}", it.id, row.instance));
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
             if known.map(plain) != *own {
                 let stamps = (known.map(|row| row.stamp), own.as_ref().map(|row| row.stamp));
-                return Err(format!("{} knows another row of {instance} than that one wrote: {stamps:?}", it.id));
+                return Err(format!("{}'s copy of {instance}'s row differs from the original: {stamps:?}", it.id));
             }
         }
     }
     Ok(())
 }
 
-/// What holds of all once nothing has happened for a while: creditors and
-/// debtors have the same loans.
+/// Checks that creditors and debtors agree on all loans once the cluster is quiescent.
 pub fn settled(all: &[&Instance]) -> Result<(), String> {
     type Loan = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
     let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
@@ -116,18 +124,18 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     taken.sort();
     match given == taken {
         true => Ok(()),
-        false => Err(format!("creditors know {} loans, debtors {}: {given:?} and {taken:?}", given.len(), taken.len())),
+        false => Err(format!("creditors list {} loans, debtors {}: {given:?} vs. {taken:?}", given.len(), taken.len())),
     }
 }
 
-/// What holds at the very end, every request being answered: nothing is lent,
-/// and nothing held but by the prefix cache.
+/// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
+/// nothing borrowed.
 pub fn over(it: &mut Instance) -> Result<(), String> {
     it.forget_prefixes();
     let counts = it.pool.table().check_invariants()?;
     let debts = it.control.controller().debts().borrowed();
     match counts.free == counts.total && debts == 0 {
         true => Ok(()),
-        false => Err(format!("at the end {counts:?} and {debts} blocks borrowed")),
+        false => Err(format!("blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed")),
     }
 }

@@ -1,5 +1,4 @@
-//! All that the simulation knows of the controller's interface: one place to
-//! change when that changes.
+//! Adapter between the controller and the simulator; keeps the controller's inputs and outputs in one place.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -15,92 +14,74 @@ use crate::kv::moves::{Errand, Held};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::HeldLoan;
 
-/// What the controller wants of the network.
+/// A network operation requested by the controller.
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// A control connection to an address; ends in an arrival with this ask.
+    /// Opens a control connection. Results in `Arrival::Connected` or `Arrival::ConnectFailed`.
     Dial {
-        /// Names it.
+        /// Id of this connection attempt.
         ask: u64,
-        /// Where to.
         address: String,
     },
-    /// A message.
     Send {
-        /// Over which connection.
         conn: u64,
-        /// What.
         bytes: Vec<u8>,
     },
-    /// A datagram.
     Datagram {
-        /// To whom.
         to: Slot,
-        /// What.
         bytes: Vec<u8>,
     },
-    /// A connection is over.
     Close {
-        /// Which.
         conn: u64,
     },
 }
 
-/// What the controller tells the engine.
+/// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
 pub enum News {
-    /// Loans for a request, all that was asked for.
+    /// A borrow succeeded in full.
     Granted {
-        /// Whose.
         request: u64,
-        /// Which.
         loans: Vec<HeldLoan>,
     },
-    /// None.
+    /// A borrow failed.
     Refused {
-        /// Whose.
         request: u64,
-        /// Why.
         reason: String,
     },
-    /// Loans are gone.
     LoansLost(Vec<(InstanceId, LoanId)>),
-    /// A creditor is gone.
     CreditorLost(InstanceId),
-    /// What members may have for us.
+    /// The summary of remote memory has changed.
     Slack(Slack),
-    /// The loans of a creditor are in force until then, at least.
+    /// The creditor's loans are valid at least until this time.
     LeaseUntil(InstanceId, Duration),
     /// A creditor is draining.
     CreditorLeaves(InstanceId),
-    /// What should lie elsewhere.
+    /// A new migration plan.
     Moves(Vec<Errand>),
-    /// Lent memory came back.
+    /// Lent blocks were freed.
     MemoryReturned,
 }
 
-/// How a simulated instance is known to the others.
+/// The identity that a simulated instance advertises.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Its id.
     pub instance: InstanceId,
-    /// Its place.
     pub slot: Slot,
-    /// Names its host.
+    /// Host id.
     pub host: u64,
-    /// Instances in the world: it joins at all their addresses.
+    /// Cluster size, from which the seed addresses are derived.
     pub instances: usize,
-    /// Shape of its KV.
     pub shape: KvShape,
 }
 
-/// A controller, and what is in flight for it.
+/// A controller with its pending connection attempts and undelivered outputs.
 pub struct Control {
     controller: Controller,
     asks: BTreeMap<u64, String>,
     next_ask: u64,
     creditors: BTreeMap<InstanceId, Slot>,
-    /// As told last; `None`: to be told anew.
+    /// The last value reported to the engine; `None` forces a new report.
     slack: Option<Slack>,
     lent: u32,
     calls: Vec<Call>,
@@ -108,7 +89,7 @@ pub struct Control {
     notes: Vec<String>,
 }
 
-/// The cluster's name; its key is of zeros.
+/// The cluster id. The key is all zeros.
 const CLUSTER: [u8; 16] = [1; 16];
 
 /// The control address of a slot.
@@ -121,13 +102,12 @@ fn gossip(slot: Slot) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], 1 + slot as u16))
 }
 
-/// The slot of an address, of either endpoint.
+/// Parses the slot from a control or lane address.
 pub fn slot_of(address: &str) -> Option<Slot> {
     address.rsplit('-').next()?.parse().ok()
 }
 
 impl Control {
-    /// A controller that has not begun.
     pub fn new(identity: &Identity, rmanager: RManager, seed: u64) -> Self {
         let profile = Profile {
             role: Role::Engine,
@@ -139,7 +119,7 @@ impl Control {
             http: String::new(),
             peers: None,
         };
-        // As many as a cluster's operator would name.
+        // Use up to three seed addresses, as an operator would.
         let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);
         let config = Config {
             shape: Some(identity.shape),
@@ -148,7 +128,7 @@ impl Control {
         };
         let controller = Controller::new(config, rmanager, seed);
         Self {
-            controller: controller.unwrap_or_else(|error| unreachable!("the simulation's configuration: {error}")),
+            controller: controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}")),
             asks: BTreeMap::new(),
             next_ask: 0,
             creditors: BTreeMap::new(),
@@ -160,29 +140,28 @@ impl Control {
         }
     }
 
-    /// Where a creditor's lanes are reached.
+    /// The slot at which a creditor accepts lanes.
     pub fn creditor(&self, instance: InstanceId) -> Option<Slot> {
         self.creditors.get(&instance).copied()
     }
 
-    /// The controller itself, to be looked at.
     pub fn controller(&self) -> &Controller {
         &self.controller
     }
 
-    /// When [`tick`](Self::tick) is due.
+    /// Time at which [`tick`](Self::tick) is next due.
     pub fn deadline(&self) -> Option<Duration> {
         self.controller.deadline()
     }
 
-    /// Time has passed.
+    /// Updates the engine's statistics and runs the controller's timers.
     pub fn tick(&mut self, now: Duration, stats: LocalStats) {
         self.feed(now, Input::LocalRow(stats));
         self.feed(now, Input::Tick);
         self.look();
     }
 
-    /// Something arrived on a control connection, or as a datagram.
+    /// Handles a datagram or an event on a control connection.
     pub fn arrived(&mut self, now: Duration, arrival: Arrival<Vec<u8>>) {
         match arrival {
             Arrival::Connected { conn, ask } => {
@@ -209,52 +188,50 @@ impl Control {
         self.lent = lent;
     }
 
-    /// The engine needs blocks elsewhere.
     pub fn borrow(&mut self, now: Duration, request: u64, blocks: u32, avoid: &[InstanceId], only: Option<InstanceId>) {
         self.feed(now, Input::Borrow { request, blocks, avoid, only });
     }
 
-    /// The engine would have help with a long prompt.
+    /// Borrows blocks from idle instances that then share the attention work of a long prompt.
     pub fn help(&mut self, now: Duration, request: u64, blocks: u32) {
         self.feed(now, Input::Help { request, blocks });
     }
 
-    /// No lane to a creditor opens.
+    /// Reports that no lane to `creditor` could be opened.
     pub fn out_of_reach(&mut self, now: Duration, creditor: InstanceId) {
         self.feed(now, Input::OutOfReach { creditor });
     }
 
-    /// Of a loan it needs only the first `keep` blocks.
+    /// Shrinks a loan to its first `keep` blocks.
     pub fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: usize) {
         self.feed(now, Input::ShrinkLoan { creditor, loan, keep: keep as u32 });
     }
 
-    /// What the engine's sequences hold and wait for: to plan by.
+    /// Runs the migration planner on the running and waiting requests.
     pub fn plan(&mut self, now: Duration, requests: Vec<Held>, queue: Vec<u32>) {
         self.feed(now, Input::Plan { requests, queue });
     }
 
-    /// The engine gives a loan back.
     pub fn repay(&mut self, now: Duration, creditor: InstanceId, loan: LoanId) {
         self.feed(now, Input::RepayLoan { creditor, loan });
     }
 
-    /// What is to be done since the last call.
+    /// Drains the pending network operations.
     pub fn take_calls(&mut self) -> Vec<Call> {
         std::mem::take(&mut self.calls)
     }
 
-    /// What the engine is to be told since the last call.
+    /// Drains the pending notifications for the engine.
     pub fn take_news(&mut self) -> Vec<News> {
         std::mem::take(&mut self.news)
     }
 
-    /// Lines for the log since the last call.
+    /// Drains the pending log lines.
     pub fn take_notes(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notes)
     }
 
-    /// What members can lend, as far as known.
+    /// Notifies the engine if the summary of remote memory has changed.
     fn look(&mut self) {
         let slack = self.controller.slack();
         if self.slack.as_ref() != Some(&slack) {
@@ -287,8 +264,8 @@ impl Control {
                 self.news.push(News::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {
-                // The scheduler asks no more until it hears of creditors anew:
-                // so it is told at the next tick, changed or not.
+                // After a refusal the scheduler stops borrowing until the next `Slack` update, so force one at the next
+                // tick.
                 self.slack = None;
                 self.news.push(News::Refused { request, reason: reason.to_string() });
             }

@@ -1,5 +1,5 @@
-//! Drives the debtor's end of the lanes ([`lane::debtor`](crate::lane::debtor)) over
-//! the simulated network, with toy KV: the counterpart of `attention/debtor.rs`.
+//! Drives the debtor's end of the lanes ([`lane::debtor`](crate::lane::debtor)) over the simulated network with toy KV.
+//! A real node does this in `attention/debtor.rs`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,27 +19,27 @@ use crate::lane::turn::Lanes;
 use crate::lane::wire::{LANDING_SLOTS, LaneHello, SlotHeader, SlotNotify};
 use crate::schedule::errands::Fetch;
 
-/// Lanes' asks are told from the controller's by this bit.
+/// Bit that distinguishes the ids of lane connection attempts from the controller's.
 pub const LANE_ASK: u64 = 1 << 63;
-/// How long a lane may take to open, and an rBlock to come home.
+/// Timeout for opening a lane and for fetching an rBlock.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The one transport.
+/// Name of the only simulated transport.
 const TRANSPORT: &str = "lane";
-/// Bytes of a message, at least: what a transport puts before it.
+/// Transport overhead per message, in bytes.
 const MESSAGE: u64 = 64;
 
-/// A connection to a creditor, and the memory that it writes into.
+/// A connection to a creditor, with the buffers that the creditor writes into.
 pub struct Link {
     ask: u64,
     conn: Option<u64>,
-    /// What waits for the connection.
+    /// Sends queued until the connection is established.
     held: Vec<LaneCall>,
     partials: [Vec<Partial>; SLOTS],
     landed: [Vec<u64>; LANDING_SLOTS],
 }
 
 impl Link {
-    /// Sends a packet once there is a connection.
+    /// Sends a packet, or queues it until the connection is established.
     fn send(&mut self, calls: &mut Vec<LaneCall>, bytes: u64, since: Option<Duration>, packet: Packet) {
         let conn = self.conn.unwrap_or_default();
         let calls = if self.conn.is_some() { calls } else { &mut self.held };
@@ -47,28 +47,27 @@ impl Link {
     }
 }
 
-/// The debtor's side of an instance, with its KV.
+/// The debtor side of an instance, including its local KV.
 pub struct Debtor {
-    /// What decides.
+    /// The real lane state machine.
     pub lanes: debtor::Debtor<Link>,
-    /// Local KV.
+    /// The instance's toy KV.
     pub memory: Memory,
-    /// rBlocks written to creditors.
+    /// Number of rBlocks written to creditors.
     pub moves: u64,
-    /// Time of what is being done.
+    /// Current virtual time, set by the instance before each call.
     pub now: Duration,
     hello: Vec<u8>,
     asks: u64,
     calls: Vec<LaneCall>,
     cost: CostModel,
-    /// When the step under way began,
+    /// Start time of the current step.
     begun: Duration,
-    /// and the time its creditors will need for it.
+    /// Estimated time that the creditors need for the current step.
     away: Duration,
 }
 
 impl Debtor {
-    /// A debtor without lanes.
     pub fn new(instance: InstanceId, life: u64, shape: KvShape, cost: &CostModel) -> Self {
         let mut hello = Vec::new();
         LaneHello {
@@ -100,14 +99,14 @@ impl Debtor {
         }
     }
 
-    /// Begins to open a lane, where none is, to a creditor at `slot`.
+    /// Starts opening a lane to the creditor at `slot`, unless one exists.
     pub fn open(&mut self, creditor: InstanceId, slot: Option<Slot>) {
         let address = slot.map(|slot| Address(format!("{TRANSPORT}://node-{slot}")));
         self.lanes.open(self.now, creditor, address.as_slice(), false);
         self.carry_out();
     }
 
-    /// A lane's connection is there.
+    /// Handles an established connection: sends the handshake, then the queued packets.
     pub fn connected(&mut self, ask: u64, conn: u64) {
         let Some((_, lane)) = self.lanes.find(|link| link.ask == ask) else {
             return self.calls.push(LaneCall::Close { conn });
@@ -122,12 +121,12 @@ impl Debtor {
         }
     }
 
-    /// Is this the connection of one of its lanes?
+    /// Returns true if `conn` belongs to one of this debtor's lanes.
     pub fn has(&self, conn: u64) -> bool {
         self.lanes.lanes().any(|(_, lane)| lane.link.conn == Some(conn))
     }
 
-    /// The connection of a lane that this holds for did not come about, or is gone.
+    /// Fails the lane whose link matches `predicate`.
     fn broken(&mut self, is: impl Fn(&Link) -> bool, reason: &str) {
         if let Some(creditor) = self.lanes.find(is).map(|(creditor, _)| creditor) {
             self.lanes.fail(self.now, creditor, reason);
@@ -135,18 +134,17 @@ impl Debtor {
         }
     }
 
-    /// As [`broken`](Self::broken): no connection was made.
+    /// Handles a failed connection attempt.
     pub fn failed(&mut self, ask: u64) {
         self.broken(|link| link.ask == ask, "no connection");
     }
 
-    /// As [`broken`](Self::broken): it is closed.
+    /// Handles a closed connection.
     pub fn closed(&mut self, conn: u64) {
         self.broken(|link| link.conn == Some(conn), "its lane closed");
     }
 
-    /// Something comes from a creditor. What it writes lies here before anybody looks
-    /// whether it was asked for.
+    /// Handles a packet from a creditor. As with RDMA, a write reaches the buffer before it is validated.
     pub fn arrived(&mut self, conn: u64, packet: Packet) {
         let Some((creditor, lane)) = self.lanes.find(|link| link.conn == Some(conn)) else { return };
         let notify = match &packet {
@@ -165,34 +163,34 @@ impl Debtor {
                 lane.link.landed[slot as usize] = values;
                 self.lanes.filled(creditor, slot, Some(ticket));
             }
-            _ => self.lanes.lose(creditor, "it sent what does not belong on a lane"),
+            _ => self.lanes.lose(creditor, "the creditor sent an unexpected packet"),
         }
         self.carry_out();
     }
 
-    /// Gives up what is late.
+    /// Expires overdue lane handshakes and fetches.
     pub fn tick(&mut self) {
         self.lanes.tick(self.now);
         self.carry_out();
     }
 
-    /// Is an answer outstanding?
+    /// Returns true while a partial is outstanding.
     pub fn awaits(&self) -> bool {
         self.lanes.awaited().is_some()
     }
 
-    /// The time that creditors will need for the step, on the wire and off it.
+    /// Estimated time that the creditors need for the current step, including transfers.
     pub fn away(&self) -> Duration {
         self.away
     }
 
-    /// The wait for the step's answers is over.
+    /// Times out the partials still outstanding in this step.
     pub fn give_up(&mut self) {
         self.lanes.give_up();
         self.carry_out();
     }
 
-    /// The partials of a sequence with these rows in the step.
+    /// The creditors' partials for the sequence that occupies `rows` in this step.
     pub fn partials(&mut self, rows: &Range<u32>) -> impl Iterator<Item = &Partial> {
         self.lanes.asked().filter_map(move |(_, lane)| {
             let at = lane.rows().iter().position(|of| of == rows)?;
@@ -200,12 +198,12 @@ impl Debtor {
         })
     }
 
-    /// What is to be done since the last call.
+    /// Drains the pending network operations.
     pub fn take_calls(&mut self) -> Vec<LaneCall> {
         std::mem::take(&mut self.calls)
     }
 
-    /// Writes rBlocks to creditors; their layers leave from `since` on.
+    /// Writes rBlocks to creditors, modeling a transfer that began at `since`.
     fn write_since(&mut self, since: Duration, moves: &[BlockMove]) {
         self.moves += moves.len() as u64;
         for of in moves {
@@ -254,7 +252,7 @@ impl Lanes for Debtor {
             link.send(calls, MESSAGE + plan.len() as u64, None, Packet::Message(plan.to_vec()));
             Ok(())
         });
-        // One exchange stands for those of all layers.
+        // A single exchange models the exchanges of all layers.
         for (_, lane) in lanes.asked() {
             let post = lane.post(0, self.now.as_nanos() as u64);
             let bytes = MESSAGE + u64::from(post.header.rows) * cost.query_bytes;

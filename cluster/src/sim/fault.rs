@@ -1,5 +1,4 @@
-//! What goes wrong in a simulated world, and when: by chance from a seed, or
-//! from a list that a file brings.
+//! Fault schedules for the simulator, generated from a seed or read from a JSON file.
 
 use std::time::Duration;
 
@@ -9,54 +8,34 @@ use serde::{Deserialize, Serialize};
 
 use super::network::Slot;
 
-/// One fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
-    /// The process is killed; another starts at its address after a while.
+    /// The process is killed, and a new one later starts at the same address.
     Crash {
-        /// Which.
         node: Slot,
         /// Milliseconds until the restart.
         back_ms: u64,
     },
-    /// The process stands still; what reaches it meanwhile waits.
-    Pause {
-        /// Which.
-        node: Slot,
-        /// Milliseconds.
-        ms: u64,
-    },
-    /// Two instances do not reach each other.
-    Cut {
-        /// One.
-        a: Slot,
-        /// The other.
-        b: Slot,
-        /// Milliseconds.
-        ms: u64,
-    },
-    /// One instance reaches nobody.
-    Isolate {
-        /// Which.
-        node: Slot,
-        /// Milliseconds.
-        ms: u64,
-    },
+    /// The process is paused; incoming traffic waits until it resumes.
+    Pause { node: Slot, ms: u64 },
+    /// A network partition between two instances.
+    Cut { a: Slot, b: Slot, ms: u64 },
+    /// One instance is partitioned from all others.
+    Isolate { node: Slot, ms: u64 },
 }
 
-/// A fault and its time.
+/// A fault with its start time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timed {
-    /// Milliseconds from the start.
+    /// Milliseconds since the start of the workload.
     pub at_ms: u64,
-    /// What.
     pub fault: Fault,
 }
 
 impl Timed {
-    /// When its last effect is over.
+    /// Time at which the fault ends.
     pub fn heals(&self) -> Duration {
         let (Fault::Crash { back_ms: ms, .. }
         | Fault::Pause { ms, .. }
@@ -65,7 +44,7 @@ impl Timed {
         Duration::from_millis(self.at_ms.saturating_add(ms))
     }
 
-    /// Instances it names.
+    /// The instances that the fault refers to.
     pub fn nodes(&self) -> Vec<Slot> {
         match self.fault {
             Fault::Crash { node, .. } | Fault::Pause { node, .. } | Fault::Isolate { node, .. } => vec![node],
@@ -74,20 +53,21 @@ impl Timed {
     }
 }
 
-/// Reads a list of faults: `[{"at_ms": 5000, "fault": {"crash": {"node": 1,
-/// "back_ms": 3000}}}, …]`.
+/// Parses a fault file: `[{"at_ms": 5000, "fault": {"crash": {"node": 1, "back_ms": 3000}}}, …]`.
 pub fn read(text: &str, instances: usize) -> Result<Vec<Timed>, String> {
     let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     for timed in &faults {
         if let Some(node) = timed.nodes().into_iter().find(|node| *node >= instances) {
-            return Err(format!("node {node} of {instances} instances (they count from 0)"));
+            return Err(format!(
+                "fault refers to node {node}, outside the range of {instances} instances (numbered from 0)"
+            ));
         }
     }
     Ok(faults)
 }
 
-/// Faults by chance within `span`: about one every four seconds and at least
-/// two. Some are shorter than what the others wait for, some longer.
+/// Generates random faults within `span`: two, plus one per four seconds. Their durations fall on both sides of the
+/// cluster's timeouts.
 pub fn chance(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Vec<Timed> {
     let count = 2 + span.as_secs() / 4;
     let mut faults: Vec<_> = (0..count).map(|_| one(rng, instances, span)).collect();
@@ -119,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_reads_back_and_errors_are_named() {
+    fn fault_file_round_trips_and_reports_errors() {
         let faults = chance(&mut ChaCha8Rng::seed_from_u64(3), 4, Duration::from_secs(60));
         let text = serde_json::to_string(&faults).unwrap();
         assert_eq!(read(&text, 4).unwrap(), faults);

@@ -1,7 +1,6 @@
-//! Membership and the ledger alone, at sizes where nothing else can be
-//! simulated: how long a row takes to reach every node, what that costs, how
-//! soon a dead node is known as such. The same [`Controller`] as in a node, on a
-//! network with delay and loss.
+//! Simulation of only membership and the ledger, for clusters too large to simulate in full. It runs the real
+//! [`Controller`] on a network with latency and loss, and measures row propagation time, gossip bandwidth and failure
+//! detection time.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,44 +16,40 @@ use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
 use crate::kv::rblock::InstanceId;
 
-/// Instances whose rows are followed.
+/// Number of instances whose row propagation is measured.
 const FOLLOWED: usize = 8;
-/// Longest time for the nodes to find each other.
+/// Time limit for the cluster to form.
 const JOIN: Duration = Duration::from_secs(120);
-/// From the nodes' having found each other until they are looked at.
+/// Warm-up time between cluster formation and the measurement.
 const SETTLE: Duration = Duration::from_secs(20);
 
-/// What to simulate.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// Nodes.
     pub instances: usize,
-    /// Seed of everything.
     pub seed: u64,
-    /// How long to look at, once all know all.
+    /// Duration of the measurement.
     pub time: Duration,
-    /// Longest delay of a datagram; the shortest is a tenth.
+    /// Maximum datagram latency; the minimum is a tenth of this.
     pub delay: Duration,
-    /// Share of the datagrams that are lost.
+    /// Fraction of datagrams that are lost.
     pub loss: f64,
 }
 
-/// What was seen. Times are virtual.
+/// Measured results. All times are virtual.
 pub struct Figures {
-    /// From the first start until every node knew every other and its row;
-    /// `None`: not within two minutes.
+    /// Time until every node knew every other node and its row; `None` if that took more than two minutes.
     pub joined: Option<Duration>,
-    /// From the making of a row until one other node had it, or a newer one, ns.
+    /// Time in ns from publishing a row until a peer has it or a newer one; one sample per peer.
     pub one: Histogram<u64>,
-    /// Until all had, ns.
+    /// Time in ns from publishing a row until all peers have it or a newer one.
     pub all: Histogram<u64>,
-    /// Bytes of datagrams sent a second, by node.
+    /// Datagram bytes sent per second by each node.
     pub bytes_s: Vec<f64>,
-    /// Rows made a second, by the followed.
+    /// Rows published per second and measured instance.
     pub rows_s: f64,
-    /// From a node's death until another node knew of it, ns.
+    /// Time in ns from a node's death until a peer detects it; one sample per peer.
     pub death: Histogram<u64>,
-    /// Nodes taken for dead that were not.
+    /// Number of times a live node was declared dead.
     pub mistaken: u64,
 }
 
@@ -65,7 +60,7 @@ struct Node {
     counter: u32,
 }
 
-/// A row on its way.
+/// A published row that is still propagating.
 struct Made {
     at: Duration,
     version: u32,
@@ -81,7 +76,7 @@ struct World {
     timers: BTreeSet<(Duration, usize)>,
     armed: Vec<Option<Duration>>,
     count: u64,
-    /// By followed node: rows not everywhere yet.
+    /// For each measured node, the rows that have not reached all peers yet.
     made: Vec<Vec<Made>>,
     following: bool,
     dead: Option<(usize, Duration)>,
@@ -93,7 +88,7 @@ fn address(i: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (i >> 8) as u8, i as u8], 7946))
 }
 
-/// The node at an address of [`address`].
+/// Inverse of [`address`].
 fn index(address: SocketAddr) -> Option<usize> {
     match address {
         SocketAddr::V4(v4) => Some(v4.ip().octets()[2..].iter().fold(0, |i, octet| i << 8 | usize::from(*octet))),
@@ -102,10 +97,11 @@ fn index(address: SocketAddr) -> Option<usize> {
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 3_600_000_000_000, 3).unwrap_or_else(|_| unreachable!("constant bounds"))
+    Histogram::new_with_bounds(1, 3_600_000_000_000, 3)
+        .unwrap_or_else(|_| unreachable!("the constant histogram bounds are valid"))
 }
 
-/// Simulates; the same setup gives the same figures.
+/// Runs the simulation. The same setup gives the same results.
 pub fn run(setup: Setup) -> Figures {
     let mut world = World::new(setup);
     world.join();
@@ -135,7 +131,8 @@ impl World {
             };
             let rmanager = RManager::new(PoolSource::Bytes(1 << 30), 1.0, Duration::from_secs(10));
             let controller = Controller::new(config, rmanager, rng.random());
-            let controller = controller.unwrap_or_else(|error| unreachable!("a fixed configuration: {error}"));
+            let controller =
+                controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
             Node { controller, address: address(i), alive: true, counter: 0 }
         });
         let nodes: Vec<_> = nodes.collect();
@@ -181,7 +178,7 @@ impl World {
     }
 
     fn watch(&mut self) {
-        // What the start has stirred up goes first: each row is new everywhere.
+        // Let the startup burst pass, during which every row is new to every node.
         self.run_until(self.now + SETTLE);
         let sent = |w: &Self| w.nodes.iter().map(|n| n.controller.stats().datagram_bytes).collect::<Vec<_>>();
         let before = sent(self);
@@ -230,7 +227,7 @@ impl World {
         match datagram {
             Some((from, bytes)) => node.controller.handle(now, Input::Datagram { from, bytes: &bytes }),
             None => {
-                // Every row changes whenever it may: the most that can happen.
+                // Worst case: every row changes at every opportunity.
                 node.counter += 1;
                 node.controller
                     .handle(now, Input::LocalRow(LocalStats { waiting: node.counter, ..Default::default() }));
@@ -266,7 +263,7 @@ impl World {
         self.look(i);
     }
 
-    /// What node `i` has of the followed rows by now.
+    /// Records which measured rows, or which death, node `i` has learned of by now.
     fn look(&mut self, i: usize) {
         let ns = |since: Duration| ((self.now - since).as_nanos() as u64).max(1);
         let id = |w: &Self, i: usize| w.nodes[i].controller.own();
@@ -302,7 +299,7 @@ impl World {
                     }
                 }
             }
-            // The newest stays, to tell the next one from it.
+            // Keep the newest row, in order to recognize the next version.
             let newest = self.made[subject].last().map_or(0, |made| made.version);
             self.made[subject].retain(|made| !made.lacking.is_empty() || made.version == newest);
         }
@@ -321,10 +318,14 @@ mod tests {
         assert!(figures.joined.is_some_and(|time| time < ms(5000)), "{:?}", figures.joined);
         assert!(figures.all.len() > 50 && figures.mistaken == 0);
         assert!(figures.all.max() < 3_000_000_000, "the slowest row took {} ms", figures.all.max() / 1_000_000);
-        assert_eq!(figures.death.len(), 23, "all know");
+        assert_eq!(figures.death.len(), 23, "every peer must detect the death");
         assert!(figures.death.max() < 2_500_000_000, "{} ms", figures.death.max() / 1_000_000);
         let again = run(setup);
-        assert_eq!((figures.one.len(), figures.one.max()), (again.one.len(), again.one.max()), "one seed, one run");
+        assert_eq!(
+            (figures.one.len(), figures.one.max()),
+            (again.one.len(), again.one.max()),
+            "the same seed must give the same run"
+        );
         assert_eq!(figures.bytes_s, again.bytes_s);
     }
 }

@@ -1,6 +1,5 @@
-//! One simulated instance: a process life with its controller, its pool and the
-//! engine's own [`Turn`], on a toy device whose steps take the time that the cost
-//! model says.
+//! One simulated instance: a controller, a pool and the engine's real [`Turn`] logic, on a toy device whose step times
+//! come from the cost model.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,13 +25,12 @@ use crate::schedule::batch::BatchItem;
 use crate::schedule::scheduler::{Ask, Scheduler, SchedulerConfig};
 use crate::schedule::sequence::SeqId;
 
-/// Least wait for a creditor's answer before it counts as lost.
+/// Minimum time to wait for a creditor's partial before the creditor counts as lost.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Where an instance's id has its slot.
+/// Mask of the bits of an instance id that hold its slot.
 const SLOT_BITS: u64 = 0xff;
 
-/// The slot of an instance.
 pub fn place(instance: InstanceId) -> Slot {
     (instance.0 & SLOT_BITS) as Slot
 }
@@ -40,104 +38,84 @@ pub fn place(instance: InstanceId) -> Slot {
 /// A message on a simulated connection.
 #[derive(Clone, Debug)]
 pub enum Payload {
-    /// Of the control plane: the real bytes.
+    /// An encoded control-plane message.
     Control(Vec<u8>),
-    /// Of a lane.
     Lane(Packet),
 }
 
-/// What an instance wants of the world.
+/// An action or notification from an instance to the event loop.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// A connection.
+    /// Opens a connection.
     Dial {
-        /// Where to; `None`: an address nobody has.
+        /// `None` if no instance has the address.
         to: Option<Slot>,
-        /// To what there.
         port: Port,
-        /// Names the ask.
+        /// Id of this connection attempt.
         ask: u64,
     },
-    /// A message.
     Send {
-        /// Over which connection.
         conn: u64,
-        /// Bytes it takes on the wire.
+        /// Simulated size on the wire.
         bytes: u64,
-        /// When they began to leave, if before now.
+        /// Start of the transmission, if it overlapped earlier work.
         since: Option<Duration>,
-        /// What.
         payload: Payload,
     },
-    /// A datagram.
     Datagram {
-        /// To whom.
         to: Slot,
-        /// What.
         bytes: Vec<u8>,
     },
-    /// A connection is over.
     Close {
-        /// Which.
         conn: u64,
     },
-    /// Call [`Instance::woken`] then.
+    /// Schedules a call to [`Instance::on_timer`].
     Wake {
-        /// When.
         at: Duration,
-        /// With what.
         what: Wake,
     },
-    /// A request has its first token.
+    /// A request produced its first token.
     Started {
-        /// Which.
         request: u64,
     },
-    /// A request has its whole answer.
+    /// A request completed.
     Finished {
-        /// Which.
         request: u64,
-        /// Its tokens.
         answer: Vec<u32>,
     },
-    /// A request cannot go on here.
+    /// A request failed on this instance.
     Failed {
-        /// Which.
         request: u64,
-        /// Why.
         reason: String,
     },
-    /// For the log.
     Log(String),
 }
 
-/// What an instance is woken for.
+/// An instance's timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
-    /// A step's time is over.
+    /// The step with this number finishes.
     StepEnd(u64),
-    /// The wait for a step's answers is over.
+    /// The step with this number times out waiting for partials.
     StepDeadline(u64),
-    /// Attention for a debtor is done.
+    /// Attention for the debtor on this connection finishes.
     Answer(u64),
-    /// Lanes are to be looked at.
+    /// A lane's deadline is due.
     Lanes,
 }
 
-/// What an instance is made of.
+/// Configuration of a simulated instance.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Its device.
     pub cost: CostModel,
-    /// Share of its memory that it lends.
+    /// Fraction of the pool that may be lent.
     pub lend: f64,
-    /// How long a loan lasts unrenewed.
+    /// Time after which a loan expires unless it is renewed.
     pub lease: Duration,
-    /// Limits of a step.
     pub schedule: SchedulerConfig,
 }
 
-/// A request here.
+/// A request that runs on this instance.
 struct Running {
     request: u64,
     prompt: Vec<u32>,
@@ -148,26 +126,22 @@ struct Running {
 
 struct Step {
     number: u64,
-    /// When the local part is done.
+    /// Time at which the local computation finishes.
     local: Duration,
-    /// Time of the rows outside attention.
+    /// Duration of the step's non-attention work.
     rows: Duration,
     ending: bool,
 }
 
-/// One process life. See the module's page.
+/// One simulated process; a restart creates a new one.
 pub struct Instance {
-    /// Who.
     pub id: InstanceId,
-    /// The control plane.
     pub control: Control,
-    /// Local KV.
     pub pool: Arc<KvPool>,
-    /// Prefix reuse over it.
     pub prefix: Arc<Mutex<PrefixCache>>,
-    /// Its turn, with the scheduler.
+    /// The engine's iteration logic, which owns the scheduler.
     pub turn: Turn,
-    /// Steps computed.
+    /// Number of steps started.
     pub steps: u64,
     setup: Setup,
     debtor: Debtor,
@@ -176,28 +150,30 @@ pub struct Instance {
     next_seq: SeqId,
     inbox: Vec<News>,
     step: Option<Step>,
-    /// Time its device spent on debtors' queries while the last step ran.
+    /// Device time spent on debtors' queries during the last step.
     lent_time: Duration,
-    /// Until when it is busy with those it has.
+    /// The device is busy with debtors' queries until this time.
     serving: Duration,
     lanes_wake: Option<Duration>,
     effects: Vec<Effect>,
 }
 
 impl Instance {
-    /// A life that begins. The first [`tick`](Self::tick) starts it.
+    /// Creates an instance; the first [`tick`](Self::tick) starts it. `life` counts the starts of this slot.
     pub fn new(setup: Setup, slot: Slot, life: u64, instances: usize, seed: u64) -> Self {
-        // What a block's bytes are nobody looks at: the toy's values are kept
-        // apart. So the pool is as small as its shape may be.
+        // The pool's bytes are never read, because toy KV is stored separately, so use the smallest shape.
         let block_tokens = setup.cost.block_tokens;
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 8, block_tokens, dtype: KvDtype::Bf16 };
         let pool = KvPool::new(shape, setup.cost.blocks);
-        let pool = Arc::new(pool.unwrap_or_else(|error| unreachable!("{} small blocks: {error}", setup.cost.blocks)));
+        let pool =
+            Arc::new(pool.unwrap_or_else(|error| {
+                unreachable!("cannot allocate a pool of {} blocks: {error}", setup.cost.blocks)
+            }));
         let prefix = Arc::new(Mutex::new(PrefixCache::new(b"toy", block_tokens as usize)));
         let source = PoolSource::Pool { pool: pool.clone(), prefix: Some(prefix.clone()) };
         let rmanager = RManager::new(source, setup.lend, setup.lease);
         let book = rmanager.lent_pool().clone();
-        // The slot in the low bits, so that logs can be read.
+        // The low bits hold the slot, which keeps logs readable.
         let id = InstanceId(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
         let identity = Identity { instance: id, slot, host, instances, shape };
@@ -223,27 +199,27 @@ impl Instance {
         }
     }
 
-    /// What is to be done since the last call.
+    /// Drains the pending effects.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// Sequences here, by name.
+    /// Ids of this instance's sequences.
     pub fn sequences(&self) -> impl Iterator<Item = SeqId> + '_ {
         self.running.keys().copied()
     }
 
-    /// Queries answered for debtors; plans refused; partials rejected.
+    /// Returns the numbers of queries served as a creditor, refusals as a creditor, and partials rejected as a debtor.
     pub fn exchanges(&self) -> (u64, u64, u64) {
         (self.lender.answered, self.lender.refused, self.debtor.lanes.rejected())
     }
 
-    /// rBlocks moved to creditors.
+    /// Number of rBlocks moved to creditors.
     pub fn moves(&self) -> u64 {
         self.debtor.moves
     }
 
-    /// The controller's deadline has come.
+    /// Runs the controller's timers and, when due, the migration planner.
     pub fn tick(&mut self, now: Duration) {
         let scheduler = &self.turn.scheduler;
         let (running, waiting) = (scheduler.running() as u32, scheduler.waiting() as u32);
@@ -258,13 +234,13 @@ impl Instance {
         self.work(now);
     }
 
-    /// A request comes.
+    /// Submits a request for `want` output tokens.
     pub fn submit(&mut self, now: Duration, request: u64, prompt: Vec<u32>, want: usize) {
         self.start(Running { request, prompt, answer: Vec::new(), want, started: false });
         self.work(now);
     }
 
-    /// Something comes over the network.
+    /// Handles a network event.
     pub fn arrived(&mut self, now: Duration, arrival: Arrival<Payload>) {
         self.debtor.now = now;
         match arrival {
@@ -286,7 +262,7 @@ impl Instance {
         self.work(now);
     }
 
-    /// A time that was asked for has come.
+    /// Handles a timer set by [`Effect::Wake`].
     pub fn woken(&mut self, now: Duration, what: Wake) {
         self.debtor.now = now;
         let current = self.step.as_ref().map(|step| step.number);
@@ -305,9 +281,8 @@ impl Instance {
             return self.debtor.arrived(conn, packet);
         }
         if let Some(Work { busy, exchanges }) = self.lender.arrived(&mut self.debtor.memory, conn, packet) {
-            // Debtors are served one after the other; what that takes of a
-            // step under way, the next one is charged. An idle device has
-            // the time to spare.
+            // Debtors are served one at a time. Time taken from a running step is charged to the next step; an idle
+            // device is not charged.
             self.serving = self.serving.max(now) + busy;
             if self.step.is_some() {
                 self.lent_time += busy;
@@ -318,7 +293,7 @@ impl Instance {
 
     // ---- the step loop ----------------------------------------------------------
 
-    /// Everything that can be done now.
+    /// Makes all progress that is possible at `now`.
     fn work(&mut self, now: Duration) {
         self.debtor.now = now;
         self.collect();
@@ -335,7 +310,7 @@ impl Instance {
         self.collect();
     }
 
-    /// Takes what the controller and the lanes want over into effects.
+    /// Converts the pending outputs of the controller and the lanes into effects.
     fn collect(&mut self) {
         for call in self.control.take_calls() {
             self.effects.push(match call {
@@ -439,7 +414,7 @@ impl Instance {
         };
         let local: f64 = batch.seqs.iter().map(attention).sum();
         let rows = Duration::from_nanos(cost.rows_ns(batch.tokens.len()) as u64);
-        // Where debtors were served, the device had less time for this.
+        // Charge the device time spent on debtors during the previous step.
         let local = now + rows + Duration::from_nanos(local as u64) + std::mem::take(&mut self.lent_time);
         self.steps += 1;
         let (number, ending) = (self.steps, !self.debtor.awaits());
@@ -453,7 +428,7 @@ impl Instance {
 
     fn finish_step(&mut self, now: Duration) {
         self.step = None;
-        // What a loss has undone is computed as well: its rubbish must do no harm.
+        // Also compute rows invalidated by a lost loan, to verify that their garbage output is harmless.
         let tokens: BTreeMap<SeqId, u32> = (0..self.turn.batch.items.len()).map(|index| self.compute(index)).collect();
         self.turn.end_layers(now, &mut self.debtor);
         self.turn.complete(&mut self.debtor);
@@ -465,13 +440,13 @@ impl Instance {
         self.asks(now);
     }
 
-    /// Computes a batch item's rows: whose they are, and the token after the last.
+    /// Computes one batch item. Returns its sequence id and the next token.
     fn compute(&mut self, index: usize) -> (SeqId, u32) {
         let batch = &self.turn.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
         let (start, end) = (item.position, item.position + item.rows.len() as u32);
         let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
-        // What this step itself fills is not there yet.
+        // Exclude the positions that this step has yet to write.
         let before = runs.iter().filter(|run| run.position < start).map(|run| {
             let tokens = run.tokens.min(start - run.position);
             KvRun { tokens, ..*run }
@@ -484,8 +459,7 @@ impl Instance {
             let value = toy::kv(batch.tokens[row as usize], slot.position, total);
             self.debtor.memory.set(slot.block, slot.offset, value);
             total = total.wrapping_add(value);
-            // Somebody else's copy of the row's own position: counted twice, as
-            // attention would.
+            // A remote duplicate of this row's position is counted twice, as in real attention.
             for (_, value) in whole.within.iter().filter(|(position, _)| *position == slot.position) {
                 total = total.wrapping_add(*value);
             }
@@ -524,7 +498,7 @@ impl Instance {
         self.running.insert(seq, running);
     }
 
-    /// Frees all that the prefix cache keeps, as at a node's end.
+    /// Clears the prefix cache, as a node does at shutdown.
     pub fn forget_prefixes(&mut self) {
         self.prefix.lock().unwrap_or_else(PoisonError::into_inner).clear(self.pool.table());
     }

@@ -1,6 +1,5 @@
-//! Drives the creditor's end of the lanes ([`lane::creditor`](crate::lane::creditor))
-//! over the simulated network, with toy attention: the counterpart of
-//! `attention/creditor.rs`.
+//! Drives the creditor's end of the lanes ([`lane::creditor`](crate::lane::creditor)) over the simulated network with
+//! toy attention. A real node does this in `attention/creditor.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,68 +17,65 @@ use crate::kv::rblock::KvRun;
 use crate::lane::creditor::{Creditor, LoanGuard, ReadyPlan, Verdict};
 use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
 
-/// What is kept for a debtor's lane.
+/// The simulator's state for one debtor's lane.
 struct Link {
     debtor: Slot,
     hello: Vec<u8>,
-    /// Asked before a write lands.
+    /// Authorizes each remote write.
     guard: LoanGuard,
-    /// The query being answered, and its slot.
+    /// The query in progress and its mailbox slot.
     query: Option<(SlotHeader, u8)>,
 }
 
-/// Time that a query takes: call [`Lender::answer`] after it.
+/// The duration of a query. Call [`Lender::finish_query`] after it has elapsed.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
-    /// Of the device,
+    /// Device time.
     pub busy: Duration,
-    /// and on the wire.
+    /// Network time: the round trips of all layers.
     pub exchanges: Duration,
 }
 
-/// One instance as creditor.
+/// The creditor side of an instance.
 pub struct Lender {
     slot: Slot,
     cost: CostModel,
     lanes: Creditor<u64, Link>,
-    /// Debtors' connections, greeted or not.
+    /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
     calls: Vec<LaneCall>,
-    /// Queries answered.
+    /// Number of queries served.
     pub answered: u64,
-    /// Plans, queries and writes refused.
+    /// Number of step plans, queries, fetches and writes refused.
     pub refused: u64,
 }
 
 impl Lender {
-    /// A lender over what `book` says is lent.
     pub fn new(slot: Slot, book: Arc<LentPool>, cost: &CostModel) -> Self {
         let (lanes, conns) = (Creditor::new(book), BTreeSet::new());
         Self { slot, cost: cost.clone(), lanes, conns, calls: Vec::new(), answered: 0, refused: 0 }
     }
 
-    /// A debtor connected.
     pub fn accepted(&mut self, conn: u64) {
         self.conns.insert(conn);
     }
 
-    /// Is this one of its lanes?
+    /// Returns true if `conn` is a debtor's connection.
     pub fn has(&self, conn: u64) -> bool {
         self.conns.contains(&conn)
     }
 
-    /// A lane is gone.
     pub fn closed(&mut self, conn: u64) {
         self.conns.remove(&conn);
         self.lanes.close(conn);
     }
 
-    /// What is to be done since the last call.
+    /// Drains the pending network operations.
     pub fn take_calls(&mut self) -> Vec<LaneCall> {
         std::mem::take(&mut self.calls)
     }
 
-    /// Something comes from a debtor.
+    /// Handles a packet from a debtor. Returns the duration of the work if the packet starts a query.
     pub fn arrived(&mut self, memory: &mut Memory, conn: u64, packet: Packet) -> Option<Work> {
         if let Packet::Hello(hello) = packet {
             let reply = self.open(conn, hello).unwrap_or_else(|reason| LaneMessage::Refuse { reason });
@@ -95,7 +91,7 @@ impl Lender {
                 Verdict::Planned { .. } => {}
                 Verdict::Give(fetch) => self.give_back(memory, conn, &fetch),
                 Verdict::Refused { step, reason } => self.refuse(conn, step, reason),
-                // There is no ring: the pool itself is written to.
+                // The simulator has no staging ring; debtors write directly to the pool.
                 Verdict::Store(_) | Verdict::Reached | Verdict::Expel(_) => self.expel(conn),
             },
             Packet::Block { offset, values } => {
@@ -146,7 +142,7 @@ impl Lender {
         }
     }
 
-    /// The attention is done: the partials leave, unless a loan ended meanwhile.
+    /// Computes and sends the partials of the pending query, unless one of its loans has ended meanwhile.
     pub fn answer(&mut self, memory: &Memory, conn: u64) {
         let Some(lane) = self.lanes.lane(conn) else { return };
         let Some((header, slot)) = lane.link.query.take() else { return };
@@ -205,7 +201,7 @@ impl Lender {
     }
 }
 
-/// A plan's sequences: position of the first row, rows, and what they attend to.
+/// For each sequence of a step plan: the position of its first row, its row count and the KV runs it attends to.
 fn entries(plan: &ReadyPlan) -> impl Iterator<Item = (u32, u32, &[KvRun])> {
     plan.seqs.iter().map(|seq| {
         let runs = &plan.runs[seq.run as usize..(seq.run + seq.runs) as usize];

@@ -1,16 +1,14 @@
-//! The cluster under virtual time: the same controller, rManager, debts,
-//! scheduler, lanes, prefix cache and rBlock table as in a node, joined by a
-//! network that exists in memory, with faults, and with a toy attention by which
-//! every token is checked.
+//! Deterministic cluster simulator. It runs a node's real controller, scheduler, lanes, prefix cache and rBlock table
+//! in virtual time, on an in-memory network with fault injection. The same seed gives an identical log.
 //!
-//! [`world`] runs it: one queue of events, one seed, so the same seed gives the
-//! same log, byte for byte. [`instance`] is one simulated instance, with
-//! [`debtor`] and [`lender`] as drivers of its lanes, on which [`packet`]s travel;
-//! [`control`] is all it knows
-//! of the controller's interface. [`network`] carries messages, [`fault`] breaks
-//! things, [`workload`] brings requests, [`cost`] says how long things take,
-//! [`toy`] what is computed, [`checker`] what must hold, [`report`] what was
-//! seen. [`gossip`] runs membership and the ledger alone, at large sizes.
+//! - [`world`]: the event loop
+//! - [`instance`]: one simulated instance, with [`control`] as the adapter to its controller
+//! - [`debtor`], [`lender`], [`packet`]: drivers for both ends of a lane, and the traffic between them
+//! - [`network`], [`fault`], [`cost`]: the network, fault and timing models
+//! - [`workload`], [`trace`]: synthetic and recorded requests
+//! - [`toy`], [`checker`]: a hash-based attention that makes every token verifiable, and the invariants
+//! - [`report`]: the results
+//! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
 
 pub mod checker;
 pub mod control;

@@ -1,6 +1,5 @@
-//! The network between simulated instances: datagrams that are delayed, lost,
-//! doubled and overtake each other; connections that are ordered and reliable
-//! until a partition breaks them. Times are virtual, chance is seeded.
+//! The simulated network. Datagrams can be delayed, lost, duplicated and reordered; connections are ordered and
+//! reliable until a partition breaks them. Time is virtual and randomness is seeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,77 +7,65 @@ use std::time::Duration;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// An instance's place in the world: keeps its address through restarts.
+/// Index of a node in the simulation. It determines the node's address and survives restarts.
 pub type Slot = usize;
 
-/// What a connection carries.
+/// The kind of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Port {
-    /// Control plane.
     Control,
     /// A debtor's lane to a creditor.
     Lane,
 }
 
-/// Delays and accidents.
+/// Latency, bandwidth and loss parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weather {
-    /// Least delay of a control message.
+    /// Minimum latency of a control message.
     pub delay: Duration,
-    /// Most that chance adds to it.
+    /// Maximum random addition to `delay`.
     pub jitter: Duration,
-    /// Slots of one host, neighbours.
+    /// Number of consecutive slots that share a host.
     pub host_slots: usize,
-    /// Delay of a message on a lane: between hosts, within one.
+    /// One-way lane latency: `[between hosts, within a host]`.
     pub lane_delay: [Duration; 2],
-    /// Bandwidth of a slot, each way, bytes a second: to other hosts, within
-    /// its own.
+    /// Bandwidth per slot and direction in bytes per second: `[between hosts, within a host]`.
     pub bytes_s: [f64; 2],
-    /// Share of datagrams lost.
+    /// Fraction of datagrams that are lost.
     pub loss: f64,
-    /// Share of datagrams that arrive twice.
+    /// Fraction of datagrams that are duplicated.
     pub doubled: f64,
 }
 
-/// Something arrives at a slot. `M` is a message on a connection.
+/// A network event delivered to a slot. `M` is the type of the messages on connections.
 #[derive(Clone, Debug)]
 pub enum Arrival<M> {
-    /// A connection asked for is open.
+    /// An outgoing connection is established.
     Connected {
-        /// Its name at this end.
+        /// Id of the connection at this end.
         conn: u64,
-        /// The ask.
+        /// The attempt id passed to [`Network::dial`].
         ask: u64,
     },
-    /// It did not come about.
     ConnectFailed {
-        /// The ask.
+        /// The attempt id passed to [`Network::dial`].
         ask: u64,
     },
-    /// A peer connected.
+    /// An incoming connection was accepted.
     Accepted {
-        /// The connection's name at this end.
+        /// Id of the connection at this end.
         conn: u64,
-        /// To what.
         port: Port,
     },
-    /// A message.
     Message {
-        /// Over which connection.
         conn: u64,
-        /// What.
         message: M,
     },
-    /// A connection is gone.
     Closed {
-        /// Which.
         conn: u64,
     },
-    /// A datagram.
     Datagram {
-        /// From whom.
         from: Slot,
-        /// What.
         bytes: Vec<u8>,
     },
 }
@@ -88,40 +75,35 @@ struct End {
     peer: u64,
     port: Port,
     open: bool,
-    /// Cut: nothing passes any more; both ends hear of it later.
+    /// Broken by a partition: nothing is delivered, and both ends see the close later.
     dead: bool,
-    /// Nothing arrives here before this.
+    /// Time of the last scheduled delivery; keeps the connection ordered.
     last: Duration,
 }
 
-/// Figures of a network.
+/// Traffic counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Messages of the control plane, datagrams included.
+    /// Control-plane messages, including datagrams.
     pub control_messages: u64,
-    /// Their bytes.
     pub control_bytes: u64,
-    /// Bytes on lanes.
     pub lane_bytes: u64,
 }
 
-/// The network. What it returns is to be delivered at the time given with it.
+/// Turns sends into timed arrivals, which the caller collects with [`take`](Self::take) and delivers.
 pub struct Network<M> {
     weather: Weather,
     ends: BTreeMap<u64, End>,
-    /// Ordered pairs between which nothing passes.
+    /// Number of active partitions between each ordered pair of slots.
     cuts: BTreeMap<(Slot, Slot), u32>,
-    /// Until when a slot's ways out of and into its host and within it are busy:
-    /// slot, near, out.
+    /// Time until which each link is busy, keyed by `(slot, same host, outbound)`.
     busy: BTreeMap<(Slot, bool, bool), Duration>,
     names: u64,
     posts: Vec<(Duration, Slot, Arrival<M>)>,
-    /// Figures since the start.
     pub traffic: Traffic,
 }
 
 impl<M> Network<M> {
-    /// A network without connections.
     pub fn new(weather: Weather) -> Self {
         Self {
             weather,
@@ -134,13 +116,12 @@ impl<M> Network<M> {
         }
     }
 
-    /// What is on its way since the last call: when, to whom, what.
+    /// Drains the arrivals scheduled since the last call, as `(time, destination, arrival)`.
     pub fn take(&mut self) -> Vec<(Duration, Slot, Arrival<M>)> {
         std::mem::take(&mut self.posts)
     }
 
-    /// Is `arrival` still to be delivered? What is for a connection that was
-    /// closed meanwhile is not.
+    /// Returns true if `arrival` should still be delivered, which is not the case once its connection has closed.
     pub fn admits(&mut self, arrival: &Arrival<M>) -> bool {
         match arrival {
             Arrival::Connected { conn, .. } | Arrival::Accepted { conn, .. } => {
@@ -156,8 +137,8 @@ impl<M> Network<M> {
         }
     }
 
-    /// Asks for a connection from one slot to another (`None`: nobody has the
-    /// address). Ends in `Connected` or `ConnectFailed` with `ask`.
+    /// Starts a connection between two slots (`to` is `None` if no instance has the address). Results in `Connected` or
+    /// `ConnectFailed` with the attempt id `ask`.
     pub fn dial(&mut self, now: Duration, rng: &mut ChaCha8Rng, from: Slot, to: Option<Slot>, port: Port, ask: u64) {
         let delay = self.delay(rng, port, from, to.unwrap_or(from));
         let Some(to) = to.filter(|to| !self.is_cut(from, *to)) else {
@@ -172,8 +153,8 @@ impl<M> Network<M> {
         self.post(now + delay * 2, here, Arrival::Connected { conn: here, ask });
     }
 
-    /// Sends a message of `bytes` bytes, after all before it. Its bytes began to
-    /// leave at `since`, where they were made bit by bit before now.
+    /// Sends a message of `bytes` bytes, in order. `since` is earlier than `now` if the data was streamed while it was
+    /// being produced.
     pub fn send(&mut self, now: Duration, since: Duration, rng: &mut ChaCha8Rng, conn: u64, bytes: u64, message: M) {
         let Some(end) = self.ends.get(&conn).filter(|end| end.open && !end.dead) else { return };
         let (from, port, peer) = (end.slot, end.port, end.peer);
@@ -199,7 +180,7 @@ impl<M> Network<M> {
         self.post(at, peer, Arrival::Message { conn: peer, message });
     }
 
-    /// Sends a datagram: it may be lost, arrive twice, or after a later one.
+    /// Sends a datagram, which may be lost, duplicated or reordered.
     pub fn datagram(&mut self, now: Duration, rng: &mut ChaCha8Rng, from: Slot, to: Slot, bytes: Vec<u8>) {
         self.traffic.control_messages += 1;
         self.traffic.control_bytes += bytes.len() as u64;
@@ -212,7 +193,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Closes this end; the other hears of it after all that was sent.
+    /// Closes this end. The peer sees the close after all messages sent before it.
     pub fn close(&mut self, now: Duration, rng: &mut ChaCha8Rng, conn: u64) {
         let Some(end) = self.ends.get_mut(&conn) else { return };
         let (slot, peer, port, dead) = (end.slot, end.peer, end.port, end.dead);
@@ -224,14 +205,14 @@ impl<M> Network<M> {
         self.forget(conn);
     }
 
-    /// A process is gone: the system closes what it had.
+    /// Closes all connections of a crashed process, as the OS would.
     pub fn crash(&mut self, now: Duration, rng: &mut ChaCha8Rng, slot: Slot) {
         let its: Vec<_> = self.ends.iter().filter(|(_, e)| e.slot == slot && e.open).map(|(conn, _)| *conn).collect();
         its.into_iter().for_each(|conn| self.close(now, rng, conn));
     }
 
-    /// Cuts two slots off from each other. Connections between them carry
-    /// nothing from now on, and break somewhat later.
+    /// Partitions two slots. Connections between them stop delivering at once and report the close after a random
+    /// delay.
     pub fn cut(&mut self, now: Duration, rng: &mut ChaCha8Rng, a: Slot, b: Slot) {
         *self.cuts.entry((a, b)).or_default() += 1;
         *self.cuts.entry((b, a)).or_default() += 1;
@@ -250,7 +231,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Ends one cut between two slots.
+    /// Ends one partition between two slots.
     pub fn heal(&mut self, a: Slot, b: Slot) {
         for pair in [(a, b), (b, a)] {
             match self.cuts.get_mut(&pair) {
@@ -260,17 +241,16 @@ impl<M> Network<M> {
         }
     }
 
-    /// Does nothing pass between them?
+    /// Returns true if the two slots are partitioned.
     pub fn is_cut(&self, a: Slot, b: Slot) -> bool {
         self.cuts.contains_key(&(a, b))
     }
 
-    /// The slot at the other end.
+    /// The slot at the other end of `conn`.
     pub fn peer(&self, conn: u64) -> Option<Slot> {
         self.ends.get(&self.ends.get(&conn)?.peer).map(|end| end.slot)
     }
 
-    /// Are both on one host?
     fn near(&self, a: Slot, b: Slot) -> bool {
         a / self.weather.host_slots == b / self.weather.host_slots
     }
@@ -291,7 +271,7 @@ impl<M> Network<M> {
         self.posts.push((end.last, end.slot, arrival));
     }
 
-    /// Forgets a connection once both its ends are closed.
+    /// Removes a connection once both of its ends are closed.
     fn forget(&mut self, conn: u64) {
         let closed = |end: &End| !end.open;
         let Some(peer) = self.ends.get(&conn).filter(|end| closed(end)).map(|end| end.peer) else { return };
@@ -316,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_ordered_and_a_cut_breaks_it() {
+    fn connection_is_ordered_and_a_partition_breaks_it() {
         let (mut net, mut rng) = network(0.0);
         let zero = Duration::ZERO;
         net.dial(zero, &mut rng, 0, Some(1), Port::Control, 9);
@@ -324,11 +304,11 @@ mod tests {
         let Arrival::Connected { conn, ask: 9 } = opened[1].2 else { panic!("{opened:?}") };
         (0..100).for_each(|i| net.send(zero, zero, &mut rng, conn, 10, i));
         let sent = net.take();
-        assert!(sent.windows(2).all(|w| w[0].0 <= w[1].0), "delays never reorder");
+        assert!(sent.windows(2).all(|w| w[0].0 <= w[1].0), "jitter must not reorder messages");
         net.cut(zero, &mut rng, 0, 1);
-        assert!(sent.iter().all(|(_, _, arrival)| !net.admits(arrival)), "what was on its way is lost");
+        assert!(sent.iter().all(|(_, _, arrival)| !net.admits(arrival)), "messages in flight must be lost");
         let closed = net.take();
-        assert_eq!(closed.len(), 2, "both ends hear of it");
+        assert_eq!(closed.len(), 2, "both ends must see the close");
         assert!(closed.iter().all(|(_, _, arrival)| net.admits(arrival)));
         net.dial(zero, &mut rng, 0, Some(1), Port::Control, 10);
         assert!(matches!(net.take()[0].2, Arrival::ConnectFailed { ask: 10 }));
@@ -338,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_lost_doubled_and_reordered() {
+    fn datagrams_are_lost_duplicated_and_reordered() {
         let (mut net, mut rng) = network(0.2);
         for i in 0..1000u32 {
             net.datagram(Duration::from_millis(u64::from(i)), &mut rng, 0, 1, i.to_le_bytes().to_vec());
@@ -355,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_takes_its_bytes_time() {
+    fn lane_transfer_time_follows_bandwidth() {
         let (mut net, mut rng) = network(0.0);
         net.dial(Duration::ZERO, &mut rng, 0, Some(2), Port::Lane, 1);
         let Arrival::Connected { conn, .. } = net.take()[1].2 else { panic!() };
@@ -366,11 +346,11 @@ mod tests {
         net.send(Duration::ZERO, Duration::ZERO, &mut rng, conn, 1_000_000, 2);
         net.send(second * 4, second * 3, &mut rng, conn, 500_000, 3);
         let at: Vec<_> = net.take().iter().map(|post| post.0.as_millis()).collect();
-        assert_eq!(at, [1001, 2001, 4001], "the third left while it was made");
+        assert_eq!(at, [1001, 2001, 4001], "the third transfer overlaps the work that produced it");
         assert_eq!(net.traffic.lane_bytes, 2_500_000);
         net.send(second * 5, second * 5, &mut rng, within, 1_000_000, 4);
         net.send(second * 5, second * 5, &mut rng, within, 1_000_000, 5);
         let at: Vec<_> = net.take().iter().map(|post| post.0.as_millis()).collect();
-        assert_eq!(at, [5251, 5501], "within a host the way is another");
+        assert_eq!(at, [5251, 5501], "intra-host transfers use the intra-host bandwidth");
     }
 }

@@ -1,5 +1,5 @@
-//! What travels on a simulated lane: the product's own bytes, and beside them, as the
-//! payload of writes, KV and partials of the toy attention.
+//! Traffic on a simulated lane: the real wire format for messages and headers, with toy KV and toy partials as the
+//! payload of remote writes.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,42 +10,41 @@ use super::network::Slot;
 use super::toy::{Partial, mix};
 use crate::lane::wire::{LaneMessage, SlotHeader};
 
-/// One message or write.
+/// A message or a remote write.
 #[derive(Clone, Debug)]
 pub enum Packet {
-    /// What a debtor says with its connection.
+    /// The debtor's encoded handshake.
     Hello(Vec<u8>),
-    /// A message.
+    /// An encoded [`LaneMessage`].
     Message(Vec<u8>),
-    /// An rBlock, written into the creditor's pool.
+    /// An rBlock written into the creditor's pool.
     Block {
-        /// First byte there.
+        /// Byte offset in the pool.
         offset: u64,
-        /// Its tokens' KV.
+        /// Toy KV, one value per token.
         values: Vec<u64>,
     },
-    /// A query or its answer, written into a slot.
+    /// A query or its partials, written into a mailbox slot.
     Slot {
-        /// Says which.
+        /// Identifies the slot and the direction.
         notify: Notify,
-        /// The slot's header.
         header: [u8; SlotHeader::BYTES],
-        /// Of an answer: by sequence of the plan.
+        /// One per sequence of the step plan; empty in a query.
         partials: Vec<Partial>,
     },
-    /// An rBlock that comes home, written into a landing slot.
+    /// A fetched rBlock, written into one of the debtor's receive buffers.
     Landed {
-        /// Says which.
+        /// Identifies the receive buffer.
         notify: Notify,
-        /// Under which ticket.
+        /// Id of the fetch.
         ticket: u64,
-        /// Its tokens' KV.
+        /// Toy KV, one value per token.
         values: Vec<u64>,
     },
 }
 
 impl fmt::Display for Packet {
-    /// One line that differs where the packets do.
+    /// A one-line summary for the event log, with a hash of the payload.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fold = |values: &[u64]| values.iter().fold(0, |all, value| mix(all, *value));
         match self {
@@ -64,30 +63,25 @@ impl fmt::Display for Packet {
     }
 }
 
-/// What an end of a lane wants of the network.
+/// A network operation requested by one end of a lane.
 #[derive(Clone, Debug)]
 pub enum LaneCall {
-    /// A lane to a creditor's slot.
+    /// Opens a lane connection to a creditor.
     Dial {
-        /// Names it; has [`LANE_ASK`](super::debtor::LANE_ASK).
+        /// Id of this connection attempt; has the [`LANE_ASK`](super::debtor::LANE_ASK) bit set.
         ask: u64,
-        /// Where to; `None`: an address nobody has.
+        /// `None` if no instance has the address.
         to: Option<Slot>,
     },
-    /// A packet.
     Send {
-        /// Over which connection.
         conn: u64,
-        /// Of so many bytes.
+        /// Simulated size on the wire.
         bytes: u64,
-        /// Which began to leave then, if before now.
+        /// Start of the transmission, if it overlapped earlier work.
         since: Option<Duration>,
-        /// What.
         packet: Packet,
     },
-    /// A lane is over.
     Close {
-        /// Which.
         conn: u64,
     },
 }

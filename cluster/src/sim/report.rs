@@ -1,25 +1,20 @@
-//! What a simulation saw. All figures are of virtual time.
+//! Results of a simulation. All times are virtual.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// A distribution of times, milliseconds.
+/// A latency distribution in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Times {
-    /// Mean.
     pub mean: f64,
-    /// Median.
     pub p50: f64,
-    /// Of 10, one is slower.
     pub p90: f64,
-    /// Of 100, one is slower.
     pub p99: f64,
-    /// Slowest.
     pub max: f64,
 }
 
 impl Times {
-    /// Of a histogram of microseconds.
+    /// Summarizes a histogram of microseconds.
     pub fn of(histogram: &Histogram<u64>) -> Self {
         let ms = |us: u64| us as f64 / 1e3;
         let at = |q| ms(histogram.value_at_quantile(q));
@@ -27,53 +22,51 @@ impl Times {
     }
 }
 
-/// A broken invariant.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// The world's seed: with it the same happens again.
+    /// The seed that reproduces the violation.
     pub seed: u64,
-    /// Number of the event.
+    /// Number of events processed up to the violation.
     pub event: u64,
-    /// Virtual time, nanoseconds.
+    /// Virtual time in nanoseconds.
     pub at_ns: u64,
-    /// The event.
+    /// The event, or the end-of-run check, that exposed the violation.
     pub what: String,
-    /// What does not hold.
+    /// Description of the violation.
     pub broken: String,
 }
 
-/// Figures of one world.
+/// Statistics of one simulation run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Report {
-    /// Its seed.
     pub seed: u64,
-    /// Instances.
     pub instances: usize,
     /// `pooled`, `isolated` or `static`.
     pub mode: String,
-    /// Requests answered, each with exactly the right tokens.
+    /// Requests that completed with exactly the expected tokens.
     pub finished: usize,
-    /// Requests that no memory here can hold.
+    /// Requests too long for the available memory.
     pub too_long: usize,
-    /// From the first arrival to the last answer, seconds.
+    /// Time from the first arrival to the last completion.
     pub seconds: f64,
-    /// Prompt and answer tokens of what was answered, a second.
+    /// Prompt and output tokens of completed requests, per second.
     pub tokens_s: f64,
-    /// Answer tokens a second.
+    /// Output tokens per second.
     pub generated_s: f64,
-    /// Longest context answered, tokens.
+    /// Longest completed context, in tokens.
     pub longest: usize,
-    /// From arrival to the first token.
+    /// Time to first token (TTFT).
     pub first_token_ms: Times,
-    /// From arrival to the last token.
+    /// End-to-end request latency.
     pub whole_ms: Times,
-    /// Between two tokens, a request's mean.
+    /// Mean inter-token latency per request.
     pub between_ms: Times,
-    /// Steps computed.
+    /// Engine steps over all instances.
     pub steps: u64,
-    /// Loans given.
+    /// Loans granted.
     pub loans: u64,
-    /// Asks refused.
+    /// Loan requests refused.
     pub refused: u64,
     /// Loans that ended without being repaid.
     pub lapsed: u64,
@@ -81,32 +74,31 @@ pub struct Report {
     pub lost: u64,
     /// rBlocks moved to creditors.
     pub moves: u64,
-    /// Queries answered by creditors.
+    /// Attention queries served by creditors.
     pub exchanges: u64,
-    /// Plans and writes that creditors refused, answers that debtors rejected.
+    /// Step plans and writes refused by creditors, plus partials rejected by debtors.
     pub failed_closed: u64,
-    /// Sequences preempted for want of memory.
+    /// Sequences preempted for lack of memory.
     pub preemptions: u64,
-    /// Sequences computed again after a loss.
+    /// Sequences recomputed after losing remote KV.
     pub recoveries: u64,
-    /// Tokens that this recomputed.
+    /// Tokens recomputed by those recoveries.
     pub recomputed: u64,
-    /// Requests tried again after an error or a crash.
+    /// Requests retried after an error or a crash.
     pub retries: u64,
     /// Prompt tokens found in the prefix cache.
     pub cached_tokens: u64,
-    /// Bytes over lanes: KV, plans, partials' headers.
+    /// Bytes sent over lanes: KV, step plans, queries and partials.
     pub lane_bytes: u64,
-    /// Messages of the control plane.
+    /// Control-plane messages, including datagrams.
     pub control_messages: u64,
-    /// Their bytes.
+    /// Total size of the control-plane messages.
     pub control_bytes: u64,
-    /// Faults that happened.
+    /// Faults injected.
     pub faults: usize,
-    /// Events.
+    /// Events processed.
     pub events: u64,
-    /// Hash of the log: equal if and only if everything was.
+    /// Hash of the event log; equal hashes indicate identical runs.
     pub log_hash: String,
-    /// What did not hold, if anything.
     pub violation: Option<Violation>,
 }

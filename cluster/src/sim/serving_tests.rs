@@ -1,5 +1,5 @@
-//! The scheduler under load, by the time that an H200 takes for steps in bf16: what clients see, without a GPU.
-//! For Llama-3-8B's shape this is within 10% of what was measured there, but median first tokens come up to 15% too early.
+//! Scheduler throughput and latency under load, without a GPU, using an H200's bf16 step times. For Llama-3-8B's shape
+//! the results are within 10% of measurements, except that the median TTFT is up to 15% too low.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::schedule::batch::BatchItem;
 use crate::schedule::scheduler::SchedulerConfig;
 use crate::schedule::tests::World;
 
-/// What an H200 takes for a model.
+/// A model's step times on an H200.
 struct Model {
-    /// Rows of a step, and its milliseconds without context.
+    /// `(batch rows, step time in ms)` with an empty context.
     steps: [(f64, f64); 10],
-    /// Milliseconds for a decoding row to read the keys of a token, and for a row of a prompt to attend to one.
+    /// Attention time in ms per context token: for a decode row (`read`) and for a prefill row (`attend`).
     read: f64,
     attend: f64,
-    /// What the program tells the scheduler of it.
+    /// The scheduler settings that a node uses for this model.
     free_rows: usize,
     light_rows: Option<usize>,
 }
@@ -43,7 +43,7 @@ const LLAMA: Model = Model {
     light_rows: Some(128),
 };
 
-/// Qwen3-30B-A3B's: a few hundred rows need all experts, whose weights take longer than their products.
+/// Qwen3-30B-A3B's shape. A few hundred rows activate all experts, and reading their weights dominates the GEMMs.
 const QWEN: Model = Model {
     steps: [
         (1.0, 3.0),
@@ -63,13 +63,13 @@ const QWEN: Model = Model {
     light_rows: None,
 };
 
-/// Milliseconds that the host takes between steps.
+/// Host overhead between steps, in ms.
 const HOST: f64 = 0.15;
-/// Milliseconds within which the clients of a benchmark begin.
+/// Window in ms within which a benchmark's clients start.
 const AT_ONCE: f64 = 3.0;
 
 impl Model {
-    /// Milliseconds of a step of so many rows; the device fills some numbers of them up.
+    /// Step time in ms for `rows` rows, after padding to the batch sizes that the device uses.
     fn step(&self, rows: usize) -> f64 {
         let rows = match rows {
             0..=128 => rows.next_power_of_two(),
@@ -84,11 +84,11 @@ impl Model {
     }
 }
 
-/// What clients see who begin within `spread` milliseconds, and ask again soon after they have an answer.
+/// Results of closed-loop clients that start within `spread` ms and send a new request soon after each response.
 struct Seen {
     clients: u64,
     tokens_per_s: f64,
-    /// Milliseconds, sorted.
+    /// TTFTs and inter-token latencies in ms, sorted.
     first: Vec<f64>,
     between: Vec<f64>,
 }
@@ -101,7 +101,7 @@ impl Seen {
         Self::with_prompts(model, clients, spread, (1000, 1000))
     }
 
-    /// The lengths are those that `distkv bench serve` draws from this range.
+    /// Prompt lengths are drawn from `prompt` in the same way as in `distkv bench serve`.
     fn with_prompts(model: &Model, clients: u64, spread: f64, prompt: (u32, u32)) -> Self {
         let answer = (Self::ANSWER, Self::ANSWER);
         let jobs = Synthetic { requests: 1000, rate: 1.0, prompt, answer, long_share: 0.0, long: prompt }.jobs(1);
@@ -120,7 +120,7 @@ impl Seen {
         let mut world = World::with(config, clients as u32 * (prompt.1 + Self::ANSWER + 16).div_ceil(16), 0);
         let (mut now, mut tokens, mut next) = (0.0, 0, clients);
         let mut random = ChaCha8Rng::seed_from_u64(clients);
-        // When each will ask; when each asked, and when it had its last token.
+        // `pending`: the send time of each future request. `active`: each request's send time and last token time.
         let mut coming: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..spread), id)).collect();
         let mut asked: BTreeMap<u64, (f64, Option<f64>)> = BTreeMap::new();
         let (mut first, mut between) = (Vec::new(), Vec::new());
@@ -161,46 +161,45 @@ impl Seen {
     }
 }
 
-/// Tokens a second that are the least, and milliseconds that the median and the slowest first token, and the slowest
-/// hundredth of the next ones, may take at most.
+/// Asserts a minimum throughput in tokens/s, and upper bounds in ms on p50 TTFT, p99 TTFT and p99 inter-token latency.
 fn holds(seen: Seen, least: f64, [median, slowest, gap]: [f64; 3]) {
     let Seen { clients, tokens_per_s, first, between } = seen;
     let at = |of: &[f64], share: f64| of[(of.len() as f64 * share) as usize];
     let seen = (at(&first, 0.5), at(&first, 0.99), at(&between, 0.99));
-    println!("{clients} clients: {tokens_per_s:.0} tokens/s; first p50, p99, between p99, ms: {seen:.1?}");
+    println!("{clients} clients: {tokens_per_s:.0} tokens/s; TTFT p50, TTFT p99, inter-token p99 (ms): {seen:.1?}");
     assert!(tokens_per_s > least, "{clients} clients: {tokens_per_s} tokens/s");
     assert!(seen.0 < median && seen.1 < slowest && seen.2 < gap, "{clients} clients: {seen:?}");
 }
 
-/// As many tokens as the device can compute, and first tokens that do not wait for the crowd: beside vLLM 0.24 on
-/// the same card, which gave 1,346, 3,482, 5,666 and 6,051 tokens/s, a median first token after 181, 410, 606 and
-/// 3,223 ms, and the slowest hundredth after 187, 754, 3,081 and 6,312.
+/// Throughput must stay near the device's limit without sacrificing TTFT. For comparison, vLLM 0.24 on the same GPU
+/// gave 1,346, 3,482, 5,666 and 6,051 tokens/s, a p50 TTFT of 181, 410, 606 and 3,223 ms, and a p99 TTFT of 187, 754,
+/// 3,081 and 6,312 ms.
 #[test]
-fn clients_of_a_gpu_wait_neither_for_first_tokens_nor_for_the_next() {
+fn dense_model_meets_throughput_and_latency_bounds() {
     holds(Seen::of(&LLAMA, 8, AT_ONCE), 1640.0, [120.0, 200.0, 5.9]);
     holds(Seen::of(&LLAMA, 32, AT_ONCE), 3800.0, [250.0, 754.0, 12.5]);
     holds(Seen::of(&LLAMA, 128, AT_ONCE), 5600.0, [1000.0, 3300.0, 120.0]);
     holds(Seen::of(&LLAMA, 256, AT_ONCE), 5950.0, [2000.0, 6700.0, 120.0]);
 }
 
-/// Likewise: 796 and 1,742 tokens/s, 143 and 292 ms, 152 and 510.
+/// vLLM gave 796 and 1,742 tokens/s, a p50 TTFT of 143 and 292 ms, and a p99 TTFT of 152 and 510 ms.
 #[test]
-fn nor_do_those_of_a_mixture_of_experts() {
+fn moe_model_meets_throughput_and_latency_bounds() {
     holds(Seen::of(&QWEN, 8, AT_ONCE), 1250.0, [100.0, 200.0, 15.0]);
     holds(Seen::of(&QWEN, 32, AT_ONCE), 2450.0, [292.0, 700.0, 18.0]);
 }
 
-/// Clients that stay together seldom hold each other's answers up. Those that do not must fare as well.
+/// Synchronized clients rarely interrupt each other's decode with a prefill. Staggered clients must do as well.
 #[test]
-fn nor_do_a_few_that_are_out_of_step() {
+fn staggered_clients_meet_throughput_and_latency_bounds() {
     for spread in [30.0, 100.0, 300.0, 1200.0] {
         holds(Seen::of(&LLAMA, 8, spread), 1550.0, [181.0, 200.0, 5.9]);
     }
 }
 
-/// A few long prompts are no crowd for whose sake the answers should wait. vLLM gave 2,561 tokens/s, first tokens after
-/// 747 and 1,893 ms, and the slowest hundredth of the next ones after 28.
+/// A few long prompts must not stall decode. vLLM gave 2,561 tokens/s, a p50 TTFT of 747 ms, a p99 TTFT of 1,893 ms and
+/// a p99 inter-token latency of 28 ms.
 #[test]
-fn nor_do_those_with_long_prompts_among_short_ones() {
+fn mixed_prompt_lengths_meet_throughput_and_latency_bounds() {
     holds(Seen::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000)), 3000.0, [200.0, 1800.0, 25.0]);
 }

@@ -1,10 +1,10 @@
-//! Planted bugs are found, seeds repeat themselves.
+//! Tests of the simulator itself: it detects each planted bug, and it is deterministic.
 
 use super::fault::{Fault, Timed};
 use super::world::{Config, Outcome, World};
 use crate::planted::{Bug, with_bug};
 
-/// A world in which `bug` shows, should it be planted.
+/// Runs a simulation with faults that expose `bug`. The bug is enabled only if `planted` is true.
 fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
     let mut config = Config::small(seed);
     let nodes = config.instances;
@@ -13,12 +13,11 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
         config.faults = (0..10).map(timed).collect();
     };
     match bug {
-        // A debtor that is stopped for longer than a lease comes back to blocks
-        // that are another's.
+        // A debtor paused for longer than a lease resumes with blocks that were lent to another debtor.
         Bug::Lease => often(1500, |node| Fault::Pause { node, ms: 5000 }),
-        // A creditor that is back before anybody takes it for dead.
+        // A creditor restarts before it is declared dead.
         Bug::Epoch => often(1500, |node| Fault::Crash { node, back_ms: 40 }),
-        // A creditor that answers when the wait for it has just ended.
+        // A creditor replies just after the debtor's timeout.
         Bug::LatePartial => often(1700, |node| Fault::Pause { node, ms: 1100 }),
         Bug::Reservation | Bug::Merge => {}
     }
@@ -26,40 +25,40 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
     if planted { with_bug(bug, run) } else { run() }
 }
 
-/// The planted bug is found within so many seeds, and nothing is without it. Found
-/// first: reservation by seed 0, lease by 58, epoch, merge and late partial by 1.
+/// Asserts that the checker detects `bug` within `seeds` seeds, and that the seeds up to the detecting one pass without
+/// it. docs/testing.md lists the first detecting seed of each bug.
 fn found(bug: Bug, seeds: u64) {
     let first = (0..seeds).find_map(|seed| Some((seed, world(seed, bug, true).report.violation?)));
     let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {seeds} seeds"));
     println!("{bug:?}: seed {seed}, event {}: {}: {}", violation.event, violation.what, violation.broken);
     for seed in 0..=seed {
-        assert_eq!(world(seed, bug, false).report.violation, None, "seed {seed}, with nothing planted");
+        assert_eq!(world(seed, bug, false).report.violation, None, "seed {seed}, without the planted bug");
     }
 }
 
 #[test]
-fn a_grant_that_reserves_nothing_is_found() {
+fn detects_a_grant_without_a_reservation() {
     found(Bug::Reservation, 3);
 }
 
 #[test]
-fn a_loan_used_after_its_end_is_found() {
-    // Few borrow for long enough.
+fn detects_a_loan_used_after_it_ended() {
+    // Few seeds hold a loan for long enough.
     found(Bug::Lease, 150);
 }
 
 #[test]
-fn a_creditor_that_answers_for_its_former_life_is_found() {
+fn detects_a_restarted_creditor_serving_old_loans() {
     found(Bug::Epoch, 20);
 }
 
 #[test]
-fn an_older_row_that_replaces_a_newer_one_is_found() {
+fn detects_an_older_row_replacing_a_newer_one() {
     found(Bug::Merge, 3);
 }
 
 #[test]
-fn a_late_partial_that_is_merged_is_found() {
+fn detects_a_merged_late_partial() {
     found(Bug::LatePartial, 120);
 }
 

@@ -1,18 +1,16 @@
-//! Toy attention, by which every token of a simulation is checked exactly.
+//! Hash-based toy attention that lets the simulator verify every output token exactly.
 //!
-//! The KV of a token is a hash of the token, its position and the sum of the KV
-//! of everything before it; a partial is the sum over some blocks, which like a
-//! real one merges in any order; the next token is a hash of the sum over all
-//! positions. So one block that is missing, stale, doubled or another's changes
-//! every token after it, and KV that was computed without a part of what came
-//! before it is wrong itself, as in a model of several layers.
+//! A token's KV is a hash of the token, its position and the sum of all preceding KV. A partial is the sum over some
+//! blocks, so partials merge in any order, like real ones. The next token is a hash of the sum over all positions. Any
+//! missing, stale, duplicated or foreign block therefore changes every later token, and KV computed from an incomplete
+//! context is itself wrong, as in a multi-layer model.
 
 use crate::kv::rblock::KvRun;
 
-/// Tokens are below this.
+/// Vocabulary size.
 pub const VOCAB: u32 = 50_000;
 
-/// A hash of two words (the finalizer of SplitMix64, twice).
+/// Hashes two words with two rounds of the SplitMix64 finalizer.
 pub fn mix(a: u64, b: u64) -> u64 {
     let step = |mut x: u64| {
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -22,17 +20,17 @@ pub fn mix(a: u64, b: u64) -> u64 {
     step(step(a.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ b.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// KV of `token` at `position`, `before` being the sum of all KV before it.
+/// The KV of `token` at `position`, where `before` is the sum of all preceding KV.
 pub fn kv(token: u32, position: u32, before: u64) -> u64 {
     mix(u64::from(token) << 32 | u64::from(position), before)
 }
 
-/// The token that follows KV of which the sum is `total`.
+/// The next token, given the sum of all KV so far.
 pub fn next(total: u64) -> u32 {
     (mix(total, 7) % u64::from(VOCAB)) as u32
 }
 
-/// What a single instance that nothing disturbs answers to `prompt`.
+/// The `count` output tokens that a single fault-free instance generates for `prompt`.
 pub fn reference(prompt: &[u32], count: usize) -> Vec<u32> {
     let mut total = 0u64;
     let mut answer = Vec::with_capacity(count);
@@ -56,12 +54,11 @@ pub fn reference(prompt: &[u32], count: usize) -> Vec<u32> {
 pub struct Memory {
     block_tokens: usize,
     values: Vec<u64>,
-    /// Sum of each block's values, so that a full block costs one addition.
+    /// Sum of each block's values, so that attending to a full block is one addition.
     sums: Vec<u64>,
 }
 
 impl Memory {
-    /// Memory of `blocks` blocks.
     pub fn new(blocks: u32, block_tokens: u32) -> Self {
         let tokens = blocks as usize * block_tokens as usize;
         Self { block_tokens: block_tokens as usize, values: vec![0; tokens], sums: vec![0; blocks as usize] }
@@ -75,13 +72,13 @@ impl Memory {
         *slot = value;
     }
 
-    /// A block's values, to be sent.
+    /// Copies out a block's values.
     pub fn block(&self, block: u32) -> Vec<u64> {
         let start = block as usize * self.block_tokens;
         self.values[start..start + self.block_tokens].to_vec()
     }
 
-    /// Takes a block's values in. Those outside the pool are let fall.
+    /// Overwrites a block's values. A block index outside the pool is ignored.
     pub fn fill(&mut self, block: u32, values: &[u64]) {
         if (block as usize) < self.sums.len() {
             for (offset, value) in values.iter().take(self.block_tokens).enumerate() {
@@ -90,7 +87,7 @@ impl Memory {
         }
     }
 
-    /// Attention over `runs` by rows at positions `start..end`.
+    /// Computes the partial over `runs` for query rows at positions `start..end`.
     pub fn attend(&self, runs: impl IntoIterator<Item = KvRun>, start: u32, end: u32) -> Partial {
         let mut partial = Partial::default();
         for run in runs {
@@ -112,19 +109,18 @@ impl Memory {
     }
 }
 
-/// A partial over some blocks, for rows at consecutive positions.
+/// A toy attention result over some blocks, for query rows at consecutive positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partial {
-    /// Sum over keys before the first row.
+    /// Sum of the KV at positions before the first row.
     pub before: u64,
-    /// Keys at the rows' own positions, which only later rows may see.
+    /// `(position, KV)` at the rows' own positions, which causal masking hides from earlier rows.
     pub within: Vec<(u32, u64)>,
-    /// Keys in all.
+    /// Total number of keys.
     pub keys: u64,
 }
 
 impl Partial {
-    /// Takes another part in.
     pub fn merge(&mut self, other: &Self) {
         self.before = self.before.wrapping_add(other.before);
         self.within.extend_from_slice(&other.within);
@@ -137,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_merge_to_the_whole_in_any_order() {
+    fn partials_merge_in_any_order() {
         let prompt: Vec<u32> = (0..37).map(|i| i * 31 % 1000).collect();
         let mut memory = Memory::new(8, 16);
         let place = [5u32, 2, 7];
@@ -153,13 +149,13 @@ mod tests {
         assert_eq!((whole.before, whole.keys), (total, 37));
         assert_eq!(next(whole.before), reference(&prompt, 1)[0]);
         let other = memory.attend([run(0, 16), run(0, 16), run(2, 5)], 37, 38);
-        assert_ne!(other.before, total, "a block doubled and one missing is seen");
+        assert_ne!(other.before, total, "a duplicated and a missing block must change the sum");
         let causal = memory.attend([run(1, 16)], 20, 24);
         assert_eq!(causal.within.iter().map(|(p, _)| *p).collect::<Vec<_>>(), [20, 21, 22, 23]);
     }
 
     #[test]
-    fn the_reference_continues_itself() {
+    fn reference_output_is_consistent_with_a_longer_prompt() {
         let prompt = [3, 1, 4, 1, 5];
         let answer = reference(&prompt, 10);
         let longer: Vec<u32> = prompt.iter().chain(&answer[..4]).copied().collect();

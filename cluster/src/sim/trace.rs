@@ -1,5 +1,4 @@
-//! Traces of requests, as their publishers write them and as spreadsheets save
-//! them again.
+//! Parsers for request traces, both in their published form and as re-saved by a spreadsheet.
 
 use std::time::Duration;
 
@@ -8,21 +7,18 @@ use serde::{Deserialize, Deserializer, de::Error};
 
 use super::workload::Job;
 
-/// Formats of traces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// `TIMESTAMP,ContextTokens,GeneratedTokens`, times of day.
+    /// CSV with `TIMESTAMP,ContextTokens,GeneratedTokens`; timestamps are dates with a time of day.
     Azure,
-    /// JSON lines: `timestamp` in ms, `input_length`, `output_length`,
-    /// `hash_ids` of 512 tokens each.
+    /// JSON lines with `timestamp` in ms, `input_length`, `output_length` and `hash_ids` (one per 512 tokens).
     Mooncake,
-    /// `Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type`,
-    /// seconds.
+    /// CSV with `Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type`; timestamps are in seconds.
     BurstGpt,
 }
 
 impl Format {
-    /// The format of a trace that begins with `text`.
+    /// Detects the format from the beginning of a trace.
     pub fn of(text: &str) -> Option<Self> {
         let text = text.trim_start_matches('\u{feff}').trim_start();
         if text.starts_with('{') {
@@ -40,7 +36,7 @@ impl Format {
     }
 }
 
-/// Reads up to `most` requests of a trace, the first at time 0.
+/// Reads up to `limit` requests of a trace, shifted so that the first arrives at time 0.
 pub fn read(format: Format, text: &str, most: usize) -> Result<Vec<Job>, String> {
     let text = text.trim_start_matches('\u{feff}');
     let jobs: Box<dyn Iterator<Item = Result<Job, String>>> = match format {
@@ -51,23 +47,24 @@ pub fn read(format: Format, text: &str, most: usize) -> Result<Vec<Job>, String>
         _ if text.trim().is_empty() => Box::new(std::iter::empty()),
         _ => Box::new(Table::open(format, text)?.jobs()),
     };
-    // A request without an answer failed where the trace was taken.
+    // Skip requests with an empty prompt or output; they failed when the trace was recorded.
     let answered = jobs.filter(|job| job.as_ref().map_or(true, |job| job.prompt > 0 && job.answer > 0));
     let mut jobs = answered.take(most).collect::<Result<Vec<_>, _>>()?;
-    let first = jobs.iter().map(|job| job.at).min().ok_or("no request in it")?;
+    let first =
+        jobs.iter().map(|job| job.at).min().ok_or("the trace has no requests with a non-empty prompt and output")?;
     jobs.iter_mut().for_each(|job| job.at -= first);
     jobs.sort_by_key(|job| job.at);
     Ok(jobs)
 }
 
-/// The columns' names stand in one of so many rows: spreadsheets may have a title above.
+/// Number of rows searched for the header, because a spreadsheet may have title rows above it.
 const HEADER_ROWS: usize = 10;
 
 fn text_line(text: &str, line: u64) -> &str {
     text.lines().nth(line as usize - 1).unwrap_or_default()
 }
 
-/// A trace with a column for each of the three things.
+/// A CSV trace, with the indices of its timestamp, prompt length and output length columns.
 struct Table<'a> {
     format: Format,
     rows: csv::Reader<&'a [u8]>,
@@ -76,7 +73,7 @@ struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    /// Finds out what is between the fields, and where the columns are.
+    /// Detects the delimiter and locates the columns.
     fn open(format: Format, text: &'a str) -> Result<Self, String> {
         let mut missing = None;
         for delimiter in [b',', b';', b'\t'] {
@@ -111,7 +108,7 @@ impl<'a> Table<'a> {
 
     fn jobs(self) -> impl Iterator<Item = Result<Job, String>> + use<'a> {
         let Self { format, rows, delimiter, columns } = self;
-        // Spreadsheets write empty rows as nothing but delimiters.
+        // Spreadsheets save an empty row as a line of delimiters.
         let rows = rows.into_records().filter(|row| row.as_ref().map_or(true, |row| row.iter().any(|f| !f.is_empty())));
         rows.map(move |row| {
             let row = row.map_err(|error| error.to_string())?;
@@ -121,13 +118,14 @@ impl<'a> Table<'a> {
     }
 }
 
-/// A column's name, however it is spelt.
+/// Normalizes a column name by dropping case and punctuation.
 fn plain(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
 fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) -> Result<Job, String> {
-    let field = |at: usize| row.get(columns[at]).ok_or(format!("{} fields only", row.len()));
+    let field =
+        |at: usize| row.get(columns[at]).ok_or(format!("missing column: the row has only {} fields", row.len()));
     let number = |at| {
         let text = field(at)?;
         tokens(text, delimiter != b',').ok_or(format!("{text:?} is not a number of tokens"))
@@ -137,12 +135,12 @@ fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) 
         Format::Azure => time_of_day(time),
         _ => seconds(time, delimiter == b';').and_then(|s| Duration::try_from_secs_f64(s).ok()),
     };
-    let at = at.ok_or(format!("{time:?} is not a time"))?;
+    let at = at.ok_or(format!("{time:?} is not a valid timestamp"))?;
     Ok(Job { at, prompt: number(1)?, answer: number(2)?, shared: Vec::new(), shared_tokens: 0 })
 }
 
-/// A whole number: `1087`, `1,087`, `1 087`, `1087.0`. With `points` also `1.087`,
-/// which between commas would be a fraction.
+/// Parses an integer such as `1087`, `1,087`, `1 087` or `1087.0`. If `points` is true, `1.087` is also read as 1087;
+/// in a comma-separated file it would be a fraction.
 fn tokens(text: &str, points: bool) -> Option<u32> {
     let text = ungrouped(text);
     for mark in [Some(','), points.then_some('.')].into_iter().flatten() {
@@ -157,11 +155,11 @@ fn tokens(text: &str, points: bool) -> Option<u32> {
     }
 }
 
-/// Seconds; where semicolons are between fields, a comma may be the decimal mark.
+/// Parses seconds. In a semicolon-separated file, a comma may be the decimal separator.
 fn seconds(text: &str, semicolons: bool) -> Option<f64> {
     let text = ungrouped(text);
     match (semicolons, text.contains(',')) {
-        // 1.234 may be a second and a bit, or many.
+        // Ambiguous: 1.234 could be a fraction or 1234.
         (true, false) if is_grouped(&text, '.') => None,
         (true, true) => text.replace('.', "").replace(',', ".").parse().ok(),
         (false, true) if is_grouped(text.split('.').next()?, ',') => text.replace(',', "").parse().ok(),
@@ -169,12 +167,12 @@ fn seconds(text: &str, semicolons: bool) -> Option<f64> {
     }
 }
 
-/// Without what separates thousands and nothing else.
+/// Removes the thousands separators that are unambiguous: whitespace, apostrophes and underscores.
 fn ungrouped(text: &str) -> String {
     text.chars().filter(|c| !c.is_whitespace() && !['\'', '’', '_'].contains(c)).collect()
 }
 
-/// Whether `mark` stands before every three digits from the right.
+/// Returns true if `mark` splits `text` into groups of three digits, as a thousands separator does.
 fn is_grouped(text: &str, mark: char) -> bool {
     let mut groups = text.split(mark);
     let digits = |group: &str| group.bytes().all(|c| c.is_ascii_digit());
@@ -182,7 +180,7 @@ fn is_grouped(text: &str, mark: char) -> bool {
     first && text.contains(mark) && groups.all(|group| group.len() == 3 && digits(group))
 }
 
-/// `2023-11-16 18:15:46.6805900`: days are told apart, months are not needed.
+/// Parses a timestamp such as `2023-11-16 18:15:46.6805900`. The year and month are ignored.
 fn time_of_day(text: &str) -> Option<Duration> {
     let (date, time) = text.split_once([' ', 'T'])?;
     let (year, day) = date.split_once(['-', '/'])?;
@@ -205,14 +203,14 @@ fn mooncake(line: &str) -> Result<Job, String> {
         hash_ids: Vec<Whole>,
     }
     let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
-    let at = Duration::try_from_secs_f64(line.timestamp / 1e3).map_err(|_| "timestamp is not a time")?;
+    let at = Duration::try_from_secs_f64(line.timestamp / 1e3).map_err(|_| "timestamp is negative or too large")?;
     let tokens = |Whole(n)| u32::try_from(n).map_err(|_| format!("{n} is not a number of tokens"));
     let (prompt, answer) = (tokens(line.input_length)?, tokens(line.output_length)?);
     let shared = line.hash_ids.iter().map(|name| name.0).collect();
     Ok(Job { at, prompt, answer, shared, shared_tokens: 512 })
 }
 
-/// A whole number, which some writers turn into a float.
+/// An integer that may be written as a float, such as `32.0`.
 struct Whole(u64);
 
 impl<'de> Deserialize<'de> for Whole {
@@ -229,11 +227,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_three_formats_read() {
+    fn parses_all_three_formats() {
         let azure = "TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 23:59:59.5000000,374,44\n\
                      2023-11-17 00:00:01.0000000,396,109\n2023-11-17 00:00:02.0000000,5,0\n";
         let jobs = read(Format::Azure, azure, 10).unwrap();
-        assert_eq!(jobs.len(), 2, "one without an answer is left out");
+        assert_eq!(jobs.len(), 2, "a request without output must be skipped");
         assert_eq!((jobs[1].at, jobs[1].prompt, jobs[1].answer), (Duration::from_millis(1500), 396, 109));
         let burst = "Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type\n\
                      5,ChatGPT,472,18,490,Conversation log\n45.5,GPT-4,1087,230,1317,API log\n";
@@ -244,7 +242,7 @@ mod tests {
         let jobs = read(Format::Mooncake, mooncake, 10).unwrap();
         let (a, b) = (jobs[0].tokens(1), jobs[1].tokens(2));
         assert_eq!(a.len(), 1030);
-        assert!(a[..1024] == b[..1024] && a[1024..1030] != b[1024..1030], "what has the same name is the same");
+        assert!(a[..1024] == b[..1024] && a[1024..1030] != b[1024..1030], "equal hash ids must give equal tokens");
         assert_eq!(read(Format::Mooncake, mooncake, 1).unwrap().len(), 1);
     }
 
@@ -259,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_that_a_spreadsheet_saved_again_is_the_same() {
+    fn spreadsheet_exports_parse_like_the_original() {
         let burst = "Timestamp,Model,Request tokens,Response tokens\n5,ChatGPT,472,18\n45.5,GPT-4,1087,230\n";
         let right = read(Format::BurstGpt, burst, 9).unwrap();
         for saved in [
@@ -279,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_may_mean_two_things_are_refused() {
+    fn ambiguous_numbers_are_rejected() {
         assert_eq!(
             (tokens("1,087", false), tokens("1.087", false), tokens("1.087", true)),
             (Some(1087), None, Some(1087))

@@ -1,4 +1,4 @@
-//! Requests, and those made from a seed; [`trace`](super::trace) reads a user's.
+//! Simulated requests and a seeded workload generator. [`trace`](super::trace) reads recorded workloads.
 
 use std::time::Duration;
 
@@ -7,25 +7,24 @@ use rand_chacha::ChaCha8Rng;
 
 use super::toy::{VOCAB, mix};
 
-/// One request.
+/// One inference request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// When it comes.
+    /// Arrival time.
     pub at: Duration,
-    /// Tokens of its prompt, at least 1.
+    /// Prompt length in tokens, at least 1.
     pub prompt: u32,
-    /// Tokens of its answer, at least 1.
+    /// Output length in tokens, at least 1.
     pub answer: u32,
-    /// What its prompt is made of: one name for each run of
-    /// [`shared_tokens`](Self::shared_tokens), equal where two prompts begin
-    /// alike. Empty: a prompt of its own.
+    /// Prefix hashes: one id per chunk of [`shared_tokens`](Self::shared_tokens) prompt tokens. Equal ids produce equal
+    /// tokens. Empty if the prompt shares no prefix.
     pub shared: Vec<u64>,
-    /// Tokens a name of `shared` stands for.
+    /// Number of tokens per id in `shared`.
     pub shared_tokens: u32,
 }
 
 impl Job {
-    /// The prompt's tokens; `own` names the request.
+    /// Generates the prompt's tokens. `request_id` seeds the part that is not shared.
     pub fn tokens(&self, own: u64) -> Vec<u32> {
         let token = |i: u32| {
             let run = self.shared.get((i / self.shared_tokens.max(1)) as usize);
@@ -39,26 +38,23 @@ impl Job {
     }
 }
 
-/// Requests from a seed: Poisson arrivals; lengths spread evenly on a
-/// logarithmic scale, since contexts span orders of magnitude.
+/// A synthetic workload with Poisson arrivals. Lengths are log-uniform, since contexts span orders of magnitude.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Synthetic {
-    /// How many.
     pub requests: usize,
-    /// Arrivals a second.
+    /// Mean arrivals per second.
     pub rate: f64,
-    /// Least and most tokens of a prompt.
+    /// Minimum and maximum prompt length in tokens.
     pub prompt: (u32, u32),
-    /// Least and most tokens of an answer.
+    /// Minimum and maximum output length in tokens.
     pub answer: (u32, u32),
-    /// Share of requests whose prompt is drawn from `long` instead.
+    /// Fraction of requests whose prompt length is drawn from `long` instead.
     pub long_share: f64,
-    /// Least and most tokens of a long prompt.
+    /// Minimum and maximum length of a long prompt in tokens.
     pub long: (u32, u32),
 }
 
 impl Synthetic {
-    /// The requests.
     pub fn jobs(&self, seed: u64) -> Vec<Job> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut at = 0.0;
@@ -71,8 +67,8 @@ impl Synthetic {
         (0..self.requests).map(job).collect()
     }
 
-    /// Mixes long prompts into a trace: every request becomes a long one with
-    /// the share of `long_share`; times and answers stay.
+    /// Replaces each prompt of a trace with a long one with probability `long_share`. Arrival times and output lengths
+    /// are unchanged.
     pub fn lengthen(&self, jobs: &mut [Job], seed: u64) {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         for job in jobs {
@@ -95,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn synthetic_requests_keep_to_their_ranges() {
+    fn synthetic_requests_stay_within_their_ranges() {
         let synthetic = Synthetic {
             requests: 2000,
             rate: 10.0,

@@ -1,6 +1,5 @@
-//! The world: virtual time, one queue of events ordered by (time, number), one
-//! seed. Routes requests to instances, carries out what they want, breaks
-//! things as the faults say, and checks.
+//! The simulator's event loop: one seeded queue of events, ordered by virtual time and sequence number. It routes
+//! requests to instances, executes their effects, injects faults and checks invariants.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,43 +21,38 @@ use crate::control::row::Stamp;
 use crate::kv::rblock::InstanceId;
 use crate::schedule::scheduler::SchedulerConfig;
 
-/// A client tries again this long after an error.
+/// Delay before a client retries a failed request.
 const RETRY: Duration = Duration::from_millis(500);
-/// Within this time a member that was taken for dead is back in all ledgers.
+/// Time allowed for all ledgers to converge after a member was wrongly declared dead.
 const RETURN: Duration = Duration::from_secs(20);
-/// Events between two audits where not every event is audited.
+/// Number of events between progress callbacks and periodic audits.
 const SELDOM: u64 = 2000;
 
-/// How a world is made.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// For people: `pooled`, `isolated` or `static`.
+    /// Label for the report: `pooled`, `isolated` or `static`.
     pub mode: String,
-    /// Chance.
     pub seed: u64,
-    /// Instances.
     pub instances: usize,
-    /// What each is made of.
+    /// Configuration shared by all instances.
     pub setup: Setup,
-    /// Requests, by time.
+    /// Requests, sorted by arrival time.
     pub jobs: Vec<Job>,
-    /// Faults, by time.
+    /// Faults, sorted by time.
     pub faults: Vec<Timed>,
-    /// Audit instances after every event, or now and then.
+    /// If true, audit the affected instance after every event; otherwise audit periodically.
     pub every_event: bool,
-    /// Keep the log's text, beside its hash.
+    /// If true, keep the log text in addition to its hash.
     pub keep_log: bool,
-    /// Longest virtual time without an answer, once nothing is broken, that
-    /// still counts as progress.
+    /// The run fails if no request arrives or completes for this long (virtual time) after all faults have ended.
     pub patience: Duration,
-    /// A request that an instance fails is counted as too long, and not tried
-    /// again.
+    /// If true, a failed request is counted as too long instead of being retried.
     pub give_up: bool,
 }
 
 impl Config {
-    /// A small world of `seed` in which much goes wrong: a few instances of a
-    /// few dozen rBlocks, requests that outgrow them, faults by chance.
+    /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
+    /// outgrow them, and random faults.
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -76,7 +70,7 @@ impl Config {
         let setup = Setup {
             cost,
             lend: 0.6,
-            // Some of the faults last longer, so that leases end on the living.
+            // Shorter than some faults, so that leases of live debtors expire too.
             lease: Duration::from_secs(3),
             schedule: SchedulerConfig {
                 max_rows: 48,
@@ -107,11 +101,10 @@ impl Config {
     }
 }
 
-/// What became of a world.
+/// The result of a simulation run.
 pub struct Outcome {
-    /// Figures.
     pub report: Report,
-    /// The log, if it was kept.
+    /// Empty unless `keep_log` was set.
     pub log: String,
 }
 
@@ -144,17 +137,17 @@ struct Request {
 struct Place {
     life: u64,
     instance: Option<Instance>,
-    /// Stands still until then.
+    /// The process is paused until this time.
     paused: Option<Duration>,
-    /// When its next tick is queued for.
+    /// Time of the next queued tick.
     tick: Option<Duration>,
-    /// Tokens of its requests.
+    /// Total tokens of the requests assigned to this node.
     load: u64,
-    /// The rows its ledger had when it was audited last.
+    /// The stamps in this node's ledger at the last audit.
     seen: BTreeMap<InstanceId, Stamp>,
 }
 
-/// The world. See the module's page.
+/// One simulation run.
 pub struct World {
     config: Config,
     now: Duration,
@@ -167,7 +160,7 @@ pub struct World {
     requests: Vec<Request>,
     open: usize,
     heals: Duration,
-    /// When something was answered last, or came.
+    /// Time of the last request arrival or completion.
     progress: Duration,
     hasher: blake3::Hasher,
     log: String,
@@ -181,19 +174,18 @@ pub struct World {
 }
 
 fn histogram() -> Histogram<u64> {
-    // Up to 30 days of microseconds; the bounds are constants that suit.
+    // Microseconds, up to 30 days.
     Histogram::new_with_bounds(1, 2_600_000_000_000, 3).unwrap_or_else(|e| unreachable!("histogram bounds: {e}"))
 }
 
 impl World {
-    /// A world in which nothing has happened.
     pub fn new(config: Config) -> Self {
         let cost = &config.setup.cost;
         let ns = |ns: f64| Duration::from_nanos(ns as u64);
         let weather = Weather {
             delay: ns(cost.control_ns),
             jitter: ns(cost.control_ns * 4.0),
-            // The exchanges of all layers are in the creditor's answer.
+            // One-way latency of one layer; the creditor adds the round trips of all layers to its reply time.
             lane_delay: [ns(cost.layer_rtt_ns / 2.0), ns(cost.host_layer_rtt_ns / 2.0)],
             host_slots: cost.host_instances as usize,
             bytes_s: [cost.link_bytes_s, cost.host_link_bytes_s],
@@ -229,7 +221,7 @@ impl World {
             last_answer: Duration::ZERO,
             config,
         };
-        // Instances come up one after the other, before the first request.
+        // Instances start one after another, before the first request arrives.
         for slot in 0..world.places.len() {
             world.push(Duration::from_millis(10) * slot as u32, Event::Restart(slot));
         }
@@ -247,14 +239,12 @@ impl World {
         world
     }
 
-    /// Runs until every request is answered and everything has settled, or an
-    /// invariant breaks.
+    /// Runs until all requests have completed and the cluster has settled, or until an invariant is violated.
     pub fn run(self) -> Outcome {
         self.run_with(|_| {})
     }
 
-    /// As [`run`](Self::run); `progress` is told now and then how many requests
-    /// are left.
+    /// Like [`run`](Self::run), but periodically calls `progress` with the number of unfinished requests.
     pub fn run_with(mut self, mut progress: impl FnMut(usize)) -> Outcome {
         let broken = self.run_to_end(&mut progress);
         self.report.violation = broken;
@@ -275,10 +265,12 @@ impl World {
                     .filter(|i| !matches!(self.requests[*i].state, State::Done | State::TooLong))
                     .take(8)
                     .collect();
-                return Some(self.violation("waiting", format!("{} requests are not answered: {open:?} …", self.open)));
+                return Some(
+                    self.violation("waiting", format!("{} requests are stalled, including {open:?}", self.open)),
+                );
             }
         }
-        // Leases end, repayments arrive.
+        // Let leases expire and repayments arrive.
         let quiet = self.now + self.config.setup.lease + Duration::from_secs(5);
         while self.now < quiet {
             if let Err(violation) = self.step() {
@@ -291,8 +283,7 @@ impl World {
         if let Err(broken) = alive(self, checker::settled) {
             return Some(self.violation("settled", broken));
         }
-        // Datagrams are lost at any time, so that somebody may be taken for dead
-        // just now: then the ledgers agree once it is back.
+        // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
         let patience = self.now + RETURN;
         while let Err(broken) = alive(self, checker::ledgers) {
             if self.now > patience {
@@ -319,7 +310,7 @@ impl World {
 
     fn note(&mut self, line: std::fmt::Arguments<'_>) {
         let start = self.log.len();
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(self.log, "{:?} {line}", self.now);
         self.hasher.update(&self.log.as_bytes()[start..]);
         if !self.config.keep_log {
@@ -327,17 +318,17 @@ impl World {
         }
     }
 
-    /// One event.
+    /// Processes one event.
     fn step(&mut self) -> Result<(), Violation> {
         let Some(((at, _), event)) = self.events.pop_first() else {
-            return Err(self.violation("nothing", "no event is left, and requests are".into()));
+            return Err(self.violation("nothing", "the event queue is empty before the end of the run".into()));
         };
         self.now = at;
         let slot = match &event {
             Event::Tick(slot) | Event::Net(slot, _) | Event::Wake(slot, ..) => Some(*slot),
             _ => None,
         };
-        // Whoever stands still is reached later, in the same order.
+        // Defer the events of a paused process, preserving their order.
         if let Some(until) = slot.and_then(|slot| self.places[slot].paused) {
             self.push(until, event);
             return Ok(());
@@ -371,7 +362,7 @@ impl World {
         let mut seen = std::mem::take(&mut self.places[slot].seen);
         if let Some(it) = &self.places[slot].instance {
             checker::instance(it)?;
-            // Between two audits far apart a row may have gone and come again.
+            // Between periodic audits a row can be removed and learned again, so its stamp may go back.
             if self.config.every_event {
                 let all: Vec<_> = self.places.iter().filter_map(|place| place.instance.as_ref()).collect();
                 checker::ledger(it, &all, &mut seen)?;
@@ -423,7 +414,7 @@ impl World {
         }
     }
 
-    /// Gives an instance something to do, then does what it wants.
+    /// Runs `act` on an instance, executes the resulting effects and schedules the instance's next tick.
     fn touch(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
         let Some(it) = self.places[slot].instance.as_mut() else { return Ok(()) };
         act(it, self.now);
@@ -501,7 +492,7 @@ impl World {
         self.places[slot].load += tokens;
         self.note(format_args!("request {index} to {slot}: {tokens} tokens"));
         if let Some(until) = self.places[slot].paused {
-            // Its socket takes the request; the process does not.
+            // A paused process cannot accept the request; retry when it resumes.
             self.push(until, Event::Retry(index));
             self.requests[index].state = State::Outside;
             self.places[slot].load -= tokens;
@@ -510,7 +501,7 @@ impl World {
         self.touch(slot, |it, now| it.submit(now, index as u64, prompt, want))
     }
 
-    /// Can the memory here hold so many tokens at all?
+    /// Returns true if `tokens` fit in one pool plus everything that the other instances may lend.
     fn fits(&self, tokens: u64) -> bool {
         let setup = &self.config.setup;
         let lent = (f64::from(setup.cost.blocks) * setup.lend) as u64;
@@ -524,7 +515,7 @@ impl World {
         self.open -= 1;
     }
 
-    /// A request is without an instance again; its client tries once more.
+    /// Detaches a request from its instance and schedules the client's retry.
     fn leave(&mut self, index: usize) {
         if let State::At(slot) = self.requests[index].state {
             self.unload(slot, index);
@@ -546,12 +537,12 @@ impl World {
         let expected = toy::reference(&job.tokens(index as u64), job.answer as usize);
         if let Some(at) = answer.iter().zip(&expected).position(|(a, b)| a != b) {
             return Err(format!(
-                "request {index}: token {at} of {} is not what one instance alone gives",
+                "request {index}: output token {at} of {} differs from the single-instance reference",
                 expected.len()
             ));
         }
         if answer.len() != expected.len() {
-            return Err(format!("request {index}: {} tokens of {}", answer.len(), expected.len()));
+            return Err(format!("request {index}: got {} output tokens, expected {}", answer.len(), expected.len()));
         }
         let (tokens, count) = (job.prompt as usize + job.answer as usize, answer.len() as u64);
         let request = &mut self.requests[index];
@@ -593,9 +584,9 @@ impl World {
             }
             Fault::Pause { node, ms: length } => {
                 let until = self.now + ms(length);
-                let place = &mut self.places[node];
-                if place.instance.is_some() {
-                    place.paused = Some(place.paused.map_or(until, |other| other.max(until)));
+                let target = &mut self.places[node];
+                if target.instance.is_some() {
+                    target.paused = Some(target.paused.map_or(until, |other| other.max(until)));
                     self.push(until, Event::Resume(node));
                 }
             }
@@ -633,7 +624,7 @@ impl World {
         self.touch(slot, |it, now| it.tick(now))
     }
 
-    // ---- figures ------------------------------------------------------------------
+    // ---- statistics ---------------------------------------------------------------
 
     fn count(&mut self, it: &Instance) {
         let control = it.control.controller().stats();

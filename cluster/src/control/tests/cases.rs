@@ -1,4 +1,4 @@
-//! One case at a time: what may happen between two or three nodes.
+//! Scenario tests with a few controllers.
 
 use proptest::prelude::*;
 
@@ -14,7 +14,7 @@ use crate::control::swim::{Change, Member, Swim};
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::Owner;
 
-/// Nodes that know each other, `blocks[i]` at node i.
+/// A converged cluster in which node `i` has `blocks[i]` blocks.
 fn cluster(seed: u64, blocks: &[u32]) -> World {
     let mut world = World::new(seed);
     for (i, blocks) in blocks.iter().enumerate() {
@@ -57,14 +57,14 @@ fn bytes(message: &Message) -> Vec<u8> {
 fn joining_any_member_introduces_the_rest() {
     let mut world = World::new(1);
     for i in 0..6 {
-        // A chain: everybody knows only the one before.
+        // A chain: each node knows only its predecessor.
         let before = format!("node-{}", i32::max(i - 1, 0));
         world.start(Plan::new(&format!("node-{i}"), &[&before], 8));
     }
     world.run_for(ms(3000));
     world.check_quiet();
     let view = world.nodes[3].control.view(world.now);
-    assert_eq!((view.instances.len(), view.links.len()), (6, 0), "nobody has had to say anything to anybody");
+    assert_eq!((view.instances.len(), view.links.len()), (6, 0), "connections are only opened on demand");
     assert!(view.instances[0].me && view.instances.iter().all(|i| i.row.is_some()));
     let json = serde_json::to_value(&view).unwrap();
     assert_eq!(json["instances"][0]["row"]["service"], "serving");
@@ -82,13 +82,13 @@ fn two_nodes_that_dial_each_other_at_once_both_get_through() {
             world.input(node, Input::Borrow { request: 1, blocks: 2, avoid: &[], only: None });
         }
         world.run_for(ms(500));
-        assert!(world.log.matches("PeerAccepted").count() == 2, "both were dialed");
+        assert!(world.log.matches("PeerAccepted").count() == 2, "both nodes must accept a connection");
         assert!(world.nodes.iter().all(|n| n.loans.len() == 1), "seed {seed}");
     }
 }
 
 #[test]
-fn a_node_that_is_told_to_join_itself_stays_alone() {
+fn node_that_joins_itself_stays_alone() {
     let mut world = World::new(1);
     world.start(Plan::new("node-0", &["node-0"], 8));
     world.run_for(ms(10_000));
@@ -97,7 +97,7 @@ fn a_node_that_is_told_to_join_itself_stays_alone() {
 }
 
 #[test]
-fn who_has_another_name_or_another_key_is_not_heard() {
+fn node_of_another_cluster_is_rejected() {
     let mut world = World::new(1);
     world.start(Plan::new("node-0", &[], 8));
     world.start(Plan { cluster: 2, ..Plan::new("node-1", &["node-0"], 8) });
@@ -105,9 +105,9 @@ fn who_has_another_name_or_another_key_is_not_heard() {
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (0, 0));
     let stats = world.nodes[0].control.stats();
     assert!(stats.unsealed > 0 && stats.garbage == 0);
-    assert_eq!(world.log.matches(" 0 > Datagram").count(), 1, "once, so that the stranger says so too");
+    assert_eq!(world.log.matches(" 0 > Datagram").count(), 1, "one reply, so the sender logs the mismatch too");
     assert!(world.nodes[1].control.stats().unsealed > 0);
-    // Nor does a connection help.
+    // A direct connection is rejected too.
     let conn = world.stranger(0);
     let foreign = bytes(&Message::Hello { cluster: [2; 16], instance: InstanceId(9) });
     world.input(0, Input::PeerMessage { conn, bytes: &foreign });
@@ -115,29 +115,29 @@ fn who_has_another_name_or_another_key_is_not_heard() {
 }
 
 #[test]
-fn a_creditor_is_down_within_two_seconds_and_a_cut_one_returns() {
+fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
     let mut world = cluster(1, &[8, 40, 40, 40, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None });
     world.run_for(ms(500));
     let creditor = world.nodes.iter().position(|n| n.control.rmanager().lent() > 0).unwrap();
     world.cut.push(creditor);
     world.run_for(ms(2000));
-    assert!(world.nodes[0].loans.is_empty() && world.nodes[0].lost.len() == 1, "its KV is out of reach");
+    assert!(world.nodes[0].loans.is_empty() && world.nodes[0].lost.len() == 1, "the loan must be reported lost");
     assert!(!world.up(0, creditor));
-    assert_eq!(world.nodes[creditor].control.rmanager().lent(), 20, "it does not know why nothing comes");
+    assert_eq!(world.nodes[creditor].control.rmanager().lent(), 20, "the lease has not expired yet");
     world.run_for(LEASE);
-    assert_eq!(world.nodes[creditor].control.rmanager().lent(), 0, "the lease is over");
+    assert_eq!(world.nodes[creditor].control.rmanager().lent(), 0, "the lease has expired");
     world.cut.clear();
     world.run_for(ms(6000));
     world.check_quiet();
     assert!(world.nodes[creditor].notes.iter().any(|note| matches!(note, Note::Renewed(_))));
     world.input(0, Input::Borrow { request: 2, blocks: 60, avoid: &[], only: None });
     world.run_for(ms(500));
-    assert!(world.nodes[0].loans[&2].iter().any(|l| l.creditor == world.nodes[creditor].instance), "it lends again");
+    assert!(world.nodes[0].loans[&2].iter().any(|l| l.creditor == world.nodes[creditor].instance), "must lend again");
 }
 
 #[test]
-fn a_mirror_is_not_borrowed_where_the_original_lies() {
+fn replica_is_not_borrowed_from_the_creditor_of_the_original() {
     let mut world = cluster(1, &[8, 40, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     world.run_for(ms(500));
@@ -147,11 +147,11 @@ fn a_mirror_is_not_borrowed_where_the_original_lies() {
     assert_ne!(world.nodes[0].loans[&1][1].creditor, first);
     world.input(0, Input::Borrow { request: 2, blocks: 20, avoid: &[first], only: None });
     world.run_for(ms(500));
-    assert_eq!(world.nodes[0].refused, [2], "rather none than one in the same place");
+    assert_eq!(world.nodes[0].refused, [2], "must fail rather than use the avoided creditor");
 }
 
 #[test]
-fn garbage_costs_the_connection_and_nothing_else() {
+fn malformed_message_only_closes_its_connection() {
     let mut world = cluster(1, &[32, 32]);
     let before_hello = bytes(&Message::Heard { sent_us: 1 });
     let truncated = bytes(&hello(9))[..20].to_vec();
@@ -163,8 +163,8 @@ fn garbage_costs_the_connection_and_nothing_else() {
         assert!(!world.is_open(conn));
         assert_eq!(world.nodes[0].control.stats().garbage, garbage + 1);
     }
-    assert!(dropped(&world, 0, "version 99"), "says what to do");
-    // Who says nothing at all is shown the door too.
+    assert!(dropped(&world, 0, "version 99"), "the reason must name the peer's version");
+    // A peer that never sends a Hello is disconnected too.
     let silent = world.stranger(0);
     world.run_for(ms(2500));
     assert!(!world.is_open(silent));
@@ -172,29 +172,29 @@ fn garbage_costs_the_connection_and_nothing_else() {
 }
 
 #[test]
-fn a_restarted_node_replaces_its_earlier_life() {
+fn restarted_node_replaces_its_predecessor() {
     let mut world = cluster(1, &[32, 32]);
     let (first, known) = (world.nodes[1].instance, world.nodes[1].plan.clone());
     world.input(1, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].control.rmanager().lent(), 4);
-    // The old process is dead, and nobody has said so.
+    // The old process dies without closing its connections.
     world.nodes[1].alive = false;
     let second = world.start(known);
     world.run_for(ms(1500));
     assert!(world.nodes[0].notes.contains(&Note::Down(first)));
     assert!(world.up(0, second) && !world.up(0, 1));
-    assert_eq!(world.nodes[0].control.rmanager().lent(), 0, "it cannot write any more: its loans went with it");
+    assert_eq!(world.nodes[0].control.rmanager().lent(), 0, "a replaced process's loans end immediately");
     world.check_quiet();
 }
 
 #[test]
-fn a_message_to_an_earlier_life_does_not_reach_the_next() {
+fn message_for_a_dead_process_does_not_reach_its_successor() {
     let mut world = cluster(1, &[8, 40]);
     let known = world.nodes[1].plan.clone();
     world.nodes[1].alive = false;
     world.start(Plan { join: Vec::new(), ..known });
-    // Before the news has come, it asks the creditor that it believes to be there.
+    // Node 0 has not noticed the restart and requests a loan from the old process.
     world.input(0, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
     world.run_for(ms(150));
     assert!(dropped(&world, 0, "another instance"), "{:?}", world.nodes[0].notes);
@@ -204,7 +204,7 @@ fn a_message_to_an_earlier_life_does_not_reach_the_next() {
 }
 
 #[test]
-fn the_freest_creditor_is_asked_first_and_several_share_what_one_cannot() {
+fn borrow_prefers_the_most_free_creditor_and_splits_when_needed() {
     let mut world = cluster(1, &[8, 20, 40, 60]);
     world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None });
     world.run_for(ms(300));
@@ -219,7 +219,7 @@ fn the_freest_creditor_is_asked_first_and_several_share_what_one_cannot() {
     world.input(0, Input::Borrow { request: 2, blocks: 25, avoid: &[], only: None });
     world.run_for(ms(300));
     assert_eq!(creditors(&world, 2), [(1, 5), (2, 20)].into());
-    // All or nothing: 5 are left in all.
+    // Borrowing is all or nothing, and only 5 blocks are left in total.
     world.input(0, Input::Borrow { request: 3, blocks: 6, avoid: &[], only: None });
     world.run_for(ms(300));
     assert_eq!(world.nodes[0].refused, [3]);
@@ -227,7 +227,7 @@ fn the_freest_creditor_is_asked_first_and_several_share_what_one_cannot() {
     assert_eq!(view.loans.iter().map(|l| l.blocks).sum::<u32>(), 55);
     assert!(world.log.contains("Short { wanted: 6, lendable: 5 }"));
     for request in [2, 1] {
-        // (The harness checks after each step what the engine holds.)
+        // Update the mock engine first: the harness compares it with the controller after each input.
         world.nodes[0].loans.remove(&request);
         world.input(0, Input::RepayRequest { request });
     }
@@ -236,10 +236,10 @@ fn the_freest_creditor_is_asked_first_and_several_share_what_one_cannot() {
 }
 
 #[test]
-fn the_memory_of_a_creditor_to_whom_no_lane_opens_does_not_count_for_a_while() {
+fn unreachable_creditor_is_ignored_during_backoff() {
     let mut world = cluster(1, &[8, 40, 20]);
     let free = |world: &World| world.nodes[0].control.slack().free;
-    assert_eq!(free(&world), 30, "half of each may be lent");
+    assert_eq!(free(&world), 30, "each creditor lends half of its pool");
     let creditor = world.nodes[1].instance;
     world.input(0, Input::OutOfReach { creditor });
     assert_eq!((free(&world), world.nodes[0].control.slack().cap), (10, 10));
@@ -250,7 +250,7 @@ fn the_memory_of_a_creditor_to_whom_no_lane_opens_does_not_count_for_a_while() {
     assert_eq!(free(&world), 30);
     world.input(0, Input::OutOfReach { creditor });
     assert_eq!(free(&world), 10);
-    // As another process it may be within reach.
+    // A restart clears the backoff, because the new process may be reachable.
     let plan = world.nodes[1].plan.clone();
     world.nodes[1].alive = false;
     world.start(plan);
@@ -259,9 +259,9 @@ fn the_memory_of_a_creditor_to_whom_no_lane_opens_does_not_count_for_a_while() {
 }
 
 #[test]
-fn a_stale_view_costs_a_refusal_and_the_next_is_asked() {
+fn refusal_from_a_stale_ledger_falls_back_to_the_next_creditor() {
     let mut world = cluster(1, &[8, 40, 30]);
-    // Node 1 fills up before its next heartbeat.
+    // Node 1 fills up before it publishes its next row.
     let pool = world.nodes[1].pool.clone().unwrap();
     let mut local = Vec::new();
     assert!(pool.table().alloc_many(38, Owner::Sequence(1), &mut local));
@@ -275,7 +275,7 @@ fn a_stale_view_costs_a_refusal_and_the_next_is_asked() {
 }
 
 #[test]
-fn a_creditor_that_dies_while_it_is_asked_has_refused() {
+fn creditor_death_during_a_loan_request_counts_as_a_refusal() {
     let mut world = cluster(1, &[8, 40, 30]);
     world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     world.kill(1);
@@ -285,12 +285,12 @@ fn a_creditor_that_dies_while_it_is_asked_has_refused() {
 }
 
 #[test]
-fn a_lost_creditor_is_told_with_its_loans_and_its_debtor_goes_on() {
+fn creditor_death_loses_only_its_own_loans() {
     let mut world = cluster(1, &[8, 40, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None });
     world.input(0, Input::Borrow { request: 2, blocks: 30, avoid: &[], only: None });
     world.run_for(ms(500));
-    assert_eq!(world.nodes[0].refused, [2], "one request took from both, nothing is left");
+    assert_eq!(world.nodes[0].refused, [2], "request 1 left too few blocks for request 2");
     world.kill(1);
     world.run_for(ms(2500));
     let gone = world.nodes[1].instance;
@@ -301,13 +301,13 @@ fn a_lost_creditor_is_told_with_its_loans_and_its_debtor_goes_on() {
 }
 
 #[test]
-fn a_loan_shrinks_at_its_debtors_word_and_what_is_free_again_is_lent_again() {
+fn shrinking_a_loan_frees_blocks_for_other_debtors() {
     let mut world = cluster(1, &[8, 40, 8]);
     let creditor = world.nodes[1].instance;
     world.input(0, Input::Borrow { request: 1, blocks: 18, avoid: &[], only: Some(creditor) });
     world.run_for(ms(300));
     let loan = world.nodes[0].loans[&1][0].clone();
-    assert_eq!((loan.creditor, loan.blocks.len()), (creditor, 18), "nobody else was asked");
+    assert_eq!((loan.creditor, loan.blocks.len()), (creditor, 18), "only the named creditor may be used");
     world.input(0, Input::ShrinkLoan { creditor, loan: loan.loan, keep: 5 });
     world.nodes[0].loans.get_mut(&1).unwrap()[0].blocks.truncate(5);
     world.run_for(ms(300));
@@ -321,7 +321,7 @@ fn a_loan_shrinks_at_its_debtors_word_and_what_is_free_again_is_lent_again() {
 }
 
 #[test]
-fn where_a_creditor_drains_its_debtor_plans_to_move_and_says_why() {
+fn debtor_plans_migration_off_a_draining_creditor() {
     let mut world = cluster(1, &[20, 40, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 15, avoid: &[], only: None });
     world.run_for(ms(300));
@@ -343,25 +343,25 @@ fn where_a_creditor_drains_its_debtor_plans_to_move_and_says_why() {
     let decisions = world.nodes[0].control.view(world.now).decisions;
     assert_eq!(decisions[0].why, "creditor_leaves");
     assert_eq!(world.nodes[0].control.stats().planned_leaves, moves.len() as u64);
-    // The same again is the same decision.
+    // Repeating the plan does not record a new decision.
     world.input(0, plan());
     assert_eq!(world.nodes[0].control.view(world.now).decisions.len(), decisions.len());
 }
 
 #[test]
-fn a_lost_debtor_gives_everything_back_even_if_nobody_says_so() {
+fn loans_of_a_hung_debtor_expire() {
     let mut world = cluster(1, &[8, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None });
     world.run_for(ms(500));
     assert_eq!(world.nodes[1].control.rmanager().lent(), 20);
-    // The process hangs: its connections stay open, nothing comes.
+    // The process hangs: its connections stay open but carry no traffic.
     world.nodes[0].alive = false;
     world.run_for(LEASE + ms(500));
     assert_eq!(world.nodes[1].control.rmanager().lent(), 0);
     assert_eq!(world.nodes[1].control.stats().lapsed, 1);
 }
 
-/// One controller and a peer that is the test.
+/// One controller, with the test acting as its peer.
 struct Played {
     world: World,
     conn: u64,
@@ -386,7 +386,7 @@ impl Played {
         played
     }
 
-    /// Lets the membership protocol have its say.
+    /// Sends the mock peer's pending SWIM messages to the controller.
     fn listen(&mut self) {
         let mut changes: Vec<Change> = Vec::new();
         self.swim.tick(self.world.now, &mut changes);
@@ -448,44 +448,44 @@ impl Played {
 }
 
 #[test]
-fn a_creditor_that_does_not_answer_has_refused_and_its_late_grant_is_repaid() {
+fn loan_request_times_out_and_a_late_grant_is_repaid() {
     let mut played = Played::new();
     played.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     let ask = Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 10, shape: shape(2) };
     assert!(played.was_told(&ask) && played.node().borrowing.contains_key(&1));
     played.world.run_for(ms(1100));
-    assert_eq!(played.node().refused, [1], "its time is over");
+    assert_eq!(played.node().refused, [1], "the loan request must time out");
     played.grant(1, 5, 10);
     assert!(played.was_told(&Message::Repay { loan: LoanId(5), epoch: 1 }));
-    // A grant of another number of blocks is none, and goes back too.
+    // A grant of the wrong size counts as a refusal and is repaid.
     played.world.input(0, Input::Borrow { request: 2, blocks: 10, avoid: &[], only: None });
     played.grant(2, 6, 9);
     assert_eq!(played.node().refused, [1, 2]);
     assert!(played.was_told(&Message::Repay { loan: LoanId(6), epoch: 1 }));
-    // One that nobody asked for likewise.
+    // An unsolicited grant is repaid too.
     played.grant(77, 7, 1);
     assert!(played.was_told(&Message::Repay { loan: LoanId(7), epoch: 1 }));
     assert_eq!(played.node().control.debts().borrowed(), 0);
 }
 
 #[test]
-fn a_borrowing_is_cancelled_and_not_begun_twice() {
+fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
     let mut played = Played::new();
     played.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
     played.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
-    assert_eq!(played.node().refused, [3], "busy");
+    assert_eq!(played.node().refused, [3], "a duplicate borrow must be refused");
     played.node().borrowing.insert(3, 10);
     played.world.input(0, Input::RepayRequest { request: 3 });
-    assert_eq!(played.node().refused, [3, 3], "cancelled");
+    assert_eq!(played.node().refused, [3, 3], "repaying must cancel the pending borrow");
     played.grant(1, 5, 10);
     assert!(played.was_told(&Message::Repay { loan: LoanId(5), epoch: 1 }));
     assert!(played.node().control.debts().is_empty());
 }
 
 #[test]
-fn both_sides_are_told_of_a_loan_that_is_no_more() {
+fn lapsed_loans_are_handled_as_debtor_and_as_creditor() {
     let mut played = Played::new();
-    // As debtor: the creditor's word counts, for the right epoch.
+    // As a debtor: `Lapsed` takes effect only if the epoch matches.
     played.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     played.grant(1, 5, 10);
     let loan = played.node().loans[&1][0].clone();
@@ -493,13 +493,13 @@ fn both_sides_are_told_of_a_loan_that_is_no_more() {
     assert!(played.node().lost.is_empty());
     played.say(Message::Lapsed { loan: LoanId(5), epoch: 1 });
     assert_eq!(played.node().lost, [loan]);
-    // As creditor: a loan that is unknown is denied.
+    // As a creditor: an unknown loan is reported as lapsed.
     let unknown = Renewal { loan: LoanId(9), epoch: 4, blocks: 3 };
     played.heartbeat(vec![unknown]);
     assert!(played.was_told(&Message::Lapsed { loan: LoanId(9), epoch: 4 }));
     played.say(Message::Repay { loan: LoanId(8), epoch: 1 });
     assert!(played.was_told(&Message::Lapsed { loan: LoanId(8), epoch: 1 }));
-    // And one that is not renewed ends, though its debtor is heard.
+    // A loan that is not renewed expires even though its debtor keeps sending heartbeats.
     played.say(Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 8, shape: shape(2) });
     assert_eq!(played.node().control.rmanager().lent(), 8);
     for _ in 0..7 {
@@ -510,46 +510,47 @@ fn both_sides_are_told_of_a_loan_that_is_no_more() {
 }
 
 #[test]
-fn who_speaks_out_of_turn_is_dropped() {
+fn second_hello_closes_the_connection() {
     let mut played = Played::new();
     played.say(hello(u64::MAX));
     assert!(!played.world.is_open(played.conn) && dropped(&played.world, 0, "second Hello"));
 }
 
 #[test]
-fn of_two_rows_the_newer_counts_in_whatever_order_they_come() {
+fn newer_row_wins_regardless_of_arrival_order() {
     let mut played = Played::new();
     let free = |played: &mut Played| played.node().control.ledger().get(InstanceId(u64::MAX)).unwrap().free();
     played.row(7, |row| row.tiers[0].free = 70);
     assert_eq!(free(&mut played), 70);
     played.row(6, |row| row.tiers[0].free = 60);
     played.row(7, |row| row.tiers[0].free = 71);
-    assert_eq!(free(&mut played), 70, "older, or no newer: nothing changes");
+    assert_eq!(free(&mut played), 70, "rows with older or equal stamps must be ignored");
     played.row(1, |row| (row.stamp.incarnation, row.tiers[0].free) = (1, 10));
-    assert_eq!(free(&mut played), 10, "another life counts anew");
-    // A row of somebody who is not a member is not kept.
+    assert_eq!(free(&mut played), 10, "a new incarnation restarts the version");
+    // A row of a non-member is discarded.
     played.row(9, |row| row.instance = InstanceId(5));
     assert!(played.node().control.ledger().get(InstanceId(5)).is_none());
 }
 
 #[test]
-fn a_digest_is_answered_with_what_is_newer_and_asks_for_what_is_lacking() {
+fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
     let mut played = Played::new();
     let asked = played.world.log.matches("> Datagram").count();
     let me = (InstanceId(u64::MAX), Stamp { incarnation: 0, version: 99 });
     let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], answer: false };
     played.post(&Packet::Digest(digest.clone()));
-    // Its own row, which the digest lacks, and its stamps, as its row of us is old.
+    // Two replies: the controller's row, which the digest lacks, and a digest, because its copy of the peer's row is
+    // stale.
     assert_eq!(played.world.log.matches("> Datagram").count() - asked, 2);
     let asked = played.world.log.matches("> Datagram").count();
     played.post(&Packet::Digest(Digest { answer: true, ..digest.clone() }));
-    assert_eq!(played.world.log.matches("> Datagram").count() - asked, 1, "an answer is not asked back");
-    // Bounds that cross, as only a broken peer sends them, are an empty range.
+    assert_eq!(played.world.log.matches("> Datagram").count() - asked, 1, "a reply digest gets only rows");
+    // Reversed bounds from a faulty peer must be treated as an empty range.
     played.post(&Packet::Digest(Digest { from: InstanceId(9), until: Some(InstanceId(3)), ..digest }));
 }
 
 #[test]
-fn a_pure_lender_lends_to_whoever_comes_first_and_never_borrows() {
+fn memory_only_lender_lends_but_never_borrows() {
     let mut world = World::new(1);
     world.start(Plan::new("node-0", &[], 8));
     world.start(Plan { lender: true, lend: 1.0, ..Plan::new("lender", &["node-0"], 64) });
@@ -566,11 +567,11 @@ fn a_pure_lender_lends_to_whoever_comes_first_and_never_borrows() {
 }
 
 #[test]
-fn nobody_is_taken_for_gone_by_one_who_was_stopped() {
+fn pause_does_not_expire_members_or_leases() {
     let mut world = cluster(1, &[8, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     world.run_for(ms(500));
-    // The machine sleeps for longer than any time limit.
+    // The machine is suspended for longer than every timeout.
     world.now += LEASE * 4;
     world.run_for(ms(5000));
     assert!(
@@ -581,14 +582,14 @@ fn nobody_is_taken_for_gone_by_one_who_was_stopped() {
 }
 
 #[test]
-fn a_draining_node_lends_nothing_new_and_says_when_it_is_free() {
+fn draining_node_refuses_loans_and_reports_when_drained() {
     let mut world = cluster(1, &[8, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     world.run_for(ms(500));
     world.input(1, Input::Drain);
     world.run_for(ms(400));
     world.input(0, Input::Borrow { request: 2, blocks: 1, avoid: &[], only: None });
-    assert_eq!(world.nodes[0].refused, [2], "its row says so");
+    assert_eq!(world.nodes[0].refused, [2], "the creditor's row shows that it is draining");
     assert!(!world.nodes[1].drained);
     world.nodes[0].loans.clear();
     world.input(0, Input::RepayRequest { request: 1 });
@@ -603,7 +604,7 @@ fn a_draining_node_lends_nothing_new_and_says_when_it_is_free() {
 }
 
 #[test]
-fn a_configuration_that_cannot_work_is_refused_with_advice() {
+fn invalid_configuration_is_rejected() {
     let new = |change: fn(&mut Config)| {
         let mut config = Config::new(InstanceId(1), [1; 16], profile("node-0"), gossip("node-0"));
         change(&mut config);
@@ -617,7 +618,7 @@ fn a_configuration_that_cannot_work_is_refused_with_advice() {
 }
 
 proptest! {
-    /// Whatever members say, in whatever order: no panic, no block lost.
+    /// No sequence of peer messages causes a panic or leaks a block.
     #[test]
     fn no_message_breaks_a_controller(
         messages in prop::collection::vec((0usize..3, crate::control::codec::tests::message(), 0u64..400), 1..60)
@@ -630,8 +631,8 @@ proptest! {
             let bytes = bytes(&hello(50 + i as u64));
             world.input(node, Input::PeerMessage { conn: *conn, bytes: &bytes });
         }
-        for (who, message, pause) in messages {
-            // Let some asks be such as can be granted.
+        for (peer, message, pause) in messages {
+            // Make some loan requests small enough to be granted.
             let message = match message {
                 Message::TryMoveKvCache { ticket, request, blocks, .. } => {
                     Message::TryMoveKvCache { ticket, request, blocks: blocks % 6, shape: shape(2) }
@@ -639,9 +640,9 @@ proptest! {
                 Message::Repay { loan, .. } => Message::Repay { loan: LoanId(loan.0 % 8), epoch: 1 },
                 other => other,
             };
-            if world.is_open(conns[who]) {
+            if world.is_open(conns[peer]) {
                 let bytes = bytes(&message);
-                world.input(node, Input::PeerMessage { conn: conns[who], bytes: &bytes });
+                world.input(node, Input::PeerMessage { conn: conns[peer], bytes: &bytes });
             }
             world.run_for(ms(pause));
         }

@@ -1,4 +1,4 @@
-//! The rManager against a sequential model: nothing lent twice, nothing lost.
+//! Model-based tests of the rManager: no block is lent twice or leaked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -49,7 +49,7 @@ fn expand(ranges: &[BlockRange]) -> Vec<u32> {
 
 proptest! {
     #[test]
-    fn nothing_is_lent_twice_and_nothing_is_lost(ops in prop::collection::vec(op(), 1..120)) {
+    fn no_block_is_lent_twice_or_leaked(ops in prop::collection::vec(op(), 1..120)) {
         const BLOCKS: u32 = 32;
         const CAP: u32 = 24;
         let pool = Arc::new(KvPool::new(shape(2), BLOCKS).unwrap());
@@ -57,7 +57,7 @@ proptest! {
         let mut manager = RManager::new(source, 0.75, LEASE);
         let shared = manager.lent_pool().clone();
         let mut now = Duration::ZERO;
-        // What is lent: loan → (debtor, blocks, until). What is held locally.
+        // The reference model: loan → (debtor, blocks, lease deadline), and the locally held blocks.
         let mut lent: BTreeMap<u32, (u64, Vec<u32>, Duration)> = BTreeMap::new();
         let mut held: Vec<BlockRef> = Vec::new();
         for op in ops {
@@ -82,8 +82,7 @@ proptest! {
                     prop_assert_eq!(manager.renew(now, InstanceId(debtor), LoanId(loan), 1, blocks), its.is_some());
                     if let Some(its) = its {
                         its.2 = now + LEASE;
-                        // A loan shrinks to its beginning; it never grows, and
-                        // only a repayment ends it.
+                        // A renewal can truncate a loan, but never grows or ends it.
                         its.1.truncate(if blocks == 0 { usize::MAX } else { blocks as usize });
                     }
                 }
@@ -143,7 +142,7 @@ proptest! {
     }
 
     #[test]
-    fn ranges_are_the_blocks(blocks in prop::collection::btree_set(0u32..200, 0..100)) {
+    fn ranges_cover_exactly_the_blocks(blocks in prop::collection::btree_set(0u32..200, 0..100)) {
         let blocks: Vec<u32> = blocks.into_iter().collect();
         let ranges = ranges(&blocks);
         prop_assert_eq!(expand(&ranges), blocks);
@@ -152,10 +151,10 @@ proptest! {
 }
 
 #[test]
-fn a_lender_without_a_model_takes_the_shape_of_its_debtor_while_nothing_is_lent() {
+fn memory_only_lender_reformats_its_pool_while_nothing_is_lent() {
     let bytes = shape(2).block_bytes() * 10;
     takes_the_shape_of_its_debtor(PoolSource::Bytes(bytes), bytes);
-    // Memory that is there is cut, and cut again.
+    // Preallocated memory is reused for each shape.
     let memory = Memory::new(bytes).unwrap();
     let pools = takes_the_shape_of_its_debtor(PoolSource::Memory(memory.clone(), bytes), bytes);
     assert!(pools.iter().all(|pool| pool.memory().as_ptr() == memory.as_ptr()));
@@ -185,7 +184,7 @@ fn takes_the_shape_of_its_debtor(source: PoolSource, bytes: usize) -> [Arc<KvPoo
 }
 
 #[test]
-fn what_only_the_prefix_cache_holds_is_given_up_for_a_debtor() {
+fn prefix_cache_blocks_are_evicted_for_a_loan() {
     let pool = Arc::new(KvPool::new(shape(1), 8).unwrap());
     let prefix = Arc::new(Mutex::new(PrefixCache::new(b"model", 4)));
     let mut name = prefix.lock().unwrap().root();
@@ -204,7 +203,7 @@ fn what_only_the_prefix_cache_holds_is_given_up_for_a_debtor() {
     assert_eq!(manager.free(), 6, "2 free, 4 held by the cache alone");
     let now = Duration::ZERO;
     assert_eq!(manager.reserve(now, InstanceId(1), 1, 7, &shape(1)), Err(Refusal::NoRoom));
-    assert_eq!(prefix.lock().unwrap().len(), 6, "a refusal gives up nothing");
+    assert_eq!(prefix.lock().unwrap().len(), 6, "a refusal must not evict anything");
     let grant = manager.reserve(now, InstanceId(1), 1, 5, &shape(1)).unwrap();
     assert_eq!(expand(&grant.blocks).len(), 5);
     assert!(expand(&grant.blocks).iter().all(|b| running.iter().all(|r| r.index != *b)));

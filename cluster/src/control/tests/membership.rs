@@ -1,4 +1,4 @@
-//! Who is taken for dead, when cables come out and processes are restarted.
+//! Failure detection under network partitions and process restarts.
 
 use super::network::{Plan, World, ms};
 use crate::control::controller::Note;
@@ -14,7 +14,7 @@ fn cluster(seed: u64, nodes: usize) -> World {
     world
 }
 
-/// The nodes whose deaths `node` has noted.
+/// The nodes that `node` has reported as down.
 fn mourned(world: &World, node: usize) -> Vec<usize> {
     let whose = |id: &InstanceId| world.nodes.iter().position(|n| n.instance == *id).unwrap();
     world.nodes[node]
@@ -25,7 +25,7 @@ fn mourned(world: &World, node: usize) -> Vec<usize> {
 }
 
 #[test]
-fn one_that_was_cut_off_convicts_nobody_else() {
+fn isolated_node_does_not_evict_healthy_members() {
     for (seed, away) in
         [200, 300, 500, 700, 900, 1000, 1100, 1200, 1300, 1500, 2000, 3000, 5000, 20_000].iter().enumerate()
     {
@@ -37,7 +37,7 @@ fn one_that_was_cut_off_convicts_nobody_else() {
             world.run_for(ms(10_000));
             for node in (0..5).filter(|node| *node != cut) {
                 let others: Vec<_> = mourned(&world, node).into_iter().filter(|dead| *dead != cut).collect();
-                assert!(others.is_empty(), "node {node} lost {others:?} after {cut} was away for {away} ms");
+                assert!(others.is_empty(), "node {node} lost {others:?} after {cut} was partitioned for {away} ms");
             }
             world.check_quiet();
         }
@@ -45,10 +45,10 @@ fn one_that_was_cut_off_convicts_nobody_else() {
 }
 
 #[test]
-fn a_restarted_node_joins_whatever_its_name_and_however_often_the_one_before_came_back() {
+fn restarted_node_joins_regardless_of_id_and_previous_incarnations() {
     for instance in [1, u64::MAX] {
         let mut world = cluster(1, 3);
-        // The process before it came back from the dead some times.
+        // Raise the predecessor's incarnation by partitioning it several times.
         for _ in 0..3 {
             world.cut.push(2);
             world.run_for(ms(3000));
@@ -68,13 +68,13 @@ fn a_restarted_node_joins_whatever_its_name_and_however_often_the_one_before_cam
 }
 
 #[test]
-fn ranks_that_ask_at_many_ports_join_their_own_job_only() {
+fn ranks_probing_many_ports_join_only_their_own_job() {
     let mut world = World::new(3);
     let ports = ["node-a", "node-b", "node-c"];
     for (address, job) in [("node-a", 1), ("node-b", 2)] {
         world.start(Plan { job: Some(job), ..Plan::new(address, &[], 8) });
     }
-    // Nobody's, and one that no launcher started.
+    // A node that no launcher started belongs to no job.
     world.start(Plan::new("node-c", &[], 8));
     for (rank, job) in [(1, 1), (1, 2), (2, 1)] {
         world.start(Plan { job: Some(job), ..Plan::new(&format!("rank-{rank}-of-{job}"), &ports, 8) });
@@ -82,7 +82,7 @@ fn ranks_that_ask_at_many_ports_join_their_own_job_only() {
     world.run_for(ms(3000));
     let members: Vec<_> = world.nodes.iter().map(|node| node.control.members()).collect();
     assert_eq!(members, [2, 1, 0, 2, 1, 2]);
-    // Who names an address and no job joins there.
+    // A node without a job joins the address that it is given.
     world.start(Plan::new("by-hand", &["node-a"], 8));
     world.run_for(ms(3000));
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (3, 1));

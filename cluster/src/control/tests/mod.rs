@@ -1,4 +1,4 @@
-//! The control plane as a whole: controllers on a simulated network.
+//! Control-plane tests, mostly of several controllers on a simulated network.
 
 mod cases;
 mod lending;

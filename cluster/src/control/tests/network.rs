@@ -1,6 +1,5 @@
-//! Controllers joined by a network that exists in memory: seeded delays, each
-//! connection in order, connections that break or fall silent, nodes that die
-//! and come back. After every step the invariants are checked.
+//! Test harness: controllers on an in-memory network with seeded delays, ordered connections that can break or stall,
+//! and nodes that crash and restart. Invariants are checked after every input.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,14 +25,14 @@ pub fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// What a node is made of.
+/// Configuration of a test node.
 #[derive(Clone)]
 pub struct Plan {
     pub address: String,
     pub join: Vec<String>,
     pub cluster: u8,
     pub job: Option<u64>,
-    /// Blocks of a model's pool, or a lender's memory in blocks of `shape(2)`.
+    /// Pool size in blocks; for a memory-only lender, in blocks of `shape(2)`.
     pub blocks: u32,
     pub lender: bool,
     pub lend: f64,
@@ -46,24 +45,24 @@ impl Plan {
     }
 }
 
-/// One life of a node, and what its engine knows.
+/// One node process, with the state that its engine would keep.
 pub struct Node {
     pub plan: Plan,
     pub instance: InstanceId,
     pub control: Controller,
     pub pool: Option<Arc<KvPool>>,
-    /// Local blocks in use.
+    /// Blocks allocated for local sequences.
     pub local: Vec<BlockRef>,
-    /// Loans as told by the controller, by request.
+    /// Loans reported by the controller, by request.
     pub loans: BTreeMap<u64, Vec<Loan>>,
-    /// Borrowings not answered.
+    /// Pending borrows: request id to block count.
     pub borrowing: BTreeMap<u64, u32>,
     pub refused: Vec<u64>,
-    /// A creditor that drains, as told.
+    /// The creditor most recently reported as draining.
     pub leaving: Option<InstanceId>,
-    /// Until when each creditor's loans are in force.
+    /// Lease deadline per creditor.
     pub leases: BTreeMap<InstanceId, Duration>,
-    /// The last plan.
+    /// The latest migration plan.
     pub moves: Vec<crate::control::plan::Move>,
     pub lost: Vec<Loan>,
     pub creditors: BTreeMap<InstanceId, Vec<String>>,
@@ -79,7 +78,7 @@ struct End {
     peer: u64,
     open: bool,
     stalled: bool,
-    /// Nothing arrives here before this.
+    /// Time of the last scheduled delivery; keeps the connection ordered.
     last: Duration,
 }
 
@@ -93,7 +92,7 @@ enum Event {
     Datagram { from: SocketAddr, to: SocketAddr, bytes: Vec<u8> },
 }
 
-/// The datagram address of whoever listens at a control address `NAME-N`.
+/// Derives a node's datagram address from its control address.
 pub fn gossip(address: &str) -> SocketAddr {
     let number: u16 = address.bytes().fold(7, |sum, byte| sum.wrapping_mul(31).wrapping_add(u16::from(byte)));
     SocketAddr::from(([10, 0, 0, 1], number))
@@ -109,11 +108,11 @@ pub struct World {
     count: u64,
     lives: u64,
     pub max_delay: u64,
-    /// Of a hundred datagrams, so many are lost, and as many come twice.
+    /// Percentage of datagrams that are dropped or duplicated (half of them each).
     pub loss: u32,
-    /// Nodes that no datagram and no connection reaches.
+    /// Nodes that are partitioned from all others.
     pub cut: Vec<usize>,
-    /// Borrowings that took from several creditors.
+    /// Number of borrows that used several creditors.
     pub split: u64,
 }
 
@@ -135,7 +134,6 @@ impl World {
         }
     }
 
-    /// Starts a node.
     pub fn start(&mut self, plan: Plan) -> usize {
         self.lives += 1;
         let instance = InstanceId(self.rng.random_range(1..1 << 40) << 8 | self.lives);
@@ -190,7 +188,7 @@ impl World {
         node
     }
 
-    /// The process is gone, and its connections with it.
+    /// Kills a node and closes its connections.
     pub fn kill(&mut self, node: usize) {
         let _ = writeln!(self.log, "{:?} kill {node}", self.now);
         self.nodes[node].alive = false;
@@ -198,7 +196,7 @@ impl World {
         conns.into_iter().for_each(|conn| self.hang_up(conn));
     }
 
-    /// A random open connection breaks: both ends hear of it.
+    /// Breaks a random open connection and notifies both ends.
     pub fn break_connection(&mut self) {
         if let Some(conn) = self.any_connection() {
             let _ = writeln!(self.log, "{:?} break {conn}", self.now);
@@ -208,8 +206,7 @@ impl World {
         }
     }
 
-    /// Nothing passes over a random open connection any more, and nobody is
-    /// told.
+    /// Silently stops delivery on a random open connection.
     pub fn stall_connection(&mut self) {
         if let Some(conn) = self.any_connection() {
             let _ = writeln!(self.log, "{:?} stall {conn}", self.now);
@@ -220,15 +217,14 @@ impl World {
         }
     }
 
-    /// Bytes out of nowhere on a random open connection.
+    /// Injects `bytes` into a random open connection.
     pub fn garble(&mut self, bytes: Vec<u8>) {
         if let Some(conn) = self.any_connection() {
             self.post(conn, Event::Message { conn, bytes });
         }
     }
 
-    /// A connection to `node` of somebody who is no controller; returns its
-    /// name at the node.
+    /// Opens a connection to `node` with no controller behind it. Returns the connection id at `node`.
     pub fn stranger(&mut self, node: usize) -> u64 {
         let (conn, peer) = (self.name(), self.name());
         let end = |node, peer| End { node, peer, open: true, stalled: false, last: Duration::ZERO };
@@ -247,7 +243,7 @@ impl World {
         (!open.is_empty()).then(|| open[self.rng.random_range(0..open.len())])
     }
 
-    /// Runs until `until`, every event and deadline in its turn.
+    /// Processes events and deadlines in time order until `until`.
     pub fn run_until(&mut self, until: Duration) {
         loop {
             let event = self.events.keys().next().map(|(at, _)| *at);
@@ -315,7 +311,7 @@ impl World {
         }
     }
 
-    /// Gives a node one input and carries out what it wants.
+    /// Feeds one input to a node and executes its outputs.
     pub fn input(&mut self, node: usize, input: Input<'_>) {
         let _ = writeln!(self.log, "{:?} {node} < {input:?}", self.now);
         if let Input::Borrow { request, blocks, .. } = input {
@@ -362,7 +358,7 @@ impl World {
         }
     }
 
-    /// A node's call arrives at whoever has the address by now.
+    /// Connects `node` to the node that currently owns `address`.
     fn dial(&mut self, node: usize, address: String) {
         if !self.nodes[node].alive {
             return;
@@ -382,31 +378,31 @@ impl World {
         self.post(here, Event::Connected { conn: here, address });
     }
 
-    /// What the node's engine does with an output.
+    /// Applies an output to the node's mock engine.
     fn engine(&mut self, node: usize, output: Output) {
         let now = self.now;
         let node = &mut self.nodes[node];
         match output {
             Output::Granted { request, loans } => {
                 self.split += u64::from(loans.len() > 1);
-                let wanted = node.borrowing.remove(&request).expect("nobody asked");
+                let wanted = node.borrowing.remove(&request).expect("a grant matches a pending borrow");
                 assert_eq!(loans.iter().map(|l| l.blocks.len() as u32).sum::<u32>(), wanted);
                 for loan in loans {
                     assert_eq!(loan.request, request);
-                    assert_ne!(loan.creditor, node.instance, "borrowed of itself");
+                    assert_ne!(loan.creditor, node.instance, "an instance borrowed from itself");
                     node.loans.entry(request).or_default().push(loan);
                 }
             }
             Output::Moves(moves) => node.moves = moves,
             Output::CreditorLeaves { creditor } => node.leaving = Some(creditor),
             Output::Refused { request, .. } => {
-                assert!(node.borrowing.remove(&request).is_some(), "nobody asked");
+                assert!(node.borrowing.remove(&request).is_some(), "refusal without a pending borrow");
                 node.refused.push(request);
             }
             Output::LoansLost { loans } => {
                 for lost in loans {
-                    let held = node.loans.get_mut(&lost.request).expect("lost what was never granted");
-                    let at = held.iter().position(|l| *l == lost).expect("lost what was never granted");
+                    let held = node.loans.get_mut(&lost.request).expect("a lost loan was granted earlier");
+                    let at = held.iter().position(|l| *l == lost).expect("a lost loan was granted earlier");
                     held.remove(at);
                     if held.is_empty() {
                         node.loans.remove(&lost.request);
@@ -422,7 +418,7 @@ impl World {
             }
             Output::Note(note) => node.notes.push(note),
             Output::LeaseUntil { creditor, until } => {
-                assert!(until > now, "told of a lease that is over");
+                assert!(until > now, "the reported lease has already expired");
                 node.leases.insert(creditor, until);
             }
             Output::Drained => node.drained = true,
@@ -440,7 +436,7 @@ impl World {
         }
     }
 
-    /// Schedules an event at one end of a connection, after all before it.
+    /// Schedules an event at one end of a connection, after all earlier events there.
     fn post(&mut self, conn: u64, event: Event) {
         let at = self.now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
         let name = self.name();
@@ -454,7 +450,7 @@ impl World {
         self.count
     }
 
-    /// What holds after every step.
+    /// Checks the invariants that hold after every input.
     fn check(&self, node: usize) {
         let node = &self.nodes[node];
         let manager = node.control.rmanager();
@@ -463,10 +459,10 @@ impl World {
         assert!(lent <= manager.lend_cap());
         if let Some(pool) = manager.pool() {
             let counts = pool.table().check_invariants().unwrap();
-            assert_eq!(lent + counts.free + counts.held, counts.total, "lost or lent twice");
+            assert_eq!(lent + counts.free + counts.held, counts.total, "a block was leaked or lent twice");
             assert_eq!(counts.held as usize, node.local.len());
         }
-        // What the engine was told it holds is what the controller counts.
+        // The loans reported to the engine must match the controller's.
         let mut told: Vec<_> = node.loans.values().flatten().map(|l| (l.creditor, l.loan)).collect();
         told.sort();
         let known = node
@@ -475,7 +471,7 @@ impl World {
             .loans()
             .filter(|l| !node.borrowing.contains_key(&l.request) || told.contains(&(l.creditor, l.loan)));
         assert_eq!(known.map(|l| (l.creditor, l.loan)).collect::<Vec<_>>(), told);
-        // Until the time it was told of, its creditors keep what they lent.
+        // A creditor must keep a loan until the lease deadline that the debtor was given.
         for loan in node.loans.values().flatten() {
             let creditor = self.nodes.iter().find(|n| n.instance == loan.creditor && n.alive);
             let in_force = node.leases.get(&loan.creditor).is_some_and(|until| self.now < *until);
@@ -486,14 +482,14 @@ impl World {
         }
     }
 
-    /// What holds once nothing has happened for a while.
+    /// Checks the invariants that hold once the cluster is quiescent.
     pub fn check_quiet(&self) {
         let alive: Vec<_> = self.nodes.iter().filter(|n| n.alive).collect();
         type Key = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
         let (mut given, mut taken): (Vec<Key>, Vec<Key>) = (Vec::new(), Vec::new());
         for node in &alive {
-            assert!(node.borrowing.is_empty(), "a borrowing was never answered");
-            assert_eq!(node.control.members(), alive.len() - 1, "{:?} does not see everybody", node.instance);
+            assert!(node.borrowing.is_empty(), "a borrow never completed");
+            assert_eq!(node.control.members(), alive.len() - 1, "{:?} does not see all live members", node.instance);
             let record = |l: &Arc<crate::control::rmanager::LoanRecord>| {
                 (node.instance, l.debtor, l.loan, l.epoch, l.blocks.clone())
             };

@@ -1,4 +1,4 @@
-//! Planning, held to the paper's sentences and to what a plan must never do.
+//! Tests of the migration planner: the behavior that the paper describes, and invariants of every plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,29 +76,33 @@ fn own(total: u32, free: u32, requests: Vec<Held>, queue: &[u32]) -> Own {
     }
 }
 
-/// Carries a plan out, as the instances would report it.
+/// Applies a plan to the ledger and the local state, as if it had been executed.
 fn apply(ledger: &mut Ledger, own: &mut Own, moves: &[Move]) {
     let mut cancelled = Vec::new();
     for m in moves {
         if let Reason::DebtCircle { circle, blocks } = &m.why
             && !cancelled.contains(circle)
         {
-            // The others bring their shares home as well; of a circle of two
-            // that is what is owed to me.
+            // The other members of the cycle also move their shares home, which reduces the last member's debt to this
+            // instance.
             cancelled.push(circle.clone());
-            let last = own.lent.iter_mut().find(|d| Some(&d.debtor) == circle.last()).expect("it owes me");
+            let last = own
+                .lent
+                .iter_mut()
+                .find(|d| Some(&d.debtor) == circle.last())
+                .expect("the last member owes this instance");
             last.blocks -= blocks;
         }
-        let request = own.requests.iter_mut().find(|r| r.request == m.request).expect("a request of mine");
+        let request = own.requests.iter_mut().find(|r| r.request == m.request).expect("the move names a local request");
         assert!(m.blocks > 0 && m.from != m.to);
         match m.from {
             Place::Home => {
-                request.local = request.local.checked_sub(m.blocks).expect("more than there is");
+                request.local = request.local.checked_sub(m.blocks).expect("the moved blocks exist locally");
                 own.free += m.blocks;
             }
             Place::At(creditor) => {
-                let left = request.remote.get_mut(&creditor).expect("nothing there");
-                *left = left.checked_sub(m.blocks).expect("more than there is");
+                let left = request.remote.get_mut(&creditor).expect("the source creditor holds blocks");
+                *left = left.checked_sub(m.blocks).expect("the moved blocks exist on the creditor");
                 request.remote.retain(|_, n| *n > 0);
                 debt(ledger, creditor, -i64::from(m.blocks));
             }
@@ -106,7 +110,7 @@ fn apply(ledger: &mut Ledger, own: &mut Own, moves: &[Move]) {
         match m.to {
             Place::Home => {
                 request.local += m.blocks;
-                own.free = own.free.checked_sub(m.blocks).expect("no room at home");
+                own.free = own.free.checked_sub(m.blocks).expect("the moved blocks fit at home");
             }
             Place::At(creditor) => {
                 *request.remote.entry(creditor).or_default() += m.blocks;
@@ -117,19 +121,21 @@ fn apply(ledger: &mut Ledger, own: &mut Own, moves: &[Move]) {
 }
 
 fn debt(ledger: &mut Ledger, creditor: InstanceId, blocks: i64) {
-    let row = ledger.get_mut(creditor).expect("somebody known");
+    let row = ledger.get_mut(creditor).expect("the creditor is in the ledger");
     let tier = &mut row.tiers[0];
-    tier.lent = u32::try_from(i64::from(tier.lent) + blocks).expect("lent");
-    tier.free = u32::try_from(i64::from(tier.free) - blocks).expect("free");
+    tier.lent = u32::try_from(i64::from(tier.lent) + blocks).expect("lent blocks stay non-negative");
+    tier.free = u32::try_from(i64::from(tier.free) - blocks).expect("free blocks stay non-negative");
     match row.debts.iter_mut().find(|d| d.debtor == ME) {
-        Some(debt) => debt.blocks = u32::try_from(i64::from(debt.blocks) + blocks).expect("owed"),
-        None => row.debts.push(Debt { debtor: ME, blocks: u32::try_from(blocks).expect("owed") }),
+        Some(debt) => {
+            debt.blocks = u32::try_from(i64::from(debt.blocks) + blocks).expect("the debt stays non-negative")
+        }
+        None => row.debts.push(Debt { debtor: ME, blocks: u32::try_from(blocks).expect("a new debt is positive") }),
     }
     row.debts.retain(|d| d.blocks > 0);
 }
 
 #[test]
-fn what_lies_away_comes_home_where_there_is_room_and_both_are_faster_so() {
+fn remote_blocks_move_home_if_they_fit_and_throughput_improves() {
     let lent = |mine: u32| {
         let mut row = row(2, 1000, 500);
         row.tiers[0].lent = mine;
@@ -146,16 +152,15 @@ fn what_lies_away_comes_home_where_there_is_room_and_both_are_faster_so() {
         [(60, Place::At(InstanceId(2)), Place::Home)]
     );
     assert!(matches!(moves[0].why, Reason::Throughput { before, after } if after > before));
-    // Not where it would be wanted soon, nor where nothing is known of the time.
+    // No move if the local blocks will be needed soon, or if there is no performance model.
     assert!(plan(&ledger, &far(own(1000, 130, requests(), &[40]))).is_empty());
     free.perf = None;
     assert!(plan(&ledger, &free).is_empty());
 }
 
-/// Creditors attend at the same time: what is spread over them takes as long as the most
-/// that one has, and would take longer here.
+/// Creditors attend in parallel, so the step takes as long as the slowest one; attending locally would be slower.
 #[test]
-fn what_is_spread_over_several_creditors_does_not_come_home_to_be_slower() {
+fn blocks_spread_over_creditors_stay_if_home_would_be_slower() {
     let lender = |instance| {
         let mut row = row(instance, 1000, 800);
         (row.tiers[0].lent, row.debts, row.running) = (200, vec![Debt { debtor: ME, blocks: 200 }], 0);
@@ -169,12 +174,12 @@ fn what_is_spread_over_several_creditors_does_not_come_home_to_be_slower() {
         plan(&ledger(lenders(count).chain([row(1, 2000, 1500)])), &own)
     };
     assert_eq!(spread(4, 200), []);
-    // Where little is here, an even share of a single creditor's comes.
+    // An even split between this instance and a single creditor stays too.
     assert_eq!(spread(1, 200), []);
 }
 
 #[test]
-fn what_a_creditor_has_lent_already_and_is_not_filled_does_not_make_it_short() {
+fn unfilled_loans_count_as_free_on_the_creditor() {
     let mut near_empty = row(2, 1000, 20);
     near_empty.tiers[0].lent = 300;
     near_empty.debts = vec![Debt { debtor: ME, blocks: 300 }];
@@ -185,7 +190,7 @@ fn what_a_creditor_has_lent_already_and_is_not_filled_does_not_make_it_short() {
     assert!(!moves.is_empty());
     assert!(moves.iter().all(|m| m.from == Place::Home && m.to == Place::At(InstanceId(2))), "{moves:?}");
     own.reserved.clear();
-    assert!(plan(&ledger, &own).iter().all(|m| m.from != Place::Home), "it could lend no more");
+    assert!(plan(&ledger, &own).iter().all(|m| m.from != Place::Home), "the creditor has nothing left to lend");
 }
 
 #[test]
@@ -193,10 +198,10 @@ fn paper_v2_take_the_debtors_longest_request_and_pair_it_with_the_freest_credito
     let ledger = ledger([row(1, 1000, 10), row(2, 1000, 300), row(3, 1000, 900), row(4, 1000, 500)]);
     let own = own(1000, 10, vec![held(1, 100, &[]), held(2, 800, &[]), held(3, 90, &[])], &[50, 50, 50]);
     let moves = plan(&ledger, &own);
-    let first = moves.first().expect("a starved debtor moves");
+    let first = moves.first().expect("an instance that is short of memory plans a move");
     assert_eq!((first.request, first.from, first.to), (2, Place::Home, Place::At(InstanceId(3))));
     assert!(matches!(first.why, Reason::Throughput { before, after } if after > before), "{first:?}");
-    // Enough for the whole queue, and the growth of three requests.
+    // The moves must free enough blocks for the whole queue.
     assert!(moves.iter().map(|m| m.blocks).sum::<u32>() >= 150 - 10, "{moves:?}");
 }
 
@@ -208,19 +213,19 @@ fn paper_v2_placement_is_proactive_before_the_owner_is_full() {
     assert_eq!(plan(&ledger, &own), [], "10 requests fill 10 blocks within 4 tokens each: 20 are enough");
     own.limits.horizon = 16;
     let moves = plan(&ledger, &own);
-    assert!(!moves.is_empty(), "they fill 40 blocks within 16 tokens each, though 20 are free yet");
+    assert!(!moves.is_empty(), "10 requests fill 40 blocks within 16 tokens each, but only 20 are free");
 }
 
 #[test]
 fn paper_v1_debt_circles_are_cancelled_by_bringing_blocks_home() {
-    // 1 owes 2 owes 3 owes 1; 4 owes 2, in no circle.
+    // Cycle: 1 owes 2, 2 owes 3, 3 owes 1. Instance 4 owes 2 but is not in a cycle.
     let mut rows = [row(1, 1000, 500), row(2, 1000, 500), row(3, 1000, 500), row(4, 1000, 500)];
     rows[0].debts = vec![Debt { debtor: InstanceId(3), blocks: 30 }];
     rows[1].debts = vec![Debt { debtor: ME, blocks: 40 }, Debt { debtor: InstanceId(4), blocks: 5 }];
     rows[2].debts = vec![Debt { debtor: InstanceId(2), blocks: 50 }];
     let mut own = own(1000, 500, vec![held(1, 100, &[(2, 35)]), held(2, 10, &[(2, 5)])], &[]);
     own.lent = rows[0].debts.clone();
-    // So that nothing moves for the sake of throughput.
+    // Without a performance model, no moves are planned for throughput.
     own.perf = None;
     let moves = plan(&ledger(rows.clone()), &own);
     let circle = vec![ME, InstanceId(2), InstanceId(3)];
@@ -229,14 +234,14 @@ fn paper_v1_debt_circles_are_cancelled_by_bringing_blocks_home() {
         let (from, to) = (Place::At(InstanceId(2)), Place::Home);
         Move { request, blocks, from, to, why: why.clone() }
     };
-    // Its own share, and of whom least is there first.
+    // Only this instance's share moves, starting with the request that has the fewest blocks there.
     assert_eq!(moves, [home(2, 5), home(1, 25)]);
     own.free = 10;
-    assert_eq!(plan(&ledger(rows), &own), [], "no room at home");
+    assert_eq!(plan(&ledger(rows), &own), [], "no capacity at home");
 }
 
 #[test]
-fn a_creditor_that_is_short_is_relieved_by_its_largest_debtor() {
+fn largest_debtor_moves_blocks_off_a_creditor_low_on_memory() {
     let mut rows = [row(1, 1000, 500), row(2, 1000, 10), row(3, 1000, 900)];
     rows[1].tiers[0].lent = 110;
     rows[1].debts = vec![Debt { debtor: ME, blocks: 60 }, Debt { debtor: InstanceId(3), blocks: 50 }];
@@ -245,17 +250,17 @@ fn a_creditor_that_is_short_is_relieved_by_its_largest_debtor() {
     let why = Reason::CreditorShort { free: 10, low_water: 50 };
     let (from, to) = (Place::At(InstanceId(2)), Place::At(InstanceId(3)));
     assert_eq!(moves, [Move { request: 1, blocks: 60, from, to, why: why.clone() }]);
-    // Nobody else: home.
+    // With no other creditor available, the blocks move home.
     let mut alone = rows.clone();
     alone[2].borrowed = 50;
     assert_eq!(plan(&ledger(alone), &own)[0].to, Place::Home);
     rows[1].debts.reverse();
     rows[1].debts[0].blocks = 70;
-    assert_eq!(plan(&ledger(rows), &own), [], "the other one owes more");
+    assert_eq!(plan(&ledger(rows), &own), [], "another debtor owes more");
 }
 
 #[test]
-fn a_near_creditor_is_preferred_to_a_slightly_freer_one() {
+fn low_latency_creditor_is_preferred_to_a_slightly_freer_one() {
     let ledger = ledger([row(1, 1000, 0), row(2, 1000, 800), row(3, 1000, 900)]);
     let mut own = own(1000, 0, vec![held(1, 900, &[])], &[50]);
     own.links = vec![
@@ -266,7 +271,7 @@ fn a_near_creditor_is_preferred_to_a_slightly_freer_one() {
 }
 
 #[test]
-fn a_gpu_is_preferred_to_much_more_memory_that_cores_attend_to() {
+fn gpu_creditor_is_preferred_to_a_much_larger_cpu_creditor() {
     let mut cores = row(2, 10_000, 9000);
     (cores.tiers[0].tier, cores.perf, cores.running) = (Tier::Host, None, 0);
     let chosen = |cores: &Row, tier| {
@@ -274,14 +279,14 @@ fn a_gpu_is_preferred_to_much_more_memory_that_cores_attend_to() {
         plan(&ledger, &Own { tier, ..own(1000, 0, vec![held(1, 900, &[])], &[50]) })[0].to
     };
     assert_eq!(chosen(&cores, Tier::Device), Place::At(InstanceId(3)));
-    // Who attends by cores itself loses nothing by it, and who has measured it says so.
+    // A CPU debtor loses nothing with a CPU creditor, and a published model overrides the tier estimate.
     assert_eq!(chosen(&cores, Tier::Host), Place::At(InstanceId(2)));
     cores.perf = Some(PerfModel::of_memory(40.0));
     assert_eq!(chosen(&cores, Tier::Device), Place::At(InstanceId(2)));
 }
 
 #[test]
-fn a_plan_over_1024_instances_is_the_same_every_time() {
+fn plan_over_1024_instances_is_deterministic() {
     let rows = || {
         (1..=1024u64).map(|i| {
             let mut r = row(i, 8192, (i * 37 % 5000) as u32);
@@ -318,7 +323,7 @@ fn peer() -> impl Strategy<Value = Peer> {
 
 proptest! {
     #[test]
-    fn a_plan_moves_what_exists_to_where_it_may_go_and_is_done_once_done(
+    fn plans_are_valid_and_converge(
         peers in prop::collection::vec(peer(), 1..8),
         locals in prop::collection::vec(0u32..150, 0..8),
         queue in prop::collection::vec(1u32..120, 0..6),
@@ -356,7 +361,7 @@ proptest! {
         own.lent = lent;
         own.refused = refused;
         let moves = plan(&ledger, &own);
-        prop_assert_eq!(&moves, &plan(&ledger, &own), "the same twice");
+        prop_assert_eq!(&moves, &plan(&ledger, &own), "planning must be deterministic");
         for m in &moves {
             let Place::At(to) = m.to else { continue };
             let r = ledger.get(to).unwrap();
@@ -367,8 +372,8 @@ proptest! {
         for r in ledger.rows() {
             prop_assert!(r.lent() <= r.lend_cap().max(60), "over the cap: {:?}", r);
         }
-        // Where a circle was, the others' shares came home as well: who owed
-        // this instance may lend to it now. That too comes to an end.
+        // After a cycle is canceled, a former debtor may lend to this instance, so further plans can follow. They must
+        // converge too.
         let mut rest = plan(&ledger, &own);
         for _ in 0..4 {
             if rest.is_empty() || !moves.iter().any(|m| matches!(m.why, Reason::DebtCircle { .. })) {

@@ -1,5 +1,4 @@
-//! Random clusters under random load and faults. A seed that fails is a bug
-//! report: put it into `one_seed`.
+//! Randomized clusters under random load and faults. To reproduce a failure, call `run` with its seed.
 
 use rand::Rng;
 
@@ -7,7 +6,7 @@ use super::network::{LEASE, Plan, World, ms};
 use crate::control::controller::{ControlStats, Input, LocalStats};
 use crate::kv::table::Owner;
 
-/// What may go wrong.
+/// The kinds of fault that a run injects.
 #[derive(Clone, Copy, PartialEq)]
 enum Faults {
     None,
@@ -18,7 +17,7 @@ enum Faults {
 fn act(world: &mut World, faults: Faults) {
     let node = world.rng.random_range(0..world.nodes.len());
     if !world.nodes[node].alive {
-        // Comes back at the same address as another instance.
+        // Restart at the same address as a new instance.
         if world.rng.random_bool(0.3) {
             let plan = world.nodes[node].plan.clone();
             if !world.nodes.iter().any(|n| n.alive && n.plan.address == plan.address) {
@@ -88,7 +87,7 @@ fn run(seed: u64) -> World {
     let nodes = world.rng.random_range(2..=6);
     world.max_delay = world.rng.random_range(1..=60);
     for i in 0..nodes {
-        // Everybody joins by somebody, the first also by itself.
+        // Each node joins through node 0 and a random earlier node.
         let address = format!("node-{i}");
         let seed_node = format!("node-{}", if i == 0 { 0 } else { world.rng.random_range(0..i) });
         let mut plan = Plan::new(&address, &["node-0", &seed_node], world.rng.random_range(10..60));
@@ -102,21 +101,21 @@ fn run(seed: u64) -> World {
         let pause = world.rng.random_range(0..120);
         world.run_for(ms(pause));
     }
-    // Faults end; nothing more is asked.
+    // Stop the faults and the load, and let the cluster settle.
     world.cut.clear();
     world.run_for(ms(20_000));
     world.check_quiet();
     if faults == Faults::None {
         assert!(world.nodes.iter().all(|n| n.lost.is_empty()), "a loan was lost without a fault");
     }
-    // Everything is repaid: every block comes back.
+    // After all loans are repaid, every block must be free again.
     for node in 0..world.nodes.len() {
         while world.nodes[node].alive && !world.nodes[node].loans.is_empty() {
             let Some((request, _)) = world.nodes[node].loans.pop_first() else { break };
             world.input(node, Input::RepayRequest { request });
         }
     }
-    // A repayment that does not arrive is made up for by the lease.
+    // If a repayment is lost, the lease expires instead.
     world.run_for(LEASE + ms(1_000));
     world.check_quiet();
     assert!(world.nodes.iter().filter(|n| n.alive).all(|n| n.control.rmanager().lent() == 0));
@@ -130,7 +129,7 @@ fn invariants_hold_after_every_step_of_every_seed() {
     let mut split = 0;
     for seed in 0..seeds {
         let Ok(world) = std::panic::catch_unwind(|| run(seed)) else {
-            panic!("seed {seed} fails: see above, and run it alone");
+            panic!("seed {seed} failed: see the panic above");
         };
         for stats in world.nodes.iter().map(|node| node.control.stats()) {
             seen.garbage += stats.garbage;
@@ -141,17 +140,17 @@ fn invariants_hold_after_every_step_of_every_seed() {
         }
         split += world.split;
     }
-    // The seeds came by everything that they are there for.
+    // The seeds must have exercised every path that this test is meant to cover.
     let counts = [seen.garbage, seen.granted, seen.refused, seen.lapsed, seen.lost, split];
-    assert!(counts.iter().all(|count| *count > seeds / 5), "{seen:?}, {split} borrowings from several creditors");
+    assert!(counts.iter().all(|count| *count > seeds / 5), "{seen:?}, {split} borrows from several creditors");
 }
 
 #[test]
 fn the_same_seed_gives_the_same_log() {
     for seed in [1, 2, 3] {
         let (first, second) = (run(seed).log, run(seed).log);
-        assert!(first.len() > 10_000, "the log says what happened");
-        assert!(first == second, "seed {seed} ran differently");
+        assert!(first.len() > 10_000, "the log is too short to be a meaningful comparison");
+        assert!(first == second, "seed {seed} is not deterministic");
     }
     assert!(run(4).log != run(5).log);
 }
