@@ -1,4 +1,4 @@
-//! A decode step on the CPU allocates nothing once one like it has run.
+//! After warm-up, a decode step on the CPU does not allocate.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -15,16 +15,16 @@ struct Counting;
 
 static ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 
-// SAFETY: the system's allocator does the work.
+// SAFETY: all calls are forwarded to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.fetch_add(1, Ordering::SeqCst);
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { System.dealloc(at, layout) }
     }
 }
@@ -67,8 +67,7 @@ fn allocates_nothing(math: Math) {
     let step = StepInput { tokens: &[3], slots: &slots, seqs: &seqs, runs: &runs, decoding: 1, logit_rows: &[] };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();
-    // A thread's first part in a step may allocate, and on a busy machine it has none in
-    // the first step.
+    // A worker may allocate the first time it gets work, and on a busy machine that can be after the first step.
     while counts.len() < 3 || counts.len() < 100 && !counts.ends_with(&[0, 0]) {
         let before = ALLOCATIONS.load(Ordering::SeqCst);
         device.begin_step(&rope, &step, &pool, &[]).unwrap();

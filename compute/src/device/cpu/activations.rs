@@ -1,12 +1,11 @@
-//! Activations of 8 bits, for products with quantised weights: each is the nearest of 255 multiples of the largest
-//! magnitude in its block.
+//! Quantizes activations to int8 for matmuls with quantized weights: symmetric, round to nearest, with one absmax scale
+//! per block of 32.
 #![allow(unsafe_code)]
 
 use super::dot::DotIsa;
 use super::layout::BLOCK;
 
-/// A block whose largest activation is below this counts as zeros: the inverse
-/// of its scale is not a number any more.
+/// A block whose absmax is below this is treated as all zeros, because the inverse of its scale could overflow.
 const SMALLEST: f32 = 1e-30;
 
 /// `x ≈ scale · code`.
@@ -16,15 +15,16 @@ pub(super) struct Block {
     /// In −127 ..= 127.
     pub codes: [i8; BLOCK],
     pub scale: f32,
-    /// `scale ·` the sum of the codes: of each half, then of all.
+    /// `scale` times the sum of the codes: first half, second half, whole block.
     pub totals: [f32; 3],
-    /// Likewise what [`Dot::small`](super::dot::Dot::small) would make of them with weights of −1.
+    /// Negated code sums for the same three ranges, in the accumulator format of
+    /// [`Dot::dot_small`](super::dot::Dot::dot_small).
     pub less: [u32; 3],
 }
 
 impl Block {
-    /// `sums` are of each half: that of the first two of every four codes, and that of the others. With `pairs` a
-    /// lane of the products keeps these apart, in 16 bits each.
+    /// The array holds two sums per half block: of the first two codes of every four, and of the last two. With
+    /// `pairs`, an accumulator lane keeps these two sums separate, in 16 bits each.
     #[inline(always)]
     fn new(codes: [i8; BLOCK], scale: f32, [a, b, c, d]: [i32; 4], pairs: bool) -> Self {
         let sums = [(a, b), (c, d), (a + c, b + d)];
@@ -33,7 +33,7 @@ impl Block {
     }
 }
 
-/// The scale for a largest magnitude, and its inverse. What is not finite makes its block NaN.
+/// The scale for a block's absmax, and its inverse. A non-finite value makes the whole block NaN.
 #[inline(always)]
 fn scale(largest: f32) -> (f32, f32) {
     if largest < SMALLEST {
@@ -45,20 +45,20 @@ fn scale(largest: f32) -> (f32, f32) {
     }
 }
 
-/// Quantises a row for products with `dots`.
+/// Quantizes one row for the int8 kernels of `dots`.
 pub(super) fn quantize(dots: DotIsa, x: &[f32], out: &mut [Block]) {
     let (x, pairs) = (x.as_chunks().0, dots.adds_pairs());
     #[cfg(target_arch = "x86_64")]
     if std::is_x86_feature_detected!("avx2") {
-        // SAFETY: detected.
+        // SAFETY: the instruction set was detected at run time.
         return unsafe { by_vectors(x, out, pairs) };
     }
     x.iter().zip(out).for_each(|(x, out)| *out = plain(x, pairs));
 }
 
-/// A block, element by element.
+/// Scalar quantization of one block.
 pub(super) fn plain(x: &[f32; BLOCK], pairs: bool) -> Block {
-    // As integers magnitudes have the same order, and NaN is the largest.
+    // Magnitudes compare the same way as their bit patterns, with NaN as the largest.
     let (scale, inverse) = scale(f32::from_bits(x.iter().fold(0, |most, x| x.abs().to_bits().max(most))));
     let codes = x.map(|x| (x * inverse).round_ties_even() as i8);
     let mut sums = [0; 4];
@@ -66,7 +66,7 @@ pub(super) fn plain(x: &[f32; BLOCK], pairs: bool) -> Block {
     Block::new(codes, scale, sums, pairs)
 }
 
-/// The same by hand: what the compiler makes of such loops takes three times as long.
+/// AVX2 version of [`scalar`], three times faster than the auto-vectorized loops.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
@@ -74,7 +74,7 @@ fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
 
     use bytemuck::cast;
 
-    // A pass of its own, or each block's codes would wait for it.
+    // Find the absmax in a separate pass, or its latency would stall the quantization of each block.
     for (x, out) in x.iter().zip(&mut *out) {
         let x: [__m256i; 4] = cast(*x);
         let abs = |i: usize| _mm256_and_si256(x[i], _mm256_set1_epi32(i32::MAX));
@@ -87,7 +87,7 @@ fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
         let (x, (scale, inverse)): ([__m256; 4], _) = (cast(*x), scale(out.scale));
         let eight = |i: usize| _mm256_cvtps_epi32(_mm256_mul_ps(x[i], _mm256_set1_ps(inverse)));
         let codes = _mm256_packs_epi16(_mm256_packs_epi32(eight(0), eight(1)), _mm256_packs_epi32(eight(2), eight(3)));
-        // Each half of the vector has two quads of the block's first half, then two of its second.
+        // Each 128-bit half holds two quads from the first half of the block, then two from the second.
         let twos = _mm256_maddubs_epi16(_mm256_set1_epi8(1), codes);
         let twos = _mm_add_epi16(_mm256_castsi256_si128(twos), _mm256_extracti128_si256::<1>(twos));
         let sums = _mm_add_epi16(_mm_shuffle_epi32::<0b1000>(twos), _mm_shuffle_epi32::<0b1101>(twos));

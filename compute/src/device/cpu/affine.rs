@@ -1,40 +1,37 @@
-//! Blocks of GGUF, and others like them, as codes with a scale and an offset: what devices
-//! want that keep such weights quantised.
+//! Decodes GGUF and similar quantized blocks into a common affine form (codes, scales and offsets), for devices that
+//! keep weights quantized.
 
 use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q3_k_scale};
 use super::{grids, ternary};
 use crate::device::tensor::DType;
 
-/// Elements that have scale and offset in common, at least.
+/// Minimum number of elements that share a scale and an offset.
 pub const RUN: usize = 16;
 
-/// What an element is computed from: scale · code + offset.
+/// Dequantization parameters: `value = scale · code + offset`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Terms {
-    /// On the code.
     pub scale: f32,
-    /// Added to that.
     pub offset: f32,
 }
 
-/// What the codes of a type are like.
+/// Describes the codes that [`read`] produces for a dtype.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Form {
-    /// Bits of a code: 4 or 8.
+    /// Bits per code: 4 or 8.
     pub bits: u32,
     /// Elements that share [`Terms`]: 16 or 32.
     pub shared: usize,
-    /// What codes of 4 bits stand for, where they are not numbers themselves.
+    /// Lookup table for 4-bit codes, in formats whose values are not evenly spaced.
     pub table: Option<[u8; 16]>,
 }
 
-/// What is taken away from a table's numbers by the offset: a power of two, so that this is
-/// as exact as the scale.
+/// Zero points of the tables, subtracted by the offset. Powers of two keep the offset as exact as the scale.
 const IQ4_ZERO: f32 = 128.0;
 const E2M1_ZERO: f32 = 16.0;
 const GRID_ZERO: f32 = 64.0;
 const IQ4_TABLE: [u8; 16] = numbers(IQ4, 1.0, IQ4_ZERO);
-/// Its values are halves, from −6 to 6.
+/// E2M1 values are multiples of 0.5 from −6 to 6, so the table doubles them.
 const E2M1_TABLE: [u8; 16] = numbers(MXFP4, 2.0, E2M1_ZERO);
 
 const fn numbers(values: [f32; 16], factor: f32, zero: f32) -> [u8; 16] {
@@ -46,7 +43,7 @@ const fn numbers(values: [f32; 16], factor: f32, zero: f32) -> [u8; 16] {
     table
 }
 
-/// The form of a type; `None`: it has other values than such, or is no block type.
+/// The code format of `dtype`, or `None` if it is not a block format with an affine form.
 pub const fn form(dtype: DType) -> Option<Form> {
     let (bits, shared, table) = match dtype {
         DType::Q4_0 | DType::Q4_1 | DType::Q4K | DType::Q1_0 | DType::Tq1_0 | DType::Tq2_0 => (4, 32, None),
@@ -65,21 +62,21 @@ pub const fn form(dtype: DType) -> Option<Form> {
     Some(Form { bits, shared, table })
 }
 
-/// Where a block is read to.
+/// Destination of a decoded block.
 struct To<'a> {
     codes: &'a mut [u8],
     terms: &'a mut [Terms],
 }
 
 impl To<'_> {
-    /// Made for each type, or a call for each element would take longer than reading it.
+    /// Fills codes and terms from closures. Generic, because an indirect call per element would dominate the cost.
     fn all(&mut self, code: impl Fn(usize) -> u8, of: impl Fn(usize) -> Terms) {
         self.codes.iter_mut().enumerate().for_each(|(i, to)| *to = code(i));
         self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
     }
 
-    /// The same where the low bits of each 32 codes lie in 32 bytes, and their high bits in 32 others. `place`
-    /// says for both where those begin, and from which bit on; `bits` how many they are.
+    /// Like `all`, for formats that store the low and the high bits of every 32 codes in two planes of 32 bytes.
+    /// `place` returns the byte offset and first bit of each plane; `bits` holds their widths.
     fn planes(
         &mut self,
         block: &[u8],
@@ -103,13 +100,13 @@ impl To<'_> {
     /// Adds a fifth bit to each of 32 codes.
     fn fifths(&mut self, bits: &[u8]) {
         for (codes, &bits) in self.codes.as_chunks_mut::<8>().0.iter_mut().zip(bits) {
-            // Each byte keeps a bit of its own, which is carried to the highest.
+            // Each byte isolates one bit, and the addition carries that bit to the top of the byte.
             let own = (u64::from_le_bytes([bits; 8]) & 0x8040_2010_0804_0201) + u64::from_le_bytes([0x7f; 8]);
             *codes = (u64::from_le_bytes(*codes) | own >> 3 & u64::from_le_bytes([16; 8])).to_le_bytes();
         }
     }
 
-    /// As `all`, where each 32 elements are nibbles, the low ones first.
+    /// Like `all`, for formats that store every 32 codes as nibbles, low nibbles first.
     fn nibbles(&mut self, bytes: &[u8], of: impl Fn(usize) -> Terms) {
         for (codes, bytes) in self.codes.as_chunks_mut::<32>().0.iter_mut().zip(bytes.as_chunks::<16>().0) {
             codes[..16].copy_from_slice(&bytes.map(|byte| byte & 15));
@@ -119,14 +116,13 @@ impl To<'_> {
     }
 }
 
-/// Reads one block of a type that has a [`form`]: a code for each element, and terms for
-/// each [`RUN`].
+/// Decodes one block of a dtype that has a [`code_format`]: one code per element and one [`Terms`] per [`RUN`].
 pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
     assert!(
         block.len() == dtype.block_bytes() && codes.len() == dtype.block_len() && terms.len() * RUN == codes.len(),
-        "a block of {dtype}"
+        "buffer sizes do not match one {dtype} block"
     );
-    // Most types begin with their scale.
+    // Most formats begin with their scale.
     let d = half_at(block, 0);
     let mut to = To { codes, terms };
     let from = |scale: f32, zero: f32| Terms { scale, offset: -zero * scale };
@@ -177,7 +173,7 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
         DType::Mxfp4 => to.nibbles(&block[1..], |_| from(mx_scale(block[0]) / 2.0, E2M1_ZERO)),
         DType::Nvfp4 => to.nibbles(&block[8..], |j| from(f32::from_le_bytes(block.as_chunks().0[j]) / 2.0, E2M1_ZERO)),
         _ => {
-            // Points are of eight elements, or of four: all of them at once.
+            // Codebook entries cover eight or four elements, so decode eight at a time.
             for (i, to) in to.codes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
                 *to = grids::codes(dtype, block, i);
             }
@@ -203,7 +199,7 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) as u32
         };
-        // Each with where its f16 lie.
+        // Each dtype with the byte offsets of its f16 fields.
         let types: [(DType, &[usize]); 24] = [
             (Q8_0, &[0]),
             (Q4_0, &[0]),
@@ -239,7 +235,7 @@ mod tests {
                     block[at..at + 2].copy_from_slice(&half.to_le_bytes());
                 }
                 match dtype {
-                    // Four bits of the scale lie in each of the last four numbers.
+                    // The scale is stored as four bits in each of the last four u16 words.
                     Iq1M => block[55] = block[55] & 15 | 0x30,
                     Mxfp4 => block[0] = (110 + random() % 30) as u8,
                     Nvfp4 => (0..2).for_each(|i| {

@@ -1,6 +1,5 @@
-//! Products of many rows on the processor's matrix unit (AMX), in [`Math::Fast`]
-//! only: activations and weights rounded to bf16, sums in f32. bf16 weights are
-//! used where they lie; others are widened and rounded a panel at a time.
+//! bf16 GEMM on Intel AMX, used only with [`Math::Fast`]. Activations and weights are rounded to bf16 and accumulated
+//! in f32. bf16 weights are used in place; other formats are dequantized and rounded one panel at a time.
 //!
 //! [`Math::Fast`]: super::Math::Fast
 #![allow(unsafe_code)]
@@ -13,24 +12,24 @@ use super::row_kernels::to_bf16;
 use super::simd::{Kernel, PANEL, Simd};
 use crate::device::tensor::DType;
 
-/// Rows of a tile.
+/// Rows per AMX tile.
 pub(super) const TILE: usize = 16;
-/// Input features of a tile.
+/// Input features per AMX tile.
 pub(super) const DEPTH: usize = 32;
-/// Input features that are widened at a time; a multiple of every group.
+/// Input features dequantized at a time; a multiple of every format's group length.
 const WIDE: usize = 256;
 
-/// u16 elements of `rows` × `cols` packed activations.
+/// Number of u16 elements in `rows` × `cols` packed activations.
 pub(super) fn packed_len(rows: usize, cols: usize) -> usize {
     rows.next_multiple_of(TILE) * cols.next_multiple_of(DEPTH)
 }
 
-/// Bytes of a thread's scratch for `cols` input features.
+/// Bytes of per-thread scratch for `cols` input features.
 pub(super) fn scratch(cols: usize) -> usize {
     WIDE * PANEL * 4 + cols.next_multiple_of(WIDE) * PANEL * 2 + 2 * TILE * PANEL * 4
 }
 
-/// Asks the system once for the use of the tiles; whether they may be used.
+/// Whether AMX is usable. The first call requests permission from the kernel with `arch_prctl`.
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 pub(super) fn available() -> bool {
     use std::sync::OnceLock;
@@ -43,25 +42,25 @@ pub(super) fn available() -> bool {
         let highest = std::arch::x86_64::__cpuid(0).eax;
         highest >= LEAF
             && std::arch::x86_64::__cpuid_count(LEAF, 0).edx & BITS == BITS
-            // SAFETY: it changes nothing but what this process may use.
+            // SAFETY: the call only changes which CPU features this process may use.
             && unsafe { libc::syscall(libc::SYS_arch_prctl, REQUEST_PERMISSION, TILE_DATA) } == 0
     })
 }
 
-/// There is none elsewhere.
+/// AMX is supported only on x86-64 Linux.
 #[cfg(not(all(target_arch = "x86_64", target_os = "linux")))]
 pub(super) fn available() -> bool {
     false
 }
 
-/// Rounds one tile row of activations: `cols` from `x`, zeros to the end.
+/// Converts one row of activation tiles to bf16, zero-padding missing rows and columns.
 pub(super) struct PackTile {
     /// First row and column.
     pub x: *const f32,
     pub x_stride: usize,
     /// 1 ..= TILE.
     pub rows: usize,
-    /// All of the row's columns.
+    /// Total number of input features.
     pub cols: usize,
     /// `[cols / DEPTH][TILE][DEPTH]`, rounded up.
     pub out: *mut u16,
@@ -75,7 +74,7 @@ impl Kernel for PackTile {
         for k in (0..self.cols).step_by(DEPTH) {
             let cols = DEPTH.min(self.cols - k);
             for row in 0..TILE {
-                // SAFETY: the tile has room, and the row and columns exist.
+                // SAFETY: `out` holds whole tiles, and only rows and columns in bounds are read.
                 unsafe {
                     let out = self.out.add((k / DEPTH * TILE + row) * DEPTH);
                     if row < self.rows && cols == DEPTH {
@@ -95,7 +94,7 @@ impl Kernel for PackTile {
     }
 }
 
-/// `out (+)= x · Wᵀ (+ bias)` over some panels of a segment.
+/// `out (+)= x · Wᵀ (+ bias)` for a range of a segment's panels.
 pub(super) struct AmxGemm<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
@@ -103,14 +102,14 @@ pub(super) struct AmxGemm<'a> {
     pub x: *const u16,
     pub rows: usize,
     pub cols: usize,
-    /// `[rows, outs of the matrix]`, rows `out_stride` apart.
+    /// `[rows, output features]` with row stride `out_stride`.
     pub out: *mut f32,
     pub out_stride: usize,
-    /// Of all outs of the matrix.
+    /// One value per output feature of the whole matrix.
     pub bias: Option<&'a [f32]>,
-    /// Add to `out` what is there.
+    /// Accumulate into `out` instead of overwriting it.
     pub add: bool,
-    /// [`scratch`] bytes of this thread, on a cache line.
+    /// Per-thread scratch of [`scratch`] bytes, aligned to a cache line.
     pub scratch: *mut u8,
 }
 
@@ -123,7 +122,7 @@ impl Kernel for AmxGemm<'_> {
         let wide = self.scratch.cast::<f32>();
         let rounded = self.scratch.wrapping_add(WIDE * PANEL * 4);
         let sums = rounded.wrapping_add(self.cols.next_multiple_of(WIDE) * PANEL * 2).cast::<f32>();
-        // SAFETY: the fields are as they say; the tiles were granted.
+        // SAFETY: the pointer fields have their documented shapes, and the kernel granted AMX permission.
         unsafe {
             tiles::configure();
             for panel in self.panels.clone() {
@@ -136,7 +135,7 @@ impl Kernel for AmxGemm<'_> {
                     let first = self.x.add(row * depths * DEPTH);
                     let two = row + TILE < self.rows;
                     let second = if two { first.add(TILE * depths * DEPTH) } else { first };
-                    tiles::product(first, second, weights, depths, sums);
+                    tiles::matmul(first, second, weights, depths, sums);
                     self.store(panel, row, sums);
                 }
             }
@@ -146,12 +145,12 @@ impl Kernel for AmxGemm<'_> {
 }
 
 impl AmxGemm<'_> {
-    /// A panel's weights as bf16 in pairs along k, zeros to a whole depth.
+    /// Converts a panel's weights to bf16 pairs along k, zero-padded to a multiple of `DEPTH`.
     #[inline(always)]
     unsafe fn round<S: Simd>(&self, panel: usize, wide: *mut f32, out: *mut u32) {
         for k in (0..self.cols).step_by(WIDE) {
             let cols = WIDE.min(self.cols - k);
-            // SAFETY: scratch has room for WIDE features, and for all rounded.
+            // SAFETY: scratch holds DEQUANT_COLS features in f32 and all features in bf16.
             unsafe {
                 widen(S::ISA, self.segment, panel, k..k + cols, wide);
                 for i in cols * PANEL..cols.next_multiple_of(DEPTH) * PANEL {
@@ -174,7 +173,7 @@ impl AmxGemm<'_> {
         let first = self.segment.first + panel * PANEL;
         let outs = self.segment.panel_outs(panel);
         for r in 0..(2 * TILE).min(self.rows - row) {
-            // SAFETY: these rows and features exist and are this panel's.
+            // SAFETY: these rows and features are in bounds, and only this panel writes them.
             unsafe {
                 let out = self.out.add((row + r) * self.out_stride + first);
                 let sums = sums.add(r * PANEL);
@@ -194,7 +193,7 @@ impl AmxGemm<'_> {
 mod tiles {
     use std::arch::asm;
 
-    /// All eight tiles: 16 rows of 64 bytes.
+    /// Tile configuration: all eight tiles have 16 rows of 64 bytes.
     #[repr(align(64))]
     struct Config([u8; 64]);
 
@@ -211,29 +210,29 @@ mod tiles {
     };
 
     /// # Safety
-    /// The tiles are granted.
+    /// The kernel must have granted AMX permission.
     #[inline(always)]
     pub unsafe fn configure() {
-        // SAFETY: as promised; the configuration is 64 valid bytes.
+        // SAFETY: guaranteed by the caller; `CONFIG` is a valid 64-byte configuration.
         unsafe { asm!("ldtilecfg [{}]", in(reg) CONFIG.0.as_ptr(), options(nostack, readonly)) };
     }
 
     /// # Safety
-    /// The tiles are configured.
+    /// The tiles must be configured.
     #[inline(always)]
     pub unsafe fn release() {
-        // SAFETY: as promised.
+        // SAFETY: guaranteed by the caller.
         unsafe { asm!("tilerelease", options(nostack, nomem)) };
     }
 
-    /// `sums[32][32] = x · w`: two tiles of rows by one panel.
+    /// `sums[32][32] = x · w` for two row tiles and one panel.
     ///
     /// # Safety
-    /// The tiles are configured; `first` and `second` have `depths` tiles of
-    /// 1024 bytes, `weights` `depths` runs of 2048.
+    /// The tiles must be configured. `first` and `second` must each hold `depths` tiles of 1024 bytes, and `weights`
+    /// `depths` × 2048 bytes.
     #[inline(always)]
-    pub unsafe fn product(first: *const u16, second: *const u16, weights: *const u8, depths: usize, sums: *mut f32) {
-        // SAFETY: as promised.
+    pub unsafe fn matmul(first: *const u16, second: *const u16, weights: *const u8, depths: usize, sums: *mut f32) {
+        // SAFETY: guaranteed by the caller.
         unsafe {
             asm!(
                 "tilezero tmm0",
@@ -278,5 +277,5 @@ mod tiles {
     // Never called: `available` is false.
     pub unsafe fn configure() {}
     pub unsafe fn release() {}
-    pub unsafe fn product(_: *const u16, _: *const u16, _: *const u8, _: usize, _: *mut f32) {}
+    pub unsafe fn matmul(_: *const u16, _: *const u16, _: *const u8, _: usize, _: *mut f32) {}
 }

@@ -1,13 +1,10 @@
-//! Paged MicroAttention: how a step's rows are cut into items that threads
-//! claim, and how the parts of one row are joined.
+//! Paged MicroAttention: splits a step into work items for the thread pool and merges each row's partials.
 //!
-//! A sequence's runs are split where one thread would otherwise walk a long
-//! context alone; each part leaves its unnormalised output, maximum and sum.
+//! A long context is split across threads (split-KV, as in Flash-Decoding). Each part produces an unnormalized output
+//! and its online softmax maximum and sum.
 //!
-//! A row's result is the same to the last bit whatever rows are beside it in the
-//! step: a decoding sequence is split by its own length alone, and a prompt's keys
-//! are summed in spans of fixed positions, which are then joined in their order, on
-//! however many threads.
+//! A row's result is bitwise independent of the other rows in the step. A decode sequence is split according to its own
+//! length only. Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
 #![allow(unsafe_code)]
 
 use super::attention_few::Few;
@@ -21,66 +18,65 @@ use crate::device::{AttentionShape, AttnSeq};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 
-/// Query heads that share a KV head, from which on they are worth a lane each.
+/// GQA group size from which decode rows also use the prefill kernel, which has one SIMD lane per query vector.
 const MANY: usize = 16;
-/// Tokens that are worth a part of their own, where a sequence decodes.
+/// Minimum tokens per split of a decode sequence.
 const PART_TOKENS: usize = 256;
-/// Rows of a head are padded to this many elements, on every instruction set.
+/// The head dimension is padded to a multiple of this on every instruction set.
 pub(super) const PAD: usize = 16;
 
-/// Attention of all rows of `seqs`.
+/// Arguments for attention over all rows of `seqs`.
 pub(super) struct Attend<'a> {
     pub shape: &'a AttentionShape,
     pub window: Option<u32>,
     pub layer: usize,
     pub pool: &'a KvPool,
-    /// Rows of `q_stride`, query heads first.
+    /// Rows of `q_stride` elements, query heads first.
     pub q: &'a [f32],
     pub q_stride: usize,
     pub seqs: &'a [AttnSeq],
     pub runs: &'a [KvRun],
-    /// Rows from here on are of prompts, as are all sequences of several rows.
+    /// Index of the first prefill row. Sequences with several rows always count as prefill.
     pub prompts: usize,
-    /// Rows of `o_stride`.
+    /// Rows of `o_stride` elements.
     pub o: &'a mut [f32],
     pub o_stride: usize,
-    /// Rows of `lse_stride`.
+    /// Rows of `lse_stride` elements.
     pub lse: &'a mut [f32],
     pub lse_stride: usize,
 }
 
-/// A sequence's parts: part `p` of row `r` and head `h` is partial
-/// `first + (p · rows + r) · heads + h`.
+/// How a sequence is split. Part `p` of row `r` and head `h` is partial `first + (p · rows + r) · heads + h`.
 #[derive(Clone, Copy)]
 struct Plan {
     parts: u32,
     first: u32,
 }
 
-/// What a thread claims.
+/// A unit of work that one thread claims.
 #[derive(Clone, Copy)]
 struct Item {
     seq: u32,
-    /// `None`: all of them, one after the other, into the same partials.
+    /// `None` processes all parts in order, accumulating into the same partials.
     part: Option<u32>,
-    /// The KV head, and the first of its query vectors; `None`: all of them.
+    /// The KV head and its first query vector (prefill), or `None` for all heads (decode).
     head: Option<(u32, u32)>,
 }
 
-/// What is known of a query vector's scores over some keys, beside its output.
+/// Online softmax state of one query vector over a set of keys.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(super) struct Stats {
-    /// Largest score, in units of ln 2.
+    /// Maximum score, in the log2 domain.
     pub max: f32,
-    /// Sum of 2 to the scores less that.
+    /// Sum of `2^(score − max)`.
     pub sum: f32,
 }
 
 impl Stats {
     pub const NONE: Self = Self { max: f32::NEG_INFINITY, sum: 0.0 };
 
-    /// Takes in those over further keys; returns the factors on both outputs.
+    /// Merges the state for further keys. Returns the rescale factors for the old and the new output.
     #[inline(always)]
     pub fn add(&mut self, other: Self) -> (f32, f32) {
         let max = if other.max > self.max { other.max } else { self.max };
@@ -91,12 +87,12 @@ impl Stats {
     }
 }
 
-/// Where a kernel leaves a query vector's result.
+/// Output buffers of the attention kernels.
 #[derive(Clone, Copy)]
 pub(super) struct Partials {
-    /// `[partials, padded head_dim]`, unnormalised.
+    /// `[partials, padded head_dim]`, unnormalized.
     pub o: *mut f32,
-    /// [`Stats`] `[partials]`.
+    /// One [`Stats`] per partial.
     pub stats: *mut f32,
 }
 
@@ -105,7 +101,7 @@ unsafe impl Send for Partials {}
 // SAFETY: as above.
 unsafe impl Sync for Partials {}
 
-/// Memory that attention works in.
+/// Work list and scratch buffers for attention.
 pub(super) struct Attention {
     isa: Isa,
     plans: Vec<Plan>,
@@ -124,12 +120,12 @@ impl Attention {
         let Attend { shape, window, q, q_stride, seqs, runs, o_stride, lse_stride, .. } = job;
         let kv = KvView::new(job.pool, job.layer, shape);
         let (d, heads) = (shape.head_dim, shape.heads);
-        assert!(heads % shape.kv_heads == 0, "query heads for each KV head");
+        assert!(heads % shape.kv_heads == 0, "query heads must be a multiple of KV heads");
         assert!(q_stride >= shape.q_width() && o_stride >= shape.q_width() && lse_stride >= heads);
         for seq in seqs {
             let end = (seq.row + seq.rows) as usize;
             assert!(end * q_stride <= q.len() && end * o_stride <= job.o.len() && end * lse_stride <= job.lse.len());
-            assert!(of(seq, runs).iter().all(|run| kv.holds(run)), "a run out of pool");
+            assert!(of(seq, runs).iter().all(|run| kv.holds(run)), "KV run is outside the pool");
         }
         let partials = self.plan(&job, threads.threads());
         let padded = d.next_multiple_of(PAD);
@@ -145,7 +141,7 @@ impl Attention {
         let scratch = Shared::new(&mut self.scratch);
         let q = SendPtr(q.as_ptr());
         threads.run(items.len(), 1, &|thread, range| {
-            // SAFETY: each thread of a fork has its own index.
+            // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] };
             let scratch = scratch.f32s_mut().as_mut_ptr();
             for item in &items[range] {
@@ -161,9 +157,8 @@ impl Attention {
                     let cut = |part: u32| runs.len() * part as usize / plan.parts as usize;
                     let runs = &runs[cut(part)..cut(part + 1)];
                     let kernel = Few { kv, q, position, group, scale, window, runs, scratch, partials, first };
-                    // SAFETY: the rows and runs were checked above, scratch
-                    // and partials were sized for them, and no other item
-                    // has this sequence's part.
+                    // SAFETY: the rows and runs were checked above, scratch and partials were sized for them, and no
+                    // other item has this part of the sequence.
                     unsafe { dispatch(isa, kernel) };
                     continue;
                 };
@@ -171,7 +166,7 @@ impl Attention {
                 let lanes = LANES.min(seq.rows as usize * group - lane);
                 let wanted = item.part.map_or(0..usize::MAX, |part| part as usize..part as usize + 1);
                 let mut add = false;
-                // Without a key there is a span all the same, for the partials' sake.
+                // A sequence without keys still needs one empty span to initialize its partials.
                 let empty: [&[KvRun]; 1] = [&[]];
                 let all = spans(runs).chain(empty.into_iter().filter(|_| runs.is_empty()));
                 for (_, runs) in all.enumerate().filter(|(i, _)| wanted.contains(i)) {
@@ -193,7 +188,7 @@ impl Attention {
                         add,
                         heads,
                     };
-                    // SAFETY: as above; other items have other lanes.
+                    // SAFETY: as above; other items cover other query vectors or parts.
                     unsafe { dispatch(isa, kernel) };
                     add = true;
                 }
@@ -202,7 +197,7 @@ impl Attention {
         let o = Shared::new(job.o);
         let lse = Shared::new(job.lse);
         let rows = seqs.iter().map(|s| s.rows as usize).sum::<usize>();
-        // Joining is short: fork only where there is much of it.
+        // Merging is cheap, so use a large grain that parallelizes only big steps.
         let grain = (65536 / (heads * padded)).max(1);
         threads.run(rows, grain, &|_, range| {
             let mut before = 0;
@@ -214,12 +209,12 @@ impl Attention {
                     let row = seq.row as usize + r;
                     for h in 0..heads {
                         let index = |part| plan.first as usize + (part * seq.rows as usize + r) * heads + h;
-                        // SAFETY: row `row` is this chunk's.
+                        // SAFETY: only this chunk of the parallel loop accesses row `row`.
                         let (o, lse) = unsafe {
                             let o = o.range(row * o_stride + h * d..row * o_stride + (h + 1) * d);
                             (o, lse.range(row * lse_stride + h..row * lse_stride + h + 1))
                         };
-                        // SAFETY: all partials were written by the fork before.
+                        // SAFETY: the previous parallel loop wrote all partials.
                         lse[0] = unsafe { join(partials, padded, plan.parts as usize, index, o) };
                     }
                 }
@@ -227,7 +222,7 @@ impl Attention {
         });
     }
 
-    /// Cuts the work; returns the partials needed.
+    /// Splits the work into items and returns the number of partials needed.
     fn plan(&mut self, job: &Attend<'_>, threads: usize) -> usize {
         let Attend { shape, seqs, runs, .. } = *job;
         self.plans.clear();
@@ -235,8 +230,8 @@ impl Attention {
         let group = shape.heads / shape.kv_heads;
         let is_prompt = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prompts || group >= MANY;
         let tiles = |seq: &AttnSeq| (seq.rows as usize * group).div_ceil(LANES) * shape.kv_heads;
-        // Where there are enough tiles of query vectors for all threads, each takes its
-        // spans in turn, which needs no memory for them.
+        // With enough query tiles to occupy all threads, each item processes its spans sequentially, which needs no
+        // partials per span.
         let apart = seqs.iter().filter(|seq| is_prompt(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
         let mut partials = 0;
         for (index, seq) in seqs.iter().enumerate() {
@@ -269,32 +264,30 @@ impl Attention {
     }
 }
 
-/// A prompt's runs by the [`SPAN`] that they are in.
+/// Groups a prefill sequence's runs by [`SPAN`].
 fn spans(runs: &[KvRun]) -> impl Iterator<Item = &[KvRun]> {
     runs.chunk_by(|a, b| a.position / SPAN == b.position / SPAN)
 }
 
-/// A sequence's runs.
 fn of<'a>(seq: &AttnSeq, runs: &'a [KvRun]) -> &'a [KvRun] {
     if seq.runs == 0 { &[] } else { &runs[seq.run as usize..][..seq.runs as usize] }
 }
 
-/// Makes room for `len` f32. Contexts grow a token at a time and room doubles, so
-/// this is rare; where the system has no more memory there is no going on, as
-/// with any other allocation.
+/// Ensures capacity for `len` f32. Capacity doubles, so growth is rare. Panics when out of memory, like any other
+/// allocation.
 fn room(memory: &mut Aligned, len: usize) {
-    memory.grow(len * 4).unwrap_or_else(|error| panic!("attention: {error}"));
+    memory.grow(len * 4).unwrap_or_else(|error| panic!("cannot allocate attention scratch: {error}"));
 }
 
-/// Joins one row and head's partials into `o`; returns the lse.
+/// Merges the partials of one row and head into `o`, and returns the log-sum-exp.
 ///
 /// # Safety
-/// Partials `index(0..parts)` are written.
+/// The partials `index(0..parts)` must be initialized.
 unsafe fn join(partials: Partials, padded: usize, parts: usize, index: impl Fn(usize) -> usize, o: &mut [f32]) -> f32 {
     let mut all = Stats::NONE;
     o.fill(0.0);
     for part in 0..parts {
-        // SAFETY: as promised.
+        // SAFETY: guaranteed by the caller.
         let (own, from) = unsafe {
             let own = partials.stats.add(2 * index(part)).cast::<Stats>().read();
             (own, std::slice::from_raw_parts(partials.o.add(index(part) * padded), o.len()))

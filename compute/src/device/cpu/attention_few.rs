@@ -1,7 +1,7 @@
-//! MicroAttention of one row, a few query vectors a KV head: decode. Bounded by
-//! reading keys and values, so they are read once for all query vectors of a KV head.
+//! Decode MicroAttention: one row with a few query vectors per KV head, using online softmax. It is bound by memory
+//! bandwidth, so keys and values are read once for all query vectors of a KV head.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::attention::{PAD, Partials};
@@ -9,33 +9,32 @@ use super::kv_view::{KvView, load, load_pair, paired, widen, widen_pairs};
 use super::simd::{Kernel, Simd, lanes};
 use crate::kv::rblock::{KvDtype, KvRun};
 
-/// All query heads of a row over some runs.
+/// Attention of all query heads of one row over a list of KV runs.
 pub(super) struct Few<'a> {
     pub kv: KvView,
-    /// The row, query heads first.
+    /// The row's fused QKV, query heads first.
     pub q: *const f32,
     pub position: u32,
-    /// Query heads a KV head.
+    /// Query heads per KV head (GQA group size).
     pub group: usize,
-    /// On scores, in units of ln 2.
+    /// Softmax scale times log2(e), so that the kernel can use `exp2`.
     pub scale: f32,
     pub window: Option<u32>,
     pub runs: &'a [KvRun],
-    /// [`Few::scratch`] elements.
+    /// Scratch of [`Decode::scratch`] elements.
     pub scratch: *mut f32,
     pub partials: Partials,
-    /// Partial of head 0.
+    /// Index of head 0's partial.
     pub first: usize,
 }
 
-/// Tokens whose values are added at a time.
+/// Tokens whose values are accumulated per pass.
 const VALUES: usize = 16;
-/// Bytes of query vectors and sums that are worked with at a time: few enough to stay
-/// in the first-level cache, through which all keys and values pass.
+/// Bytes of query vectors and accumulators per pass: small enough to stay in L1 while keys and values stream through.
 const AT_HAND: usize = 5 << 10;
 
 impl Few<'_> {
-    /// f32 elements of scratch for up to `vectors` query vectors a KV head.
+    /// Number of f32 scratch elements for up to `vectors` query vectors per KV head.
     pub fn scratch(kv_heads: usize, vectors: usize, padded: usize, block_tokens: usize) -> usize {
         let tokens = block_tokens.next_multiple_of(PAD);
         2 * kv_heads * vectors * padded + 2 * kv_heads * vectors + kv_heads * vectors * tokens + PAD * padded + 4 * PAD
@@ -47,8 +46,8 @@ impl Kernel for Few<'_> {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // The usual type is compiled apart; the others share a copy.
-        // SAFETY: the fields are as they say.
+        // bf16, the common case, gets a specialized copy; the other dtypes share one.
+        // SAFETY: the caller guarantees that the pointer fields have their documented shapes.
         unsafe {
             if self.kv.dtype == KvDtype::Bf16 && self.kv.head_dim.is_multiple_of(2 * S::LANES) && !S::PLAIN {
                 self.walk::<S, true>(KvDtype::Bf16);
@@ -60,21 +59,21 @@ impl Kernel for Few<'_> {
 }
 
 impl Few<'_> {
-    /// With `PAIRED` the elements of a head are kept in the order in which pairs
-    /// of bf16 widen: each `2 · LANES` of them even ones first.
+    /// With `PAIRED`, head elements are kept in the order in which bf16 pairs upcast: in each `2 · LANES` elements, the
+    /// even ones first.
     #[inline(always)]
     unsafe fn walk<S: Simd, const PAIRED: bool>(&self, dtype: KvDtype) {
-        // As many KV heads at a time as leave the cache to what is read.
+        // Process only as many KV heads per pass as fit the L1 budget.
         let each = 2 * self.group * self.kv.head_dim.next_multiple_of(PAD) * size_of::<f32>();
         let passes = self.kv.kv_heads.div_ceil((AT_HAND / each).max(1));
         for pass in 0..passes {
             let cut = |pass: usize| self.kv.kv_heads * pass / passes;
-            // SAFETY: as in `run`.
+            // SAFETY: the pointer fields and the scratch buffer are valid, as in `run`.
             unsafe { self.walk_heads::<S, PAIRED>(dtype, cut(pass), cut(pass + 1)) };
         }
     }
 
-    /// KV heads `from..to`.
+    /// Processes KV heads `from..to`.
     #[inline(always)]
     unsafe fn walk_heads<S: Simd, const PAIRED: bool>(&self, dtype: KvDtype, from: usize, to: usize) {
         let kv = &self.kv;
@@ -82,7 +81,7 @@ impl Few<'_> {
         let (vectors, heads) = (self.group, to - from);
         let all = heads * vectors;
         let tokens = kv.block_tokens.next_multiple_of(PAD);
-        // SAFETY: scratch has room for all of these; see `scratch`.
+        // SAFETY: `scratch` sizes the scratch buffer for all of these arrays.
         unsafe {
             let q = self.scratch;
             let acc = q.add(all * padded);
@@ -90,7 +89,7 @@ impl Few<'_> {
             // `[padded / LANES][LANES tokens][LANES]`
             let tile = stats.add((2 * all).next_multiple_of(PAD));
             let scores = tile.add(PAD * padded);
-            // Query vectors by KV head, scaled; sums empty.
+            // Load the scaled query vectors, grouped by KV head, and reset the accumulators.
             for v in 0..all {
                 let row = self.q.add((from * vectors + v) * d);
                 for i in 0..padded {
@@ -112,11 +111,11 @@ impl Few<'_> {
                 let values = keys.wrapping_add(kv.kv_heads * kv.head_bytes);
                 let next =
                     self.runs.get(index + 1).map_or(keys, |next| kv.block(next).wrapping_add(from * kv.head_bytes));
-                // While keys are read their values are asked for, and meanwhile the next
-                // block's keys: in time for the memory, and still in the cache then.
+                // Prefetch this block's values while reading its keys, and the next block's keys while reading the
+                // values: early enough to hide memory latency, late enough to stay in cache.
                 let ahead = values as isize - keys as isize;
                 let count = run.tokens as usize;
-                // The exponentials of all heads overlap.
+                // Score all heads first, so that their exponentials overlap in the pipeline.
                 for head in 0..heads {
                     let (q, scores) = (q.add(head * vectors * padded), scores.add(head * vectors * tokens));
                     for first in (0..count).step_by(S::LANES) {
@@ -159,7 +158,7 @@ impl Few<'_> {
         }
     }
 
-    /// Tokens of a run that the row sees.
+    /// The token range of a run that the causal mask and sliding window leave visible.
     #[inline(always)]
     fn visible(&self, run: &KvRun) -> (usize, usize) {
         let position = i64::from(self.position);
@@ -169,7 +168,7 @@ impl Few<'_> {
         (low as usize, high as usize)
     }
 
-    /// Scores of all query vectors of a KV head with up to LANES keys.
+    /// Scores all query vectors of a KV head against up to LANES keys.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     unsafe fn score<S: Simd, const PAIRED: bool>(
@@ -186,11 +185,11 @@ impl Few<'_> {
         let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
         let width = d.next_multiple_of(S::LANES);
         if PAIRED && S::LANES == 8 {
-            // Short vectors: a few query vectors at a time need no tile.
+            // With 8-lane vectors, score a few query vectors at a time without upcasting the keys into a tile.
             let mut v = 0;
             while v < self.group {
                 let (q, scores) = (q.wrapping_add(v * padded), scores.wrapping_add(v * tokens));
-                // SAFETY: as here.
+                // SAFETY: the callee has the same requirements as this function.
                 v += unsafe {
                     match self.group - v {
                         1 => self.score_in_registers::<S, 1>(keys, ahead, count, q, tile, scores, tokens),
@@ -202,8 +201,8 @@ impl Few<'_> {
             }
             return;
         }
-        // SAFETY: `count` keys; tile and scores as in `walk`. Rows of the tile
-        // beyond `count` hold older keys; their scores are masked.
+        // SAFETY: `keys` holds `count` keys; `tile` and `scores` are the scratch arrays of `attend_heads`. Tile rows
+        // beyond `count` hold stale keys, whose scores are masked.
         unsafe {
             for t in 0..count {
                 let key = keys.wrapping_add(t * row);
@@ -230,8 +229,8 @@ impl Few<'_> {
         }
     }
 
-    /// As `score` of `N` query vectors, of paired bf16: two keys at a time meet
-    /// each part of the query vectors, and only sums go through memory. Returns N.
+    /// Like `score`, for `N` query vectors and paired bf16 keys. Two keys at a time stay in registers, and only the
+    /// sums go through memory. Returns `N`.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     unsafe fn score_in_registers<S: Simd, const N: usize>(
@@ -245,10 +244,10 @@ impl Few<'_> {
         tokens: usize,
     ) -> usize {
         let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
-        // SAFETY: as in `score`; the tile holds LANES sums of each query vector.
+        // SAFETY: as in `score`; the tile holds LANES sums per query vector.
         unsafe {
             for t in (0..count).step_by(2) {
-                // An odd last key is its own second.
+                // If `count` is odd, the last key is paired with itself.
                 let first = keys.wrapping_add(t * row);
                 let second = keys.wrapping_add((t + 1).min(count - 1) * row);
                 let mut sums = [[S::splat(0.0); N]; 2];
@@ -282,13 +281,13 @@ impl Few<'_> {
         N
     }
 
-    /// Scores to weights, relative to the running maxima; scales what was
-    /// summed before where a maximum grew.
+    /// Online softmax update: turns scores into weights relative to the running maxima, and rescales the accumulators
+    /// whose maximum grew.
     #[inline(always)]
     unsafe fn soften<S: Simd>(&self, run: &KvRun, scores: *mut f32, tokens: usize, stats: *mut f32, acc: *mut f32) {
         let padded = self.kv.head_dim.next_multiple_of(PAD);
         let width = (run.tokens as usize).next_multiple_of(S::LANES);
-        // SAFETY: as in `walk`.
+        // SAFETY: the pointers are the scratch arrays of `attend_heads`.
         unsafe {
             let (low, high) = self.visible(run);
             for v in 0..self.group {
@@ -305,7 +304,7 @@ impl Few<'_> {
                 }
                 let (old, sum) = (*stats.add(2 * v), *stats.add(2 * v + 1));
                 let max = old.max(S::largest(largest));
-                // A row that has seen nothing yet: any finite base will do.
+                // If no key is visible yet, the maximum is −∞; any finite base avoids NaN.
                 let base = S::splat(max.max(f32::MIN));
                 let mut total = S::splat(0.0);
                 for t in (0..width).step_by(S::LANES) {
@@ -330,7 +329,7 @@ impl Few<'_> {
         }
     }
 
-    /// Adds one block's values, weighted, for `N` query vectors; returns N.
+    /// Accumulates one block's weighted values for `N` query vectors. Returns `N`.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     unsafe fn add_values<S: Simd, const N: usize, const PAIRED: bool>(
@@ -344,7 +343,7 @@ impl Few<'_> {
         acc: *mut f32,
     ) -> usize {
         let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
-        // SAFETY: the block's values; weights and sums as in `walk`.
+        // SAFETY: `values` holds `count` rows; `weights` and `acc` are the scratch arrays of `attend_heads`.
         unsafe {
             let mut i = 0;
             while i + 4 * S::LANES <= d && S::LANES == 16 {
@@ -360,7 +359,7 @@ impl Few<'_> {
                 i += S::LANES;
             }
             if i < d {
-                // The odd end of a head.
+                // Tail of a head dimension that is not a multiple of LANES.
                 let mut end = [0.0f32; 16];
                 for t in 0..count {
                     let from = values.add(t * row + i * dtype.size());
@@ -392,7 +391,7 @@ impl Few<'_> {
         let (padded, row) = (self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
         // SAFETY: as in `add_values`.
         unsafe {
-            // Where registers allow two sets of sums hide the latency of adding.
+            // If registers allow, use two sets of accumulators to hide FMA latency.
             let sets = if S::LANES == 8 && N * C <= 6 { 2 } else { 1 };
             let mut sums = [[[S::splat(0.0); C]; N]; 2];
             for n in 0..N {
@@ -401,7 +400,7 @@ impl Few<'_> {
                 }
             }
             let mut column = values.wrapping_add(i * dtype.size());
-            // Asked for in the order of memory, though read by columns.
+            // Prefetch in address order, although the values are read column by column.
             let part = C * S::LANES * dtype.size();
             let mut next = values.wrapping_offset(ahead).wrapping_add(i * dtype.size() * count);
             let mut weights: [*const f32; N] = lanes!([weights; N], n => weights.wrapping_add(n * tokens));

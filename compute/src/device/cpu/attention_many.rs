@@ -1,9 +1,8 @@
-//! MicroAttention of many query vectors a KV head: prefill. Bounded by
-//! arithmetic. Query vectors are lanes: a panel of 32 of them meets one key
-//! element at a time, so scores need no sum across lanes, softmax is
-//! element-wise, and the weights are at once the second product's operand.
+//! Prefill MicroAttention: many query vectors per KV head, tiled with online softmax as in FlashAttention. It is
+//! compute-bound. Each query vector is a SIMD lane, and a panel of 32 is multiplied by one key element at a time, so
+//! scores need no horizontal sum, softmax is element-wise, and the weights feed the second GEMM directly.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::attention::{Partials, Stats};
@@ -12,18 +11,18 @@ use super::kv_view::{KvView, widen};
 use super::simd::{Kernel, PANEL, Simd};
 use crate::kv::rblock::KvRun;
 
-/// Query vectors of an item.
+/// Query vectors per work item.
 pub(super) const LANES: usize = 2 * PANEL;
 const PANELS: usize = LANES / PANEL;
-/// Tokens that are widened and worked on together.
+/// Tokens per KV tile.
 const TOKENS: usize = 32;
-/// Tokens whose weighted values are summed apart from others', see [`Stats::add`].
+/// Tokens per span. Each span is accumulated separately, then merged with [`Stats::add`].
 pub(super) const SPAN: u32 = 1024;
 
-/// Some query vectors of one KV head over some runs.
+/// Attention of up to `LANES` query vectors of one KV head over a list of KV runs.
 pub(super) struct Many<'a> {
     pub kv: KvView,
-    /// First row; rows `q_stride` apart.
+    /// Queries of the sequence, with row stride `q_stride`.
     pub q: *const f32,
     pub q_stride: usize,
     /// KV head.
@@ -32,26 +31,26 @@ pub(super) struct Many<'a> {
     pub lane: usize,
     /// 1 ..= LANES.
     pub lanes: usize,
-    /// Of the first row.
+    /// Position of the sequence's first row.
     pub position: u32,
-    /// Query heads a KV head.
+    /// Query heads per KV head (GQA group size).
     pub group: usize,
-    /// On scores, in units of ln 2.
+    /// Softmax scale times log2(e), so that the kernel can use `exp2`.
     pub scale: f32,
     pub window: Option<u32>,
     pub runs: &'a [KvRun],
-    /// [`Many::scratch`] elements.
+    /// Scratch of [`Prefill::scratch`] elements.
     pub scratch: *mut f32,
     pub partials: Partials,
-    /// Partial of row 0 and head 0; row-major.
+    /// Index of the partial for row 0 and head 0; partials are row-major.
     pub first: usize,
-    /// There are partials, of the tokens before: add to them.
+    /// Merge into the existing partials of earlier spans instead of overwriting them.
     pub add: bool,
     /// Query heads.
     pub heads: usize,
 }
 
-/// Where the parts of scratch begin.
+/// Pointers to the arrays in the scratch buffer.
 struct Place {
     /// `[PANELS][padded][PANEL]`.
     q: *mut f32,
@@ -72,7 +71,7 @@ struct Place {
 }
 
 impl Many<'_> {
-    /// f32 elements of scratch.
+    /// Number of f32 scratch elements.
     pub fn scratch(padded: usize) -> usize {
         2 * LANES * padded + 2 * TOKENS * padded + TOKENS * PANEL + 3 * LANES
     }
@@ -99,10 +98,10 @@ impl Kernel for Many<'_> {
         let place = self.place(padded);
         let first_row = self.position + (self.lane / self.group) as u32;
         let last_row = self.position + ((self.lane + self.lanes - 1) / self.group) as u32;
-        // Positions that some row sees. Which tokens share a tile, and with it a row's
-        // result to the last bit, depends on their positions alone.
+        // Skip positions that no row can see. Tile boundaries depend only on positions, which keeps each row's result
+        // bitwise reproducible.
         let start = self.window.map_or(0, |w| (first_row + 1).saturating_sub(w)) / TOKENS as u32 * TOKENS as u32;
-        // SAFETY: the fields are as they say; scratch has room, see `scratch`.
+        // SAFETY: the pointer fields have their documented shapes, and scratch is sized by `scratch`.
         unsafe {
             self.begin(&place, padded);
             let mut positions = [0u32; TOKENS];
@@ -115,7 +114,7 @@ impl Kernel for Many<'_> {
                 let ahead = (next as isize).wrapping_sub(block as isize);
                 for token in low..high {
                     let position = run.position + token;
-                    // Some positions' keys may lie elsewhere: the next one may be of any later tile.
+                    // Positions may have gaps (KV on other instances), so the next key can be in any later tile.
                     let tile = |position| position / TOKENS as u32;
                     if count == TOKENS || count > 0 && tile(position) != tile(positions[count - 1]) {
                         self.tokens::<S, V>(&place, padded, &positions, count);
@@ -149,14 +148,14 @@ impl Many<'_> {
     #[inline(always)]
     unsafe fn begin(&self, place: &Place, padded: usize) {
         let d = self.kv.head_dim;
-        // SAFETY: as in `run`.
+        // SAFETY: the pointer fields and the scratch buffer are valid, as in `run`.
         unsafe {
             for i in 0..LANES * padded {
                 *place.q.add(i) = 0.0;
                 *place.acc.add(i) = 0.0;
             }
             for lane in 0..LANES {
-                // Filling lanes repeat the last one; nobody reads them.
+                // Padding lanes repeat the last query vector; their results are never read.
                 let (row, head) = self.row_and_head(lane.min(self.lanes - 1));
                 let from = self.q.add(row * self.q_stride + head * d);
                 let to = place.q.add(lane / PANEL * padded * PANEL + lane % PANEL);
@@ -170,7 +169,7 @@ impl Many<'_> {
         }
     }
 
-    /// All lanes over one tile of tokens.
+    /// Online softmax update of all lanes with one KV tile.
     #[inline(always)]
     unsafe fn tokens<S: Simd, const V: usize>(
         &self,
@@ -187,7 +186,7 @@ impl Many<'_> {
             oldest = oldest.min(position);
         }
         for panel in 0..PANELS.min(self.lanes.div_ceil(PANEL)) {
-            // SAFETY: as in `run`.
+            // SAFETY: the pointer fields and the scratch buffer are valid, as in `run`.
             unsafe {
                 let q = place.q.add(panel * padded * PANEL);
                 let acc = place.acc.add(panel * padded * PANEL);
@@ -214,7 +213,7 @@ impl Many<'_> {
                     for t in 0..count {
                         max = S::max(max, S::load(scores.add(t * PANEL)));
                     }
-                    // A lane that has seen nothing yet: any finite base will do.
+                    // If no key is visible yet, the maximum is −∞; any finite base avoids NaN.
                     let base = S::max(max, S::splat(f32::MIN));
                     let factor = S::exp2(S::sub(old, base));
                     let mut sum = S::mul(S::load(place.sum.add(lane)), factor);
@@ -241,7 +240,7 @@ impl Many<'_> {
 
     #[inline(always)]
     unsafe fn end(&self, place: &Place, padded: usize) {
-        // SAFETY: as in `run`; the partials of these lanes are this item's.
+        // SAFETY: as in `run`; only this item writes the partials of these lanes.
         unsafe {
             for lane in 0..self.lanes {
                 let (row, head) = self.row_and_head(lane);
@@ -266,8 +265,7 @@ impl Many<'_> {
     }
 }
 
-/// `c[rows][PANEL] (+)= x · w[k][PANEL]`, x's element (row, k) at
-/// `row · xr + k · xk`.
+/// `c[rows][PANEL] (+)= x · w[k][PANEL]`, with element (row, k) of `x` at `row · xr + k · xk`.
 #[inline(always)]
 #[allow(clippy::too_many_arguments)]
 unsafe fn product<S: Simd, const V: usize>(
@@ -280,9 +278,8 @@ unsafe fn product<S: Simd, const V: usize>(
     c: *mut f32,
     load: bool,
 ) {
-    // SAFETY: the callers' operands; a block of rows is computed whole only
-    // where it is, or where what lies beyond is scratch (the last rows of keys
-    // and of a padded head), and only `rows` of it are stored.
+    // SAFETY: the callers pass valid operands. A partial row tile reads past `rows` only into scratch (the tail of the
+    // key tile or of a padded head), and only `rows` rows are stored.
     unsafe {
         if V == 2 {
             let mut row = 0;
@@ -296,7 +293,7 @@ unsafe fn product<S: Simd, const V: usize>(
                 row += left;
             }
         } else {
-            // Eight sums keep two units busy only where a product takes four cycles; on Zen 2 it takes five.
+            // Eight accumulators saturate two FMA units only at a latency of 4 cycles. Zen 2 has 5, so use twelve.
             let by_six = rows / 12 * 12;
             for row in (0..by_six).step_by(6) {
                 for half in 0..V / 2 {

@@ -1,4 +1,4 @@
-//! Every attention kernel against the plain one.
+//! Tests the attention kernels against the reference implementation.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::kv::rblock::{KvDtype, KvRun, KvShape};
 use crate::kv::step::AttnSeq;
 
-/// Sequences with their KV in a pool whose every other element is NaN.
+/// Sequences with their KV in a pool that is otherwise filled with NaN.
 struct Case {
     shape: AttentionShape,
     window: Option<u32>,
@@ -29,9 +29,9 @@ struct Spec {
     block_tokens: usize,
     dtype: KvDtype,
     window: Option<u32>,
-    /// Rows, context before them, and whether every third run is elsewhere.
+    /// Per sequence: rows, preceding context length, and whether every third run is on another instance.
     seqs: Vec<(u32, u32, bool)>,
-    /// Size of the largest scores.
+    /// Approximate magnitude of the largest scores.
     extreme: f32,
     seed: u64,
 }
@@ -74,7 +74,7 @@ impl Spec {
         };
         let kv = KvShape {
             layers: LAYERS,
-            // Other layers may have wider heads.
+            // The pool may be sized for other layers with more KV heads.
             kv_heads: (self.kv_heads as u64 * (1 + self.seed % 3)) as u32,
             head_dim: self.head_dim as u32,
             block_tokens: self.block_tokens as u32,
@@ -175,7 +175,7 @@ impl Case {
         (o, lse)
     }
 
-    /// Asserts that two results agree; `room` is the error allowed in a score.
+    /// Asserts that two results agree within `tolerance`.
     fn same(&self, got: &(Vec<f32>, Vec<f32>), want: &(Vec<f32>, Vec<f32>), room: f32, what: &str) {
         for (i, (g, w)) in got.1.iter().zip(&want.1).enumerate() {
             if *w == f32::NEG_INFINITY {
@@ -194,24 +194,24 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(80) })]
 
     #[test]
-    fn attention_is_the_reference(spec in specs(), threads in 1usize..4) {
+    fn attention_matches_reference(spec in specs(), threads in 1usize..4) {
         let case = spec.case();
         let want = case.reference();
-        // A score of 80 has a rounding error of some 1e-5.
-        let room = 4e-6 * (1.0 + spec.extreme);
+        // A score of 80 has a rounding error of about 1e-5.
+        let tolerance = 4e-6 * (1.0 + spec.extreme);
         for isa in isas() {
             let got = case.run(isa, threads, &case.seqs, &case.runs);
-            case.same(&got, &want, room, &format!("{isa:?}"));
+            case.same(&got, &want, tolerance, &format!("{isa:?}"));
         }
     }
 
     #[test]
-    fn parts_merged_are_the_whole(spec in specs(), cuts in prop::collection::vec(0usize..4, 64)) {
+    fn merged_partials_match_full_attention(spec in specs(), cuts in prop::collection::vec(0usize..4, 64)) {
         let spec = Spec { dtype: KvDtype::F32, ..spec };
         let case = spec.case();
         for isa in isas() {
             let whole = case.run(isa, 2, &case.seqs, &case.runs);
-            // Every run goes to one of four parts, as to four instances.
+            // Assign every run to one of four parts, as if spread over four instances.
             let mut merged: Option<(Vec<f32>, Vec<f32>)> = None;
             for part in 0..4 {
                 let mut seqs = Vec::new();
@@ -245,13 +245,13 @@ fn bits(case: &Case, row: u32, (o, lse): &(Vec<f32>, Vec<f32>)) -> Vec<u32> {
     o[row * width..][..width].iter().chain(&lse[row * heads..][..heads]).map(|x| x.to_bits()).collect()
 }
 
-/// Rows of several sequences at once, and each of them alone, with the first `cut` rows cached.
+/// Checks that rows are bitwise equal in a batch and alone, with up to `cut` leading rows cached.
 fn rows_are_the_same(spec: &Spec, cut: u32, threads: usize) {
     let case = spec.case();
     for isa in isas() {
         let all = case.run_from(isa, 2, &case.seqs, &case.runs, 0);
         for seq in &case.seqs {
-            // The first rows are cached, and nothing else is computed.
+            // Run this sequence alone, with its first rows treated as cached.
             let cached = cut % seq.rows;
             let rest =
                 AttnSeq { row: seq.row + cached, rows: seq.rows - cached, position: seq.position + cached, ..*seq };
@@ -275,7 +275,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(40) })]
 
     #[test]
-    fn a_row_is_the_same_whatever_is_cached_and_beside_it(
+    fn attention_is_invariant_to_batching_and_prefix_caching(
         spec in specs(),
         longer in 0u32..2600,
         cut in 0u32..40,
@@ -288,7 +288,7 @@ proptest! {
     }
 }
 
-/// Keys 24 to 47 lie elsewhere, and of those before them only the first rows' window has some.
+/// Keys 24 to 47 are on another instance, and only the first rows' windows reach the keys before them.
 #[test]
 fn a_row_is_the_same_where_keys_lie_elsewhere_and_a_window_begins_before() {
     let spec = Spec {
@@ -323,7 +323,7 @@ fn a_row_without_keys_is_empty() {
         let none: Vec<AttnSeq> = case.seqs.iter().map(|s| AttnSeq { runs: 0, ..*s }).collect();
         let (o, lse) = case.run(isa, 2, &none, &[]);
         assert!(o.iter().all(|o| *o == 0.0) && lse.iter().all(|l| *l == f32::NEG_INFINITY));
-        // Keys that all lie behind the rows.
+        // All keys are at later positions than the queries, so they are masked.
         let later: Vec<KvRun> = case.runs.iter().map(|r| KvRun { position: r.position + 1000, ..*r }).collect();
         let (o, lse) = case.run(isa, 2, &case.seqs, &later);
         assert!(o.iter().all(|o| *o == 0.0) && lse.iter().all(|l| *l == f32::NEG_INFINITY));

@@ -1,5 +1,5 @@
-//! The machine's read bandwidth: the floor that everything memory-bound is
-//! measured against, in the same run.
+//! Measures the machine's memory read bandwidth and f32 peak: the roofline that benchmarks compare kernels against in
+//! the same run.
 #![allow(unsafe_code)]
 
 use std::time::Instant;
@@ -9,7 +9,7 @@ use super::simd::{Isa, Kernel, Simd, dispatch};
 use super::threads::ThreadPool;
 use crate::device::Result;
 
-/// Bytes swept: more than a last-level cache is likely to keep for us.
+/// Bytes read per sweep; more than a last-level cache is likely to hold.
 const BYTES: usize = 1 << 30;
 const SWEEPS: usize = 7;
 
@@ -47,7 +47,7 @@ impl Kernel for Sweep<'_> {
     }
 }
 
-/// A buffer to sweep, kept so that a bench can measure the floor again and again.
+/// A reusable buffer and thread pool, so that a benchmark can measure read bandwidth repeatedly.
 pub struct ReadSweep {
     threads: ThreadPool,
     data: Aligned,
@@ -64,20 +64,19 @@ impl ReadSweep {
         Ok(Self { threads: ThreadPool::new(threads, true)?, data, isa: Isa::detect()? })
     }
 
-    /// One sweep; bytes per second.
+    /// Reads the buffer once and returns bytes per second.
     pub fn sweep(&mut self) -> f64 {
         let (isa, data) = (self.isa, self.data.f32s());
         let start = Instant::now();
         self.threads.run(data.len(), 1 << 18, &|_, range| {
-            // SAFETY: detected.
+            // SAFETY: the instruction set was detected at run time.
             std::hint::black_box(unsafe { dispatch(isa, Sweep(&data[range])) });
         });
         BYTES as f64 / start.elapsed().as_secs_f64()
     }
 }
 
-/// Reads 1 GiB over and over with `threads` threads; the median in bytes per
-/// second.
+/// Median read bandwidth in bytes per second over several 1 GiB sweeps with `threads` threads.
 pub fn measure_read(threads: usize) -> Result<f64> {
     let mut sweep = ReadSweep::new(threads)?;
     let mut rates: Vec<f64> = (0..SWEEPS).map(|_| sweep.sweep()).collect();
@@ -92,7 +91,7 @@ impl Kernel for Peak {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) -> f32 {
-        // SAFETY: only arithmetic.
+        // SAFETY: the instruction set is available, and no memory is accessed.
         unsafe {
             let mut acc = [S::splat(1.0); 12];
             let (a, b) = (S::splat(std::hint::black_box(0.999)), S::splat(std::hint::black_box(1e-3)));
@@ -110,8 +109,7 @@ impl Kernel for Peak {
     }
 }
 
-/// The f32 peak of `threads` threads in operations (two a multiply-add) per
-/// second, with the widest kernels: a loop of independent multiply-adds.
+/// Peak f32 FLOP/s of `threads` threads, from a loop of independent FMAs (two FLOPs each) on the detected ISA.
 pub fn measure_peak(threads: usize) -> Result<f64> {
     const ROUNDS: usize = 200_000;
     let isa = Isa::detect()?;
@@ -122,7 +120,7 @@ pub fn measure_peak(threads: usize) -> Result<f64> {
         let start = Instant::now();
         pool.run(threads * 4, 1, &|_, range| {
             for _ in range {
-                // SAFETY: detected.
+                // SAFETY: the instruction set was detected at run time.
                 std::hint::black_box(unsafe { dispatch(isa, Peak(ROUNDS)) });
             }
         });

@@ -1,5 +1,4 @@
-//! Memory of the CPU device: activations and vectors, f32, aligned to a cache
-//! line.
+//! Memory of the CPU device: page-aligned mappings, the weight arena, and f32 activation buffers and vectors.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
@@ -10,39 +9,37 @@ use rustix::mm::{MapFlags, ProtFlags};
 
 use crate::device::{DeviceError, Result};
 
-/// Zeroed memory that begins on a page, with room to a whole one. Large pages
-/// where the system grants them: weights are read end to end every step, and
+/// Zeroed, page-aligned memory, rounded up to whole pages. Requests huge pages: every step streams all weights, and
 /// small pages would cost a TLB miss every 4 KiB.
 pub(super) struct Aligned {
     base: NonNull<u8>,
     len: usize,
 }
 
-// SAFETY: it owns its memory, as a Vec does.
+// SAFETY: `Aligned` owns its memory exclusively, like a `Vec`.
 unsafe impl Send for Aligned {}
 // SAFETY: as above.
 unsafe impl Sync for Aligned {}
 
 impl Default for Aligned {
-    /// Empty.
     fn default() -> Self {
         Self { base: NonNull::<Page>::dangling().cast(), len: 0 }
     }
 }
 
-/// Stands for the alignment of an empty [`Aligned`].
+/// Gives the dangling pointer of an empty [`Aligned`] its alignment.
 #[repr(align(4096))]
 struct Page;
 
 impl Aligned {
-    /// At least `bytes` zeroed bytes.
+    /// Maps at least `bytes` zeroed bytes.
     pub fn zeroed(bytes: usize) -> Result<Self> {
         if bytes == 0 {
             return Ok(Self::default());
         }
         let len = bytes
             .checked_next_multiple_of(rustix::param::page_size())
-            .ok_or_else(|| DeviceError::OutOfMemory(format!("{bytes} bytes")))?;
+            .ok_or_else(|| DeviceError::OutOfMemory(format!("cannot allocate {bytes} bytes")))?;
         // SAFETY: a fresh private mapping aliases nothing.
         let base = unsafe {
             rustix::mm::mmap_anonymous(
@@ -54,13 +51,14 @@ impl Aligned {
         }
         .map_err(|e| DeviceError::OutOfMemory(format!("cannot map {len} bytes: {e}")))?;
         #[cfg(target_os = "linux")]
-        // SAFETY: the range was mapped just now. No matter if it is refused.
+        // SAFETY: the range was just mapped. The advice is optional, so errors are ignored.
         let _ = unsafe { rustix::mm::madvise(base, len, rustix::mm::Advice::LinuxHugepage) };
-        let base = NonNull::new(base.cast()).ok_or_else(|| DeviceError::System("mapping at address 0".into()))?;
+        let base =
+            NonNull::new(base.cast()).ok_or_else(|| DeviceError::System("mmap returned a null address".into()))?;
         Ok(Self { base, len })
     }
 
-    /// Makes room for `bytes` bytes, at least doubling; what was there is lost.
+    /// Ensures a capacity of `bytes`. Growing at least doubles the capacity and discards the contents.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         if bytes > self.len {
             *self = Self::zeroed(bytes.max(2 * self.len))?;
@@ -69,12 +67,12 @@ impl Aligned {
     }
 
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: mapped, initialised (zeroed) and ours.
+        // SAFETY: the range is mapped, zero-initialized and owned by `self`.
         unsafe { std::slice::from_raw_parts(self.base.as_ptr(), self.len) }
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `bytes`, and borrowed for writing.
+        // SAFETY: as in `bytes`, and `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.base.as_ptr(), self.len) }
     }
 
@@ -90,14 +88,14 @@ impl Aligned {
 impl Drop for Aligned {
     fn drop(&mut self) {
         if self.len > 0 {
-            // SAFETY: mapped with this length; borrows have ended.
+            // SAFETY: the range was mapped with this length, and all borrows have ended.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.len) };
         }
     }
 }
 
-/// Memory for weights, one matrix behind the other. By itself a matrix smaller than a large page, as an expert's
-/// often is, would lie on small ones.
+/// Bump allocator for weights. Packing matrices together lets those smaller than a huge page, such as many expert
+/// matrices, share huge pages.
 #[derive(Default)]
 pub(super) struct Arena {
     memory: Arc<Aligned>,
@@ -105,10 +103,10 @@ pub(super) struct Arena {
 }
 
 impl Arena {
-    /// Bytes that are mapped at once; what is not used of them takes no memory.
+    /// Size of each mapping. Untouched pages use no physical memory.
     const MAPPED: usize = 256 << 20;
 
-    /// So many zeroed bytes, which begin on a cache line.
+    /// Allocates `bytes` zeroed bytes, aligned to a cache line.
     pub fn take(&mut self, bytes: usize) -> Result<Plot> {
         if bytes > Self::MAPPED / 16 {
             return Ok(Plot { memory: Arc::new(Aligned::zeroed(bytes)?), at: 0, len: bytes });
@@ -122,7 +120,7 @@ impl Arena {
     }
 }
 
-/// A part of an [`Arena`], given back with the last of those that were mapped with it.
+/// An allocation from an [`Arena`]. The underlying mapping is freed when its last allocation is dropped.
 pub(super) struct Plot {
     memory: Arc<Aligned>,
     at: usize,
@@ -131,12 +129,12 @@ pub(super) struct Plot {
 
 impl Plot {
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: mapped, initialised, and of no other plot.
+        // SAFETY: the range is mapped, initialized and disjoint from all other allocations.
         unsafe { std::slice::from_raw_parts(self.memory.base.as_ptr().add(self.at), self.len) }
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `bytes`, and borrowed for writing.
+        // SAFETY: as in `bytes`, and `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.memory.base.as_ptr().add(self.at), self.len) }
     }
 }
@@ -153,38 +151,34 @@ impl Buffer {
         let bytes = rows
             .checked_mul(cols)
             .and_then(|n| n.checked_mul(4))
-            .ok_or_else(|| DeviceError::OutOfMemory(format!("{rows} rows of {cols} activations")))?;
+            .ok_or_else(|| DeviceError::OutOfMemory(format!("size of a {rows}x{cols} buffer overflows")))?;
         Ok(Self { data: Aligned::zeroed(bytes)?, rows, cols })
     }
 
-    /// Rows it has room for.
+    /// Capacity in rows.
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// Elements a row.
     pub fn cols(&self) -> usize {
         self.cols
     }
 
-    /// All elements.
     pub fn as_slice(&self) -> &[f32] {
         &self.data.f32s()[..self.rows * self.cols]
     }
 
-    /// All elements, to write.
     pub fn as_mut_slice(&mut self) -> &mut [f32] {
         let len = self.rows * self.cols;
         &mut self.data.f32s_mut()[..len]
     }
 
-    /// One row.
     pub fn row(&self, row: usize) -> &[f32] {
         &self.as_slice()[row * self.cols..][..self.cols]
     }
 }
 
-/// A norm's weights or a bias.
+/// Norm weights or a bias, in f32.
 pub struct Vector {
     data: Vec<f32>,
 }
@@ -194,21 +188,19 @@ impl Vector {
         Self { data }
     }
 
-    /// Its elements.
     pub fn as_slice(&self) -> &[f32] {
         &self.data
     }
 }
 
-/// A slice whose disjoint parts are written by the threads of one fork.
+/// A mutable slice whose disjoint ranges are written by the threads of one parallel loop.
 pub(super) struct Shared<'a, T> {
     base: *mut T,
     len: usize,
     life: std::marker::PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: it only hands out parts, under `range`'s contract that they are
-// disjoint.
+// SAFETY: references are only created by `range`, whose contract requires them to be disjoint.
 unsafe impl<T: Send> Sync for Shared<'_, T> {}
 
 impl<'a, T> Shared<'a, T> {
@@ -216,18 +208,18 @@ impl<'a, T> Shared<'a, T> {
         Self { base: slice.as_mut_ptr(), len: slice.len(), life: std::marker::PhantomData }
     }
 
-    /// A part of the slice. Panics if it is out of range.
+    /// Borrows a range mutably. Panics if it is out of bounds.
     ///
     /// # Safety
-    /// No two parts that are in use at the same time overlap.
+    /// Ranges that are in use at the same time must not overlap.
     #[allow(clippy::mut_from_ref)]
     pub unsafe fn range(&self, range: Range<usize>) -> &'a mut [T] {
         assert!(range.start <= range.end && range.end <= self.len);
-        // SAFETY: inside the slice borrowed for 'a; disjoint as promised.
+        // SAFETY: the range is inside the slice borrowed for 'a, and the caller guarantees that it is disjoint.
         unsafe { std::slice::from_raw_parts_mut(self.base.add(range.start), range.len()) }
     }
 
-    /// The first element, for kernels that write rows with a stride.
+    /// Base pointer, for kernels that write strided rows.
     pub fn as_ptr(&self) -> *mut T {
         self.base
     }
@@ -244,7 +236,11 @@ mod tests {
         let sizes = [2, most + 1, 100].into_iter().chain([most; 17]).chain([64]);
         let mut plots: Vec<_> = sizes.map(|bytes| arena.take(bytes).unwrap()).collect();
         drop(arena);
-        assert_eq!(plots[0].bytes().as_ptr().wrapping_add(64), plots[2].bytes().as_ptr(), "small ones share pages");
+        assert_eq!(
+            plots[0].bytes().as_ptr().wrapping_add(64),
+            plots[2].bytes().as_ptr(),
+            "small allocations share pages"
+        );
         for plot in &mut plots {
             let [first, .., last] = plot.bytes_mut() else { unreachable!() };
             assert_eq!([first, last].map(|byte| std::mem::replace(byte, 1)), [0, 0]);

@@ -1,32 +1,30 @@
-//! Sums of products of 8-bit integers, four neighbours along k to a 32-bit
-//! lane: AVX-512 and AVX2, with VNNI or without, and plain arrays as their oracle. The
-//! sums are of integers, so all of them are the same ones.
+//! int8 dot products, four consecutive k per 32-bit lane: AVX-512 and AVX2, with or without VNNI, plus a scalar
+//! reference. The arithmetic is exact, so all variants give identical sums.
 #![allow(unsafe_code)]
-// Every method states its contract once, at the trait.
+// The safety contract of all methods is stated once, on the trait.
 #![allow(clippy::missing_safety_doc, clippy::undocumented_unsafe_blocks)]
 
 #[cfg(test)]
 use super::simd::Plain;
 use super::simd::{Isa, Simd};
 
-/// Instructions that there are integer kernels for.
+/// Instruction sets that have int8 kernels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DotIsa {
-    /// AVX-512 with its VNNI.
     Avx512Vnni,
-    /// AVX-512 without it.
+    /// AVX-512 without VNNI.
     Avx512,
-    /// AVX2 with the VNNI of 256 bits.
+    /// AVX2 with 256-bit VNNI.
     AvxVnni,
-    /// AVX2 without it.
+    /// AVX2 without VNNI.
     Avx2,
-    /// The oracle of tests: plain loops gain nothing over f32.
+    /// Scalar reference, for tests only: it is no faster than f32.
     #[cfg(test)]
     Plain,
 }
 
 impl DotIsa {
-    /// The best one that goes with `isa`, if any does.
+    /// The best available int8 variant of `isa`, if any.
     pub fn of(isa: Isa) -> Option<Self> {
         let candidates: &[Self] = match isa {
             Isa::Avx512 => &[Self::Avx512Vnni, Self::Avx512],
@@ -36,12 +34,12 @@ impl DotIsa {
         candidates.iter().copied().find(|d| d.available())
     }
 
-    /// Whether pairs of products are added in 16 bits first.
+    /// Whether adjacent products are first summed in 16 bits (`pmaddubsw`).
     pub fn adds_pairs(self) -> bool {
         matches!(self, Self::Avx512 | Self::Avx2)
     }
 
-    /// Whether this processor has it.
+    /// Whether this CPU and this build support the instruction set.
     pub fn available(self) -> bool {
         match self {
             Self::Avx512 => Isa::Avx512.available(),
@@ -61,61 +59,58 @@ impl DotIsa {
     }
 }
 
-/// A vector of 32-bit lanes.
+/// A vector of 32-bit integer lanes.
 pub(super) type I<D> = <<D as Dot>::S as Simd>::I;
-/// One of f32.
+/// A vector of f32 lanes.
 pub(super) type F<D> = <<D as Dot>::S as Simd>::F;
 
-/// Products of a vector of four unsigned codes a lane and one of four signed
-/// activations in −127 ..= 127 a lane.
+/// Per-lane dot products of four unsigned weight codes and four signed activations in −127 ..= 127.
 ///
 /// # Safety
-/// All methods: the instructions are available (a [`DotKernel`] runs under
-/// [`dispatch_dot`], which sees to it).
+/// All methods require the instruction set to be available. [`dispatch_dot`] ensures this for a [`DotKernel`].
 pub(super) trait Dot: Copy + Send + Sync + 'static {
-    /// The vectors.
     type S: Simd;
-    /// Codes are better [spread out](super::spread) for many rows: with two instructions a product
-    /// there is nothing left for what rows share.
+    /// Whether large batches should [unpack the codes once](super::gemm_int8). Without VNNI a dot product takes two
+    /// instructions, which leaves no spare issue slots for unpacking.
     const SPREADS: bool = false;
 
-    /// The table's entry for each byte, which is below 16.
+    /// Maps each byte, which must be below 16, through `table`.
     unsafe fn look_up(table: &[u8; 16], codes: I<Self>) -> I<Self>;
-    /// As it is, but the compiler has to have it before it goes on. Else it makes one row's sums
-    /// after another, and moves the codes that all rows need to memory and back: a third of the speed.
+    /// Optimization barrier that returns `a` unchanged. Without it the compiler computes one row after another and
+    /// spills the shared codes to memory, which runs at a third of the speed.
     #[inline(always)]
-    unsafe fn now(a: I<Self>) -> I<Self> {
+    unsafe fn materialize(a: I<Self>) -> I<Self> {
         a
     }
-    /// What sums begin as whose codes are too large by `centre`: 128 for [`bytes`](Self::bytes), else 0 or a
-    /// lesser power of two. `less`: see [`Block`](super::activations::Block).
+    /// Initial accumulator that cancels a bias of `center` in the codes: 128 for [`dot_full`](Self::dot_full),
+    /// otherwise 0 or a smaller power of two. For `neg_sum`, see [`Block`](super::activations::Block).
     #[inline(always)]
     unsafe fn start(less: u32, centre: u8) -> I<Self> {
         unsafe { if centre == 0 { Self::S::splat_i(0) } else { Self::S::shl(Self::S::splat_i(less), centre.ilog2()) } }
     }
-    /// Adds products of codes below 128 to `acc`, which means nothing before [`whole`](Self::whole). By then
-    /// the sums of each two neighbours must fit 16 bits; on the way they may wrap around.
-    unsafe fn small(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
-    /// The sums of [`small`](Self::small) as 32-bit integers.
-    unsafe fn whole(acc: I<Self>) -> I<Self>;
-    /// Adds products of codes less 128.
-    unsafe fn bytes(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
+    /// Accumulates products of codes below 128. `acc` is meaningful only after [`finish`](Self::finish); at that point
+    /// the sums of each adjacent pair must fit 16 bits, though they may wrap around before.
+    unsafe fn dot_small(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
+    /// Converts the accumulator of [`dot_small`](Self::dot_small) to 32-bit sums.
+    unsafe fn finish(acc: I<Self>) -> I<Self>;
+    /// Accumulates products of full 8-bit codes, which are biased by 128.
+    unsafe fn dot_full(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
 }
 
-/// A loop to be compiled for each of [`DotIsa`].
+/// A kernel that is compiled once for each [`DotIsa`].
 pub(super) trait DotKernel {
-    /// `V` vectors make a panel.
+    /// `V` is the number of SIMD vectors across one panel.
     ///
     /// # Safety
-    /// As [`Dot`]; and what the kernel's own fields promise. Must be
-    /// `#[inline(always)]`, or it is compiled without the instruction set.
+    /// As for [`Dot`], and the kernel's fields must be valid. Implementations must be `#[inline(always)]`, or they are
+    /// compiled without the target features.
     unsafe fn run<D: Dot, const V: usize>(self);
 }
 
 /// Runs `kernel` with `isa`.
 ///
 /// # Safety
-/// `isa` is available, and the kernel's own contract holds.
+/// `isa` must be available, and the kernel's own safety contract must hold.
 #[inline]
 pub(super) unsafe fn dispatch_dot<K: DotKernel>(isa: DotIsa, kernel: K) {
     match isa {
@@ -130,7 +125,7 @@ pub(super) unsafe fn dispatch_dot<K: DotKernel>(isa: DotIsa, kernel: K) {
         #[cfg(test)]
         DotIsa::Plain => unsafe { kernel.run::<PlainDot, 4>() },
         #[cfg(any(not(target_arch = "x86_64"), target_feature = "avx512bw"))]
-        _ => unreachable!("not available in this build"),
+        _ => unreachable!("this build has no int8 kernels for {isa:?}"),
     }
 }
 
@@ -163,7 +158,7 @@ mod x86 {
         unsafe { kernel.run::<Avx2Dot, 4>() }
     }
 
-    /// Four products and the sum in one instruction, without saturation.
+    /// VNNI does four multiplications and the accumulation in one instruction, without saturation.
     macro_rules! vnni {
         ($name:ident, $simd:ident, $i:ident, $everywhere:ident, $shuffle:ident, $dot:ident) => {
             #[derive(Clone, Copy)]
@@ -177,15 +172,15 @@ mod x86 {
                     unsafe { $shuffle($everywhere(_mm_loadu_si128(table.as_ptr().cast())), codes) }
                 }
                 #[inline(always)]
-                unsafe fn small(acc: $i, codes: $i, x: $i) -> $i {
+                unsafe fn dot_small(acc: $i, codes: $i, x: $i) -> $i {
                     unsafe { $dot(acc, codes, x) }
                 }
                 #[inline(always)]
-                unsafe fn whole(acc: $i) -> $i {
+                unsafe fn finish(acc: $i) -> $i {
                     acc
                 }
                 #[inline(always)]
-                unsafe fn bytes(acc: $i, codes: $i, x: $i) -> $i {
+                unsafe fn dot_full(acc: $i, codes: $i, x: $i) -> $i {
                     unsafe { $dot(acc, codes, x) }
                 }
             }
@@ -200,8 +195,8 @@ mod x86 {
 
     #[inline]
     #[target_feature(enable = "avx512f")]
-    fn now_512(mut a: __m512i) -> __m512i {
-        // SAFETY: it has no instruction.
+    fn materialize_512(mut a: __m512i) -> __m512i {
+        // SAFETY: the assembly block is empty.
         unsafe { std::arch::asm!("/* {0} */", inout(zmm_reg) a, options(nomem, nostack, preserves_flags)) };
         a
     }
@@ -211,8 +206,8 @@ mod x86 {
         const SPREADS: bool = true;
 
         #[inline(always)]
-        unsafe fn now(a: __m512i) -> __m512i {
-            unsafe { now_512(a) }
+        unsafe fn materialize(a: __m512i) -> __m512i {
+            unsafe { materialize_512(a) }
         }
         #[inline(always)]
         unsafe fn look_up(table: &[u8; 16], codes: __m512i) -> __m512i {
@@ -228,20 +223,20 @@ mod x86 {
             }
         }
         #[inline(always)]
-        unsafe fn small(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
+        unsafe fn dot_small(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
             unsafe { _mm512_add_epi16(acc, _mm512_maddubs_epi16(codes, x)) }
         }
         #[inline(always)]
-        unsafe fn whole(acc: __m512i) -> __m512i {
+        unsafe fn finish(acc: __m512i) -> __m512i {
             unsafe { _mm512_madd_epi16(acc, _mm512_set1_epi16(1)) }
         }
         #[inline(always)]
-        unsafe fn bytes(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
+        unsafe fn dot_full(acc: __m512i, codes: __m512i, x: __m512i) -> __m512i {
             unsafe {
-                // As with AVX2; a mask gives x its sign.
+                // As in the AVX2 version, but AVX-512 has no `psignb`, so a mask applies the sign of w to x.
                 let w = _mm512_xor_si512(codes, _mm512_set1_epi8(-128));
                 let signed = _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(w), _mm512_setzero_si512(), x);
-                _mm512_add_epi32(acc, Self::whole(_mm512_maddubs_epi16(_mm512_abs_epi8(w), signed)))
+                _mm512_add_epi32(acc, Self::finish(_mm512_maddubs_epi16(_mm512_abs_epi8(w), signed)))
             }
         }
     }
@@ -251,8 +246,8 @@ mod x86 {
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn now(mut a: __m256i) -> __m256i {
-        // SAFETY: it has no instruction.
+    fn materialize(mut a: __m256i) -> __m256i {
+        // SAFETY: the assembly block is empty.
         unsafe { std::arch::asm!("/* {0} */", inout(ymm_reg) a, options(nomem, nostack, preserves_flags)) };
         a
     }
@@ -262,8 +257,8 @@ mod x86 {
         const SPREADS: bool = true;
 
         #[inline(always)]
-        unsafe fn now(a: __m256i) -> __m256i {
-            unsafe { now(a) }
+        unsafe fn materialize(a: __m256i) -> __m256i {
+            unsafe { materialize(a) }
         }
 
         #[inline(always)]
@@ -280,18 +275,18 @@ mod x86 {
             }
         }
         #[inline(always)]
-        unsafe fn small(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
+        unsafe fn dot_small(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
             unsafe { _mm256_add_epi16(acc, _mm256_maddubs_epi16(codes, x)) }
         }
         #[inline(always)]
-        unsafe fn whole(acc: __m256i) -> __m256i {
+        unsafe fn finish(acc: __m256i) -> __m256i {
             unsafe { _mm256_madd_epi16(acc, _mm256_set1_epi16(1)) }
         }
         #[inline(always)]
-        unsafe fn bytes(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
+        unsafe fn dot_full(acc: __m256i, codes: __m256i, x: __m256i) -> __m256i {
             unsafe {
-                // |w| · (x with w's sign): 2 · 128 · 127 is below 2^15, where
-                // 2 · 255 · 127 is not.
+                // Compute |w| · (x with the sign of w) to avoid saturation: 2 · 128 · 127 < 2^15, but 2 · 255 · 127 is
+                // not.
                 let w = _mm256_xor_si256(codes, _mm256_set1_epi8(-128));
                 let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(w), _mm256_sign_epi8(x, w));
                 _mm256_add_epi32(acc, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)))
@@ -300,7 +295,7 @@ mod x86 {
     }
 }
 
-/// Arrays of eight.
+/// Scalar reference implementation on arrays of eight lanes.
 #[cfg(test)]
 #[derive(Clone, Copy)]
 pub(super) struct PlainDot;
@@ -324,15 +319,15 @@ impl Dot for PlainDot {
         codes.map(|four| u32::from_le_bytes(four.to_le_bytes().map(|code| table[usize::from(code)])))
     }
     #[inline(always)]
-    unsafe fn small(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
+    unsafe fn dot_small(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
         plain(acc, codes, x)
     }
     #[inline(always)]
-    unsafe fn whole(acc: [u32; 8]) -> [u32; 8] {
+    unsafe fn finish(acc: [u32; 8]) -> [u32; 8] {
         acc
     }
     #[inline(always)]
-    unsafe fn bytes(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
+    unsafe fn dot_full(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
         plain(acc, codes, x)
     }
 }

@@ -1,5 +1,4 @@
-//! Integer products: every instruction set against plain arrays, those against
-//! f32 products of what the activations were rounded to.
+//! Tests the int8 matmul kernels of every instruction set against an f64 matmul of the quantized activations.
 
 use std::ops::Range;
 
@@ -12,10 +11,10 @@ use super::product_tests::{DTYPES, noise, raw};
 use super::*;
 use crate::device::tensor::DType;
 
-/// All but the floats.
+/// All dtypes except the floats.
 const QUANTIZED: &[DType] = DTYPES.split_at(3).1;
 
-/// What this machine has; says once what is left out.
+/// The int8 instruction sets available on this machine. Reports the skipped ones once.
 fn all() -> Vec<DotIsa> {
     static SAID: std::sync::Once = std::sync::Once::new();
     let all = [DotIsa::Avx512Vnni, DotIsa::Avx512, DotIsa::AvxVnni, DotIsa::Avx2, DotIsa::Plain];
@@ -68,7 +67,7 @@ impl Case {
         self.bias.then(|| noise(7, self.outs()))
     }
 
-    /// The product, of some of the rows.
+    /// Runs the matmul on a range of the rows.
     fn run(&self, dots: DotIsa, rows: Range<usize>) -> Vec<f32> {
         let Self { cols, threads, .. } = *self;
         let isa = Some(isa_of(dots));
@@ -102,7 +101,7 @@ impl Case {
         self.x.len() / self.cols
     }
 
-    /// In f64 of the rounded activations, beside the sum of magnitudes.
+    /// Expected outputs in f64 from the quantized activations, each with the sum of its terms' magnitudes.
     fn want(&self) -> Vec<(f64, f64)> {
         let w: Vec<f32> = self.tensors().iter().flat_map(reference::dequantize).collect();
         let x: Vec<f64> = quantize(DotIsa::Plain, &self.x)
@@ -122,16 +121,18 @@ impl Case {
         want
     }
 
-    /// Every instruction set's distance to f64.
+    /// Checks every instruction set against the f64 result.
     fn check(&self) {
         let want = self.want();
         for dots in all() {
             let got = self.run(dots, 0..self.rows());
             for (i, (got, (want, scale))) in got.iter().zip(&want).enumerate() {
                 let apart = (f64::from(*got) - want).abs();
-                // Offsets (of codes, or minima) cancel: their terms are as large
-                // as a few times the sum.
-                assert!(apart <= 1e-5 * scale + 1e-35, "{dots:?} element {i}: {got} where {want} was due, of {scale}");
+                // Zero points and minima cancel against the codes, so intermediate terms can be several times the sum.
+                assert!(
+                    apart <= 1e-5 * scale + 1e-35,
+                    "{dots:?} element {i}: got {got}, expected {want}, magnitude {scale}"
+                );
             }
         }
     }
@@ -156,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(60) })]
 
     #[test]
-    fn integer_products_are_those_of_the_rounded_activations(
+    fn int8_matmul_matches_reference_on_quantized_activations(
         kinds in prop::collection::vec((0..QUANTIZED.len(), 1usize..70), 1..4),
         blocks in 1usize..5,
         rows in 1usize..20,
@@ -170,7 +171,7 @@ proptest! {
     }
 
     #[test]
-    fn a_row_is_the_same_whatever_is_beside_it(
+    fn int8_matmul_is_batch_invariant(
         kinds in prop::collection::vec((0..QUANTIZED.len(), 1usize..70), 1..3),
         rows in prop_oneof![1usize..14, 14usize..90],
         seed in 0u64..1 << 40,
@@ -204,7 +205,7 @@ proptest! {
         };
         for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
             if extreme {
-                // Every code, and every scale of a sub-block, at one end.
+                // Set every code and every sub-block scale to an extreme value.
                 block.fill(if seed % 2 == 0 { 0xff } else { 0x80 });
             }
             for at in halves {
@@ -220,7 +221,7 @@ proptest! {
     }
 
     #[test]
-    fn codes_are_the_nearest_and_alike_everywhere(seed in 0u64..1 << 40, exponent in -140i32..127) {
+    fn quantization_rounds_to_nearest_on_every_isa(seed in 0u64..1 << 40, exponent in -140i32..127) {
         let x: Vec<f32> = noise(seed, 4 * BLOCK).iter().map(|x| x * 2f32.powi(exponent)).collect();
         for isa in all() {
             for (block, x) in quantize(isa, &x).iter().zip(x.as_chunks::<BLOCK>().0) {
@@ -249,7 +250,7 @@ fn every_type_is_right_in_every_kernel() {
     }
 }
 
-/// Activations that are all ±127, and codes that are all alike.
+/// Worst case for overflow: all activations are ±127 and all codes of a block are equal.
 #[test]
 fn the_largest_sums_fit_their_bits() {
     for &dtype in QUANTIZED {
@@ -259,7 +260,7 @@ fn the_largest_sums_fit_their_bits() {
             quant::dequantize_row(dtype, block, &mut values);
             values.iter().all(|x| x.abs() < 1e20) && values.iter().any(|x| x.abs() > 1e-20)
         };
-        // One byte everywhere, but for as few at either end as must make scales.
+        // Fill each block with one byte value, except for the fewest bytes at either end needed for usable scales.
         let blocks = (0..=255).filter_map(|byte| {
             let len = dtype.block_bytes();
             let ends = [0..0, 0..1, 0..2, 0..4, len - 2..len, 0..8, len.saturating_sub(18)..len];

@@ -1,6 +1,5 @@
-//! Feed-forwards of experts. The rows are laid out anew so that those of one expert lie
-//! together; all experts' products are then one fork of the threads, in which only the
-//! weights of chosen experts are read.
+//! Mixture-of-experts (MoE) feed-forward layers. Rows are permuted so that each expert's rows are contiguous. The
+//! expert matmuls then run as grouped GEMV/GEMM in one parallel loop that reads only the selected experts' weights.
 #![allow(unsafe_code)]
 
 use super::buffer::{Buffer, Shared, Vector};
@@ -12,35 +11,35 @@ use super::threads::ThreadPool;
 use crate::device::experts::{Expert, Experts, Routing};
 use crate::device::{DeviceError, Result};
 
-/// An expert that a row is given to.
+/// An expert selected for a row, with its routing weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Pick {
     expert: u32,
     weight: f32,
 }
 
-/// Rows of one expert that all decode, or that do not.
+/// The decode rows or the prefill rows of one expert.
 #[derive(Clone, Copy)]
 struct Run {
-    /// The expert; plus the number of experts, where the rows are of prompts.
+    /// The expert index for decode rows; the index plus the number of experts for prefill rows.
     kind: usize,
     first: usize,
     rows: usize,
-    /// Tiles of the runs before.
+    /// Number of row tiles in the preceding runs.
     tiles: usize,
 }
 
-/// Memory that such layers work in.
+/// Scratch buffers for MoE layers.
 pub(super) struct Mixture {
-    /// `[rows, chosen]`, each row's in the order of the experts.
+    /// `[rows, top_k]`, sorted by expert within each row.
     picks: Vec<Pick>,
-    /// Where each pick's row lies in the buffers below.
+    /// For each pick, its row (slot) in the permuted buffers below.
     slots: Vec<u32>,
-    /// The row that lies in each slot.
+    /// For each slot, the input row that it holds.
     sources: Vec<u32>,
-    /// Rows of each kind of [`Run`]; then where the next one goes.
+    /// Row count per [`Run`] kind; later reused as the next free slot of each kind.
     counts: Vec<u32>,
-    /// Those for the products of few rows first.
+    /// GEMV runs first, then GEMM runs.
     runs: Vec<Run>,
     scores: Buffer,
     x: Buffer,
@@ -57,14 +56,14 @@ impl Mixture {
         Ok(Self { picks, slots, sources, counts, runs, scores, x, gate_up, activated, out })
     }
 
-    /// Makes room for steps of `rows` rows through `layer`, so that a step need not.
+    /// Preallocates scratch for `rows` rows through `layer`, so that steps do not allocate.
     pub fn reserve(&mut self, products: &mut Products, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
-            return Err(DeviceError::Unsupported("a mixture of no experts".into()));
+            return Err(DeviceError::Unsupported("MoE layer has no experts".into()));
         };
         let alike = |other: &Expert<Matrix, Vector>| gate_up.is_like(&other.gate_up) && down.is_like(&other.down);
         if !layer.experts.iter().all(alike) {
-            return Err(DeviceError::Unsupported("experts of different types or shapes in one layer".into()));
+            return Err(DeviceError::Unsupported("experts of one layer must have the same dtype and shape".into()));
         }
         let (experts, picks) = (layer.experts.len(), rows * layer.routing.chosen);
         for (buffer, rows, cols) in [
@@ -89,8 +88,7 @@ impl Mixture {
         Ok(())
     }
 
-    /// `out += ` what the experts make of the first `rows` rows of `x`, each chosen by those
-    /// of `routed`.
+    /// Adds the MoE output for the first `rows` rows of `x` to `out`. The router reads `routed`.
     pub fn run(
         &mut self,
         threads: &mut ThreadPool,
@@ -110,7 +108,7 @@ impl Mixture {
         let (target, sources) = (Shared::new(self.x.as_mut_slice()), &self.sources);
         threads.run(total, (1 << 14) / width + 1, &|_, range| {
             for slot in range {
-                // SAFETY: each slot is one chunk's.
+                // SAFETY: only one chunk writes each slot.
                 let to = unsafe { target.range(slot * width..(slot + 1) * width) };
                 to.copy_from_slice(x.row(sources[slot] as usize));
             }
@@ -147,7 +145,7 @@ impl Mixture {
         let scales = layer.scales.as_ref().map(Vector::as_slice);
         threads.run(rows, (1 << 12) / experts + 1, &|_, range| {
             for row in range {
-                // SAFETY: row `row` is this chunk's.
+                // SAFETY: only this chunk of the parallel loop accesses row `row`.
                 let picks = unsafe { picks.range(row * chosen..(row + 1) * chosen) };
                 choose(scores.row(row), correction, &layer.routing, picks);
                 if let Some(scales) = scales {
@@ -157,8 +155,7 @@ impl Mixture {
         });
     }
 
-    /// Gives each pick a slot, those of one run together; how many runs are for the
-    /// products of few rows.
+    /// Assigns each pick a slot so that every run is contiguous. Returns the number of GEMV runs.
     fn lay_out(&mut self, products: &Products, rows: usize, layer: &Experts<Matrix, Vector>) -> usize {
         let experts = layer.experts.len();
         let Expert { gate_up, down, .. } = &layer.experts[0];
@@ -199,14 +196,14 @@ impl Mixture {
         few
     }
 
-    /// `out += ` each row's results, weighted.
+    /// Adds the weighted sum of each row's expert outputs to `out`.
     fn combine(&self, threads: &mut ThreadPool, rows: usize, chosen: usize, out: &mut Buffer) {
         let Self { picks, slots, out: results, .. } = self;
         let (width, stride) = (results.cols(), out.cols());
         let target = Shared::new(out.as_mut_slice());
         threads.run(rows, (1 << 13) / (width * chosen) + 1, &|_, range| {
             for row in range {
-                // SAFETY: row `row` is this chunk's.
+                // SAFETY: only this chunk of the parallel loop accesses row `row`.
                 let out = unsafe { target.range(row * stride..row * stride + width) };
                 for i in row * chosen..(row + 1) * chosen {
                     let weight = picks[i].weight;
@@ -217,7 +214,7 @@ impl Mixture {
     }
 }
 
-/// Visits the runs for the products of few rows, then the others, where there are any.
+/// Visits the GEMV runs, then the GEMM runs, skipping an empty set.
 fn each_kind(runs: &[Run], few: usize, mut visit: impl FnMut(&[Run], bool)) {
     let (few, many) = runs.split_at(few);
     for (runs, is_few) in [(few, true), (many, false)] {
@@ -227,7 +224,7 @@ fn each_kind(runs: &[Run], few: usize, mut visit: impl FnMut(&[Run], bool)) {
     }
 }
 
-/// The experts with the highest scores, the first of equal ones, and their weights.
+/// Top-k routing: selects the highest-scoring experts (ties go to the lower index) and computes their weights.
 fn choose(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
     let logistic = |score: f32| 1.0 / (1.0 + (-score).exp());
     let mut filled = 0;

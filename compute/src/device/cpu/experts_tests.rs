@@ -1,4 +1,4 @@
-//! Layers of experts against the plain sum over them.
+//! Tests MoE layers against a reference weighted sum over experts.
 
 use proptest::prelude::*;
 
@@ -11,7 +11,7 @@ use crate::device::tensor::DType;
 const HIDDEN: usize = 64;
 const FFN: usize = 96;
 
-/// A matrix, and the same as plain f32.
+/// A random packed matrix and its dequantized f32 values.
 fn matrix(device: &mut CpuDevice, dtype: DType, rows: usize, cols: usize, seed: u64) -> (Matrix, Vec<f32>) {
     let bytes = raw(dtype, rows, cols, seed);
     let tensor = RawTensor { dtype, rows, cols, bytes: &bytes, stored: None, scales: None };
@@ -22,7 +22,7 @@ fn vector(seed: u64, len: usize) -> Vector {
     Vector::new(noise(seed, len))
 }
 
-/// What a row should become: experts by descending score, found by sorting.
+/// Reference output for one row; selects the top-k experts by sorting.
 fn plain(x: &[f32], layer: &Experts<Matrix, Vector>, router: &[f32], weights: &[(Vec<f32>, Vec<f32>)]) -> Vec<f64> {
     let slice = |v: &Option<Vector>| v.as_ref().map(|v| v.as_slice().to_vec());
     let scores = reference::linear(x, router, HIDDEN, slice(&layer.router_bias).as_deref());
@@ -69,7 +69,7 @@ proptest! {
         chosen in 1usize..5,
         rows in 1usize..40,
         decoding in 0usize..40,
-        quantised: bool,
+        quantized: bool,
         fast: bool,
         biases: bool,
         logistic: bool,
@@ -78,8 +78,8 @@ proptest! {
         seed in 0u64..1 << 40,
     ) {
         let routing = Routing { chosen: chosen.min(experts), logistic, normalised, scale: 1.5 };
-        // Of one type there are integer products, of the other not.
-        let (dtype, down_dtype) = if quantised { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
+        // Two dtypes, to cover layouts with and without offsets.
+        let (dtype, down_dtype) = if quantized { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
         for isa in isas() {
             let math = if fast { Math::Fast } else { Math::Exact };
             let options = CpuOptions { threads, pin: false, math, batch_invariant: false, max_rows: 40, isa: Some(isa) };
@@ -118,11 +118,11 @@ proptest! {
             prop_assert!(out.as_slice()[rows * HIDDEN..].iter().all(|x| *x == 1.0), "wrote beyond the rows");
             for r in 0..rows {
                 let want = plain(x.row(r), &layer, &plain_router, &weights);
-                // Both operands of some products are rounded to eight bits.
-                let room = if fast { 0.1 } else { 1e-4 };
+                // Fast math rounds both operands of some matmuls to eight significant bits.
+                let tolerance = if fast { 0.1 } else { 1e-4 };
                 let size = want.iter().fold(1.0f64, |a, b| a.max(b.abs()));
                 for (got, want) in out.row(r).iter().zip(&want) {
-                    prop_assert!((f64::from(*got) - 1.0 - want).abs() < room * size, "{isa:?} row {r}: {got}, {want}");
+                    prop_assert!((f64::from(*got) - 1.0 - want).abs() < tolerance * size, "{isa:?} row {r}: {got}, {want}");
                 }
             }
         }

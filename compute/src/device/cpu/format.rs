@@ -1,87 +1,83 @@
-//! How weights lie in memory once packed: panels of 32 output features, each
-//! panel a run of groups along the input features. Here the formats of plain
-//! floats; those of quantised blocks are in `layout`.
+//! Packed weight layout: panels of 32 output features, each a sequence of groups along the input dimension. This file
+//! has the float formats; the quantized ones are in `layout`.
 //!
-//! A group keeps what the file stored, bit for bit, only in another order: 32
-//! features side by side, so that one vector of weights meets one broadcast
-//! activation and no sum across lanes is needed.
+//! A group holds the file's values bit for bit, only reordered so that 32 output features are adjacent. One weight
+//! vector is then multiplied by one broadcast activation, and no horizontal sum is needed.
 #![allow(unsafe_code)]
 #![allow(clippy::missing_safety_doc)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::simd::{PANEL, Simd};
 use crate::device::tensor::DType;
 
-/// Sums of activations are kept for runs of this many.
+/// Activation sums are precomputed over runs of this many elements.
 pub(super) const SUM: usize = 16;
 
-/// Bytes ahead that are asked for: the hardware's prefetchers stop at a page.
+/// Software prefetch distance in bytes. Hardware prefetchers stop at page boundaries.
 const AHEAD: usize = 4096;
 
-/// Asks for what comes [`AHEAD`] of the bytes at `part`, which are read now. A core waits for some
-/// ten lines at once, and holds up all else when it is asked for more: so this goes along with the
-/// arithmetic, not before it.
+/// Prefetches `bytes` bytes at [`PREFETCH_DISTANCE`] past `part`. A core stalls with more than about ten outstanding
+/// cache misses, so calls must be interleaved with the arithmetic rather than issued up front.
 #[inline(always)]
 pub(super) unsafe fn ask<S: Simd>(part: *const u8, bytes: usize) {
     for at in (0..bytes).step_by(64) {
-        // SAFETY: the caller's instruction set.
+        // SAFETY: the caller guarantees that the instruction set is available.
         unsafe { S::prefetch(part.wrapping_add(AHEAD + at)) };
     }
 }
 
-/// Weights that are needed next, asked for in even parts while others are multiplied, so that memory is at work
-/// all the time.
+/// Prefetches the next weights in equal parts while the current ones are multiplied, keeping memory busy.
 pub(super) struct Ahead {
     at: *const u8,
     step: usize,
 }
 
 impl Ahead {
-    /// So many bytes from `at` on, which need not be there, in so many parts.
+    /// Covers `bytes` bytes from `at` in `parts` parts. The address need not be valid.
     pub fn new(at: *const u8, bytes: usize, parts: usize) -> Self {
         Self { at, step: bytes.div_ceil(parts) }
     }
 
-    /// Asks for the next part, of up to `most` bytes: a constant.
+    /// Prefetches the next part, up to `limit` bytes. `limit` should be a compile-time constant.
     #[inline(always)]
     pub unsafe fn ask<S: Simd>(&mut self, most: usize) {
         for line in 0..most.div_ceil(64) {
             if line > 0 && 64 * line >= self.step {
                 break;
             }
-            // SAFETY: the caller's instruction set.
+            // SAFETY: the caller guarantees that the instruction set is available.
             unsafe { S::prefetch(self.at.wrapping_add(64 * line)) };
         }
         self.at = self.at.wrapping_add(self.step);
     }
 }
 
-/// A packed format. `acc` and `x` are of `R` rows.
+/// A packed weight format. `acc` and `x` cover `R` rows.
 ///
 /// # Safety
-/// Methods: `group` points to [`BYTES`](Self::BYTES) bytes, each `x` to
-/// [`K`](Self::K) activations, each `sums` to their `K / SUM` sums.
+/// All unsafe methods: `group` must point to [`BYTES`](Self::BYTES) bytes, each `x` to [`K`](Self::K) activations, and
+/// each `sums` to their `K / SUM` sums.
 pub(super) trait Format {
-    /// Input features of a group.
+    /// Input features per group.
     const K: usize;
-    /// Bytes of a group of a panel.
+    /// Bytes per group of one panel.
     const BYTES: usize;
-    /// Products [ask](ask) for what comes later themselves, a part of a group at a time.
+    /// Whether [`gemv`](Self::gemv) issues its own prefetches, one part of a group at a time.
     const ASKS: bool = false;
 
-    /// Packs a feature, as a file has it in `dtype`, into `lane` of a panel of zeros.
+    /// Packs one output feature, in its file encoding, into `lane` of a zeroed panel.
     fn pack(_dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
         let size = Self::BYTES / PANEL;
         for (raw, group) in row.chunks_exact(size).zip(panel.chunks_exact_mut(Self::BYTES)) {
             group[lane * size..][..size].copy_from_slice(raw);
         }
-        // An odd number of input features in pairs.
+        // Tail of a format that packs pairs, when the number of input features is odd.
         let (rest, last) = (row.chunks_exact(size).remainder(), panel.len() - Self::BYTES);
         panel[last + lane * size..][..rest.len()].copy_from_slice(rest);
     }
 
-    /// What a lane of a group holds.
+    /// Dequantizes one lane (output feature) of a group.
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]);
 
     /// `acc[r] += group · x[r]`.
@@ -92,7 +88,7 @@ pub(super) trait Format {
         acc: &mut [[S::F; V]; R],
     );
 
-    /// The group as f32, `[K][32]`.
+    /// Dequantizes the group to f32, as `[K][32]`.
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32);
 }
 
@@ -115,7 +111,7 @@ impl Format for F32 {
         _: &[*const f32; R],
         acc: &mut [[S::F; V]; R],
     ) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 let w = S::load(group.cast::<f32>().add(v * S::LANES));
@@ -128,7 +124,7 @@ impl Format for F32 {
 
     #[inline(always)]
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 S::store(out.add(v * S::LANES), S::load(group.cast::<f32>().add(v * S::LANES)));
@@ -155,7 +151,7 @@ impl Format for F16 {
         _: &[*const f32; R],
         acc: &mut [[S::F; V]; R],
     ) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 let w = S::load_f16(group.cast::<u16>().add(v * S::LANES));
@@ -168,7 +164,7 @@ impl Format for F16 {
 
     #[inline(always)]
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 S::store(out.add(v * S::LANES), S::load_f16(group.cast::<u16>().add(v * S::LANES)));
@@ -177,8 +173,8 @@ impl Format for F16 {
     }
 }
 
-/// `[k / 2][32][2]` bf16: a 32-bit lane holds two neighbours along k, which
-/// widen with one shift and one mask, and which a matrix unit wants so.
+/// `[k / 2][32][2]` bf16. A 32-bit lane holds two consecutive k, which upcast with one shift and one mask. This is also
+/// the layout that AMX needs.
 pub(super) struct Bf16;
 
 impl Format for Bf16 {
@@ -199,7 +195,7 @@ impl Format for Bf16 {
         _: &[*const f32; R],
         acc: &mut [[S::F; V]; R],
     ) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 let pair = S::load_i(group.cast::<u32>().add(v * S::LANES));
@@ -214,7 +210,7 @@ impl Format for Bf16 {
 
     #[inline(always)]
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for v in 0..V {
                 let pair = S::load_i(group.cast::<u32>().add(v * S::LANES));
@@ -226,9 +222,9 @@ impl Format for Bf16 {
     }
 }
 
-/// Two bf16 of each lane as f32.
+/// Upcasts the two bf16 values in each lane to f32.
 #[inline(always)]
 unsafe fn halves<S: Simd>(pair: S::I) -> (S::F, S::F) {
-    // SAFETY: the caller's instruction set.
+    // SAFETY: the caller guarantees that the instruction set is available.
     unsafe { (S::as_f(S::shl(pair, 16)), S::as_f(S::and(pair, S::splat_i(0xffff_0000)))) }
 }

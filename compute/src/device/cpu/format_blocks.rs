@@ -1,16 +1,16 @@
-//! Quantised weights as vectors, whatever their [layout](super::layout), and their products in f32.
+//! SIMD code to dequantize weights of any [layout](super::layout), and the f32 GEMV inner loop over them.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use std::marker::PhantomData;
 
 use super::format::{Format, SUM, ask};
-use super::layout::{BLOCK, LINE, Numbers, Piece, QUADS, Quantised, Scales};
+use super::layout::{BLOCK, LINE, Numbers, Piece, QUADS, Quantized, Scales};
 use super::simd::{PANEL, Simd, lanes};
 use crate::device::tensor::DType;
 
-/// `$body` for each quad of a block, whose number is a constant: it decides on the instructions.
+/// Unrolls `$body` for each quad of a block. The quad index is a constant because it selects the instructions.
 macro_rules! each_quad {
     ($quad:ident => $body:expr) => {
         each_quad!($quad => $body; 0 1 2 3 4 5 6 7)
@@ -22,37 +22,37 @@ macro_rules! each_quad {
 }
 pub(super) use each_quad;
 
-/// A block of a panel.
+/// One packed block of a panel.
 ///
 /// # Safety
-/// Methods: as [`Simd`]; the group is still there, and `vector` is one of a panel's.
+/// All unsafe methods: as for [`Simd`]; the group must still be alive, and `vector` must be inside the panel.
 pub(super) struct Packed<Q> {
     group: *const u8,
     block: *const u8,
     layout: PhantomData<Q>,
 }
 
-impl<Q: Quantised> Packed<Q> {
-    /// Of a group.
+impl<Q: Quantized> Packed<Q> {
+    /// Block number `block` of the group at `group`.
     #[inline(always)]
     pub fn new(group: *const u8, block: usize) -> Self {
         let at = const { Q::LAYOUT.head() } + block * const { Q::LAYOUT.block_bytes() };
         Self { group, block: group.wrapping_add(at), layout: PhantomData }
     }
 
-    /// [Asks](ask) for a block that comes later: for one of so many parts of it.
+    /// [Prefetches](prefetch) part `part` of `parts` of an upcoming block.
     #[inline(always)]
     pub unsafe fn ask_part<S: Simd>(&self, part: usize, parts: usize) {
         let lines = const { (Q::BYTES / Q::LAYOUT.blocks()).div_ceil(64) };
         let (first, end) = (lines * part / parts, lines * (part + 1) / parts);
-        // SAFETY: the caller's instruction set.
+        // SAFETY: the caller guarantees that the instruction set is available.
         unsafe { ask::<S>(self.block.wrapping_add(64 * first), 64 * (end - first)) }
     }
 
     /// The codes of a quad, one in each byte.
     #[inline(always)]
     pub unsafe fn codes<S: Simd, const QUAD: usize>(&self, vector: usize) -> S::I {
-        // SAFETY: the type's contract.
+        // SAFETY: the caller upholds the type's safety contract.
         unsafe {
             let lines = self.block.add(const { Q::LAYOUT.lines() }).cast::<u32>().add(vector * S::LANES);
             let mut codes = piece::<S>(lines, const { Q::LAYOUT.pieces()[QUAD][0] });
@@ -66,10 +66,10 @@ impl<Q: Quantised> Packed<Q> {
         }
     }
 
-    /// The scales of a run (`TERM` 0), or its offsets (1).
+    /// The scales (`TERM` = 0) or offsets (`TERM` = 1) of a run.
     #[inline(always)]
     pub unsafe fn term<S: Simd, const TERM: usize>(&self, run: usize, vector: usize) -> S::F {
-        // SAFETY: the type's contract.
+        // SAFETY: the caller upholds the type's safety contract.
         unsafe {
             let (all, at) = (self.block.add(const { TERM * Q::LAYOUT.scale_bytes() }), run * PANEL + vector * S::LANES);
             match const { Q::LAYOUT.scales } {
@@ -84,9 +84,9 @@ impl<Q: Quantised> Packed<Q> {
         }
     }
 
-    /// What [`number`](Self::number) is too large by.
+    /// The zero point that remains to be subtracted from [`number`](Self::number).
     const ZERO: f32 = match Q::LAYOUT.numbers {
-        Numbers::Less(zero) if Q::LAYOUT.bits < 8 => zero as f32,
+        Numbers::ZeroPoint(zero) if Q::LAYOUT.bits < 8 => zero as f32,
         _ => 0.0,
     };
 
@@ -99,10 +99,10 @@ impl<Q: Quantised> Packed<Q> {
         values
     };
 
-    /// What byte `i` of a quad stands for, plus [`ZERO`](Self::ZERO).
+    /// The unscaled value of byte `i` of a quad, plus [`ZERO`](Self::ZERO).
     #[inline(always)]
     unsafe fn number<S: Simd>(codes: S::I, i: u32) -> S::F {
-        // SAFETY: the caller's instruction set.
+        // SAFETY: the caller guarantees that the instruction set is available.
         unsafe {
             if const { matches!(Q::LAYOUT.numbers, Numbers::Table(_)) } {
                 S::lookup(S::shr(codes, 8 * i), &Self::TABLE)
@@ -116,10 +116,10 @@ impl<Q: Quantised> Packed<Q> {
         }
     }
 
-    /// The codes of all quads, where they must be put together first.
+    /// Assembles the codes of all quads. Skipped for 4- and 8-bit layouts, which are read directly.
     #[inline(always)]
     unsafe fn quads<S: Simd, const V: usize>(&self) -> [[S::I; V]; QUADS] {
-        // SAFETY: the type's contract.
+        // SAFETY: the caller upholds the type's safety contract.
         unsafe {
             let mut quads = [[S::splat_i(0); V]; QUADS];
             if const { !matches!(Q::LAYOUT.bits, 4 | 8) } {
@@ -131,10 +131,10 @@ impl<Q: Quantised> Packed<Q> {
         }
     }
 
-    /// Two quads that follow each other, for [`number`](Self::number).
+    /// Two consecutive quads, as input for [`number`](Self::number).
     #[inline(always)]
     unsafe fn pair<S: Simd, const V: usize>(&self, quads: &[[S::I; V]; QUADS], pair: usize) -> [[S::I; V]; 2] {
-        // SAFETY: the type's contract.
+        // SAFETY: the caller upholds the type's safety contract.
         unsafe {
             let lines = self.block.add(const { Q::LAYOUT.lines() }).cast::<u32>();
             lanes!([[S::splat_i(0); V]; 2], i => lanes!([S::splat_i(0); V], v => match const { Q::LAYOUT.bits } {
@@ -146,17 +146,17 @@ impl<Q: Quantised> Packed<Q> {
     }
 }
 
-/// A piece of each code, where it belongs.
+/// Extracts one bit field of each code and shifts it into position.
 #[inline(always)]
 unsafe fn piece<S: Simd>(lines: *const u32, piece: Piece) -> S::I {
-    // SAFETY: a vector of a block's first line.
+    // SAFETY: `lines` points to a vector in the first line of a block.
     unsafe {
         let line = S::load_i(lines.add(piece.line * LINE / 4));
         S::and(S::shr(line, piece.from - piece.to), S::splat_i(u32::from_le_bytes([piece.mask; 4])))
     }
 }
 
-impl<Q: Quantised> Format for Q {
+impl<Q: Quantized> Format for Q {
     const K: usize = BLOCK * Q::LAYOUT.blocks();
     const BYTES: usize = Q::LAYOUT.head() + Q::LAYOUT.blocks() * Q::LAYOUT.block_bytes();
     const ASKS: bool = Q::LAYOUT.blocks() > 1;
@@ -177,7 +177,7 @@ impl<Q: Quantised> Format for Q {
         acc: &mut [[S::F; V]; R],
     ) {
         let len = const { Q::LAYOUT.run };
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for index in 0..Q::K / BLOCK {
                 let block = Packed::<Q>::new(group, index);
@@ -221,7 +221,7 @@ impl<Q: Quantised> Format for Q {
     #[inline(always)]
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32) {
         let len = const { Q::LAYOUT.run };
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             for index in 0..Q::K / BLOCK {
                 let block = Packed::<Q>::new(group, index);

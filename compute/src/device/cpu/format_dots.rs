@@ -1,21 +1,21 @@
-//! A block of quantised weights times activations of 8 bits: integer sums over each run, then one
-//! multiplication by both scales.
+//! Inner loop of the int8 kernels: multiplies a block of quantized weights by int8 activations. Each run is summed in
+//! integers, then multiplied once by both scales.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::activations::Block;
 use super::dot::{Dot, F, I};
 use super::format_blocks::{Packed, each_quad};
-use super::layout::{BLOCK, Layout, Numbers, QUADS, Quantised};
+use super::layout::{BLOCK, Layout, Numbers, QUADS, Quantized};
 use super::simd::Simd;
 
 impl Layout {
-    /// The instructions take weights without a sign: these are larger than the numbers by so much, which the sums
-    /// begin without. It is 0 or a power of two. What is then left of a run fits 16 bits, unless it is 128.
+    /// Bias added to the weights, because the instructions need them unsigned; the initial accumulator cancels it. It
+    /// is 0 or a power of two. The corrected sum of a run fits 16 bits unless the bias is 128.
     const fn centre(&self) -> u8 {
         match self.numbers {
-            Numbers::Less(zero) => zero,
+            Numbers::ZeroPoint(zero) => zero,
             Numbers::Offset if self.bits <= 4 => 0,
             Numbers::Offset => 1 << (self.bits - 1),
             Numbers::Table(table) => {
@@ -28,7 +28,7 @@ impl Layout {
         }
     }
 
-    /// The table, with that added.
+    /// The lookup table with the bias added.
     const fn unsigned(&self) -> [u8; 16] {
         let (mut all, mut i) = ([0; 16], 0);
         while let (Numbers::Table(table), true) = (self.numbers, i < 16) {
@@ -39,29 +39,29 @@ impl Layout {
     }
 }
 
-/// A block of a panel as integer products take it: `scale · (byte − centre) + offset`.
+/// A block of a panel as the int8 kernels read it: `weight = scale · (byte − center) + offset`.
 ///
 /// # Safety
-/// Methods: as [`Dot`]; `vector` is one of a panel's.
+/// All methods: as for [`Dot`], and `vector` must be inside the panel.
 pub(super) trait Weights {
     unsafe fn bytes<D: Dot, const QUAD: usize>(&self, vector: usize) -> I<D>;
-    /// Along with a quad: asks for a part of what comes later.
+    /// Prefetches one quad's share of the upcoming weights.
     #[inline(always)]
     unsafe fn ask<D: Dot, const QUAD: usize>(&self) {}
-    /// Scale and offset.
+    /// Returns `[scale, offset]`.
     unsafe fn terms<D: Dot>(&self, run: usize, vector: usize) -> [F<D>; 2];
 }
 
-impl<Q: Quantised> Weights for Packed<Q> {
+impl<Q: Quantized> Weights for Packed<Q> {
     #[inline(always)]
     unsafe fn ask<D: Dot, const QUAD: usize>(&self) {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe { self.ask_part::<D::S>(QUAD, QUADS) }
     }
 
     #[inline(always)]
     unsafe fn bytes<D: Dot, const QUAD: usize>(&self, vector: usize) -> I<D> {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             let codes = self.codes::<D::S, QUAD>(vector);
             match const { matches!(Q::LAYOUT.numbers, Numbers::Table(_)) } {
@@ -73,7 +73,7 @@ impl<Q: Quantised> Weights for Packed<Q> {
 
     #[inline(always)]
     unsafe fn terms<D: Dot>(&self, run: usize, vector: usize) -> [F<D>; 2] {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
             let (scale, mut offset) = (self.term::<D::S, 0>(run, vector), D::S::splat(0.0));
             if const { Q::LAYOUT.has_offsets() } {
@@ -87,27 +87,27 @@ impl<Q: Quantised> Weights for Packed<Q> {
     }
 }
 
-/// `acc[r] += weights · x[r]`, for `W` vectors of the panel from `vector` on.
+/// `acc[r] += weights · x[r]` for `W` vectors of the panel starting at `vector`.
 ///
 /// # Safety
-/// As [`Weights`]; each `x` points to a block.
+/// As for [`Weights`], and each `x` must point to a valid block.
 #[inline(always)]
-pub(super) unsafe fn meet<Q: Quantised, D: Dot, const W: usize, const R: usize>(
+pub(super) unsafe fn meet<Q: Quantized, D: Dot, const W: usize, const R: usize>(
     weights: &impl Weights,
     vector: usize,
     x: &[*const Block; R],
     acc: &mut [[F<D>; W]; R],
 ) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let mut sums = [[D::S::splat_i(0); W]; R];
         each_quad!(QUAD => meet_quad::<Q, D, W, R, QUAD>(weights, vector, x, &mut sums, acc));
     }
 }
 
-/// A quad's part of that: the first of a run begins `sums`, the last adds them to `acc`.
+/// One quad of [`dot_block`]. The first quad of a run initializes `sums`; the last adds them to `acc`.
 #[inline(always)]
-unsafe fn meet_quad<Q: Quantised, D: Dot, const W: usize, const R: usize, const QUAD: usize>(
+unsafe fn meet_quad<Q: Quantized, D: Dot, const W: usize, const R: usize, const QUAD: usize>(
     weights: &impl Weights,
     vector: usize,
     x: &[*const Block; R],
@@ -117,7 +117,7 @@ unsafe fn meet_quad<Q: Quantised, D: Dot, const W: usize, const R: usize, const 
     const { assert!(Q::LAYOUT.centre() == 128 || Q::LAYOUT.centre() as usize * Q::LAYOUT.run <= 512) };
     let run = const { 4 * QUAD / Q::LAYOUT.run };
     let part = if const { Q::LAYOUT.run == BLOCK } { 2 } else { run };
-    // SAFETY: as promised to `meet`; a block's codes come first.
+    // SAFETY: guaranteed by the caller of `dot_block`; `codes` is the first field of a block.
     unsafe {
         if const { (4 * QUAD).is_multiple_of(Q::LAYOUT.run) } {
             for r in 0..R {
@@ -132,9 +132,9 @@ unsafe fn meet_quad<Q: Quantised, D: Dot, const W: usize, const R: usize, const 
         for r in 0..R {
             let four = D::S::splat_i(x[r].cast::<u32>().add(QUAD).read());
             for v in 0..W {
-                sums[r][v] = D::now(match const { Q::LAYOUT.centre() == 128 } {
-                    true => D::bytes(sums[r][v], bytes[v], four),
-                    false => D::small(sums[r][v], bytes[v], four),
+                sums[r][v] = D::materialize(match const { Q::LAYOUT.centre() == 128 } {
+                    true => D::dot_full(sums[r][v], bytes[v], four),
+                    false => D::dot_small(sums[r][v], bytes[v], four),
                 });
             }
         }
@@ -142,8 +142,8 @@ unsafe fn meet_quad<Q: Quantised, D: Dot, const W: usize, const R: usize, const 
             for v in 0..W {
                 let [scale, offset] = weights.terms::<D>(run, vector + v);
                 for r in 0..R {
-                    let sum = if const { Q::LAYOUT.centre() == 128 } { sums[r][v] } else { D::whole(sums[r][v]) };
-                    // Both scales first: what is representable does not overflow on the way.
+                    let sum = if const { Q::LAYOUT.centre() == 128 } { sums[r][v] } else { D::finish(sums[r][v]) };
+                    // Multiply the two scales first, so that a representable result cannot overflow midway.
                     acc[r][v] = D::S::fma(D::S::to_f(sum), D::S::mul(scale, D::S::splat((*x[r]).scale)), acc[r][v]);
                     if const { Q::LAYOUT.has_offsets() } {
                         acc[r][v] = D::S::fma(offset, D::S::splat((*x[r]).totals[part]), acc[r][v]);

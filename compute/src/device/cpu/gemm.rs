@@ -1,9 +1,7 @@
-//! Products of many rows, bounded by arithmetic. The activations are packed
-//! into tiles of 12 rows; each panel of weights is widened to f32 once for all
-//! rows, 256 input features at a time, so that the inner loop reads both from
-//! the first-level cache.
+//! f32 GEMM for large batches, compute-bound. Activations are packed into tiles of 12 rows. Each weight panel is
+//! dequantized to f32 once for all rows, 256 input features at a time, so the inner loop reads both operands from L1.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use std::marker::PhantomData;
@@ -13,20 +11,19 @@ use super::format::{Ahead, Format};
 use super::matrix::{Segment, with_format};
 use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
-/// Rows of a tile of activations.
+/// Rows per activation tile.
 pub(super) const TILE: usize = 12;
-/// Input features that are worked on at a time; a multiple of every group.
+/// Input features per pass (the K tile); a multiple of every format's group length.
 pub(super) const DEPTH: usize = 256;
-/// Bytes of a thread's scratch: a panel's weights of one depth.
+/// Bytes of per-thread scratch: one K tile of one panel in f32.
 pub(super) const SCRATCH: usize = DEPTH * PANEL * 4;
 
-/// f32 elements of `rows` × `cols` packed activations.
+/// Number of f32 elements in `rows` × `cols` packed activations.
 pub(super) fn packed_len(rows: usize, cols: usize) -> usize {
     rows.next_multiple_of(TILE) * cols.next_multiple_of(DEPTH)
 }
 
-/// Packs one tile of activations at one depth: `[DEPTH][TILE]`, zeros where
-/// rows or columns end.
+/// Packs one activation tile as `[DEPTH][TILE]`, zero-padding missing rows and columns.
 pub(super) struct PackTile {
     /// First row and column of the tile.
     pub x: *const f32,
@@ -43,11 +40,11 @@ impl Kernel for PackTile {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // SAFETY: `rows` × `cols` at `x`, a whole tile at `out`.
+        // SAFETY: `x` is valid for `rows` × `cols` elements, and `out` for a whole tile.
         unsafe {
             let mut k = 0;
             if self.rows == TILE {
-                // Squares of four, which the compiler turns into shuffles.
+                // Transpose 4x4 blocks, which the compiler turns into shuffles.
                 while k + 4 <= self.cols {
                     for i in (0..TILE).step_by(4) {
                         let row =
@@ -72,14 +69,14 @@ impl Kernel for PackTile {
     }
 }
 
-/// Writes some input features of a panel as f32, `[k][PANEL]`.
+/// Dequantizes the input features `cols` of a panel to f32, as `[k][PANEL]`.
 ///
 /// # Safety
-/// `isa` is available. `cols` begins with a group, and `out` has room for it to end with one.
+/// `isa` must be available, `cols` must start at a group boundary, and `out` must hold `cols` rounded up to groups.
 #[inline(never)]
 pub(super) unsafe fn widen(isa: Isa, segment: &Segment, panel: usize, cols: Range<usize>, out: *mut f32) {
     let panel = segment.panel(panel);
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     with_format!(segment.dtype, F => unsafe { dispatch(isa, Widen { panel, cols, out, format: PhantomData::<F> }) })
 }
 
@@ -97,13 +94,13 @@ impl<F: Format> Kernel for Widen<'_, F> {
     unsafe fn run<S: Simd, const V: usize>(self) {
         let groups = &self.panel[self.cols.start / F::K * F::BYTES..self.cols.end.div_ceil(F::K) * F::BYTES];
         for g in 0..groups.len() / F::BYTES {
-            // SAFETY: as promised to `widen`.
+            // SAFETY: guaranteed by the caller of `dequantize`.
             unsafe { F::unpack::<S, V>(groups.as_ptr().add(g * F::BYTES), self.out.add(g * F::K * PANEL)) };
         }
     }
 }
 
-/// `out = x · Wᵀ` over some panels of a segment.
+/// `out = x · Wᵀ` for a range of a segment's panels.
 pub(super) struct Gemm<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
@@ -111,14 +108,14 @@ pub(super) struct Gemm<'a> {
     pub x: *const f32,
     pub rows: usize,
     pub cols: usize,
-    /// `[rows, outs of the matrix]`, rows `out_stride` apart.
+    /// `[rows, output features]` with row stride `out_stride`.
     pub out: *mut f32,
     pub out_stride: usize,
-    /// Of all outs of the matrix.
+    /// One value per output feature of the whole matrix.
     pub bias: Option<&'a [f32]>,
-    /// Add to `out` what is there.
+    /// Accumulate into `out` instead of overwriting it.
     pub add: bool,
-    /// [`SCRATCH`] bytes of this thread.
+    /// Per-thread scratch of [`SCRATCH`] bytes.
     pub scratch: *mut f32,
 }
 
@@ -137,8 +134,8 @@ impl Kernel for Gemm<'_> {
                     if panel + 1 < self.panels.end { (panel + 1, depth) } else { (self.panels.start, depth + 1) };
                 let next = self.segment.panel(next.0).as_ptr().wrapping_add(next.1 * size);
                 let mut ahead = Ahead::new(next, size, passes * cols);
-                // SAFETY: the fields are as they say; the widened weights fill
-                // `cols` rounded up to groups, at most DEPTH.
+                // SAFETY: the pointer fields have their documented shapes. The dequantized weights cover `cols` rounded
+                // up to groups, which is at most DEPTH.
                 unsafe {
                     widen(S::ISA, self.segment, panel, k..k + cols, self.scratch);
                     for tile in 0..tiles {
@@ -166,7 +163,7 @@ impl Gemm<'_> {
     ) {
         let out = self.segment.first + panel * PANEL;
         let outs = self.segment.panel_outs(panel);
-        // SAFETY: the rows and features exist; see `run`.
+        // SAFETY: `run` passes only rows and features that are in bounds.
         unsafe {
             let mut partial = [0.0f32; TILE * PANEL];
             let at = self.out.add(row * self.out_stride + out);
@@ -194,10 +191,10 @@ impl Gemm<'_> {
     }
 }
 
-/// `c[rows, 32] (+)= xᵀ[k, rows] · w[k, 32]`, x in columns of [`TILE`].
+/// `c[rows, 32] (+)= xᵀ[k, rows] · w[k, 32]`, with `x` stored in columns of [`TILE`] elements.
 ///
 /// # Safety
-/// `x` has `cols` × TILE elements, `w` `cols` × PANEL, `c` `rows` rows of PANEL.
+/// `x` must hold `cols` × TILE elements, `w` `cols` × PANEL, and `c` `rows` rows of PANEL.
 #[inline(always)]
 unsafe fn micro_tile<S: Simd, const V: usize>(
     x: *const f32,
@@ -209,7 +206,7 @@ unsafe fn micro_tile<S: Simd, const V: usize>(
     load: bool,
     ahead: &mut Ahead,
 ) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         if V == 2 {
             match rows {
@@ -240,11 +237,11 @@ unsafe fn micro_tile<S: Simd, const V: usize>(
     }
 }
 
-/// `c[rows][W vectors] (+)= x · w[k][PANEL]` in registers, x's element (row, k)
-/// at `row · xr + k · xk`.
+/// GEMM microkernel: `c[rows][W vectors] (+)= x · w[k][PANEL]`, accumulated in registers. Element (row, k) of `x` is at
+/// `row · xr + k · xk`.
 ///
 /// # Safety
-/// `x` has `R` rows, `w` `depth` rows of PANEL, `c` `rows` rows, `stride` apart.
+/// `x` must hold `R` rows, `w` `depth` rows of PANEL, and `c` `rows` rows with row stride `stride`.
 #[inline(always)]
 #[allow(clippy::too_many_arguments)]
 pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
@@ -259,7 +256,7 @@ pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
     load: bool,
     mut ahead: Option<&mut Ahead>,
 ) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let mut acc = [[S::splat(0.0); W]; R];
         let (mut x, mut w) = (x, w);

@@ -1,8 +1,7 @@
-//! Products of a few rows, bounded by reading the weights: every weight is read
-//! once for all rows and widened in registers. With weights in floats the sums are those of
-//! [`gemm`](super::gemm), to the last bit.
+//! GEMV for small batches, bound by memory bandwidth: each weight is read from memory once for all rows and dequantized
+//! in registers. With float weights the results are bitwise identical to [`gemm`](super::gemm).
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use std::marker::PhantomData;
@@ -13,24 +12,23 @@ use super::gemm::DEPTH;
 use super::matrix::{Segment, with_format};
 use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
-/// `out = x · Wᵀ` over some panels of a segment.
+/// `out = x · Wᵀ` for a range of a segment's panels.
 pub(super) struct Gemv<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
-    /// `[rows, groups · K]`, rows `x_stride` apart.
+    /// `[rows, groups · K]` with row stride `x_stride`.
     pub x: *const f32,
     pub x_stride: usize,
-    /// Sums of x over runs of 16, rows `sums_stride` apart; read only by the
-    /// quantised formats.
+    /// Sums of `x` over runs of 16 elements, with row stride `sums_stride`. Only quantized formats read them.
     pub sums: *const f32,
     pub sums_stride: usize,
     pub rows: usize,
-    /// `[rows, outs of the matrix]`, rows `out_stride` apart.
+    /// `[rows, output features]` with row stride `out_stride`.
     pub out: *mut f32,
     pub out_stride: usize,
-    /// Of all outs of the matrix.
+    /// One value per output feature of the whole matrix.
     pub bias: Option<&'a [f32]>,
-    /// Add to `out` what is there.
+    /// Accumulate into `out` instead of overwriting it.
     pub add: bool,
 }
 
@@ -39,9 +37,9 @@ impl<F: Format> Kernel for (Gemv<'_>, PhantomData<F>) {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // Without vectors nothing is gained over `gemm`, which `product` uses.
+        // Without SIMD, GEMV is no faster than GEMM, so `matmul` never selects it.
         if const { !S::PLAIN } {
-            // SAFETY: the fields are as they say.
+            // SAFETY: the caller guarantees that the pointer fields have their documented shapes.
             unsafe { self.0.panels::<F, S, V>() };
         }
     }
@@ -49,22 +47,22 @@ impl<F: Format> Kernel for (Gemv<'_>, PhantomData<F>) {
 
 impl Gemv<'_> {
     /// # Safety
-    /// `isa` is available, and the fields are as they say.
+    /// `isa` must be available, and the pointer fields must have their documented shapes.
     pub unsafe fn run(self, isa: Isa) {
-        // SAFETY: as promised. A function for each format: one for all takes much longer to compile.
+        // SAFETY: guaranteed by the caller. Dispatching per format compiles much faster than one function for all.
         with_format!(self.segment.dtype, F => unsafe { dispatch(isa, (self, PhantomData::<F>)) })
     }
 
     #[inline(always)]
     unsafe fn panels<F: Format, S: Simd, const V: usize>(self) {
-        // Sixteen registers hold two rows of four vectors; of two vectors four rows do. (More kinds of block
-        // would slow every build and gain little: the second one finds the panel in cache.)
+        // Sixteen registers fit 2 rows of 4 vectors or 4 rows of 2. More tile shapes would slow every build for little
+        // gain, since later passes find the panel in cache.
         let passes = self.rows.div_ceil(8 / V);
         for panel in self.panels.clone() {
             let mut ahead = Ahead::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
             let mut row = 0;
             while row < self.rows {
-                // SAFETY: the rows exist.
+                // SAFETY: `row` is below `self.rows`.
                 row += unsafe {
                     if self.rows - row == 1 {
                         self.block::<F, S, V, 1>(panel, row, &mut ahead)
@@ -78,7 +76,7 @@ impl Gemv<'_> {
         }
     }
 
-    /// Up to `R` rows from `row` on; returns how many.
+    /// Computes up to `R` rows starting at `row`, and returns their number.
     #[inline(always)]
     unsafe fn block<F: Format, S: Simd, const V: usize, const R: usize>(
         &self,
@@ -89,14 +87,14 @@ impl Gemv<'_> {
         let rows = R.min(self.rows - row);
         let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
         let mut group = self.segment.panel(panel).as_ptr();
-        // SAFETY: the panel holds `groups` groups, and x and sums their rows.
+        // SAFETY: the panel holds `groups` groups, and `x` and `sums` hold `self.rows` rows.
         unsafe {
-            // Where there are fewer rows the last one is computed again.
+            // Pad a partial tile by repeating the last row.
             let mut x: [*const f32; R] =
                 lanes!([std::ptr::null(); R], r => self.x.add((row + r.min(rows - 1)) * self.x_stride));
             let mut sums: [*const f32; R] =
                 lanes!([std::ptr::null(); R], r => self.sums.wrapping_add((row + r.min(rows - 1)) * self.sums_stride));
-            // In the same order for any number of rows, so that a row's result is its own.
+            // The summation order is the same for any batch size, which keeps results batch-invariant.
             for done in (0..self.segment.groups).step_by(DEPTH / F::K) {
                 let mut acc = [[S::splat(0.0); V]; R];
                 for _ in 0..(DEPTH / F::K).min(self.segment.groups - done) {
@@ -118,10 +116,10 @@ impl Gemv<'_> {
     }
 }
 
-/// Writes `outs` sums of one row, the first of which is feature `first`.
+/// Stores `outs` accumulators of one row, starting at output feature `first`.
 ///
 /// # Safety
-/// As [`Simd`]; `outs` elements at `out` from `first` on are the caller's.
+/// As for [`Simd`]; the caller must have exclusive access to `out[first..first + outs]`.
 #[inline(always)]
 pub(super) unsafe fn store<S: Simd, const V: usize>(
     out: *mut f32,
@@ -131,7 +129,7 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
     bias: Option<&[f32]>,
     add: bool,
 ) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let out = out.wrapping_add(first);
         if outs == V * S::LANES && bias.is_none() {
@@ -149,7 +147,7 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
     }
 }
 
-/// The same with a bias, or where the features end: compiled once, not into every kernel.
+/// Slow path of [`store`] for a bias or a partial panel. Compiled once instead of into every kernel.
 #[inline(never)]
 fn store_some(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first: usize, add: bool) {
     for (i, (out, sum)) in out.iter_mut().zip(sums).enumerate() {
@@ -158,7 +156,7 @@ fn store_some(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first:
     }
 }
 
-/// One group; moves x and sums on.
+/// Accumulates one weight group and advances `x` and `sums`.
 #[inline(always)]
 unsafe fn step<F: Format, S: Simd, const V: usize, const R: usize>(
     group: *const u8,
@@ -166,7 +164,7 @@ unsafe fn step<F: Format, S: Simd, const V: usize, const R: usize>(
     sums: &mut [*const f32; R],
     acc: &mut [[S::F; V]; R],
 ) {
-    // SAFETY: a group, and its activations.
+    // SAFETY: the caller passes a valid group and its activations.
     unsafe {
         if R == 1 && !F::ASKS {
             ask::<S>(group, F::BYTES);

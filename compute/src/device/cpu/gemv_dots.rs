@@ -1,7 +1,7 @@
-//! Products of quantised weights with activations of 8 bits, for any number of
-//! rows. A row's result is the same whatever rows are beside it.
+//! int8 GEMV: quantized weights times int8 activations, for any batch size. A row's result is bitwise independent of
+//! the other rows.
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use std::marker::PhantomData;
@@ -13,58 +13,57 @@ use super::format::Format;
 use super::format_blocks::Packed;
 use super::format_dots::meet;
 use super::gemv::store;
-use super::layout::{BLOCK, Quantised};
+use super::layout::{BLOCK, Quantized};
 use super::matrix::{Segment, with_layout};
 use super::simd::{PANEL, Simd};
 use super::spread::SPREAD_ROWS;
 
-/// Rows that share a pass over a panel where there are several.
+/// Rows computed per pass over a panel in a batch.
 pub(super) const ROWS: usize = 4;
 
-/// `out = x · Wᵀ` over some panels of a quantised segment.
+/// `out = x · Wᵀ` for a range of a quantized segment's panels.
 pub(super) struct DotGemv<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
-    /// Rows `x_stride` blocks apart.
+    /// int8 activations with a row stride of `x_stride` blocks.
     pub x: *const Block,
     pub x_stride: usize,
     pub rows: usize,
-    /// `[rows, outs of the matrix]`, rows `out_stride` apart.
+    /// `[rows, output features]` with row stride `out_stride`.
     pub out: *mut f32,
     pub out_stride: usize,
-    /// Of all outs of the matrix.
+    /// One value per output feature of the whole matrix.
     pub bias: Option<&'a [f32]>,
-    /// Add to `out` what is there.
+    /// Accumulate into `out` instead of overwriting it.
     pub add: bool,
-    /// [`SCRATCH`](super::gemm::SCRATCH) bytes of this thread.
+    /// Per-thread scratch of [`SCRATCH`](super::gemm::SCRATCH) bytes.
     pub scratch: *mut f32,
 }
 
-impl<Q: Quantised> DotKernel for (DotGemv<'_>, PhantomData<Q>) {
+impl<Q: Quantized> DotKernel for (DotGemv<'_>, PhantomData<Q>) {
     #[inline(always)]
     unsafe fn run<D: Dot, const V: usize>(self) {
-        // SAFETY: the fields are as they say.
+        // SAFETY: the caller guarantees that the pointer fields have their documented shapes.
         unsafe { self.0.panels::<Q, D, V>() }
     }
 }
 
 impl DotGemv<'_> {
     /// # Safety
-    /// `isa` is available, and the fields are as they say.
+    /// `isa` must be available, and the pointer fields must have their documented shapes.
     pub unsafe fn run(self, isa: DotIsa) {
-        // SAFETY: as promised.
+        // SAFETY: guaranteed by the caller.
         with_layout!(self.segment.dtype, Q => unsafe { dispatch_dot(isa, (self, PhantomData::<Q>)) })
     }
 
     #[inline(always)]
-    unsafe fn panels<Q: Quantised, D: Dot, const V: usize>(self) {
+    unsafe fn panels<Q: Quantized, D: Dot, const V: usize>(self) {
         for panel in self.panels.clone() {
             let mut row = 0;
             while row < self.rows {
                 let left = self.rows - row;
-                // Registers hold four rows of two vectors; the vectors behind find the panel
-                // in cache.
-                // SAFETY: the rows exist.
+                // The registers fit 4 rows of 2 vectors; passes for further vectors find the panel in cache.
+                // SAFETY: `row` is below `self.rows`.
                 unsafe {
                     if left == 1 {
                         self.block::<Q, D, V, 1>(panel, row, 0);
@@ -78,7 +77,7 @@ impl DotGemv<'_> {
                         self.block::<Q, D, V, 2>(panel, row, 0);
                         row += 2;
                     } else {
-                        // One row or two that are left take less time by themselves than a tile.
+                        // One or two leftover rows are faster on their own than padded to a tile.
                         let rows = if left % ROWS <= 2 { left - left % ROWS } else { left }.min(SPREAD_ROWS);
                         self.spread::<Q, D, V>(panel, row, rows);
                         row += rows;
@@ -88,9 +87,9 @@ impl DotGemv<'_> {
         }
     }
 
-    /// Up to `R` rows from `row` on, `W` vectors of the panel from `vector` on.
+    /// Computes up to `R` rows starting at `row`, for `W` vectors of the panel starting at `vector`.
     #[inline(always)]
-    unsafe fn block<Q: Quantised, D: Dot, const W: usize, const R: usize>(
+    unsafe fn block<Q: Quantized, D: Dot, const W: usize, const R: usize>(
         &self,
         panel: usize,
         row: usize,
@@ -98,9 +97,9 @@ impl DotGemv<'_> {
     ) {
         let rows = R.min(self.rows - row);
         let weights = self.segment.panel(panel);
-        // SAFETY: `weights` holds `groups` groups, x their activations.
+        // SAFETY: `weights` holds `groups` groups, and `x` holds the matching activations.
         unsafe {
-            // Where there are fewer rows the last one is computed again.
+            // Pad a partial tile by repeating the last row.
             let mut x = [self.x; R];
             for r in 0..R {
                 x[r] = self.x.add((row + r.min(rows - 1)) * self.x_stride);

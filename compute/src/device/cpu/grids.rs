@@ -1,19 +1,19 @@
-//! GGUF's types of 1 to 3 bits whose codes choose points of a grid, the magnitudes of eight
-//! or four neighbours at once. Signs lie apart.
+//! Codebooks ("grids" in llama.cpp) of GGUF's 1- to 3-bit IQ formats. A code selects the magnitudes of eight or four
+//! consecutive weights; the signs are stored separately.
 
 use half::f16;
 
 use super::quant::half_at;
 use crate::device::tensor::DType;
 
-/// What places of elements stand for: eight magnitudes, and the same below zero.
+/// Value tables, indexed by [`codes`]: eight magnitudes followed by their negatives.
 pub(super) const IQ2: [f32; 16] = signed([8., 25., 43., 0., 0., 0., 0., 0.]);
 pub(super) const IQ3_XXS: [f32; 16] = signed([4., 12., 20., 28., 36., 44., 52., 62.]);
 pub(super) const IQ3_S: [f32; 16] = signed([1., 3., 5., 7., 9., 11., 13., 15.]);
-/// Eighths: −1, 0 and 1, all of eight neighbours moved up or down by one.
+/// In units of 1/8: −1, 0 and 1, shifted up or down by 1/8 for all eight weights of a codebook entry.
 pub(super) const IQ1: [f32; 16] = [-7., 1., 9., 0., 0., 0., 0., 0., -9., -1., 7., 0., 0., 0., 0., 0.];
 
-/// That of a type; `None`: it has no grid.
+/// The value table of `dtype`, or `None` if it has no codebook.
 pub(super) const fn table(dtype: DType) -> Option<&'static [f32; 16]> {
     Some(match dtype {
         DType::Iq1S | DType::Iq1M => &IQ1,
@@ -35,16 +35,16 @@ const fn signed(magnitudes: [f32; 8]) -> [f32; 16] {
     all
 }
 
-/// Places in the type's table of eight elements of a block, from `8 * i` on.
+/// Value-table indices of the eight elements of a block that start at `8 * i`.
 pub(super) fn codes(dtype: DType, block: &[u8], i: usize) -> [u8; 8] {
     let word = |at: usize| u32::from_le_bytes([block[at], block[at + 1], block[at + 2], block[at + 3]]);
-    // Of eight signs seven are stored: the number of those below zero is even.
+    // Only seven of the eight signs are stored; the eighth makes the number of negative signs even.
     let eight = |seven: u32| (seven & 127) as u8 | ((seven & 127).count_ones() as u8 & 1) << 7;
-    // Two points of four elements, three bits each.
+    // Two codebook entries of four elements, three bits per element.
     let both = |point: &dyn Fn(usize) -> u16| u32::from(point(2 * i)) | u32::from(point(2 * i + 1)) << 12;
     let (points, bits, signs) = match dtype {
         DType::Iq1S | DType::Iq1M => {
-            // Three bits of the point's number, and whether the eight are moved down.
+            // The high three bits of the codebook index, and a bit that shifts all eight values down.
             let more = match dtype {
                 DType::Iq1S => {
                     let high = u16::from_le_bytes([block[34 + i / 4 * 2], block[35 + i / 4 * 2]]);
@@ -82,12 +82,12 @@ pub(super) fn codes(dtype: DType, block: &[u8], i: usize) -> [u8; 8] {
     std::array::from_fn(|k| (points >> (bits * k) & ((1 << bits) - 1)) as u8 | (signs >> k & 1) << 3)
 }
 
-/// The scale of 32 elements of an IQ3_S block, without that of the block.
+/// Scale of 32-element sub-block `j` of an IQ3_S block, excluding the block scale.
 fn iq3_s_scale(block: &[u8], j: usize) -> u8 {
     (block[106 + j / 2] >> (j % 2 * 4) & 15) * 2 + 1
 }
 
-/// Each has four scales of three bits, and a fourth of the block's.
+/// Each word holds four 3-bit scales and four bits of the block's f16 scale.
 fn iq1_m_words(block: &[u8]) -> [u16; 4] {
     std::array::from_fn(|k| u16::from_le_bytes([block[48 + 2 * k], block[49 + 2 * k]]))
 }
@@ -97,7 +97,7 @@ pub(super) fn iq1_m_scale(block: &[u8]) -> f32 {
     f16::from_bits(iq1_m_words(block).iter().rev().fold(0, |d, word| d << 4 | word >> 12)).to_f32()
 }
 
-/// The scale of 16 elements of a block.
+/// Scale of 16-element sub-block `j`.
 pub(super) fn scale(dtype: DType, block: &[u8], j: usize) -> f32 {
     let d = half_at(block, 0);
     let nibble = |at: usize| f32::from(block[at + j / 2] >> (j % 2 * 4) & 15);
@@ -113,9 +113,9 @@ pub(super) fn scale(dtype: DType, block: &[u8], j: usize) -> f32 {
     }
 }
 
-/// All values of a block.
+/// Dequantizes one block.
 pub(super) fn values(dtype: DType, block: &[u8], out: &mut [f32; 256]) {
-    let Some(table) = table(dtype) else { unreachable!("{dtype} has no grid") };
+    let Some(table) = table(dtype) else { unreachable!("{dtype} has no codebook") };
     for (i, out) in out.chunks_exact_mut(8).enumerate() {
         let scale = scale(dtype, block, i / 2);
         for (x, code) in out.iter_mut().zip(codes(dtype, block, i)) {
@@ -124,8 +124,8 @@ pub(super) fn values(dtype: DType, block: &[u8], out: &mut [f32; 256]) {
     }
 }
 
-// The points, element by element from the lowest bits on: places in the tables above, two
-// bits for each of eight elements, or three for each of four.
+// Codebook entries. Each packs value-table indices from the lowest bits up: two bits for each of eight elements, or
+// three bits for each of four.
 
 const POINTS_IQ1: [u16; 2048] = {
     let (mut points, mut found, mut number) = ([0; 2048], 0, 0);
@@ -145,8 +145,8 @@ const POINTS_IQ1: [u16; 2048] = {
     points
 };
 
-/// Which of the 3⁸ possible points are in the grid of one bit, in its order: an element is
-/// a digit, the first one the lowest.
+/// Bitmap of which of the 3⁸ ternary vectors are in the IQ1 codebook, in codebook order. A vector's elements are the
+/// base-3 digits of its bit index, least significant first.
 #[rustfmt::skip]
 const CHOSEN_IQ1: [u64; 103] = [
     0x514202a085142555, 0xa28a2086a8314508, 0x14508514202a081a, 0xa005152545442082, 0x8208001888208202,

@@ -1,4 +1,4 @@
-//! One layer of a pool as the attention kernels read it.
+//! A view of one layer of the KV cache for the attention kernels, and loads that upcast KV to f32.
 #![allow(unsafe_code)]
 
 use super::simd::Simd;
@@ -7,13 +7,13 @@ use crate::e4m3;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun};
 
-/// Where a layer's keys and values lie.
+/// Address and layout of one layer's keys and values.
 #[derive(Clone, Copy)]
 pub(super) struct KvView {
     base: *const u8,
-    /// Bytes of a block in this layer.
+    /// Bytes per block in this layer.
     pub block_bytes: usize,
-    /// Bytes of K (or V) of one head.
+    /// Bytes of one head's K (or V) in a block.
     pub head_bytes: usize,
     pub kv_heads: usize,
     pub head_dim: usize,
@@ -22,16 +22,18 @@ pub(super) struct KvView {
     blocks: u32,
 }
 
-// SAFETY: it reads memory that the pool keeps and the rBlock table's rules keep
-// others from writing meanwhile.
+// SAFETY: the view only reads. The pool keeps the memory alive, and the rBlock table's rules exclude concurrent writes.
 unsafe impl Send for KvView {}
 // SAFETY: as above.
 unsafe impl Sync for KvView {}
 
 impl KvView {
     pub fn new(pool: &KvPool, layer: usize, heads: &AttentionShape) -> Self {
-        let (shape, _) = pool.shape().with_heads(heads.kv_heads, heads.head_dim).expect("a pool for these heads");
-        assert!(layer < shape.layers as usize, "layer {layer} of {}", shape.layers);
+        let (shape, _) = pool
+            .shape()
+            .with_heads(heads.kv_heads, heads.head_dim)
+            .expect("the KV pool fits the attention heads of the layer");
+        assert!(layer < shape.layers as usize, "layer {layer} is outside a pool of {} layers", shape.layers);
         Self {
             base: pool.memory().as_ptr().wrapping_add(layer * pool.layer_stride()),
             block_bytes: pool.shape().layer_bytes(),
@@ -44,29 +46,29 @@ impl KvView {
         }
     }
 
-    /// Whether a run lies inside the pool.
+    /// Whether a run is within the bounds of the pool.
     pub fn holds(&self, run: &KvRun) -> bool {
         run.block < self.blocks && run.tokens as usize <= self.block_tokens
     }
 
-    /// A block's first byte; its K heads, then its V heads.
+    /// Start of a block, which stores its K heads, then its V heads.
     pub fn block(&self, run: &KvRun) -> *const u8 {
         self.base.wrapping_add(run.block as usize * self.block_bytes)
     }
 
-    /// Bytes of one token's K (or V) of one head.
+    /// Bytes of one token's K (or V) for one head.
     pub fn row_bytes(&self) -> usize {
         self.head_dim * self.dtype.size()
     }
 }
 
-/// `LANES` elements from element `i` of a row.
+/// Loads and upcasts `LANES` elements of a row, starting at element `i`.
 ///
 /// # Safety
-/// As [`Simd`]: that many elements are there.
+/// As for [`Simd`]; the elements must be readable.
 #[inline(always)]
 pub(super) unsafe fn load<S: Simd>(row: *const u8, i: usize, dtype: KvDtype) -> S::F {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         match dtype {
             KvDtype::Bf16 => S::load_bf16(row.cast::<u16>().wrapping_add(i)),
@@ -77,12 +79,11 @@ pub(super) unsafe fn load<S: Simd>(row: *const u8, i: usize, dtype: KvDtype) -> 
     }
 }
 
-/// One row as f32, zeros up to a multiple of `LANES`, each `LANES` of them `step`
-/// elements after those before; asks for the row `ahead`
-/// bytes on while at it.
+/// Upcasts one row to f32, zero-padded to a multiple of `LANES`, and prefetches the row at `ahead`. Consecutive output
+/// vectors are `step` elements apart.
 ///
 /// # Safety
-/// `d` elements at `row`, `d` rounded up to LANES at `out`.
+/// `row` must hold `d` elements, and `out` must hold `d` rounded up to LANES, at stride `step`.
 #[inline(always)]
 pub(super) unsafe fn widen<S: Simd>(
     row: *const u8,
@@ -92,7 +93,7 @@ pub(super) unsafe fn widen<S: Simd>(
     out: *mut f32,
     step: usize,
 ) {
-    // SAFETY: as promised; the prefetched address need not be valid.
+    // SAFETY: guaranteed by the caller; the prefetched address need not be valid.
     unsafe {
         let whole = d - d % S::LANES;
         for at in (0..d * dtype.size()).step_by(64) {
@@ -118,35 +119,35 @@ pub(super) unsafe fn widen<S: Simd>(
     }
 }
 
-/// Where element `i` of a head lies when pairs of bf16 are widened: each `2 ·
-/// LANES` elements become the even ones, then the odd ones.
+/// Position of head element `i` after a pairwise bf16 upcast, which reorders each `2 · LANES` elements into the even
+/// ones followed by the odd ones.
 #[inline(always)]
 pub(super) fn paired<S: Simd>(i: usize) -> usize {
     let (chunk, i) = (i / (2 * S::LANES), i % (2 * S::LANES));
     chunk * 2 * S::LANES + i % 2 * S::LANES + i / 2
 }
 
-/// The even and the odd ones of `2 · LANES` bf16 from element `i` on: half the
-/// instructions of widening them in order.
+/// Upcasts `2 · LANES` bf16 values from element `i` into (even, odd) vectors, with half the instructions of an in-order
+/// upcast.
 ///
 /// # Safety
-/// As [`Simd`]: that many elements are there.
+/// As for [`Simd`]; the elements must be readable.
 #[inline(always)]
 pub(super) unsafe fn load_pair<S: Simd>(row: *const u8, i: usize) -> (S::F, S::F) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let pair = S::load_i(row.wrapping_add(2 * i).cast());
         (S::as_f(S::shl(pair, 16)), S::as_f(S::and(pair, S::splat_i(0xffff_0000))))
     }
 }
 
-/// As [`widen`], of bf16 into [`paired`] order; `d` a multiple of `2 · LANES`.
+/// Like [`upcast`], from bf16 into [`paired`] order. `d` must be a multiple of `2 · LANES`.
 ///
 /// # Safety
-/// As [`widen`].
+/// As for [`upcast`].
 #[inline(always)]
 pub(super) unsafe fn widen_pairs<S: Simd>(row: *const u8, d: usize, ahead: *const u8, out: *mut f32, step: usize) {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         for i in (0..d).step_by(2 * S::LANES) {
             S::prefetch(ahead.wrapping_add(2 * i));

@@ -1,5 +1,5 @@
-//! The lanes of a debtor that computes on the CPU: queries and partials are copied
-//! and merged at once.
+//! The debtor's side of lanes on the CPU: queries are copied to the outbox and partials read from the inbox
+//! synchronously.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,17 +12,16 @@ use crate::kv::rblock::InstanceId;
 
 struct Lane {
     port: LanePort,
-    /// Of the step.
+    /// Rows of the current step that have KV on this creditor.
     rows: Vec<Range<u32>>,
 }
 
-/// All lanes.
 #[derive(Default)]
 pub(super) struct Lanes {
     open: BTreeMap<InstanceId, Lane>,
 }
 
-/// What a creditor answered.
+/// A creditor's reply for one layer.
 pub(super) struct Partials<'a> {
     pub rows: &'a [Range<u32>],
     pub o: &'a [f32],
@@ -38,11 +37,11 @@ impl Lanes {
         self.open.remove(&creditor);
     }
 
-    /// Remembers which rows of the step have keys where.
+    /// Records which rows of the step have KV on which creditor.
     pub fn begin(&mut self, lanes: &[LaneRows<'_>]) -> Result<()> {
         for LaneRows { creditor, rows, .. } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else {
-                return Err(DeviceError::System(format!("a step with keys at {creditor}, to which there is no lane")));
+                return Err(DeviceError::System(format!("step needs KV on {creditor}, but no lane to it is open")));
             };
             lane.rows.clear();
             lane.rows.extend_from_slice(rows);
@@ -59,7 +58,7 @@ impl Lanes {
         lane.port.words.raise_sent();
     }
 
-    /// What lies in the inbox; `None` where the lane was lost.
+    /// The partials in the inbox, or `None` if the lane was lost.
     pub fn partials(&self, shape: &AttentionShape, creditor: InstanceId, layer: usize) -> Option<Partials<'_>> {
         let Lane { port, rows } = self.open.get(&creditor)?;
         let count = rows.iter().map(ExactSizeIterator::len).sum::<usize>();

@@ -1,9 +1,10 @@
-//! How quantised weights lie in a panel. One description serves all of GGUF's types, and every kernel is made
-//! from it: a weight is `scale · number + offset`, and the number is a code of 2 to 8 bits, or what a table has for it.
+//! Layout of quantized weights in a panel. One description covers all GGUF formats, and every kernel is generated from
+//! it: `weight = scale · number + offset`, where the number is a code of 2 to 8 bits or a table entry indexed by the
+//! code.
 //!
-//! A *line* has four bytes for each of a panel's features. A *quad* is the codes of four neighbours along k, one in
-//! each of these bytes, as products of 8-bit integers take them. A block of 32 k has eight quads, in as many lines
-//! as a code has bits. Before the lines lie its scales, then its offsets.
+//! A *line* holds four bytes for each output feature of a panel. A *quad* is the codes of four consecutive k, one per
+//! byte, as int8 dot product instructions expect. A block of 32 k stores its scales, then its offsets, then eight quads
+//! in as many lines as a code has bits.
 
 use half::{bf16, f16};
 
@@ -13,57 +14,57 @@ use super::quant::half_at;
 use super::simd::PANEL;
 use crate::device::tensor::DType;
 
-/// Input features of a block.
+/// Input features per block.
 pub(super) const BLOCK: usize = 32;
-/// Its quads.
+/// Quads per block.
 pub(super) const QUADS: usize = BLOCK / 4;
-/// Bytes of a line.
+/// Bytes per line.
 pub(super) const LINE: usize = 4 * PANEL;
 
-/// What scales are stored as, and offsets too.
+/// Storage type of scales and offsets.
 #[derive(Clone, Copy)]
 pub(super) enum Scales {
     F16,
     Bf16,
     F32,
-    /// Signed bytes, times this, times an f16 that lies before each eight blocks.
+    /// An i8, multiplied by this constant and by an f16 super-block scale stored before every eight blocks.
     Bytes(f32),
 }
 
-/// What codes stand for.
+/// How codes map to numbers.
 #[derive(Clone, Copy)]
 pub(super) enum Numbers {
-    /// Themselves less this, a power of two.
-    Less(u8),
-    /// Themselves; only these have offsets.
+    /// The code minus this zero point, a power of two.
+    ZeroPoint(u8),
+    /// The code itself. Only these layouts store offsets.
     Offset,
-    /// Entries of a table.
+    /// A table entry indexed by the code.
     Table([i8; 16]),
 }
 
-/// Some bits of each byte of a line, which are a part of a code.
+/// A bit field in each byte of a line that holds part of a code.
 #[derive(Clone, Copy)]
 pub(super) struct Piece {
     pub line: usize,
-    /// The lowest of them there, and in the code.
+    /// Lowest bit of the field in the stored byte (`from`) and in the code (`to`).
     pub from: u32,
     pub to: u32,
-    /// They, in the code; 0 where there is no such piece.
+    /// Mask of the field in the code; 0 for an unused piece.
     pub mask: u8,
 }
 
-/// How a type lies.
+/// Packed layout of one quantization format.
 #[derive(Clone, Copy)]
 pub(super) struct Layout {
     pub bits: usize,
-    /// Input features that share a scale: a block, or half of one.
+    /// Input features that share a scale: a whole or half block.
     pub run: usize,
     pub scales: Scales,
     pub numbers: Numbers,
 }
 
 /// A [`Layout`] that kernels are compiled for.
-pub(super) trait Quantised {
+pub(super) trait Quantized {
     const LAYOUT: Layout;
 }
 
@@ -71,23 +72,23 @@ macro_rules! layouts {
     ($($name:ident: $bits:expr, $run:expr, $scales:expr, $numbers:expr;)*) => {$(
         pub(super) struct $name;
 
-        impl Quantised for $name {
+        impl Quantized for $name {
             const LAYOUT: Layout = Layout { bits: $bits, run: $run, scales: $scales, numbers: $numbers };
         }
     )*};
 }
 
 layouts! {
-    Q8_0: 8, 32, Scales::F16, Numbers::Less(128);
-    Q5_0: 5, 32, Scales::F16, Numbers::Less(16);
+    Q8_0: 8, 32, Scales::F16, Numbers::ZeroPoint(128);
+    Q5_0: 5, 32, Scales::F16, Numbers::ZeroPoint(16);
     Q5_1: 5, 32, Scales::F16, Numbers::Offset;
-    Q4_0: 4, 32, Scales::F16, Numbers::Less(8);
+    Q4_0: 4, 32, Scales::F16, Numbers::ZeroPoint(8);
     Q4_1: 4, 32, Scales::F16, Numbers::Offset;
-    Ternary: 2, 32, Scales::F16, Numbers::Less(1);
-    Q6K: 6, 16, Scales::Bytes(1.0), Numbers::Less(32);
+    Ternary: 2, 32, Scales::F16, Numbers::ZeroPoint(1);
+    Q6K: 6, 16, Scales::Bytes(1.0), Numbers::ZeroPoint(32);
     Q5K: 5, 32, Scales::Bytes(1.0), Numbers::Offset;
     Q4K: 4, 32, Scales::Bytes(1.0), Numbers::Offset;
-    Q3K: 3, 16, Scales::Bytes(1.0), Numbers::Less(4);
+    Q3K: 3, 16, Scales::Bytes(1.0), Numbers::ZeroPoint(4);
     Q2K: 2, 16, Scales::Bytes(1.0), Numbers::Offset;
     Mxfp4: 4, 32, Scales::Bf16, table(&super::quant::MXFP4, 2.0, 4);
     Nvfp4: 4, 16, Scales::F32, table(&super::quant::MXFP4, 2.0, 4);
@@ -99,7 +100,7 @@ layouts! {
     Iq1: 3, 16, Scales::Bytes(0.125), table(&grids::IQ1, 1.0, 3);
 }
 
-/// A type's values times `factor`, which [`affine::read`] takes out of the scale, for codes of so many bits.
+/// Lookup table for `bits`-bit codes: `values` times `factor`. [`affine::read`] divides the scale by the same factor.
 const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
     let (mut numbers, mut place) = ([0; 16], 0);
     while place < 16 {
@@ -113,7 +114,7 @@ const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
     Numbers::Table(numbers)
 }
 
-/// A place in a table that uses only the first four of each half, in three bits.
+/// Compresses to three bits an index into a table that uses only the first four entries of each half.
 const fn short(place: u8) -> u8 {
     place & 3 | place >> 1 & 4
 }
@@ -123,17 +124,17 @@ impl Layout {
         matches!(self.numbers, Numbers::Offset)
     }
 
-    /// Blocks of a group.
+    /// Blocks per group.
     pub const fn blocks(&self) -> usize {
         if matches!(self.scales, Scales::Bytes(_)) { 8 } else { 1 }
     }
 
-    /// Bytes of a group before its blocks.
+    /// Bytes of super-block scales that precede a group's blocks.
     pub const fn head(&self) -> usize {
         if self.blocks() > 1 { 2 * PANEL * (1 + self.has_offsets() as usize) } else { 0 }
     }
 
-    /// Bytes of a scale.
+    /// Bytes per scale.
     pub const fn scale_size(&self) -> usize {
         match self.scales {
             Scales::Bytes(_) => 1,
@@ -147,7 +148,7 @@ impl Layout {
         BLOCK / self.run * PANEL * self.scale_size()
     }
 
-    /// Where in a block its lines begin.
+    /// Byte offset of the first line in a block.
     pub const fn lines(&self) -> usize {
         self.scale_bytes() * (1 + self.has_offsets() as usize)
     }
@@ -156,8 +157,8 @@ impl Layout {
         self.lines() + self.bits * LINE
     }
 
-    /// Where the codes of each quad lie. A byte holds as many whole codes as it can, which take one instruction or
-    /// two to get; the last quads are made of the bits that are left.
+    /// Where the code bits of each quad are stored. A byte holds as many whole codes as fit, which take one or two
+    /// instructions to extract; the last quads are assembled from the leftover bits.
     pub const fn pieces(&self) -> [[Piece; 3]; QUADS] {
         let (bits, whole) = (self.bits, 8 / self.bits);
         let spare = 8 - whole * bits;
@@ -180,7 +181,7 @@ impl Layout {
         all
     }
 
-    /// Packs a feature's blocks of `dtype`, as a file has them, into a lane of a panel of zeros.
+    /// Packs one output feature's `dtype` blocks, in their file encoding, into `lane` of a zeroed panel.
     #[inline(always)]
     pub fn pack(&self, pieces: &[[Piece; 3]; QUADS], dtype: DType, row: &[u8], lane: usize, mut panel: &mut [u8]) {
         let (mut codes, mut terms) = ([0; 256], [Terms::default(); 256 / RUN]);
@@ -190,13 +191,13 @@ impl Layout {
             if self.bits == 3 && matches!(self.numbers, Numbers::Table(_)) {
                 codes.iter_mut().for_each(|code| *code = short(*code));
             }
-            let (head, mut common) = (panel.split_off_mut(..self.head()).expect("a whole panel"), [1.0; 2]);
+            let (head, mut common) = (panel.split_off_mut(..self.head()).expect("panel fits the row"), [1.0; 2]);
             for (term, head) in head.chunks_exact_mut(2 * PANEL).enumerate() {
                 common[term] = common_factor(dtype, raw, term);
                 head[2 * lane..][..2].copy_from_slice(&f16::from_f32(common[term]).to_le_bytes());
             }
             for (codes, terms) in codes.as_chunks::<BLOCK>().0.iter().zip(terms.as_chunks::<{ BLOCK / RUN }>().0) {
-                let block = panel.split_off_mut(..self.block_bytes()).expect("a whole panel");
+                let block = panel.split_off_mut(..self.block_bytes()).expect("panel fits the row");
                 for (run, terms) in terms.iter().enumerate().take(BLOCK / self.run) {
                     let at = (run * PANEL + lane) * self.scale_size();
                     self.put(terms.scale, common[0], &mut block[at..]);
@@ -217,7 +218,7 @@ impl Layout {
         }
     }
 
-    /// Stores a scale or an offset. Nothing is rounded: the file had it in this form.
+    /// Stores a scale or an offset. This is lossless, because the file stored it in the same representation.
     #[inline(always)]
     fn put(&self, value: f32, common: f32, to: &mut [u8]) {
         match self.scales {
@@ -228,7 +229,7 @@ impl Layout {
         }
     }
 
-    /// The weights in a lane of a group.
+    /// Dequantizes one lane (output feature) of a group.
     pub fn read(&self, pieces: &[[Piece; 3]; QUADS], group: &[u8], lane: usize, out: &mut [f32]) {
         let blocks = group[self.head()..].chunks_exact(self.block_bytes());
         for (block, out) in blocks.zip(out.chunks_exact_mut(BLOCK)) {
@@ -248,7 +249,7 @@ impl Layout {
                     let byte = |line: usize| block[self.lines() + line * LINE + 4 * lane + i];
                     let code = pieces[quad].iter().fold(0, |code, p| code | byte(p.line) >> p.from << p.to & p.mask);
                     *out = match self.numbers {
-                        Numbers::Less(zero) => scale * (f32::from(code) - f32::from(zero)),
+                        Numbers::ZeroPoint(zero) => scale * (f32::from(code) - f32::from(zero)),
                         Numbers::Offset => scale * f32::from(code) + offset,
                         Numbers::Table(table) => scale * f32::from(table[usize::from(code)]),
                     };
@@ -258,7 +259,7 @@ impl Layout {
     }
 }
 
-/// The f16 that the scales (`term` 0) or the offsets (1) of 256 elements are multiples of.
+/// The f16 super-block factor of the scales (`term` = 0) or offsets (`term` = 1) of 256 elements.
 fn common_factor(dtype: DType, raw: &[u8], term: usize) -> f32 {
     match dtype {
         DType::Q2K => half_at(raw, 80 + 2 * term),

@@ -1,5 +1,4 @@
-//! A linear layer's weights on the CPU: one packed form for decode, prefill and
-//! embedding lookups.
+//! Weights of a linear layer on the CPU. One packed layout serves decode (GEMV), prefill (GEMM) and embedding lookups.
 #![allow(unsafe_code)]
 
 use half::bf16;
@@ -12,7 +11,7 @@ use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result, fp8};
 use crate::e4m3;
 
-/// Runs `$body` with the type `$Q` standing for the layout of `$dtype`, which is quantised.
+/// Evaluates `$body` with the type alias `$Q` set to the layout of the quantized `$dtype`.
 macro_rules! with_layout {
     ($dtype:expr, $Q:ident => $body:expr) => {
         $crate::device::cpu::matrix::with_layout!($dtype, $Q => $body;
@@ -27,13 +26,13 @@ macro_rules! with_layout {
                 type $Q = $crate::device::cpu::layout::$layout;
                 $body
             })*
-            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("it has no blocks"),
+            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("dtype is not block-quantized"),
         }
     }};
 }
 pub(super) use with_layout;
 
-/// The same for the packed format of any segment.
+/// Like `with_layout!`, but sets `$F` to the packed format of any segment, including float ones.
 macro_rules! with_format {
     ($dtype:expr, $F:ident => $body:expr) => {
         $crate::device::cpu::matrix::with_format!($dtype, $F => $body; F32 F16 Bf16)
@@ -50,14 +49,13 @@ macro_rules! with_format {
 }
 pub(super) use with_format;
 
-/// Consecutive output features of one dtype, in panels of 32 (the last one
-/// filled up with zeros).
+/// Consecutive output features of one dtype, packed in panels of 32. The last panel is zero-padded.
 pub(super) struct Segment {
     pub dtype: DType,
     /// First output feature.
     pub first: usize,
     pub outs: usize,
-    /// Groups along the input features.
+    /// Number of groups along the input dimension.
     pub groups: usize,
     panel_bytes: usize,
     data: Plot,
@@ -68,7 +66,7 @@ impl Segment {
         self.dtype.block_len() > 1
     }
 
-    /// Input features of a group.
+    /// Input features per group.
     pub fn group_len(&self) -> usize {
         with_format!(self.dtype, F => F::K)
     }
@@ -82,7 +80,7 @@ impl Segment {
         &self.data.bytes()[panel * self.panel_bytes..][..self.panel_bytes]
     }
 
-    /// Output features of a panel that are not filling.
+    /// Number of output features in a panel, excluding padding.
     pub fn panel_outs(&self, panel: usize) -> usize {
         (self.outs - panel * PANEL).min(PANEL)
     }
@@ -102,7 +100,7 @@ impl Segment {
         let panels = outs.div_ceil(PANEL);
         let total = panels
             .checked_mul(panel_bytes)
-            .ok_or_else(|| DeviceError::OutOfMemory(format!("weights of {outs} × {cols}")))?;
+            .ok_or_else(|| DeviceError::OutOfMemory(format!("size of a {outs}x{cols} matrix overflows")))?;
         let mut data = arena.take(total)?;
         let target = Shared::new(data.bytes_mut());
         threads.run(panels, 1, &|_, range| {
@@ -135,7 +133,7 @@ impl Segment {
     }
 }
 
-/// Weights `[outs, cols]`: parts stacked along the output features.
+/// Weights `[outs, cols]`, made of tensors concatenated along the output dimension.
 pub struct Matrix {
     segments: Vec<Segment>,
     outs: usize,
@@ -145,7 +143,7 @@ pub struct Matrix {
 impl Matrix {
     pub(super) fn new(parts: &[RawTensor<'_>], arena: &mut Arena, threads: &mut ThreadPool) -> Result<Self> {
         let Some(cols) = parts.first().map(|p| p.cols) else {
-            return Err(DeviceError::Unsupported("a matrix of no parts".into()));
+            return Err(DeviceError::Unsupported("a weight matrix needs at least one tensor".into()));
         };
         for part in parts {
             check(part, cols)?;
@@ -184,7 +182,7 @@ impl Matrix {
         self.segments.iter().map(|s| s.panels() * s.panel_bytes).sum()
     }
 
-    /// Whether it differs in its values alone.
+    /// Whether both matrices have the same shape and dtypes.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         let shape = |segment: &Segment| (segment.dtype, segment.outs, segment.groups);
         self.cols == other.cols && self.segments.iter().map(shape).eq(other.segments.iter().map(shape))
@@ -198,7 +196,7 @@ impl Matrix {
         &self.segments
     }
 
-    /// Writes the weights of one output feature, `[cols]`.
+    /// Dequantizes the `cols` weights of output feature `out` into `row`.
     pub fn read_row(&self, out: usize, row: &mut [f32]) {
         for segment in &self.segments {
             if (segment.first..segment.first + segment.outs).contains(&out) {
@@ -207,8 +205,7 @@ impl Matrix {
         }
     }
 
-    /// The parts of segments that a range of panels, counted over all of them,
-    /// covers.
+    /// Splits a range of panels, numbered across all segments, into one range per segment.
     pub(super) fn for_panels(
         &self,
         panels: std::ops::Range<usize>,
@@ -226,15 +223,18 @@ impl Matrix {
     }
 }
 
-/// Refuses a part whose bytes do not fit its shape or its neighbours.
+/// Checks that a tensor has `cols` input features, a supported dtype, and a byte length that matches its shape.
 pub(super) fn check(part: &RawTensor<'_>, cols: usize) -> Result<()> {
     if part.cols != cols {
-        return Err(DeviceError::Unsupported(format!("stacking matrices of {cols} and {} input features", part.cols)));
+        return Err(DeviceError::Unsupported(format!(
+            "cannot stack matrices with {cols} and {} input features",
+            part.cols
+        )));
     }
     let bytes = part.dtype.bytes(part.cols).and_then(|row| row.checked_mul(part.rows));
     if bytes != Some(part.bytes.len()) || part.rows == 0 || part.cols == 0 || part.dtype == DType::Int4 {
         return Err(DeviceError::Unsupported(format!(
-            "a {} matrix of {} × {} in {} bytes",
+            "cannot load a {} matrix of shape {}x{} from {} bytes on the CPU",
             part.dtype,
             part.rows,
             part.cols,
@@ -244,16 +244,16 @@ pub(super) fn check(part: &RawTensor<'_>, cols: usize) -> Result<()> {
     fp8::check(part)
 }
 
-/// FP8 weights as bf16, since that is what they are held in: code times scale in
-/// f32, rounded to nearest even. The memory is that of a bf16 model.
+/// Dequantizes FP8 weights to bf16: code times scale in f32, rounded to nearest even. An FP8 model therefore uses as
+/// much memory on the CPU as a bf16 model.
 fn widen(part: &RawTensor<'_>, threads: &mut ThreadPool) -> Vec<u8> {
     let row_bytes = 2 * part.cols;
     let mut bytes = vec![0; part.rows * row_bytes];
-    let Some(scales) = part.scales else { unreachable!("checked with the tensor's shape") };
+    let Some(scales) = part.scales else { unreachable!("`check` verified that FP8 tensors have scales") };
     let target = Shared::new(&mut bytes);
     threads.run(part.rows, 16, &|_, range| {
         for row in range {
-            // SAFETY: each row is widened by one thread.
+            // SAFETY: each row is written by one thread.
             let out = unsafe { target.range(row * row_bytes..(row + 1) * row_bytes) };
             let codes = part.bytes[row * part.cols..][..part.cols].chunks(scales.block.1);
             let out = out.chunks_mut(scales.block.1.saturating_mul(2));

@@ -1,4 +1,5 @@
-//! The CPU device.
+//! The CPU backend of [`Device`]: SIMD kernels for GEMM/GEMV (`matmul`), attention, RoPE and norms (`rows`) and mixture
+//! of experts, run on a thread pool (`threads`).
 
 mod activations;
 pub mod affine;
@@ -67,47 +68,41 @@ use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 
-/// How activations are held inside a product.
+/// Precision of activations in matmuls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Math {
-    /// f32 everywhere; weights are widened in registers.
+    /// f32 throughout; weights are dequantized in registers.
     #[default]
     Exact,
-    /// Activations of 8 bits in blocks of 32 in products with quantised weights,
-    /// where the processor multiplies them faster than f32, and bf16 activations
-    /// and weights in products of many rows, where it has a matrix unit for them
-    /// (AMX); exact otherwise.
+    /// int8 activations in blocks of 32 for quantized weights, if the CPU has int8 kernels; bf16 activations and
+    /// weights in GEMMs, if it has AMX. Otherwise the same as `Exact`.
     Fast,
 }
 
-/// How to make a CPU device.
 #[derive(Clone, Debug)]
 pub struct CpuOptions {
-    /// Threads, the calling one included.
+    /// Thread count, including the calling thread.
     pub threads: usize,
-    /// Keep each worker thread on one core.
+    /// Pin each worker thread to one core.
     pub pin: bool,
-    /// Precision of activations inside products.
     pub math: Math,
-    /// A row's results do not depend on the other rows of its step, to the last bit: all rows take the kernels
-    /// of prompts.
+    /// Make each row's result bitwise independent of the rest of the batch by running all rows through the prefill
+    /// kernels.
     pub batch_invariant: bool,
-    /// Most rows of a step.
+    /// Maximum rows (tokens) per step.
     pub max_rows: usize,
-    /// Instruction set of the kernels; `None` takes the one that the variable
-    /// `DISTKV_CPU_ISA` names (`avx512`, `avx2`, `portable`), else the best.
+    /// Instruction set of the kernels. `None` uses `DISTKV_CPU_ISA` (`avx512`, `avx2`, `portable`) if set, otherwise
+    /// the best available.
     pub isa: Option<Isa>,
 }
 
 impl Default for CpuOptions {
-    /// A thread a core, pinned, exact, steps of up to 512 rows.
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
         Self { threads, pin: true, math: Math::Exact, batch_invariant: false, max_rows: 512, isa: None }
     }
 }
 
-/// The processor's cores as a [`Device`].
 pub struct CpuDevice {
     threads: ThreadPool,
     options: CpuOptions,
@@ -121,7 +116,7 @@ pub struct CpuDevice {
 }
 
 impl CpuDevice {
-    /// Starts the threads.
+    /// Starts the thread pool.
     pub fn new(options: CpuOptions) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
         let threads = ThreadPool::new(options.threads, options.pin)?;
@@ -184,7 +179,7 @@ impl Device for CpuDevice {
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
         self.lanes.begin(lanes)?;
         if pool.on_host().is_none() {
-            return Err(DeviceError::Unsupported("the CPU computes over KV in the host's memory only".into()));
+            return Err(DeviceError::Unsupported("the CPU device needs the KV cache in host memory".into()));
         }
         let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
         self.step.begin(rope, &StepInput { decoding, ..*step }, self.options.max_rows)?;
@@ -195,7 +190,7 @@ impl Device for CpuDevice {
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
         let (stride, cols) = (out.cols(), table.cols());
         for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
-            assert!((token as usize) < table.outs(), "token {token} of a vocabulary of {}", table.outs());
+            assert!((token as usize) < table.outs(), "token {token} is outside a vocabulary of {}", table.outs());
             table.read_row(token as usize, &mut row[..cols]);
         }
     }
@@ -294,7 +289,7 @@ impl Device for CpuDevice {
     }
 
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
-        assert!(x.cols() == out.cols(), "rows of one width");
+        assert!(x.cols() == out.cols(), "source and destination differ in row width");
         let len = rows * x.cols();
         out.as_mut_slice()[..len].copy_from_slice(&x.as_slice()[..len]);
     }
@@ -345,7 +340,7 @@ impl Device for CpuDevice {
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
         let (cols, stride) = (x.cols(), out.cols());
-        // What follows is of these rows.
+        // Later matmuls run on the gathered rows, so count the decode rows among them.
         self.products.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
         for (&row, out) in rows.iter().zip(out.as_mut_slice().chunks_exact_mut(stride)) {
             out[..cols].copy_from_slice(x.row(row as usize));
@@ -359,22 +354,22 @@ impl Device for CpuDevice {
     }
 }
 
-/// The CPU as a creditor's kernel: threads of its own, so that lent rBlocks are
-/// attended to while the engine is in its own step.
+/// A creditor's MicroAttention kernel on the CPU. It has its own thread pool, so it can serve debtors while the local
+/// engine runs a step.
 pub struct CpuHolder {
     threads: ThreadPool,
     attention: Attention,
-    /// Queries and partials of debtors that compute in 16 bits.
+    /// f32 staging buffers for the queries and partials of debtors that send 16-bit values.
     wide: (Vec<f32>, Vec<f32>),
 }
 
 impl CpuHolder {
-    /// Starts the threads.
+    /// Starts the thread pool.
     pub fn new(options: CpuOptions) -> Result<Self> {
         Self::spinning(options, threads::SPIN)
     }
 
-    /// The same, where they spin so long for the next queries before they sleep.
+    /// Like [`new`](Self::new), but idle workers spin for `spin` before they sleep.
     pub fn spinning(options: CpuOptions, spin: std::time::Duration) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
         let threads = ThreadPool::spinning(options.threads, options.pin, spin)?;

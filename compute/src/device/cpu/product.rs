@@ -1,8 +1,7 @@
-//! Linear layers: which kernel, over which part, on which thread.
+//! Matmul for linear layers: picks a GEMV or GEMM kernel and splits the work across the thread pool.
 //!
-//! What a row becomes, to the last bit, does not depend on how many others there are, nor on how
-//! much of a prompt is cached. Where the products of few rows and of many differ in that, a row of a
-//! prompt always goes through those of many, and a decoding one through those of few while few decode.
+//! A row's result is bitwise independent of the batch size and of how much of its prompt was cached. Where GEMV and
+//! GEMM round differently, prefill rows always use GEMM, and decode rows use GEMV as long as the decode batch is small.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
@@ -22,34 +21,34 @@ use super::simd::{Isa, dispatch};
 use super::threads::ThreadPool;
 use crate::device::Result;
 
-/// Most rows that meet each weight as it is widened: beyond, it pays to keep
-/// widened weights for tiles of rows.
+/// Maximum rows for GEMV, which dequantizes weights in registers. With more rows it pays to dequantize once into
+/// scratch and reuse the result across row tiles (GEMM).
 pub(super) const FEW_ROWS: usize = 16;
-/// The same with sixteen registers, where widening takes more than a shift, or where the matrix unit does the rest.
+/// The lower limit that applies with only 16 vector registers (AVX2), with quantized weights, or with AMX.
 const FEWER_ROWS: usize = 8;
-/// Most rows for which threads take long ranges of the weights, which are read faster:
-/// with more there is enough to compute that a slow core would keep the others waiting.
+/// Maximum rows for which threads claim long ranges of weights, which stream faster. With more rows the work is
+/// compute-bound, and a slow core with a long range would keep the others waiting.
 const LONG_ROWS: usize = 8;
 
-/// Consecutive rows that meet the same weights.
+/// Consecutive rows that are multiplied by the same weights.
 #[derive(Clone, Copy)]
 pub(super) struct Group<'a> {
     pub first: usize,
     pub rows: usize,
-    /// Tiles of the groups before, of [`Products::tiles`].
+    /// Number of row tiles in the preceding groups, as counted by [`Matmul::tiles`].
     pub tiles: usize,
     pub weight: &'a Matrix,
     pub bias: Option<&'a Vector>,
 }
 
-/// A group by its index.
+/// Returns the group with the given index.
 pub(super) type GroupAt<'a> = dyn Fn(usize) -> Group<'a> + Sync + 'a;
 
-/// `out (+)= x · Wᵀ (+ bias)` for some groups of rows that lie one behind the other.
-/// Their weights are alike but for their values.
+/// A grouped matmul: `out (+)= x · Wᵀ (+ bias)` for adjacent groups of rows. The weights of all groups have the same
+/// shape and dtype.
 pub(super) struct Grouped<'a> {
     pub x: &'a Buffer,
-    /// At least one.
+    /// Number of groups, at least one.
     pub groups: usize,
     pub group: &'a GroupAt<'a>,
     pub add: bool,
@@ -57,20 +56,20 @@ pub(super) struct Grouped<'a> {
 }
 
 impl<'a> Grouped<'a> {
-    /// All their rows.
+    /// The rows covered by all groups.
     fn rows(&self) -> Range<usize> {
         let last = (self.group)(self.groups - 1);
         (self.group)(0).first..last.first + last.rows
     }
 
-    /// Where the results go.
+    /// The output buffer and its row stride.
     fn target(&mut self) -> (Shared<'_, f32>, usize) {
         let stride = self.out.cols();
         (Shared::new(self.out.as_mut_slice()), stride)
     }
 }
 
-/// Visits the groups that a range of panels, counted over all groups, covers.
+/// Splits a range of panels, numbered across all groups, into one range per group.
 fn each_group(range: Range<usize>, panels: usize, mut visit: impl FnMut(usize, Range<usize>)) {
     let mut at = range.start;
     while at < range.end {
@@ -81,18 +80,18 @@ fn each_group(range: Range<usize>, panels: usize, mut visit: impl FnMut(usize, R
     }
 }
 
-/// Memory that products work in.
+/// Kernel selection and scratch buffers for matmuls.
 pub(super) struct Products {
     isa: Isa,
-    /// Products of many rows go to the matrix unit.
+    /// GEMMs run on AMX.
     pub amx: bool,
-    /// Products with quantised weights are of integers, with these instructions.
+    /// Instruction set for int8 matmuls with quantized weights; `None` computes them in f32.
     pub dots: Option<DotIsa>,
-    /// Leading rows that are of sequences which decode; the others are of prompts.
+    /// Number of leading decode rows; the remaining rows are prefill.
     pub decoding: usize,
-    /// Activations packed for many rows, or padded for few.
+    /// Activations packed for GEMM, or zero-padded for GEMV.
     packed: Aligned,
-    /// Activations quantised, `[rows, cols / BLOCK]`.
+    /// Activations quantized to int8, `[rows, cols / BLOCK]`.
     quantized: Aligned,
     sums: Aligned,
     scratch: Vec<Aligned>,
@@ -107,27 +106,27 @@ impl Products {
         Ok(Self { isa, amx, dots, decoding: usize::MAX, packed, quantized, sums, scratch })
     }
 
-    /// Whether all of a product with `weight` is of integers.
+    /// Whether every segment of `weight` runs on the int8 kernels.
     fn integer(&self, weight: &Matrix) -> bool {
         self.dots.is_some() && weight.segments().iter().all(Segment::is_quantised)
     }
 
-    /// Rows of a tile that products of many rows are packed in.
+    /// Rows per tile of packed GEMM activations.
     fn tile(&self) -> usize {
         if self.amx { amx::TILE } else { TILE }
     }
 
-    /// Tiles of so many rows.
+    /// Number of tiles needed for `rows` rows.
     pub fn tiles(&self, rows: usize) -> usize {
         rows.div_ceil(self.tile())
     }
 
-    /// Makes room for products of up to `rows` rows, `few` of them in products of few,
-    /// in up to `groups` groups, with weights like `weight`, so that a step need not.
+    /// Preallocates scratch so that steps do not allocate: for up to `rows` rows (`gemv_rows` of them through GEMV) in
+    /// up to `groups` groups, with weights shaped like `weight`.
     pub fn reserve(&mut self, rows: usize, few: usize, groups: usize, weight: &Matrix) -> Result<()> {
         let cols = weight.cols();
         let padded = few * cols.next_multiple_of(DEPTH);
-        // Each group may end in a tile that is not full.
+        // Each group may end in a partial tile.
         let tiled = packed_len(rows + (groups - 1) * (self.tile() - 1), cols);
         self.sums.grow(padded / SUM * 4)?;
         if self.dots.is_some() {
@@ -142,8 +141,8 @@ impl Products {
         self.packed.grow(padded.max(tiled) * 4)
     }
 
-    /// Whether `rows` rows that all decode, or that do not, go through the products of
-    /// few rows.
+    /// Whether `rows` rows (all decode if `decoding`, otherwise all prefill) take the GEMV path, which includes the
+    /// int8 kernels at any batch size.
     pub fn is_few(&self, rows: usize, decoding: bool, weight: &Matrix) -> bool {
         let integer = self.integer(weight) && !self.amx;
         let most = if self.isa == Isa::Avx512 { FEW_ROWS } else { FEWER_ROWS };
@@ -151,12 +150,12 @@ impl Products {
         integer || few && self.isa != Isa::Portable
     }
 
-    /// Whether the products of few rows and of many, in f32, give the same bits.
+    /// Whether the f32 GEMV and GEMM kernels give bitwise identical results for `weight`.
     pub fn is_alike(&self, weight: &Matrix) -> bool {
         !self.amx && !weight.segments().iter().any(Segment::is_quantised)
     }
 
-    /// A linear layer over the first `rows` rows.
+    /// Applies a linear layer to the first `rows` rows.
     pub fn run(
         &mut self,
         threads: &mut ThreadPool,
@@ -182,12 +181,12 @@ impl Products {
         }
     }
 
-    /// Products of groups that all [are few](Self::is_few), or none of them.
+    /// Runs a grouped matmul. `gemv` must match [`uses_gemv`](Self::uses_gemv) for all groups.
     pub fn grouped(&mut self, threads: &mut ThreadPool, job: Grouped<'_>, few: bool) {
         let (x, out, rows, Group { weight, bias, .. }) = (job.x, &*job.out, job.rows(), (job.group)(0));
         assert!(
             x.cols() >= weight.cols() && out.cols() >= weight.outs() && rows.end <= x.rows() && rows.end <= out.rows(),
-            "a product of rows {rows:?}: {} × {} by {} × {} into {} × {}",
+            "matmul shape mismatch for rows {rows:?}: input {}x{}, weight {}x{}, output {}x{}",
             x.rows(),
             x.cols(),
             weight.outs(),
@@ -195,7 +194,7 @@ impl Products {
             out.rows(),
             out.cols()
         );
-        assert!(bias.is_none_or(|b| b.as_slice().len() == weight.outs()), "a bias of another width");
+        assert!(bias.is_none_or(|b| b.as_slice().len() == weight.outs()), "bias length differs from the output width");
         if few {
             self.few(threads, job);
         } else if self.amx {
@@ -217,7 +216,7 @@ impl Products {
         let quantized = SendPtr(self.quantized.bytes().as_ptr().cast::<Block>());
         let (mut base, mut stride) = (x.row(all.start).as_ptr(), x.cols());
         if weight.segments().iter().any(|s| cols % s.group_len() != 0) {
-            // Groups of columns reach beyond the last one: a copy with zeros there.
+            // The last weight group extends past the last column, so use a zero-padded copy of the input.
             stride = cols.next_multiple_of(DEPTH);
             let padded = &mut self.packed.f32s_mut()[..all.len() * stride];
             for (r, padded) in all.clone().zip(padded.chunks_exact_mut(stride)) {
@@ -241,7 +240,7 @@ impl Products {
         let scratch = Shared::new(&mut self.scratch);
         let panels = weight.panels();
         let multiply = |thread: usize, range: Range<usize>| {
-            // SAFETY: each thread of a fork has its own index.
+            // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] }.f32s_mut().as_mut_ptr();
             each_group(range, panels, |index, range| {
                 let Group { first, rows, weight, bias, .. } = group(index);
@@ -253,7 +252,7 @@ impl Products {
                         let x = quantized.get().wrapping_add(row * blocks);
                         let kernel =
                             DotGemv { segment, panels, x, x_stride: blocks, rows, out, out_stride, bias, add, scratch };
-                        // SAFETY: as below.
+                        // SAFETY: as for the f32 kernel below.
                         unsafe { kernel.run(dots) };
                         return;
                     }
@@ -270,8 +269,8 @@ impl Products {
                         bias,
                         add,
                     };
-                    // SAFETY: sizes were checked in `grouped`; panels of different
-                    // chunks write different features, or other rows.
+                    // SAFETY: sizes were checked in `grouped`; different chunks write different output features or
+                    // rows.
                     unsafe { kernel.run(isa) };
                 });
             });
@@ -285,13 +284,13 @@ impl Products {
         }
     }
 
-    /// Quantises the first `blocks` blocks of some rows.
+    /// Quantizes the first `blocks` blocks of each row in `rows` to int8.
     fn quantize(&mut self, threads: &mut ThreadPool, dots: DotIsa, x: &Buffer, rows: Range<usize>, blocks: usize) {
         let bytes = &mut self.quantized.bytes_mut()[..rows.len() * blocks * size_of::<Block>()];
         let quantized = Shared::new(bytemuck::cast_slice_mut::<u8, Block>(bytes));
         threads.run(rows.len(), (1 << 14) / (blocks * BLOCK) + 1, &|_, range| {
             for r in range {
-                // SAFETY: row `r` is this chunk's.
+                // SAFETY: only this chunk of the parallel loop accesses row `r`.
                 let out = unsafe { quantized.range(r * blocks..(r + 1) * blocks) };
                 quantize(dots, x.row(rows.start + r), out);
             }
@@ -304,7 +303,7 @@ impl Products {
         let cols = weight.cols();
         let isa = self.isa;
         let (tiles, depths) = (total_tiles(&job, TILE), cols.div_ceil(DEPTH));
-        // Of each group `[depths][tiles][DEPTH][TILE]`.
+        // Each group is packed as `[depths][tiles][DEPTH][TILE]`.
         let packed = Shared::new(&mut self.packed.f32s_mut()[..tiles * depths * TILE * DEPTH]);
         threads.run(tiles * depths, 4, &|_, range| {
             for i in range {
@@ -316,10 +315,10 @@ impl Products {
                     x_stride: x.cols(),
                     rows: TILE.min(rows - tile * TILE),
                     cols: DEPTH.min(cols - depth * DEPTH),
-                    // SAFETY: tile `i` is this chunk's.
+                    // SAFETY: only this chunk writes tile `i`.
                     out: unsafe { packed.range(i * TILE * DEPTH..(i + 1) * TILE * DEPTH) }.as_mut_ptr(),
                 };
-                // SAFETY: rows and columns exist; checked in `grouped`.
+                // SAFETY: `grouped` checked that the rows and columns are in bounds.
                 unsafe { dispatch(isa, kernel) };
             }
         });
@@ -327,7 +326,7 @@ impl Products {
         let scratch = Shared::new(&mut self.scratch);
         let panels = weight.panels();
         threads.run(groups * panels, grain(weight, groups, threads.threads(), 8), &|thread, range| {
-            // SAFETY: each thread of a fork has its own index.
+            // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] };
             each_group(range, panels, |index, range| {
                 let Group { first, rows, tiles, weight, bias } = group(index);
@@ -344,16 +343,15 @@ impl Products {
                         add,
                         scratch: scratch.f32s_mut().as_mut_ptr(),
                     };
-                    // SAFETY: sizes were checked in `grouped`, and activations packed
-                    // above; panels of different chunks write different features, or
-                    // other rows.
+                    // SAFETY: sizes were checked in `grouped` and the activations were packed above; different chunks
+                    // write different output features or rows.
                     unsafe { dispatch(isa, kernel) };
                 });
             });
         });
     }
 
-    /// As `many`, in bf16 on the matrix unit.
+    /// Like `gemm`, but in bf16 on AMX.
     fn on_matrix_unit(&mut self, threads: &mut ThreadPool, mut job: Grouped<'_>) {
         let (x, groups, group, add) = (job.x, job.groups, job.group, job.add);
         let weight = group(0).weight;
@@ -372,10 +370,10 @@ impl Products {
                     x_stride: x.cols(),
                     rows: amx::TILE.min(rows - tile * amx::TILE),
                     cols,
-                    // SAFETY: this tile is this chunk's.
+                    // SAFETY: only this chunk writes tile `i`.
                     out: unsafe { packed.range(size * i..size * (i + 1)) }.as_mut_ptr(),
                 };
-                // SAFETY: rows and columns exist; checked in `grouped`.
+                // SAFETY: `grouped` checked that the rows and columns are in bounds.
                 unsafe { dispatch(isa, kernel) };
             }
         });
@@ -383,7 +381,7 @@ impl Products {
         let scratch = Shared::new(&mut self.scratch);
         let panels = weight.panels();
         threads.run(groups * panels, grain(weight, groups, threads.threads(), 8), &|thread, range| {
-            // SAFETY: each thread of a fork has its own index.
+            // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] };
             each_group(range, panels, |index, range| {
                 let Group { first, rows, tiles, weight, bias } = group(index);
@@ -400,9 +398,9 @@ impl Products {
                         add,
                         scratch: scratch.bytes_mut().as_mut_ptr(),
                     };
-                    // SAFETY: sizes were checked in `grouped`, scratch in `reserve`,
-                    // activations packed above, the tiles granted in `new`; panels
-                    // of different chunks write different features, or other rows.
+                    // SAFETY: sizes were checked in `grouped`, scratch was sized in `reserve`, the activations were
+                    // packed above, and AMX was enabled in `new`; different chunks write different output features or
+                    // rows.
                     unsafe { dispatch(isa, kernel) };
                 });
             });
@@ -410,13 +408,12 @@ impl Products {
     }
 }
 
-/// Tiles of all groups.
 fn total_tiles(job: &Grouped<'_>, tile: usize) -> usize {
     let last = (job.group)(job.groups - 1);
     last.tiles + last.rows.div_ceil(tile)
 }
 
-/// The group that has this tile: the last one that does not begin behind it.
+/// Finds the group that contains `tile` by binary search.
 fn group_of(groups: usize, group: &GroupAt<'_>, tile: usize) -> usize {
     let (mut low, mut high) = (0, groups);
     while high - low > 1 {
@@ -430,29 +427,28 @@ fn group_of(groups: usize, group: &GroupAt<'_>, tile: usize) -> usize {
     low
 }
 
-/// Panels a thread claims at a time: few enough that all threads end together,
-/// at most `most`.
+/// Panels that a thread claims at a time: at most `limit`, and few enough that all threads finish together.
 fn grain(weight: &Matrix, groups: usize, threads: usize, most: usize) -> usize {
     (groups * weight.panels() / (threads * 8)).clamp(1, most)
 }
 
-/// Panels of which reading takes longer than claiming them.
+/// Minimum panels per chunk (about 16 KiB), so that reading a chunk takes longer than claiming it.
 fn least(weight: &Matrix) -> usize {
     ((16 << 10) / (weight.bytes() / weight.panels()).max(1)).max(1)
 }
 
-/// A pointer that the threads of a fork share to read.
+/// A read-only pointer shared by the threads of a parallel loop.
 #[derive(Clone, Copy)]
 pub(super) struct SendPtr<T>(pub *const T);
 
 impl<T> SendPtr<T> {
-    /// A method, so that closures capture the whole.
+    /// A method rather than field access, so that closures capture the whole `SendPtr`.
     pub fn get(self) -> *const T {
         self.0
     }
 }
 
-// SAFETY: only read while the fork's caller keeps what it points to.
+// SAFETY: the pointee is only read, and the caller of the parallel loop keeps it alive.
 unsafe impl<T: Sync> Send for SendPtr<T> {}
 // SAFETY: as above.
 unsafe impl<T: Sync> Sync for SendPtr<T> {}

@@ -1,4 +1,4 @@
-//! Every product kernel against the plain one.
+//! Tests the GEMV and GEMM kernels against the reference implementation.
 
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ pub(super) fn noise(seed: u64, len: usize) -> Vec<f32> {
         .collect()
 }
 
-/// Random weights as a file would hold them.
+/// Random weights in their file encoding.
 pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> {
     let len = dtype.bytes(rows * cols).unwrap();
     let mut bytes: Vec<u8> = noise(seed, len).iter().map(|x| (x * 127.0) as i8 as u8).collect();
@@ -67,7 +67,7 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Bf16 => {
             return noise(seed, rows * cols).iter().flat_map(|x| half::bf16::from_f32(*x).to_le_bytes()).collect();
         }
-        DType::F8E4m3 | DType::Int4 => unreachable!("it has scales, and a test of its own"),
+        DType::F8E4m3 | DType::Int4 => unreachable!("{dtype} needs separate scales"),
         DType::Q8_0 => put(34, &[0]),
         DType::Q4_0 => put(18, &[0]),
         DType::Q4_1 => put(20, &[0, 2]),
@@ -82,7 +82,7 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Tq2_0 => put(66, &[64]),
         DType::Iq1S => put(50, &[0]),
         DType::Iq1M => {
-            // The scale lies in the highest four bits of four numbers.
+            // The scale is stored in the top four bits of four u16 words.
             for (block, x) in bytes.chunks_exact_mut(56).zip(noise(seed + 1, len)) {
                 let half = half::f16::from_f32(x / 64.0).to_bits();
                 (0..4).for_each(|k| block[49 + 2 * k] = block[49 + 2 * k] & 15 | ((half >> (4 * k)) as u8) << 4);
@@ -110,12 +110,12 @@ fn options(isa: Isa, threads: usize, math: Math) -> CpuOptions {
     CpuOptions { threads, pin: false, math, batch_invariant: false, max_rows: 64, isa: Some(isa) }
 }
 
-/// Largest difference, relative to what the sum of magnitudes allows.
+/// Maximum error, relative to the sum of the terms' magnitudes.
 fn worst(got: &[f32], want: &[f32], scale: &[f32]) -> f32 {
     assert_eq!(got.len(), want.len());
     let mut worst = 0.0f32;
     for ((g, w), s) in got.iter().zip(want).zip(scale) {
-        assert!(g.is_finite(), "{g} where {w} was due");
+        assert!(g.is_finite(), "got {g}, expected {w}");
         worst = worst.max((g - w).abs() / (s + 1e-6));
     }
     worst
@@ -131,7 +131,7 @@ struct Case {
 }
 
 impl Case {
-    /// Worst relative error of a device over the case.
+    /// Runs the case on `device` and returns the maximum relative error.
     fn check(&self, device: &mut CpuDevice) -> f32 {
         let Self { cols, rows, seed, .. } = *self;
         let bytes: Vec<Vec<u8>> =
@@ -171,7 +171,7 @@ impl Case {
         }
         let abs = |x: &[f32]| x.iter().map(|x| x.abs()).collect::<Vec<_>>();
         let mut scale = reference::linear(&abs(&x.as_slice()[..rows * cols]), &abs(&w), cols, None);
-        // What is added rounds as well, by less than a unit in its last place.
+        // Adding a bias or the previous output rounds too, by less than one ulp.
         if self.add || self.bias {
             scale.iter_mut().for_each(|s| *s += 0.1);
         }
@@ -186,7 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(60) })]
 
     #[test]
-    fn exact_products_are_the_reference(
+    fn exact_matmul_matches_reference(
         kinds in prop::collection::vec((0..DTYPES.len(), 1usize..70), 1..4),
         blocks in 1usize..4,
         odd in 1usize..300,
@@ -212,7 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(40) })]
 
     #[test]
-    fn fast_products_are_near_the_reference(
+    fn fast_matmul_is_close_to_reference(
         kinds in prop::collection::vec((0..DTYPES.len(), 1usize..70), 1..4),
         blocks in 1usize..4,
         odd in 1usize..300,
@@ -229,7 +229,7 @@ proptest! {
         for isa in isas() {
             let options = CpuOptions { max_rows: 80, ..options(isa, threads, Math::Fast) };
             let worst = case.check(&mut CpuDevice::new(options).unwrap());
-            // Both operands rounded to eight bits.
+            // Both operands are rounded to eight significant bits.
             prop_assert!(worst < 1.0 / 128.0, "{isa:?}: {worst}");
         }
     }
@@ -239,7 +239,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(40) })]
 
     #[test]
-    fn a_row_is_the_same_whatever_is_beside_it(
+    fn matmul_is_batch_invariant(
         kinds in prop::collection::vec((prop_oneof![0usize..3, 0..DTYPES.len()], 1usize..70), 1..3),
         blocks in 1usize..4,
         prompts in 0usize..40,
@@ -259,7 +259,7 @@ proptest! {
             }
             let matrix = device.load_matrix(&tensors).unwrap();
             let values = noise(seed + 9, rows * cols);
-            // Of more than 8 that decode only those with weights in floats are promised.
+            // With more than 8 decode rows, invariance is guaranteed only for float weights.
             let promised = isa == Isa::Portable || device.products.is_alike(&matrix) || device.products.is_few(decoding, true, &matrix);
             prop_assert!(promised || decoding > 8);
             let mut run = |values: &[f32], decoding: usize| -> Vec<u32> {
@@ -352,7 +352,7 @@ fn fp8_weights_are_code_times_scale_rounded_to_bf16() {
         for (got, want) in out.as_slice().iter().zip(&want) {
             assert!((got - want).abs() <= 1e-5 * largest, "{got}, not {want}");
         }
-        // Beside other types in one matrix.
+        // FP8 stacked with another dtype in one matrix.
         let other = raw(DType::F16, 8, cols, 9);
         let other = RawTensor { dtype: DType::F16, rows: 8, cols, bytes: &other, stored: None, scales: None };
         let matrix = device.load_matrix(&[other, part]).unwrap();

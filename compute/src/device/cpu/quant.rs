@@ -1,5 +1,4 @@
-//! Weights' bytes to f32, one row at a time: the plain reading of every stored
-//! format, which packing is tested against.
+//! Scalar code to dequantize one row of any weight format to f32. The packed layouts are tested against it.
 
 use half::{bf16, f16};
 
@@ -7,10 +6,9 @@ use super::{grids, ternary};
 use crate::device::tensor::DType;
 use crate::e4m3;
 
-/// Reads a row of `out.len()` elements. `bytes` holds exactly that many. Codes of
-/// FP8 are not scaled yet.
+/// Dequantizes `out.len()` elements; `bytes` must hold exactly that many. FP8 scales are not applied.
 pub fn dequantize_row(dtype: DType, bytes: &[u8], out: &mut [f32]) {
-    assert_eq!(Some(bytes.len()), dtype.bytes(out.len()), "{dtype} row of {} elements", out.len());
+    assert_eq!(Some(bytes.len()), dtype.bytes(out.len()), "wrong size for {} {dtype} elements", out.len());
     match dtype {
         DType::F32 => each::<4>(bytes, out, f32::from_le_bytes),
         DType::F16 => each::<2>(bytes, out, |b| f16::from_le_bytes(b).to_f32()),
@@ -38,7 +36,7 @@ pub fn dequantize_row(dtype: DType, bytes: &[u8], out: &mut [f32]) {
         DType::Iq2S => blocks::<82, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
         DType::Iq3Xxs => blocks::<98, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
         DType::Iq3S => blocks::<110, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Int4 => unreachable!("its scales lie apart"),
+        DType::Int4 => unreachable!("Int4 rows cannot be dequantized without their separate scales"),
         DType::Mxfp4 => blocks::<17, 32>(bytes, out, |block, out| table(mx_scale(block[0]), &block[1..], &MXFP4, out)),
         DType::Nvfp4 => blocks::<24, 32>(bytes, out, nvfp4),
     }
@@ -68,7 +66,7 @@ fn q8_0(block: &[u8; 34], out: &mut [f32; 32]) {
     }
 }
 
-/// Nibble `i` of 16 bytes: the low ones are elements 0..16, the high ones the rest.
+/// Element `i` of 32 in 16 bytes: the low nibbles are elements 0..16, the high nibbles the rest.
 fn nibble(bytes: &[u8], i: usize) -> f32 {
     f32::from(if i < 16 { bytes[i] & 15 } else { bytes[i - 16] >> 4 })
 }
@@ -87,7 +85,7 @@ fn q4_1(block: &[u8; 20], out: &mut [f32; 32]) {
     }
 }
 
-/// 6-bit scale and minimum of sub-block `j` of 8, out of the 12 bytes of Q4_K and Q5_K.
+/// 6-bit scale and minimum of sub-block `j` (of 8), from the 12 scale bytes of a Q4_K or Q5_K block.
 pub(super) fn k_scale_min(s: &[u8], j: usize) -> (u8, u8) {
     if j < 4 {
         (s[j] & 63, s[j + 4] & 63)
@@ -96,7 +94,7 @@ pub(super) fn k_scale_min(s: &[u8], j: usize) -> (u8, u8) {
     }
 }
 
-/// Code `i` of 32 of 5 bits: fifth bits in 4 bytes, then nibbles.
+/// 5-bit code `i` of 32: 4 bytes of fifth bits, followed by the low nibbles.
 fn five(bytes: &[u8], i: usize) -> f32 {
     nibble(&bytes[4..], i) + f32::from(bytes[i / 8] >> (i % 8) & 1) * 16.0
 }
@@ -134,7 +132,7 @@ fn nvfp4(block: &[u8; 24], out: &mut [f32; 32]) {
     }
 }
 
-/// The power of two of an E8M0 byte; 255 is no number.
+/// Decodes an E8M0 scale (a power of two); 255 is NaN.
 pub(super) fn mx_scale(exponent: u8) -> f32 {
     match exponent {
         0 => f32::from_bits(1 << 22),
@@ -169,7 +167,7 @@ fn q2_k(block: &[u8; 84], out: &mut [f32; 256]) {
     }
 }
 
-/// The 6-bit scale of 16 elements of a Q3_K block, less 32.
+/// The 6-bit scale of 16-element sub-block `j` of a Q3_K block, minus 32.
 pub(super) fn q3_k_scale(block: &[u8], j: usize) -> i8 {
     let s = &block[96..108];
     let low = s[j % 8] >> (j / 8 * 4) & 15;
@@ -192,7 +190,7 @@ fn q3_k(block: &[u8; 110], out: &mut [f32; 256]) {
     }
 }
 
-/// Fifth bits of sub-block `j`, out of the 32 bytes of a Q5_K block that hold them.
+/// Gathers the fifth bits of sub-block `j` from the 32 high-bit bytes of a Q5_K block.
 fn q5_k_fifth_bits(bytes: &[u8], j: usize) -> u32 {
     bytes.iter().enumerate().fold(0, |bits, (k, byte)| bits | u32::from(byte >> j & 1) << k)
 }
@@ -225,7 +223,7 @@ fn q4_k(block: &[u8; 144], out: &mut [f32; 256]) {
 
 /// The 6-bit code of element `i` of a Q6_K block.
 fn q6_k_code(block: &[u8], i: usize) -> u8 {
-    // Halves of 128; in each, four runs of 32 share 64 low and 32 high bytes.
+    // In each half of 128 elements, four runs of 32 share 64 low-bit bytes and 32 high-bit bytes.
     let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
     let low = block[half * 64 + run % 2 * 32 + l];
     let low = if run < 2 { low & 15 } else { low >> 4 };

@@ -1,7 +1,6 @@
-//! The plain kernels: what each one computes, with no thought of speed. They
-//! are the oracle of every fast one.
+//! Slow, simple reference implementations. The optimized kernels are tested against them.
 //!
-//! Rows are row-major f32; `stride` is the elements from one row to the next.
+//! Rows are row-major f32; `stride` is the number of elements between consecutive rows.
 #![allow(unsafe_code)]
 
 use half::{bf16, f16};
@@ -13,7 +12,7 @@ use crate::e4m3;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun};
 
-/// `weight` as f32, `[rows, cols]`.
+/// Dequantizes `weight` to f32, `[rows, cols]`.
 pub fn dequantize(weight: &RawTensor<'_>) -> Vec<f32> {
     let mut out = vec![0.0; weight.rows * weight.cols];
     let row_bytes = weight.dtype.bytes(weight.cols).unwrap_or(0);
@@ -50,7 +49,7 @@ pub fn rms_norm(x: &[f32], weight: &[f32], eps: f32, out: &mut [f32]) {
     }
 }
 
-/// Rotates the pairs of one head by their angles.
+/// Applies RoPE to one head.
 pub fn rotate(head: &mut [f32], cos: &[f32], sin: &[f32], interleaved: bool) {
     let half = head.len() / 2;
     for i in 0..half {
@@ -69,7 +68,7 @@ pub fn swiglu(gate_up: &[f32], out: &mut [f32]) {
     }
 }
 
-/// `gelu(gate) · up` of one row `[gate, up]`, by tanh.
+/// `gelu(gate) · up` of one row `[gate, up]`, with the tanh approximation.
 pub fn geglu(gate_up: &[f32], out: &mut [f32]) {
     let (gate, up) = gate_up.split_at(gate_up.len() / 2);
     for ((o, &g), &u) in out.iter_mut().zip(gate).zip(up) {
@@ -79,8 +78,7 @@ pub fn geglu(gate_up: &[f32], out: &mut [f32]) {
     }
 }
 
-/// Merges the partial `(b, b_lse)` of one head into `(a, a_lse)`. An empty part
-/// (−∞) leaves the other as it is, bit for bit.
+/// Merges one head's partial `(b, b_lse)` into `(a, a_lse)`. If one is empty (lse −∞), the result is bitwise the other.
 pub fn merge(a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
     if b_lse == f32::NEG_INFINITY {
         return;
@@ -99,7 +97,7 @@ pub fn merge(a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
     *a_lse = max + sum.ln();
 }
 
-/// Where K (`v` false) or V of one token and head of a layer with these heads begins.
+/// Byte offset in the pool of one token's K (or V, if `v`) for one head.
 fn place(pool: &KvPool, of: &AttentionShape, layer: usize, block: u32, v: bool, head: usize, token: usize) -> usize {
     let shape = pool.shape();
     let heads = usize::from(v) * of.kv_heads + head;
@@ -107,7 +105,7 @@ fn place(pool: &KvPool, of: &AttentionShape, layer: usize, block: u32, v: bool, 
     pool.offset(layer, block) + element * shape.dtype.size()
 }
 
-/// Element `index` of that.
+/// Reads element `index` of one token's K (or V, if `v`) for one head.
 #[allow(clippy::too_many_arguments)]
 pub fn kv_at(
     pool: &KvPool,
@@ -122,7 +120,7 @@ pub fn kv_at(
     let shape = pool.shape();
     let offset = place(pool, of, layer, block, v, head, token) + index * shape.dtype.size();
     assert!(offset + shape.dtype.size() <= pool.memory().len());
-    // SAFETY: in range, checked above; unaligned bytes of any pattern.
+    // SAFETY: the range was checked above; the read is unaligned, and any bit pattern is valid.
     unsafe {
         let at = pool.memory().as_ptr().add(offset);
         match shape.dtype {
@@ -163,13 +161,13 @@ pub fn write_kv(
     }
 }
 
-/// Whether the query at `row` sees the key at `position`.
+/// Whether the query at position `row` attends to the key at `position` (causal mask and sliding window).
 pub fn sees(row: u32, position: u32, window: Option<u32>) -> bool {
     position <= row && window.is_none_or(|w| row - position < w)
 }
 
-/// MicroAttention of one query head at position `row` over `runs`; returns the
-/// lse (natural log, −∞ where it sees no key, and then `o` is 0).
+/// MicroAttention of one query head at position `row` over `runs`. Returns the log-sum-exp (natural log); if no key is
+/// visible, it is −∞ and `o` is 0.
 #[allow(clippy::too_many_arguments)]
 pub fn attention_head(
     q: &[f32],
@@ -205,8 +203,8 @@ pub fn attention_head(
     (max + sum.ln()) as f32
 }
 
-/// MicroAttention of all rows of `seqs`: q rows of `q_stride`, o `[rows, heads ·
-/// head_dim]`, lse `[rows, heads]`.
+/// MicroAttention of all rows of `seqs`. `q` has row stride `q_stride`, `o` is `[rows, heads · head_dim]`, and `lse` is
+/// `[rows, heads]`.
 #[allow(clippy::too_many_arguments)]
 pub fn attention(
     shape: &AttentionShape,

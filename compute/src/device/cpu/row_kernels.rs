@@ -1,4 +1,4 @@
-//! Kernels of single rows: norm, rotary embedding and KV append, SwiGLU, merge.
+//! SIMD kernels for one row: RMSNorm, RoPE with KV cache append, SwiGLU, and the merge of partials.
 #![allow(unsafe_code)]
 
 use super::simd::{Kernel, Simd};
@@ -6,7 +6,7 @@ use crate::device::experts::Gating;
 use crate::e4m3;
 use crate::kv::rblock::KvDtype;
 
-/// `out = x / rms(x) · weight`, or added to what is there; `out` may be `x`.
+/// `out (+)= x / rms(x) · weight`. `out` may alias `x`.
 pub(super) struct RmsNorm {
     pub x: *const f32,
     pub weight: *const f32,
@@ -21,7 +21,7 @@ impl Kernel for RmsNorm {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // SAFETY: `cols` elements behind each pointer.
+        // SAFETY: each pointer is valid for `cols` elements.
         unsafe {
             let whole = self.cols - self.cols % S::LANES;
             let mut acc = [S::splat(0.0); 4];
@@ -56,7 +56,7 @@ impl Kernel for RmsNorm {
     }
 }
 
-/// Gated features.
+/// Gated activation: `out = activation(gate) · up`.
 pub(super) struct Glu {
     pub gate: *const f32,
     pub up: *const f32,
@@ -70,7 +70,7 @@ impl Kernel for Glu {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // SAFETY: `cols` elements behind each pointer.
+        // SAFETY: each pointer is valid for `cols` elements.
         unsafe {
             let whole = self.cols - self.cols % S::LANES;
             for i in (0..whole).step_by(S::LANES) {
@@ -92,16 +92,16 @@ impl Kernel for Glu {
     }
 }
 
-/// Of [`Gating::Clamped`].
+/// Clamp limit of [`Gating::Clamped`].
 const CLAMP: f32 = 7.0;
 /// √(8/π).
 const SQRT_8_BY_PI: f32 = std::f32::consts::FRAC_2_SQRT_PI * std::f32::consts::SQRT_2;
 
-/// All are the gate times a sigmoid, SiLU's of the gate itself, GELU's (by tanh) of
-/// √(8/π) · (gate + 0.044715 · gate³), times the up feature.
+/// Every variant is `gate · sigmoid(z) · up`. SiLU has `z = gate`; GELU (tanh approximation) has `z = √(8/π) · (gate +
+/// 0.044715 · gate³)`.
 #[inline(always)]
 unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
-    // SAFETY: the caller's instruction set.
+    // SAFETY: the caller guarantees that the instruction set is available.
     unsafe {
         let (mut gate, mut up, mut of) = (gate, up, gate);
         match gating {
@@ -135,7 +135,7 @@ impl Kernel for Blend {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // SAFETY: `len` elements behind each pointer.
+        // SAFETY: each pointer is valid for `len` elements.
         unsafe {
             let whole = self.len - self.len % S::LANES;
             for i in (0..whole).step_by(S::LANES) {
@@ -149,22 +149,20 @@ impl Kernel for Blend {
     }
 }
 
-/// One row's fused QKV: normed, rotated in place, and its K and V heads
-/// written to their block.
+/// Applies the head norms and RoPE in place to one row's fused QKV, then writes K and V to the KV cache.
 pub(super) struct RopeAppend<'a> {
     /// `[heads + 2 · kv_heads, head_dim]`.
     pub qkv: *mut f32,
     pub heads: usize,
     pub kv_heads: usize,
     pub head_dim: usize,
-    /// Weights of the norms of q, k and v heads, each `[head_dim]`, or null; and epsilon.
+    /// Norm weights for q, k and v (each `[head_dim]`, or null for no norm), and epsilon.
     pub norms: ([*const f32; 3], f32),
-    /// One each for a pair; what is beyond them is not turned.
+    /// One value per rotated pair. Dimensions beyond them are not rotated (partial RoPE).
     pub cos: &'a [f32],
     pub sin: &'a [f32],
     pub interleaved: bool,
-    /// This token's element of the first K head; heads are `head_stride` bytes
-    /// apart, V heads follow K heads.
+    /// This token's slot in the first K head. Heads are `head_stride` bytes apart, and V heads follow K heads.
     pub kv: *mut u8,
     pub head_stride: usize,
     pub dtype: KvDtype,
@@ -179,7 +177,7 @@ impl Kernel for RopeAppend<'_> {
         let ([q, k, v], eps) = self.norms;
         for h in 0..self.heads + 2 * self.kv_heads {
             let is_value = h >= self.heads + self.kv_heads;
-            // SAFETY: the head is in the row, its place in the block.
+            // SAFETY: head `h` is inside the row, and its slot is inside the block.
             unsafe {
                 let head = self.qkv.add(h * d);
                 let weight = if h < self.heads { q } else { [k, v][usize::from(is_value)] };
@@ -202,7 +200,7 @@ impl RopeAppend<'_> {
     unsafe fn rotate<S: Simd>(&self, head: *mut f32) {
         let half = self.cos.len();
         assert!(2 * half <= self.head_dim && self.sin.len() == half);
-        // SAFETY: `head_dim` elements at `head`.
+        // SAFETY: `head` is valid for `head_dim` elements.
         unsafe {
             let mut i = 0;
             if !self.interleaved {
@@ -226,11 +224,11 @@ impl RopeAppend<'_> {
     }
 }
 
-/// Writes `len` elements as the pool's type, rounded to nearest even.
+/// Stores `len` elements in the KV cache dtype, rounded to nearest even.
 #[inline(always)]
 unsafe fn store_kv<S: Simd>(from: *const f32, len: usize, to: *mut u8, dtype: KvDtype) {
-    // SAFETY: `len` elements on both sides; rows of a block are aligned to the
-    // element at least, since head_dim is even and the pool page-aligned.
+    // SAFETY: both pointers are valid for `len` elements. Rows of a block are element-aligned, since head_dim is even
+    // and the pool is page-aligned.
     unsafe {
         match dtype {
             KvDtype::F32 => std::ptr::copy_nonoverlapping(from, to.cast::<f32>(), len),
@@ -257,7 +255,7 @@ unsafe fn store_kv<S: Simd>(from: *const f32, len: usize, to: *mut u8, dtype: Kv
     }
 }
 
-/// Nearest even bf16; a NaN stays one.
+/// Converts to bf16, rounding to nearest even and preserving NaN.
 #[inline(always)]
 pub(super) fn to_bf16(x: f32) -> u16 {
     let bits = x.to_bits();

@@ -1,5 +1,5 @@
-//! What works row by row: norm, rotary embedding and KV append, SwiGLU, merge.
-//! A row or two are done by the caller alone; the kernels are in `row_kernels`.
+//! Row-wise operations on the thread pool: RMSNorm, RoPE with KV cache append, SwiGLU, and the merge of partials. Small
+//! batches run on the calling thread. The kernels are in `row_kernels`.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
@@ -14,7 +14,7 @@ use crate::device::experts::Gating;
 use crate::device::{AttentionShape, HeadNorms, Norm};
 use crate::kv::pool::KvPool;
 
-/// Elements that are worth waking a thread for.
+/// Minimum elements per chunk that justify waking a thread.
 const SHARE: usize = 1 << 14;
 
 /// Rows of `cols` elements that a thread claims at a time.
@@ -22,8 +22,7 @@ fn grain(cols: usize) -> usize {
     SHARE.div_ceil(cols.max(1))
 }
 
-/// `out = rms_norm(x)`, or added to what is there; by parts where there are fewer weights
-/// than elements.
+/// `out (+)= rms_norm(x)`. If the weight is shorter than a row, each chunk of that length is normalized separately.
 pub(super) fn rms_norm(
     threads: &mut ThreadPool,
     isa: Isa,
@@ -39,18 +38,18 @@ pub(super) fn rms_norm(
     let target = Shared::new(out.as_mut_slice());
     threads.run(rows, grain(width), &|_, range| {
         for r in range {
-            // SAFETY: row `r` is this chunk's.
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * width..(r + 1) * width) };
             for (x, out) in x.row(r).chunks_exact(cols).zip(out.chunks_exact_mut(cols)) {
                 let kernel = RmsNorm { x: x.as_ptr(), weight: weight.as_ptr(), cols, eps, add, out: out.as_mut_ptr() };
-                // SAFETY: `cols` elements each.
+                // SAFETY: each pointer is valid for `cols` elements.
                 unsafe { dispatch(isa, kernel) };
             }
         }
     });
 }
 
-/// Gated features.
+/// Gated activation (SwiGLU, GeGLU) of rows laid out as `[gate, up]`.
 pub(super) fn glu(threads: &mut ThreadPool, isa: Isa, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
     let cols = gate_up.cols() / 2;
     assert!(out.cols() >= cols && rows <= gate_up.rows() && rows <= out.rows());
@@ -59,16 +58,16 @@ pub(super) fn glu(threads: &mut ThreadPool, isa: Isa, gate_up: &Buffer, rows: us
     threads.run(rows, grain(4 * cols), &|_, range| {
         for r in range {
             let (gate, up) = gate_up.row(r).split_at(cols);
-            // SAFETY: row `r` is this chunk's.
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * stride..r * stride + cols) };
             let kernel = Glu { gate: gate.as_ptr(), up: up.as_ptr(), cols, gating, out: out.as_mut_ptr() };
-            // SAFETY: `cols` elements each.
+            // SAFETY: each pointer is valid for `cols` elements.
             unsafe { dispatch(isa, kernel) };
         }
     });
 }
 
-/// As [`glu`], of features that lie apart.
+/// Like [`glu`] with GELU, but with gate and up in separate buffers; `part` selects the slice of each `up` row.
 pub(super) fn gate_by(
     threads: &mut ThreadPool,
     isa: Isa,
@@ -84,10 +83,10 @@ pub(super) fn gate_by(
     threads.run(rows, grain(4 * cols), &|_, range| {
         for r in range {
             let up = &up.row(r)[part * cols..(part + 1) * cols];
-            // SAFETY: row `r` is this chunk's.
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * cols..(r + 1) * cols) };
             let (gate, up, out) = (gate.row(r).as_ptr(), up.as_ptr(), out.as_mut_ptr());
-            // SAFETY: `cols` elements each.
+            // SAFETY: each pointer is valid for `cols` elements.
             unsafe { dispatch(isa, Glu { gate, up, cols, gating: Gating::Gelu, out }) };
         }
     });
@@ -105,14 +104,14 @@ pub(super) fn rope_append(
     qkv: &mut Buffer,
 ) {
     let (d, stride) = (shape.head_dim, qkv.cols());
-    let kv = pool.shape().with_heads(shape.kv_heads, d).expect("a pool for these heads").0;
+    let kv = pool.shape().with_heads(shape.kv_heads, d).expect("the KV pool fits the attention heads of the layer").0;
     assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows() && layer < kv.layers as usize);
-    assert!(step.pairs <= d / 2, "more pairs than a head has");
-    assert!(step.slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "a slot out of pool");
+    assert!(step.pairs <= d / 2, "RoPE dimension exceeds the head dimension");
+    assert!(step.slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot out of range");
     let eps = norms.map_or(0.0, |norms| norms.eps);
     let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
         let weight = weight.map(Vector::as_slice);
-        assert!(weight.is_none_or(|weight| weight.len() == d), "a norm of other heads");
+        assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
         SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
     });
     let token_bytes = d * kv.dtype.size();
@@ -121,7 +120,7 @@ pub(super) fn rope_append(
         for r in range {
             let slot = step.slots[r];
             let (cos, sin) = step.angles(r);
-            // SAFETY: row `r` is this chunk's.
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let row = unsafe { target.range(r * stride..r * stride + shape.qkv_width()) };
             let kernel = RopeAppend {
                 qkv: row.as_mut_ptr(),
@@ -170,8 +169,7 @@ pub(super) fn merge(
             for i in start..end {
                 let row = part.start as usize + i - before;
                 for h in 0..heads {
-                    // SAFETY: the ranges do not overlap, and row `row` is this
-                    // chunk's.
+                    // SAFETY: the row ranges do not overlap, and only this chunk accesses row `row`.
                     let (a, a_lse) = unsafe {
                         let a = o.range(row * o_stride + h * d..row * o_stride + (h + 1) * d);
                         (a, &mut lse.range(row * lse_stride + h..row * lse_stride + h + 1)[0])
@@ -185,8 +183,7 @@ pub(super) fn merge(
     });
 }
 
-/// Merges `(b, b_lse)` into `(a, a_lse)`; an empty part leaves the other as it
-/// is, bit for bit.
+/// Merges the partial `(b, b_lse)` into `(a, a_lse)`. If one is empty, the result is bitwise the other.
 fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
     if b_lse == f32::NEG_INFINITY {
         return;
@@ -200,7 +197,7 @@ fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
     let (wa, wb) = ((*a_lse - max).exp(), (b_lse - max).exp());
     let sum = wa + wb;
     let kernel = Blend { into: a.as_mut_ptr(), from: b.as_ptr(), len: a.len(), a: wa / sum, b: wb / sum };
-    // SAFETY: both of `len` elements.
+    // SAFETY: both slices have `len` elements.
     unsafe { dispatch(isa, kernel) };
     *a_lse = max + sum.ln();
 }

@@ -1,4 +1,4 @@
-//! Row kernels against the plain ones, through the device.
+//! Tests the row kernels (RMSNorm, SwiGLU, RoPE, merge) through the device against the reference implementations.
 
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ fn bytes(values: &[f32]) -> Vec<u8> {
     values.iter().flat_map(|value| value.to_le_bytes()).collect()
 }
 
-/// Begins a step of one sequence, `ranges` of whose rows have keys at the creditor.
+/// Begins a step with one sequence whose rows in `ranges` have KV on the creditor.
 fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Range<u32>]) {
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim, block_tokens: 16, dtype: KvDtype::F32 };
     let pool = KvPool::new(kv, 1).unwrap();
@@ -81,8 +81,8 @@ proptest! {
             device.rms_norm(&x, rows, Norm { weight: &weight, eps: 1e-5 }, &mut out);
             let mut gate_up = filled(&mut device, rows, 2 * cols, seed + 2);
             gate_up.as_mut_slice().iter_mut().for_each(|x| *x *= 90.0);
-            let mut product = poisoned(&mut device, rows, cols);
-            device.glu(&gate_up, rows, Gating::Silu, &mut product);
+            let mut swiglu = poisoned(&mut device, rows, cols);
+            device.glu(&gate_up, rows, Gating::Silu, &mut swiglu);
             let (mut added, mut gelu) = (filled(&mut device, rows, cols, seed), poisoned(&mut device, rows, cols));
             device.scale(&mut added, rows, -3.0);
             device.add_normed(&x, rows, Norm { weight: &weight, eps: 1e-5 }, &mut added);
@@ -94,7 +94,7 @@ proptest! {
                 let sum: Vec<f32> = want.iter().zip(x.row(r)).map(|(normed, x)| normed - 3.0 * x).collect();
                 close(added.row(r), &sum, 4e-6);
                 reference::swiglu(gate_up.row(r), &mut want);
-                close(product.row(r), &want, 2e-6);
+                close(swiglu.row(r), &want, 2e-6);
                 reference::geglu(gate_up.row(r), &mut want);
                 close(gelu.row(r), &want, 2e-6);
             }
@@ -114,7 +114,7 @@ proptest! {
     ) {
         let d = 2 * half;
         let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim: d, scale: 1.0 };
-        // Other layers may have wider heads.
+        // The pool may be sized for other layers with more KV heads.
         let wide = kv_heads as u32 * (1 + seed as u32 % 2);
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: d as u32, block_tokens: 16, dtype };
         let rope = Rope { inv_freq: noise(seed + 3, half), magnitude: 1.25, interleaved };

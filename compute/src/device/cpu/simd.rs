@@ -1,27 +1,25 @@
-//! The few vector operations that the kernels are written in, for AVX-512,
-//! AVX2 with FMA, and plain arrays: one source for each kernel, compiled three
-//! times and chosen at run time.
+//! A small SIMD abstraction over AVX-512, AVX2 with FMA, and plain arrays. Each kernel is written once, compiled three
+//! times and selected at run time.
 #![allow(unsafe_code)]
-// Every method states its contract once, at the trait; a comment at each of
-// the intrinsics would only repeat it.
+// The safety contract of all methods is stated once, on the trait, rather than at every intrinsic.
 #![allow(clippy::missing_safety_doc, clippy::undocumented_unsafe_blocks)]
 
 use crate::device::{DeviceError, Result};
 use crate::e4m3;
 
-/// Instruction sets that there are kernels for.
+/// Instruction sets that have kernels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isa {
     /// AVX-512 F, BW, DQ and VL.
     Avx512,
     /// AVX2, FMA and F16C.
     Avx2,
-    /// Whatever the compiler makes of plain loops.
+    /// Scalar loops, left to the compiler's auto-vectorizer.
     Portable,
 }
 
 impl Isa {
-    /// Whether this processor has it, and this build its kernels.
+    /// Whether this CPU and this build support the instruction set.
     pub fn available(self) -> bool {
         match self {
             #[cfg(target_feature = "avx512bw")]
@@ -49,7 +47,7 @@ impl Isa {
         }
     }
 
-    /// The best one here, or the one that `DISTKV_CPU_ISA` names.
+    /// The instruction set named by `DISTKV_CPU_ISA`, or else the best available one.
     pub fn detect() -> Result<Self> {
         let Some(name) = std::env::var_os("DISTKV_CPU_ISA") else {
             return [Self::Avx512, Self::Avx2].into_iter().find(|i| i.available()).unwrap_or(Self::Portable).checked();
@@ -59,37 +57,35 @@ impl Isa {
             Some("avx2") => Self::Avx2.checked(),
             Some("portable") => Self::Portable.checked(),
             _ => Err(DeviceError::Unsupported(format!(
-                "DISTKV_CPU_ISA is {}; it may be avx512, avx2 or portable",
+                "invalid DISTKV_CPU_ISA {}: expected avx512, avx2 or portable",
                 name.display()
             ))),
         }
     }
 
-    /// Itself, or why not.
+    /// Returns an error if the instruction set is unavailable.
     pub fn checked(self) -> Result<Self> {
         if self.available() {
             return Ok(self);
         }
         Err(DeviceError::Unsupported(format!(
-            "{self:?} kernels were asked for, but this processor or this build has none"
+            "{self:?} kernels were requested, but this CPU or this build does not support them"
         )))
     }
 }
 
-/// Output features that weights are packed together for, and query lanes of
-/// prefill attention.
+/// Output features per packed weight panel; also query vectors per panel in prefill attention.
 pub(super) const PANEL: usize = 32;
 
 /// Vectors of [`LANES`](Self::LANES) f32 (`F`) or 32-bit integers (`I`).
 ///
 /// # Safety
-/// All methods: the instruction set is available (a [`Kernel`] runs under
-/// [`dispatch`], which sees to it), and pointers are valid for the elements
-/// named, with no alignment needed.
+/// All methods require the instruction set to be available ([`dispatch`] ensures this for a [`Kernel`]) and pointers to
+/// be valid for the elements accessed. No alignment is required.
 pub(super) trait Simd: Copy + Send + Sync + 'static {
     const ISA: Isa;
     const LANES: usize;
-    /// Whether it is arrays only.
+    /// True for the portable implementation on arrays.
     const PLAIN: bool = matches!(Self::ISA, Isa::Portable);
     type F: Copy;
     type I: Copy;
@@ -105,21 +101,21 @@ pub(super) trait Simd: Copy + Send + Sync + 'static {
     unsafe fn fma(a: Self::F, b: Self::F, c: Self::F) -> Self::F;
     unsafe fn max(a: Self::F, b: Self::F) -> Self::F;
     unsafe fn min(a: Self::F, b: Self::F) -> Self::F;
-    /// To the nearest whole number.
+    /// Rounds to the nearest integer.
     unsafe fn round(a: Self::F) -> Self::F;
-    /// `2^n` of whole `n` in −127 ..= 127; 0 for −127.
+    /// `2^n` for integer `n` in −127 ..= 127; −127 gives 0.
     unsafe fn pow2(n: Self::F) -> Self::F;
-    /// `LANES` f16.
+    /// Loads and upcasts `LANES` f16 values.
     unsafe fn load_f16(p: *const u16) -> Self::F;
     /// Rounds to nearest even.
     unsafe fn store_f16(p: *mut u16, x: Self::F);
-    /// `LANES` bf16.
+    /// Loads and upcasts `LANES` bf16 values.
     unsafe fn load_bf16(p: *const u16) -> Self::F;
-    /// `LANES` numbers of [`e4m3`](crate::e4m3); the bytes that are none become 480.
+    /// Loads and upcasts `LANES` FP8 [`e4m3`](crate::e4m3) values. The NaN encodings become ±480.
     unsafe fn load_e4m3(p: *const u8) -> Self::F;
-    /// `LANES` bytes, −128 ..= 127.
+    /// Loads `LANES` signed bytes as f32.
     unsafe fn load_i8(p: *const i8) -> Self::F;
-    /// Sum of vector `i` in lane `i`, of the first `LANES` vectors.
+    /// Horizontal sums of the first `LANES` vectors: lane `i` of the result is the sum of `v[i]`.
     unsafe fn sums(v: &[Self::F; 16]) -> Self::F;
 
     unsafe fn load_i(p: *const u32) -> Self::I;
@@ -127,26 +123,25 @@ pub(super) trait Simd: Copy + Send + Sync + 'static {
     unsafe fn splat_i(x: u32) -> Self::I;
     unsafe fn shr(a: Self::I, bits: u32) -> Self::I;
     unsafe fn shl(a: Self::I, bits: u32) -> Self::I;
-    /// Keeps the sign.
+    /// Arithmetic shift right.
     unsafe fn sra(a: Self::I, bits: u32) -> Self::I;
     unsafe fn xor(a: Self::I, b: Self::I) -> Self::I;
     unsafe fn and(a: Self::I, b: Self::I) -> Self::I;
     unsafe fn or(a: Self::I, b: Self::I) -> Self::I;
-    /// Signed integers to f32.
+    /// Converts signed integers to f32.
     unsafe fn to_f(a: Self::I) -> Self::F;
-    /// The low four bits to f32.
+    /// Converts the low four bits of each lane to f32.
     unsafe fn nibble(a: Self::I) -> Self::F;
-    /// The table's entry for the low four bits.
+    /// Indexes `table` with the low four bits of each lane.
     unsafe fn lookup(a: Self::I, table: &[f32; 16]) -> Self::F;
-    /// The bits as they are.
+    /// Reinterprets the bits as f32.
     unsafe fn as_f(a: Self::I) -> Self::F;
-    /// `x` where unsigned `a ≤ b` and `b − a < span`, otherwise `y`; `a` and
-    /// `b` below 2^31.
+    /// Selects `x` in lanes with `a ≤ b` and `b − a < span` (unsigned), otherwise `y`. `a` and `b` must be below 2^31.
     unsafe fn select_within(a: Self::I, b: Self::I, span: Self::I, x: Self::F, y: Self::F) -> Self::F;
-    /// Asks for the cache line at `p`, which need not be valid.
+    /// Prefetches the cache line at `p`, which need not be a valid address.
     unsafe fn prefetch(p: *const u8);
 
-    /// Sum of the lanes.
+    /// Horizontal sum.
     #[inline(always)]
     unsafe fn sum(a: Self::F) -> f32 {
         let mut lanes = [0.0f32; 16];
@@ -161,7 +156,7 @@ pub(super) trait Simd: Copy + Send + Sync + 'static {
         lanes[0]
     }
 
-    /// Largest lane.
+    /// Horizontal maximum.
     #[inline(always)]
     unsafe fn largest(a: Self::F) -> f32 {
         let mut lanes = [f32::NEG_INFINITY; 16];
@@ -185,8 +180,7 @@ pub(super) trait Simd: Copy + Send + Sync + 'static {
     }
 }
 
-/// An array of vectors, one expression each. What `array::from_fn` does, without
-/// the closure: a closure does not inherit its function's instruction set.
+/// Builds an array like `array::from_fn`, but without a closure, which would not inherit the target features.
 macro_rules! lanes {
     ($S:ident, $n:expr, $i:ident => $body:expr) => {
         lanes!([$S::splat(0.0); $n], $i => $body)
@@ -201,22 +195,22 @@ macro_rules! lanes {
 }
 pub(super) use lanes;
 
-/// A loop to be compiled for each instruction set.
+/// A kernel that is compiled once for each instruction set.
 pub(super) trait Kernel {
     type Out;
-    /// `V` vectors make a panel.
+    /// `V` is the number of SIMD vectors across one panel.
     ///
     /// # Safety
-    /// As [`Simd`]; and what the kernel's own fields promise. Must be
-    /// `#[inline(always)]`, or it is compiled without the instruction set.
+    /// As for [`Simd`], and the kernel's fields must be valid. Implementations must be `#[inline(always)]`, or they are
+    /// compiled without the target features.
     unsafe fn run<S: Simd, const V: usize>(self) -> Self::Out;
 }
 
-/// Runs `kernel` with `isa`. A build for processors with AVX-512 alone
-/// (`-C target-cpu=native` on one) has no other kernels, which takes half the time.
+/// Runs `kernel` with `isa`. A build that targets AVX-512 (such as `-C target-cpu=native` on an AVX-512 CPU) omits the
+/// other variants, which halves compile time.
 ///
 /// # Safety
-/// `isa` is available, and the kernel's own contract holds.
+/// `isa` must be available, and the kernel's own safety contract must hold.
 #[inline]
 pub(super) unsafe fn dispatch<K: Kernel>(isa: Isa, kernel: K) -> K::Out {
     match isa {
@@ -227,7 +221,7 @@ pub(super) unsafe fn dispatch<K: Kernel>(isa: Isa, kernel: K) -> K::Out {
         #[cfg(not(target_feature = "avx512bw"))]
         _ => unsafe { kernel.run::<Plain, 4>() },
         #[cfg(target_feature = "avx512bw")]
-        _ => unreachable!("never available in this build"),
+        _ => unreachable!("this build has no {isa:?} kernels"),
     }
 }
 
@@ -293,7 +287,7 @@ pub(super) mod x86 {
             };
             load_e4m3(p: *const u8) -> __m512 = {
                 let x = _mm512_cvtepi8_epi32(p.cast::<__m128i>().read_unaligned());
-                // The sign is all the high bits; the shift brings the others into place.
+                // Sign extension fills the high bits; the shift moves exponent and mantissa into place.
                 let x = _mm512_and_si512(_mm512_slli_epi32::<20>(x), _mm512_set1_epi32(0x87f0_0000u32 as i32));
                 _mm512_mul_ps(_mm512_castsi512_ps(x), _mm512_set1_ps(e4m3::SCALE))
             };
@@ -309,8 +303,7 @@ pub(super) mod x86 {
             shl(a: __m512i, bits: u32) -> __m512i = _mm512_sll_epi32(a, _mm_cvtsi32_si128(bits as i32));
             sra(a: __m512i, bits: u32) -> __m512i = _mm512_sra_epi32(a, _mm_cvtsi32_si128(bits as i32));
             to_f(a: __m512i) -> __m512 = _mm512_cvtepi32_ps(a);
-            // The permute looks at four bits of each index, so it is mask and
-            // conversion in one.
+            // The permute uses only four bits of each index, so it masks and converts in one instruction.
             nibble(a: __m512i) -> __m512 = {
                 let table = _mm512_setr_ps(0., 1., 2., 3., 4., 5., 6., 7., 8., 9., 10., 11., 12., 13., 14., 15.);
                 _mm512_permutexvar_ps(a, table)
@@ -318,7 +311,7 @@ pub(super) mod x86 {
             lookup(a: __m512i, table: &[f32; 16]) -> __m512 = _mm512_permutexvar_ps(a, _mm512_loadu_ps(table.as_ptr()));
             as_f(a: __m512i) -> __m512 = _mm512_castsi512_ps(a);
             select_within(a: __m512i, b: __m512i, span: __m512i, x: __m512, y: __m512) -> __m512 = {
-                // a > b wraps to a distance that no span exceeds.
+                // If a > b, the difference wraps to a distance that no span exceeds.
                 let inside = _mm512_cmplt_epu32_mask(_mm512_sub_epi32(b, a), span);
                 _mm512_mask_blend_ps(inside, y, x)
             };
@@ -329,8 +322,7 @@ pub(super) mod x86 {
 
         #[inline(always)]
         unsafe fn sums(v: &[__m512; 16]) -> __m512 {
-            // A tree of halves: add the upper to the lower half of each pair's
-            // elements, four times, each time with half as many vectors.
+            // Tree reduction in four levels, each of which halves the number of vectors.
             unsafe { across512(across512(quad512(v, 0), quad512(v, 4)), across512(quad512(v, 8), quad512(v, 12))) }
         }
     }
@@ -416,7 +408,7 @@ pub(super) mod x86 {
             sra(a: __m256i, bits: u32) -> __m256i = _mm256_sra_epi32(a, _mm_cvtsi32_si128(bits as i32));
             to_f(a: __m256i) -> __m256 = _mm256_cvtepi32_ps(a);
             nibble(a: __m256i) -> __m256 = _mm256_cvtepi32_ps(_mm256_and_si256(a, _mm256_set1_epi32(15)));
-            // Each permute looks at three bits; the fourth, made the sign, chooses.
+            // Each permute uses three index bits; the fourth, shifted into the sign bit, selects between them.
             lookup(a: __m256i, table: &[f32; 16]) -> __m256 = {
                 let low = _mm256_permutevar8x32_ps(_mm256_loadu_ps(table.as_ptr()), a);
                 let high = _mm256_permutevar8x32_ps(_mm256_loadu_ps(table.as_ptr().add(8)), a);
@@ -424,7 +416,7 @@ pub(super) mod x86 {
             };
             as_f(a: __m256i) -> __m256 = _mm256_castsi256_ps(a);
             select_within(a: __m256i, b: __m256i, span: __m256i, x: __m256, y: __m256) -> __m256 = {
-                // Unsigned `distance ≥ span` by a maximum; there is no compare.
+                // AVX2 has no unsigned compare, so test `distance ≥ span` with an unsigned maximum.
                 let distance = _mm256_sub_epi32(b, a);
                 let outside = _mm256_cmpeq_epi32(_mm256_max_epu32(distance, span), distance);
                 _mm256_blendv_ps(x, y, _mm256_castsi256_ps(outside))
@@ -442,7 +434,7 @@ pub(super) mod x86 {
     }
 }
 
-/// Arrays of eight, for any processor.
+/// Portable implementation on arrays of eight lanes.
 #[derive(Clone, Copy)]
 pub(super) struct Plain;
 
@@ -487,7 +479,7 @@ impl Simd for Plain {
     }
     #[inline(always)]
     unsafe fn fma(a: [f32; 8], b: [f32; 8], c: [f32; 8]) -> [f32; 8] {
-        // Two roundings: a fused one without the instruction is a library call.
+        // Rounds twice: without the FMA instruction, a fused multiply-add would be a library call.
         map(map(a, b, |a, b| a * b), c, |a, c| a + c)
     }
     #[inline(always)]
@@ -500,7 +492,7 @@ impl Simd for Plain {
     }
     #[inline(always)]
     unsafe fn round(a: [f32; 8]) -> [f32; 8] {
-        // Adding and taking away 1.5 · 2^23 leaves no room for a fraction.
+        // Adding and subtracting 1.5 · 2^23 rounds away the fraction.
         const BIG: f32 = 12_582_912.0;
         a.map(|a| (a + BIG) - BIG)
     }
@@ -597,7 +589,7 @@ impl Simd for Plain {
 pub(super) mod tests {
     use super::*;
 
-    /// Every instruction set that this machine has.
+    /// All instruction sets available on this machine.
     pub(in crate::device::cpu) fn isas() -> Vec<Isa> {
         [Isa::Avx512, Isa::Avx2, Isa::Portable].into_iter().filter(|i| i.available()).collect()
     }
@@ -619,14 +611,14 @@ pub(super) mod tests {
         for isa in isas() {
             let from: Vec<f32> = (0..16_000).map(|i| i as f32 / 64.0 - 125.0).collect();
             let mut x = from.clone();
-            // SAFETY: available.
+            // SAFETY: the instruction set was detected at run time.
             unsafe { dispatch(isa, Exp2(&mut x)) };
             for (x, from) in x.iter().zip(from).filter(|(_, f)| *f <= 125.0) {
                 let exact = f64::from(from).exp2();
                 assert!((f64::from(*x) / exact - 1.0).abs() < 3e-7, "{isa:?} 2^{from} = {x}");
             }
             let mut low = [f32::NEG_INFINITY, -1e30, -300.0, -127.0, 0.0, -0.0, 0.0, 0.0].repeat(2);
-            // SAFETY: available.
+            // SAFETY: the instruction set was detected at run time.
             unsafe { dispatch(isa, Exp2(&mut low)) };
             assert_eq!(low[..8], [0.0, 0.0, 0.0, 0.0, 1.0, 1.0, 1.0, 1.0], "{isa:?}");
         }
@@ -654,7 +646,7 @@ pub(super) mod tests {
         for isa in isas() {
             let from: Vec<f32> = (0..256).map(|i| (i * i % 97) as f32).collect();
             let mut out = [0.0; 16];
-            // SAFETY: available.
+            // SAFETY: the instruction set was detected at run time.
             let lanes = unsafe { dispatch(isa, Sums(&from, &mut out)) };
             for i in 0..lanes {
                 assert_eq!(out[i], from[i * lanes..][..lanes].iter().sum::<f32>(), "{isa:?} {i}");

@@ -1,8 +1,7 @@
-//! Products of quantised weights with many rows of 8-bit activations: what a panel holds of
-//! some input features is spread out once, so that each row meets bytes and factors as they
-//! are. The sums are those of [`gemv_dots`](super::gemv_dots), to the last bit.
+//! int8 GEMM for quantized weights. A slice of a panel is unpacked once into plain bytes and f32 scales, then reused
+//! for many rows. Results are bitwise identical to [`gemv_int8`](super::gemv_int8).
 #![allow(unsafe_code)]
-// Closures are compiled without the kernel's instruction set: plain loops.
+// Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::dot::{Dot, F, I};
@@ -11,36 +10,36 @@ use super::format_blocks::{Packed, each_quad};
 use super::format_dots::{Weights, meet};
 use super::gemv::store;
 use super::gemv_dots::{DotGemv, ROWS};
-use super::layout::{BLOCK, QUADS, Quantised};
+use super::layout::{BLOCK, QUADS, Quantized};
 use super::simd::{PANEL, Simd};
 
-/// Blocks that are spread out at once: a multiple of every group's.
+/// Blocks unpacked at a time; a multiple of the blocks per group of every format.
 const BLOCKS: usize = 8;
 
-/// Rows that share what is spread out, at most.
+/// Maximum rows that share one unpacking.
 pub(super) const SPREAD_ROWS: usize = 64;
 
-/// What a thread works in.
+/// Per-thread scratch.
 #[repr(C, align(64))]
 struct Scratch {
     blocks: [Spread; BLOCKS],
-    /// What became of the rows so far.
+    /// Accumulators, one panel per row.
     sums: [[f32; PANEL]; SPREAD_ROWS],
 }
 const _: () = assert!(size_of::<Scratch>() <= super::gemm::SCRATCH);
 
-/// A block of a panel, spread out.
+/// One unpacked block of a panel.
 #[repr(C)]
 struct Spread {
     quads: [[u32; PANEL]; QUADS],
-    /// Of each run, scales and offsets.
+    /// Scales and offsets of each run.
     terms: [[[f32; PANEL]; 2]; 2],
 }
 
 impl Spread {
     #[inline(always)]
-    unsafe fn fill<Q: Quantised, D: Dot, const V: usize>(&mut self, block: &Packed<Q>) {
-        // SAFETY: the caller's instructions and block; `V` vectors make a panel.
+    unsafe fn fill<Q: Quantized, D: Dot, const V: usize>(&mut self, block: &Packed<Q>) {
+        // SAFETY: the caller guarantees the instruction set and a valid block; `V` vectors span one panel.
         unsafe {
             for v in 0..V {
                 let at = v * D::S::LANES;
@@ -60,25 +59,25 @@ impl Spread {
 impl Weights for Spread {
     #[inline(always)]
     unsafe fn bytes<D: Dot, const QUAD: usize>(&self, vector: usize) -> I<D> {
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe { D::S::load_i(self.quads[QUAD].as_ptr().add(vector * D::S::LANES)) }
     }
 
     #[inline(always)]
     unsafe fn terms<D: Dot>(&self, run: usize, vector: usize) -> [F<D>; 2] {
         let ([scales, offsets], at) = (&self.terms[run], vector * D::S::LANES);
-        // SAFETY: the trait's contract.
+        // SAFETY: the caller upholds the trait's safety contract.
         unsafe { [D::S::load(scales.as_ptr().add(at)), D::S::load(offsets.as_ptr().add(at))] }
     }
 }
 
 impl DotGemv<'_> {
-    /// `rows` rows from `row` on, which share weights that are spread out.
+    /// Computes `rows` rows starting at `row`, unpacking the panel's weights only once.
     #[inline(always)]
-    pub(super) unsafe fn spread<Q: Quantised, D: Dot, const V: usize>(&self, panel: usize, row: usize, rows: usize) {
+    pub(super) unsafe fn spread<Q: Quantized, D: Dot, const V: usize>(&self, panel: usize, row: usize, rows: usize) {
         let weights = self.segment.panel(panel).as_ptr();
         let (each, all) = (Q::K / BLOCK, self.segment.groups * Q::K / BLOCK);
-        // SAFETY: `weights` holds `all` blocks, x their activations, and scratch is large enough.
+        // SAFETY: `weights` holds `all` blocks, `x` holds the matching activations, and scratch is large enough.
         unsafe {
             let Scratch { blocks, sums } = &mut *self.scratch.cast::<Scratch>();
             sums[..rows.next_multiple_of(ROWS)].fill([0.0; PANEL]);
@@ -95,7 +94,7 @@ impl DotGemv<'_> {
                         let mut x = [self.x; ROWS];
                         let mut acc = [[D::S::splat(0.0); 2]; ROWS];
                         for r in 0..ROWS {
-                            // Where there are fewer rows the last one is computed again.
+                            // Pad a partial tile by repeating the last row.
                             x[r] = self.x.add((row + (tile + r).min(rows - 1)) * self.x_stride + first);
                             for v in 0..2 {
                                 acc[r][v] = D::S::load(sums.add(r * PANEL + v * D::S::LANES));

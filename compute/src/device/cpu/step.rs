@@ -1,16 +1,16 @@
-//! What a step's kernels share: tokens, slots, attention lists, cos and sin.
+//! Per-step inputs shared by the kernels: tokens, KV slots, attention metadata and the RoPE cos/sin tables.
 
 use crate::device::{AttnSeq, DeviceError, Result, Rope, RowSlot, StepInput};
 use crate::kv::rblock::KvRun;
 
-/// The device's copy of a [`StepInput`], in memory that is reused.
+/// The device's copy of a [`StepInput`]. Its buffers are reused across steps.
 #[derive(Default)]
 pub(super) struct Step {
     pub tokens: Vec<u32>,
     pub slots: Vec<RowSlot>,
     pub seqs: Vec<AttnSeq>,
     pub runs: Vec<KvRun>,
-    /// Leading rows that are of sequences which decode.
+    /// Number of decode rows, which come first in the batch.
     pub decoding: usize,
     /// `[rows, pairs]`.
     pub cos: Vec<f32>,
@@ -25,32 +25,31 @@ impl Step {
         self.tokens.len()
     }
 
-    /// Makes room for steps of `rows` rows.
     pub fn reserve(&mut self, rows: usize) {
         self.tokens.reserve(rows);
         self.slots.reserve(rows);
         self.seqs.reserve(rows);
     }
 
-    /// Takes in a step, refusing one that contradicts itself.
+    /// Validates and copies a step's inputs.
     pub fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, max_rows: usize) -> Result<()> {
         let rows = step.tokens.len();
         let bad = |what: String| Err(DeviceError::Unsupported(what));
         if rows > max_rows {
-            return bad(format!("a step of {rows} rows on a device made for {max_rows}"));
+            return bad(format!("step has {rows} rows, but the device allows at most {max_rows}"));
         }
         if step.slots.len() != rows {
-            return bad(format!("a step of {rows} rows with {} slots", step.slots.len()));
+            return bad(format!("step has {rows} rows but {} KV slots", step.slots.len()));
         }
         let mut row = 0;
         for seq in step.seqs {
             if seq.row as usize != row {
-                return bad(format!("a sequence begins at row {} of the step, not {row}", seq.row));
+                return bad(format!("sequence starts at row {} of the step, expected row {row}", seq.row));
             }
             row += seq.rows as usize;
             if seq.runs > 0 && seq.run as usize + seq.runs as usize > step.runs.len() {
                 return bad(format!(
-                    "a sequence names {} KV runs from {} on, of {}",
+                    "sequence refers to {} KV runs from index {}, but the step has only {}",
                     seq.runs,
                     seq.run,
                     step.runs.len()
@@ -58,7 +57,7 @@ impl Step {
             }
         }
         if row != rows {
-            return bad(format!("the step's sequences hold {row} of its {rows} rows"));
+            return bad(format!("step has {rows} rows, but its sequences cover {row}"));
         }
         refill(&mut self.tokens, step.tokens);
         refill(&mut self.slots, step.slots);
@@ -69,7 +68,7 @@ impl Step {
         Ok(())
     }
 
-    /// Computes cos and sin of every row's position.
+    /// Computes the RoPE cos/sin tables for the positions of all rows.
     pub fn turn_by(&mut self, rope: &Rope) {
         self.pairs = rope.inv_freq.len();
         self.interleaved = rope.interleaved;
@@ -77,7 +76,7 @@ impl Step {
         self.sin.clear();
         for slot in &self.slots {
             for &f in &rope.inv_freq {
-                // The angle in f32, as the models were trained.
+                // Compute the angle in f32, as in training.
                 let angle = slot.position as f32 * f;
                 let (sin, cos) = angle.sin_cos();
                 self.cos.push(cos * rope.magnitude);
@@ -86,7 +85,7 @@ impl Step {
         }
     }
 
-    /// cos and sin of a row's position.
+    /// RoPE cos and sin for a row's position.
     pub fn angles(&self, row: usize) -> (&[f32], &[f32]) {
         let range = row * self.pairs..(row + 1) * self.pairs;
         (&self.cos[range.clone()], &self.sin[range])

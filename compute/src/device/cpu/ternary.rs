@@ -1,4 +1,4 @@
-//! GGUF's types whose elements are −1, 0 or 1, or only −1 or 1, times the block's scale.
+//! GGUF's ternary (−1, 0, 1) and binary (−1, 1) formats, with one scale per block.
 
 use super::quant::half_at;
 use crate::device::tensor::DType;
@@ -7,22 +7,21 @@ use crate::device::tensor::DType;
 pub(super) fn code(dtype: DType, block: &[u8], i: usize) -> u8 {
     match dtype {
         DType::Q1_0 => (block[2 + i / 8] >> (i % 8) & 1) * 2,
-        // Laid out as in Q2_K, but for the 16 bytes before the codes.
+        // Same layout as Q2_K, without the 16 bytes before the codes.
         DType::Tq2_0 => block[i / 128 * 32 + i % 32] >> (2 * (i / 32 % 4)) & 3,
         DType::Tq1_0 => {
-            // Five digits a byte, in the last four bytes four; elements beside each other lie
-            // in bytes beside each other.
+            // Five base-3 digits per byte (four in the last four bytes). Consecutive elements are in consecutive bytes.
             let (first, width, i) = match i {
                 0..160 => (0, 32, i),
                 160..240 => (32, 16, i - 160),
                 _ => (48, 4, i - 240),
             };
-            // A byte is a fraction of 256, whose next digit to the base of 3 comes before the
-            // point when it is multiplied by 3.
+            // A byte is a fixed-point fraction of 256; multiplying by 3 moves its next base-3 digit into the integer
+            // part.
             let rest = block[first + i % width].wrapping_mul([1, 3, 9, 27, 81][i / width]);
             ((u16::from(rest) * 3) >> 8) as u8
         }
-        other => unreachable!("{other} is not one of them"),
+        other => unreachable!("{other} is not a ternary or binary format"),
     }
 }
 
@@ -30,7 +29,7 @@ pub(super) fn scale(dtype: DType, block: &[u8]) -> f32 {
     half_at(block, if dtype == DType::Q1_0 { 0 } else { block.len() - 2 })
 }
 
-/// All values of a block.
+/// Dequantizes one block.
 pub(super) fn values(dtype: DType, block: &[u8], out: &mut [f32]) {
     let scale = scale(dtype, block);
     for (i, x) in out.iter_mut().enumerate() {

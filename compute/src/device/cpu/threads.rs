@@ -1,10 +1,8 @@
-//! The fork-join pool: a few threads that share one step's loops.
+//! A fork-join thread pool for the parallel loops of a step.
 //!
-//! Chunks of a loop are claimed, not assigned, and the caller works too: it
-//! never waits for a worker that the system has not scheduled, only for chunks
-//! that a worker has begun. That matters where several nodes or processes
-//! share the cores. Idle workers spin for a moment (forks follow each other
-//! within microseconds during a step), then sleep.
+//! Threads claim chunks dynamically, and the caller works too. It never waits for a worker that the OS has not
+//! scheduled, only for chunks already started, which matters when several nodes or processes share cores. Idle workers
+//! spin briefly (within a step, loops are microseconds apart), then sleep.
 #![allow(unsafe_code)]
 
 use std::any::Any;
@@ -20,13 +18,13 @@ use crossbeam_utils::CachePadded;
 
 use crate::device::{DeviceError, Result};
 
-/// Spinning is worth it while a step's forks follow each other.
+/// Default spin time: long enough to bridge the gap between the parallel loops of a step.
 pub const SPIN: Duration = Duration::from_micros(50);
-/// With more pool threads than cores a spinner keeps another one from working.
+/// Spin time when pool threads outnumber cores, so that spinning would starve a working thread.
 const SPIN_CROWDED: Duration = Duration::from_micros(2);
-/// A spinner that lost its core for this long knows that others want it.
+/// A gap this long while spinning means that the thread was preempted and the core is contended.
 const PREEMPTED: Duration = Duration::from_micros(200);
-/// Waits that then go without spinning.
+/// Number of waits that skip spinning after a preemption.
 const BACK_OFF: u32 = 64;
 
 const ACTIVE: u64 = 0xffff;
@@ -34,17 +32,17 @@ const OPEN: u64 = 1 << 16;
 const WAITING: u64 = 1 << 17;
 const EPOCH: u64 = 1 << 32;
 
-/// Threads of all pools of this process.
+/// Total threads of all pools in this process.
 static POOL_THREADS: AtomicUsize = AtomicUsize::new(0);
-/// Names pools, from 1.
+/// Counter for pool ids, which start at 1.
 static POOLS: AtomicUsize = AtomicUsize::new(0);
-/// The pool that has forked last, and when another one had, µs after the first fork.
+/// The pool that last ran a loop, and when that last changed (µs since `START`).
 static LAST_POOL: AtomicUsize = AtomicUsize::new(0);
 static CHANGED: AtomicU64 = AtomicU64::new(0);
 static BEGUN: OnceLock<Instant> = OnceLock::new();
-/// Pools that take turns within this time are at work together.
+/// Pools that alternate within this interval count as concurrently active.
 const TOGETHER: Duration = Duration::from_millis(20);
-/// The core that the next pinned worker takes.
+/// The core for the next pinned worker.
 static NEXT_CORE: AtomicUsize = AtomicUsize::new(0);
 
 type Body = dyn Fn(usize, Range<usize>) + Sync;
@@ -54,13 +52,13 @@ struct Job {
     body: *const Body,
     items: usize,
     grain: usize,
-    /// Who claims takes at least one of so many shares of what is left.
+    /// Each claim takes at least `1 / shares` of the remaining items.
     shares: usize,
 }
 
 struct Shared {
-    /// Epoch in the upper half; whether workers may still enter the job; whether
-    /// the caller sleeps until they left; how many are inside.
+    /// Epoch in the upper 32 bits; `WAITING` if the caller sleeps until the workers leave; `OPEN` if workers may still
+    /// enter the job; the number of workers inside in `ACTIVE`.
     state: CachePadded<AtomicU64>,
     /// First item not yet claimed.
     next: CachePadded<AtomicUsize>,
@@ -73,15 +71,14 @@ struct Shared {
     spin: Duration,
 }
 
-// SAFETY: `job` is written only by the one caller (`run` takes `&mut`) while no
-// worker is inside and none may enter; workers read it only between entering
-// (acquire on `state`) and leaving (release on `state`).
+// SAFETY: only the single caller (`run` takes `&mut self`) writes `job`, and only while no worker is inside and none
+// may enter. Workers read it only between entering (acquire on `state`) and leaving (release on `state`).
 unsafe impl Sync for Shared {}
 // SAFETY: as above; the pointer in `job` is used only while `run` keeps its
 // target alive.
 unsafe impl Send for Shared {}
 
-/// A pool of `threads − 1` workers and the thread that calls it.
+/// A thread pool of `threads − 1` workers plus the calling thread.
 pub struct ThreadPool {
     name: usize,
     shared: Arc<Shared>,
@@ -90,13 +87,13 @@ pub struct ThreadPool {
 }
 
 impl ThreadPool {
-    /// Starts a pool of `threads` threads, the caller's included. With `pin`
-    /// each worker keeps to one core of the process's affinity mask.
+    /// Starts a pool of `threads` threads, including the caller. With `pin`, each worker is pinned to one core of the
+    /// process's affinity mask.
     pub fn new(threads: usize, pin: bool) -> Result<Self> {
         Self::spinning(threads, pin, SPIN)
     }
 
-    /// The same, whose threads spin so long before they sleep.
+    /// Like [`new`](Self::new), but idle threads spin for `spin` before they sleep.
     pub fn spinning(threads: usize, pin: bool, spin: Duration) -> Result<Self> {
         let threads = threads.clamp(1, ACTIVE as usize);
         let allowed = allowed_cores();
@@ -114,7 +111,7 @@ impl ThreadPool {
         POOL_THREADS.fetch_add(threads, Ordering::Relaxed);
         let name = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
         let mut pool = Self { name, shared, workers: Vec::with_capacity(threads - 1), spinner: Spinner::default() };
-        // The caller is presumed on the first of the cores it would be given.
+        // The first core of this pool's range is left for the caller, which is not pinned.
         let first = NEXT_CORE.fetch_add(threads, Ordering::Relaxed);
         for index in 1..threads {
             let shared = Arc::clone(&pool.shared);
@@ -127,27 +124,26 @@ impl ThreadPool {
                     }
                     work(&shared, index);
                 })
-                .map_err(|e| DeviceError::System(format!("starting a worker thread: {e}")))?;
+                .map_err(|e| DeviceError::System(format!("cannot start a worker thread: {e}")))?;
             pool.workers.push(worker);
         }
         Ok(pool)
     }
 
-    /// Threads, the caller's included.
+    /// Thread count, including the caller.
     pub fn threads(&self) -> usize {
         self.shared.asleep.len() + 1
     }
 
-    /// Runs `body(thread, range)` over all of `0..items` in ranges of at most
-    /// `grain` items, each range once. `thread` is below
-    /// [`threads`](Self::threads) and no two calls at the same time have the
-    /// same. Returns when all are done; a panic in any of them is raised here.
+    /// Parallel loop: calls `body(thread, range)` for disjoint ranges of at most `grain` items that cover `0..items`.
+    /// `thread` is below [`threads`](Self::threads) and unique among concurrent calls. Returns when all calls are done,
+    /// and rethrows a panic from any of them.
     pub fn run(&mut self, items: usize, grain: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
         self.share(items, grain, usize::MAX, body);
     }
 
-    /// The same in longer ranges at first, and of `grain` items in the end: for memory that is
-    /// read in order, which is slow to begin with.
+    /// Like [`run`](Self::run) with guided scheduling: ranges start long and shrink to `grain` items. Suits streaming
+    /// reads, which are slow at the start of each range.
     pub fn run_long(&mut self, items: usize, grain: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
         self.share(items, grain, self.threads(), body);
     }
@@ -171,13 +167,13 @@ impl ThreadPool {
             CHANGED.store(micros(Instant::now()), Ordering::Relaxed);
         }
         let shared = &*self.shared;
-        // SAFETY: only the lifetime is erased. Nobody reads the pointer after
-        // this call: it closes the job and waits for all who entered.
+        // SAFETY: only the lifetime is erased. The pointer is not used after this call, which closes the job and waits
+        // for every worker that entered.
         let body =
             unsafe { std::mem::transmute::<*const (dyn Fn(usize, Range<usize>) + Sync + '_), *const Body>(body) };
         let job = Job { body, items, grain, shares };
-        // SAFETY: no worker is inside (the last call waited) and none may enter
-        // (it is closed), and `&mut self` keeps other callers away.
+        // SAFETY: no worker is inside (the previous call waited), none may enter (the job is closed), and `&mut self`
+        // excludes other callers.
         unsafe { *shared.job.get() = Some(job) };
         shared.next.store(0, Ordering::Relaxed);
         let epoch = (shared.state.load(Ordering::Relaxed) & !(EPOCH - 1)).wrapping_add(EPOCH);
@@ -222,7 +218,7 @@ impl Drop for ThreadPool {
         self.shared.state.fetch_add(EPOCH, Ordering::SeqCst);
         for worker in self.workers.drain(..) {
             worker.thread().unpark();
-            // A worker catches its panics, so there is nothing to hear here.
+            // Workers catch their own panics, so the join result carries no information.
             let _ = worker.join();
         }
         POOL_THREADS.fetch_sub(self.threads(), Ordering::Relaxed);
@@ -233,8 +229,8 @@ fn micros(at: Instant) -> u64 {
     at.saturating_duration_since(*BEGUN.get_or_init(Instant::now)).as_micros() as u64
 }
 
-/// Whether more threads of pools are at work than there are cores. One that is idle, as that of a
-/// creditor without debtors, takes nobody's core.
+/// Whether active pool threads outnumber cores. An idle pool, such as that of a creditor without debtors, does not
+/// compete for cores.
 fn is_crowded(cores: usize, now: Instant) -> bool {
     let changed = Duration::from_micros(CHANGED.load(Ordering::Relaxed));
     POOL_THREADS.load(Ordering::Relaxed) > cores && Duration::from_micros(micros(now)) < changed + TOGETHER
@@ -244,8 +240,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Claims and runs chunks until none is left. A panic ends the whole job: the
-/// rest of its chunks are given up.
+/// Claims and runs chunks until none is left. A panic aborts the job: unclaimed chunks are skipped.
 fn take_chunks(shared: &Shared, job: Job, thread: usize) {
     let result = catch_unwind(AssertUnwindSafe(|| {
         let mut start = shared.next.load(Ordering::Relaxed);
@@ -254,8 +249,7 @@ fn take_chunks(shared: &Shared, job: Job, thread: usize) {
             let end = start + job.grain.max(left / job.shares).min(left);
             match shared.next.compare_exchange_weak(start, end, Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => {
-                    // SAFETY: the caller keeps the closure alive until everybody who
-                    // entered the job has left it.
+                    // SAFETY: the caller keeps the closure alive until every thread that entered the job has left.
                     unsafe { (*job.body)(thread, start..end) };
                     start = shared.next.load(Ordering::Relaxed);
                 }
@@ -290,7 +284,7 @@ fn work(shared: &Shared, index: usize) {
         }
         let mut state = shared.state.load(Ordering::Acquire);
         seen = state & !(EPOCH - 1);
-        // Enter only the job that was seen, and only while it is open.
+        // Enter only the job of the observed epoch, and only while it is open.
         let entered = loop {
             if state & OPEN == 0 || state & !(EPOCH - 1) != seen {
                 break false;
@@ -303,7 +297,7 @@ fn work(shared: &Shared, index: usize) {
         if !entered {
             continue;
         }
-        // SAFETY: entered: the caller does not write the job until we left.
+        // SAFETY: this worker has entered the job, and the caller does not write `job` until it leaves.
         if let Some(job) = unsafe { *shared.job.get() } {
             take_chunks(shared, job, index);
         }
@@ -317,14 +311,14 @@ fn work(shared: &Shared, index: usize) {
     }
 }
 
-/// Bounded spinning that shortens itself where the cores are wanted by others.
+/// Bounded spin-wait that backs off when cores are contended.
 #[derive(Default)]
 struct Spinner {
     back_off: u32,
 }
 
 impl Spinner {
-    /// Spins until `ready`, at most for a while; whether it was ready.
+    /// Spins until `ready` returns true or the spin time runs out. Returns whether it became ready.
     fn until(&mut self, shared: &Shared, ready: impl Fn() -> bool) -> bool {
         if ready() {
             return true;
@@ -372,7 +366,7 @@ fn pin_to(core: usize) {
     let mut set = rustix::thread::CpuSet::new();
     set.set(core);
     if let Err(error) = rustix::thread::sched_setaffinity(None, &set) {
-        tracing::warn!(core, %error, "a worker thread stays unpinned");
+        tracing::warn!(core, %error, "cannot pin a worker thread; it runs unpinned");
     }
 }
 
@@ -435,7 +429,7 @@ mod tests {
     #[test]
     fn sleeping_workers_are_woken() {
         let mut pool = ThreadPool::new(2, false).unwrap();
-        // Two items that wait for each other: only two threads can finish them.
+        // The two items wait for each other, so the loop finishes only if the worker wakes up.
         for _ in 0..3 {
             while !pool.shared.asleep[0].load(Ordering::SeqCst) {
                 std::thread::yield_now();

@@ -1,4 +1,4 @@
-//! One read: a run of a file's bytes on its way to memory.
+//! A single read of a file range, with handling of short reads and errors.
 
 #![allow(unsafe_code)]
 
@@ -8,59 +8,55 @@ use std::sync::Arc;
 
 use super::file::StoredFile;
 
-/// How bytes come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Straight from the disk.
+    /// `O_DIRECT` read from the disk.
     Direct,
-    /// Out of the page cache, where they lie.
+    /// Copy of data that is already in the page cache.
     Cached,
-    /// Through the page cache, since direct reads are refused.
+    /// Read through the page cache, because `O_DIRECT` is unavailable.
     Through,
 }
 
-/// A run of bytes to be read. For the direct way `offset` and `to` are multiples
-/// of the file's alignment, and so is `room`.
+/// A file range to read. In direct mode, `offset`, `to` and `capacity` are multiples of the file's alignment.
 pub struct Block {
-    /// The piece that it belongs to.
+    /// Sequence number of the piece that this block belongs to.
     pub piece: u64,
     pub file: Arc<StoredFile>,
     pub way: Way,
-    /// Place of its first byte in the file.
+    /// File offset of the first byte.
     pub offset: u64,
-    /// Bytes of memory at `to` that are its own.
+    /// Bytes at `to` that this block may write.
     pub room: usize,
-    /// Bytes that must come.
+    /// Bytes that must be read, including leading alignment padding.
     pub need: usize,
-    /// Of these, those that were asked for.
+    /// Bytes that the caller requested, excluding padding.
     pub asked: usize,
-    /// Bytes that came.
+    /// Bytes read so far.
     done: usize,
     to: *mut u8,
-    /// What it failed with.
+    /// Error message, if the read failed.
     pub failed: Option<String>,
 }
 
-// SAFETY: `to` points to memory that is this block's alone until it is done
-// (`Block::new`).
+// SAFETY: the block has exclusive access to the memory at `to` until it completes (see `Block::new`).
 unsafe impl Send for Block {}
 
-/// What becomes of a read that has returned.
+/// State of a block after a read call returns.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// It is done, well or not.
+    /// Finished, successfully or with [`Block::failed`] set.
     Over,
-    /// Something is missing: read again, as [`Block::rest`] says.
+    /// Short or interrupted read: read [`Block::rest`] next.
     Again,
-    /// Direct reads are refused here: another way must be found.
+    /// The `O_DIRECT` read was refused; fall back to a buffered read.
     Refused(String),
 }
 
 impl Block {
     /// # Safety
     ///
-    /// `room` bytes at `to` can be written, and are this block's alone until it has
-    /// come back.
+    /// `to` must be writable for `capacity` bytes, and nothing else may access them until the block completes.
     pub unsafe fn new(
         piece: u64,
         file: &Arc<StoredFile>,
@@ -71,19 +67,18 @@ impl Block {
         asked: usize,
         to: *mut u8,
     ) -> Self {
-        assert!(0 < asked && asked <= need && need <= room, "a block of bytes");
+        assert!(0 < asked && asked <= need && need <= room, "invalid block sizes");
         Self { piece, file: file.clone(), way, offset, room, need, asked, done: 0, to, failed: None }
     }
 
-    /// What is to be read now: place in the file, address, bytes.
+    /// The remaining read: file offset, destination and length.
     pub fn rest(&self) -> (u64, *mut u8, usize) {
         let skip = self.skip();
         let len = if self.way == Way::Direct { self.room } else { self.need } - skip;
         (self.offset + skip as u64, self.to.wrapping_add(skip), len)
     }
 
-    /// Bytes that are not read again: a direct read goes on at a multiple of the
-    /// alignment.
+    /// Bytes that need not be read again. A direct read must resume at an aligned offset.
     fn skip(&self) -> usize {
         match (self.way, self.file.direct()) {
             (Way::Direct, Ok(direct)) => self.done / direct.align * direct.align,
@@ -91,12 +86,12 @@ impl Block {
         }
     }
 
-    /// Takes in what a read of [`rest`](Self::rest) gave.
+    /// Records the result of reading [`rest`](Self::rest).
     pub fn advance(&mut self, result: io::Result<usize>) -> Next {
         let skip = self.skip();
         match result {
             Ok(read) if skip + read >= self.need => return Next::Over,
-            // Not further than before: the file ends here.
+            // No progress means end of file.
             Ok(read) if skip + read <= self.done => {
                 let end = self.offset + self.done as u64;
                 self.fail(&format!("the file ends at byte {end}"));
@@ -107,9 +102,9 @@ impl Block {
             }
             Err(error) => match error.raw_os_error() {
                 Some(libc::EINTR | libc::EAGAIN) => return Next::Again,
-                // What filesystems and drivers say that take no such read.
+                // Errors returned by filesystems and drivers that do not support this O_DIRECT read.
                 Some(libc::EINVAL | libc::EOPNOTSUPP | libc::EFAULT | libc::ENOSYS) if self.way == Way::Direct => {
-                    return Next::Refused(format!("a direct read of it was refused: {error}"));
+                    return Next::Refused(format!("O_DIRECT read failed: {error}"));
                 }
                 _ => self.fail(&error.to_string()),
             },
@@ -122,16 +117,16 @@ impl Block {
         self.failed = Some(format!("{}: reading bytes {} to {end}: {what}", self.file.name(), self.offset));
     }
 
-    /// All of it is to come another way, from its beginning.
+    /// Restarts the whole block in another mode.
     pub fn restart(&mut self, way: Way) {
         (self.way, self.done) = (way, 0);
     }
 
-    /// Reads it in this thread, until it is done or refused.
+    /// Reads synchronously until the block is done or `O_DIRECT` is refused.
     pub fn read(&mut self) -> Next {
         loop {
             let (offset, to, len) = self.rest();
-            // SAFETY: inside the memory that is this block's (`new`), and plain bytes.
+            // SAFETY: the range is inside this block's exclusive memory (see `new`), and any bytes are valid.
             let to = unsafe { std::slice::from_raw_parts_mut(to, len) };
             let result = match (self.way, self.file.direct()) {
                 (Way::Direct, Ok(direct)) => direct.file.read_at(to, offset),

@@ -1,4 +1,4 @@
-//! How much of a file lies in the page cache.
+//! Finds out how much of a file range is in the page cache.
 
 #![allow(unsafe_code)]
 
@@ -13,19 +13,16 @@ use rustix::mm::{MapFlags, ProtFlags};
 
 use super::file::StoredFile;
 
-/// The same number on every architecture.
+/// The syscall number is the same on every architecture.
 const SYS_CACHESTAT: libc::c_long = 451;
-/// Pages looked at where the kernel does not count.
+/// Pages sampled per range when `cachestat` is unavailable.
 const SAMPLES: u64 = 16;
 
 /// How much of a range is cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// Nothing.
     None,
-    /// Something.
     Some,
-    /// Every page.
     All,
 }
 
@@ -45,9 +42,9 @@ struct CacheCounts {
     recently_evicted: u64,
 }
 
-/// Looks into the page cache, in the way that works here.
+/// Probes the page cache with `cachestat`, falling back to sampling.
 pub struct Looker {
-    /// The kernel counts pages (Linux 6.5), and tells this user.
+    /// Whether `cachestat` (Linux 6.5) exists and is permitted for this user.
     counts: bool,
     page: u64,
 }
@@ -57,20 +54,19 @@ impl Looker {
         Self { counts: true, page: rustix::param::page_size() as u64 }
     }
 
-    /// As on a kernel that does not count.
+    /// Behaves as on a kernel without `cachestat`.
     #[cfg(test)]
     pub fn that_samples() -> Self {
         Self { counts: false, ..Self::new() }
     }
 
-    /// How much of `range`, which is not empty, is cached.
+    /// Reports how much of the non-empty `range` is cached.
     pub fn look(&mut self, file: &StoredFile, range: Range<u64>) -> Share {
         let pages = range.end.div_ceil(self.page) - range.start / self.page;
         if self.counts {
             match count(file.file(), &range) {
                 Some(0) if file.is_counted() => return Share::None,
-                // The pages of a file in an overlay are the file's below, which a mapping
-                // finds.
+                // On overlayfs the pages belong to the underlying file: `cachestat` misses them, `mincore` does not.
                 Some(0) => match self.resident(file.file(), &range) {
                     0 => {
                         file.count_is(0);
@@ -88,21 +84,20 @@ impl Looker {
         self.sample(file, range)
     }
 
-    /// Pages of a range that a mapping of it would find in the cache; 0 where it
-    /// cannot be mapped. For a user whom the kernel counts for: to others it says
-    /// that all are.
+    /// Counts the cached pages of a range with `mincore`; 0 if it cannot be mapped. Valid only for users who may call
+    /// `cachestat`: for others the kernel reports every page as resident.
     pub(super) fn resident(&self, file: &File, range: &Range<u64>) -> u64 {
         let offset = range.start / self.page * self.page;
         let len = (range.end - offset) as usize;
         let mut found = vec![0u8; len.div_ceil(self.page as usize)];
-        // SAFETY: a new mapping aliases nothing; it is not read, and is gone before
-        // this returns. One byte is written for each of its pages.
+        // SAFETY: a new mapping aliases nothing, is never read, and is unmapped before returning. `mincore` writes one
+        // byte per page, which `found` holds.
         unsafe {
             let flags = (ProtFlags::READ, MapFlags::SHARED);
             let Ok(at) = rustix::mm::mmap(std::ptr::null_mut(), len, flags.0, flags.1, file, offset) else { return 0 };
             let looked = libc::mincore(at, len, found.as_mut_ptr());
             let unmapped = rustix::mm::munmap(at, len);
-            invariant!(unmapped.is_ok(), "it was mapped just now");
+            invariant!(unmapped.is_ok(), "munmap of a fresh mapping succeeds");
             if looked != 0 {
                 return 0;
             }
@@ -110,9 +105,8 @@ impl Looker {
         found.iter().map(|page| u64::from(page & 1)).sum()
     }
 
-    /// Asks for single bytes that must not be waited for, one somewhere in each part
-    /// of the range. A page that is not there may be fetched for that, but none
-    /// beside it; so the places are others each time.
+    /// Samples the range with one-byte `RWF_NOWAIT` reads, one in each of its parts. A miss may pull that page (but no
+    /// neighbor) into the cache, so the offsets are random.
     fn sample(&self, file: &StoredFile, range: Range<u64>) -> Share {
         let (len, chance) = (range.end - range.start, RandomState::new());
         let (mut there, mut all) = (0, 0);
@@ -137,12 +131,11 @@ fn share(cached: u64, pages: u64) -> Share {
     }
 }
 
-/// Pages of a range that are cached; `None` where the kernel does not say.
+/// Counts the cached pages of a range with `cachestat`; `None` if the call is unavailable.
 pub fn count(file: &File, range: &Range<u64>) -> Option<u64> {
     let asked = CacheRange { offset: range.start, len: range.end - range.start };
     let mut counts = CacheCounts::default();
-    // SAFETY: the kernel reads the one struct and writes the other, both as it
-    // defines them, during the call.
+    // SAFETY: both structs have the kernel's layout and outlive the call, which reads one and writes the other.
     let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), &raw const asked, &raw mut counts, 0) };
     (result == 0).then_some(counts.cached)
 }

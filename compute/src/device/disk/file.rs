@@ -1,4 +1,4 @@
-//! A file to read from, by way of the page cache or past it.
+//! A file with separate handles for buffered and `O_DIRECT` reads.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,51 +10,47 @@ use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags};
 
-/// Direct reads begin and end at multiples of this, in the file and in memory, or
-/// of what the filesystem asks for where that is more.
+/// Minimum alignment of `O_DIRECT` reads, in the file and in memory. A filesystem may require more.
 pub const ALIGN: usize = 4096;
-/// Looks after which it is believed that none of a file's pages are cached.
+/// Number of confirmations after which a `cachestat` count of zero is trusted for a file.
 const BELIEVED: u32 = 4;
-/// A filesystem that asks for more is read through the page cache.
+/// A filesystem that requires a larger alignment is read through the page cache.
 const MOST_ALIGN: usize = 1 << 20;
 
-/// Where a run of bytes lies.
+/// The location of data in a file.
 #[derive(Clone, Copy, Debug)]
 pub struct Stored<'a> {
-    /// The file.
     pub file: &'a Arc<StoredFile>,
-    /// Bytes before it.
+    /// Byte offset in the file.
     pub offset: u64,
 }
 
-/// An open file.
 #[derive(Debug)]
 pub struct StoredFile {
     name: String,
     file: File,
     buffered: OnceLock<File>,
     direct: OnceLock<Result<Direct, String>>,
-    /// Why direct reads were given up, although the file could be opened for them.
+    /// Why `O_DIRECT` was abandoned after the file had been opened with it.
     refused: OnceLock<String>,
-    /// Looks at the page cache that spoke for the kernel's count of this file's pages.
+    /// Number of probes that confirmed the `cachestat` count for this file.
     counted: AtomicU32,
 }
 
-/// The same file, opened for direct reads.
+/// The file opened with `O_DIRECT`.
 #[derive(Debug)]
 pub struct Direct {
     pub file: File,
-    /// Reads begin and end at multiples of this.
+    /// Required alignment of read offsets, lengths and buffers.
     pub align: usize,
 }
 
 impl StoredFile {
-    /// Opens `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self::new(File::open(path)?, path.display().to_string()))
     }
 
-    /// An open file, `name` for messages.
+    /// Wraps an open file; `name` appears in error messages.
     pub fn new(file: File, name: String) -> Self {
         Self {
             name,
@@ -66,17 +62,16 @@ impl StoredFile {
         }
     }
 
-    /// For messages.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// As it was opened.
+    /// The original handle.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Fills `to` from `offset` on. The error names file and place.
+    /// Fills `to` from `offset`. Errors include the file name and byte range.
     pub fn read(&self, to: &mut [u8], offset: u64) -> Result<(), String> {
         let end = offset + to.len() as u64;
         self.buffered().read_exact_at(to, offset).map_err(|error| match error.kind() {
@@ -85,8 +80,7 @@ impl StoredFile {
         })
     }
 
-    /// The same file, for reads through the page cache that bring nothing but what
-    /// they ask for.
+    /// A handle for buffered reads with readahead disabled.
     pub(super) fn buffered(&self) -> &File {
         if let Some(file) = self.buffered.get() {
             return file;
@@ -97,12 +91,12 @@ impl StoredFile {
         });
         match opened {
             Ok(file) => self.buffered.get_or_init(|| file),
-            // Without /proc there is no second handle: more may be read than is asked for.
+            // Reopening needs /proc. Fall back to the original handle, which may read ahead.
             Err(_) => &self.file,
         }
     }
 
-    /// The same file for direct reads, or why there are none.
+    /// The `O_DIRECT` handle, or the reason why there is none.
     pub(super) fn direct(&self) -> Result<&Direct, &str> {
         if let Some(because) = self.refused.get() {
             return Err(because);
@@ -110,43 +104,43 @@ impl StoredFile {
         self.direct.get_or_init(|| self.open_direct()).as_ref().map_err(String::as_str)
     }
 
-    /// Direct reads do not work after all.
+    /// Disables `O_DIRECT` for this file after a read was refused.
     pub(super) fn refuse(&self, because: String) {
         let _ = self.refused.set(because);
     }
 
-    /// That the kernel counts no page of the file in the cache can be believed.
+    /// Whether a `cachestat` count of zero can be trusted. On overlayfs the count is zero even for cached files.
     pub(super) fn is_counted(&self) -> bool {
         self.counted.load(Ordering::Relaxed) >= BELIEVED
     }
 
-    /// The kernel counted so many pages, and nothing spoke against it.
+    /// Records a `cachestat` count that nothing contradicted. A nonzero count establishes trust at once.
     pub(super) fn count_is(&self, pages: u64) {
         let looks = if pages > 0 { BELIEVED } else { 1 };
         self.counted.fetch_add(looks, Ordering::Relaxed);
     }
 
-    /// The same file, opened once more.
+    /// Reopens the file through /proc with other flags.
     fn again(&self, flags: OFlags) -> io::Result<File> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)
     }
 
     fn open_direct(&self) -> Result<Direct, String> {
-        let refused = |error: io::Error| format!("it takes no direct reads: {error}");
+        let refused = |error: io::Error| format!("cannot open with O_DIRECT: {error}");
         let file = self.again(OFlags::DIRECT).map_err(refused)?;
         let asked = rustix::fs::statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
         let align = match asked {
             Ok(found) if found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 => {
                 (found.stx_dio_mem_align as usize).max(found.stx_dio_offset_align as usize)
             }
-            // An older kernel, or a filesystem that does not say: the block of nearly all.
+            // The kernel or the filesystem does not report the alignment; 4 KiB suits nearly all.
             _ => ALIGN,
         };
         match align {
-            0 => Err("its filesystem takes no direct reads of it".into()),
+            0 => Err("the filesystem does not support O_DIRECT for this file".into()),
             align if align.is_power_of_two() && align <= MOST_ALIGN => Ok(Direct { file, align: align.max(ALIGN) }),
-            align => Err(format!("its filesystem takes direct reads of multiples of {align} bytes only")),
+            align => Err(format!("the filesystem requires an unsupported O_DIRECT alignment of {align} bytes")),
         }
     }
 }

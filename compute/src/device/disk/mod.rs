@@ -1,16 +1,12 @@
-//! Files read past their mapping, in order, into memory that a device reaches.
+//! Streams byte ranges of files, without mmap, into a staging buffer that a device can read.
 //!
-//! A [`Reader`] has one stretch of memory and cuts a piece off it for each run of
-//! bytes that it is asked for. Many reads are under way at once; pieces are
-//! handed out in the order in which they were asked for, and given back in that
-//! order, so that the stretch is a ring.
+//! A [`Reader`] uses its buffer as a ring and allocates one *piece* of it per requested range. Many reads are in flight
+//! at once; pieces are handed out and released in request order.
 //!
-//! What lies in the page cache is copied from there by threads. The rest comes
-//! straight from the disk (`O_DIRECT`), by io_uring, and leaves nothing in the
-//! cache. Where the kernel allows no io_uring the threads do that too; where the
-//! filesystem takes no direct reads, all goes through the cache. Each is said once
-//! in the log. A file that ends early is an error on all of these ways, as is
-//! whatever the disk refuses, with the file's name and the place.
+//! Data in the page cache is copied by worker threads. The rest is read with `O_DIRECT` through io_uring and leaves
+//! nothing in the cache. Without io_uring, the threads do the `O_DIRECT` reads; if the filesystem does not support
+//! `O_DIRECT`, all reads are buffered. Each fallback is logged once. In every mode, a truncated file or an I/O error is
+//! reported with the file name and byte range.
 
 mod block;
 mod cached;

@@ -1,4 +1,4 @@
-//! The reader: pieces of a ring of memory, filled in order.
+//! The reader: fills pieces of a ring buffer from files and hands them out in order.
 
 #![allow(unsafe_code)]
 
@@ -14,32 +14,29 @@ use super::file::{ALIGN, Stored, StoredFile};
 use super::threads::{Outcome, Threads};
 use super::uring::Uring;
 
-/// Memory that is read into: it stays where it is, and nobody else touches it
-/// while a reader has it.
+/// A staging buffer with a stable address. Nothing else may access it while a reader owns it, except to read pieces
+/// that were handed out.
 ///
 /// # Safety
 ///
-/// `pointer` is that of `len` bytes that can be written, at a multiple of 4096,
-/// as long as the value lives, wherever it is moved.
+/// `pointer` must be aligned to 4096 and writable for `size` bytes for the value's lifetime, even if it is moved.
 pub unsafe trait Room {
-    /// Its first byte.
     fn pointer(&self) -> *mut u8;
-    /// Its bytes.
+    /// Size in bytes.
     fn size(&self) -> usize;
 }
 
-/// How to read.
 #[derive(Clone, Copy, Debug)]
 pub struct How {
-    /// Most bytes of one read.
+    /// Maximum bytes per read.
     pub block: usize,
-    /// Direct reads under way at once.
+    /// Maximum `O_DIRECT` reads in flight.
     pub depth: usize,
-    /// Threads that copy out of the page cache.
+    /// Number of threads that copy from the page cache.
     pub threads: usize,
-    /// Use io_uring where the kernel allows it.
+    /// Use io_uring if the kernel allows it.
     pub io_uring: bool,
-    /// Read past the page cache where the filesystem allows it.
+    /// Use `O_DIRECT` if the filesystem supports it.
     pub direct: bool,
 }
 
@@ -50,45 +47,43 @@ impl Default for How {
     }
 }
 
-/// Bytes that were read, by their way.
+/// Bytes read, by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
-    /// Straight from the disk.
+    /// Read from the disk with `O_DIRECT`.
     pub direct: u64,
-    /// Out of the page cache, where they lay.
+    /// Already in the page cache.
     pub cached: u64,
-    /// Through the page cache, as direct reads were refused.
+    /// Read through the page cache, because `O_DIRECT` was unavailable.
     pub through: u64,
-    /// Out of memory of the process.
+    /// Copied from process memory.
     pub copied: u64,
 }
 
 impl Sums {
-    /// All of them.
     pub fn total(&self) -> u64 {
         self.direct + self.cached + self.through + self.copied
     }
 }
 
 struct Piece {
-    /// What it takes of the room.
+    /// The range of the buffer that the piece occupies, including alignment padding.
     taken: Range<usize>,
-    /// Its bytes, inside.
+    /// The requested bytes, within `taken`.
     bytes: Range<usize>,
-    /// Blocks that io_uring and the threads have not brought yet.
+    /// Blocks still pending in io_uring and in the threads, respectively.
     flying: usize,
     working: usize,
     failed: Option<String>,
 }
 
-/// Reads runs of bytes in order. See the module's page.
+/// Reads byte ranges in order; see the module documentation.
 pub struct Reader<M: Room> {
     room: ManuallyDrop<M>,
-    /// Not given back yet, oldest first: `handed` that were handed out, then those
-    /// that are being read.
+    /// Unreleased pieces, oldest first. The first `handed` were handed out; the rest may still be loading.
     pieces: VecDeque<Piece>,
     handed: usize,
-    /// Number of the oldest.
+    /// Sequence number of the oldest piece.
     first: u64,
     how: How,
     looker: Looker,
@@ -100,15 +95,14 @@ pub struct Reader<M: Room> {
 }
 
 impl<M: Room> Reader<M> {
-    /// A reader into `room`.
     pub fn new(room: M, how: How) -> io::Result<Self> {
-        assert!(room.pointer().addr().is_multiple_of(ALIGN), "memory of whole pages");
+        assert!(room.pointer().addr().is_multiple_of(ALIGN), "the read buffer must be page-aligned");
         let how = How { block: how.block.next_multiple_of(ALIGN).max(ALIGN), ..how };
         let uring = match (how.direct && how.io_uring).then(|| Uring::new(how.depth)) {
             None => None,
             Some(Ok(uring)) => Some(uring),
             Some(Err(error)) => {
-                tracing::info!(%error, threads = how.threads, "io_uring cannot be used: threads read from the disk");
+                tracing::info!(%error, threads = how.threads, "io_uring is unavailable; falling back to reader threads");
                 None
             }
         };
@@ -127,27 +121,25 @@ impl<M: Room> Reader<M> {
         })
     }
 
-    /// The memory.
     pub fn room(&self) -> &M {
         &self.room
     }
 
-    /// Bytes that were read so far.
+    /// Bytes read so far.
     pub fn sums(&self) -> Sums {
         self.sums
     }
 
-    /// Most bytes of a piece: two of them fit whatever their alignment.
+    /// Maximum bytes per piece, chosen so that two pieces fit regardless of their offsets.
     pub fn most(&self) -> usize {
         (self.room.size() / 2 / ALIGN * ALIGN).saturating_sub(2 * ALIGN)
     }
 
-    /// Begins to read `len` bytes from `from` on. False where there is no room: the
-    /// oldest piece must be given back first.
+    /// Starts reading `len` bytes at `from`. Returns false if the ring is full: release the oldest piece first.
     pub fn begin(&mut self, from: Stored<'_>, len: usize) -> Result<bool, String> {
-        assert!(0 < len && len <= self.most(), "a piece of {len} bytes, of {} at most", self.most());
+        assert!(0 < len && len <= self.most(), "piece size {len} is outside 1..={}", self.most());
         let Some(end) = from.offset.checked_add(len as u64) else {
-            return Err(format!("{}: no file has bytes {} and {len} more", from.file.name(), from.offset));
+            return Err(format!("{}: offset {} plus length {len} overflows", from.file.name(), from.offset));
         };
         let direct = if self.how.direct { from.file.direct().map(|d| d.align) } else { Err("") };
         let align = direct.unwrap_or(ALIGN) as u64;
@@ -156,7 +148,7 @@ impl<M: Room> Reader<M> {
         let Some(at) = self.place(room, align as usize) else {
             if self.pieces.is_empty() {
                 return Err(format!(
-                    "{}: direct reads of multiples of {align} bytes need more memory",
+                    "{}: the read buffer is too small for an O_DIRECT alignment of {align} bytes",
                     from.file.name()
                 ));
             }
@@ -176,7 +168,7 @@ impl<M: Room> Reader<M> {
         let step = self.how.block as u64;
         let mut start = outer.start;
         while start < end {
-            // Cut where the file's own blocks end.
+            // Split at multiples of the block size in the file.
             let next = (start / step * step).saturating_add(step).max(start + align).min(outer.end) / align * align;
             let inner = start.max(from.offset)..next.min(end);
             let cached = match share {
@@ -195,9 +187,8 @@ impl<M: Room> Reader<M> {
             let to = self.room.pointer().wrapping_add(at + (offset - outer.start) as usize);
             let (room, need) = ((last - offset) as usize, (inner.end - offset) as usize);
             let asked = (inner.end - inner.start) as usize;
-            // SAFETY: the place was found free, blocks of a piece do not overlap, and a
-            // piece is handed out only when all of its blocks have come back. The room
-            // is not given up before (`drop`).
+            // SAFETY: the range was free, the blocks of a piece do not overlap, and a piece is handed out only after
+            // all its blocks complete. `drop` keeps the buffer alive until then.
             let block = unsafe { Block::new(number, from.file, way, offset, room, need, asked, to) };
             self.give(block);
             start = next;
@@ -205,13 +196,13 @@ impl<M: Room> Reader<M> {
         self.gather(false).map(|()| true)
     }
 
-    /// As [`begin`](Self::begin), of bytes that lie in this process's memory.
+    /// Like [`begin`](Self::begin), but copies bytes from process memory.
     pub fn copy(&mut self, from: &[u8]) -> bool {
-        assert!(!from.is_empty() && from.len() <= self.most(), "a piece of {} bytes", from.len());
+        assert!(!from.is_empty() && from.len() <= self.most(), "invalid piece size {}", from.len());
         let room = from.len().next_multiple_of(ALIGN);
         let Some(at) = self.place(room, ALIGN) else { return false };
-        // SAFETY: the place was found free and inside the room; the source is
-        // another memory, as nobody else has the room.
+        // SAFETY: the range is free and inside the buffer. The source cannot overlap it, because the reader owns the
+        // buffer.
         unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.room.pointer().wrapping_add(at), from.len()) };
         self.sums.copied += from.len() as u64;
         let bytes = at..at + from.len();
@@ -219,9 +210,8 @@ impl<M: Room> Reader<M> {
         true
     }
 
-    /// Where in the room the oldest piece lies that was not handed out yet, once it
-    /// has been read. `None`: with `wait`, if there is none; else also if it is still
-    /// on its way.
+    /// Hands out the next piece, as a range of the buffer, once it is fully read. Returns `None` if there is no piece
+    /// or, without `wait`, if it is not ready.
     pub fn next(&mut self, wait: bool) -> Result<Option<Range<usize>>, String> {
         loop {
             let Some(piece) = self.pieces.get_mut(self.handed) else { return Ok(None) };
@@ -240,34 +230,33 @@ impl<M: Room> Reader<M> {
         }
     }
 
-    /// The bytes of a piece that was handed out and not given back, as
-    /// [`next`](Self::next) gave it.
+    /// The contents of a piece that [`next`](Self::next) handed out and that is not yet released.
     pub fn bytes(&self, piece: &Range<usize>) -> &[u8] {
-        assert!(self.pieces.iter().take(self.handed).any(|p| p.bytes == *piece), "a piece that is out");
-        // SAFETY: inside the room, read whole, and nobody writes to it before it is
-        // given back, which needs `self` alone.
+        assert!(self.pieces.iter().take(self.handed).any(|p| p.bytes == *piece), "piece is not handed out");
+        // SAFETY: the range is inside the buffer and fully read. It is not written again until it is released, which
+        // needs `&mut self`.
         unsafe { std::slice::from_raw_parts(self.room.pointer().wrapping_add(piece.start), piece.len()) }
     }
 
-    /// Gives the oldest piece back, which was handed out.
+    /// Releases the oldest piece, which must have been handed out.
     pub fn give_back(&mut self) {
-        assert!(self.handed > 0, "no piece is out");
+        assert!(self.handed > 0, "no piece is handed out");
         self.pieces.pop_front();
         self.handed -= 1;
         self.first += 1;
     }
 
-    /// Pieces handed out and not given back.
+    /// Number of pieces handed out and not yet released.
     pub fn handed(&self) -> usize {
         self.handed
     }
 
-    /// Pieces asked for and not handed out.
+    /// Number of pieces requested and not yet handed out.
     pub fn waiting(&self) -> usize {
         self.pieces.len() - self.handed
     }
 
-    /// A free place of `len` bytes behind the newest piece, or at the beginning.
+    /// Finds `len` free bytes after the newest piece, or wraps around to the start of the buffer.
     fn place(&self, len: usize, align: usize) -> Option<usize> {
         let base = self.room.pointer().addr();
         let aligned = |at: usize| (base + at).next_multiple_of(align) - base;
@@ -275,7 +264,7 @@ impl<M: Room> Reader<M> {
             return (aligned(0) + len <= self.room.size()).then_some(aligned(0));
         };
         let (tail, head) = (oldest.taken.start, newest.taken.end);
-        // The newest lies before the oldest: all between them is free.
+        // The ring has wrapped, so only the gap between the newest and the oldest piece is free.
         if newest.taken.start < tail {
             return (aligned(head) + len <= tail).then_some(aligned(head));
         }
@@ -287,11 +276,11 @@ impl<M: Room> Reader<M> {
 
     fn say(&mut self, file: &StoredFile, because: &str) {
         if !std::mem::replace(&mut self.said, true) && self.how.direct {
-            tracing::info!(file = file.name(), because, "read through the page cache");
+            tracing::info!(file = file.name(), because, "O_DIRECT is unavailable; reading through the page cache");
         }
     }
 
-    /// Hands a block to whoever reads it.
+    /// Submits a block to io_uring or to the threads.
     fn give(&mut self, block: Block) {
         let index = (block.piece - self.first) as usize;
         let Some(piece) = self.pieces.get_mut(index) else { return };
@@ -304,12 +293,11 @@ impl<M: Room> Reader<M> {
                 piece.working += 1;
                 threads.push(block);
             }
-            (_, None) => piece.failed = Some("the reader has ended".into()),
+            (_, None) => piece.failed = Some("the reader has shut down".into()),
         }
     }
 
-    /// Takes in what has been read; with `wait`, waits for something of the oldest
-    /// piece that is being read.
+    /// Processes finished blocks. With `wait`, blocks for a completion if the next piece is incomplete.
     fn gather(&mut self, wait: bool) -> Result<(), String> {
         let mut outcomes = std::mem::take(&mut self.outcomes);
         while let Some(outcome) = self.threads.as_ref().and_then(|threads| threads.take(false)) {
@@ -325,7 +313,7 @@ impl<M: Room> Reader<M> {
         if wait && flying == 0 && working > 0 {
             match self.threads.as_ref().and_then(|threads| threads.take(true)) {
                 Some(outcome) => self.settle(outcome, false),
-                None => return Err("the threads that read have ended".into()),
+                None => return Err("all reader threads have exited".into()),
             }
         }
         Ok(())
@@ -337,7 +325,7 @@ impl<M: Room> Reader<M> {
         *if flew { &mut piece.flying } else { &mut piece.working } -= 1;
         match next {
             Next::Refused(because) => {
-                // Once for all that is still to come of this file.
+                // Fall back to buffered reads for the rest of this file.
                 let file: Arc<StoredFile> = block.file.clone();
                 self.say(&file, &because);
                 file.refuse(because);
@@ -358,14 +346,14 @@ impl<M: Room> Reader<M> {
 
 impl<M: Room> Drop for Reader<M> {
     fn drop(&mut self) {
-        // No thread writes from here on.
+        // Join the threads, so that none writes to the buffer anymore.
         self.threads = None;
         let landed = self.uring.as_mut().map_or(Ok(()), Uring::drain);
         match landed {
-            // SAFETY: dropped once, here, and nobody reads into it any more.
+            // SAFETY: the buffer is dropped only here, and no read into it is in flight.
             Ok(()) => unsafe { ManuallyDrop::drop(&mut self.room) },
-            // The kernel may write to it still: it is never given back.
-            Err(error) => tracing::error!(%error, "io_uring failed: memory that it was reading into is kept"),
+            // The kernel may still write to the buffer, so leak it.
+            Err(error) => tracing::error!(%error, "io_uring failed with reads in flight; leaking the read buffer"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The reader beside plain reads of the same files.
+//! Tests the reader against the known contents of files.
 
 #![allow(unsafe_code)]
 
@@ -17,7 +17,7 @@ use super::block::{Block, Next, Way};
 use super::cached::{Looker, Share, count};
 use super::*;
 
-/// Ordinary memory of whole pages.
+/// Page-aligned heap memory.
 struct Plain(*mut [Page]);
 
 #[repr(align(4096))]
@@ -32,12 +32,12 @@ impl Plain {
 
 impl Drop for Plain {
     fn drop(&mut self) {
-        // SAFETY: made by `Box::into_raw`, dropped once.
+        // SAFETY: the pointer came from `Box::into_raw` and is dropped only once.
         drop(unsafe { Box::from_raw(self.0) });
     }
 }
 
-// SAFETY: the pages stay where they are on the heap until it is dropped.
+// SAFETY: the pages have a stable heap address until the value is dropped.
 unsafe impl Room for Plain {
     fn pointer(&self) -> *mut u8 {
         self.0.cast()
@@ -57,20 +57,20 @@ fn content(len: usize, seed: u64) -> Vec<u8> {
     (0..len).map(|_| next()).collect()
 }
 
-/// A file that is on the disk.
+/// Writes a file and syncs it to disk.
 fn write(path: &Path, bytes: &[u8]) -> Arc<StoredFile> {
     std::fs::write(path, bytes).unwrap();
     File::open(path).unwrap().sync_all().unwrap();
     Arc::new(StoredFile::open(path).unwrap())
 }
 
-/// Asks the system to forget a range of a file.
+/// Asks the kernel to evict a file range from the page cache.
 fn forget(file: &StoredFile, range: Range<u64>) {
     rustix::fs::fadvise(file.file(), range.start, std::num::NonZeroU64::new(range.end - range.start), Advice::DontNeed)
         .unwrap();
 }
 
-/// Reads runs of bytes, each into a piece of its own, and gives them in order.
+/// Reads each range into its own piece and returns the contents in order.
 fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<usize>]) -> Result<Vec<Vec<u8>>, String> {
     let mut found = Vec::new();
     let mut out = VecDeque::new();
@@ -78,7 +78,7 @@ fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<us
         let Some(piece) = reader.next(wait)? else { return Ok(false) };
         found.push(reader.bytes(&piece).to_vec());
         out.push_back(piece);
-        // Some stay out for a while.
+        // Keep up to two pieces unreleased.
         while out.len() > 2 {
             out.pop_front();
             reader.give_back();
@@ -110,9 +110,9 @@ fn how() -> impl Strategy<Value = How> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Any runs of a file, of any alignment, cached or not, in any way.
+    /// Covers arbitrary ranges and alignments, cached or not, in every read mode.
     #[test]
-    fn what_is_read_is_what_the_file_holds(
+    fn reads_return_the_file_contents(
         len in 1usize..300_000,
         how in how(),
         pages in 4usize..64,
@@ -144,20 +144,20 @@ proptest! {
     }
 }
 
-/// Fails with what was found instead.
+/// Like `assert_eq!`, but returns an error.
 fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) -> Result<(), String> {
     if found == wanted { Ok(()) } else { Err(format!("{what}: {found:?} instead of {wanted:?}")) }
 }
 
-/// One pass over a file of which the second of four megabytes is cached. What is read
-/// is right in any case; the error says what came another way than it should.
+/// One attempt on a 4 MiB file whose second MiB is cached. Wrong data panics; an error means only that the cache state
+/// or the read mode was unexpected.
 fn with_a_megabyte_cached(file: &Arc<StoredFile>, bytes: &[u8], how: How) -> Result<(), String> {
     let whole = 0..bytes.len() as u64;
     let nothing_cached = || {
-        // Only pages that are no longer on their way, for a sample say, are forgotten.
+        // Pages with I/O in flight, for example from sampling, cannot be evicted, so finish reading them first.
         file.buffered().read_exact_at(&mut vec![0; bytes.len()], 0).unwrap();
         forget(file, whole.clone());
-        expect("pages after all were forgotten", count(file.file(), &whole), Some(0))
+        expect("cached pages after eviction", count(file.file(), &whole), Some(0))
     };
     let second_megabyte_alone = || {
         nothing_cached()?;
@@ -165,10 +165,10 @@ fn with_a_megabyte_cached(file: &Arc<StoredFile>, bytes: &[u8], how: How) -> Res
         expect("pages of the second megabyte", Looker::new().resident(file.file(), &whole), 256)
     };
     nothing_cached()?;
-    expect("samples of nothing", Looker::that_samples().look(file, whole.clone()), Share::None)?;
+    expect("sampling an uncached file", Looker::that_samples().look(file, whole.clone()), Share::None)?;
     for mut looker in [Looker::new(), Looker::that_samples()] {
         second_megabyte_alone()?;
-        expect("the whole", looker.look(file, whole.clone()), Share::Some)?;
+        expect("the whole file", looker.look(file, whole.clone()), Share::Some)?;
         expect("the second megabyte", looker.look(file, 1 << 20..2 << 20), Share::All)?;
     }
     for io_uring in [true, false] {
@@ -181,7 +181,7 @@ fn with_a_megabyte_cached(file: &Arc<StoredFile>, bytes: &[u8], how: How) -> Res
         }
         let cached = 2 << 20;
         expect("sums", reader.sums(), Sums { direct: (7 << 19) + (1 << 20) - cached, cached, ..Sums::default() })?;
-        expect("pages that direct reads left", count(file.file(), &(2 << 20..3 << 20)), Some(0))?;
+        expect("cached pages after O_DIRECT reads", count(file.file(), &(2 << 20..3 << 20)), Some(0))?;
     }
     Ok(())
 }
@@ -199,15 +199,13 @@ fn cached_blocks_come_from_the_cache_and_the_others_from_the_disk() {
     forget(&file, whole.clone());
     let how = How { block: 256 << 10, depth: 3, threads: 2, io_uring: true, direct: true };
     if count(file.file(), &whole) != Some(0) || file.direct().is_err() {
-        // A filesystem in memory forgets nothing, and a kernel before 6.5 does not
-        // say what it has forgotten.
+        // An in-memory filesystem evicts nothing, and kernels before 6.5 have no `cachestat` to confirm eviction.
         let mut reader = Reader::new(Plain::new(16 << 20), how).unwrap();
         assert!(read_one(&mut reader, &file, 0..bytes.len()).unwrap() == bytes);
         return;
     }
-    // The page cache is the whole machine's, and the page that a sample asks for is
-    // there for the next one, or for this one if the thread is held up meanwhile: one
-    // pass must go as it should, not each.
+    // The page cache is shared by the whole machine, and sampling pulls in pages that a later (or a delayed) sample
+    // sees. So only one attempt has to succeed.
     let mut found = Vec::new();
     let passed =
         (0..200).any(|_| with_a_megabyte_cached(&file, &bytes, how).map_err(|error| found.push(error)).is_ok());
@@ -229,13 +227,13 @@ fn a_file_that_ends_early_is_an_error_that_says_where() {
             if forgotten {
                 forget(&file, 0..bytes.len() as u64);
             }
-            // Up to the end all is well, and to the byte.
+            // Reading exactly up to the end succeeds.
             let until = cut as usize;
             assert!(read_one(&mut reader, &file, 0..until).unwrap() == bytes[..until]);
             let error = read_one(&mut reader, &file, until - 7..until + 1).unwrap_err();
             assert!(error.contains("weights: reading bytes "), "{error}");
             assert!(error.ends_with(&format!("the file ends at byte {cut}")), "{error}");
-            // Far behind the end there is nothing at all.
+            // A range entirely past the end fails too.
             let mut reader = Reader::new(Plain::new(1 << 20), how).unwrap();
             let error = read_one(&mut reader, &file, 180_000..190_000).unwrap_err();
             assert!(error.contains("the file ends"), "{error}");
@@ -260,7 +258,7 @@ fn a_piece_of_more_blocks_than_the_queue_holds_comes_whole() {
 #[test]
 fn a_read_that_is_refused_is_an_error_that_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
-    // A folder can be opened, but the system refuses every read.
+    // A directory can be opened, but every read fails.
     let file = Arc::new(StoredFile::new(File::open(dir.path()).unwrap(), "weights of mine".into()));
     let mut reader = Reader::new(Plain::new(1 << 20), How::default()).unwrap();
     let error = read_one(&mut reader, &file, 4_000..90_000).unwrap_err();
@@ -313,7 +311,7 @@ fn memory_of_the_process_is_copied_in_between() {
     assert_eq!(found, [&b"before"[..], &bytes[49_000..], b"behind"]);
     assert_eq!(reader.next(true), Ok(None));
     assert_eq!((reader.handed(), reader.sums().copied), (3, 12));
-    // One, two and one pages are taken of sixteen, now six and six more.
+    // Four of the sixteen pages are in use; two pieces of six pages fill the rest.
     assert!(reader.copy(&bytes[..24_000]) && reader.copy(&bytes[..24_000]) && !reader.copy(b"full"));
     reader.give_back();
     assert!(reader.copy(b"where the first was") && !reader.copy(b"full"));
@@ -322,14 +320,14 @@ fn memory_of_the_process_is_copied_in_between() {
     assert_eq!((reader.handed(), reader.waiting()), (5, 0));
 }
 
-/// What systems may answer to a read, one by one.
+/// Feeds a block each kind of result that a read call can return.
 #[test]
 fn a_read_that_comes_short_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(&dir.path().join("weights"), &content(100_000, 8));
     let room = Plain::new(16 << 10);
     let block = |way| {
-        // SAFETY: nothing is read into it here.
+        // SAFETY: the test never performs the read.
         unsafe { Block::new(0, &file, way, 8192, 12_288, 9_000, 8_000, room.pointer()) }
     };
     let place = |block: &Block| (block.rest().0, block.rest().1.addr() - room.pointer().addr(), block.rest().2);
@@ -342,7 +340,7 @@ fn a_read_that_comes_short_goes_on() {
     assert_eq!(direct.advance(Ok(4_904)), Next::Over);
     assert_eq!(direct.failed, None);
 
-    // The same bytes once more are no progress: the file ends in them.
+    // Reading the same bytes again is no progress, which means end of file.
     let mut direct = block(Way::Direct);
     assert_eq!(direct.advance(Ok(5_000)), Next::Again);
     assert_eq!(direct.advance(Ok(904)), Next::Over);

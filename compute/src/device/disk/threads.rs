@@ -1,4 +1,4 @@
-//! Threads that read blocks: one alone does not keep up with the bus.
+//! A thread pool for blocking reads; a single thread cannot saturate the bus to the device.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use super::block::{Block, Next};
 
-/// A block that has been read, and how that ended: never in [`Next::Again`].
+/// A finished block and its status, which is never [`ReadStatus::Retry`].
 pub type Outcome = (Block, Next);
 
 #[derive(Default)]
@@ -29,7 +29,6 @@ impl Shared {
     }
 }
 
-/// The threads.
 pub struct Threads {
     shared: Arc<Shared>,
     outcomes: Receiver<Outcome>,
@@ -37,7 +36,6 @@ pub struct Threads {
 }
 
 impl Threads {
-    /// Starts `count` of them.
     pub fn start(count: usize) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let (sender, outcomes) = mpsc::channel();
@@ -50,14 +48,13 @@ impl Threads {
         Ok(this)
     }
 
-    /// Gives them a block.
+    /// Queues a block for reading.
     pub fn push(&self, block: Block) {
         self.shared.lock().blocks.push_back(block);
         self.shared.news.notify_one();
     }
 
-    /// A block that is done; with `wait`, as soon as there is one. `None` also
-    /// where no thread lives any more.
+    /// Returns a finished block, blocking for one if `wait`. Also returns `None` if all threads have exited.
     pub fn take(&self, wait: bool) -> Option<Outcome> {
         if wait { self.outcomes.recv().ok() } else { self.outcomes.try_recv().ok() }
     }
@@ -83,13 +80,13 @@ fn work(shared: &Shared, outcomes: &Sender<Outcome>) {
     }
 }
 
-/// When this returns, no thread touches any block's memory.
+/// After the drop, no thread accesses any block's memory.
 impl Drop for Threads {
     fn drop(&mut self) {
         self.shared.lock().stop = true;
         self.shared.news.notify_all();
         for thread in self.threads.drain(..) {
-            // A panic of its own was reported when it happened.
+            // A worker's panic was already reported by the panic hook.
             let _ = thread.join();
         }
     }

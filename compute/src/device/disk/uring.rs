@@ -1,4 +1,4 @@
-//! Direct reads by io_uring: many under way, one system call for many.
+//! `O_DIRECT` reads through io_uring: many in flight, submitted in batches.
 
 #![allow(unsafe_code)]
 
@@ -11,36 +11,36 @@ use io_uring::{IoUring, Probe, opcode, types};
 use super::block::{Block, Next};
 use super::threads::Outcome;
 
-/// A ring, and the blocks that it was given.
+/// An io_uring instance and the blocks submitted to it.
 pub struct Uring {
     ring: IoUring,
-    /// What the kernel works on, by place.
+    /// Blocks in flight, indexed by slot (the entry's `user_data`).
     flying: Vec<Option<Block>>,
     free: Vec<usize>,
-    /// What it has no room for yet.
+    /// Blocks waiting for a free slot.
     backlog: VecDeque<Block>,
 }
 
 impl Uring {
-    /// A ring for so many reads at once. The error says why the kernel gives none.
+    /// Creates a ring for `depth` concurrent reads. Fails if the kernel does not provide io_uring.
     pub fn new(depth: usize) -> io::Result<Self> {
         let depth = depth.clamp(1, 4096);
         let ring = IoUring::builder().setup_coop_taskrun().build(depth as u32)?;
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe)?;
         if !probe.is_supported(opcode::Read::CODE) {
-            return Err(io::Error::other("its io_uring does not read (Linux 5.6 does)"));
+            return Err(io::Error::other("this kernel's io_uring does not support IORING_OP_READ"));
         }
         let flying = std::iter::repeat_with(|| None).take(depth).collect();
         Ok(Self { ring, flying, free: (0..depth).collect(), backlog: VecDeque::new() })
     }
 
-    /// Takes a block; it is read from the next [`turn`](Self::turn) on.
+    /// Queues a block; a later [`poll`](Self::poll) submits it.
     pub fn push(&mut self, block: Block) {
         self.backlog.push_back(block);
     }
 
-    /// Nothing is under way or waits.
+    /// Whether no read is in flight or queued.
     pub fn is_idle(&self) -> bool {
         self.backlog.is_empty() && self.is_landed()
     }
@@ -49,9 +49,8 @@ impl Uring {
         self.free.len() == self.flying.len()
     }
 
-    /// Gives the kernel what it has room for, and collects what is done into
-    /// `outcomes`; with `wait`, waits until that is something, if anything is under
-    /// way. The error means that the ring itself failed.
+    /// Submits queued reads and collects finished ones into `outcomes`. With `wait`, blocks until there is an outcome,
+    /// unless nothing is in flight. An error means that the ring itself failed.
     pub fn turn(&mut self, wait: bool, outcomes: &mut Vec<Outcome>) -> io::Result<()> {
         loop {
             self.fill(outcomes)?;
@@ -62,7 +61,7 @@ impl Uring {
                 Err(e) if !matches!(e.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)) => return Err(e),
                 _ => {}
             }
-            // A read that came short goes on; a wait may have been broken off.
+            // Loop again to resubmit short reads, or if the wait was interrupted.
             let again = wait && outcomes.is_empty() && !self.is_idle();
             if !again && (self.backlog.is_empty() || self.free.is_empty()) {
                 return Ok(());
@@ -83,18 +82,18 @@ impl Uring {
             };
             let (offset, to, len) = block.rest();
             let Some(place) = self.free.pop() else { return Ok(()) };
-            // The kernel reads at most 2 GiB at once; what is missing is asked for again.
+            // The kernel reads at most 2 GiB per call; the remainder is resubmitted as a short read.
             let len = len.min(1 << 30) as u32;
             let entry = opcode::Read::new(types::Fd(file), to, len).offset(offset).build().user_data(place as u64);
             self.flying[place] = Some(block);
-            // SAFETY: the block owns the memory and keeps the file open, and it stays
-            // in `flying` until the kernel has said that it is done with both.
+            // SAFETY: the block owns the memory and keeps the file open, and it stays in `in_flight` until its
+            // completion arrives.
             let pushed = unsafe { self.ring.submission().push(&entry) };
             if pushed.is_err() {
-                // As many entries as places: this does not happen, and would lose nothing.
+                // Not expected, since the queue has an entry per slot. Requeue the block so that nothing is lost.
                 self.backlog.extend(self.flying[place].take());
                 self.free.push(place);
-                return Err(io::Error::other("io_uring took no more reads"));
+                return Err(io::Error::other("io_uring submission queue is full"));
             }
         }
         Ok(())
@@ -113,8 +112,7 @@ impl Uring {
         }
     }
 
-    /// Forgets what was not begun and waits for the rest. The error means that the
-    /// kernel may write to blocks' memory still.
+    /// Discards queued reads and waits for those in flight. After an error, the kernel may still write to their memory.
     pub fn drain(&mut self) -> io::Result<()> {
         let mut outcomes = Vec::new();
         while !self.is_landed() {
