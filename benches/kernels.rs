@@ -1,5 +1,4 @@
-//! The CPU's kernels one by one, each beside the floor measured in the same
-//! run: read bandwidth for what reads weights, the f32 peak for what computes.
+//! Benchmarks each CPU kernel against a roofline measured in the same run: read bandwidth for GEMV, f32 peak for GEMM.
 //!
 //! `cargo bench --bench kernels -- [filter] [--fast]`
 #![allow(missing_docs)]
@@ -19,8 +18,7 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-/// Random weights of a sane size: tiny ones would measure the processor's handling of
-/// subnormal numbers instead.
+/// Random weights of moderate magnitude; tiny values would measure the CPU's handling of subnormals instead.
 fn weights(dtype: DType, elements: usize) -> Vec<u8> {
     let mut state = 1u64;
     let mut next = || {
@@ -39,7 +37,7 @@ fn weights(dtype: DType, elements: usize) -> Vec<u8> {
     some.into_iter().cycle().take(dtype.bytes(elements).unwrap()).collect()
 }
 
-/// One for each way in which weights lie.
+/// One dtype per packed weight layout.
 const TYPES: [DType; 22] = {
     use DType::*;
     [
@@ -59,14 +57,14 @@ fn main() {
     }
     let mut sweep = ReadSweep::new(THREADS).unwrap();
     let (outs, cols) = (14336usize, 4096usize);
-    println!("product of rows × {cols} by {outs} × {cols}");
+    println!("matmul: input rows × {cols}, weights {outs} × {cols}");
     for dtype in TYPES {
         if !dtype.to_string().contains(&filter) {
             continue;
         }
         let raw = weights(dtype, outs * cols);
         let part = RawTensor { dtype, rows: outs, cols, bytes: &raw, stored: None, scales: None };
-        // Copies, so that the rotation is larger than a cache.
+        // Rotate through copies of the weights that together exceed the cache.
         let copies = (1 << 29) / raw.len();
         let few: Vec<_> = (0..copies.max(2)).map(|_| device.load_matrix(&[part]).unwrap()).collect();
         let bytes = few[0].bytes() as f64;
@@ -128,7 +126,7 @@ fn attention() {
         (9, 3, 64, 8192, 1, 512),
         (32, 8, 128, 8192, 1, 512),
     ];
-    // Without the memory: what the arithmetic alone costs.
+    // `--cached` keeps the KV in the CPU cache, to measure the arithmetic alone.
     let cached = std::env::args().any(|a| a == "--cached");
     let one: Option<usize> = std::env::args().filter_map(|a| a.parse().ok()).next();
     for (index, (heads, kv_heads, head_dim, depth, batch, rows)) in all.into_iter().enumerate() {

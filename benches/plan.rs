@@ -1,5 +1,5 @@
-//! Planning against its goal: 1,024 instances and 100K requests in 10 ms. Also
-//! with all 100K requests on the instance that plans.
+//! Benchmarks the planner against its target of 10 ms for 1,024 instances and 100K requests, including the case where
+//! all 100K requests are on the planning instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -49,7 +49,7 @@ fn main() {
             tiers: vec![TierRow { tier: Tier::Device, total: BLOCKS, free, lent: 1000, lend_cap: BLOCKS }],
             debts,
             borrowed: if rng.random_bool(0.3) { 100 } else { 0 },
-            // Half of them idle: whoever generates loses by attending for another.
+            // Half the instances are idle; a busy creditor's own decode slows down when it attends for a debtor.
             running: if i % 2 == 0 { 0 } else { 8 },
             waiting: if rng.random_bool(0.3) { 5 } else { 0 },
             wanted: 0,
@@ -58,8 +58,8 @@ fn main() {
             links: Vec::new(),
         });
     }
-    println!("{INSTANCES} instances, 32 debts each; milliseconds a plan");
-    println!("{:>16} {:>6} {:>8} {:>8} {:>8}", "requests of mine", "moves", "p50", "p99", "max");
+    println!("{INSTANCES} instances, 32 debts each; milliseconds per plan");
+    println!("{:>16} {:>6} {:>8} {:>8} {:>8}", "local requests", "moves", "p50", "p99", "max");
     for requests in [100u64, 100_000] {
         for own_debts in [false, true] {
             let held = (0..requests).map(|request| {
@@ -86,7 +86,7 @@ fn main() {
                 tier: Tier::Device,
                 limits: Limits::default(),
             };
-            let mut times = Histogram::<u64>::new_with_bounds(1, 100_000_000_000, 3).expect("bounds that suit");
+            let mut times = Histogram::<u64>::new_with_bounds(1, 100_000_000_000, 3).expect("valid bounds");
             let moves = plan(&ledger, &own).len();
             for _ in 0..100 {
                 let start = Instant::now();

@@ -1,10 +1,8 @@
-//! The lock-free rBlock table against a mutexed `HashMap` and dashmap 6, eight
-//! threads on one pool.
+//! Benchmarks the lock-free rBlock table against `Mutex<HashMap>` and dashmap 6, with eight threads on one pool.
 //!
-//! `cargo bench --bench table`. The three take turns in short rounds, so that
-//! what else the machine does meets all of them alike; a ratio is the median
-//! of the rounds' ratios. Each operation takes its block from a list drawn
-//! beforehand: no time goes into dice.
+//! Run with `cargo bench --bench table`. The three tables alternate in short rounds, so background load affects them
+//! equally; a reported ratio is the median of the per-round ratios. Operations are generated in advance, so random
+//! number generation is not timed.
 
 use std::collections::HashMap;
 use std::hint::black_box;
@@ -20,13 +18,13 @@ use rand_chacha::ChaCha8Rng;
 
 const THREADS: usize = 8;
 const BLOCKS: u32 = 16 * 1024;
-/// Blocks that are lent throughout: what creditors look up.
+/// Blocks that stay lent for the whole run; lookups target these, as a creditor's would.
 const LENT: u32 = 4 * 1024;
 const ROUNDS: usize = 15;
 const ROUND: Duration = Duration::from_millis(150);
 const LOAN: LoanId = LoanId(7);
 
-/// What all three can do.
+/// The operations common to all three tables.
 trait Table: Send + Sync {
     const NAME: &'static str;
     fn new() -> Self;
@@ -42,7 +40,7 @@ impl Table for RBlockTable {
     fn new() -> Self {
         let table = RBlockTable::new(BLOCKS);
         for block in table.reserve(LENT, LOAN).expect("the table is empty") {
-            table.begin_fill(block, LOAN).expect("it was reserved");
+            table.begin_fill(block, LOAN).expect("the block is reserved");
         }
         table
     }
@@ -64,7 +62,7 @@ impl Table for RBlockTable {
     }
 }
 
-/// The same facts as the lock-free table's entry; a free block has no entry.
+/// Equivalent of an entry in the lock-free table. A free block has no entry.
 #[derive(Clone, Copy)]
 struct Plain {
     generation: u32,
@@ -183,13 +181,13 @@ struct Mix {
     name: &'static str,
     /// Alternately allocations and releases.
     alloc_release: u32,
-    /// A hold on a held block, given up again: two operations.
+    /// A retain followed by a release of a held block, counted as two operations.
     share: u32,
 }
 
 const MIXES: [Mix; 3] = [
-    // A node at work: the step loop takes and gives blocks, prefixes are
-    // shared, creditor threads and write guards look blocks up.
+    // A busy node: the step loop allocates and frees blocks, prefixes are shared, and creditor threads and write guards
+    // look blocks up.
     Mix { name: "mixed: 70% lookup, 20% alloc/release, 10% retain/release", alloc_release: 20, share: 10 },
     Mix { name: "alloc/release only", alloc_release: 100, share: 0 },
     Mix { name: "lookup only", alloc_release: 0, share: 0 },
@@ -221,7 +219,7 @@ fn program(mix: Mix, seed: u64) -> Vec<Op> {
     (0..16 * 1024).map(draw).collect()
 }
 
-/// Carries out one operation; returns how many table operations it was.
+/// Executes `op` and returns the number of table operations it took.
 fn apply<T: Table>(table: &T, op: Op, me: u32, held: &mut Vec<BlockRef>) -> u64 {
     match op {
         Op::Alloc => {
@@ -229,7 +227,7 @@ fn apply<T: Table>(table: &T, op: Op, me: u32, held: &mut Vec<BlockRef>) -> u64 
             1
         }
         Op::Release => {
-            // Programs repeat, so one may begin with more or less than it ended.
+            // Guard against a release while no block is held.
             let Some(block) = held.pop() else { return 0 };
             assert!(table.release(block));
             1
@@ -246,8 +244,8 @@ fn apply<T: Table>(table: &T, op: Op, me: u32, held: &mut Vec<BlockRef>) -> u64 
     }
 }
 
-/// One round: operations a second of all threads together. With `histogram`
-/// every operation is timed (and the rate is worth nothing).
+/// Runs one round and returns total operations per second. With `histogram`, every operation is timed and the returned
+/// rate is meaningless.
 fn round<T: Table + 'static>(mix: Mix, histogram: Option<&Mutex<Histogram<u64>>>) -> f64 {
     let table = Arc::new(T::new());
     let start = Barrier::new(THREADS);
@@ -305,11 +303,11 @@ fn timer_floor() -> u64 {
 }
 
 fn main() {
-    // `cargo test --benches` asks only whether it runs.
+    // `cargo test --benches` only checks that the benchmark runs.
     let rounds = if std::env::args().any(|arg| arg == "--bench") { ROUNDS } else { 1 };
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     println!("{THREADS} threads on {cores} cores, {BLOCKS} blocks, {rounds} rounds of {ROUND:?} each");
-    println!("reading the clock takes {} ns, which is in every latency below", timer_floor());
+    println!("timer overhead is {} ns, included in every latency below", timer_floor());
     for mix in MIXES {
         let mut rates = [const { Vec::new() }; 3];
         for _ in 0..rounds {

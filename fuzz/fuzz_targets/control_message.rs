@@ -1,5 +1,4 @@
-//! Any bytes give a control message or an error, and likewise a datagram; each has
-//! exactly one encoding.
+//! Decoding control messages and gossip datagrams never panics, and each has exactly one encoding.
 #![no_main]
 
 use distkv::control::message::{Message, Packet};

@@ -1,6 +1,5 @@
-//! The bootstrap, fed in pieces of any length: as a stranger, who gets no
-//! further than the handshake, and as a member of the cluster, whose records
-//! open and may say anything.
+//! Feeds the secure bootstrap in chunks of any length: as an unauthenticated peer, which must not get past the
+//! handshake, and as a cluster member, whose records authenticate but have arbitrary content.
 #![no_main]
 
 use distkv_fabric::secure::{Bootstrap, Greeting, Heard, Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
@@ -11,11 +10,10 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
     let secret = Secret::new([7; 32]);
     if role & 1 == 0 {
         let greeting = Greeting { incarnation: 1, hello: b"hello".to_vec() };
-        for mut side in [
-            Bootstrap::accept(&secret, Purpose::Tcp),
-            Bootstrap::connect(&secret, Purpose::Tcp, greeting).unwrap(),
-        ] {
-            assert!(hear(&mut side, bytes, cut).is_empty(), "a stranger was heard");
+        for mut side in
+            [Bootstrap::accept(&secret, Purpose::Tcp), Bootstrap::connect(&secret, Purpose::Tcp, greeting).unwrap()]
+        {
+            assert!(hear(&mut side, bytes, cut).is_empty(), "an unauthenticated peer was accepted");
         }
         return;
     }
@@ -24,13 +22,13 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
     side.feed(member.output()).unwrap();
     member.feed(side.output()).unwrap();
     assert!(member.is_established());
-    // Pieces: kind and length in one byte each.
+    // Split the input into records, each prefixed by a kind byte and a length byte.
     let (mut records, mut rest) = (Vec::new(), bytes);
     while let [kind, len, tail @ ..] = rest {
         let (content, after) = tail.split_at(usize::from(*len).min(tail.len()));
         rest = after;
         let kind = [Kind::Greeting, Kind::Ready, Kind::Data][usize::from(kind % 3)];
-        // Some are longer than one byte tells.
+        // Length 255 stands for a record longer than one byte can express.
         let content = if *len == 255 { content.repeat(200) } else { content.to_vec() };
         let content = &content[..content.len().min(MAX_PLAIN)];
         let _ = member.seal(kind, &[content], &mut records);
@@ -38,11 +36,11 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
     let heard = hear(&mut side, &records, cut);
     assert!(heard.len() <= 2);
     if let Some(first) = heard.first() {
-        assert!(matches!(first, Heard::Greeting(_)), "nothing before the greeting");
+        assert!(matches!(first, Heard::Greeting(_)), "the greeting must come first");
     }
 });
 
-/// What a side hears until it has refused or read all.
+/// Feeds `bytes` to `side` until it fails, completes or runs out of input, and returns its events.
 fn hear(side: &mut Bootstrap, bytes: &[u8], cut: u8) -> Vec<Heard> {
     let (mut all, mut at) = (Vec::new(), 0);
     while at < bytes.len() && !side.is_complete() {
@@ -58,7 +56,7 @@ fn hear(side: &mut Bootstrap, bytes: &[u8], cut: u8) -> Vec<Heard> {
                 all.extend(heard);
             }
             Err(refused) => {
-                assert_ne!(refused, Refused::Over, "only the second error is that");
+                assert_ne!(refused, Refused::Over, "the first error must name a cause");
                 assert_eq!(side.feed(bytes), Err(Refused::Over));
                 assert!(!side.is_complete());
                 break;

@@ -1,5 +1,5 @@
-//! Records with something done to their bytes: what opens is what was sealed,
-//! from the first on and in order, and nothing after the first refusal.
+//! Corrupts a stream of encrypted records. Only an unmodified prefix may decrypt, in order, and nothing after the first
+//! error.
 #![no_main]
 
 use distkv_fabric::secure::{Kind, Opener, Refused, Sealer};
@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|input: (u16, u8, u8, &[u8])| {
     let (at, change, piece, bytes) = input;
     let mut raw = Opener::new([9; 32]).unwrap();
-    assert!(!matches!(raw.open(&mut bytes.to_vec()), Ok(Some(_))), "garbage opened");
+    assert!(!matches!(raw.open(&mut bytes.to_vec()), Ok(Some(_))), "arbitrary bytes were authenticated");
 
     let mut sealer = Sealer::new([1; 32]).unwrap();
     let contents: Vec<&[u8]> = bytes.chunks(usize::from(piece) + 1).collect();
@@ -34,7 +34,7 @@ fuzz_target!(|input: (u16, u8, u8, &[u8])| {
             Ok(Some(record)) => {
                 assert_eq!(&window[record.content.clone()], contents[opened]);
                 read += record.taken;
-                assert!(read <= same, "a changed record opened");
+                assert!(read <= same, "a modified record was authenticated");
                 opened += 1;
                 window = &mut window[record.taken..];
             }

@@ -1,5 +1,5 @@
-//! A shared-memory ring entry: never a panic, no place outside the ring, and
-//! whatever decodes encodes to an entry of the same meaning.
+//! Decoding a shared-memory ring entry never panics, never yields an offset outside the ring, and round-trips to an
+//! equivalent entry.
 #![no_main]
 
 use distkv_fabric::shm::entry::{Entry, INLINE, PART, Part, decode, encode};

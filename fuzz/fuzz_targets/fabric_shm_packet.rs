@@ -1,4 +1,4 @@
-//! A packet of the unix socket beside a shared-memory link.
+//! Packets on the Unix socket of a shared-memory link: decoding never panics and round-trips.
 #![no_main]
 
 use distkv_fabric::shm::socket::{decode, encode};

@@ -1,5 +1,4 @@
-//! A stream of frames: never a panic, and whatever decodes encodes to the same
-//! bytes.
+//! Decoding a stream of TCP frames never panics, and every decoded header re-encodes to the same bytes.
 #![no_main]
 
 use distkv_fabric::frame::{Frame, decode, message_header, write_header};

@@ -1,5 +1,5 @@
-//! The handshake's reader, fed in pieces of any length: never a panic, never
-//! more consumed than given, and a complete greeting encodes to what was read.
+//! Feeds the TCP handshake reader in chunks of any length. It never panics or consumes more than it is given, and a
+//! complete greeting re-encodes to the bytes read.
 #![no_main]
 
 use distkv_fabric::tcp::handshake::{Reader, greeting};
@@ -17,6 +17,6 @@ fuzz_target!(|input: (u8, &[u8])| {
             assert_eq!(greeting(&hello), bytes[..at]);
             return;
         }
-        assert_eq!(taken, piece.len(), "an incomplete greeting takes all there is");
+        assert_eq!(taken, piece.len(), "an incomplete greeting consumes all input");
     }
 });

@@ -1,5 +1,5 @@
-//! What a verbs peer says, on the control channel and with a SEND or a write: never a
-//! panic, and whatever decodes encodes to the same bytes.
+//! Decoding the verbs wire formats (control channel, SEND and RDMA write metadata) never panics, and every decoded
+//! value re-encodes to the same bytes.
 #![no_main]
 
 use distkv_fabric::verbs::wire::{Control, Landed, Noted, Said};

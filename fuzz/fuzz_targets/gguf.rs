@@ -1,4 +1,4 @@
-//! A GGUF file of any bytes: opening it gives a model or an error.
+//! Opening arbitrary bytes as a GGUF file returns a model or an error, and never panics.
 
 #![no_main]
 

@@ -1,5 +1,4 @@
-//! What a debtor and a creditor say on a lane: any bytes are a message that
-//! encodes back to the same bytes, or an error.
+//! Lane messages between debtor and creditor: arbitrary bytes either fail to decode or re-encode to the same bytes.
 #![no_main]
 
 use distkv::lane::wire::{LaneHello, LaneMessage, SlotHeader};

@@ -1,5 +1,5 @@
-//! What an ingress and a runner say to each other, once it is unsealed: any bytes
-//! are an order or a frame that encodes back to the same bytes, or an error.
+//! Decrypted messages between ingress and runner: arbitrary bytes either fail to decode, or decode to a forwarded
+//! request or a reply frame that re-encodes to the same bytes.
 #![no_main]
 
 use distkv::ingress::Keys;
@@ -17,7 +17,7 @@ fuzz_target!(|bytes: &[u8]| {
         frame.encode(&mut again);
         assert_eq!(again, bytes);
     }
-    // As they arrive: what was not sealed is never heard.
+    // On the wire, bytes that were not sealed with the key must never be accepted.
     let keys = Keys::new([0; 32]);
     assert!(keys.open_order(bytes).is_none());
     assert!(!matches!(keys.answer(&[0; 16]).hear(&mut bytes.to_vec()), Ok(Some(_))));

@@ -1,4 +1,4 @@
-//! A safetensors file of any bytes: opening it gives weights or an error.
+//! Opening arbitrary bytes as a safetensors file returns weights or an error, and never panics.
 
 #![no_main]
 
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use distkv::model::hf::{self, HfConfig};
 use libfuzzer_sys::fuzz_target;
 
-/// A model small enough for a fuzzer to come upon its tensors.
+/// A model small enough for the fuzzer to generate its tensors.
 static CONFIG: LazyLock<HfConfig> = LazyLock::new(|| {
     let config = serde_json::json!({
         "model_type": "llama", "hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1,

@@ -1,7 +1,7 @@
-//! A connection to whoever runs a request: the order goes out, frames come in.
+//! The ingress's connection to a runner: sends the request and receives reply frames.
 //!
-//! One connection a request: when the client goes it is closed, which is how the
-//! other side hears of it, and when that side dies the system closes it.
+//! Each request has its own connection. Closing it tells the runner that the client disconnected, and the OS closes it
+//! if the runner dies.
 
 use std::time::{Duration, Instant};
 
@@ -13,40 +13,40 @@ use super::seal::{Answer, Keys};
 use super::wire::{MAX_FRAME, Order, Said};
 use crate::engine::Rejected;
 
-/// Where a node takes orders over HTTP.
+/// HTTP route on which a node accepts forwarded requests.
 pub const PATH: &str = "/peer/requests";
-/// Whoever runs a request says something at least this often.
+/// The runner sends a frame at least this often.
 pub const BEAT: Duration = Duration::from_millis(250);
-/// Whoever was silent for this long is taken for dead.
+/// A runner that sends nothing for this long is presumed dead.
 pub const SILENCE: Duration = Duration::from_millis(1500);
-/// Longest head of an HTTP answer, bytes.
+/// Maximum size of the HTTP response header in bytes.
 const MAX_HEAD: usize = 8 << 10;
-/// Slowest link on which a long order need not be taken for a dead node.
+/// Minimum assumed link speed in bytes per second, used to extend the timeout for large requests.
 const BYTES_A_SECOND: f64 = 4e6;
 
-/// Why a request does not run any more, or never did, where it was placed.
+/// Why a runner did not accept a request, or stopped running it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Loss {
-    /// It was not taken: by the engine, with its word for it.
+    /// The runner's engine rejected the request.
     Rejected(Rejected),
-    /// It was not taken: no connection, or an HTTP error.
+    /// The connection failed, or the runner returned an HTTP error.
     Unreachable(String),
-    /// The connection ended.
+    /// The connection was closed.
     Closed(String),
-    /// Nothing was heard for [`SILENCE`].
+    /// No frame arrived within [`HEARTBEAT_TIMEOUT`].
     Silent,
-    /// Gossip says that the instance is gone.
+    /// Gossip reports the instance as down.
     Down,
-    /// It said what none of its kind says.
+    /// The runner violated the protocol.
     Garbage(&'static str),
-    /// It is about to leave.
+    /// The runner is draining.
     Leaving,
-    /// It could not go on.
+    /// The request failed on the runner.
     Failed(String),
 }
 
 impl Loss {
-    /// For figures.
+    /// The `reason` label in metrics.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Rejected(_) => "rejected",
@@ -61,17 +61,16 @@ impl Loss {
     }
 }
 
-/// See the module's page.
 pub(super) struct Connection {
     socket: TcpStream,
     answer: Answer,
-    /// Bytes of which no frame was made yet.
+    /// Received bytes not yet decoded into a frame.
     arrived: Vec<u8>,
     heard: Instant,
 }
 
 impl Connection {
-    /// Sends an order; returns once the request is in the other engine's queue.
+    /// Sends a request, and returns once it is queued in the runner's engine.
     pub(super) async fn open(address: &str, order: &Order, keys: &Keys) -> Result<Self, Loss> {
         let sealed = keys.seal_order(order);
         let patience = SILENCE + Duration::from_secs_f64(sealed.len() as f64 / BYTES_A_SECOND);
@@ -79,8 +78,7 @@ impl Connection {
             let unreachable = |error: std::io::Error| Loss::Unreachable(error.to_string());
             let mut socket = TcpStream::connect(address).await.map_err(unreachable)?;
             socket.set_nodelay(true).map_err(unreachable)?;
-            // Of HTTP's versions the one whose answers have no frames of their
-            // own: ours know where they end, and a cut shows.
+            // HTTP/1.0 avoids chunked encoding. Reply frames carry their own lengths, so truncation is still detected.
             let head = format!(
                 "POST {PATH} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/octet-stream\r\n\
                  Content-Length: {}\r\n\r\n",
@@ -93,13 +91,13 @@ impl Connection {
             match connection.next().await? {
                 Said::Taken => Ok(connection),
                 Said::Refused(rejected) => Err(Loss::Rejected(rejected)),
-                _ => Err(Loss::Garbage("neither taken nor refused")),
+                _ => Err(Loss::Garbage("first frame neither accepts nor refuses the request")),
             }
         };
         timeout(patience, asked).await.unwrap_or(Err(Loss::Silent))
     }
 
-    /// Reads the head of an answer that must be a good one; the bytes after it.
+    /// Reads the HTTP response header, requires status 200, and returns the body bytes received so far.
     async fn read_head(socket: &mut TcpStream) -> Result<Vec<u8>, Loss> {
         let mut bytes = Vec::with_capacity(1024);
         let end = loop {
@@ -107,7 +105,7 @@ impl Connection {
                 break at + 4;
             }
             if bytes.len() > MAX_HEAD {
-                return Err(Loss::Unreachable("what answers there speaks no HTTP".into()));
+                return Err(Loss::Unreachable("the peer sent no valid HTTP response header".into()));
             }
             read(socket, &mut bytes).await?;
         };
@@ -117,11 +115,11 @@ impl Connection {
         let mut words = line.split(' ');
         match (words.next(), words.next()) {
             (Some("HTTP/1.0" | "HTTP/1.1"), Some("200")) => Ok(body),
-            _ => Err(Loss::Unreachable(format!("it answered {line:?}"))),
+            _ => Err(Loss::Unreachable(format!("unexpected HTTP status line {line:?}"))),
         }
     }
 
-    /// What is said next. May be dropped while it waits, and called again.
+    /// Receives the next event. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Said, Loss> {
         loop {
             if let Some(said) = self.answer.hear(&mut self.arrived).map_err(Loss::Garbage)? {
@@ -132,19 +130,18 @@ impl Connection {
         }
     }
 
-    /// Nothing was heard for so long that nobody lives there.
+    /// Whether the heartbeat timeout has expired.
     pub(super) fn is_silent(&self) -> bool {
         self.heard.elapsed() > SILENCE
     }
 }
 
-/// Appends what arrives next, some of it at least.
+/// Appends at least one received byte to `into`.
 async fn read(socket: &mut TcpStream, into: &mut Vec<u8>) -> Result<(), Loss> {
-    // A frame's length is checked as soon as it is there, so this bounds what a
-    // peer can make us hold.
+    // Frame lengths are validated as soon as they arrive, which bounds how much a peer can make this node buffer.
     into.reserve((16 << 10).min(MAX_FRAME));
     match socket.read_buf(into).await {
-        Ok(0) => Err(Loss::Closed("the connection ended".into())),
+        Ok(0) => Err(Loss::Closed("connection closed by the runner".into())),
         Ok(_) => Ok(()),
         Err(error) => Err(Loss::Closed(error.to_string())),
     }

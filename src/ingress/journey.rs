@@ -1,6 +1,5 @@
-//! A request that began elsewhere, from its first token to its last: what is
-//! heard of it is checked and passed on, and where it is lost it is continued
-//! from what was passed on.
+//! Failover for a forwarded request. The runner's events are validated and relayed to the client; if the runner is
+//! lost, the request resumes on another instance from the tokens already relayed.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -17,32 +16,31 @@ use crate::engine::{FinishReason, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
 
-/// Losses after which a request goes on here, where nothing can be lost without
-/// its client being lost too.
+/// After this many lost runners a request runs locally, where it can only fail together with the client connection.
 const LOSSES: u32 = 8;
-/// How long a request that was lost may wait until somebody has room for it.
+/// How long a request that lost its runner waits for capacity on any instance.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks at whether whoever runs it lives.
+/// Interval between liveness checks of the runner.
 const LOOK: Duration = Duration::from_millis(100);
-/// Time between two looks for room.
+/// Interval between attempts to place the request again.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// See the module's page.
+/// State of one forwarded request across all its runners.
 pub(super) struct Journey {
     shared: Arc<Shared>,
-    /// What is still to be done: tokens that were passed on are in `resume`.
+    /// The remaining work: tokens already relayed are in `resume`.
     request: Request,
     outputs: mpsc::UnboundedSender<Output>,
     cancelled: Arc<AtomicBool>,
     started: bool,
-    /// Of the prompt, as they come.
+    /// Prompt logprobs received so far.
     prompt_logprobs: Vec<TokenLogprobs>,
     losses: u32,
 }
 
-/// How a stretch of the way ended.
+/// How the request ended on one runner.
 enum End {
-    /// The client has all of it, or is gone.
+    /// The response is complete, or the client disconnected.
     Over,
     Lost(Loss),
 }
@@ -57,7 +55,7 @@ impl Journey {
         Self { shared, request, outputs, cancelled, started: false, prompt_logprobs: Vec::new(), losses: 0 }
     }
 
-    /// Follows the request to its end, beginning with `remote`.
+    /// Drives the request to completion, starting on `remote`.
     pub(super) async fn follow(mut self, mut remote: Remote) {
         loop {
             let at = remote.at;
@@ -72,14 +70,13 @@ impl Journey {
         }
     }
 
-    /// Passes on what is heard, as long as whoever says it lives.
+    /// Relays one runner's events until the request ends or the runner is lost.
     async fn listen(&mut self, mut remote: Remote) -> End {
         let mut look = interval(LOOK);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let said = tokio::select! {
-                // What has arrived counts before how late it is: it may be this
-                // node that was paused.
+                // Read pending frames before checking the timeout, since it may be this node that was paused.
                 biased;
                 () = self.outputs.closed() => return End::Over,
                 said = remote.connection.next() => said,
@@ -101,12 +98,12 @@ impl Journey {
         }
     }
 
-    /// Checks what was said and passes it on. True: it was the last.
+    /// Validates an event and relays it to the client. Returns true if it was the last.
     fn take(&mut self, said: Said) -> Result<bool, Loss> {
         match said {
             Said::Alive => {}
             Said::Started { cached_tokens } => {
-                // That it began again elsewhere is nothing to the client.
+                // The client sees only the first start, not restarts after a failover.
                 if !std::mem::replace(&mut self.started, true) {
                     self.send(Output::Started { cached_tokens });
                 }
@@ -116,7 +113,7 @@ impl Journey {
                 self.prompt_logprobs.extend(logprobs);
                 let have = self.prompt_logprobs.len();
                 if !self.started || !self.request.prompt_logprobs || have > whole || last != (have == whole) {
-                    return Err(Loss::Garbage("logprobs of a prompt that is not this one"));
+                    return Err(Loss::Garbage("prompt logprobs do not match the request"));
                 }
                 if last {
                     self.request.prompt_logprobs = false;
@@ -133,7 +130,7 @@ impl Journey {
                 };
                 let due = self.started && !prompt_logprobs && index as usize == resume.len();
                 if !due || !described || resume.len() >= *max_tokens || id as usize >= self.shared.identity.vocab {
-                    return Err(Loss::Garbage("a token that is not due"));
+                    return Err(Loss::Garbage("token is out of sequence or invalid"));
                 }
                 self.request.resume.push(id);
                 self.send(Output::Token { id, logprobs });
@@ -141,27 +138,27 @@ impl Journey {
             Said::Finished(reason) => {
                 let done = reason == FinishReason::Stop || self.request.resume.len() == self.request.max_tokens;
                 if !self.started || self.request.prompt_logprobs || !done {
-                    return Err(Loss::Garbage("an end that is not due"));
+                    return Err(Loss::Garbage("request finished prematurely"));
                 }
                 self.send(Output::Finished { reason });
                 return Ok(true);
             }
-            // Its client may fare better elsewhere; here its word will be final.
+            // Another instance may succeed. Only a failure of the local engine is final.
             Said::Failed(message) => return Err(Loss::Failed(message)),
             Said::Leaving => return Err(Loss::Leaving),
-            Said::Taken | Said::Refused(_) => return Err(Loss::Garbage("a second word about being taken")),
+            Said::Taken | Said::Refused(_) => return Err(Loss::Garbage("duplicate accept or refuse frame")),
         }
         Ok(false)
     }
 
-    /// Notes a loss. False: there is nothing to go on with.
+    /// Records a lost runner. Returns false if all tokens were already sent, which completes the request.
     fn note(&mut self, at: InstanceId, loss: Loss) -> bool {
         let sent = self.request.resume.len();
         self.losses += 1;
         self.prompt_logprobs.clear();
         self.shared.stats.continued(loss.name());
         self.shared.doubt(at, &loss);
-        tracing::warn!(%at, ?loss, sent, "whoever ran a request is lost to it; it goes on from the tokens sent");
+        tracing::warn!(%at, ?loss, sent, "lost the runner of a request; resuming from the tokens already sent");
         let over = sent >= self.request.max_tokens;
         if over {
             self.send(Output::Finished { reason: FinishReason::Length });
@@ -169,8 +166,8 @@ impl Journey {
         !over
     }
 
-    /// Finds somebody to go on: another instance, or this one, which then is
-    /// followed to the end.
+    /// Places the request again. Returns the new runner, or `None` if the request ran to its end locally, failed, or
+    /// lost its client.
     async fn place_again(&mut self) -> Option<Remote> {
         let begun = Instant::now();
         let rejected = loop {
@@ -205,18 +202,17 @@ impl Journey {
             sleep(AGAIN).await;
         };
         if matches!(rejected, Rejected::TooLong { .. }) && !self.request.resume.is_empty() {
-            // Nobody has KV memory for more: what was written is the answer.
+            // No instance has KV memory for more tokens, so finish with the output so far.
             self.send(Output::Finished { reason: FinishReason::Length });
             return None;
         }
         self.shared.stats.failed.inc();
-        let message = format!("whoever ran this request was lost, and nobody could go on with it here: {rejected}");
+        let message = format!("the instance running this request was lost, and no other could resume it: {rejected}");
         self.send(Output::Failed { message });
         None
     }
 
-    /// Passes on what this node's own engine puts out. A client that goes ends
-    /// it by its flag.
+    /// Relays the local engine's output. A client that disconnects stops the engine through `cancelled`.
     async fn pass_on(&mut self, mut outputs: mpsc::UnboundedReceiver<Output>) {
         while let Some(output) = outputs.recv().await {
             match output {
@@ -231,7 +227,7 @@ impl Journey {
     }
 
     fn send(&self, output: Output) {
-        // That the client is gone is noticed where the next output is awaited.
+        // A disconnected client is detected while waiting for the next output.
         let _ = self.outputs.send(output);
     }
 }

@@ -1,12 +1,9 @@
-//! Any node takes any request: where it runs is decided by the ledger, and if
-//! whoever runs it dies, the node that took it in has it continued, from the
-//! tokens that its client has been sent.
+//! Request routing and failover. Any node accepts any request and uses the ledger to decide where it runs. If the
+//! runner dies, the ingress resumes the request from the tokens already sent to the client.
 //!
-//! [`Ingress`] stands before the node's own engine and looks like one. What runs
-//! here goes straight to the engine. What runs elsewhere is an [`Order`] over a
-//! [`connection`] (`wire`: what is said, `seal`: that it is heard by the right
-//! ones only), and a `journey` that follows it to its end, wherever that is. A
-//! [`Runner`] is the other side; it hands nothing on.
+//! [`Ingress`] wraps the local engine and has the same interface. Local requests go straight to the engine. Others are
+//! sent as a [`ForwardedRequest`] over a [`connection`] (`wire` defines the messages, `seal` encrypts them), and
+//! `failover` relays the output until the request ends. [`Runner`] is the receiving side; it never forwards again.
 
 mod connection;
 mod journey;
@@ -38,44 +35,41 @@ use connection::{Connection, Loss};
 use journey::Journey;
 use wire::Order;
 
-/// Tokens of its answer for which a request should find room at once.
+/// Output tokens that placement counts toward a request's immediate KV demand.
 const SOON: usize = 128;
-/// Tokens of a prompt that are its beginning: those of a few rBlocks, as no fewer
-/// are worth meeting again for.
+/// Prompt tokens hashed for prefix affinity: a few rBlocks, as a shorter shared prefix is not worth routing for.
 const BEGINNING: usize = 64;
-/// Instances asked before a request is refused or stays here.
+/// Placement attempts before a request is rejected or runs locally.
 const TRIES: usize = 4;
-/// For so long after a start not all are known who will lend: a prompt that is too long
-/// without them waits.
+/// Creditors are still being discovered for this long after startup, so a prompt that is too long without them is
+/// retried instead of rejected.
 const GATHERING: Duration = Duration::from_secs(3);
-/// Time between two looks at who is there.
+/// Retry interval during `DISCOVERY_PERIOD`.
 const AGAIN: Duration = Duration::from_millis(50);
-/// How long an instance that did not take a request, or lost one, is not asked.
+/// How long an instance is skipped after it declined or lost a request.
 const DOUBT: Duration = Duration::from_secs(5);
-/// The same where it had only become full: its next row will say so.
+/// Shorter backoff for an instance that was only overloaded; its next ledger row will show the load.
 const FULL: Duration = Duration::from_millis(500);
 
-/// What other nodes must know of an instance to have requests run there, and it
-/// of itself.
+/// This instance's id and model parameters, used to address and validate forwarded requests.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// This instance.
     pub instance: InstanceId,
-    /// Fingerprint of its model.
+    /// Model fingerprint.
     pub model: [u8; 32],
-    /// Tokens of its vocabulary.
+    /// Vocabulary size.
     pub vocab: usize,
-    /// Tokens an rBlock.
+    /// Tokens per rBlock.
     pub block_tokens: usize,
-    /// Longest context.
+    /// Maximum context length in tokens.
     pub max_model_len: usize,
 }
 
-/// The ledger, as far as requests go.
+/// The view of the ledger that routing needs.
 pub trait Directory: Send + Sync {
-    /// The instances that requests can be handed to.
+    /// The instances that requests can be forwarded to.
     fn candidates(&self) -> Vec<Candidate>;
-    /// As far as is known the instance lives.
+    /// Whether the instance is believed to be alive.
     fn is_up(&self, instance: InstanceId) -> bool;
 }
 
@@ -89,7 +83,7 @@ impl Directory for ClusterView {
     }
 }
 
-/// See the module's page.
+/// Routes requests to the local engine or another instance; see the module documentation.
 pub struct Ingress(Arc<Shared>);
 
 struct Shared {
@@ -102,23 +96,23 @@ struct Shared {
     begun: Instant,
 }
 
-/// What this node knows of other instances that the ledger does not.
+/// Local knowledge about other instances that the ledger does not have.
 #[derive(Default)]
 struct Elsewhere {
-    /// Requests of ours there.
+    /// Number of requests from this node that are running on each instance.
     placed: BTreeMap<InstanceId, u32>,
-    /// Not to be asked before.
+    /// Instances to skip until the given time.
     doubted: BTreeMap<InstanceId, Instant>,
 }
 
-/// A request that runs elsewhere.
+/// A request running on another instance.
 struct Remote {
     at: InstanceId,
     connection: Connection,
     _counted: Counted,
 }
 
-/// Counts a request among those placed with an instance.
+/// Guard that counts a request in `Peers::placed` until dropped.
 struct Counted(Arc<Shared>, InstanceId);
 
 impl Drop for Counted {
@@ -130,7 +124,7 @@ impl Drop for Counted {
 }
 
 impl Ingress {
-    /// Stands before `here`, this node's engine.
+    /// Wraps `local`, this node's engine.
     pub fn new(
         identity: Identity,
         here: Arc<dyn Submit>,
@@ -144,7 +138,7 @@ impl Ingress {
 }
 
 impl Submit for Ingress {
-    /// Here, whatever the ledger says: nothing can be awaited.
+    /// Always runs locally, because forwarding must be awaited and this method is synchronous.
     fn submit(
         &self,
         request: Request,
@@ -190,7 +184,7 @@ impl Shared {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
-        // Whoever goes on with it must draw what the first would have drawn.
+        // Fix the seed now, so that a failover samples the same tokens.
         request.sampling.seed.get_or_insert_with(rand::random);
         let demand = demand(&request);
         let mut refused = None;
@@ -198,7 +192,7 @@ impl Shared {
             let others = self.others(&request);
             let there = match refused {
                 None => placement::place(demand, &self.load_here(), &others),
-                // A queue elsewhere is no better than the one that is full here.
+                // After a local rejection, forward only to an instance that can start the request at once.
                 Some(_) => placement::with_room(demand, &others),
             };
             match (there, refused.take()) {
@@ -223,8 +217,7 @@ impl Shared {
         }
     }
 
-    /// Asks an instance to run a request. One that does not is not asked again
-    /// for a while.
+    /// Forwards a request to an instance. If it does not accept, it is skipped for a backoff period.
     async fn ask(self: &Arc<Self>, there: &Candidate, request: &Request) -> Result<Remote, Loss> {
         let at = there.instance;
         let order = Order {
@@ -237,12 +230,12 @@ impl Shared {
         let counted = self.count(at);
         match Connection::open(&there.address, &order, &self.keys).await {
             Ok(connection) => {
-                tracing::debug!(%at, resumed = request.resume.len(), "a request runs elsewhere");
+                tracing::debug!(%at, resumed = request.resume.len(), "forwarded a request");
                 self.stats.placed.inc();
                 Ok(Remote { at, connection, _counted: counted })
             }
             Err(loss) => {
-                tracing::info!(%at, ?loss, "an instance did not take a request");
+                tracing::info!(%at, ?loss, "instance did not accept a forwarded request");
                 self.stats.declined.inc();
                 self.doubt(at, &loss);
                 Err(loss)
@@ -250,8 +243,8 @@ impl Shared {
         }
     }
 
-    /// Who can be asked to run a request, with what of ours their rows do not
-    /// show yet.
+    /// The instances that a request can be forwarded to. Their load includes this node's requests that their ledger
+    /// rows do not show yet.
     fn others(&self, request: &Request) -> Vec<Candidate> {
         if !wire::is_sendable(request) {
             return Vec::new();

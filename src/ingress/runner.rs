@@ -1,4 +1,4 @@
-//! Runs requests that other nodes took in. It never hands one on.
+//! Runs requests forwarded by other nodes. A runner never forwards a request again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,27 +14,25 @@ use super::{Directory, Identity, IngressStats};
 use crate::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
 use crate::model::guide::{Guides, MAX_GRAMMAR};
 
-/// Orders whose ids are remembered, so that a recorded one is not run again.
+/// Number of request ids remembered for replay protection.
 const REMEMBERED: usize = 1 << 14;
-/// Frames that wait for a slow reader before its request pauses.
+/// Frames buffered for a slow ingress before the relay of its request pauses.
 const BACKLOG: usize = 64;
-/// A reader that takes nothing for this long is gone.
+/// An ingress that reads nothing for this long is presumed dead.
 const STUCK: Duration = Duration::from_secs(10);
-/// Beats without the other node in the ledger after which it is gone: cut off,
-/// it cannot close the connection. Longer than it takes to be taken for dead
-/// and to return.
+/// Heartbeats for which the ingress may be missing from the ledger before its request is canceled; a partitioned
+/// ingress cannot close the connection. Longer than it takes a node to be wrongly declared dead and rejoin.
 const MISSED: u32 = 20;
 
-/// Why an order is not heard.
+/// Why a forwarded request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unheard {
-    /// It was not sealed with this cluster's key, or was heard before.
+    /// Not sealed with this cluster's key, malformed, or replayed.
     Stranger,
-    /// It is for another instance, or another model.
+    /// Addressed to another instance or model.
     Misdirected,
 }
 
-/// See the module's page.
 pub struct Runner {
     identity: Identity,
     engine: EngineHandle,
@@ -52,7 +50,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// False: it was seen before.
+    /// Returns false if `id` was already seen.
     fn add(&mut self, id: [u8; 16]) -> bool {
         if !self.ids.insert(id) {
             return false;
@@ -68,7 +66,7 @@ impl Seen {
 }
 
 impl Runner {
-    /// Runs orders on `engine`, which must be this node's own.
+    /// `engine` must be this node's own engine, not an ingress.
     pub fn new(
         identity: Identity,
         engine: EngineHandle,
@@ -79,14 +77,13 @@ impl Runner {
         Self { identity, engine, keys, directory, stats, seen: Mutex::default(), guides: None }
     }
 
-    /// Compiles the grammars of answers that are held to one; without, such
-    /// requests fail here and go on elsewhere.
+    /// Enables grammar compilation for structured output. Without it, such requests fail here and fail over.
     pub fn with_guides(mut self, guides: Arc<Guides>) -> Self {
         self.guides = Some(guides);
         self
     }
 
-    /// A grammar came as text.
+    /// Compiles the request's grammar, which arrives as text.
     async fn compile(&self, request: &mut Request) {
         let Some(constraint) = request.sampling.constraint.clone() else { return };
         let Some(guides) = self.guides.clone() else { return };
@@ -96,14 +93,13 @@ impl Runner {
         }
     }
 
-    /// Longest order that can be meant for this node, bytes: nothing longer is
-    /// read of anybody who may be a stranger.
+    /// Maximum size in bytes of a valid request for this node. No more is read from an unauthenticated peer.
     pub fn longest_order(&self) -> usize {
         let Identity { max_model_len, vocab, .. } = self.identity;
         MAX_ORDER.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab)
     }
 
-    /// The order in an HTTP body.
+    /// Authenticates and decodes the request in an HTTP body.
     pub fn open(&self, body: &[u8]) -> Result<Order, Unheard> {
         let order = self.keys.open_order(body).and_then(Result::ok);
         let new = |order: &Order| self.seen.lock().unwrap_or_else(PoisonError::into_inner).add(order.id);
@@ -117,9 +113,8 @@ impl Runner {
         Ok(order)
     }
 
-    /// Runs an order in a task of its own; the answer's bytes. `leaving` says
-    /// whether this node is about to leave, `guard` is held while it runs.
-    /// Dropping the receiver cancels the request.
+    /// Runs a request in its own task and returns the encoded reply frames. `leaving` reports whether this node is
+    /// draining, and `guard` is held while the request runs. Dropping the receiver cancels the request.
     pub fn run(
         self: &Arc<Self>,
         order: Order,
@@ -131,7 +126,7 @@ impl Runner {
         tokio::spawn(async move {
             let _guard = guard;
             let speaker = Speaker { answer: runner.keys.answer(&order.id), frames };
-            // Whoever asked is gone if nothing can be said.
+            // `None` means that the ingress is gone, so there is nowhere to report it.
             let _ = runner.serve(order, speaker, leaving).await;
         });
         answer
@@ -142,7 +137,7 @@ impl Runner {
         let tokens = order.request.prompt.len().saturating_add(order.request.max_tokens);
         let (limit, most) = (self.identity.max_model_len, order.request.max_tokens);
         self.compile(&mut order.request).await;
-        // Here the answer would end before its time.
+        // Reject a request that this node's context limit would cut short.
         let submitted =
             if tokens > limit { Err(Rejected::TooLong { tokens, limit }) } else { self.engine.submit(order.request) };
         let mut stream = match submitted {
@@ -150,7 +145,7 @@ impl Runner {
             Err(rejected) => return to.say(Said::Refused(rejected)).await,
         };
         self.stats.taken_in.inc();
-        tracing::debug!(%from, "took a request in");
+        tracing::debug!(%from, "accepted a forwarded request");
         to.say(Said::Taken).await?;
         let mut beat = interval(BEAT);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,7 +157,7 @@ impl Runner {
                 _ = beat.tick() => {
                     missed = if self.directory.is_up(from) { 0 } else { missed + 1 };
                     if missed > MISSED {
-                        tracing::warn!(%from, "a request is dropped: the node that took it in is gone");
+                        tracing::warn!(%from, "canceling a forwarded request: its ingress is down");
                         return None;
                     }
                     vec![if leaving() { Said::Leaving } else { Said::Alive }]
@@ -170,12 +165,12 @@ impl Runner {
                 output = stream.next() => {
                     let token = matches!(output, Some(Output::Token { .. }));
                     let said = match output {
-                        // KV memory has ended here; elsewhere there may be more.
+                        // This instance ran out of KV memory; report a failure so that another one can resume.
                         Some(Output::Finished { reason: FinishReason::Length }) if (index as usize) < most => {
-                            vec![Said::Failed(format!("no KV memory is left after {index} tokens"))]
+                            vec![Said::Failed(format!("out of KV memory after {index} tokens"))]
                         }
                         Some(output) => Said::of(output, index),
-                        None => vec![Said::Failed("the engine ended".into())],
+                        None => vec![Said::Failed("the engine stopped".into())],
                     };
                     index += u32::from(token);
                     said
@@ -192,14 +187,14 @@ impl Runner {
     }
 }
 
-/// One side of an answer.
+/// The sending end of a reply.
 struct Speaker {
     answer: Answer,
     frames: mpsc::Sender<Vec<u8>>,
 }
 
 impl Speaker {
-    /// `None`: nobody listens.
+    /// Returns `None` if the ingress disconnected or stopped reading.
     async fn say(&mut self, said: Said) -> Option<()> {
         let frame = self.answer.say(said);
         timeout(STUCK, self.frames.send(frame)).await.ok()?.ok()

@@ -1,4 +1,4 @@
-//! What became of requests between nodes, in figures.
+//! Metrics for requests forwarded between nodes.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -11,48 +11,47 @@ struct Reason {
     reason: &'static str,
 }
 
-/// Counts since the start.
+/// Counters since the node started.
 #[derive(Clone, Debug, Default)]
 pub struct IngressStats {
-    /// Requests of this node's clients that another instance took.
+    /// Requests from this node's clients that another instance accepted.
     pub placed: Counter,
-    /// Requests that run, or ran, here for other nodes.
+    /// Requests accepted here on behalf of other nodes.
     pub taken_in: Counter,
-    /// Times that another instance did not take one: it was asked in vain.
+    /// Forwarding attempts that the other instance did not accept.
     pub declined: Counter,
-    /// Requests that failed after they were lost, as nobody could go on with
-    /// them.
+    /// Requests that lost their runner and could not be resumed anywhere.
     pub failed: Counter,
-    /// Orders refused: of another key, of another cluster's, recorded, bent.
+    /// Forwarded requests refused here: wrong key, replayed or malformed.
     pub strangers: Counter,
     continued: Family<Reason, Counter>,
     lost: Counter,
 }
 
 impl IngressStats {
-    /// A request was lost with whom it ran on, and goes on.
+    /// Counts a failover: a request lost its runner and is resumed.
     pub fn continued(&self, reason: &'static str) {
         self.continued.get_or_create(&Reason { reason }).inc();
         self.lost.inc();
     }
 
-    /// Shows them at `/metrics`.
+    /// Registers the counters for `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let mut counter = |name: &str, help: &str, counter: &Counter| registry.register(name, help, counter.clone());
-        counter("requests_placed_elsewhere", "Requests that another instance took", &self.placed);
+        counter("requests_placed_elsewhere", "Requests forwarded to another instance", &self.placed);
         counter("requests_taken_in", "Requests run for clients of other nodes", &self.taken_in);
-        counter("requests_declined", "Times that another instance did not take a request", &self.declined);
-        counter("requests_lost", "Requests that nobody could go on with after a loss", &self.failed);
+        counter("requests_declined", "Forwarding attempts that were not accepted", &self.declined);
+        counter("requests_lost", "Requests that could not be resumed after losing their runner", &self.failed);
         counter(
             "peer_requests_refused",
-            "Requests of peers that were not sealed with this cluster's key",
+            "Forwarded requests refused as unauthenticated, replayed or malformed",
             &self.strangers,
         );
-        let help = "Times that a request went on after whoever ran it was lost, by how that showed";
+        let help = "Failovers of a request after losing its runner, by reason";
         registry.register("requests_continued", help, self.continued.clone());
     }
 
-    /// For `/cluster`.
+    /// The counters as shown in `/cluster`.
     pub fn json(&self) -> Value {
         json!({
             "placed_elsewhere": self.placed.get(),

@@ -1,8 +1,7 @@
-//! What the node that took a request in and the one that runs it say to each
-//! other: one [`Order`], then [`Frame`]s until one of them is the last.
+//! Wire format between ingress and runner: one [`ForwardedRequest`], then reply [`Frame`]s up to a final one.
 //!
-//! Sealed, an order is the body of an HTTP request, and the answer's body is a
-//! run of frames, each with its length before it. Everything is bounded.
+//! The sealed request is the body of an HTTP request, and the HTTP response body is a sequence of length-prefixed
+//! sealed frames. All sizes are bounded.
 
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::engine::{FinishReason, Output, Rejected, Request};
@@ -10,85 +9,83 @@ use crate::kv::rblock::InstanceId;
 use crate::model::guide::{Constraint, MAX_GRAMMAR};
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 
-/// Version of the format; an order of another is refused.
+/// Format version; requests with another version are refused.
 pub const VERSION: u8 = 2;
-/// Longest order, bytes, sealed.
+/// Maximum size of a sealed request in bytes.
 pub const MAX_ORDER: usize = 24 << 20;
-/// Longest frame, bytes, sealed.
+/// Maximum size of a sealed frame in bytes.
 pub const MAX_FRAME: usize = 512 << 10;
-/// Positions of prompt logprobs in one frame; more go in further frames.
+/// Maximum prompt logprob positions per frame; longer prompts take several frames.
 pub const MAX_POSITIONS: usize = 2048;
 
-/// Most tokens of a prompt or an answer.
+/// Maximum tokens in a prompt or a completion.
 const MAX_TOKENS: usize = 2 << 20;
 const MAX_STOP_TOKENS: usize = 4096;
 const MAX_BIAS: usize = 1 << 20;
 const MAX_MESSAGE: usize = 4096;
 
-/// A request to be run for another node.
+/// A request that an ingress asks a runner to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Order {
-    /// Names it among all orders ever.
+    /// Globally unique id, used for replay protection and to derive the reply key.
     pub id: [u8; 16],
-    /// Who took the request in.
+    /// The ingress.
     pub from: InstanceId,
-    /// Who is to run it.
+    /// The runner.
     pub to: InstanceId,
     /// Fingerprint of the model.
     pub model: [u8; 32],
-    /// The request. It has a seed.
+    /// Its sampling seed is always set.
     pub request: Request,
 }
 
-/// What is said of an order.
+/// An event that the runner reports for a forwarded request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Said {
-    /// Nothing new, but the node lives.
+    /// Heartbeat.
     Alive,
-    /// It is in the engine's queue.
+    /// The request is queued in the runner's engine.
     Taken,
-    /// It is not. The last.
+    /// The request was rejected. Final.
     Refused(Rejected),
     /// See [`Output::Started`].
     Started {
         /// Prompt tokens found in the prefix cache.
         cached_tokens: usize,
     },
-    /// Some of [`Output::PromptLogprobs`], in order.
+    /// The next chunk of [`Output::PromptLogprobs`].
     PromptLogprobs {
-        /// Nothing of them follows.
+        /// Whether this is the last chunk.
         last: bool,
         /// At most [`MAX_POSITIONS`].
         logprobs: Vec<TokenLogprobs>,
     },
     /// See [`Output::Token`].
     Token {
-        /// Tokens generated before it, the resumed ones included.
+        /// Index in the completion, counting resumed tokens.
         index: u32,
-        /// Its id.
         id: u32,
-        /// If asked for.
+        /// Present if the request asked for logprobs.
         logprobs: Option<TokenLogprobs>,
     },
-    /// See [`Output::Finished`]. The last.
+    /// See [`Output::Finished`]. Final.
     Finished(FinishReason),
-    /// See [`Output::Failed`]. The last.
+    /// See [`Output::Failed`]. Final.
     Failed(String),
-    /// The node is about to leave: the request is to go on elsewhere. The last.
+    /// The runner is draining, so the request must resume elsewhere. Final.
     Leaving,
 }
 
-/// One frame of an answer.
+/// One frame of a reply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// Frames before it.
+    /// Sequence number, starting at 0.
     pub number: u32,
-    /// What it says.
     pub said: Said,
 }
 
 impl Order {
-    /// Appends its bytes.
+    /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume } = &self.request;
         out.put_u8(VERSION);
@@ -110,7 +107,7 @@ impl Order {
         }
         out.put_u32(sampling.top_k);
         out.put_u64(sampling.seed.unwrap_or_default());
-        // One more than asked for; 0 is none.
+        // Encoded as count + 1; 0 means no logprobs.
         out.put_u32(sampling.logprobs.map_or(0, |count| count.saturating_add(1)));
         out.put_count(sampling.logit_bias.len());
         for (token, bias) in &sampling.logit_bias {
@@ -118,7 +115,7 @@ impl Order {
             out.put_f32(*bias);
         }
         out.put_u32(u32::try_from(sampling.min_tokens).unwrap_or(u32::MAX));
-        // Empty is none.
+        // An empty grammar means no constraint.
         out.put_bytes(sampling.constraint.as_ref().map_or("", Constraint::grammar).as_bytes());
         for list in [stop_tokens, prompt, resume] {
             out.put_count(list.len());
@@ -126,8 +123,7 @@ impl Order {
         }
     }
 
-    /// An order out of bytes. That its parameters make sense is checked here
-    /// too; what its tokens mean, by the engine.
+    /// Decodes a request and validates its parameters. Token ids are validated by the engine.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader::new(bytes);
         r.version("protocol between ingress and runner", VERSION)?;
@@ -155,12 +151,12 @@ impl Order {
                 grammar => Some(Constraint::from_text(&grammar)),
             },
         };
-        sampling.validate().map_err(|_| DecodeError::Invalid("sampling parameters out of their range"))?;
+        sampling.validate().map_err(|_| DecodeError::Invalid("sampling parameters out of range"))?;
         let stop_tokens = r.list("stop tokens", MAX_STOP_TOKENS, 4, Reader::u32)?;
         let prompt = r.list("prompt", MAX_TOKENS, 4, Reader::u32)?;
         let resume = r.list("tokens generated", MAX_TOKENS, 4, Reader::u32)?;
         if prompt.is_empty() || resume.len() >= max_tokens {
-            return Err(DecodeError::Invalid("nothing to begin with, or nothing left to generate"));
+            return Err(DecodeError::Invalid("empty prompt, or no tokens left to generate"));
         }
         r.finish()?;
         let request = Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume };
@@ -168,8 +164,7 @@ impl Order {
     }
 }
 
-/// Whether a request keeps to the format's limits; one that does not runs where
-/// it was taken in.
+/// Whether a request fits the limits of the wire format. One that does not always runs on its ingress.
 pub fn is_sendable(request: &Request) -> bool {
     let Request { prompt, sampling, stop_tokens, resume, .. } = request;
     prompt.len().max(resume.len()) <= MAX_TOKENS
@@ -193,7 +188,7 @@ const OVERLOADED: u8 = 1;
 const DRAINING: u8 = 2;
 
 impl Frame {
-    /// Appends its bytes.
+    /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.number);
         match &self.said {
@@ -248,7 +243,6 @@ impl Frame {
         }
     }
 
-    /// A frame out of bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader::new(bytes);
         let number = r.u32()?;
@@ -259,7 +253,7 @@ impl Frame {
                 TOO_LONG => Rejected::TooLong { tokens: size(&mut r)?, limit: size(&mut r)? },
                 OVERLOADED => Rejected::Overloaded { waiting: size(&mut r)? },
                 DRAINING => Rejected::Draining,
-                _ => return Err(DecodeError::Invalid("unknown refusal")),
+                _ => return Err(DecodeError::Invalid("unknown rejection reason")),
             }),
             STARTED => Said::Started { cached_tokens: size(&mut r)? },
             PROMPT_LOGPROBS => Said::PromptLogprobs {
@@ -274,11 +268,11 @@ impl Frame {
             FINISHED => Said::Finished(match r.u8()? {
                 0 => FinishReason::Stop,
                 1 => FinishReason::Length,
-                _ => return Err(DecodeError::Invalid("unknown reason to finish")),
+                _ => return Err(DecodeError::Invalid("unknown finish reason")),
             }),
             FAILED => Said::Failed(r.text("message", MAX_MESSAGE)?),
             LEAVING => Said::Leaving,
-            _ => return Err(DecodeError::Invalid("unknown kind of frame")),
+            _ => return Err(DecodeError::Invalid("unknown frame type")),
         };
         r.finish()?;
         Ok(Self { number, said })
@@ -286,16 +280,16 @@ impl Frame {
 }
 
 impl Said {
-    /// Nothing may follow it.
+    /// Whether this event ends the reply.
     pub fn is_last(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Finished(_) | Self::Failed(_) | Self::Leaving)
     }
 
-    /// What the engine put out, as it is said; `index` tokens came before.
+    /// Converts an engine output to events. `index` is the number of tokens generated before it.
     pub fn of(output: Output, index: u32) -> Vec<Self> {
         match output {
             Output::Started { cached_tokens } => vec![Self::Started { cached_tokens }],
-            // Nobody has prompts embedded elsewhere.
+            // Embedding requests are never forwarded.
             Output::Embedding(_) => Vec::new(),
             Output::PromptLogprobs(all) => {
                 let parts = all.len().div_ceil(MAX_POSITIONS).max(1);
@@ -310,7 +304,7 @@ impl Said {
 }
 
 fn size(r: &mut Reader<'_>) -> Result<usize> {
-    usize::try_from(r.u64()?).map_err(|_| DecodeError::Invalid("a count beyond this machine"))
+    usize::try_from(r.u64()?).map_err(|_| DecodeError::Invalid("count does not fit usize"))
 }
 
 fn logprobs(r: &mut Reader<'_>) -> Result<TokenLogprobs> {

@@ -1,4 +1,4 @@
-//! Every order and frame comes back as it was, and nothing else does.
+//! Round-trip, truncation and corruption tests for forwarded requests and reply frames.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -89,7 +89,7 @@ fn damaged(mut bytes: Vec<u8>, damage: Damage) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn an_order_comes_back_as_it_was(order in order(), damage in damage()) {
+    fn a_forwarded_request_round_trips(order in order(), damage in damage()) {
         let mut bytes = Vec::new();
         order.encode(&mut bytes);
         prop_assert!(is_sendable(&order.request));
@@ -101,12 +101,12 @@ proptest! {
         if let Ok(order) = Order::decode(&bytes) {
             let mut again = Vec::new();
             order.encode(&mut again);
-            prop_assert_eq!(again, bytes, "one order has one encoding");
+            prop_assert_eq!(again, bytes, "a request has exactly one encoding");
         }
     }
 
     #[test]
-    fn a_frame_comes_back_as_it_was(frame in frame(), damage in damage()) {
+    fn a_frame_round_trips(frame in frame(), damage in damage()) {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
         prop_assert_eq!(&Frame::decode(&bytes), &Ok(frame));
@@ -117,12 +117,12 @@ proptest! {
         if let Ok(frame) = Frame::decode(&bytes) {
             let mut again = Vec::new();
             frame.encode(&mut again);
-            prop_assert_eq!(again, bytes, "one frame has one encoding");
+            prop_assert_eq!(again, bytes, "a frame has exactly one encoding");
         }
     }
 
     #[test]
-    fn any_bytes_give_an_order_a_frame_or_an_error(bytes in vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..300)) {
         let (_, _) = (Order::decode(&bytes), Frame::decode(&bytes));
     }
 }
@@ -150,6 +150,6 @@ fn the_longest_frame_there_is_keeps_to_the_limit() {
     let long = "é".repeat(9999);
     let mut bytes = Vec::new();
     Frame { number: 0, said: Said::Failed(long.clone()) }.encode(&mut bytes);
-    let Ok(Frame { said: Said::Failed(cut), .. }) = Frame::decode(&bytes) else { panic!("no frame") };
+    let Ok(Frame { said: Said::Failed(cut), .. }) = Frame::decode(&bytes) else { panic!("expected a Failed frame") };
     assert!(long.starts_with(&cut) && cut.len() <= 4096);
 }

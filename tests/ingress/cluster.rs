@@ -1,4 +1,4 @@
-//! Nodes as processes of their own on loopback, and clients that stream.
+//! Test harness: nodes as separate processes on loopback, and streaming clients.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Long enough that only a hang reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A small llama of random weights whose answers flow as text.
+/// Writes a small Llama model with random weights, and a tokenizer so that completions stream as text.
 pub fn model(dir: &Path) {
     let config = json!({
         "architectures": ["LlamaForCausalLM"],
@@ -38,7 +38,7 @@ pub fn model(dir: &Path) {
     write_tokenizer(dir, 2048).unwrap();
 }
 
-/// One node. It dies with the test.
+/// A node process, killed on drop.
 pub struct Node {
     child: Child,
     pub instance: String,
@@ -55,7 +55,7 @@ impl Node {
             .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster, "--model"])
             .arg(model)
             .args(["--kv-tokens", &tokens.to_string(), "--threads", "1", "--no-pin", "--log", "info"])
-            // What is computed again must be what was there before.
+            // KV that is recomputed after a failover must match the original.
             .args(["--math", "exact", "--kv-dtype", "f32"])
             .args(more)
             .stdout(Stdio::null())
@@ -71,7 +71,7 @@ impl Node {
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 *kept.lock().unwrap() += &format!("{line}\n");
-                // Nobody listens once the node is ready.
+                // The receiver is dropped once the node is ready.
                 let _ = said.send(line);
             }
         });
@@ -97,7 +97,7 @@ impl Node {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Waits until the process has ended.
+    /// Waits for the process to exit.
     pub fn ended(&mut self) -> ExitStatus {
         let mut status = None;
         until("the process to end", || {
@@ -121,7 +121,7 @@ impl Node {
         text.split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 
-    /// Status and body.
+    /// Posts a completion request and returns the status and body.
     pub fn post(&self, body: &Value) -> (u16, Value) {
         let mut text = String::new();
         self.open("POST", "/v1/completions", &body.to_string()).read_to_string(&mut text).unwrap();
@@ -133,21 +133,21 @@ impl Node {
         serde_json::from_str(&self.get("/cluster")).unwrap()
     }
 
-    /// One of its own figures of requests.
+    /// One of the node's request counters in `/cluster`.
     pub fn requests(&self, name: &str) -> u64 {
         self.cluster()["requests"][name].as_u64().unwrap()
     }
 
-    /// Requests that run or wait on it, by its own word.
+    /// Running plus waiting requests, as the node reports them.
     pub fn busy(&self) -> u64 {
         let cluster = self.cluster();
         let own = cluster["instances"].as_array().unwrap().iter().find(|i| i["id"] == cluster["self"]).unwrap();
         own["running"].as_u64().unwrap() + own["waiting"].as_u64().unwrap()
     }
 
-    /// Waits until it knows so many instances with their figures.
+    /// Waits until the node's ledger shows `count` serving instances with a peer address.
     pub fn knows(&self, count: usize) {
-        until("the nodes to know each other", || {
+        until("the nodes to discover each other", || {
             let known = |i: &&Value| i["state"] == "serving" && i["peers"] != Value::Null;
             self.cluster()["instances"].as_array().unwrap().iter().filter(known).count() == count
         });
@@ -160,7 +160,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may be dead, and the test is over.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
@@ -169,19 +169,19 @@ impl Drop for Node {
     }
 }
 
-/// What a client has seen of its stream.
+/// The part of a stream that a client has received.
 #[derive(Clone, Default)]
 pub struct Seen {
     pub text: String,
-    /// Logprobs of the tokens, as they came.
+    /// The `tokens` of each logprobs chunk, in arrival order.
     pub logprobs: Vec<Value>,
     pub events: usize,
     pub longest_wait: Duration,
-    /// Its last word: a finish reason, or what went wrong.
+    /// The finish reason or the error, once the stream has ended.
     pub end: Option<Result<String, String>>,
 }
 
-/// A client in a thread of its own.
+/// A streaming client on its own thread.
 pub struct Client {
     seen: Arc<Mutex<Seen>>,
     socket: TcpStream,
@@ -208,16 +208,16 @@ impl Client {
         self.seen.lock().unwrap().end.is_none()
     }
 
-    /// Waits for so many events, which must come.
+    /// Waits for `events` events, and fails if the stream ends first.
     pub fn after(&self, events: usize) {
-        until("the stream to flow", || {
+        until("stream events", || {
             let seen = self.seen();
-            assert!(seen.end.is_none(), "it ended too soon: {:?}", seen.end);
+            assert!(seen.end.is_none(), "the stream ended early: {:?}", seen.end);
             seen.events >= events
         });
     }
 
-    /// All of it, once it has ended well.
+    /// Waits for the stream to finish with reason `length`, and returns everything received.
     pub fn whole(&self) -> Seen {
         until("the stream to end", || !self.runs());
         let seen = self.seen();
@@ -225,7 +225,6 @@ impl Client {
         seen
     }
 
-    /// Hangs up.
     pub fn go(self) {
         self.socket.shutdown(std::net::Shutdown::Both).unwrap();
     }
@@ -255,10 +254,10 @@ fn read(reader: impl BufRead, seen: &Mutex<Seen>) -> Result<String, String> {
             seen.logprobs.push(choice["logprobs"]["tokens"].clone());
         }
     }
-    Err("the stream broke off".into())
+    Err("the stream ended without [DONE]".into())
 }
 
-/// Waits for something that other processes bring about.
+/// Polls until `holds` returns true; panics after `TIMEOUT`.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
@@ -267,7 +266,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A name that no other test's cluster has.
+/// A unique cluster name.
 pub fn name() -> String {
     format!("ingress-{:016x}", rand::random::<u64>())
 }

@@ -1,5 +1,5 @@
-//! The instance that runs requests is killed, stopped or drained while another
-//! node is their ingress: every client gets the text of an undisturbed run.
+//! A runner is killed, stopped or drained while another node is the ingress. Every client must receive the same text as
+//! in an undisturbed run.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::cluster::{Client, Node, model, name, until};
 
 const TOKENS: usize = 400;
 
-/// An ingress too small for any of the requests, and two instances with room.
+/// An ingress whose KV cache is too small for any of the requests, and two runners with enough capacity.
 struct Scene {
     ingress: Node,
     runners: Vec<Node>,
@@ -29,10 +29,9 @@ impl Scene {
         Self { ingress, runners, _dir: dir }
     }
 
-    /// Greedy, and sampled with what depends on the tokens so far. From few
-    /// tokens each: what is computed again is what it was up to rounding, and a
-    /// draw may fall to the other side of any boundary between two tokens, of
-    /// which random weights give thousands.
+    /// Greedy and sampled requests, including penalties that depend on earlier tokens. Sampling uses a small top-k:
+    /// recomputed logits match only up to rounding, which can flip a draw at any boundary between two tokens, and
+    /// random weights give thousands of such boundaries.
     fn bodies() -> Vec<Value> {
         let body = |i: usize, sampling: Value| {
             let mut body = sampling;
@@ -54,9 +53,9 @@ impl Scene {
         Self::bodies().into_iter().map(|body| self.ingress.stream(body)).collect()
     }
 
-    /// The runner of most of so many requests.
+    /// Waits until `requests` requests are running, and returns the index of the runner with the most.
     fn busiest(&self, requests: u64) -> usize {
-        // What a node says of itself is a moment old.
+        // A node's reported load lags slightly.
         until("all requests to run", || self.runners.iter().map(Node::busy).sum::<u64>() == requests);
         (0..self.runners.len()).max_by_key(|&i| self.runners[i].busy()).unwrap()
     }
@@ -116,7 +115,7 @@ fn a_node_that_was_stopped_drops_what_went_on_elsewhere() {
     victim.signal(Signal::STOP);
     stream.whole();
     victim.signal(Signal::CONT);
-    until("the stopped node to drop it", || victim.busy() == 0);
+    until("the stopped node to drop the request", || victim.busy() == 0);
     scene.ingress.knows(3);
 }
 
@@ -129,7 +128,7 @@ fn a_client_that_goes_is_heard_of_where_its_request_runs() {
     stream.go();
     until("the runner to cancel", || runner.busy() == 0);
     assert_eq!(scene.ingress.requests("continued"), 0);
-    // Well before its end.
+    // The runner canceled before generating all tokens.
     let metrics = runner.get("/metrics");
     let generated = metrics.lines().find_map(|line| line.strip_prefix("generation_tokens_total ")).unwrap();
     assert!(generated.parse::<f64>().unwrap() < TOKENS as f64, "{generated}");

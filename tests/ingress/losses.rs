@@ -1,5 +1,4 @@
-//! Whatever becomes of whoever runs a request, its client sees what an
-//! undisturbed engine would have said, once and in order.
+//! However a runner fails, the client must receive the output of an undisturbed engine, exactly once and in order.
 
 use distkv::engine::{Output, Rejected};
 use distkv::ingress::Keys;
@@ -11,7 +10,7 @@ use super::scripted::{Flag, Heard, MAX_TOKENS, Stage, VOCAB, frames, outputs, re
 
 const PROMPT: [u32; 4] = [5, 6, 7, 8];
 
-/// How a peer fails after it has said some tokens.
+/// How a peer fails after sending some tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Closes,
@@ -56,7 +55,7 @@ async fn fail(heard: &mut Heard, fault: Fault, said: usize, keep: Flag) {
             }
         }
         Fault::Leaves => heard.say(Said::Leaving).await,
-        Fault::Fails => heard.say(Said::Failed("no room".into())).await,
+        Fault::Fails => heard.say(Said::Failed("out of memory".into())).await,
         Fault::SkipsToken => heard.say(token(index + 1)).await,
         Fault::DoublesToken => heard.say(token(index.max(1) - 1)).await,
         Fault::SkipsFrame => {
@@ -115,7 +114,7 @@ async fn goes_on_after(fault: Fault, reason: &str, said: usize) {
     let reasons = stage.reasons();
     assert!(reasons.contains(&format!("reason=\"{reason}\"}} 1")), "{fault:?}: {reasons}");
     assert_eq!((stage.count("placed_elsewhere"), stage.count("continued"), stage.count("lost")), (1, 1, 0));
-    // It went on here from what had been sent, with one seed all the way.
+    // The request resumed locally from the tokens already sent, with a fixed seed.
     let seen = stage.engine.seen.lock().unwrap();
     assert_eq!(seen.len(), 1);
     assert_eq!((seen[0].resume.len(), seen[0].prompt_logprobs), (said, false));
@@ -154,8 +153,8 @@ async fn who_falls_silent_is_left_within_two_seconds() {
     let begun = std::time::Instant::now();
     goes_on_after(Fault::Silent, "silent", 9).await;
     let waited = begun.elapsed().as_secs_f64();
-    println!("left after {waited:.2} s");
-    assert!(waited >= 1.0, "not before its time");
+    println!("failed over after {waited:.2} s");
+    assert!(waited >= 1.0, "failed over before the heartbeat timeout");
 }
 
 #[tokio::test]
@@ -193,7 +192,7 @@ async fn what_was_lost_after_its_last_token_is_over() {
 #[tokio::test]
 async fn a_request_outlives_one_peer_after_the_other() {
     let stage = Stage::new();
-    // More of them than losses after which it stays here.
+    // More peers than the number of failovers after which a request runs locally.
     for instance in 2..14 {
         stage.peer(instance, |mut heard| async move { heard.begin(2).await }).await;
     }
@@ -256,7 +255,7 @@ async fn what_this_node_refuses_runs_elsewhere_or_is_refused_honestly() {
         .await;
     let stream = stage.handle.place(request(&PROMPT)).await.unwrap();
     assert_eq!(outputs(stream).await, rest(&request(&PROMPT)));
-    // Where nobody has room a queue that is full elsewhere is no help.
+    // If the peer has a queue too, the local rejection is returned.
     stage.ledger.candidates.lock().unwrap()[0].load.waiting = 3;
     assert_eq!(stage.handle.place(request(&PROMPT)).await.err(), Some(full));
 }

@@ -1,5 +1,4 @@
-//! The side that runs requests for others: whom it hears, and what it does when
-//! they go.
+//! Tests the runner: which forwarded requests it accepts, and how it handles an ingress that disappears.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use tokio::time::timeout;
 
 use super::scripted::{Engine, Ledger, PATIENCE, Stage, identity, keys, outputs, request, rest};
 
-/// A node whose engine is `engine`, as instance 2.
+/// An HTTP server with a runner, as instance 2.
 struct Node {
     address: SocketAddr,
     stats: IngressStats,
@@ -71,7 +70,7 @@ fn order(id: u8) -> Order {
     Order { id: [id; 16], from: InstanceId(1), to: InstanceId(2), model: identity(2).model, request }
 }
 
-/// An engine whose requests the test answers.
+/// A mock engine whose outputs the test sends by hand.
 struct Manual(UnboundedSender<Submitted>);
 type Submitted = (Request, UnboundedSender<Output>, Arc<AtomicBool>);
 
@@ -105,14 +104,14 @@ async fn who_has_another_key_or_none_is_not_heard_and_counted() {
         bent,
         sealed[..sealed.len() - 1].to_vec(),
     ];
-    // What is longer than any order is not even read.
+    // A body above the size limit is rejected without being read.
     assert_eq!(node.status(&vec![1; 1 << 20]).await, 413);
     for body in &strangers {
         assert_eq!(node.status(body).await, 403);
     }
     assert_eq!(node.count("refused"), strangers.len() as u64);
     assert!(engine.seen.lock().unwrap().is_empty());
-    // A good one is heard once: recorded and sent again it is a stranger's.
+    // A valid request is accepted once; a replay is refused.
     assert_eq!(node.status(&sealed).await, 200);
     assert_eq!(node.status(&sealed).await, 403);
     assert_eq!((node.count("refused"), node.count("taken_in")), (strangers.len() as u64 + 1, 1));
@@ -136,7 +135,7 @@ async fn an_ingress_and_a_runner_understand_each_other() {
     let mut asked = request(&(0..5000).map(|i| i % 900).collect::<Vec<u32>>());
     asked.max_tokens = 40;
     let expected = rest(&asked);
-    // Longer than what the runner can hold: it runs here.
+    // The request exceeds the runner's context limit, so it runs locally.
     assert_eq!(outputs(stage.handle.place(asked).await.unwrap()).await, expected);
     assert_eq!(stage.count("placed_elsewhere"), 0);
 
@@ -163,7 +162,7 @@ async fn while_a_request_waits_the_runner_says_that_it_lives() {
     stage.ledger.add(2, node.address);
     let stream = stage.handle.place(request(&[4, 5])).await.unwrap();
     let (request, to, _) = submitted.recv().await.unwrap();
-    // Longer than a silence that is taken for death.
+    // Wait longer than the heartbeat timeout.
     tokio::time::sleep(distkv::ingress::SILENCE + Duration::from_millis(500)).await;
     for output in rest(&request) {
         to.send(output).unwrap();
@@ -194,7 +193,7 @@ async fn when_the_ingress_is_cut_off_the_runner_cancels() {
     let (engine, mut submitted) = manual();
     let node = Node::start(engine).await;
     node.ledger.down.lock().unwrap().push(InstanceId(1));
-    // Its connection stays, as one to a host behind a cut wire does.
+    // The connection stays open, as it would in a network partition.
     let (line, _socket) = node.send(&keys().seal_order(&order(1))).await;
     assert!(line.contains("200"), "{line}");
     let (_, to, cancelled) = submitted.recv().await.unwrap();

@@ -1,4 +1,4 @@
-//! Where requests run, seen from outside: answers are the same wherever.
+//! Black-box tests of request placement: the response must not depend on where a request runs.
 
 use std::thread;
 
@@ -10,7 +10,7 @@ fn prompt(i: usize, len: usize) -> Value {
     json!((0..len).map(|k| (k * 31 + i * 97) % 2048).collect::<Vec<_>>())
 }
 
-/// The same, but for the last digits of what is computed in other batches.
+/// Asserts equality, allowing for rounding differences between batches.
 fn same(a: &Value, b: &Value) {
     match (a, b) {
         (Value::Array(a), Value::Array(b)) => {
@@ -53,13 +53,13 @@ fn an_answer_is_the_same_wherever_it_comes_from() {
             assert_eq!(there.1["usage"][tokens], here.1["usage"][tokens]);
         }
         if i == 4 {
-            // The second of two same prompts is known where it ran.
+            // The second of two identical prompts hits the runner's prefix cache.
             assert_eq!(there.1["usage"]["prompt_tokens_details"]["cached_tokens"], 208);
         }
     }
     assert_eq!((small.requests("placed_elsewhere"), large.requests("taken_in")), (7, 7));
     assert_eq!(small.requests("declined") + small.requests("continued"), 0);
-    // What fits stays.
+    // A request that fits runs locally.
     let (status, _) = small.post(&json!({"prompt": prompt(9, 20), "max_tokens": 5}));
     assert_eq!((status, small.requests("placed_elsewhere")), (200, 7));
 }
@@ -79,7 +79,7 @@ fn what_would_be_too_many_requests_goes_elsewhere() {
             threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
         })
     };
-    // By itself it refuses some.
+    // With `--place local`, the node rejects some requests.
     let cluster = name();
     let local = Node::start(dir.path(), &cluster, 1024, None, &[&few[..], &["--place", "local"]].concat());
     let other = Node::start(dir.path(), &cluster, 4096, Some(&local), &[]);
@@ -117,7 +117,7 @@ fn nodes_of_another_model_are_not_asked() {
     std::fs::write(other.path().join("config.json"), config.replace("100000.0", "10000.0")).unwrap();
     let cluster = name();
     let node = Node::start(dir.path(), &cluster, 192, None, &[]);
-    // Has room for what the node must borrow for.
+    // This node could hold the request that the first node must borrow memory for.
     let stranger = Node::start(other.path(), &cluster, 4096, Some(&node), &[]);
     node.knows(2);
     let (status, answer) = node.post(&json!({"prompt": prompt(0, 220), "max_tokens": 5, "temperature": 0}));

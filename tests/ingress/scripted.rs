@@ -1,4 +1,4 @@
-//! An ingress whose engine, ledger and peers follow scripts.
+//! Test harness: an ingress with a mock engine, a mock ledger and scripted peers.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -21,12 +21,12 @@ pub const MAX_TOKENS: usize = 40;
 /// Long enough that only a hang reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The token that every engine here generates as the `k`-th after `prompt`.
+/// The `k`-th output token that every mock engine generates for `prompt`.
 pub fn token(prompt: &[u32], k: usize) -> u32 {
     (prompt.iter().sum::<u32>() + 7 * k as u32) % VOCAB as u32
 }
 
-/// What is said of the `k`-th token where logprobs are asked for.
+/// The mock logprobs of the `k`-th token.
 pub fn logprobs(k: usize) -> TokenLogprobs {
     TokenLogprobs { chosen: -(k as f32), top: vec![(k as u32, -0.5)] }
 }
@@ -50,7 +50,7 @@ pub fn keys() -> Keys {
     Keys::new([5; 32])
 }
 
-/// An engine that answers at once, or refuses.
+/// A mock engine that completes or rejects requests immediately.
 #[derive(Default)]
 pub struct Engine {
     pub waiting: usize,
@@ -65,7 +65,7 @@ impl Submit for Engine {
             return Err(rejected);
         }
         for output in rest(&request) {
-            // A client that is gone is no matter.
+            // The client may have disconnected.
             let _ = outputs.send(output);
         }
         Ok(())
@@ -76,10 +76,13 @@ impl Submit for Engine {
     }
 }
 
-/// All that an engine has to say of a request.
+/// The outputs that an engine produces for a request, starting after its resumed tokens.
 pub fn rest(request: &Request) -> Vec<Output> {
     let Request { prompt, resume, .. } = request;
-    assert!(resume.iter().enumerate().all(|(k, &id)| id == token(prompt, k)), "it resumes from what was sent");
+    assert!(
+        resume.iter().enumerate().all(|(k, &id)| id == token(prompt, k)),
+        "resumed tokens must match the sent ones"
+    );
     let mut outputs = vec![Output::Started { cached_tokens: resume.len() }];
     if request.prompt_logprobs {
         outputs.push(Output::PromptLogprobs((1..prompt.len()).map(logprobs).collect()));
@@ -90,7 +93,7 @@ pub fn rest(request: &Request) -> Vec<Output> {
     outputs
 }
 
-/// The same as an answer's frames; the engine's `Taken` before them.
+/// The same outputs as reply events, preceded by `Accepted`.
 pub fn frames(request: &Request) -> Vec<Said> {
     let mut index = request.resume.len() as u32;
     let mut said = vec![Said::Taken];
@@ -102,7 +105,7 @@ pub fn frames(request: &Request) -> Vec<Said> {
     said
 }
 
-/// A ledger of instances at addresses.
+/// A mock ledger that lists instances and their addresses.
 #[derive(Default)]
 pub struct Ledger {
     pub candidates: Mutex<Vec<Candidate>>,
@@ -127,7 +130,7 @@ impl Directory for Ledger {
     }
 }
 
-/// An ingress, and what it stands on. Whoever comes has to wait here.
+/// An ingress with its mocks. The local engine reports a waiting request, so placement prefers peers.
 pub struct Stage {
     pub handle: EngineHandle,
     pub engine: Arc<Engine>,
@@ -143,7 +146,7 @@ impl Stage {
         Self { handle: EngineHandle::new(Arc::new(ingress)), engine, ledger, stats }
     }
 
-    /// A peer that answers each order by `script`.
+    /// Starts a peer that handles each forwarded request with `script`.
     pub async fn peer<F: Future<Output = ()> + Send + 'static>(
         &self,
         instance: u64,
@@ -162,7 +165,7 @@ impl Stage {
         self.stats.json()[name].as_u64().unwrap()
     }
 
-    /// Figures of losses, by how they showed.
+    /// The `requests_continued_total` metric lines, one per failover reason.
     pub fn reasons(&self) -> String {
         let mut registry = prometheus_client::registry::Registry::default();
         self.stats.register(&mut registry);
@@ -172,7 +175,7 @@ impl Stage {
     }
 }
 
-/// An order as a peer heard it, and the way to answer.
+/// A forwarded request as a scripted peer received it, with the connection to reply on.
 pub struct Heard {
     pub order: Order,
     pub answer: Answer,
@@ -210,7 +213,7 @@ impl Heard {
         self.write(&frame).await;
     }
 
-    /// Answers as it should, up to and with `count` tokens.
+    /// Replies correctly up to and including `count` tokens, without a final frame.
     pub async fn begin(&mut self, count: usize) {
         self.accept().await;
         let mut said = 0;
@@ -226,21 +229,21 @@ impl Heard {
     /// Waits until the ingress closes the connection.
     pub async fn closed(&mut self) {
         let read = tokio::time::timeout(PATIENCE, self.socket.read(&mut [0; 16])).await;
-        assert!(matches!(read, Ok(Ok(0) | Err(_))), "the connection is closed");
+        assert!(matches!(read, Ok(Ok(0) | Err(_))), "the ingress should close the connection");
     }
 }
 
-/// All outputs of a stream; the last one is a last word.
+/// Collects all outputs of a stream, and asserts that the last one is final.
 pub async fn outputs(mut stream: Stream) -> Vec<Output> {
     let mut outputs = Vec::new();
-    while let Some(output) = tokio::time::timeout(PATIENCE, stream.next()).await.expect("an end") {
+    while let Some(output) = tokio::time::timeout(PATIENCE, stream.next()).await.expect("the stream ends") {
         outputs.push(output);
     }
     assert!(matches!(outputs.last(), Some(Output::Finished { .. } | Output::Failed { .. })), "{outputs:?}");
     outputs
 }
 
-/// Flag that a peer sets.
+/// A flag that one task sets and another awaits.
 #[derive(Clone, Default)]
 pub struct Flag(Arc<AtomicBool>);
 
