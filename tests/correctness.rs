@@ -1,5 +1,5 @@
-//! Our logits and tokens against other programs': transformers in f32 on small
-//! seeded models of every family and option, llama.cpp on the real model.
+//! Compares our logits and tokens with references: transformers in f32 on small seeded models of every family and
+//! option, and llama.cpp on SmolLM2.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +16,7 @@ use distkv::model::synth::{Scaling, synth_fp8_to};
 use distkv::node::transports::FabricChoice;
 use half::bf16;
 
-/// Largest difference of logits, as a share of their spread.
+/// Maximum logit difference, as a fraction of the logits' spread.
 const TOLERANCE: f32 = 1e-3;
 
 fn holds(model: &GoldenModel, nodes: &[usize]) {
@@ -29,8 +29,7 @@ fn holds(model: &GoldenModel, nodes: &[usize]) {
     assert_eq!(found, model.greedy, "{} on {nodes:?}: greedy tokens", model.name);
     let logits = cluster.logits.lock().unwrap();
     for (i, position) in model.positions.iter().enumerate() {
-        // The last golden position follows the last greedy token, whose logits
-        // nobody needs.
+        // The last golden position is that of the last greedy token, whose logits the engine never computes.
         let Some((_, row)) = logits.iter().find(|(p, _)| p == position) else {
             assert_eq!(*position, model.prompt.len() + model.greedy.len() - 1);
             continue;
@@ -59,7 +58,7 @@ fn every_family_and_option_does_so_with_most_of_its_kv_elsewhere() {
     }
 }
 
-/// Logits by position and greedy tokens on one node.
+/// Runs the golden prompt on one node. Returns the greedy tokens and the logits by position.
 fn run(files: &ModelFiles, model: &GoldenModel) -> (Vec<u32>, Vec<(usize, Vec<f32>)>) {
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[256]);
     setup.chunk = 48;
@@ -70,14 +69,13 @@ fn run(files: &ModelFiles, model: &GoldenModel) -> (Vec<u32>, Vec<(usize, Vec<f3
     (found, logits)
 }
 
-/// Writes the model in `dir`, as plain f32 of what its weights are once loaded, to
-/// another folder, and opens it.
+/// Writes a copy of the model in `dir` to `to`, with its weights dequantized to f32, and opens the copy.
 fn as_plain_floats(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
     let mut tensors = Vec::new();
     for (param, (rows, cols)) in files.params.all(&files.config) {
         let tensor = files.weights.get(param).unwrap();
         let values = reference::dequantize(&tensor);
-        // What is FP8 is held as bf16.
+        // The CPU backend holds FP8 weights as bf16.
         let values = values.iter().map(|v| if tensor.scales.is_some() { bf16::from_f32(*v).to_f32() } else { *v });
         let bytes: Vec<u8> = values.flat_map(f32::to_le_bytes).collect();
         let shape = if rows == 1 { vec![cols] } else { vec![rows, cols] };
@@ -111,7 +109,7 @@ fn fp8_models_compute_what_models_of_their_values_do() {
             for ((position, got), (_, want)) in logits.iter().zip(&plain) {
                 let spread = want.iter().fold(0f32, |a, b| a.max(b.abs()));
                 let apart = got.iter().zip(want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-                // Only the order of sums differs.
+                // Only the summation order differs.
                 assert!(apart <= 1e-4 * spread, "{} {scaling:?}: position {position}: {apart}", model.name);
             }
             checked += 1;
@@ -151,7 +149,7 @@ fn quantised_blocks_are_read_as_llama_cpp_reads_them() {
         (DType::Iq3Xxs, "IQ3_XXS"),
         (DType::Iq3S, "IQ3_S"),
     ];
-    // NVFP4 has a factor beside it, and is read by `model::gguf`.
+    // NVFP4 has a separate global scale and is tested in `model::gguf`.
     assert_eq!(types.len() + 1, golden.len());
     for (dtype, name) in types {
         let want = bytes(&golden[name]["values"]);
@@ -163,16 +161,15 @@ fn quantised_blocks_are_read_as_llama_cpp_reads_them() {
     }
 }
 
-/// What a request's tokens were chosen from: position and logits, to the last bit.
+/// The position and the logit bits of each sampled token.
 type Rows = Vec<(usize, Vec<u32>)>;
 
-/// On CPUs, while few sequences decode: neither the prefix cache nor other requests
-/// change a bit of an answer.
+/// On the CPU with a small decode batch, neither the prefix cache nor concurrent requests change any bit of the logits.
 #[test]
 fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
     let goldens = GoldenModel::all();
     for (name, dtype) in [("llama3-scaled-tied", DType::Bf16), ("qwen3-moe", DType::F32)] {
-        let model = goldens.iter().find(|m| m.name == name).expect("a golden");
+        let model = goldens.iter().find(|m| m.name == name).expect("the golden exists");
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), dtype);
         let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[4096]);
@@ -182,36 +179,36 @@ fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
             let rows = std::mem::take(&mut *cluster.logits.lock().unwrap());
             rows.into_iter().map(|(position, row)| (position, row.iter().map(|x| x.to_bits()).collect())).collect()
         };
-        // One token more than whole rBlocks: all but that one will be cached.
+        // One token more than a whole number of rBlocks, so all but the last token get cached.
         let prompt = crate::common::cluster::prompt(1, 97);
         let first = tokens(cluster.submit(prompt.clone(), 24, false));
         let alone = rows();
         assert_eq!(alone.len(), 24);
         let second = tokens(cluster.submit(prompt.clone(), 24, false));
         assert!(cluster.node.stats().cached_tokens >= 96, "nothing was cached");
-        assert!(first == second && alone == rows(), "{name}: another answer with a cached prefix");
+        assert!(first == second && alone == rows(), "{name}: output differs with a cached prefix");
 
         let others: Vec<_> =
             (2..9).map(|i| cluster.submit(crate::common::cluster::prompt(i, 30 * i as usize), 40, false)).collect();
         let among = tokens(cluster.submit(prompt, 24, false));
         others.into_iter().for_each(|stream| drop(tokens(stream)));
         let all = rows();
-        assert_eq!(first, among, "{name}: another answer among others");
-        assert!(alone.iter().all(|row| all.contains(row)), "{name}: other logits among others");
+        assert_eq!(first, among, "{name}: tokens differ with concurrent requests");
+        assert!(alone.iter().all(|row| all.contains(row)), "{name}: logits differ with concurrent requests");
         cluster.stop();
     }
 }
 
-/// Nodes whose weights differ by a scale alone are not of one model.
+/// Checkpoints that differ only in one FP8 scale must have different fingerprints.
 #[test]
 fn a_scale_is_part_of_what_a_model_is() {
     let models = GoldenModel::all();
-    let model = models.iter().find(|m| m.name == "qwen3").expect("a golden");
+    let model = models.iter().find(|m| m.name == "qwen3").expect("the golden exists");
     let dir = tempfile::tempdir().unwrap();
     synth_fp8_to(dir.path(), &model.config, model.seed, Scaling::Tensor).unwrap();
     let identity = || {
         let cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[256]).start(&load::open(dir.path()).unwrap());
-        let found = cluster.node.model().expect("it runs a model");
+        let found = cluster.node.model().expect("the node runs a model");
         cluster.stop();
         found
     };
@@ -224,7 +221,7 @@ fn a_scale_is_part_of_what_a_model_is() {
         let scale = tensors.tensor("model.layers.0.mlp.down_proj.weight_scale").unwrap();
         scale.data().as_ptr().addr() - bytes.as_ptr().addr()
     };
-    // The lowest bit of the scale's mantissa.
+    // Flip the lowest mantissa bit of the scale.
     bytes[place] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     assert_ne!(identity(), before);
@@ -239,7 +236,7 @@ fn smollm2_answers_as_llama_cpp_does_where_rounding_does_not_decide() {
     let mut exact = 0;
     for greedy in crate::common::smollm2::golden().greedy {
         let mut found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
-        // What follows the end of the text is nobody's business.
+        // Ignore the tokens after EOS.
         if let Some(end) = found.iter().position(|t| files.config.eos.contains(t)) {
             found.truncate(end);
         }
@@ -270,7 +267,7 @@ fn smollm2_with_fast_products_parts_from_float32_only_where_rounding_decides() {
             same += common;
             all += end;
         }
-        assert!(2 * same > all, "on {nodes:?} only {same} tokens of {all} before they part");
+        assert!(2 * same > all, "on {nodes:?} only {same} tokens of {all} match before divergence");
         cluster.stop();
     }
 }
@@ -284,12 +281,12 @@ fn batch_invariant_answers_are_the_same_in_a_crowd() {
             (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests: 24, longest: 100, answer: 6 });
         assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);
     }
-    // Quantised weights in f32 are where the kernels for few rows and for many differ on any processor.
+    // With quantized weights and f32 math, the small-batch and large-batch kernels differ on every CPU.
     let (files, crowd) = (
         load::open(&crate::common::smollm2::path()).unwrap(),
         crate::common::crowd::Crowd { requests: 12, longest: 40, answer: 4 },
     );
     let setup = Setup { math: Math::Exact, ..setup };
     assert_eq!(crowd.others(&setup, &files), [0; 3]);
-    assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "this test says nothing");
+    assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "vacuous test");
 }

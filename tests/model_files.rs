@@ -1,4 +1,4 @@
-//! Models on disk against what other programs make of them.
+//! Checks model loading and tokenization against numpy, transformers and llama.cpp.
 
 use crate::common::golden::GoldenModel;
 use distkv::device::tensor::DType;
@@ -15,7 +15,7 @@ fn golden_models_have_the_weights_that_numpy_computed() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
         let place = |param| place(&files.params, &files.config, Param::Layer(0, param), 32);
-        // K may lie behind Q in one tensor.
+        // K may follow Q in a fused tensor.
         let param = if place(LayerParam::K).first == 0 { LayerParam::K } else { LayerParam::Q };
         assert_eq!(place(param).tensor, model.weights.name);
         let param = Param::Layer(0, param);
@@ -36,7 +36,7 @@ fn golden_models_have_the_rotations_and_windows_of_transformers() {
         let close = |a: f32, b: f32| (a - b).abs() <= 1e-6 * b.abs();
         assert_eq!(config.rope.inv_freq.len(), model.rope.inv_freq.len());
         for (ours, theirs) in config.rope.inv_freq.iter().zip(&model.rope.inv_freq) {
-            assert!(close(*ours, *theirs), "{}: {ours} is not {theirs}", model.name);
+            assert!(close(*ours, *theirs), "{}: got {ours}, expected {theirs}", model.name);
         }
         assert!(close(config.rope.magnitude, model.rope.magnitude), "{}", model.name);
         let windows: Vec<Option<u32>> = (0..config.layers).map(|layer| config.window(layer)).collect();
@@ -72,16 +72,15 @@ fn smollm2_chats_by_the_template_in_its_file() {
     assert_eq!(files.config.eos, [0, 2]);
 }
 
-/// `VmHWM` or the like of this process, in bytes.
+/// Reads a field such as `VmHWM` from `/proc/self/status`, in bytes.
 fn memory(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|l| l.starts_with(name)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// What a loader does: takes each tensor in, copies it and lets it go. A process
-/// of its own under nextest; other tests may be beside it otherwise, which can
-/// only make the figure larger.
+/// Mimics a loader: maps, copies and releases each tensor. nextest runs this test in its own process; with other
+/// runners, concurrent tests can only increase the measured peak.
 #[test]
 fn loading_never_holds_the_weights_twice() {
     let dir = tempfile::tempdir().unwrap();
@@ -96,12 +95,12 @@ fn loading_never_holds_the_weights_twice() {
     }
     let peak = memory("VmHWM") - before;
     assert_eq!(loaded.iter().map(|t| t.len() as u64).sum::<u64>(), bytes);
-    assert!(peak >= bytes, "nothing was measured");
-    println!("peak {:.3} of the weights", peak as f64 / bytes as f64);
+    assert!(peak >= bytes, "the peak is below the size of the weights");
+    println!("peak RSS is {:.3}x the weights", peak as f64 / bytes as f64);
     assert!(peak < bytes + bytes * 15 / 100, "peak {peak} for {bytes} bytes of weights");
 }
 
-/// As a checkpoint of a model for text and images is laid out.
+/// Uses the tensor names and configuration layout of a vision-language checkpoint.
 #[test]
 fn a_model_that_sees_images_has_the_weights_of_its_text_part() {
     let model = GoldenModel::all().into_iter().find(|model| model.name == "mistral-no-window").unwrap();

@@ -1,20 +1,20 @@
-//! A model's configuration, whatever file it came from, resolved to what the
-//! transformer needs. A field that would change the mathematics and is not
-//! understood is an error that names it.
+//! A model's configuration, independent of the file format and resolved to the values that the transformer needs. The
+//! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
+//!
+//! The `Debug` output of [`ModelConfig`] is hashed into the model fingerprint (`node/identity.rs`), so renaming a type,
+//! field or variant that it contains changes the fingerprint.
 
 use crate::device::experts::{Gating, Routing};
 use crate::device::{AttentionShape, Growth, LayerAttention, Rope};
 use crate::kv::rblock::{KvDtype, KvShape};
 
-/// Model families that are told apart by their mathematics only where the
-/// fields below do not say it already; kept for people and for `inspect`.
+/// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
+/// the other fields of [`ModelConfig`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     /// Llama 2 and 3.x, SmolLM2.
     Llama,
-    /// Mistral.
     Mistral,
-    /// Ministral 3.
     Ministral3,
     /// Qwen2 and Qwen2.5.
     Qwen2,
@@ -24,86 +24,83 @@ pub enum Family {
     Phi3,
     /// Granite 3 (dense).
     Granite,
-    /// Gemma 3, its text part.
+    /// Gemma 3 (text model only).
     Gemma3,
-    /// Gemma 4, its text part.
+    /// Gemma 4 (text model only).
     Gemma4,
     /// GLM-4 of April 2025 (dense).
     Glm4,
-    /// Mixtral.
     Mixtral,
-    /// Qwen3 and Qwen3-Coder with experts.
+    /// Qwen3 and Qwen3-Coder (MoE).
     Qwen3Moe,
     /// GLM-4.5, GLM-4.5-Air and GLM-4.6.
     Glm4Moe,
-    /// gpt-oss.
     GptOss,
 }
 
-/// Layers whose feed-forward is a mixture of experts.
+/// Configuration of the mixture-of-experts (MoE) layers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mixture {
-    /// Experts in a layer.
+    /// Routed experts per layer.
     pub experts: usize,
-    /// Width of each.
+    /// Intermediate size of each expert.
     pub ffn: usize,
-    /// How they are chosen.
+    /// How the router selects and weights experts.
     pub routing: Routing,
-    /// How their features are gated.
+    /// Gated activation function of the experts.
     pub gating: Gating,
-    /// Leading layers that have a plain feed-forward instead.
+    /// Number of leading layers that have a dense MLP instead of experts.
     pub plain_layers: usize,
-    /// Width of the feed-forward that every token takes beside its experts; 0: none.
+    /// Intermediate size of the shared expert, which processes every token; 0 if there is none.
     pub shared: usize,
-    /// Both have norms of their own, before and after (Gemma 4).
+    /// The shared expert and the routed experts have separate pre- and post-norms (Gemma 4).
     pub apart: bool,
 }
 
-/// What each layer is told of the step's tokens beside its input (Gemma 3n and 4).
+/// Dimensions of the per-layer input embeddings (Gemma 3n and 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenInputs {
-    /// Elements for one layer.
+    /// Embedding size per layer (`hidden_size_per_layer_input`).
     pub width: usize,
-    /// Tokens that have them.
+    /// Rows of the embedding table (`vocab_size_per_layer_input`).
     pub vocab: usize,
 }
 
-/// What some families add to the plain transformer.
+/// Family-specific deviations from the Llama architecture.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Extras {
-    /// Factor on the embedding's rows.
+    /// Multiplier of the token embeddings.
     pub embedding_scale: f32,
-    /// Factor on the logits.
+    /// Multiplier of the logits.
     pub logit_scale: f32,
-    /// The feed-forward is gated by GELU, not by SiLU.
+    /// The MLP uses GeGLU instead of SwiGLU.
     pub gelu: bool,
-    /// Added to every norm's weights.
+    /// Added to the weights of every RMSNorm (1 for Gemma 3).
     pub norm_offset: f32,
-    /// Rotary embedding of the layers with a window, where it is another.
+    /// RoPE of the sliding-window layers, if it differs from that of the full-attention layers.
     pub local_rope: Option<Rope>,
-    /// Rotary embedding of all layers where no sequence may be longer than this.
+    /// LongRoPE's short variant and its length limit: used in all layers if no sequence can exceed the limit.
     pub short_rope: Option<(usize, Rope)>,
-    /// Queries grow with their position.
+    /// Position-dependent query scaling for long contexts (Llama 4 style).
     pub growth: Option<Growth>,
-    /// Heads of the layers without a window, where they are others.
+    /// Head configuration of the full-attention layers, if it differs from [`ModelConfig::attention`].
     pub full_heads: Option<AttentionShape>,
-    /// So many layers, the last, have no keys and values of their own: they attend to those
-    /// of the last layer before them with the same window.
+    /// Number of trailing layers without their own KV. Each attends to the KV of the last layer that has KV and the
+    /// same sliding window.
     pub shared_kv: usize,
-    /// The feed-forward of those is twice as wide.
+    /// The KV-sharing layers have an MLP of twice the intermediate size.
     pub wide_ffn: bool,
-    /// Value heads are normed too, without weights.
+    /// Value heads go through an RMSNorm without weights.
     pub normed_values: bool,
-    /// In layers without a window, values are what keys are before their norm.
+    /// In full-attention layers, V is the K projection before its norm (`attention_k_eq_v`).
     pub values_are_keys: bool,
-    /// Logits stay within this, by tanh.
+    /// Final logit soft cap: `cap · tanh(logit / cap)`.
     pub logit_cap: Option<f32>,
-    /// Inputs of each layer's own.
+    /// Per-layer input embeddings.
     pub token_inputs: Option<TokenInputs>,
 }
 
 impl Default for Extras {
-    /// None of it.
     fn default() -> Self {
         Self {
             embedding_scale: 1.0,
@@ -125,102 +122,95 @@ impl Default for Extras {
 }
 
 impl Extras {
-    /// Granite's factors; and the norms' epsilon for one of `eps`.
+    /// Folds Granite's multipliers into `Extras`, and returns the RMSNorm epsilon adjusted from `eps`.
     ///
-    /// All that a layer adds is multiplied by `added`. The same comes out if the residual
-    /// stream is kept divided by it: the embedding then is, and a norm, whose result does
-    /// not depend on the size of what it norms, has an epsilon divided by its square.
+    /// Granite multiplies every sublayer's output by `residual`. Keeping the residual stream divided by `residual` is
+    /// equivalent: the embedding is divided by it, and RMSNorm, which is otherwise scale-invariant, needs its epsilon
+    /// divided by `residual²`.
     pub fn granite(embedding: f64, added: f64, logits: f64, eps: f64) -> (Self, f32) {
         let (embedding_scale, logit_scale) = ((embedding / added) as f32, (1.0 / logits) as f32);
         (Self { embedding_scale, logit_scale, ..Self::default() }, (eps / (added * added)) as f32)
     }
 }
 
-/// A decoder-only transformer: pre-norm, RMSNorm, rotary GQA attention, gated
-/// feed-forward.
+/// A decoder-only transformer: pre-norm, RMSNorm, GQA with RoPE, gated MLP.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelConfig {
-    /// Family.
     pub family: Family,
-    /// Layers.
     pub layers: usize,
-    /// Width of the residual stream.
+    /// Size of the residual stream.
     pub hidden: usize,
     /// Attention heads; see [`layer_attention`](Self::layer_attention).
     pub attention: AttentionShape,
-    /// Width of the feed-forward, of experts as well where all layers have them.
+    /// Intermediate size of the dense MLP, and of the experts in families without a separate size for them.
     pub ffn: usize,
-    /// Experts, where there are any.
+    /// `None` for dense models.
     pub mixture: Option<Mixture>,
-    /// Tokens in the vocabulary (rows of the embedding).
+    /// Vocabulary size (rows of the embedding).
     pub vocab: usize,
     /// Epsilon of every RMSNorm.
     pub norm_eps: f32,
-    /// Rotary embedding, scaling resolved.
+    /// RoPE frequencies, with scaling applied.
     pub rope: Rope,
-    /// Longest sequence the model was made for.
+    /// Maximum context length, in tokens.
     pub max_positions: usize,
-    /// The output projection is the embedding.
+    /// The LM head shares the embedding's weights.
     pub tied_embeddings: bool,
-    /// Sliding window of each layer; `None` attends to everything. Empty: none
-    /// in any layer.
+    /// Sliding window of each layer; `None` is full attention. Empty if no layer has a sliding window.
     pub windows: Vec<Option<u32>>,
-    /// Tokens that end a generation.
+    /// EOS tokens; any of them ends generation.
     pub eos: Vec<u32>,
-    /// Token that begins a text, where the model has one.
     pub bos: Option<u32>,
-    /// What its family adds.
     pub extras: Extras,
 }
 
 impl ModelConfig {
-    /// Sliding window of `layer`.
     pub fn window(&self, layer: usize) -> Option<u32> {
         self.windows.get(layer).copied().flatten()
     }
 
-    /// Layers that have keys and values of their own: the first ones.
+    /// Number of layers with their own KV. These are the leading layers.
     pub fn kv_layers(&self) -> usize {
         self.layers - self.extras.shared_kv
     }
 
-    /// Whether `layer` has no weights for values: they are made from those of its keys.
+    /// Returns true if `layer` has no V weights and uses its K weights instead.
     pub fn values_are_keys(&self, layer: usize) -> bool {
         self.extras.values_are_keys && self.window(layer).is_none()
     }
 
-    /// Attention in `layer`.
+    /// Returns the heads, sliding window and KV layer that `layer` attends with.
     pub fn layer_attention(&self, layer: usize) -> LayerAttention {
         let window = self.window(layer);
         let heads = self.extras.full_heads.filter(|_| window.is_none()).unwrap_or(self.attention);
         let own = self.kv_layers();
         let kv = if layer < own { Some(layer) } else { (0..own).rev().find(|&before| self.window(before) == window) };
-        LayerAttention { heads, window, kv: kv.expect("the configuration was checked") }
+        LayerAttention { heads, window, kv: kv.expect("every KV-sharing layer has a source layer") }
     }
 
-    /// The same model for sequences of up to `tokens` tokens.
+    /// Specializes the configuration for sequences of up to `tokens` tokens.
     pub fn within(&self, tokens: usize) -> Self {
         let mut config = self.clone();
         if let Some((_, rope)) = config.extras.short_rope.take().filter(|(most, _)| tokens <= *most) {
             config.rope = rope;
         }
-        // Within it the factor is 1.
+        // The query scale is 1 within the original context.
         config.extras.growth = config.extras.growth.filter(|growth| tokens > growth.every as usize);
         config
     }
 
-    /// The experts of `layer`, if it has any.
+    /// Returns the MoE configuration if `layer` is a MoE layer.
     pub fn experts(&self, layer: usize) -> Option<&Mixture> {
         self.mixture.as_ref().filter(|mixture| layer >= mixture.plain_layers)
     }
 
-    /// Width of the feed-forward of `layer` that is not of experts; 0: it has none.
+    /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.
     pub fn plain_ffn(&self, layer: usize) -> usize {
         let wide = self.extras.wide_ffn && layer >= self.kv_layers();
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)
     }
 
-    /// Shape of the model's KV.
+    /// Shape of the KV cache, sized for the layer type with the widest KV.
     pub fn kv_shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
         let kinds = [Some(self.attention), self.extras.full_heads];
         let widest = kinds.into_iter().flatten().max_by_key(AttentionShape::kv_width).unwrap_or(self.attention);

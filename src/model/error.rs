@@ -1,57 +1,35 @@
-//! What can be wrong with a model on disk.
+//! Errors from reading model files, tokenizing and rendering chat templates.
 
 use std::path::{Path, PathBuf};
 
-/// A model could not be read. Every variant names the file or the field, so
-/// that the one line it prints says where to look.
+/// A model could not be read or used. Errors about a file name the file and, where known, the field or tensor.
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
-    /// The system refused to read or map a file.
+    /// Reading or mapping a file failed.
     #[error("{}: {source}", path.display())]
-    Io {
-        /// Which file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// A configuration field is missing, malformed, or asks for mathematics
-    /// that this engine does not do.
+    Io { path: PathBuf, source: std::io::Error },
+    /// A configuration field is missing, malformed, or requires a feature that this engine does not implement.
     #[error("{file}: `{field}`: {problem}")]
     Field {
-        /// Which file.
         file: String,
-        /// Field, with dots for nesting: `rope_scaling.rope_type`.
+        /// Field path, with dots for nesting: `rope_scaling.rope_type`.
         field: String,
-        /// Its value and what is wrong with it.
         problem: String,
     },
-    /// A tensor is missing, unexpected, of a wrong shape or of a wrong type.
+    /// A tensor is missing, unexpected, or has the wrong shape or dtype.
     #[error("{file}: tensor `{tensor}`: {problem}")]
-    Tensor {
-        /// Which file.
-        file: String,
-        /// The tensor's name in that file.
-        tensor: String,
-        /// What is wrong.
-        problem: String,
-    },
-    /// A file as a whole is damaged or not what it should be.
+    Tensor { file: String, tensor: String, problem: String },
+    /// A file is corrupt or has the wrong format.
     #[error("{file}: {problem}")]
-    File {
-        /// Which file.
-        file: String,
-        /// What is wrong.
-        problem: String,
-    },
-    /// Text could not be turned into tokens or back.
+    File { file: String, problem: String },
+    /// Encoding or decoding failed.
     #[error("tokenizer: {0}")]
     Tokenizer(String),
-    /// A chat could not be rendered by the model's template.
+    /// The chat template is missing or failed to render.
     #[error("chat template: {0}")]
     Chat(String),
 }
 
-/// Result of reading a model.
 pub type Result<T> = std::result::Result<T, ModelError>;
 
 impl ModelError {

@@ -1,20 +1,19 @@
-//! What of a layer works on each token alone.
+//! The feed-forward block of a layer: a dense MLP or a mixture of experts (MoE).
 
 use crate::device::experts::{Experts, Gating};
 use crate::device::{self, Device, Norm};
 
-/// A layer's.
 pub enum FeedForward<D: Device> {
     Plain(Plain<D>),
-    /// Experts, and what every token takes beside them.
+    /// Routed experts and an optional shared expert.
     Experts(Box<Experts<D::Matrix, D::Vector>>, Option<Plain<D>>),
-    /// Both, each with norms of its own.
+    /// A dense MLP in parallel with routed experts (Gemma 4).
     Apart(Box<Apart<D>>),
 }
 
 impl<D: Device> FeedForward<D> {
-    /// Whether it begins with linear layers alone that every device's few rows go through: a norm before
-    /// them may be left to them in part ([`Device::linear_add_norm`]).
+    /// Returns true if the block's input goes only to linear layers that the small-batch kernels support (a router
+    /// needs a multiple of 4 experts). These can finish a norm fused by [`Device::linear_add_norm`].
     pub fn begins_linear(&self) -> bool {
         match self {
             Self::Plain(_) => true,
@@ -24,7 +23,7 @@ impl<D: Device> FeedForward<D> {
     }
 }
 
-/// A gated feed-forward.
+/// A gated MLP.
 pub struct Plain<D: Device> {
     pub width: usize,
     pub gate_up: D::Matrix,
@@ -33,7 +32,7 @@ pub struct Plain<D: Device> {
     pub down_bias: Option<D::Vector>,
 }
 
-/// A plain one beside experts.
+/// A dense MLP in parallel with routed experts; each branch has its own norms.
 pub struct Apart<D: Device> {
     pub plain: Plain<D>,
     pub plain_post_norm: D::Vector,
@@ -43,29 +42,29 @@ pub struct Apart<D: Device> {
     pub experts_post_norm: D::Vector,
 }
 
-/// What lies between the two products of a plain one.
+/// Activations between the two matmuls of a dense MLP.
 pub struct Features<D: Device> {
     width: usize,
     gate_up: D::Buffer,
     activated: D::Buffer,
 }
 
-/// What [`Apart`] works in.
+/// Scratch buffers of [`ParallelMoe`].
 struct Sums<D: Device> {
     routed: D::Buffer,
     experts: D::Buffer,
     both: D::Buffer,
 }
 
-/// Activations of all layers' feed-forwards.
+/// Feed-forward activations, shared by all layers.
 pub struct Scratch<D: Device> {
-    /// One for each width there is.
+    /// One entry per distinct intermediate size.
     features: Vec<Features<D>>,
     sums: Option<Sums<D>>,
 }
 
 impl<D: Device> Scratch<D> {
-    /// For these layers, and steps of `rows` rows.
+    /// Allocates the buffers that `layers` need for steps of up to `rows` rows.
     pub fn new<'a>(
         device: &mut D,
         layers: impl Iterator<Item = &'a FeedForward<D>>,
@@ -97,10 +96,10 @@ impl<D: Device> Scratch<D> {
         Ok(scratch)
     }
 
-    /// The gated features of a plain one.
+    /// Runs the gate/up projection and the gated activation; returns the input of the down projection.
     pub fn gated(&mut self, device: &mut D, rows: usize, x: &D::Buffer, plain: &Plain<D>, gelu: bool) -> &D::Buffer {
         let features = self.features.iter_mut().find(|features| features.width == plain.width);
-        let Features { gate_up, activated, .. } = features.expect("made for all layers");
+        let Features { gate_up, activated, .. } = features.expect("every MLP size has buffers");
         let bias = plain.gate_up_bias.as_ref();
         if gelu {
             device.linear(x, rows, &plain.gate_up, bias, gate_up);
@@ -113,8 +112,8 @@ impl<D: Device> Scratch<D> {
 }
 
 impl<D: Device> Apart<D> {
-    /// Adds what both make of `residual` to it, after one norm more. `normed` is the plain
-    /// one's input, and then scratch.
+    /// Sums both branches, applies the `post` norm, and adds the result to `residual`. `normed` holds the dense MLP's
+    /// input and is overwritten.
     pub fn run(
         &self,
         device: &mut D,
@@ -127,7 +126,7 @@ impl<D: Device> Apart<D> {
         let norm = |weight| Norm { weight, eps: post.eps };
         let activated = scratch.gated(device, rows, normed, &self.plain, true);
         device.linear(activated, rows, &self.plain.down, self.plain.down_bias.as_ref(), normed);
-        let Sums { routed, experts, both } = scratch.sums.as_mut().expect("made for all layers");
+        let Sums { routed, experts, both } = scratch.sums.as_mut().expect("parallel MoE buffers are allocated");
         device.scale(both, rows, 0.0);
         device.add_normed(normed, rows, norm(&self.plain_post_norm), both);
         device.rms_norm(residual, rows, norm(&self.router_norm), routed);

@@ -1,18 +1,17 @@
-//! Reading a JSON object field by field, with errors that name the field and
-//! show the value.
+//! Typed access to the fields of a JSON object, with errors that name the field and show its value.
 
 use serde_json::{Map, Value};
 
 use crate::model::error::{ModelError, Result};
 
-/// A JSON object of a file, and where in the file it is.
+/// A JSON object, with its file name and its path in that file for error messages.
 pub(crate) struct Fields<'a> {
     file: &'a str,
     prefix: String,
     map: &'a Map<String, Value>,
 }
 
-/// A value as it may appear in a message: short.
+/// Formats a value for an error message, truncated to 80 characters.
 pub(crate) fn show(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(80) {
@@ -21,7 +20,7 @@ pub(crate) fn show(value: &Value) -> String {
     }
 }
 
-/// A whole number, also as `32.0`: some writers turn every number into a float.
+/// Reads a non-negative integer. Accepts `32.0` too, because some tools write every number as a float.
 fn whole(value: &Value) -> Option<u64> {
     let float = || value.as_f64().filter(|x| x.fract() == 0.0 && (0.0..9e15).contains(x)).map(|x| x as u64);
     value.as_u64().or_else(float)
@@ -33,7 +32,7 @@ impl<'a> Fields<'a> {
         Ok(Self { file, prefix: String::new(), map })
     }
 
-    /// A nested object; `None` where absent or null.
+    /// Returns a nested object, or `None` if the field is absent or null.
     pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>> {
         match self.raw(name) {
             None => Ok(None),
@@ -48,12 +47,12 @@ impl<'a> Fields<'a> {
         ModelError::field(self.file, format!("{}{name}", self.prefix), problem)
     }
 
-    /// The value; `None` where absent or null.
+    /// Returns the untyped value, or `None` if the field is absent or null.
     pub fn raw(&self, name: &str) -> Option<&'a Value> {
         self.map.get(name).filter(|v| !v.is_null())
     }
 
-    /// Whether the field is there at all, null or not.
+    /// Returns true if the field is present, even if it is null.
     pub fn has(&self, name: &str) -> bool {
         self.map.contains_key(name)
     }
@@ -70,19 +69,19 @@ impl<'a> Fields<'a> {
         self.typed(name, "true or false", Value::as_bool)
     }
 
-    /// A finite number.
+    /// Reads a finite number.
     pub fn number(&self, name: &str) -> Result<Option<f64>> {
         self.typed(name, "a finite number", |v| v.as_f64().filter(|x| x.is_finite()))
     }
 
-    /// A finite number above 0.
+    /// Reads a finite number above 0.
     pub fn positive(&self, name: &str) -> Result<Option<f64>> {
         self.typed(name, "a number above 0", |v| v.as_f64().filter(|x| x.is_finite() && *x > 0.0))
     }
 
-    /// A whole number in `1 ..= limit`.
+    /// Reads an integer in `1..=limit`.
     pub fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
-        let what = format!("a whole number from 1 to {limit}");
+        let what = format!("an integer from 1 to {limit}");
         self.typed(name, &what, |v| usize::try_from(whole(v)?).ok().filter(|n| (1..=limit).contains(n)))
     }
 
@@ -90,7 +89,7 @@ impl<'a> Fields<'a> {
         value.ok_or_else(|| self.error(name, "missing"))
     }
 
-    /// One token id or a list of them.
+    /// Reads one token id or a list of token ids.
     pub fn tokens(&self, name: &str) -> Result<Option<Vec<u32>>> {
         let id = |v: &Value| whole(v).and_then(|n| u32::try_from(n).ok());
         self.typed(name, "a token id or a list of token ids", |v| match v {

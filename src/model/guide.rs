@@ -1,8 +1,7 @@
-//! Answers held to a grammar: which tokens may come next.
+//! Structured output: computes the mask of tokens that a grammar allows next, using llguidance.
 //!
-//! A grammar is compiled once, where a request is taken in, and travels as text
-//! to whoever runs the request. Its state follows from the tokens generated, so a
-//! request can go on elsewhere.
+//! The ingress compiles a grammar and sends it as text to a remote runner, which compiles it again. The matcher's state
+//! follows from the generated tokens, so a request can resume on another node.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -13,35 +12,33 @@ use llguidance::{Matcher, ParserFactory};
 
 use crate::model::tokenizer::Tokenizer;
 
-/// Longest grammar, bytes.
+/// Maximum grammar size, in bytes.
 pub const MAX_GRAMMAR: usize = 1 << 18;
 
-/// What an answer is held to.
+/// The grammar that a completion must match.
 #[derive(Clone)]
 pub struct Constraint {
-    /// As text.
+    /// Source text.
     grammar: Arc<str>,
-    /// Before the first token. `None`: it came from another node and is not
-    /// compiled yet.
+    /// Matcher state before the first token. `None` if the grammar came from another node and is not compiled yet.
     start: Option<Arc<Mutex<Matcher>>>,
 }
 
 impl Constraint {
-    /// One that has to be compiled before it is used.
+    /// Creates an uncompiled constraint; compile it with [`GrammarCompiler::compile`] before use.
     pub fn from_text(grammar: &str) -> Self {
         Self { grammar: grammar.into(), start: None }
     }
 
-    /// The grammar as text.
     pub fn grammar(&self) -> &str {
         &self.grammar
     }
 
-    /// Follows an answer that has `generated` these tokens. `None`: not compiled.
+    /// Returns a matcher advanced past the `generated` tokens, or `None` if the grammar is not compiled.
     pub fn guide(&self, generated: &[u32]) -> Option<Guide> {
         let start = self.start.as_ref()?;
         let mut matcher = start.lock().unwrap_or_else(PoisonError::into_inner).deep_clone();
-        // A fault stays in the matcher, and the mask tells of it.
+        // An error is sticky: the next mask computation reports it.
         let _ = matcher.consume_tokens(generated);
         Some(Guide { matcher })
     }
@@ -59,8 +56,7 @@ impl fmt::Debug for Constraint {
     }
 }
 
-/// A regular expression as a grammar's rule spells it. Digits and letters are
-/// those of ASCII, as in JSON schemas.
+/// Converts a regular expression to a Lark terminal. `\d` and `\w` match only ASCII, as in JSON Schema.
 pub fn regex_rule(regex: &str) -> String {
     format!("/{}/", llguidance::regex_to_lark(regex, "dw"))
 }
@@ -70,37 +66,36 @@ pub struct Guides {
     tokenizer: Tokenizer,
     vocab: usize,
     ends: Vec<u32>,
-    /// Made with the first grammar: it takes a second for a large vocabulary.
+    /// Built on first use, because it takes about a second for a large vocabulary.
     factory: OnceLock<Result<ParserFactory, String>>,
 }
 
 impl Guides {
-    /// For a model with `vocab` logits; `ends` are the tokens that end an answer.
+    /// Creates a compiler for a model with `vocab` logits and the EOS tokens `eos_tokens`.
     pub fn new(tokenizer: Tokenizer, vocab: usize, ends: Vec<u32>) -> Self {
         Self { tokenizer, vocab, ends, factory: OnceLock::new() }
     }
 
-    /// Compiles a grammar in the library's kind of Lark. The error says what of
-    /// it cannot be done.
+    /// Compiles a grammar in llguidance's Lark dialect. The error is a one-line reason for the client.
     pub fn compile(&self, grammar: &str) -> Result<Constraint, String> {
         if grammar.len() > MAX_GRAMMAR {
-            return Err(format!("it has {} bytes; at most {MAX_GRAMMAR} are taken", grammar.len()));
+            return Err(format!("the grammar has {} bytes; at most {MAX_GRAMMAR} are allowed", grammar.len()));
         }
         let parsed = TopLevelGrammar::from_lark(grammar.to_owned());
         let factory = self.factory.get_or_init(|| self.factory().map_err(|e| format!("{e:#}"))).as_ref()?;
         let parser = factory.create_parser(parsed).map_err(|e| first_line(&format!("{e:#}")))?;
         let mut matcher = Matcher::new(Ok(parser));
-        // What no token can begin is refused now, not in the middle of an answer.
+        // Reject a grammar that allows no first token now, before generation starts.
         matcher.compute_mask().map_err(|e| first_line(&format!("{e:#}")))?;
         Ok(Constraint { grammar: grammar.into(), start: Some(Arc::new(Mutex::new(matcher))) })
     }
 
     fn factory(&self) -> anyhow::Result<ParserFactory> {
-        let end = *self.ends.first().ok_or_else(|| anyhow::anyhow!("the model has no token that ends an answer"))?;
+        let end = *self.ends.first().ok_or_else(|| anyhow::anyhow!("the model has no EOS token"))?;
         let word = |id: u32| {
             let mut bytes = self.tokenizer.token_bytes(id);
             if self.tokenizer.is_control(id) {
-                // Never part of a text that a grammar describes.
+                // Special tokens never match grammar text.
                 bytes.insert(0, TokTrie::SPECIAL_TOKEN_MARKER);
             }
             bytes
@@ -110,7 +105,7 @@ impl Guides {
         let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
         let mut factory = ParserFactory::new_simple(&env)?;
         factory.quiet();
-        // Errors go to clients.
+        // Error messages are returned to clients.
         factory.limits_mut().verbose_errors = false;
         Ok(factory)
     }
@@ -120,33 +115,33 @@ fn first_line(message: &str) -> String {
     message.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Follows one answer.
+/// Tracks the grammar state of one completion.
 pub struct Guide {
     matcher: Matcher,
 }
 
-/// Tokens that may come next.
+/// The tokens that may come next.
 pub struct Allowed(SimpleVob);
 
 impl Allowed {
-    /// A bit per token, the lowest first.
+    /// One bit per token, least significant bit first.
     pub fn bits(&self) -> &[u32] {
         self.0.as_slice()
     }
 }
 
 impl Guide {
-    /// What may come next: an end at least.
+    /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
     pub fn allowed(&mut self) -> Result<Allowed, String> {
         self.matcher.compute_mask_or_eos().map(Allowed).map_err(|e| first_line(&e.to_string()))
     }
 
-    /// The answer goes on with `token`.
+    /// Advances the matcher by `token`.
     pub fn accept(&mut self, token: u32) -> Result<(), String> {
         self.matcher.consume_token(token).map_err(|e| first_line(&e.to_string()))
     }
 
-    /// Whether nothing may follow but an end.
+    /// Returns true if only EOS may follow.
     pub fn is_over(&self) -> bool {
         self.matcher.is_stopped()
     }

@@ -1,4 +1,4 @@
-//! A layer's weights on a device, and how they get there.
+//! A layer's weights on a device, and the loader that uploads them.
 
 use crate::device::cpu::reference::dequantize;
 use crate::device::experts::{Expert, Experts};
@@ -10,33 +10,28 @@ use super::feed_forward::{Apart, FeedForward, Plain};
 use super::token_inputs::{OwnInput, TokenInputs};
 use super::weights::{LayerParam, Param, WeightSource};
 
-/// Why a model could not be put on a device.
+/// A model could not be loaded onto a device.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The files lack a parameter that the configuration requires.
-    #[error("the weights lack {0:?}")]
+    #[error("parameter {0:?} is missing from the model's weights")]
     Missing(Param),
-    /// The device refused.
+    /// The device failed to load a parameter.
     #[error("loading {param:?}: {source}")]
-    Device {
-        /// What was being loaded.
-        param: Param,
-        /// The device's reason.
-        source: device::DeviceError,
-    },
-    /// The device refused activation buffers.
+    Device { param: Param, source: device::DeviceError },
+    /// The device failed to allocate activation buffers.
     #[error("allocating activations: {0}")]
     Activations(#[from] device::DeviceError),
 }
 
-/// One layer.
+/// The weights of one decoder layer.
 pub struct Layer<D: Device> {
     pub attention_norm: D::Vector,
-    /// Of queries alone, where the layer has no keys of its own.
+    /// Fused Q, K and V projections; only Q in a KV-sharing layer.
     pub qkv: D::Matrix,
     pub qkv_bias: Option<D::Vector>,
     pub head_norms: Option<OwnNorms<D>>,
-    /// Scores of a key without a value.
+    /// Attention sinks: per head, the score of an extra key whose value is zero.
     pub sinks: Option<D::Vector>,
     pub output: D::Matrix,
     pub output_bias: Option<D::Vector>,
@@ -45,11 +40,11 @@ pub struct Layer<D: Device> {
     pub feed_forward: FeedForward<D>,
     pub mlp_post_norm: Option<D::Vector>,
     pub own_input: Option<OwnInput<D>>,
-    /// Factor on what leaves the layer.
+    /// Multiplier of the layer's output.
     pub scale: Option<f32>,
 }
 
-/// Weights of the norms of heads; keys and values need not be there, or not be normed.
+/// Per-head RMSNorm weights. `k` and `v` are `None` if the layer has no KV or does not normalize it.
 pub struct OwnNorms<D: Device> {
     q: D::Vector,
     k: Option<D::Vector>,
@@ -57,25 +52,25 @@ pub struct OwnNorms<D: Device> {
 }
 
 impl<D: Device> OwnNorms<D> {
-    /// As a device takes them.
+    /// Borrows the weights in the form that [`Device`] takes.
     pub fn view(&self, eps: f32) -> HeadNorms<'_, D::Vector> {
         HeadNorms { q: &self.q, k: self.k.as_ref().unwrap_or(&self.q), v: self.v.as_ref(), eps }
     }
 }
 
-/// Brings a model's parameters to a device.
+/// Uploads a model's parameters to a device.
 pub struct Loader<'a, D: Device> {
     device: &'a mut D,
     source: &'a dyn WeightSource,
     config: &'a ModelConfig,
-    /// Of a step, at most.
+    /// Maximum rows per step.
     rows: usize,
     loaded: u64,
     progress: &'a mut dyn FnMut(u64),
 }
 
 impl<'a, D: Device> Loader<'a, D> {
-    /// For steps of up to `rows` rows.
+    /// Creates a loader for steps of up to `rows` rows.
     pub fn new(
         device: &'a mut D,
         source: &'a dyn WeightSource,
@@ -86,7 +81,6 @@ impl<'a, D: Device> Loader<'a, D> {
         Self { device, source, config, rows, loaded: 0, progress }
     }
 
-    /// The layer `index`.
     pub fn layer(&mut self, index: usize) -> Result<Layer<D>, LoadError> {
         use LayerParam as P;
         let at = |p| Param::Layer(index, p);
@@ -136,14 +130,14 @@ impl<'a, D: Device> Loader<'a, D> {
         })
     }
 
-    /// What all layers' own inputs are made with, where they have them.
+    /// Loads the model-wide weights of the per-layer inputs, if the model has them.
     pub fn token_inputs(&mut self) -> Result<Option<TokenInputs<D>>, LoadError> {
         let Some(inputs) = self.config.extras.token_inputs else { return Ok(None) };
         let (table, context) = (self.matrix(&[Param::TokenInputs])?, self.matrix(&[Param::ContextInputs])?);
         Ok(Some(TokenInputs { width: inputs.width, table, context, norm: self.norm(Param::InputsNorm, 1.0)? }))
     }
 
-    /// Ones, where values are normed.
+    /// Returns all-ones weights for the value norm, if `layer` has one.
     fn value_norm(&mut self, layer: usize) -> Result<Option<D::Vector>, LoadError> {
         if !self.config.extras.normed_values || layer >= self.config.kv_layers() {
             return Ok(None);
@@ -189,7 +183,7 @@ impl<'a, D: Device> Loader<'a, D> {
         Ok(layer)
     }
 
-    /// Matrices, stacked.
+    /// Loads `params` as one matrix, concatenated by rows.
     pub fn matrix(&mut self, params: &[Param]) -> Result<D::Matrix, LoadError> {
         self.load(params, D::load_matrix)
     }
@@ -198,7 +192,7 @@ impl<'a, D: Device> Loader<'a, D> {
         self.load(params, D::load_vector)
     }
 
-    /// A norm's weights, times `factor`.
+    /// Loads a norm's weights as `(weight + norm_offset) · factor`.
     pub fn norm(&mut self, param: Param, factor: f32) -> Result<D::Vector, LoadError> {
         let offset = self.config.extras.norm_offset;
         if (offset, factor) == (0.0, 1.0) {
@@ -214,7 +208,7 @@ impl<'a, D: Device> Loader<'a, D> {
         self.source.get(param).is_some().then(|| self.norm(param, 1.0)).transpose()
     }
 
-    /// Loads a vector whose first part is there; then all must be.
+    /// Loads `params` as one vector. Returns `None` if the first is absent; otherwise all must be present.
     fn optional(&mut self, params: &[Param]) -> Result<Option<D::Vector>, LoadError> {
         if self.source.get(params[0]).is_none() {
             return Ok(None);
@@ -246,7 +240,7 @@ impl<'a, D: Device> Loader<'a, D> {
     }
 }
 
-/// A vector as if it came from a file.
+/// Wraps `values` as a one-row tensor.
 fn floats(values: &[f32]) -> RawTensor<'_> {
     let bytes = bytemuck::cast_slice(values);
     RawTensor { dtype: DType::F32, rows: 1, cols: values.len(), bytes, stored: None, scales: None }

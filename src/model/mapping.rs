@@ -1,4 +1,4 @@
-//! A weight file mapped into memory, read once and given back page by page.
+//! Memory-mapped weight files, whose pages are released as tensors are loaded.
 
 #![allow(unsafe_code)]
 
@@ -11,19 +11,16 @@ use memmap2::{Mmap, UncheckedAdvice};
 use crate::device::disk::StoredFile;
 use crate::model::error::{ModelError, Result};
 
-/// A read-only mapping of a whole file. The pages are the file's: they cost
-/// memory only between being read and being [`release`](Self::release)d.
+/// A read-only mapping of a whole file. Pages are resident only between their first read and
+/// [`release`](Self::release).
 pub struct Mapping {
     map: Mmap,
     file: Arc<StoredFile>,
 }
 
 impl Mapping {
-    /// Maps `path`.
-    ///
-    /// As with every mapped file, a file that another process truncates while
-    /// it is being read kills this one (SIGBUS); weight files are not edited in
-    /// place.
+    /// Maps `path`. If another process truncates the file, reading the mapping raises SIGBUS; weight files must not be
+    /// edited in place.
     pub fn open(path: &Path) -> Result<Self> {
         let file = File::open(path).map_err(|e| ModelError::io(path, e))?;
         let meta = file.metadata().map_err(|e| ModelError::io(path, e))?;
@@ -33,31 +30,28 @@ impl Mapping {
         if meta.len() == 0 {
             return Err(ModelError::file(&path.display().to_string(), "the file is empty"));
         }
-        // SAFETY: the mapping is private and read-only. Bytes may change under
-        // us only if someone edits the weights in place, which would give wrong
-        // numbers but no invalid value: everything read from it is plain bytes
-        // whose ranges were checked against the mapping's own length.
+        // SAFETY: the mapping is read-only. Its bytes change only if the file is edited in place, which would give
+        // wrong weights but no invalid value: the mapping is read as plain bytes, in ranges checked against its length.
         let map = unsafe { Mmap::map(&file) }.map_err(|e| ModelError::io(path, e))?;
         Ok(Self { map, file: Arc::new(StoredFile::new(file, path.display().to_string())) })
     }
 
-    /// For messages.
+    /// The file name, for error messages.
     pub fn name(&self) -> &str {
         self.file.name()
     }
 
-    /// The file itself, to be read rather than mapped.
+    /// The underlying file, for reads that bypass the mapping.
     pub fn file(&self) -> &Arc<StoredFile> {
         &self.file
     }
 
-    /// What the file holds.
     pub fn bytes(&self) -> &[u8] {
         &self.map
     }
 
-    /// Drops the whole pages inside `start .. start + len` from this process's
-    /// memory. Reading them again reads the file again.
+    /// Drops the whole pages inside `start .. start + len` from this process's resident set. A later access faults them
+    /// in from the file again.
     pub fn release(&self, start: usize, len: usize) {
         let page = rustix::param::page_size();
         let end = start.saturating_add(len).min(self.map.len()) / page * page;
@@ -69,8 +63,8 @@ impl Mapping {
         // and file-backed, so a later read sees the file's bytes as before.
         let released = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
         if let Err(error) = released {
-            // Costs memory, nothing else.
-            tracing::debug!(file = self.name(), %error, "pages kept");
+            // Harmless, except that the pages stay resident.
+            tracing::debug!(file = self.name(), %error, "failed to release mapped pages");
         }
     }
 }

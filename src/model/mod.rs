@@ -1,5 +1,4 @@
-//! Models: configuration, weights, tokenizer, chat template, the transformer
-//! and the sampler.
+//! Models: configuration, weights, tokenizer, chat template, transformer, sampler and structured output.
 
 pub mod chat;
 pub mod config;

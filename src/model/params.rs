@@ -1,5 +1,4 @@
-//! Which parameters a model has and of what shape: what every weight file is
-//! checked against when it is opened.
+//! The parameters that a model must have, and their shapes. Weight files are checked against these when opened.
 
 use crate::device::disk::Stored;
 use crate::device::tensor::RawTensor;
@@ -8,34 +7,34 @@ use crate::model::mapping::Mapping;
 use crate::model::safetensors::{Naming, Packing};
 use crate::model::weights::{LayerParam, Param};
 
-/// Parameters that some models have and others do not, and their names.
+/// Describes which optional parameters a model has, and how its checkpoint names and packs them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OptionalParams {
     /// Biases of the Q, K and V projections.
     pub qkv_bias: bool,
-    /// Bias of the attention's output projection.
+    /// Bias of the attention output projection.
     pub o_bias: bool,
-    /// Biases of gate, up and down.
+    /// Biases of the gate, up and down projections.
     pub mlp_bias: bool,
     /// RMSNorm of each Q and K head.
     pub qk_norm: bool,
-    /// RMSNorm of what attention and feed-forward add.
+    /// RMSNorm of the attention and MLP outputs.
     pub post_norms: bool,
-    /// A correction of the scores that experts are chosen by.
+    /// Bias on the router scores, used only to select experts (`e_score_correction_bias`).
     pub router_correction: bool,
     /// Biases of the router and the experts.
     pub expert_bias: bool,
-    /// A key without a value for each head.
+    /// Attention sinks.
     pub sinks: bool,
-    /// A factor on what leaves each layer.
+    /// A multiplier of each layer's output.
     pub scaled_layers: bool,
-    /// What a Hugging Face checkpoint calls them.
+    /// Tensor naming scheme of a Hugging Face checkpoint.
     pub naming: Naming,
-    /// How its 4-bit weights are packed.
+    /// Packing format of INT4 weights.
     pub packing: Packing,
 }
 
-/// Every parameter of a layer but its experts', in the order of computation.
+/// A layer's parameters, except the per-expert ones.
 const LAYER_PARAMS: [LayerParam; 33] = [
     LayerParam::AttentionNorm,
     LayerParam::Q,
@@ -72,7 +71,6 @@ const LAYER_PARAMS: [LayerParam; 33] = [
     LayerParam::InputPostNorm,
 ];
 
-/// Those of one expert.
 fn expert_params(expert: u32) -> [LayerParam; 6] {
     use LayerParam as P;
     [P::ExpertGate, P::ExpertUp, P::ExpertDown, P::ExpertGateBias, P::ExpertUpBias, P::ExpertDownBias]
@@ -80,8 +78,7 @@ fn expert_params(expert: u32) -> [LayerParam; 6] {
 }
 
 impl OptionalParams {
-    /// `(rows, cols)` of `param`; `None` where the model has no such parameter.
-    /// A vector has one row.
+    /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
     pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
         let hidden = config.hidden;
         let inputs = config.extras.token_inputs;
@@ -140,9 +137,8 @@ impl OptionalParams {
         }
     }
 
-    /// The model's parameters with their shapes, in the order to load them in:
-    /// the largest first, so that a tensor is never held twice, in its file's
-    /// pages and in a device's packing, when most of the others are there too.
+    /// Lists the model's parameters with their shapes, in load order. The largest come first: a tensor is resident
+    /// twice while it is loaded (mapped and packed), and that peak should not add to all the other weights.
     pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
         let experts = |layer| {
             let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
@@ -157,7 +153,7 @@ impl OptionalParams {
     }
 }
 
-/// Where a checked tensor's bytes lie inside its file's mapping.
+/// Dtype, shape and byte range of a validated tensor in its file's mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub dtype: crate::device::tensor::DType,
@@ -168,7 +164,7 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// The tensor, if `mapping` is the one that the extent was checked for.
+    /// Returns the tensor. `mapping` must be the one that the extent was validated against.
     pub fn of<'a>(&self, mapping: &'a Mapping) -> Option<RawTensor<'a>> {
         let bytes = mapping.bytes().get(self.start..self.start.checked_add(self.len)?)?;
         let stored = Some(Stored { file: mapping.file(), offset: self.start as u64 });

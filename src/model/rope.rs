@@ -1,87 +1,82 @@
-//! Rotary embeddings: from what a configuration says to angles a position.
+//! RoPE: computes the inverse frequencies from the base (theta) and the scaling method.
 
 use std::f64::consts::PI;
 
 use crate::device::Rope;
 
-/// How the trained angles are stretched for longer contexts.
+/// RoPE scaling method for context extension. In all variants `original` is `original_max_position_embeddings`, the
+/// context length before the extension.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RopeScaling {
-    /// As trained.
+    /// No scaling.
     Default,
-    /// All angles divided by `factor`.
+    /// All frequencies are divided by `factor`.
     Linear {
         /// ≥ 1 in practice, > 0 always.
         factor: f64,
     },
-    /// Of each head only the pairs with the shortest wavelengths are turned (Gemma 4).
+    /// Only the highest-frequency pairs of each head are rotated (Gemma 4).
     Proportional {
-        /// Divisor of the angles.
+        /// Divisor of the frequencies.
         factor: f64,
-        /// Which part of the pairs.
+        /// Fraction of the pairs that is rotated (`partial_rotary_factor`).
         part: f64,
     },
-    /// Llama 3.1: long wavelengths divided by `factor`, short ones kept, those
-    /// between blended.
+    /// Llama 3.1: low frequencies are divided by `factor`, high ones are kept, and the band between is interpolated.
     Llama3 {
-        /// Divisor of the long wavelengths.
         factor: f64,
-        /// `original / low` is the shortest wavelength that is divided in full.
+        /// `original / low` is the shortest wavelength that is fully scaled.
         low: f64,
-        /// `original / high` is the longest wavelength that is kept.
+        /// `original / high` is the longest wavelength that is not scaled.
         high: f64,
-        /// Context the model was first trained for.
         original: f64,
     },
-    /// YaRN (arXiv 2309.00071): a ramp over the dimensions between the two.
+    /// YaRN (arXiv 2309.00071): a linear ramp over the dimensions, from unscaled to fully scaled.
     Yarn {
-        /// Divisor of the interpolated dimensions.
+        /// Divisor of the interpolated frequencies.
         factor: f64,
-        /// Factor on cos and sin.
+        /// Multiplier of cos and sin.
         attention_factor: f64,
-        /// Rotations over `original` above which a dimension is kept.
+        /// A dimension with more rotations than this over `original` positions is not scaled.
         beta_fast: f64,
-        /// Rotations over `original` below which it is divided in full.
+        /// A dimension with fewer rotations than this over `original` positions is fully scaled.
         beta_slow: f64,
-        /// Context the model was first trained for.
         original: f64,
-        /// Whether the ramp's ends are rounded to whole dimensions.
+        /// Round the ends of the ramp to whole dimensions.
         truncate: bool,
     },
-    /// Each angle divided by its own factor (GGUF's `rope_freqs`).
+    /// Each frequency is divided by its own factor (GGUF's `rope_freqs`).
     Factors(Vec<f32>),
-    /// LongRoPE (arXiv 2402.13753): two sets of such factors.
+    /// LongRoPE (arXiv 2402.13753): two sets of per-frequency divisors.
     Long {
-        /// For contexts beyond `original`.
+        /// Used for contexts longer than `original`.
         long: Vec<f32>,
-        /// For others.
+        /// Used for contexts of up to `original` tokens.
         short: Vec<f32>,
-        /// Factor on cos and sin.
+        /// Multiplier of cos and sin.
         attention_factor: f64,
-        /// Context the model was first trained for.
         original: usize,
     },
 }
 
-/// LongRoPE's factor on cos and sin for contexts `factor` times as long as `original`.
+/// LongRoPE's default attention factor for a context `factor` times as long as `original`.
 pub fn long_magnitude(factor: f64, original: f64) -> f64 {
     if factor <= 1.0 { 1.0 } else { (1.0 + factor.ln() / original.ln()).sqrt() }
 }
 
-/// The rotary embedding of a model that stays within its first context, and how long that
-/// is, where it is another.
+/// For LongRoPE, returns the original context length and the RoPE to use within it; otherwise `None`.
 pub fn resolve_short(theta: f64, head_dim: usize, scaling: &RopeScaling) -> Option<(usize, Rope)> {
     let RopeScaling::Long { short, attention_factor, original, .. } = scaling else { return None };
     let rope = resolve(theta, head_dim, &RopeScaling::Factors(short.clone()), false);
     Some((*original, Rope { magnitude: *attention_factor as f32, ..rope }))
 }
 
-/// YaRN's factor on cos and sin for a stretch of `factor`.
+/// YaRN's attention factor (the multiplier of cos and sin) for the scaling factor `factor`.
 pub fn yarn_mscale(factor: f64, mscale: f64) -> f64 {
     if factor <= 1.0 { 1.0 } else { 0.1 * mscale * factor.ln() + 1.0 }
 }
 
-/// Angles of the `head_dim / 2` pairs, computed in f64 and rounded once.
+/// Computes the inverse frequencies of the `head_dim / 2` pairs in f64, and rounds them once.
 pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: bool) -> Rope {
     let dim = head_dim as f64;
     let plain = (0..head_dim / 2).map(|i| theta.powf(-2.0 * i as f64 / dim));
@@ -113,7 +108,7 @@ pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: 
             .collect(),
         &RopeScaling::Yarn { factor, attention_factor, beta_fast, beta_slow, original, truncate } => {
             magnitude = attention_factor;
-            // The dimension that turns `rotations` times over the original context.
+            // The dimension that completes `rotations` rotations over the original context.
             let dimension = |rotations: f64| dim * (original / (rotations * 2.0 * PI)).ln() / (2.0 * theta.ln());
             let (mut start, mut end) = (dimension(beta_fast), dimension(beta_slow));
             if truncate {

@@ -1,11 +1,11 @@
-//! What each layer is told of the step's tokens beside the residual stream (Gemma 3n and
-//! 4): a row of a table of its own, and what the embedding adds to that.
+//! Per-layer input embeddings (Gemma 3n and 4). Besides the residual stream, each layer gets an input per token: a row
+//! of a separate embedding table plus a projection of the token embedding.
 
 use crate::device::{self, Device, Norm};
 
-/// The weights that all layers' inputs are made with.
+/// Model-wide weights that compute the inputs of all layers.
 pub struct TokenInputs<D: Device> {
-    /// Elements for one layer.
+    /// Input size per layer.
     pub width: usize,
     /// `[vocab, layers · width]`.
     pub table: D::Matrix,
@@ -15,14 +15,14 @@ pub struct TokenInputs<D: Device> {
     pub norm: D::Vector,
 }
 
-/// How a layer takes its own.
+/// A layer's weights for adding its input to the residual stream.
 pub struct OwnInput<D: Device> {
     pub gate: D::Matrix,
     pub projection: D::Matrix,
     pub post_norm: D::Vector,
 }
 
-/// What a step works in.
+/// Activations of one step.
 pub struct Scratch<D: Device> {
     /// f32 `[rows, layers · width]`.
     inputs: D::Buffer,
@@ -33,7 +33,7 @@ pub struct Scratch<D: Device> {
 }
 
 impl<D: Device> TokenInputs<D> {
-    /// For steps of `rows` rows.
+    /// Allocates buffers for steps of up to `rows` rows.
     pub fn scratch(&self, device: &mut D, rows: usize, layers: usize) -> device::Result<Scratch<D>> {
         Ok(Scratch {
             inputs: device.buffer_f32(rows, layers * self.width)?,
@@ -43,7 +43,7 @@ impl<D: Device> TokenInputs<D> {
         })
     }
 
-    /// The inputs of all layers, for a step whose embedding is `residual`; `x` is scratch.
+    /// Computes the inputs of all layers. `residual` holds the step's token embeddings; `x` is scratch.
     pub fn prepare(
         &self,
         device: &mut D,
@@ -64,7 +64,7 @@ impl<D: Device> TokenInputs<D> {
 }
 
 impl<D: Device> OwnInput<D> {
-    /// Adds to `residual` what `layer` makes of its own input; `x` is scratch.
+    /// Gates, projects and normalizes the input of `layer`, and adds it to `residual`. `x` is scratch.
     pub fn run(
         &self,
         device: &mut D,

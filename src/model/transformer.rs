@@ -1,5 +1,4 @@
-//! The transformer: the forward pass of one step, written once for every family and
-//! device.
+//! The forward pass of one step, generic over the model family and the device.
 
 use crate::attention::LayerHook;
 use crate::device::nvtx::range;
@@ -17,7 +16,7 @@ use super::weights::{Param, WeightSource};
 struct Scratch<D: Device> {
     residual: D::Buffer,
     normed: D::Buffer,
-    /// One for each width of heads, with keys and without.
+    /// One entry per distinct layout of the fused QKV row.
     attending: Vec<Attending<D>>,
     feed_forward: feed_forward::Scratch<D>,
     inputs: Option<token_inputs::Scratch<D>>,
@@ -25,16 +24,16 @@ struct Scratch<D: Device> {
     logits: D::Buffer,
 }
 
-/// What attention reads and writes.
+/// Input and output buffers of attention.
 struct Attending<D: Device> {
-    /// Of a row of `qkv`, whose KV heads may be missing.
+    /// Layout of a `qkv` row. `kv_heads` is 0 for KV-sharing layers.
     heads: AttentionShape,
     qkv: D::Buffer,
     attended: D::Buffer,
     lse: D::Buffer,
 }
 
-/// A model on a device.
+/// A model loaded on a device.
 pub struct Transformer<D: Device> {
     config: ModelConfig,
     embedding: D::Matrix,
@@ -48,9 +47,8 @@ pub struct Transformer<D: Device> {
 }
 
 impl<D: Device> Transformer<D> {
-    /// Loads all weights, releasing each parameter's pages as it is packed, so
-    /// that the weights are never held twice; then allocates activations for
-    /// steps of up to `max_rows` rows and `max_logits` rows of logits.
+    /// Loads all weights, then allocates activations for steps of up to `max_rows` rows and `max_logits` rows of
+    /// logits. Each parameter's mapped pages are released once it is packed, so the weights are never resident twice.
     /// `progress` is called with the bytes loaded so far.
     pub fn load(
         device: &mut D,
@@ -69,8 +67,8 @@ impl<D: Device> Transformer<D> {
             device.reserve_rope(local)?;
         }
         let mut loader = Loader::new(device, source, config, max_rows, &mut progress);
-        // The largest first: while a tensor is packed it is in memory twice, and
-        // that must not come on top of everything else.
+        // Load the largest tensors first: a tensor is resident twice while it is packed, and that peak should not add
+        // to all the other weights.
         let embedding = loader.matrix(&[Param::Embedding])?;
         let lm_head = if config.tied_embeddings { None } else { Some(loader.matrix(&[Param::LmHead])?) };
         let layers = (0..config.layers).map(|layer| loader.layer(layer)).collect::<Result<Vec<_>, _>>()?;
@@ -104,24 +102,22 @@ impl<D: Device> Transformer<D> {
         Ok(Self { config, embedding, layers, final_norm, lm_head, inputs, scratch, max_rows, max_logits })
     }
 
-    /// The configuration it was loaded with.
     pub fn config(&self) -> &ModelConfig {
         &self.config
     }
 
-    /// Most rows of a step.
+    /// Maximum rows (tokens) per step.
     pub fn max_rows(&self) -> usize {
         self.max_rows
     }
 
-    /// Most rows of logits of a step.
+    /// Maximum rows of logits per step.
     pub fn max_logits(&self) -> usize {
         self.max_logits
     }
 
-    /// Computes one step: appends the KV of every row to `pool` and leaves the
-    /// logits of the step's logit rows on the device, for
-    /// [`logits`](Self::logits) or [`choose`](Self::choose), which wait for them.
+    /// Runs one step: appends the KV of every row to `pool`, and leaves the logits of `step.logit_rows` on the device
+    /// for [`logits`](Self::logits) or [`sample`](Self::sample). May return before the device has finished.
     pub fn forward(
         &mut self,
         device: &mut D,
@@ -134,7 +130,7 @@ impl<D: Device> Transformer<D> {
         given
     }
 
-    /// Gives a step to the device.
+    /// Enqueues the operations of a step on the device.
     fn give(
         &mut self,
         device: &mut D,
@@ -143,7 +139,7 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
         let wanted = step.logit_rows.len();
-        assert!(step.tokens.len() <= self.max_rows && wanted <= self.max_logits, "the scheduler keeps to the limits");
+        assert!(step.tokens.len() <= self.max_rows && wanted <= self.max_logits, "step exceeds the row limits");
         let Self { config, scratch: s, .. } = self;
         let norm = |weight| Norm { weight, eps: config.norm_eps };
 
@@ -167,7 +163,7 @@ impl<D: Device> Transformer<D> {
         for (index, layer) in self.layers.iter().enumerate() {
             let _layer = range(c"layer");
             let heads = row_heads(config, index);
-            let attending = s.attending.iter_mut().find(|known| known.heads == heads).expect("made for all layers");
+            let attending = s.attending.iter_mut().find(|known| known.heads == heads).expect("all layouts exist");
             device.linear(&s.normed, rows, &layer.qkv, layer.qkv_bias.as_ref(), &mut attending.qkv);
             attend(device, pool, hook, config, layer, index, attending, local);
             if let Some(sinks) = &layer.sinks {
@@ -175,8 +171,8 @@ impl<D: Device> Transformer<D> {
             }
             project(device, rows, layer, config.norm_eps, &attending.attended, &mut s.normed, &mut s.residual);
             let next = self.layers.get(index + 1).map(|next| norm(&next.attention_norm));
-            // Behind the last attention a row serves its logits alone, and most of a prompt's have none. (A layer's
-            // own inputs are by the step's rows.)
+            // After the last attention, a row is needed only for its logits, and most prefill rows have none, so gather
+            // the logit rows first. Not with per-layer inputs, which are indexed by the step's rows.
             gathered = next.is_none() && logits < rows && layer.own_input.is_none();
             if !gathered {
                 feed(device, Rows::All(rows), config, layer, index, next, s);
@@ -201,32 +197,30 @@ impl<D: Device> Transformer<D> {
         device.end_step()
     }
 
-    /// Copies the first `rows` rows of the last step's logits to `logits`,
-    /// `[rows, vocab]`.
+    /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`.
     pub fn logits(&mut self, device: &mut D, rows: usize, logits: &mut [f32]) -> device::Result<()> {
         device.download(&self.scratch.logits, rows, logits)
     }
 
-    /// Copies what the first `rows` rows of the last step's logits were computed from to
-    /// `to`, `[rows, hidden]`.
+    /// Copies the final hidden states of the last step's first `rows` logit rows to `to`, `[rows, hidden]`.
     pub fn hidden(&mut self, device: &mut D, rows: usize, to: &mut [f32]) -> device::Result<()> {
         device.download(&self.scratch.normed, rows, to)
     }
 
-    /// Has tokens chosen from the last step's logits, where they lie
-    /// ([`Device::chosen`] tells which); false where the device leaves that to the host.
+    /// Samples tokens from the last step's logits on the device; [`Device::chosen`] returns them. Returns false if the
+    /// device leaves sampling to the host.
     pub fn choose(&mut self, device: &mut D, choices: &[Choice<'_>]) -> device::Result<bool> {
         device.choose(&mut self.scratch.logits, choices)
     }
 }
 
-/// The heads of a fused row of a layer: without KV heads where it has no keys of its own.
+/// Layout of a layer's fused QKV row. A KV-sharing layer has no KV heads.
 fn row_heads(config: &ModelConfig, layer: usize) -> AttentionShape {
     let heads = config.layer_attention(layer).heads;
     if layer < config.kv_layers() { heads } else { AttentionShape { kv_heads: 0, ..heads } }
 }
 
-/// Attention over all keys, here and with creditors, of what lies in `qkv`.
+/// Applies RoPE to `qkv`, appends its KV to the pool, and attends over all keys, local and on creditors.
 fn attend<D: Device>(
     device: &mut D,
     pool: &KvPool,
@@ -242,7 +236,7 @@ fn attend<D: Device>(
     let Attending { heads: row, qkv, attended, lse } = attending;
     if let Some(local) = &config.extras.local_rope {
         let sees_all = |layer| config.window(layer).is_none();
-        // The step began with that of the layers that see everything.
+        // A step starts with the RoPE of the full-attention layers. Switch it whenever the layer type changes.
         if sees_all(index) != (index == 0 || sees_all(index - 1)) {
             device.turn_by(if sees_all(index) { &config.rope } else { local });
         }
@@ -262,7 +256,7 @@ fn attend<D: Device>(
     hook.local_done(index, device, attended, lse);
 }
 
-/// What attention found, into the residual stream; then the norm of that.
+/// Adds the attention output projection to the residual stream, then applies the pre-MLP norm.
 fn project<D: Device>(
     device: &mut D,
     rows: usize,
@@ -274,7 +268,7 @@ fn project<D: Device>(
 ) {
     let (bias, next) = (layer.output_bias.as_ref(), Norm { weight: &layer.mlp_norm, eps });
     match (&layer.attention_post_norm, &layer.feed_forward) {
-        // What comes next is a linear layer, a router's too, of as many features as such layers have at least.
+        // The next operation is a linear layer (MLP or router) that can finish a fused norm.
         (None, feed_forward) if feed_forward.begins_linear() => {
             device.linear_add_norm(attended, rows, &layer.output, bias, residual, next, normed);
             return;
@@ -288,14 +282,14 @@ fn project<D: Device>(
     device.rms_norm(residual, rows, next, normed);
 }
 
-/// Which rows of a step, and how many they are.
+/// The rows that the MLP runs on, and their count.
 enum Rows {
     All(usize),
-    /// Those that have logits.
+    /// Only the rows that produce logits, gathered in `Scratch::selected`.
     Selected(usize),
 }
 
-/// The rest of a layer, and the norm that the next one begins with.
+/// Runs the rest of a layer from the MLP on, then `next`, the input norm of the following layer.
 fn feed<D: Device>(
     device: &mut D,
     rows: Rows,
@@ -333,7 +327,7 @@ fn feed<D: Device>(
             }
         }
         FeedForward::Apart(apart) => {
-            let post = layer.mlp_post_norm.as_ref().expect("the configuration asks for it");
+            let post = layer.mlp_post_norm.as_ref().expect("parallel MoE layers have a post-MLP norm");
             apart.run(device, rows, Norm { weight: post, eps }, feed_forward, normed, residual);
         }
     }

@@ -1,27 +1,25 @@
-//! Where weights come from: a source names its tensors its own way and answers
-//! for the [`Param`]s the transformer asks for.
+//! Format-independent access to weights: a [`WeightSource`] maps each [`Param`] to a tensor in its files.
 
 use rayon::prelude::*;
 
 use crate::device::tensor::{DType, RawTensor};
 
-/// A parameter of the transformer.
+/// A parameter of the transformer. The `Debug` output is hashed into the model fingerprint (`node/identity.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Param {
     /// Token embedding `[vocab, hidden]`.
     Embedding,
-    /// Last RMSNorm `[hidden]`.
+    /// Final RMSNorm `[hidden]`.
     FinalNorm,
-    /// Output projection `[vocab, hidden]`; absent where tied.
+    /// LM head `[vocab, hidden]`; absent if tied to the embedding.
     LmHead,
-    /// What all layers are told of each token `[vocab, layers · width]` (Gemma 4, as the
-    /// next two).
+    /// Per-layer input embedding table `[vocab, layers · width]` (Gemma 4).
     TokenInputs,
-    /// To what the embedding adds to that `[layers · width, hidden]`.
+    /// Projection from the token embedding to the per-layer inputs `[layers · width, hidden]` (Gemma 4).
     ContextInputs,
-    /// RMSNorm of that, for each layer alone `[width]`.
+    /// RMSNorm of that projection, applied to each layer's slice `[width]` (Gemma 4).
     InputsNorm,
-    /// One of a layer's.
+    /// A parameter of the layer with this index.
     Layer(usize, LayerParam),
 }
 
@@ -42,55 +40,54 @@ pub enum LayerParam {
     KNorm,
     O,
     OBias,
-    /// RMSNorm of what attention adds (Gemma 3, GLM-4).
+    /// RMSNorm of the attention output (Gemma 3, GLM-4).
     AttentionPostNorm,
     MlpNorm,
-    /// Of the plain feed-forward, or of that beside the experts, as the next two.
+    /// `Gate`, `Up` and `Down` belong to the dense MLP or, in a MoE layer, to the shared expert.
     Gate,
     Up,
     Down,
     GateBias,
     UpBias,
     DownBias,
-    /// RMSNorm of what the feed-forward adds (Gemma 3, GLM-4).
+    /// RMSNorm of the MLP output (Gemma 3, GLM-4).
     MlpPostNorm,
-    /// Scores of the experts `[experts, hidden]`.
+    /// MoE router `[experts, hidden]`.
     Router,
-    /// Added to the scores that experts are chosen by (GLM-4.5).
+    /// Added to the router scores for expert selection (GLM-4.5).
     RouterCorrection,
-    /// Of the router (gpt-oss).
+    /// Bias of the router's linear layer (gpt-oss).
     RouterBias,
-    /// Matrices of one expert, and their biases (gpt-oss).
+    /// Per-expert matrices and biases, by expert index. Only gpt-oss has the biases.
     ExpertGate(u32),
     ExpertUp(u32),
     ExpertDown(u32),
     ExpertGateBias(u32),
     ExpertUpBias(u32),
     ExpertDownBias(u32),
-    /// Score of a key without a value that each head sees (gpt-oss).
+    /// Attention sinks: per head, the score of an extra key whose value is zero (gpt-oss).
     Sinks,
-    /// Factor on what leaves the layer `[1]` (Gemma 4, as all that follow).
+    /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
     Scale,
-    /// RMSNorm of what the feed-forward beside the experts adds.
+    /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
     PlainPostNorm,
     /// RMSNorms before and after the experts.
     ExpertsNorm,
     ExpertsPostNorm,
-    /// RMSNorm before the router, without a factor of 1/√hidden.
+    /// RMSNorm before the router. The stored weights exclude the factor 1/√hidden.
     RouterNorm,
-    /// Factor on what each expert adds `[experts]`.
+    /// Multiplier of each expert's output `[experts]`.
     ExpertScales,
-    /// Gate of the layer's own input `[width, hidden]`.
+    /// Gate of the per-layer input `[width, hidden]`.
     InputGate,
-    /// From there to the residual stream `[hidden, width]`.
+    /// Projection from the gated per-layer input to the residual stream `[hidden, width]`.
     InputProjection,
-    /// RMSNorm of what that adds.
+    /// RMSNorm of that projection's output.
     InputPostNorm,
 }
 
 impl Param {
-    /// Whether it is the matrix of a linear layer (which the embedding is not, tied
-    /// or not).
+    /// Returns true for the weight matrix of a linear layer. Embeddings (tied or not) and routers do not count.
     pub fn is_linear(self) -> bool {
         use LayerParam as P;
         match self {
@@ -107,28 +104,25 @@ impl Param {
 
 /// A set of weights on disk, mapped or streamed.
 pub trait WeightSource: Send + Sync {
-    /// The parameter's bytes; `None` where the model has no such parameter
-    /// (a bias, a tied output projection). Shapes were checked against the
-    /// configuration when the source was opened.
+    /// Returns the parameter as stored, or `None` if the model lacks it (a bias, a tied LM head). Shapes were checked
+    /// against the configuration when the source was opened.
     fn get(&self, param: Param) -> Option<RawTensor<'_>>;
 
-    /// The same values in a type that devices take, where the file has them in another
-    /// type or order.
+    /// Returns the parameter converted to a dtype and layout that devices support, or `None` if the stored bytes can be
+    /// used as they are.
     fn restated(&self, param: Param) -> Option<(DType, Vec<u8>)> {
         let _ = param;
         None
     }
 
-    /// The parameter is loaded and will not be read again: its pages may be
-    /// dropped, so that loading never holds the weights twice.
+    /// Allows the pages of a loaded parameter to be dropped, so that the weights are never resident twice.
     fn release(&self, param: Param);
 
-    /// Bytes of all parameters, without scales.
+    /// Total bytes of all parameters, excluding quantization scales.
     fn total_bytes(&self) -> u64;
 }
 
-/// Fills `rows` rows of `row_bytes` bytes on all processors: `fill` is called with the
-/// index of a row.
+/// Builds `rows` rows of `row_bytes` bytes in parallel, calling `fill` with each row's index and bytes.
 pub(crate) fn by_rows(rows: usize, row_bytes: usize, fill: &(dyn Fn(usize, &mut [u8]) + Sync)) -> Vec<u8> {
     let mut bytes = vec![0; rows * row_bytes];
     bytes.par_chunks_exact_mut(row_bytes.max(1)).enumerate().for_each(|(i, row)| fill(i, row));

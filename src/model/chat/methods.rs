@@ -1,4 +1,4 @@
-//! Methods of Python's texts that templates call and the engine lacks.
+//! Python string methods that chat templates use and minijinja lacks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use minijinja_contrib::pycompat;
 
 use super::python;
 
-/// A method that the engine does not know.
+/// minijinja's callback for unknown methods.
 pub(super) fn call(state: &State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
     let Some(text) = value.as_str() else { return pycompat::unknown_method_callback(state, value, method, args) };
     match method {
@@ -59,7 +59,7 @@ fn rsplit(text: &str, separator: Option<&str>, most: Option<usize>) -> Vec<Strin
     parts.into_iter().map(str::to_owned).collect()
 }
 
-/// Three values that print as a tuple.
+/// A 3-tuple that prints as in Python.
 #[derive(Debug)]
 pub(super) struct Tuple([Value; 3]);
 

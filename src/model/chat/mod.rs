@@ -1,5 +1,5 @@
-//! Chats to prompts, by the model's own Jinja template in the environment that
-//! Hugging Face's transformers gives it.
+//! Chat templates: renders messages to a prompt with the model's Jinja template, emulating the environment of Hugging
+//! Face transformers.
 
 mod methods;
 mod operators;
@@ -21,8 +21,7 @@ pub use prompt::{Chat, Ending, Prompt};
 
 const DEFAULT: &str = "default";
 const TOOL_USE: &str = "tool_use";
-/// Instructions that a template may execute: a chat of a thousand messages takes
-/// some hundred thousand.
+/// Instruction budget per render. A chat of a thousand messages needs a few hundred thousand instructions.
 const FUEL: u64 = 10_000_000;
 
 /// A model's chat template. Cheap to clone, usable from any thread.
@@ -33,16 +32,15 @@ pub struct ChatTemplate {
 
 struct Shared {
     environment: Environment<'static>,
-    /// As text: which calls of tools the model writes can be seen in it.
+    /// Template source, which reveals the model's tool call format.
     source: String,
-    /// `bos_token` and the like, as templates see them.
+    /// Template variables for special tokens: `bos_token`, `eos_token`, etc.
     special: Map<String, Value>,
 }
 
 impl ChatTemplate {
-    /// The template of a Hugging Face directory: `chat_template.jinja`,
-    /// `chat_template.json` or `chat_template` in `tokenizer_config.json`, the
-    /// first that is there; `None` where there is none.
+    /// Loads the template of a Hugging Face directory from the first of `chat_template.jinja`, `chat_template.json` and
+    /// `tokenizer_config.json` that has one. Returns `None` if none does.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         let config = read_json(&dir.join("tokenizer_config.json"))?.unwrap_or(Value::Null);
         let special = special_tokens(&config);
@@ -61,19 +59,18 @@ impl ChatTemplate {
                 None | Some(Value::Null) => {}
                 Some(Value::String(template)) => return Self::new(&file, template, special).map(Some),
                 Some(Value::Array(list)) => return Self::named(&file, list, special).map(Some),
-                Some(_) => return Err(ModelError::field(&file, "chat_template", "neither text nor a list")),
+                Some(_) => return Err(ModelError::field(&file, "chat_template", "expected a string or a list")),
             }
         }
         Ok(None)
     }
 
-    /// One template for every chat; `file` is for messages. `special` are the
-    /// variables `bos_token`, `eos_token` and so on.
+    /// Compiles a single template. `file` is used in error messages; `special` holds `bos_token`, `eos_token`, etc.
     pub fn new(file: &str, template: &str, special: Map<String, Value>) -> Result<Self> {
         Self::build(file, [(DEFAULT, template)].into_iter(), special)
     }
 
-    /// With the special tokens of a tokenizer, as for a GGUF.
+    /// Like [`new`](Self::new), with the special tokens taken from `tokenizer`. Used for GGUF.
     pub fn with_tokenizer(file: &str, template: &str, tokenizer: &Tokenizer) -> Result<Self> {
         let mut special = Map::new();
         for (name, id) in [("bos_token", tokenizer.bos()), ("eos_token", tokenizer.eos())] {
@@ -132,34 +129,30 @@ impl ChatTemplate {
                     name.to_owned(),
                     operators::as_filters(&without_generation_tags(template)).into_owned(),
                 )
-                .map_err(|e| ModelError::file(file, format!("the chat template cannot be read: {}", describe(&e))))?;
+                .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
         Ok(Self { shared: Arc::new(Shared { environment, source, special }) })
     }
 
-    /// Another template with this one's special tokens.
+    /// Compiles `template` with this template's special tokens.
     pub fn replaced_by(&self, template: &str) -> Result<Self> {
         Self::new("chat_template", template, self.shared.special.clone())
     }
 
-    /// The template itself; of several, all.
+    /// The template source; concatenated if there are several named templates.
     pub fn source(&self) -> &str {
         &self.shared.source
     }
 
-    /// The prompt for `messages` (OpenAI's objects with `role` and `content`)
-    /// and `tools` (OpenAI's too); with `add_generation_prompt` it ends where
-    /// the assistant's answer begins. The prompt spells out all of its special
-    /// tokens: encode it without adding any.
+    /// Renders `messages` and `tools`, both in OpenAI's format. With `add_generation_prompt`, the prompt ends with the
+    /// start of the assistant's turn. The prompt already contains its special tokens, so encode it without adding any.
     ///
-    /// A template may refuse messages, such as two of the same role in a row:
-    /// the error says what it says.
+    /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
     pub fn render(&self, messages: &[Value], tools: Option<&[Value]>, add_generation_prompt: bool) -> Result<String> {
         self.render_with(messages, tools, add_generation_prompt, &Map::new())
     }
 
-    /// As [`render`](Self::render), with further variables for the template,
-    /// e.g. `enable_thinking`.
+    /// Like [`render`](Self::render), with extra template variables, e.g. `enable_thinking`.
     pub fn render_with(
         &self,
         messages: &[Value],
@@ -183,7 +176,7 @@ impl ChatTemplate {
     }
 }
 
-/// The texts of `tokenizer_config.json`'s special tokens.
+/// Reads the special token strings from `tokenizer_config.json`.
 fn special_tokens(config: &Value) -> Map<String, Value> {
     const NAMES: [&str; 5] = ["bos_token", "eos_token", "unk_token", "pad_token", "sep_token"];
     NAMES
@@ -194,7 +187,7 @@ fn special_tokens(config: &Value) -> Map<String, Value> {
 
 fn describe(error: &Error) -> String {
     match (error.detail(), error.line()) {
-        // What the template itself says stands alone.
+        // Pass messages from `raise_exception` through unchanged.
         (Some(detail), _) if error.kind() == ErrorKind::InvalidOperation => detail.to_owned(),
         (detail, line) => {
             let line = line.map(|line| format!(" (line {line} of the template)")).unwrap_or_default();
@@ -203,12 +196,12 @@ fn describe(error: &Error) -> String {
     }
 }
 
-/// Prints as Python's str does, which is what templates were written for.
+/// Formats values like Python's `str`, which templates expect.
 fn print(out: &mut Output<'_>, _state: &State<'_, '_>, value: &Jinja) -> std::result::Result<(), Error> {
-    out.write_str(&python::str(value)).map_err(|_| Error::new(ErrorKind::WriteFailure, "cannot write"))
+    out.write_str(&python::str(value)).map_err(|_| Error::new(ErrorKind::WriteFailure, "cannot write output"))
 }
 
-/// `len(value)`, of which there is none in what is missing.
+/// `len(value)`; 0 for an undefined value.
 fn length(value: &Jinja) -> std::result::Result<usize, Error> {
     if value.is_undefined() {
         return Ok(0);
@@ -217,7 +210,7 @@ fn length(value: &Jinja) -> std::result::Result<usize, Error> {
     value.len().ok_or_else(problem)
 }
 
-/// `text % values`.
+/// Python's `text % values`.
 fn fill(text: &str, values: Rest<Jinja>) -> std::result::Result<String, Error> {
     let plain = |value: &Jinja| if value.is_number() { value.clone() } else { Jinja::from(python::str(value)) };
     format_filter(FormatStyle::Printf, text, &values.iter().map(plain).collect::<Vec<_>>())
@@ -241,7 +234,7 @@ fn to_json(value: &Jinja, args: Rest<Jinja>, kwargs: Kwargs) -> std::result::Res
         separators: match separators.as_deref() {
             None => None,
             Some([item, key]) => Some((item.clone(), key.clone())),
-            Some(_) => return Err(Error::new(ErrorKind::InvalidOperation, "separators are two texts")),
+            Some(_) => return Err(Error::new(ErrorKind::InvalidOperation, "separators must be two strings")),
         },
     };
     kwargs.assert_all_used()?;
@@ -250,8 +243,8 @@ fn to_json(value: &Jinja, args: Rest<Jinja>, kwargs: Kwargs) -> std::result::Res
     Ok(options.dumps(&value))
 }
 
-/// Templates mark the assistant's words with `{% generation %}` for training;
-/// for a prompt the marks mean nothing, but their whitespace control does.
+/// Replaces `{% generation %}` blocks with `{% if true %}`. The tags mark assistant tokens for training; in a prompt
+/// only their whitespace control matters.
 fn without_generation_tags(template: &str) -> String {
     let mut out = String::with_capacity(template.len());
     let mut rest = template;

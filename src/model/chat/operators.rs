@@ -1,15 +1,14 @@
-//! Two operators of Jinja on Python that our engine does otherwise: `~` joins
-//! values as Python prints them, and `%` after a text fills it in. They become
-//! filters before a template is read.
+//! Rewrites two operators to filters before parsing, because minijinja differs from Jinja2: `~` must stringify its
+//! operands as Python does, and `%` after a string literal must format it.
 
 use std::borrow::Cow;
 
-/// Filter that joins the items of a list as Python prints them.
+/// Filter that concatenates a list's items, stringified as in Python.
 pub(super) const JOIN: &str = "python_join";
-/// Filter that fills in a text; its arguments are the values.
+/// Filter for printf-style formatting; its arguments are the values.
 pub(super) const FILL: &str = "python_fill";
 
-/// `template` with filters in place of the operators.
+/// Returns `template` with the operators replaced by filters.
 pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
     if !template.contains(['~', '%']) {
         return template.into();
@@ -26,7 +25,7 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
             _ => Some(1),
         };
         let Some(end) = end else {
-            // Broken, which the engine will say.
+            // Unterminated tag; minijinja will report it.
             rest = tag;
             break;
         };
@@ -37,7 +36,7 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
             out.push_str(tag);
             continue;
         }
-        // A sign at either end is about the space around the tag.
+        // A `-` or `+` at either end is whitespace control.
         let inner = &tag[2..tag.len() - 2];
         let begin = usize::from(inner.starts_with(['-', '+']));
         let end = inner.len() - usize::from(inner.len() > begin && inner.ends_with(['-', '+']));
@@ -54,7 +53,7 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
     out.into()
 }
 
-/// Where `tag` ends: with `end`, outside of texts.
+/// Returns the offset just past the first delimiter `end` in `tag` that is outside string literals.
 fn close(tag: &str, end: &str) -> Option<usize> {
     let mut at = 2;
     while at < tag.len() {
@@ -67,7 +66,7 @@ fn close(tag: &str, end: &str) -> Option<usize> {
     None
 }
 
-/// The text, word or sign that `code` begins with.
+/// Returns the first token of `code`: a string literal, word, run of whitespace or operator.
 fn token(code: &str) -> &str {
     let first = code.chars().next().unwrap_or(' ');
     let len = match first {
@@ -88,7 +87,7 @@ fn token(code: &str) -> &str {
     &code[..len.unwrap_or(code.len())]
 }
 
-/// An expression or statement with its operators rewritten, brackets first.
+/// Rewrites the operators in an expression or statement, innermost brackets first.
 fn rewrite(code: &str) -> String {
     if !code.contains(['~', '%']) {
         return code.to_owned();
@@ -117,7 +116,7 @@ fn rewrite(code: &str) -> String {
         at += last.len();
         items.push(format!("{first}{inner}{last}"));
     }
-    // What binds looser than `~` stands between the parts.
+    // Split at the tokens that have lower precedence than `~`.
     let mut out = String::new();
     let mut part: Vec<&str> = Vec::new();
     for (i, item) in items.iter().enumerate() {
@@ -139,13 +138,13 @@ fn is_boundary(item: &str, before: Option<&str>) -> bool {
         | "==" | "!=" | "<" | ">" | "<=" | ">=" => true,
         // `x is not none`, `x is in y`
         "not" | "in" => before != Some("is"),
-        // A sign where nothing stands before it to subtract from.
+        // After another operator, or at the start, `-` is unary.
         "-" => before.is_some_and(|before| !["~", "*", "/", "//", "%", "**"].contains(&before)),
         _ => false,
     }
 }
 
-/// `a ~ b` as a filter, where `part` has one.
+/// Rewrites `a ~ b` in `part` to a filter.
 fn join(part: &[&str]) -> String {
     let sides: Vec<String> = part.split(|item| *item == "~").map(fill).collect();
     match sides.as_slice() {
@@ -160,7 +159,7 @@ fn join(part: &[&str]) -> String {
     }
 }
 
-/// `'text' % value` as a filter: only after a text is it not arithmetic.
+/// Rewrites `'text' % value` to a filter. After anything but a string literal, `%` is the modulo operator.
 fn fill(side: &[&str]) -> String {
     let at = side.iter().position(|item| *item == "%");
     let is_text = |items: &[&str]| {

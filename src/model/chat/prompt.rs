@@ -1,5 +1,5 @@
-//! A chat to tokens: what the template writes is read with control tokens, what
-//! the messages say is text.
+//! Tokenizes a chat. Special tokens written by the template are encoded as such; the same strings inside messages are
+//! encoded as plain text.
 
 use serde_json::{Map, Value};
 
@@ -7,48 +7,44 @@ use super::ChatTemplate;
 use crate::model::error::{ModelError, Result};
 use crate::model::tokenizer::{MARK, Tokenizer};
 
-/// What a prompt is made of.
+/// The inputs of a chat template.
 #[derive(Clone, Debug, Default)]
 pub struct Chat {
-    /// OpenAI's objects with `role` and `content`.
+    /// Messages in OpenAI's format, with `role` and `content`.
     pub messages: Vec<Value>,
-    /// OpenAI's too.
+    /// Tool definitions in OpenAI's format.
     pub tools: Option<Vec<Value>>,
-    /// Texts to answer from, for templates that know them.
+    /// Documents for templates that support retrieval-augmented generation.
     pub documents: Option<Vec<Value>>,
-    /// Further variables of the template, e.g. `enable_thinking`.
+    /// Extra template variables, e.g. `enable_thinking`.
     pub variables: Map<String, Value>,
-    /// What follows the messages.
     pub ending: Ending,
 }
 
 /// How a prompt ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// Where the assistant's answer begins.
+    /// With the start of the assistant's turn (`add_generation_prompt`).
     #[default]
     Answer,
-    /// With the last message's end.
+    /// With the end of the last message.
     Message,
-    /// In the last message, which the answer continues.
+    /// Inside the last message, which the completion continues (`continue_final_message`).
     Open,
 }
 
-/// A prompt.
+/// A rendered and tokenized prompt.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Prompt {
-    /// As the template wrote it.
     pub text: String,
-    /// For the model.
     pub tokens: Vec<u32>,
 }
 
 impl ChatTemplate {
-    /// The prompt for `chat`. With `add_special` also the tokens that begin a
-    /// text, which most templates write themselves.
+    /// Renders and tokenizes `chat`. `add_special` also adds the tokenizer's BOS token, which most templates write
+    /// themselves.
     ///
-    /// A template may refuse messages, such as two of the same role in a row:
-    /// the error says what it says.
+    /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
     pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool) -> Result<Prompt> {
         let spells = |value: &Value| any_text(value, &|text| tokenizer.spells_control(text));
         let lists = [Some(&chat.messages), chat.tools.as_ref(), chat.documents.as_ref()];
@@ -77,7 +73,7 @@ impl ChatTemplate {
             let last = chat.messages.last().and_then(|message| message["content"].as_str()).unwrap_or_default().trim();
             let end = text.rfind(last).filter(|_| !last.is_empty()).map(|at| at + last.len());
             let end = end.ok_or_else(|| {
-                ModelError::Chat("the last message does not stand in the prompt, so it cannot be continued".into())
+                ModelError::Chat("cannot continue the last message: it is not in the rendered prompt".into())
             })?;
             text.truncate(end);
         }
@@ -85,7 +81,7 @@ impl ChatTemplate {
     }
 }
 
-/// Whether `holds` is true of a text in `value`, names included.
+/// Returns true if `predicate` holds for any string in `value`, including object keys.
 fn any_text(value: &Value, holds: &dyn Fn(&str) -> bool) -> bool {
     match value {
         Value::String(text) => holds(text),
@@ -95,7 +91,7 @@ fn any_text(value: &Value, holds: &dyn Fn(&str) -> bool) -> bool {
     }
 }
 
-/// `value` with every text in it, names included, as `change` makes it.
+/// Applies `transform` to every string in `value`, including object keys.
 fn map_texts(value: &Value, change: &dyn Fn(&str) -> String) -> Value {
     match value {
         Value::String(text) => Value::String(change(text)),

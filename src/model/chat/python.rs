@@ -1,5 +1,5 @@
-//! Values as Python prints them: templates were written for Jinja on Python, so
-//! a number, a truth value or a dictionary must come out as it does there.
+//! Python-compatible formatting. Chat templates are written for Jinja2, so numbers, booleans and dicts must render as
+//! they do in Python.
 
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -45,7 +45,7 @@ pub(super) fn repr(value: &Jinja) -> String {
     }
 }
 
-/// `repr` of a text: single quotes unless there are only single ones inside.
+/// `repr` of a string: single-quoted, unless it contains single quotes and no double quotes.
 fn quote(text: &str) -> String {
     let mark = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
     let mut out = String::from(mark);
@@ -66,7 +66,7 @@ fn quote(text: &str) -> String {
     out
 }
 
-/// `repr` of a float: shortest digits that give it back.
+/// `repr` of a float: the shortest digits that round-trip.
 fn float(x: f64) -> String {
     if x.is_nan() {
         return "nan".into();
@@ -74,7 +74,7 @@ fn float(x: f64) -> String {
     if x.is_infinite() {
         return if x > 0.0 { "inf" } else { "-inf" }.into();
     }
-    // Rust changes to exponents where Python does; only their form differs.
+    // Rust switches to exponent notation at the same thresholds as Python; only the exponent's format differs.
     let text = format!("{x:?}");
     match text.split_once('e') {
         None => text,
@@ -169,7 +169,7 @@ impl Json {
             return;
         }
         for c in quoted.chars() {
-            // A mark stays one, or the text behind it would be a control token.
+            // Keep the escape mark unescaped, or the text after it would be encoded as a special token.
             if c.is_ascii() || c == MARK {
                 out.push(c);
             } else {
@@ -181,8 +181,7 @@ impl Json {
     }
 }
 
-/// `datetime.now().strftime(format)`, in UTC. Directives that are not known
-/// stay as they are.
+/// `datetime.now().strftime(format)`, in UTC. Unknown directives are copied unchanged.
 pub(super) fn strftime_utc(format: &str, now: SystemTime) -> String {
     const DAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
     const MONTHS: [&str; 12] = [
@@ -239,9 +238,9 @@ pub(super) fn strftime_utc(format: &str, now: SystemTime) -> String {
     out
 }
 
-/// Year, month and day of a day after 1970-01-01, in the Gregorian calendar.
+/// Converts days since 1970-01-01 to a Gregorian year, month and day.
 fn civil(days: u64) -> (u64, u64, u64) {
-    // Years that begin in March end in the leap day; 400 of them repeat.
+    // Start years in March, so that the leap day comes last. The calendar repeats every 400 years.
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;

@@ -32,7 +32,7 @@ fn renders_as_transformers_does() {
 #[test]
 fn a_broken_template_is_refused_with_its_line() {
     let error = ChatTemplate::new("chat_template.jinja", "a\n{% for %}", Map::new()).err().unwrap().to_string();
-    assert!(error.starts_with("chat_template.jinja: the chat template cannot be read"), "{error}");
+    assert!(error.starts_with("chat_template.jinja: cannot parse the chat template"), "{error}");
     assert!(error.contains("line 2"), "{error}");
 }
 
@@ -94,7 +94,7 @@ fn values_are_what_they_are_in_python() {
             .and_then(|t| t.render_with(&[], None, true, variables.as_object().unwrap()))
             .unwrap_or_else(|error| panic!("{template}: {error}"))
     };
-    // The right sides are Jinja2's.
+    // The expected strings come from Jinja2.
     for (template, text) in [
         (
             "{{ none is iterable }} {{ 5 is iterable }} {{ 'a' is iterable }} {{ missing is iterable }}",

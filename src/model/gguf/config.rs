@@ -1,4 +1,4 @@
-//! The model's configuration from GGUF metadata.
+//! Reads the model configuration from GGUF metadata.
 
 use crate::device::AttentionShape;
 use crate::model::config::{Family, ModelConfig};
@@ -9,18 +9,17 @@ use crate::model::hf::{GenerationDefaults, MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
 use crate::model::params::OptionalParams;
 use crate::model::rope::{self, RopeScaling};
 
-/// What the metadata (and the presence of some tensors) say.
+/// The configuration derived from the metadata and from which tensors are present.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GgufConfig {
-    /// What the transformer needs.
     pub model: ModelConfig,
-    /// Which biases and head norms the file has.
+    /// Optional parameters that the file contains.
     pub params: OptionalParams,
-    /// How the rotary embedding was stretched, for people.
+    /// RoPE scaling method, for display only; `model.rope` already includes it.
     pub scaling: RopeScaling,
 }
 
-/// Fields of an architecture that are read below or change nothing.
+/// Keys under the architecture's prefix that are parsed or do not affect inference.
 const KNOWN: &[&str] = &[
     "block_count",
     "context_length",
@@ -52,8 +51,7 @@ const KNOWN: &[&str] = &[
     "rope.freq_base_swa",
 ];
 
-/// Texts of control tokens that end a turn in the families' chat formats; a
-/// GGUF names only one of them as its end.
+/// End-of-turn tokens of the supported chat formats. All are treated as EOS, because a GGUF lists only one.
 const TURN_ENDS: &[&str] = &[
     "<|im_end|>",
     "<|eot_id|>",
@@ -69,12 +67,12 @@ const TURN_ENDS: &[&str] = &[
     "<|observation|>",
 ];
 
-/// GGUF's number of a control token.
+/// GGUF token type of control (special) tokens.
 pub(crate) const TOKEN_CONTROL: u64 = 3;
-/// That of one that is always found in text; some converters have control tokens so.
+/// GGUF token type of user-defined tokens. Some converters use it for special tokens.
 const TOKEN_USER_DEFINED: u64 = 4;
 
-/// One architecture's metadata.
+/// Typed access to the metadata keys under `<arch>.`.
 pub(super) struct Metadata<'g, 'a> {
     gguf: &'g Gguf<'a>,
     arch: &'a str,
@@ -95,7 +93,7 @@ impl<'a> Metadata<'_, 'a> {
 
     pub(super) fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
         let Some(value) = self.raw(name) else { return Ok(None) };
-        // Per-layer values are written as an array; ours must all be alike.
+        // Per-layer values are stored as an array. All of them must be equal here.
         let one = match value {
             Value::Array(array) => {
                 let mut values = array.iter();
@@ -109,11 +107,11 @@ impl<'a> Metadata<'_, 'a> {
         };
         match one.and_then(|n| usize::try_from(n).ok()).filter(|n| (1..=limit).contains(n)) {
             Some(n) => Ok(Some(n)),
-            None => Err(self.error(name, format!("expected a whole number from 1 to {limit}, found {}", show(value)))),
+            None => Err(self.error(name, format!("expected an integer from 1 to {limit}, found {}", show(value)))),
         }
     }
 
-    /// A whole number that may be 0, as it is where the file has none.
+    /// Reads an integer in `0..=limit`; 0 if the key is absent.
     pub(super) fn count_or_none(&self, name: &str, limit: usize) -> Result<usize> {
         match self.raw(name).and_then(|value| value.as_u64()) {
             Some(0) => Ok(0),
@@ -129,7 +127,7 @@ impl<'a> Metadata<'_, 'a> {
         }
     }
 
-    /// A number that may be 0.
+    /// Reads a non-negative number; 0 if the key is absent.
     pub(super) fn positive_or_none(&self, name: &str) -> Result<f64> {
         match self.raw(name).and_then(|value| value.as_f64()) {
             Some(0.0) => Ok(0.0),
@@ -153,11 +151,10 @@ fn show(value: Value<'_>) -> String {
     }
 }
 
-/// Reads the configuration.
 pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let text = |name: &str| gguf.get(name).and_then(|v| v.as_str());
     let arch = text("general.architecture")
-        .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "missing or not text"))?;
+        .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "missing or not a string"))?;
     let family = family::of(gguf, arch)?;
     if let Some(kind) = text("general.type").filter(|kind| *kind != "model") {
         return Err(ModelError::field(gguf.file, "general.type", format!("\"{kind}\" is not a model")));
@@ -172,10 +169,11 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
 
     let required = |name: &str, limit| metadata.required(name, metadata.count(name, limit)?);
     let blocks = required("block_count", MAX_LAYERS)?;
-    // The last ones of GLM predict further tokens.
+    // GLM's trailing multi-token prediction (MTP) layers are skipped.
     let further = metadata.count_or_none("nextn_predict_layers", MAX_LAYERS)?;
     let layers = blocks.checked_sub(further).filter(|layers| *layers > 0);
-    let problem = || metadata.error("nextn_predict_layers", format!("{further} of {blocks} layers"));
+    let problem =
+        || metadata.error("nextn_predict_layers", format!("{further} must be less than block_count ({blocks})"));
     let layers = layers.ok_or_else(problem)?;
     let hidden = required("embedding_length", MAX_DIM)?;
     let max_positions = required("context_length", MAX_DIM)?;
@@ -200,7 +198,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     if family == Family::Gemma4 {
         scaling = gemma4::turned_in_part(scaling);
     }
-    // Of GLM-4 pairs are interleaved; of the others because the converter permutes Q and K.
+    // GLM-4 uses interleaved RoPE natively; for the others, llama.cpp's converter permutes Q and K to match it.
     let rope = rope::resolve(theta, turned, &scaling, matches!(arch, "llama" | "granite" | "glm4" | "mistral3"));
     extras.short_rope = rope::resolve_short(theta, turned, &scaling);
     if matches!(family, Family::Gemma3 | Family::Gemma4) && !windows.is_empty() {
@@ -213,7 +211,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
         .ok_or_else(|| ModelError::tensor(gguf.file, "token_embd.weight", "missing"))?;
     let vocab = embedding.dims.get(1).copied().unwrap_or(1);
     if vocab > MAX_DIM {
-        return Err(ModelError::tensor(gguf.file, "token_embd.weight", format!("{vocab} rows are too many")));
+        return Err(ModelError::tensor(gguf.file, "token_embd.weight", format!("vocabulary of {vocab} is too large")));
     }
     if let Some(n) = metadata.count("vocab_size", MAX_DIM)?.filter(|n| *n != vocab) {
         return Err(metadata.error("vocab_size", format!("{n}, but token_embd.weight has {vocab} rows")));
@@ -263,7 +261,7 @@ fn refuse_unknown(metadata: &Metadata<'_, '_>, family: Family) -> Result<()> {
             && !family::own_fields(family).contains(&name)
             && *value != Value::Bool(false)
         {
-            let problem = format!("{} is not supported: it may change what the model computes", show(*value));
+            let problem = format!("{} is not supported: this unknown key may change the model's output", show(*value));
             return Err(metadata.error(name, problem));
         }
     }
@@ -308,11 +306,11 @@ fn attention(metadata: &Metadata<'_, '_>, hidden: usize) -> Result<AttentionShap
     for (name, other) in [("attention.value_length", other), ("rope.dimension_count", turned)] {
         let is_part = name == "rope.dimension_count" && matches!(metadata.arch, "phi3" | "glm4" | "glm4moe");
         if let Some(other) = other.filter(|n| !is_part || *n > head_dim || *n % 2 != 0) {
-            return Err(metadata.error(name, format!("{other} differs from the head's {head_dim}: not supported")));
+            return Err(metadata.error(name, format!("{other} differs from head size {head_dim}: not supported")));
         }
     }
     if heads.checked_mul(head_dim).is_none_or(|width| width > MAX_DIM) {
-        return Err(metadata.error("attention.head_count", format!("{heads} heads of {head_dim} are too wide")));
+        return Err(metadata.error("attention.head_count", format!("{heads} heads of size {head_dim} are too large")));
     }
     Ok(AttentionShape { heads, kv_heads, head_dim, scale: (head_dim as f64).powf(-0.5) as f32 })
 }
@@ -330,7 +328,7 @@ fn rotary(
     let kind = match metadata.raw("rope.scaling.type") {
         None => None,
         Some(Value::Str(kind)) => Some(kind),
-        Some(other) => return Err(metadata.error("rope.scaling.type", format!("expected text, found {}", show(other)))),
+        Some(other) => return Err(metadata.error("rope.scaling.type", format!("not a string: {}", show(other)))),
     };
     let factor = metadata.positive("rope.scaling.factor")?.or(metadata.positive("rope.scale_linear")?).unwrap_or(1.0);
     let factors = |name| rope_factors(metadata.gguf, name, head_dim);
@@ -347,7 +345,7 @@ fn rotary(
             RopeScaling::Factors(factors)
         }
         (_, Some(_)) => {
-            let problem = "rope_freqs.weight together with another scaling is not supported";
+            let problem = "rope_freqs.weight together with another scaling type is not supported";
             return Err(metadata.error("rope.scaling.type", problem));
         }
         (Some("none"), None) => RopeScaling::Default,
@@ -364,43 +362,43 @@ fn rotary(
             truncate: family != Family::GptOss,
         },
         (Some(other), None) => {
-            let problem = format!("\"{other}\" is not supported; none, linear and yarn are");
+            let problem = format!("\"{other}\" is not supported; expected none, linear or yarn");
             return Err(metadata.error("rope.scaling.type", problem));
         }
     };
     Ok((theta, scaling))
 }
 
-/// Divisors of angles: `rope_freqs.weight` is what Llama 3.1's scaling becomes in a GGUF.
+/// Reads a tensor of per-frequency divisors. GGUF stores Llama 3.1's RoPE scaling this way, as `rope_freqs.weight`.
 fn rope_factors(gguf: &Gguf<'_>, name: &str, head_dim: usize) -> Result<Option<Vec<f32>>> {
     let Some(tensor) = gguf.tensor(name) else { return Ok(None) };
     let error = |problem: String| ModelError::tensor(gguf.file, name, problem);
     if tensor.kind_name() != "F32" || tensor.dims != [head_dim / 2] {
-        let problem = format!("is {} {:?}; [{}] of F32 is expected", tensor.kind_name(), tensor.dims, head_dim / 2);
+        let problem = format!("is {} {:?}; expected F32 [{}]", tensor.kind_name(), tensor.dims, head_dim / 2);
         return Err(error(problem));
     }
-    let bytes = gguf.bytes(tensor).ok_or_else(|| error("lies outside the file".into()))?;
+    let bytes = gguf.bytes(tensor).ok_or_else(|| error("extends past the end of the file".into()))?;
     let factors: Vec<f32> = bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect();
     match factors.iter().find(|f| !f.is_finite() || **f <= 0.0) {
-        Some(bad) => Err(error(format!("holds {bad}, which is not a divisor"))),
+        Some(bad) => Err(error(format!("contains {bad}; expected finite numbers above 0"))),
         None => Ok(Some(factors)),
     }
 }
 
-/// `tokenizer.ggml.<name>_token_id`.
+/// Reads `tokenizer.ggml.<name>_token_id`.
 pub(crate) fn id(gguf: &Gguf<'_>, name: &str, vocab: usize) -> Result<Option<u32>> {
     let key = format!("tokenizer.ggml.{name}_token_id");
     let Some(value) = gguf.get(&key) else { return Ok(None) };
     match value.as_u64().filter(|id| *id < vocab as u64) {
         Some(id) => Ok(Some(id as u32)),
         None => {
-            let problem = format!("{} is not in the vocabulary of {vocab}", show(value));
+            let problem = format!("{} is out of range for vocabulary size {vocab}", show(value));
             Err(ModelError::field(gguf.file, key, problem))
         }
     }
 }
 
-/// `general.sampling.*`: how the model's author would have tokens chosen.
+/// Reads the recommended sampling defaults from `general.sampling.*`.
 pub fn read_sampling(gguf: &Gguf<'_>) -> Result<GenerationDefaults> {
     let number = |name: &str| {
         let key = format!("general.sampling.{name}");
@@ -414,7 +412,7 @@ pub fn read_sampling(gguf: &Gguf<'_>) -> Result<GenerationDefaults> {
         do_sample: None,
         temperature: number("temp")?.map(|temperature| temperature.max(0.0)),
         top_p: number("top_p")?,
-        // 0 and less keep all.
+        // Negative values saturate to 0, which disables top-k.
         top_k: number("top_k")?.map(|k| k as u32),
         min_p: number("min_p")?,
         repetition_penalty: number("penalty_repeat")?,

@@ -1,4 +1,4 @@
-//! What sets the architectures of GGUF files apart, and what they call their tensors.
+//! Architecture-specific GGUF metadata and tensor names.
 
 use super::config::Metadata;
 use super::gemma4;
@@ -25,11 +25,11 @@ const ARCHITECTURES: [(&str, Family); 12] = [
     ("glm4moe", Family::Glm4Moe),
 ];
 
-/// The family of a file of this architecture.
+/// Returns the model family for the architecture `arch`.
 pub fn of(gguf: &Gguf<'_>, arch: &str) -> Result<Family> {
     let Some((_, family)) = ARCHITECTURES.iter().find(|(name, _)| *name == arch) else {
         let all = ARCHITECTURES.map(|(name, _)| name).join(", ");
-        let problem = format!("\"{arch}\" is not supported; {all} are");
+        let problem = format!("\"{arch}\" is not supported; supported: {all}");
         return Err(ModelError::field(gguf.file, "general.architecture", problem));
     };
     // Mixtral is exported as a llama with experts.
@@ -37,7 +37,7 @@ pub fn of(gguf: &Gguf<'_>, arch: &str) -> Result<Family> {
     Ok(if *family == Family::Llama && experts > 0 { Family::Mixtral } else { *family })
 }
 
-/// Fields that only some architectures have.
+/// Family-specific metadata keys.
 pub fn own_fields(family: Family) -> &'static [&'static str] {
     match family {
         Family::Granite => &["embedding_scale", "residual_scale", "attention.scale", "logit_scale"],
@@ -57,7 +57,7 @@ pub fn own_fields(family: Family) -> &'static [&'static str] {
     }
 }
 
-/// Experts of the families that have them.
+/// Returns the MoE configuration, or `None` for a dense model.
 pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) -> Result<Option<Mixture>> {
     let has_some = metadata.raw("expert_count").is_some_and(|count| count.as_u64() != Some(0));
     let always = matches!(family, Family::Mixtral | Family::Qwen3Moe | Family::GptOss | Family::Glm4Moe);
@@ -71,7 +71,7 @@ pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) ->
         return Err(metadata.error("expert_used_count", format!("{chosen}, but there are {experts} experts")));
     }
     let ffn = metadata.count("expert_feed_forward_length", MAX_DIM)?.unwrap_or(plain_ffn);
-    // Most divide the weights of those chosen by their sum, whatever the file says.
+    // All families except GLM-4.5 renormalize the top-k weights, regardless of the metadata.
     let routing = Routing { chosen, logistic: false, normalised: true, scale: 1.0 };
     let (gating, beside) = match family {
         Family::GptOss => (Gating::Clamped, None),
@@ -86,7 +86,7 @@ pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) ->
     const LOGISTIC: usize = 2;
     for (name, only) in [("expert_gating_func", LOGISTIC), ("expert_group_count", 1), ("expert_group_used_count", 1)] {
         if let Some(other) = metadata.count(name, MAX_EXPERTS)?.filter(|n| *n != only) {
-            return Err(metadata.error(name, format!("{other} is not supported; {only} is")));
+            return Err(metadata.error(name, format!("{other} is not supported; expected {only}")));
         }
     }
     let normalised = match metadata.raw("expert_weights_norm") {
@@ -102,7 +102,7 @@ pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) ->
     }))
 }
 
-/// Factor on the scores.
+/// Returns the softmax scale of the attention scores.
 pub fn score_scale(
     metadata: &Metadata<'_, '_>,
     family: Family,
@@ -113,25 +113,25 @@ pub fn score_scale(
     let by = |width: usize| (width as f64).powf(-0.5) as f32;
     Ok(match family {
         Family::Granite => metadata.positive("attention.scale")?.map_or(by(shape.head_dim), |scale| scale as f32),
-        // Gemma 3 27B, which only its depth tells from the others.
+        // Gemma 3 27B, which can be identified only by its layer count.
         Family::Gemma3 if layers == 62 => by(hidden / shape.heads),
         _ => by(shape.head_dim),
     })
 }
 
-/// What the family adds, but for a second rotary embedding; and the norms' epsilon.
+/// Returns the family's [`Extras`], without the RoPE variants, and the RMSNorm epsilon adjusted from `eps`.
 pub fn extras(metadata: &Metadata<'_, '_>, family: Family, hidden: usize, eps: f64) -> Result<(Extras, f32)> {
     let factor = |name: &str| metadata.positive(name).map(|value| value.unwrap_or(1.0));
     match family {
         Family::Granite => {
             Ok(Extras::granite(factor("embedding_scale")?, factor("residual_scale")?, factor("logit_scale")?, eps))
         }
-        // The norms' weights have their offset in them.
+        // The converter has already added the offset of 1 to the norm weights.
         Family::Gemma3 => {
             let embedding_scale = (hidden as f64).sqrt() as f32;
             Ok((Extras { embedding_scale, gelu: true, ..Extras::default() }, eps as f32))
         }
-        // Mistral Small has the same architecture, and nothing that grows.
+        // Mistral Small has the same architecture name, but no query scaling.
         Family::Ministral3 => {
             let by = metadata.positive_or_none("attention.temperature_scale")? as f32;
             let original = metadata.count("rope.scaling.original_context_length", MAX_DIM)?;
@@ -142,13 +142,13 @@ pub fn extras(metadata: &Metadata<'_, '_>, family: Family, hidden: usize, eps: f
     }
 }
 
-/// The sliding window of each layer.
+/// Returns the sliding window of each layer; empty if there is none.
 pub fn windows(metadata: &Metadata<'_, '_>, family: Family, layers: usize) -> Result<Vec<Option<u32>>> {
     let window = metadata.raw("attention.sliding_window").and_then(|window| window.as_u64());
     let Some(window) = window.and_then(|window| u32::try_from(window).ok()).filter(|window| *window > 0) else {
         return Ok(Vec::new());
     };
-    // Of so many layers the last one sees everything.
+    // Every `every`-th layer uses full attention.
     let every = match family {
         Family::Gemma3 | Family::Gemma4 => 6,
         Family::GptOss => 2,
@@ -166,7 +166,7 @@ pub fn windows(metadata: &Metadata<'_, '_>, family: Family, layers: usize) -> Re
     Ok((1..=layers).map(|layer| (layer % every != 0).then_some(window)).collect())
 }
 
-/// Where a parameter lies: its tensor, its first row there, and that tensor's rows.
+/// Locates a parameter: returns the tensor name, the parameter's first row, and the tensor's total rows.
 pub fn place(config: &ModelConfig, param: Param, rows: usize) -> (String, usize, usize) {
     let Param::Layer(layer, of_layer) = param else {
         let name = match param {
@@ -180,7 +180,7 @@ pub fn place(config: &ModelConfig, param: Param, rows: usize) -> (String, usize,
         return (name.into(), 0, rows);
     };
     if let (Family::Gemma4, Some(mixture)) = (config.family, config.experts(layer)) {
-        // Gate and up features too.
+        // Gemma 4 also fuses the experts' gate and up projections.
         let (part, expert) = match of_layer {
             P::ExpertGate(e) => (0, e as usize),
             P::ExpertUp(e) => (1, e as usize),
@@ -192,7 +192,7 @@ pub fn place(config: &ModelConfig, param: Param, rows: usize) -> (String, usize,
     in_layer(config, layer, of_layer, rows)
 }
 
-/// Where it lies in files that have gate and up features of experts apart.
+/// Like [`locate`], for files that store the experts' gate and up projections in separate tensors.
 pub fn place_apart(config: &ModelConfig, param: Param, rows: usize) -> Option<(String, usize, usize)> {
     match param {
         Param::Layer(layer, of @ (P::ExpertGate(_) | P::ExpertUp(_))) => Some(in_layer(config, layer, of, rows)),
@@ -206,7 +206,7 @@ fn in_layer(config: &ModelConfig, layer: usize, of_layer: P, rows: usize) -> (St
         P::V if config.values_are_keys(layer) => P::K,
         other => other,
     };
-    // All experts of a layer are one tensor.
+    // All experts of a layer are fused into one tensor per projection.
     let of_expert = |expert: u32| {
         let experts = config.experts(layer).map_or(1, |mixture| mixture.experts);
         (expert as usize * rows, experts * rows)

@@ -1,5 +1,5 @@
-//! Every family's GGUF against the same model as a Hugging Face directory, converted here
-//! by the rules of llama.cpp's converter.
+//! Converts each family's Hugging Face checkpoint to GGUF by the rules of llama.cpp's converter, and checks that both
+//! load as the same model.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::model::rope::RopeScaling;
 use crate::model::synth::synth_to;
 use crate::model::weights::{LayerParam as P, Param};
 
-/// Halves of each head's rows become pairs, as the converter has it for some families.
+/// Permutes each head's rows from the half-split RoPE layout to the interleaved one, as the converter does.
 fn pairs(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
     let row = |i: usize| {
         let (head, i) = (i / head_dim, i % head_dim);
@@ -34,12 +34,12 @@ fn values(files: &ModelFiles, param: Param) -> Vec<f32> {
     }
 }
 
-/// Whether the converter makes pairs of the family's queries and keys.
+/// Returns true if the converter permutes this family's Q and K.
 fn paired(family: Family) -> bool {
     matches!(family, Family::Llama | Family::Ministral3 | Family::Mixtral | Family::Granite)
 }
 
-/// The value that the converter writes for a parameter.
+/// Returns the values that the converter writes for a parameter.
 fn converted(files: &ModelFiles, param: Param, cols: usize) -> Vec<f32> {
     let config = &files.config;
     let mut values = values(files, param);
@@ -72,7 +72,7 @@ fn metadata(config: &ModelConfig, json: &Value) -> Vec<(String, Field<'static>)>
         Family::GptOss => "gpt-oss",
         Family::Glm4 => "glm4",
         Family::Glm4Moe => "glm4moe",
-        other => panic!("{other:?} has no GGUF here"),
+        other => panic!("no GGUF conversion for {other:?}"),
     };
     let mut fields = vec![("general.architecture".to_owned(), Field::Str(arch))];
     let mut put = |name: &str, value| fields.push((format!("{arch}.{name}"), value));
@@ -152,7 +152,7 @@ fn metadata(config: &ModelConfig, json: &Value) -> Vec<(String, Field<'static>)>
     fields
 }
 
-/// What differs between its layers, and what only it has.
+/// Gemma 4's per-layer and family-specific metadata.
 fn gemma4(config: &ModelConfig) -> Vec<(&'static str, Field<'static>)> {
     let count = |n: usize| Field::U32(n as u32);
     let by_layer =
@@ -173,7 +173,7 @@ fn gemma4(config: &ModelConfig) -> Vec<(&'static str, Field<'static>)> {
 
 fn convert(files: &ModelFiles, json: &Value) -> Vec<u8> {
     let config = &files.config;
-    // Parameters that share a tensor follow one another.
+    // Fused parameters are concatenated by rows.
     let mut tensors: Vec<(String, Vec<u64>, Vec<f32>)> = Vec::new();
     for (param, (rows, cols)) in files.params.all(config) {
         let (name, first, all) = family::place(config, param, rows);
@@ -233,7 +233,7 @@ fn a_gguf_is_the_model_that_it_was_made_from() {
             (json["model_type"], json["architectures"]) = ("llama".into(), Value::Null);
         }
         if name == "gemma3" {
-            // GGUF has no field for it: it is the head's width.
+            // GGUF has no key for this value and assumes the head size.
             json["query_pre_attn_scalar"] = json["head_dim"].clone();
         }
         let dir = tempfile::tempdir().unwrap();
@@ -242,12 +242,12 @@ fn a_gguf_is_the_model_that_it_was_made_from() {
         let path = dir.path().join("model.gguf");
         std::fs::write(&path, convert(&files, &json)).unwrap();
         let gguf = load::open(&path).unwrap();
-        // But for what the converter moves into the weights.
+        // The configurations are equal, except for what the converter folds into the weights.
         let mut want = files.config.clone();
         want.rope.interleaved |= paired(want.family);
         want.extras.norm_offset = 0.0;
         (want.eos, want.bos) = (gguf.config.eos.clone(), gguf.config.bos);
-        // GGUF's numbers are f32.
+        // GGUF stores floats as f32.
         assert!((gguf.config.norm_eps / want.norm_eps - 1.0).abs() < 1e-6);
         want.norm_eps = gguf.config.norm_eps;
         assert_eq!(gguf.config, want, "{name}");

@@ -1,4 +1,4 @@
-//! The metadata of Gemma 4, whose layers differ: see [`Extras`].
+//! Gemma 4's GGUF metadata, some of which is per layer. See [`Extras`].
 
 use super::config::Metadata;
 use super::parse::{Gguf, Value};
@@ -8,7 +8,7 @@ use crate::model::error::Result;
 use crate::model::hf::{MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
 use crate::model::rope::RopeScaling;
 
-/// Fields that only it has.
+/// Metadata keys specific to Gemma 4.
 pub const FIELDS: &[&str] = &[
     "attention.shared_kv_layers",
     "attention.key_length_swa",
@@ -18,40 +18,40 @@ pub const FIELDS: &[&str] = &[
     "embedding_length_per_layer_input",
 ];
 
-/// From here on a divisor of an angle means that it is not turned.
+/// A frequency divisor above this value marks a pair that is not rotated.
 const STILL: f32 = 1e20;
 
-/// What the other families have one of.
+/// The settings that vary by layer in Gemma 4.
 pub struct Layers {
-    /// Width of the feed-forward, of the first layers where the last have a wider one.
+    /// MLP intermediate size. With `wide_ffn`, the KV-sharing layers have twice this size.
     pub ffn: usize,
-    /// Heads of the layers with a window.
+    /// Head shape of the sliding-window layers.
     pub heads: AttentionShape,
-    /// All that the family adds, but for the rotary embeddings.
+    /// Without the RoPE variants.
     pub extras: Extras,
 }
 
-/// Reads them; `windows` is by layer.
+/// Reads the per-layer settings. `windows` has one entry per layer.
 pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u32>], hidden: usize) -> Result<Layers> {
     let layers = windows.len();
     if layers == 0 {
         return Err(metadata.error("attention.sliding_window", "missing"));
     }
     let required = |name: &str, limit| metadata.required(name, metadata.count(name, limit)?);
-    // Where there is one value, it is all layers'.
+    // A scalar applies to all layers.
     let by_layer = |name: &str, limit: usize| -> Result<Vec<usize>> {
         let Some(Value::Array(array)) = metadata.raw(name) else { return Ok(vec![required(name, limit)?; layers]) };
         let number = |value: Value<'_>| value.as_u64().and_then(|n| usize::try_from(n).ok());
         let all = array.iter().map(|value| number(value).filter(|n| (1..=limit).contains(n)));
         let all = all.collect::<Option<Vec<usize>>>().filter(|all| all.len() == layers);
-        all.ok_or_else(|| metadata.error(name, format!("expected {layers} whole numbers from 1 to {limit}")))
+        all.ok_or_else(|| metadata.error(name, format!("expected {layers} integers from 1 to {limit}")))
     };
-    let differs = |name: &str| metadata.error(name, "differs between layers of one kind, which is not supported");
+    let differs = |name: &str| metadata.error(name, "differs between layers of the same type, which is not supported");
 
     let shared_kv = metadata.count_or_none("attention.shared_kv_layers", MAX_LAYERS)?;
     let own = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
     if windows.iter().any(|window| !own.contains(window)) {
-        let problem = format!("{shared_kv} of {layers} layers leave none whose keys the others could share");
+        let problem = format!("sharing KV in {shared_kv} of {layers} layers leaves a layer type with no KV source");
         return Err(metadata.error("attention.shared_kv_layers", problem));
     }
     let widths = by_layer("feed_forward_length", MAX_DIM)?;
@@ -76,7 +76,7 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
     let sliding = shape(true, required("attention.key_length_swa", MAX_HEAD_DIM)?)?;
     let (ours, theirs) = (sliding.kv_width(), full.kv_width());
     if !ours.is_multiple_of(theirs) && !theirs.is_multiple_of(ours) {
-        let problem = format!("{theirs} elements of keys beside {ours} are not supported");
+        let problem = format!("KV widths {theirs} (full attention) and {ours} (sliding window) are incompatible");
         return Err(metadata.error("attention.key_length", problem));
     }
 
@@ -98,7 +98,7 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
     Ok(Layers { ffn: first, heads: sliding, extras })
 }
 
-/// How the angles of the layers without a window are scaled: the file has a divisor for each.
+/// Recognizes proportional RoPE in the full-attention layers, which GGUF encodes as divisors that are 1 or huge.
 pub fn turned_in_part(scaling: RopeScaling) -> RopeScaling {
     match scaling {
         RopeScaling::Factors(factors) if factors.iter().all(|f| *f == 1.0 || *f > STILL) => {

@@ -1,5 +1,4 @@
-//! GGUF files: a reader that takes any bytes and gives metadata and tensors or
-//! an error, and on top of it the model's configuration and weights.
+//! GGUF support: a parser for untrusted bytes, and the model configuration and weights built on it.
 
 mod config;
 mod family;
@@ -22,8 +21,7 @@ pub use source::GgufWeights;
 use crate::model::error::Result;
 use crate::model::tokenizer::Tokenizer;
 
-/// Checks the bytes of a file, as opening it does: metadata, tensors and
-/// tokenizer. Any bytes give a result or an error.
+/// Validates a file's metadata, tensors and tokenizer, as opening it does. Never panics, whatever the input.
 pub fn check_file(file: &str, bytes: &[u8]) -> Result<GgufConfig> {
     let parsed = parse(file, bytes)?;
     let config = read_config(&parsed)?;

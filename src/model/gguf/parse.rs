@@ -1,5 +1,5 @@
-//! The GGUF container, versions 2 and 3, little-endian. Nothing is trusted and
-//! nothing is copied: values and names borrow from the file.
+//! Zero-copy parser of the GGUF container (versions 2 and 3, little-endian). The input is untrusted. Values and names
+//! borrow from the file.
 
 use std::collections::HashMap;
 
@@ -7,15 +7,14 @@ use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::nvfp4;
 
-/// Longest name of a field or tensor that is believed.
+/// Maximum length of a field or tensor name, in bytes.
 const MAX_NAME: usize = 4096;
-/// Dimensions of a tensor.
+/// Maximum rank of a tensor.
 const MAX_DIMS: usize = 4;
-/// Arrays inside arrays.
+/// Maximum nesting depth of arrays.
 const MAX_NESTING: usize = 2;
-/// Smallest encodings, so that a count can be refused before memory is taken:
-/// an empty name, a type and one byte; an empty name, no dimension, a type and
-/// an offset.
+/// Smallest possible encodings, used to reject an impossible count before allocating. A field: empty name, type and one
+/// byte. A tensor: empty name, rank 0, type and offset.
 const MIN_FIELD_BYTES: usize = 8 + 4 + 1;
 const MIN_TENSOR_BYTES: usize = 8 + 4 + 4 + 8;
 
@@ -26,18 +25,15 @@ pub enum Value<'a> {
     U64(u64),
     /// Any signed integer.
     I64(i64),
-    /// Any float; f32 are widened.
+    /// Any float; f32 is upcast.
     F64(f64),
-    /// A boolean.
     Bool(bool),
-    /// Text.
     Str(&'a str),
-    /// An array.
     Array(Array<'a>),
 }
 
 impl<'a> Value<'a> {
-    /// An integer that is not negative, of whatever width it was stored.
+    /// Returns a non-negative integer of any stored width.
     pub fn as_u64(&self) -> Option<u64> {
         match *self {
             Self::U64(n) => Some(n),
@@ -46,7 +42,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A number.
+    /// Returns a float or an integer as f64.
     pub fn as_f64(&self) -> Option<f64> {
         match *self {
             Self::F64(x) => Some(x),
@@ -56,7 +52,6 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A boolean.
     pub fn as_bool(&self) -> Option<bool> {
         match *self {
             Self::Bool(b) => Some(b),
@@ -64,7 +59,6 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Text.
     pub fn as_str(&self) -> Option<&'a str> {
         match *self {
             Self::Str(s) => Some(s),
@@ -72,7 +66,6 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// An array.
     pub fn as_array(&self) -> Option<Array<'a>> {
         match *self {
             Self::Array(a) => Some(a),
@@ -81,8 +74,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// An array of values of one type, checked when the file was parsed and decoded
-/// as it is iterated.
+/// A homogeneous array, validated during parsing and decoded lazily.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Array<'a> {
     kind: u32,
@@ -91,55 +83,50 @@ pub struct Array<'a> {
 }
 
 impl<'a> Array<'a> {
-    /// Elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// No element.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The elements, in order.
     pub fn iter(&self) -> impl Iterator<Item = Value<'a>> + use<'a> {
         let mut reader = Reader { file: "", bytes: self.bytes, at: 0 };
         let kind = self.kind;
-        // The bytes were read once already, so that this never ends early.
+        // The bytes were validated during parsing, so this never ends early.
         (0..self.len).map_while(move |_| reader.value(kind, 0).ok())
     }
 
-    /// The elements, if all of them are text.
+    /// Returns the elements if this is an array of strings.
     pub fn strings(&self) -> Option<impl Iterator<Item = &'a str> + use<'a>> {
         (self.kind == kind::STRING).then(|| self.iter().filter_map(|v| v.as_str()))
     }
 }
 
-/// A tensor in the file.
+/// A tensor's header entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tensor<'a> {
-    /// Name.
     pub name: &'a str,
-    /// Dimensions, innermost first (of a matrix: in, out). At least one; their
-    /// product fits usize.
+    /// Dimensions, innermost first (`[in, out]` for a matrix). Never empty, and the element count fits in usize.
     pub dims: Vec<usize>,
-    /// Type number of ggml.
+    /// ggml type id.
     pub kind: u32,
-    /// Its first byte in the file.
+    /// Byte offset in the file.
     pub start: usize,
-    /// Bytes, all inside the file; `None` where the type is not one of ours.
+    /// Size in bytes, verified to be within the file; `None` if the type is not supported.
     pub len: Option<usize>,
-    /// Which file of a split model it is in.
+    /// Index of the file, in a split model.
     pub file: usize,
 }
 
 impl Tensor<'_> {
-    /// Our name of the type, where it is supported.
+    /// Returns the dtype, or `None` if devices cannot use the ggml type as stored.
     pub fn dtype(&self) -> Option<DType> {
         dtype(self.kind)
     }
 
-    /// ggml's name of the type.
+    /// Returns ggml's name for the type.
     pub fn kind_name(&self) -> String {
         const NAMES: [&str; 31] = [
             "F32", "F16", "Q4_0", "Q4_1", "Q4_2", "Q4_3", "Q5_0", "Q5_1", "Q8_0", "Q8_1", "Q2_K", "Q3_K", "Q4_K",
@@ -154,7 +141,6 @@ impl Tensor<'_> {
         }
     }
 
-    /// Elements.
     pub fn elements(&self) -> usize {
         self.dims.iter().product()
     }
@@ -192,7 +178,7 @@ fn dtype(kind: u32) -> Option<DType> {
     })
 }
 
-/// Elements and bytes of a block of a type that we can read.
+/// Returns the elements and bytes per block of a supported type.
 fn block(kind: u32) -> Option<(usize, usize)> {
     match kind {
         nvfp4::KIND => Some(nvfp4::BLOCK),
@@ -203,7 +189,7 @@ fn block(kind: u32) -> Option<(usize, usize)> {
 /// A parsed file.
 #[derive(Clone, Debug)]
 pub struct Gguf<'a> {
-    /// For messages.
+    /// File name, for error messages.
     pub file: &'a str,
     /// 2 or 3.
     pub version: u32,
@@ -213,22 +199,22 @@ pub struct Gguf<'a> {
     pub tensors: Vec<Tensor<'a>>,
     by_field: HashMap<&'a str, usize>,
     by_tensor: HashMap<&'a str, usize>,
-    /// Of each file of a split model.
+    /// The contents of each file of a split model.
     bytes: Vec<&'a [u8]>,
 }
 
 impl<'a> Gguf<'a> {
-    /// The bytes of a tensor of a type of ours.
+    /// Returns a tensor's bytes, or `None` if its type is not supported.
     pub fn bytes(&self, tensor: &Tensor<'_>) -> Option<&'a [u8]> {
         self.bytes.get(tensor.file)?.get(tensor.start..tensor.start.checked_add(tensor.len?)?)
     }
 
-    /// Takes in the tensors of a split model's next file.
+    /// Appends the tensors of a split model's next file.
     pub fn join(&mut self, part: Gguf<'a>) -> Result<()> {
         let file = self.bytes.len();
         for tensor in part.tensors {
             if self.by_tensor.insert(tensor.name, self.tensors.len()).is_some() {
-                return Err(ModelError::tensor(part.file, tensor.name, "is in an earlier file too"));
+                return Err(ModelError::tensor(part.file, tensor.name, "also appears in an earlier file"));
             }
             self.tensors.push(Tensor { file, ..tensor });
         }
@@ -236,25 +222,22 @@ impl<'a> Gguf<'a> {
         Ok(())
     }
 
-    /// The metadata field `name`.
     pub fn get(&self, name: &str) -> Option<Value<'a>> {
         self.by_field.get(name).map(|i| self.fields[*i].1)
     }
 
-    /// The tensor `name`.
     pub fn tensor(&self, name: &str) -> Option<&Tensor<'a>> {
         self.by_tensor.get(name).map(|i| &self.tensors[*i])
     }
 }
 
-/// ggml's numbers of the metadata types.
+/// GGUF metadata type ids.
 mod kind {
     pub const STRING: u32 = 8;
     pub const ARRAY: u32 = 9;
 }
 
-/// Parses a whole file. Any bytes give a result or an error, in time and memory
-/// in proportion to them.
+/// Parses a whole file. Never panics, and takes time and memory linear in the input size.
 pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     let mut reader = Reader { file, bytes, at: 0 };
     if reader.take(4, "the magic number")? != b"GGUF" {
@@ -262,10 +245,10 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     }
     let version = reader.u32("the version")?;
     if version.swap_bytes() == 2 || version.swap_bytes() == 3 {
-        return Err(reader.error("a big-endian GGUF file; only little-endian ones are supported"));
+        return Err(reader.error("big-endian GGUF files are not supported"));
     }
     if version != 2 && version != 3 {
-        return Err(reader.error(format!("GGUF version {version} is not supported; 2 and 3 are")));
+        return Err(reader.error(format!("GGUF version {version} is not supported; expected 2 or 3")));
     }
     let tensor_count = reader.count(MIN_TENSOR_BYTES, "tensors")?;
     let field_count = reader.count(MIN_FIELD_BYTES, "metadata fields")?;
@@ -281,7 +264,7 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
         })?;
         fields.push((name, value));
         if by_field.insert(name, i).is_some() {
-            return Err(ModelError::field(file, name, "is there twice"));
+            return Err(ModelError::field(file, name, "appears twice"));
         }
     }
 
@@ -301,27 +284,26 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     for (i, tensor) in tensors.iter_mut().enumerate() {
         place(tensor, file, data, alignment, bytes.len())?;
         if by_tensor.insert(tensor.name, i).is_some() {
-            return Err(ModelError::tensor(file, tensor.name, "is there twice"));
+            return Err(ModelError::tensor(file, tensor.name, "appears twice"));
         }
     }
     Ok(Gguf { file, version, fields, tensors, by_field, by_tensor, bytes: vec![bytes] })
 }
 
-/// Turns the tensor's offset into the data section into one into the file and
-/// checks that the tensor ends inside it.
+/// Converts the tensor's offset in the data section to a file offset, and checks that it ends within the file.
 fn place(tensor: &mut Tensor<'_>, file: &str, data: usize, alignment: usize, file_len: usize) -> Result<()> {
     let error = |problem: String| Err(ModelError::tensor(file, tensor.name, problem));
     if !tensor.start.is_multiple_of(alignment) {
         return error(format!("its offset {} is not a multiple of the alignment {alignment}", tensor.start));
     }
     let Some(start) = data.checked_add(tensor.start).filter(|start| *start <= file_len) else {
-        return error(format!("begins at byte {} after the end of the file; is it truncated?", tensor.start));
+        return error(format!("offset {} is past the end of the file; is it truncated?", tensor.start));
     };
     tensor.len = match block(tensor.kind) {
         None => None,
         Some((elements, bytes)) => {
             if !tensor.dims[0].is_multiple_of(elements) {
-                return error(format!("rows of {} are not whole blocks of {}", tensor.dims[0], tensor.kind_name()));
+                return error(format!("row length {} ends in a partial {} block", tensor.dims[0], tensor.kind_name()));
             }
             let Some(len) = (tensor.elements() / elements).checked_mul(bytes) else {
                 return error(format!("{:?} of {} is too large", tensor.dims, tensor.kind_name()));
@@ -375,11 +357,11 @@ impl<'a> Reader<'a> {
         self.array(what).map(u64::from_le_bytes)
     }
 
-    /// A count of things of at least `each` bytes, no more than can be left.
+    /// Reads a count of items of at least `each` bytes, and checks that they fit in the rest of the file.
     fn count(&mut self, each: usize, what: &str) -> Result<usize> {
         let count = self.u64(what)?;
         if count > (self.left() / each) as u64 {
-            return Err(self.error(format!("truncated or damaged: it cannot hold {count} {what}")));
+            return Err(self.error(format!("truncated or corrupt: the file cannot hold {count} {what}")));
         }
         Ok(count as usize)
     }
@@ -387,7 +369,7 @@ impl<'a> Reader<'a> {
     fn str(&mut self, what: &str) -> Result<&'a str> {
         let len = self.u64(what)?;
         if len > self.left() as u64 {
-            return Err(self.error(format!("truncated or damaged: {what} claims {len} bytes")));
+            return Err(self.error(format!("truncated or corrupt: {what} claims {len} bytes")));
         }
         let bytes = self.take(len as usize, what)?;
         std::str::from_utf8(bytes).map_err(|_| self.error(format!("{what} is not UTF-8")))
@@ -396,7 +378,7 @@ impl<'a> Reader<'a> {
     fn name(&mut self, what: &str) -> Result<&'a str> {
         let name = self.str(what)?;
         if name.len() > MAX_NAME {
-            return Err(self.error(format!("{what} has {} bytes", name.len())));
+            return Err(self.error(format!("{what} is too long ({} bytes)", name.len())));
         }
         Ok(name)
     }
@@ -414,7 +396,7 @@ impl<'a> Reader<'a> {
             7 => match self.array::<1>(WHAT)? {
                 [0] => Value::Bool(false),
                 [1] => Value::Bool(true),
-                [other] => return Err(self.error(format!("a boolean is {other}"))),
+                [other] => return Err(self.error(format!("invalid boolean value {other}"))),
             },
             kind::STRING => Value::Str(self.str(WHAT)?),
             kind::ARRAY => {
@@ -425,7 +407,7 @@ impl<'a> Reader<'a> {
                 let len = self.count(smallest(kind), "array elements")?;
                 let from = self.at;
                 match fixed(kind) {
-                    // Nothing to check in numbers but that they are there.
+                    // Every bit pattern is a valid number, so only the length is checked.
                     Some(each) => {
                         self.take(len * each, "an array")?;
                     }
@@ -440,7 +422,7 @@ impl<'a> Reader<'a> {
             10 => Value::U64(u64::from_le_bytes(self.array(WHAT)?)),
             11 => Value::I64(i64::from_le_bytes(self.array(WHAT)?)),
             12 => Value::F64(f64::from_le_bytes(self.array(WHAT)?)),
-            other => return Err(self.error(format!("metadata type {other} is not known"))),
+            other => return Err(self.error(format!("unknown metadata type {other}"))),
         })
     }
 
@@ -449,7 +431,7 @@ impl<'a> Reader<'a> {
         let error = |problem: String| ModelError::tensor(self.file, name, problem);
         let rank = self.u32("a tensor's rank")? as usize;
         if rank == 0 || rank > MAX_DIMS {
-            return Err(error(format!("has {rank} dimensions; 1 to {MAX_DIMS} are possible")));
+            return Err(error(format!("has {rank} dimensions; expected 1 to {MAX_DIMS}")));
         }
         let mut dims = Vec::with_capacity(rank);
         let mut elements = 1usize;
@@ -468,8 +450,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Bytes of every value of a metadata type that has a fixed size and admits all
-/// bit patterns.
+/// Returns the size in bytes of a metadata type that has a fixed size and no invalid bit patterns.
 fn fixed(kind: u32) -> Option<usize> {
     match kind {
         0 | 1 => Some(1),
@@ -480,7 +461,7 @@ fn fixed(kind: u32) -> Option<usize> {
     }
 }
 
-/// Bytes of the smallest value of a metadata type.
+/// Returns the minimum encoded size of a metadata type, in bytes.
 fn smallest(kind: u32) -> usize {
     match kind {
         kind::STRING => 8,

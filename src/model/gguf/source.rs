@@ -1,4 +1,4 @@
-//! A GGUF file's tensors as a source of weights.
+//! A [`WeightSource`] backed by GGUF tensors.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,26 +13,25 @@ use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
 use crate::model::weights::{Param, WeightSource};
 
-/// The model's weights in mapped GGUF files, mostly one.
+/// A model's weights in one or more memory-mapped GGUF files.
 pub struct GgufWeights {
     files: Vec<Arc<Mapping>>,
     found: Found,
 }
 
-/// Where the parameters lie.
+/// The validated locations of all parameters.
 pub(crate) struct Found {
     tensors: Places,
-    /// Of those the ones that are stored in another form.
+    /// The NVFP4 parameters, which are repacked when they are loaded.
     nvfp4: HashMap<Param, nvfp4::Rows>,
     total: u64,
 }
 
-/// Each parameter's file and place in it.
+/// Each parameter's file index and extent.
 type Places = HashMap<Param, (usize, Extent)>;
 
 impl GgufWeights {
-    /// Checks every tensor of `gguf`, which was parsed from `files`, against the
-    /// configuration.
+    /// Checks every tensor of `gguf`, which was parsed from `files`, against the configuration.
     pub fn new(
         files: Vec<Arc<Mapping>>,
         gguf: &Gguf<'_>,
@@ -65,8 +64,7 @@ impl WeightSource for GgufWeights {
     }
 }
 
-/// Finds and checks every parameter; refuses tensors whose absence from the
-/// computation would make another model.
+/// Locates and validates every parameter. Rejects unused tensors if ignoring them would change the model's output.
 pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Found> {
     let (mut tensors, mut nvfp4) = (HashMap::new(), HashMap::new());
     let (mut packed, mut beside) = (Vec::new(), HashSet::new());
@@ -97,7 +95,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         nvfp4.insert(param, nvfp4::Rows { rows, cols, factor });
         beside.extend(nvfp4::beside(tensor.name));
     }
-    // GLM's last layers predict further tokens, and are left out.
+    // GLM's trailing multi-token prediction (MTP) layers are skipped.
     let blocks = gguf.get("glm4moe.block_count").and_then(|count| count.as_u64()).unwrap_or(0) as usize;
     for tensor in &gguf.tensors {
         if used.contains(tensor.name) || beside.contains(tensor.name) {
@@ -108,10 +106,10 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             continue;
         }
         if layer.is_some() || tensor.name.ends_with(".bias") || tensor.name.contains("norm") {
-            let problem = "the metadata says that the model has no such tensor";
+            let problem = "unexpected: the model described by the metadata has no such tensor";
             return Err(ModelError::tensor(gguf.file, tensor.name, problem));
         }
-        tracing::debug!(file = gguf.file, tensor = tensor.name, "ignored: not a parameter of this model");
+        tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
     }
     Ok(Found { tensors, nvfp4, total })
 }
@@ -120,8 +118,8 @@ fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linea
     let restated = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
     let (Some(dtype), Some(len)) = (restated.or(tensor.dtype()), tensor.len) else {
         let problem = format!(
-            "type {} is not supported; F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, TQ1_0, TQ2_0, \
-             IQ1_S to IQ4_XS and, but for embeddings, NVFP4 are",
+            "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \
+             TQ1_0, TQ2_0, IQ1_S to IQ4_XS and, for linear layers only, NVFP4",
             tensor.kind_name()
         );
         return Err(ModelError::tensor(file, tensor.name, problem));
@@ -134,7 +132,7 @@ fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linea
     };
     if !fits {
         let wanted = if rows == 1 { format!("[{cols}]") } else { format!("[{cols}, {rows}]") };
-        let problem = format!("shape {:?}, but the metadata ask for {wanted} (inner first)", tensor.dims);
+        let problem = format!("shape {:?}, but the metadata requires {wanted} (innermost first)", tensor.dims);
         return Err(ModelError::tensor(file, tensor.name, problem));
     }
     Ok(Extent { dtype, rows, cols, start: tensor.start, len })

@@ -13,7 +13,7 @@ pub(crate) enum Field<'a> {
     Bools(Vec<bool>),
 }
 
-/// A tensor: name, dimensions (inner first), ggml's type, bytes.
+/// Name, dimensions (innermost first), ggml type id and bytes.
 pub(crate) type Tensor<'a> = (&'a str, Vec<u64>, u32, Vec<u8>);
 
 fn string(text: &str, out: &mut Vec<u8>) {
@@ -21,7 +21,7 @@ fn string(text: &str, out: &mut Vec<u8>) {
     out.extend(text.as_bytes());
 }
 
-/// A version 3 file of these fields and tensors.
+/// Serializes a GGUF version 3 file.
 pub(crate) fn write(fields: &[(&str, Field<'_>)], tensors: &[Tensor<'_>]) -> Vec<u8> {
     let mut out = Vec::from(*b"GGUF");
     out.extend(3u32.to_le_bytes());

@@ -57,7 +57,7 @@ fn open(bytes: &[u8]) -> Result<GgufConfig> {
 }
 
 fn refused(fields: &[(String, Field<'_>)], tensors: &[Tensor<'_>]) -> String {
-    open(&bytes(fields, tensors)).expect_err("refused").to_string()
+    open(&bytes(fields, tensors)).expect_err("opening must fail").to_string()
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn experts_are_parts_of_one_tensor() {
         }
         let mut tensors = tensors();
         tensors.retain(|t| !["ffn_gate", "ffn_up", "ffn_down"].iter().any(|name| t.0.contains(name)));
-        // Each expert's bytes have its number.
+        // Expert `e` is filled with the byte `e + 1`.
         let experts = || (1..4).flat_map(|e| vec![e; 32 * 34]).collect::<Vec<u8>>();
         tensors.push(("blk.0.ffn_gate_inp.weight", vec![32, 3], 0, vec![0; 3 * 32 * 4]));
         for name in ["blk.0.ffn_gate_exps.weight", "blk.0.ffn_up_exps.weight", "blk.0.ffn_down_exps.weight"] {
@@ -133,7 +133,7 @@ fn experts_are_parts_of_one_tensor() {
     }
 }
 
-/// A block of NVFP4, and its values by llama.cpp's reader.
+/// Returns an NVFP4 block and its values as dequantized by llama.cpp.
 fn nvfp4_block() -> (Vec<u8>, Vec<f32>) {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/gguf.json");
     let golden: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
@@ -191,7 +191,7 @@ fn experts_in_nvfp4_have_factors_of_their_own() {
     let tensor = parsed.tensor("up.weight").unwrap();
     let all = [0, 2, 4].map(|first| nvfp4::factor(&parsed, tensor, first, |_| false).unwrap());
     assert_eq!(all, [1.0, 0.25, 2.0]);
-    // Where the factors are applied after the experts, they are not here.
+    // Scales that are applied to the experts' outputs must not also be folded into the weights.
     assert_eq!(nvfp4::factor(&parsed, tensor, 4, |name| name == "up.scale").unwrap(), 1.0);
     let rows = nvfp4::Rows { rows: 2, cols: 64, factor: all[1] };
     let (dtype, bytes) = nvfp4::restate(rows, &parsed.bytes(tensor).unwrap()[72..144]);
@@ -203,12 +203,12 @@ fn experts_in_nvfp4_have_factors_of_their_own() {
 #[test]
 fn wrong_fields_of_experts_are_named() {
     for (name, value, said) in [
-        ("nextn_predict_layers", Field::U32(1), "1 of 1 layers"),
-        ("expert_gating_func", Field::U32(1), "1 is not supported; 2 is"),
-        ("expert_group_count", Field::U32(8), "8 is not supported; 1 is"),
+        ("nextn_predict_layers", Field::U32(1), "1 must be less than block_count (1)"),
+        ("expert_gating_func", Field::U32(1), "1 is not supported; expected 2"),
+        ("expert_group_count", Field::U32(8), "8 is not supported; expected 1"),
         ("expert_weights_norm", Field::U32(1), "not true or false"),
-        ("leading_dense_block_count", Field::F32(1.0), "whole number"),
-        ("expert_shared_count", Field::Str("one"), "whole number"),
+        ("leading_dense_block_count", Field::F32(1.0), "an integer"),
+        ("expert_shared_count", Field::Str("one"), "an integer"),
     ] {
         let mut fields = fields("glm4moe");
         for (name, value) in [("expert_count", Field::U32(4)), ("expert_used_count", Field::U32(2)), (name, value)] {
@@ -321,7 +321,7 @@ fn counts_are_checked_before_memory_is_taken() {
     }
 }
 
-/// A file with nothing but a tokenizer.
+/// A GGUF file that contains only a tokenizer.
 fn tokenizer_file(model: &'static str) -> Vec<u8> {
     let tokens = vec!["<unk>", "<s>", "a", "b", "ab", "▁", "▁a", "Ġ", "Ġa", "Ġab", "<0x41>", "é"];
     let fields = [

@@ -1,4 +1,4 @@
-//! Which family a configuration is of, and what sets that apart from the others.
+//! Detects the model family of a `config.json`, and holds each family's defaults and specific fields.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::model::fields::{Fields, show};
 use crate::model::params::OptionalParams;
 use crate::model::safetensors::{Naming, Packing};
 
-/// `model_type`, the class for text, and the family.
+/// `model_type`, causal LM class (`architectures`) and family.
 const FAMILIES: [(&str, &str, Family); 15] = [
     ("llama", "LlamaForCausalLM", Family::Llama),
     ("mistral", "MistralForCausalLM", Family::Mistral),
@@ -29,8 +29,7 @@ const FAMILIES: [(&str, &str, Family); 15] = [
     ("gpt_oss", "GptOssForCausalLM", Family::GptOss),
 ];
 
-/// Models that see images too: `model_type` and class. Their text part is configured in
-/// `text_config`.
+/// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
 const WITH_IMAGES: [(&str, &str); 4] = [
     ("mistral3", "Mistral3ForConditionalGeneration"),
     ("gemma3", "Gemma3ForConditionalGeneration"),
@@ -38,7 +37,7 @@ const WITH_IMAGES: [(&str, &str); 4] = [
     ("gemma4_unified", "Gemma4UnifiedForConditionalGeneration"),
 ];
 
-/// The family of a configuration, and the fields of its text part.
+/// Returns the family and, for a multimodal model, its `text_config`.
 pub fn read<'a>(whole: &Fields<'a>) -> Result<(Family, Option<Fields<'a>>)> {
     let class = architecture(whole)?;
     let kind = whole.string("model_type")?;
@@ -48,7 +47,7 @@ pub fn read<'a>(whole: &Fields<'a>) -> Result<(Family, Option<Fields<'a>>)> {
         return Ok((family(whole, class)?, None));
     };
     let text = whole.required("text_config", whole.object("text_config")?)?;
-    tracing::info!("of this {kind} model only the text part is served");
+    tracing::info!("{kind} is multimodal; serving only its language model");
     Ok((family(&text, None)?, Some(text)))
 }
 
@@ -70,7 +69,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
     let by_class = class.map(|name| {
         FAMILIES.iter().find(|f| f.1 == name).ok_or_else(|| {
             let supported = names(|f| f.1, WITH_IMAGES.map(|f| f.1));
-            fields.error("architectures", format!("\"{name}\" is not supported; {supported} are"))
+            fields.error("architectures", format!("\"{name}\" is not supported; supported: {supported}"))
         })
     });
     let by_class = by_class.transpose()?;
@@ -79,18 +78,18 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
     };
     let found = FAMILIES.iter().find(|f| f.0 == kind).ok_or_else(|| {
         let supported = names(|f| f.0, WITH_IMAGES.map(|f| f.0));
-        fields.error("model_type", format!("\"{kind}\" is not supported; {supported} are"))
+        fields.error("model_type", format!("\"{kind}\" is not supported; supported: {supported}"))
     })?;
     match by_class {
         Some(other) if other.2 != found.2 => {
-            Err(fields.error("architectures", format!("[\"{}\"] does not go with model_type \"{kind}\"", other.1)))
+            Err(fields.error("architectures", format!("[\"{}\"] does not match model_type \"{kind}\"", other.1)))
         }
         _ => Ok(found.2),
     }
 }
 
 impl Family {
-    /// Fields that only this family has and that are read.
+    /// Family-specific fields that are parsed.
     pub(super) fn own_fields(self) -> &'static [&'static str] {
         match self {
             Self::Granite => &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"],
@@ -135,7 +134,7 @@ impl Family {
         }
     }
 
-    /// The same of the rotary embedding's.
+    /// Family-specific fields of the RoPE parameters.
     pub(super) fn own_rope_fields(self) -> &'static [&'static str] {
         match self {
             Self::Ministral3 => &["llama_4_scaling_beta", "max_position_embeddings"],
@@ -143,8 +142,7 @@ impl Family {
         }
     }
 
-    /// What a number is where the configuration does not have the field: the class's
-    /// own default, where files are found that rely on it.
+    /// The transformers default of an absent integer field, for the fields that published checkpoints omit.
     pub(super) fn default_count(self, name: &str) -> Option<usize> {
         match (self, name) {
             (Self::Gemma3, "vocab_size") => Some(262_208),
@@ -174,7 +172,7 @@ impl Family {
         }
     }
 
-    /// Tokens that begin and end a text where the configuration names none.
+    /// Default BOS and EOS tokens.
     pub(super) fn default_ends(self) -> (Option<u32>, &'static [u32]) {
         match self {
             Self::Llama | Self::Mistral | Self::Ministral3 | Self::Mixtral | Self::Granite => (Some(1), &[2]),
@@ -186,7 +184,7 @@ impl Family {
     }
 }
 
-/// Factor on the scores.
+/// Returns the softmax scale of the attention scores.
 pub fn score_scale(fields: &Fields<'_>, family: Family, head_dim: usize) -> Result<f32> {
     let scale = match family {
         Family::Granite => fields.positive("attention_multiplier")?.unwrap_or(1.0),
@@ -197,12 +195,12 @@ pub fn score_scale(fields: &Fields<'_>, family: Family, head_dim: usize) -> Resu
     Ok(scale as f32)
 }
 
-/// Which optional parameters the files must have.
+/// Returns the optional parameters that the checkpoint must contain.
 pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
     let attention_bias = fields.bool("attention_bias")?;
     let mlp_bias = fields.bool("mlp_bias")?;
     let unsupported = |name: &str, value: bool| {
-        Err(fields.error(name, format!("{value} does not go with this model_type, whose biases are fixed")))
+        Err(fields.error(name, format!("{value} is not supported for this model_type, whose biases are fixed")))
     };
     let may_have_mlp_bias = matches!(family, Family::Llama | Family::Granite);
     match (family, attention_bias, mlp_bias) {
@@ -240,8 +238,7 @@ pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
     })
 }
 
-/// What the family adds, but for a second rotary embedding; and the norms' epsilon, `eps`
-/// in the configuration.
+/// Returns the family's [`Extras`], without the RoPE variants, and the RMSNorm epsilon adjusted from `eps`.
 pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> Result<(Extras, f32)> {
     let factor = |name: &str| fields.positive(name).map(|value| value.unwrap_or(1.0));
     match family {
@@ -264,7 +261,7 @@ pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> R
     }
 }
 
-/// Refuses an activation that the family's layers are not computed with.
+/// Rejects an activation function other than the family's own.
 pub fn check_activation(fields: &Fields<'_>, family: Family) -> Result<()> {
     let (name, known): (&str, &[&str]) = match family {
         Family::Gemma3 | Family::Gemma4 => ("hidden_activation", &["gelu_pytorch_tanh"]),
@@ -272,7 +269,7 @@ pub fn check_activation(fields: &Fields<'_>, family: Family) -> Result<()> {
     };
     match fields.string(name)? {
         Some(act) if !known.contains(&act) => {
-            Err(fields.error(name, format!("\"{act}\" is not supported; only \"{}\" is", known[0])))
+            Err(fields.error(name, format!("\"{act}\" is not supported; expected \"{}\"", known[0])))
         }
         _ => Ok(()),
     }

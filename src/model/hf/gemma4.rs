@@ -1,5 +1,4 @@
-//! What Gemma 4 has and other families do not: heads of two kinds, keys that several
-//! layers attend to, and inputs of each layer's own.
+//! Parses the fields specific to Gemma 4: head shapes per layer type, KV sharing and per-layer input embeddings.
 
 use serde_json::Value;
 
@@ -9,7 +8,7 @@ use crate::model::config::{Extras, TokenInputs};
 use crate::model::error::Result;
 use crate::model::fields::{Fields, show};
 
-/// Fields that are read here, and those of it that other parts read.
+/// Gemma 4's specific fields, parsed here or in sibling modules.
 pub const FIELDS: &[&str] = &[
     "hidden_activation",
     "final_logit_softcapping",
@@ -28,13 +27,12 @@ pub const FIELDS: &[&str] = &[
     "moe_intermediate_size",
 ];
 
-/// Whether values are keys before their norm, in the layers that see everything.
+/// Returns true if the full-attention layers use their K projection, before its norm, as V.
 fn values_are_keys(fields: &Fields<'_>) -> Result<bool> {
     Ok(fields.bool("attention_k_eq_v")?.unwrap_or(false))
 }
 
-/// What the family adds. `heads` are those of the layers with a window, which `windows`
-/// tells apart.
+/// Returns Gemma 4's [`Extras`]. `heads` describes the sliding-window layers; `windows` has one entry per layer.
 pub fn extras(
     fields: &Fields<'_>,
     heads: AttentionShape,
@@ -42,14 +40,14 @@ pub fn extras(
     (hidden, vocab): (usize, usize),
 ) -> Result<Extras> {
     if fields.string("use_bidirectional_attention")? == Some("all") {
-        let problem = "\"all\" is not supported: tokens here see only those before them";
+        let problem = "\"all\" is not supported: only causal attention is implemented";
         return Err(fields.error("use_bidirectional_attention", problem));
     }
     let layers = windows.len();
     let shared_kv = count_or_none(fields, "num_kv_shared_layers", MAX_LAYERS)?;
     let own = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
     if shared_kv > 0 && windows.iter().any(|window| !own.contains(window)) {
-        let problem = format!("{shared_kv} of {layers} layers leave none whose keys the others could share");
+        let problem = format!("sharing KV in {shared_kv} of {layers} layers leaves a layer type with no KV source");
         return Err(fields.error("num_kv_shared_layers", problem));
     }
     Ok(Extras {
@@ -66,8 +64,8 @@ pub fn extras(
     })
 }
 
-/// The heads of layers that see everything. Older files have two fields for them, newer
-/// ones a list of what differs by layer.
+/// Returns the head shape of the full-attention layers. Older files have `global_head_dim` and
+/// `num_global_key_value_heads`; newer ones have `per_layer_config`.
 fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>]) -> Result<AttentionShape> {
     let all_differ = fields.string("model_type")?.is_none_or(|kind| kind != "gemma4_text") || values_are_keys(fields)?;
     let kv_heads = fields.count("num_global_key_value_heads", MAX_DIM)?.filter(|_| all_differ);
@@ -85,7 +83,7 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
                 Some(own) => {
                     const KNOWN: [&str; 2] = ["num_key_value_heads", "head_dim"];
                     if let Some((name, value)) = own.iter().find(|(name, _)| !KNOWN.contains(name)) {
-                        return Err(own.error(name, format!("{} of one layer is not supported", show(value))));
+                        return Err(own.error(name, format!("{} is not supported per layer", show(value))));
                     }
                     let kv_heads = own.count("num_key_value_heads", MAX_DIM)?.unwrap_or(heads.kv_heads);
                     let head_dim = own.count("head_dim", MAX_HEAD_DIM)?.unwrap_or(heads.head_dim);
@@ -95,7 +93,7 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
             let expected = if window.is_some() { heads } else { *found.get_or_insert(its) };
             if its != expected {
                 let problem =
-                    format!("layer {layer} has other heads than the others of its kind, which is not supported");
+                    format!("layer {layer} differs in head shape from other layers of its type: not supported");
                 return Err(fields.error("per_layer_config", problem));
             }
         }
@@ -104,26 +102,25 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
     let (ours, theirs) = (heads.kv_width(), full.kv_width());
     let fits = theirs > 0 && (ours.is_multiple_of(theirs) || theirs.is_multiple_of(ours));
     if !fits || !full.heads.is_multiple_of(full.kv_heads) || !full.head_dim.is_multiple_of(2) {
-        let problem =
-            format!("{} KV heads of {} beside {} of {}", full.kv_heads, full.head_dim, heads.kv_heads, heads.head_dim);
-        return Err(fields.error("global_head_dim", format!("{problem} are not supported")));
+        let problem = format!("KV heads {}x{} and {}x{}", full.kv_heads, full.head_dim, heads.kv_heads, heads.head_dim);
+        return Err(fields.error("global_head_dim", format!("full and sliding {problem} are incompatible")));
     }
     Ok(full)
 }
 
 fn token_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
-    // Only this class has them unless told otherwise.
+    // Only `gemma4_text` has per-layer inputs by default.
     let silent = fields.string("model_type")? == Some("gemma4_text") && !fields.has("hidden_size_per_layer_input");
     let width = if silent { 256 } else { count_or_none(fields, "hidden_size_per_layer_input", MAX_DIM)? };
     let known = fields.count("vocab_size_per_layer_input", MAX_DIM)?.unwrap_or(262_144);
     if width > 0 && known < vocab {
-        let problem = format!("{known} is less than vocab_size ({vocab}): some tokens would have no inputs");
+        let problem = format!("{known} is less than vocab_size ({vocab}): some tokens lack a per-layer input");
         return Err(fields.error("vocab_size_per_layer_input", problem));
     }
     Ok((width > 0).then_some(TokenInputs { width, vocab: known }))
 }
 
-/// A whole number that may be 0, or not be there.
+/// Reads an integer in `0..=limit`; 0 if the field is absent.
 fn count_or_none(fields: &Fields<'_>, name: &str, limit: usize) -> Result<usize> {
     match fields.raw(name).and_then(Value::as_u64) {
         Some(0) => Ok(0),

@@ -1,4 +1,4 @@
-//! What `config.json` says of a model's experts.
+//! Parses the mixture-of-experts (MoE) fields of `config.json`.
 
 use serde_json::Value;
 
@@ -8,10 +8,10 @@ use crate::model::config::{Family, Mixture};
 use crate::model::error::Result;
 use crate::model::fields::{Fields, show};
 
-/// Most experts of a layer that are believed.
+/// Sanity limit on the number of experts per layer.
 pub(crate) const MAX_EXPERTS: usize = 4096;
 
-/// The experts of a family that has them. `ffn` is the width of its plain layers.
+/// Returns the MoE configuration, or `None` for a dense model. `ffn` is `intermediate_size`.
 pub fn read(fields: &Fields<'_>, family: Family, layers: usize, ffn: usize) -> Result<Option<Mixture>> {
     let count = |name: &str, default| fields.count(name, MAX_EXPERTS).map(|n| n.unwrap_or(default));
     let width = |default| fields.count("moe_intermediate_size", MAX_DIM).map(|n| n.unwrap_or(default));
@@ -21,7 +21,7 @@ pub fn read(fields: &Fields<'_>, family: Family, layers: usize, ffn: usize) -> R
     let (name, mixture) = match family {
         Family::GptOss => {
             if let Some(limit) = fields.positive("swiglu_limit")?.filter(|limit| *limit != 7.0) {
-                return Err(fields.error("swiglu_limit", format!("{limit} is not supported; 7 is")));
+                return Err(fields.error("swiglu_limit", format!("{limit} is not supported; expected 7")));
             }
             let (experts, routing) = (count("num_local_experts", 128)?, routing(count("num_experts_per_tok", 4)?));
             ("num_local_experts", Mixture { experts, ffn, routing, gating, plain_layers: 0, shared: 0, apart: false })
@@ -40,7 +40,7 @@ pub fn read(fields: &Fields<'_>, family: Family, layers: usize, ffn: usize) -> R
         Family::Glm4Moe => {
             for name in ["n_group", "topk_group"] {
                 if let Some(groups) = fields.count(name, MAX_EXPERTS)?.filter(|n| *n != 1) {
-                    return Err(fields.error(name, format!("{groups}: experts in groups are not supported")));
+                    return Err(fields.error(name, format!("{groups}: grouped expert routing is not supported")));
                 }
             }
             let scale = fields.positive("routed_scaling_factor")?.unwrap_or(1.0) as f32;
@@ -68,7 +68,7 @@ pub fn read(fields: &Fields<'_>, family: Family, layers: usize, ffn: usize) -> R
     Ok(Some(mixture))
 }
 
-/// A whole number that may be 0.
+/// Reads an integer in `0..=limit`, or `default` if the field is absent.
 fn count_or_none(fields: &Fields<'_>, name: &str, limit: usize, default: usize) -> Result<usize> {
     match fields.raw(name).and_then(Value::as_u64) {
         Some(0) => Ok(0),
@@ -78,11 +78,11 @@ fn count_or_none(fields: &Fields<'_>, name: &str, limit: usize, default: usize) 
 
 fn all_layers_have_experts(fields: &Fields<'_>) -> Result<()> {
     if let Some(step) = fields.count("decoder_sparse_step", MAX_LAYERS)?.filter(|step| *step != 1) {
-        return Err(fields.error("decoder_sparse_step", format!("{step} is not supported; 1 is")));
+        return Err(fields.error("decoder_sparse_step", format!("{step} is not supported; expected 1")));
     }
     match fields.raw("mlp_only_layers") {
         None => Ok(()),
         Some(Value::Array(list)) if list.is_empty() => Ok(()),
-        Some(other) => Err(fields.error("mlp_only_layers", format!("{} is not supported; [] is", show(other)))),
+        Some(other) => Err(fields.error("mlp_only_layers", format!("{} is not supported; expected []", show(other)))),
     }
 }

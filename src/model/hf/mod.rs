@@ -1,5 +1,4 @@
-//! `config.json` and `generation_config.json` as Hugging Face's transformers
-//! writes them (both its fourth and its fifth version's spelling).
+//! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
 mod family;
 mod gemma4;
@@ -19,47 +18,41 @@ use crate::model::safetensors::Packing;
 pub(crate) use mixture::MAX_EXPERTS;
 pub use quantization::check_modelopt;
 
-/// Largest layer count that is believed.
+/// Sanity limit on the number of layers.
 pub(crate) const MAX_LAYERS: usize = 4096;
-/// Largest width, vocabulary or context that is believed; products of two of
-/// them fit u64 with room for a dtype.
+/// Sanity limit on any width, vocabulary size or context length. Two of them times an element size fit in a u64.
 pub(crate) const MAX_DIM: usize = 1 << 28;
-/// Largest head that is believed.
+/// Sanity limit on the head dimension.
 pub(crate) const MAX_HEAD_DIM: usize = 8192;
 
-/// Sampling defaults that a model's author recommends.
+/// Sampling defaults recommended by the model's author.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GenerationDefaults {
-    /// Sample at all; `false` means greedy.
+    /// `false` means greedy decoding.
     pub do_sample: Option<bool>,
-    /// Temperature.
     pub temperature: Option<f32>,
-    /// Nucleus.
     pub top_p: Option<f32>,
-    /// Keep the k likeliest.
+    /// 0 disables top-k.
     pub top_k: Option<u32>,
-    /// Keep tokens at least this fraction as likely as the likeliest.
     pub min_p: Option<f32>,
-    /// Repetition penalty.
     pub repetition_penalty: Option<f32>,
-    /// Tokens that no answer should have.
+    /// Tokens that must never be sampled.
     pub suppress_tokens: Vec<u32>,
 }
 
-/// What `config.json` says.
+/// The parsed `config.json`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HfConfig {
-    /// What the transformer needs.
     pub model: ModelConfig,
-    /// Which biases and head norms the files must have.
+    /// Optional parameters that the checkpoint must contain.
     pub params: OptionalParams,
-    /// How the rotary embedding was stretched, for people.
+    /// RoPE scaling method, for display only; `model.rope` already includes it.
     pub scaling: RopeScaling,
 }
 
-/// Fields that are read below, or that have no bearing on the mathematics.
+/// Fields that are parsed below or do not affect inference.
 const KNOWN: &[&str] = &[
-    // read
+    // Parsed.
     "architectures",
     "model_type",
     "hidden_act",
@@ -87,7 +80,7 @@ const KNOWN: &[&str] = &[
     "bos_token_id",
     "eos_token_id",
     "quantization_config",
-    // inert at inference
+    // No effect on inference.
     "pad_token_id",
     "attention_dropout",
     "hidden_dropout",
@@ -111,8 +104,8 @@ const KNOWN: &[&str] = &[
     "scale_embeddings_init",
 ];
 
-/// Parts of names that speak of mathematics: a field with one of them that is
-/// not known and not off is refused rather than ignored.
+/// Substrings of field names that suggest a change to the computation. An unknown field that contains one is rejected
+/// instead of ignored, unless it is null, false or empty.
 const SUSPECT: &[&str] = &[
     "expert",
     "moe",
@@ -142,8 +135,7 @@ const SUSPECT: &[&str] = &[
     "num_kv_shared",
 ];
 
-/// Reads `config.json` (and the ids that end a text from
-/// `generation_config.json`, which wins where it names any).
+/// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
 pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
     let whole = Fields::new("config.json", config)?;
     let (family, text) = family::read(&whole)?;
@@ -209,7 +201,7 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
     })
 }
 
-/// Reads `generation_config.json`.
+/// Parses `generation_config.json`.
 pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
     let fields = Fields::new("generation_config.json", generation)?;
     let number = |name: &str| fields.number(name).map(|x| x.map(|x| x as f32));
@@ -240,7 +232,7 @@ fn refuse_unknown(fields: &Fields<'_>, family: Family) -> Result<()> {
             continue;
         }
         if SUSPECT.iter().any(|part| name.contains(part)) {
-            let problem = format!("{} is not supported: it may change what the model computes", show(value));
+            let problem = format!("{} is not supported: this unknown field may change the model's output", show(value));
             return Err(fields.error(name, problem));
         }
         tracing::debug!(field = name, value = %show(value), "config.json: unknown field ignored");
@@ -271,11 +263,11 @@ fn attention(fields: &Fields<'_>, family: Family, hidden: usize) -> Result<Atten
     };
     if head_dim == 0 || head_dim > MAX_HEAD_DIM || head_dim % 2 != 0 {
         let problem =
-            format!("{head_dim} is not an even number from 2 to {MAX_HEAD_DIM}: rotary embeddings need pairs");
+            format!("{head_dim} is not an even number from 2 to {MAX_HEAD_DIM}: RoPE rotates pairs of dimensions");
         return Err(fields.error("head_dim", problem));
     }
     if heads.checked_mul(head_dim).is_none_or(|width| width > MAX_DIM) {
-        return Err(fields.error("num_attention_heads", format!("{heads} heads of {head_dim} are too wide")));
+        return Err(fields.error("num_attention_heads", format!("{heads} heads of size {head_dim} are too large")));
     }
     Ok(AttentionShape { heads, kv_heads, head_dim, scale: family::score_scale(fields, family, head_dim)? })
 }
@@ -286,16 +278,16 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
     match family {
         Family::Llama | Family::Granite | Family::Glm4 | Family::Glm4Moe => {
             if window.is_some() {
-                return Err(fields.error("sliding_window", "does not go with this model_type"));
+                return Err(fields.error("sliding_window", "not supported for this model_type"));
             }
             if types.is_some_and(|t| t.contains(&true)) {
-                return Err(fields.error("layer_types", "sliding attention does not go with this model_type"));
+                return Err(fields.error("layer_types", "sliding attention is not supported for this model_type"));
             }
             Ok(Vec::new())
         }
         Family::GptOss => {
             let window = if fields.has("sliding_window") { window } else { Some(128) };
-            // By turns.
+            // By default, sliding-window and full-attention layers alternate.
             let types = types.unwrap_or_else(|| (0..layers).map(|layer| layer % 2 == 0).collect());
             Ok(types.into_iter().map(|sliding| window.filter(|_| sliding)).collect())
         }
@@ -304,7 +296,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
             let pattern = ["sliding_window_pattern", "_sliding_window_pattern"];
             let pattern = pattern.iter().find(|name| fields.has(name)).map(|name| fields.count(name, MAX_LAYERS));
             let every = pattern.transpose()?.flatten().unwrap_or(6).max(1);
-            // One in so many sees everything.
+            // By default, every `every`-th layer uses full attention.
             let types = types.unwrap_or_else(|| (1..=layers).map(|layer| layer % every != 0).collect());
             Ok(types.into_iter().map(|sliding| window.filter(|_| sliding)).collect())
         }
@@ -312,16 +304,16 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
             let unified = fields.string("model_type")? == Some("gemma4_unified_text");
             let window = Some(window.unwrap_or(if unified { 1024 } else { 512 }));
             let mut types = types.unwrap_or_else(|| (1..=layers).map(|layer| layer % 6 != 0).collect());
-            // Whatever the file says.
+            // The last layer always uses full attention, regardless of `layer_types`.
             types.last_mut().into_iter().for_each(|last| *last = false);
             Ok(types.into_iter().map(|sliding| window.filter(|_| sliding)).collect())
         }
         Family::Mistral | Family::Ministral3 | Family::Mixtral | Family::Phi3 => {
-            // Absent is not null: Mistral's class has a window of 4096 by default.
+            // An absent field differs from null: `MistralConfig` defaults to a window of 4096.
             let absent = !fields.has("sliding_window") && family == Family::Mistral;
             let window = if absent { Some(4096) } else { window };
             if types.is_some_and(|t| t.iter().any(|sliding| *sliding != window.is_some())) {
-                return Err(fields.error("layer_types", "mixed attention does not go with this model_type"));
+                return Err(fields.error("layer_types", "mixed layer types are not supported for this model_type"));
             }
             Ok(window.map_or(Vec::new(), |w| vec![Some(w); layers]))
         }
@@ -329,7 +321,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
             let on = fields.bool("use_sliding_window")?.unwrap_or(false);
             let window = if fields.has("sliding_window") { window } else { Some(4096) };
             if family == Family::Qwen3Moe {
-                // In all layers, whatever other fields say.
+                // The window applies to all layers, regardless of `layer_types` and `max_window_layers`.
                 return Ok(window.filter(|_| on).map_or(Vec::new(), |window| vec![Some(window); layers]));
             }
             match window.filter(|_| on) {
@@ -352,7 +344,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
     }
 }
 
-/// Whether each layer's attention slides, where `layer_types` says so.
+/// Parses `layer_types`: true for each sliding-window layer. Returns `None` if the field is absent.
 fn layer_types(fields: &Fields<'_>, layers: usize) -> Result<Option<Vec<bool>>> {
     let list = match fields.raw("layer_types") {
         None => return Ok(None),
@@ -370,7 +362,7 @@ fn layer_types(fields: &Fields<'_>, layers: usize) -> Result<Option<Vec<bool>>> 
     types.collect::<Result<_>>().map(Some)
 }
 
-/// Gemma's parameters of a kind of layer, where they are apart; else those of all.
+/// Returns the RoPE parameters; for Gemma's nested `rope_parameters`, the entry for the layer type `kind`.
 fn rope_fields<'a>(fields: &Fields<'a>, family: Family, kind: &str) -> Result<Option<Fields<'a>>> {
     let name = if fields.raw("rope_scaling").is_some() { "rope_scaling" } else { "rope_parameters" };
     let inner = fields.object(name)?;
@@ -382,12 +374,12 @@ fn rope_fields<'a>(fields: &Fields<'a>, family: Family, kind: &str) -> Result<Op
     }
 }
 
-/// The rotary embedding of Gemma's layers with a window.
+/// Returns the RoPE of Gemma's sliding-window layers.
 fn local_rope(fields: &Fields<'_>, family: Family, head_dim: usize, max_positions: usize) -> Result<Option<Rope>> {
     if !matches!(family, Family::Gemma3 | Family::Gemma4) {
         return Ok(None);
     }
-    // `rope_scaling` is of the other layers.
+    // `rope_scaling` applies only to the full-attention layers.
     let inner = fields.object("rope_parameters")?.map(|all| all.object("sliding_attention")).transpose()?.flatten();
     let given = inner.as_ref().map(|inner| inner.positive("rope_theta")).transpose()?.flatten();
     let theta = given.or(fields.positive("rope_local_base_freq")?).unwrap_or(10_000.0);
@@ -395,7 +387,7 @@ fn local_rope(fields: &Fields<'_>, family: Family, head_dim: usize, max_position
     Ok(Some(rope::resolve(theta, head_dim, &scaling, false)))
 }
 
-/// Base of the angles, elements of a head that are turned, and how the angles are scaled.
+/// Returns the RoPE base (theta), the number of rotated dimensions per head, and the scaling method.
 fn rotary(
     fields: &Fields<'_>,
     family: Family,
@@ -420,11 +412,14 @@ fn rotary(
         let Some(given) = rope.number("partial_rotary_factor")?.filter(|_| family != Family::Gemma4) else { continue };
         let dims = given * head_dim as f64;
         if given != 1.0 && !matches!(family, Family::Glm4 | Family::Glm4Moe | Family::Phi3) {
-            let problem = format!("{given}: partial rotary embeddings do not go with this model_type");
+            let problem = format!("{given}: partial RoPE is not supported for this model_type");
             return Err(rope.error("partial_rotary_factor", problem));
         }
         if !(2.0..=head_dim as f64).contains(&dims) || !(dims as usize).is_multiple_of(2) {
-            return Err(rope.error("partial_rotary_factor", format!("{given} of heads of {head_dim} are no pairs")));
+            return Err(rope.error(
+                "partial_rotary_factor",
+                format!("{given} x head_dim is not an even number from 2 to {head_dim}"),
+            ));
         }
         part = given;
     }
@@ -437,7 +432,7 @@ fn rotary(
     if let RopeScaling::Long { long, short, .. } = &scaling
         && [long, short].iter().any(|factors| factors.len() != turned / 2)
     {
-        let problem = format!("{} and {} factors for {} pairs", long.len(), short.len(), turned / 2);
+        let problem = format!("{} long and {} short factors; expected {} each", long.len(), short.len(), turned / 2);
         return Err(fields.error("rope_scaling", problem));
     }
     Ok((theta, turned, scaling))
@@ -467,7 +462,7 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
             &["factor", "long_factor", "short_factor", "attention_factor", "original_max_position_embeddings"]
         }
         other => {
-            let problem = format!("\"{other}\" is not supported; default, linear, llama3, yarn and longrope are");
+            let problem = format!("\"{other}\" is not supported; expected default, linear, llama3, yarn or longrope");
             return Err(inner.error(if inner.has("rope_type") { "rope_type" } else { "type" }, problem));
         }
     };
@@ -475,14 +470,14 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
     let known = [ALWAYS, used, family.own_rope_fields()].concat();
     for (name, value) in inner.iter().filter(|(_, v)| !v.is_null()) {
         if name == "attn_factor" {
-            // Of DeepSeek-R1-0528-Qwen3-8B: transformers does not know it either.
-            tracing::warn!("config.json: rope_scaling.attn_factor has no effect; attention_factor would have");
+            // DeepSeek-R1-0528-Qwen3-8B has this field; transformers ignores it too.
+            tracing::warn!("config.json: rope_scaling.attn_factor is ignored; did you mean attention_factor?");
         } else if !known.contains(&name) {
-            return Err(inner.error(name, format!("{} has no meaning for rope type \"{kind}\"", show(value))));
+            return Err(inner.error(name, format!("{} is not valid for rope type \"{kind}\"", show(value))));
         }
     }
     let positive = |name: &str| inner.required(name, inner.positive(name)?);
-    // The context before stretching: the outer field wins over the inner one.
+    // The context length before scaling. The top-level field takes precedence over the nested one.
     let original = || -> Result<f64> {
         let outer = fields.count("original_max_position_embeddings", MAX_DIM)?;
         let inner = inner.count("original_max_position_embeddings", MAX_DIM)?;
@@ -493,7 +488,7 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
         "proportional" => {
             let part = inner.number("partial_rotary_factor")?.unwrap_or(1.0);
             if !(0.0..=1.0).contains(&part) {
-                return Err(inner.error("partial_rotary_factor", format!("{part} is no part of a head")));
+                return Err(inner.error("partial_rotary_factor", format!("{part} is not between 0 and 1")));
             }
             RopeScaling::Proportional { factor: inner.positive("factor")?.unwrap_or(1.0), part }
         }
@@ -539,7 +534,7 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
     })
 }
 
-/// Divisors of angles.
+/// Reads a list of per-frequency divisors.
 fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
     let list = fields.required(name, fields.raw(name))?;
     let factor = |value: &Value| value.as_f64().map(|x| x as f32).filter(|x| x.is_finite() && *x > 0.0);
@@ -547,8 +542,8 @@ fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
     factors.ok_or_else(|| fields.error(name, format!("expected numbers above 0, found {}", show(list))))
 }
 
-/// The ends that either file names, for the text part or for the whole: a chat model's
-/// turns often end with a token that only one of them has.
+/// Collects the EOS tokens of both files, from the text and the top-level configuration. A chat model's end-of-turn
+/// token is often listed in only one of them.
 fn eos(
     configured: [Option<&Fields<'_>>; 2],
     generation: Option<&Value>,
@@ -561,7 +556,7 @@ fn eos(
     for source in generation.iter().chain(configured.clone()) {
         if let Some(ids) = source.tokens("eos_token_id")? {
             if let Some(id) = ids.iter().find(|id| **id as usize >= vocab) {
-                return Err(source.error("eos_token_id", format!("{id} is not in the vocabulary of {vocab}")));
+                return Err(source.error("eos_token_id", format!("{id} is out of range for vocab_size {vocab}")));
             }
             ends.extend(ids);
         }
@@ -581,7 +576,7 @@ fn bos(fields: &Fields<'_>, family: Family, vocab: usize) -> Result<Option<u32>>
         None => Ok(family.default_ends().0.filter(|id| !fields.has("bos_token_id") && (*id as usize) < vocab)),
         Some(&[id]) if (id as usize) < vocab => Ok(Some(id)),
         Some(ids) => {
-            Err(fields.error("bos_token_id", format!("{ids:?} is not one id below the vocabulary of {vocab}")))
+            Err(fields.error("bos_token_id", format!("{ids:?} is not a single token id below vocab_size {vocab}")))
         }
     }
 }

@@ -1,27 +1,23 @@
-//! What `config.json` says of quantised weights (`quantization_config`): FP8 and 4 bits as
-//! the tools write them that such checkpoints come from, everything else is refused.
+//! Validates `quantization_config` in `config.json`. The FP8, INT8 and 4-bit formats of the common quantization tools
+//! are accepted; everything else is rejected.
 //!
-//! | `quant_method` | written by | scales of a weight |
+//! | `quant_method` | written by | FP8 weight scales |
 //! |---|---|---|
-//! | `fp8` | DeepSeek-V3, Qwen3-*-FP8; transformers (fine-grained FP8) | `weight_scale_inv`, one for 128 × 128 or for all |
-//! | `fp8` | AutoFP8 | `weight_scale`, one for all |
-//! | `fbgemm_fp8` | transformers with FBGEMM (Llama-3.1-405B-Instruct-FP8) | `weight_scale`, one a row |
-//! | `compressed-tensors` | llm-compressor (RedHatAI's) | `weight_scale`, one for all, a row, or 128 × 128 |
-//! | `modelopt` | NVIDIA's Model Optimizer | `weight_scale`, one for all, a row, or 128 × 128 |
+//! | `fp8` | DeepSeek-V3, Qwen3-*-FP8; transformers (fine-grained FP8) | `weight_scale_inv`, per 128 × 128 or tensor |
+//! | `fp8` | AutoFP8 | `weight_scale`, per tensor |
+//! | `fbgemm_fp8` | transformers with FBGEMM (Llama-3.1-405B-Instruct-FP8) | `weight_scale`, per channel |
+//! | `compressed-tensors` | llm-compressor (RedHatAI) | `weight_scale`, per tensor, channel or 128 × 128 |
+//! | `modelopt` | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
 //!
-//! Integers of 4 bits (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) are in
-//! `safetensors/int4.rs`, floats of 4 bits in `safetensors/fp4.rs` and, of `mxfp4`, in
-//! `safetensors/turns.rs`.
+//! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, FP4 by
+//! `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
 //!
-//! Scales that are powers of two (`scale_fmt` of DeepSeek-V3.1) are scales as any others.
+//! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
 //!
-//! In all of FP8 a value is code times scale (`_inv` too), and what is not
-//! quantised lies in the file in its own type, so which layers are left out
-//! (`ignore`, `modules_to_not_convert`) is read off the tensors. Activations stay
-//! as wide as they are here, whatever the file says of rounding them
-//! (`activation_scheme`, `input_activations`, `input_scale`), and so do keys and
-//! values (`kv_cache_scheme`, `k_scale`): both only make FP8 of values that are
-//! more exact without it.
+//! In every FP8 format a weight is `code · scale`, also with `weight_scale_inv`. Unquantized layers are recognized by
+//! their dtype, so `ignore` and `modules_to_not_convert` are not read. Settings for quantizing activations
+//! (`activation_scheme`, `input_activations`, `input_scale`) and the KV cache (`kv_cache_scheme`, `k_scale`) are
+//! ignored too: they only round values to FP8, and the result is more accurate without them.
 
 use serde_json::Value;
 
@@ -29,10 +25,10 @@ use crate::model::error::Result;
 use crate::model::fields::{Fields, show};
 use crate::model::safetensors::Packing;
 
-/// Rows and columns of a block that scales are for.
+/// Rows and columns per FP8 scale block.
 const BLOCK: u64 = 128;
 
-/// Checks that the weights can be read; how those of 4 bits are packed.
+/// Checks that the quantization format is supported, and returns how INT4 weights are packed.
 pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
     let Some(config) = fields.object("quantization_config")? else { return Ok(Packing::None) };
     let plain = |checked: Result<()>| checked.map(|()| Packing::None);
@@ -50,23 +46,23 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
             four_bits(&config, if config.has("bits") { "bits" } else { "w_bit" })?;
             match config.string("version")? {
                 Some(version) if !version.eq_ignore_ascii_case("gemm") => {
-                    Err(config.error("version", format!("\"{version}\" is not supported; \"gemm\" is")))
+                    Err(config.error("version", format!("\"{version}\" is not supported; expected \"gemm\"")))
                 }
                 _ => Ok(Packing::Awq),
             }
         }
         other => {
             let problem = format!(
-                "\"{other}\" is not supported; fp8, fbgemm_fp8, mxfp4, compressed-tensors, modelopt, gptq and awq are \
-                 (GGUF has other quantised weights)"
+                "\"{other}\" is not supported; expected fp8, fbgemm_fp8, mxfp4, compressed-tensors, modelopt, gptq or \
+                 awq (more quantization types are available as GGUF)"
             );
             Err(config.error("quant_method", problem))
         }
     }
 }
 
-/// Checks `hf_quant_config.json`, in which older versions of NVIDIA's Model
-/// Optimizer say what newer ones write into `config.json`.
+/// Validates `hf_quant_config.json`, which older versions of NVIDIA Model Optimizer write instead of
+/// `quantization_config`.
 pub fn check_modelopt(file: &Value) -> Result<()> {
     let fields = Fields::new("hf_quant_config.json", file)?;
     match fields.object("quantization")? {
@@ -78,21 +74,21 @@ pub fn check_modelopt(file: &Value) -> Result<()> {
 fn four_bits(config: &Fields<'_>, name: &str) -> Result<()> {
     match config.required(name, config.count(name, 64)?)? {
         4 => Ok(()),
-        bits => Err(config.error(name, format!("{bits} is not supported; 4 is"))),
+        bits => Err(config.error(name, format!("{bits} is not supported; expected 4"))),
     }
 }
 
 fn fp8(config: &Fields<'_>) -> Result<()> {
     if let Some(format) = config.string("fmt")?.filter(|f| !f.contains("e4m3")) {
-        return Err(config.error("fmt", format!("\"{format}\" is not supported; only \"e4m3\" is")));
+        return Err(config.error("fmt", format!("\"{format}\" is not supported; expected \"e4m3\"")));
     }
     if let Some(format) = config.string("scale_fmt")?.filter(|format| !matches!(*format, "float" | "ue8m0")) {
-        return Err(config.error("scale_fmt", format!("\"{format}\" is not supported; \"float\" and \"ue8m0\" are")));
+        return Err(config.error("scale_fmt", format!("\"{format}\" is not supported; expected float or ue8m0")));
     }
     block(config, "weight_block_size")
 }
 
-/// Formats of llm-compressor.
+/// Supported compressed-tensors formats.
 const FORMATS: [&str; 7] = [
     "float-quantized",
     "naive-quantized",
@@ -103,12 +99,12 @@ const FORMATS: [&str; 7] = [
     "int-quantized",
 ];
 
-/// That of all layers or of a group; `None`: it has none of its own.
+/// Returns the `format` of the whole model or of one config group; `None` if it is absent or `mixed-precision`.
 fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
     match fields.string("format")? {
         None | Some("mixed-precision") => Ok(None),
         Some(known) if FORMATS.contains(&known) => Ok(Some(known)),
-        Some(other) => Err(fields.error("format", format!("\"{other}\" is not supported; {} are", FORMATS.join(", ")))),
+        Some(other) => Err(fields.error("format", format!("\"{other}\" is not supported; use {}", FORMATS.join(", ")))),
     }
 }
 
@@ -134,37 +130,37 @@ fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
     Ok(packing)
 }
 
-/// Codes of 4 bits, of this kind.
+/// Requires 4-bit weights of type `kind`.
 fn packed(weights: &Fields<'_>, kind: &str) -> Result<()> {
     four_bits(weights, "num_bits")?;
     match weights.string("type")?.filter(|other| *other != kind) {
-        Some(other) => Err(weights.error("type", format!("\"{other}\" is not supported here; \"{kind}\" is"))),
+        Some(other) => Err(weights.error("type", format!("\"{other}\" conflicts with `format`; expected \"{kind}\""))),
         None => Ok(()),
     }
 }
 
-/// Whole numbers of 8 bits. Their activations stay wider.
+/// Requires symmetric INT8 weights. Activations are not quantized.
 fn signed_bytes(weights: &Fields<'_>) -> Result<()> {
     let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
     if (kind, bits) != (Some("int"), Some(8)) {
-        let problem = format!("{bits:?} bits of type {kind:?} are not supported here; 8 of type int are");
+        let problem = format!("{bits:?} bits of type {kind:?} do not match the format; expected 8-bit int");
         return Err(weights.error("num_bits", problem));
     }
     match weights.bool("symmetric")? {
-        Some(false) => Err(weights.error("symmetric", "false is not supported: these weights have no zero point here")),
+        Some(false) => Err(weights.error("symmetric", "false is not supported: INT8 weights cannot have a zero point")),
         _ => Ok(()),
     }
 }
 
-/// FP8.
+/// Requires symmetric FP8 weights with a supported scale granularity.
 fn eight_bits(weights: &Fields<'_>) -> Result<()> {
     let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
     if (kind, bits) != (Some("float"), Some(8)) {
-        let problem = format!("{bits:?} bits of type {kind:?} are not supported; 8 of type float are");
+        let problem = format!("{bits:?} bits of type {kind:?} are not supported; expected 8-bit float");
         return Err(weights.error("num_bits", problem));
     }
     if weights.bool("symmetric")? == Some(false) {
-        return Err(weights.error("symmetric", "false is not supported: FP8 has no zero point here"));
+        return Err(weights.error("symmetric", "false is not supported: FP8 weights cannot have a zero point"));
     }
     match weights.string("strategy")? {
         Some("tensor" | "channel") => Ok(()),
@@ -172,13 +168,13 @@ fn eight_bits(weights: &Fields<'_>) -> Result<()> {
         // MXFP8.
         Some("group") if weights.count("group_size", 1 << 20)? == Some(32) => Ok(()),
         other => {
-            let problem = format!("{other:?} is not supported; tensor, channel, block and group (of 32) are");
+            let problem = format!("{other:?} is not supported; expected tensor, channel, block or group (size 32)");
             Err(weights.error("strategy", problem))
         }
     }
 }
 
-/// Refuses rotations of weights and activations, and weights that are left out.
+/// Rejects transforms (rotations of weights and activations) and sparse weights.
 fn refuse_transforms(config: &Fields<'_>) -> Result<()> {
     for name in ["transform_config", "sparsity_config"] {
         let inert = match config.object(name)? {
@@ -186,7 +182,7 @@ fn refuse_transforms(config: &Fields<'_>) -> Result<()> {
             Some(inner) => inner.iter().next().is_none() || inner.string("format").is_ok_and(|f| f == Some("dense")),
         };
         if !inert {
-            return Err(config.error(name, "is not supported: it changes what weights mean"));
+            return Err(config.error(name, "transformed or sparse weights are not supported"));
         }
     }
     Ok(())
@@ -201,17 +197,17 @@ fn algorithm(config: &Fields<'_>) -> Result<()> {
             layers.iter().try_for_each(|(name, _)| layers.object(name)?.as_ref().map_or(Ok(()), algorithm))
         }
         _ => {
-            let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4 and MIXED_PRECISION of them";
-            Err(config.error("quant_algo", format!("\"{name}\" is not supported; {known} are")))
+            let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4 or MIXED_PRECISION";
+            Err(config.error("quant_algo", format!("\"{name}\" is not supported; expected {known}")))
         }
     }
 }
 
-/// Blocks are 128 × 128, or there are none.
+/// Requires the block size to be 128 × 128 or absent.
 fn block(config: &Fields<'_>, name: &str) -> Result<()> {
     match config.raw(name) {
         None => Ok(()),
         Some(Value::Array(sides)) if sides.len() == 2 && sides.iter().all(|s| s.as_u64() == Some(BLOCK)) => Ok(()),
-        Some(other) => Err(config.error(name, format!("{} is not supported; [{BLOCK}, {BLOCK}] is", show(other)))),
+        Some(other) => Err(config.error(name, format!("{} is not supported; use [{BLOCK}, {BLOCK}]", show(other)))),
     }
 }

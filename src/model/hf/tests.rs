@@ -4,7 +4,7 @@ use serde_json::{Map, json};
 use super::*;
 use crate::kv::rblock::KvDtype;
 
-/// A small config of `kind`, with some fields changed; null takes one away.
+/// A small config with `model_type` `kind` and `changes` applied. The value `"absent"` removes a field.
 fn config(kind: &str, changes: Value) -> Value {
     let mut config = json!({
         "model_type": kind, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 4,
@@ -141,7 +141,7 @@ fn what_is_not_understood_is_named_with_its_value() {
     for (kind, changes, field, said) in [
         ("gemma2", json!({}), "model_type", "\"gemma2\" is not supported"),
         ("llama", json!({"architectures": ["LlamaForSequenceClassification"]}), "architectures", "is not supported"),
-        ("llama", json!({"architectures": ["Qwen2ForCausalLM"]}), "architectures", "does not go with"),
+        ("llama", json!({"architectures": ["Qwen2ForCausalLM"]}), "architectures", "does not match"),
         ("llama", json!({"architectures": "x"}), "architectures", "found \"x\""),
         ("llama", json!({"hidden_act": "gelu"}), "hidden_act", "\"gelu\""),
         ("llama", json!({"quantization_config": {"quant_method": "quip"}}), "quantization_config.quant_method", "quip"),
@@ -150,7 +150,7 @@ fn what_is_not_understood_is_named_with_its_value() {
         ("llama", json!({"embedding_multiplier": 12}), "embedding_multiplier", "12"),
         ("llama", json!({"rope_interleaved": true}), "rope_interleaved", "true"),
         ("llama", json!({"partial_rotary_factor": 0.5}), "partial_rotary_factor", "0.5"),
-        ("llama", json!({"sliding_window": 4096}), "sliding_window", "does not go with"),
+        ("llama", json!({"sliding_window": 4096}), "sliding_window", "not supported for this"),
         ("llama", rope(json!({"rope_type": "longrope", "factor": 2})), "rope_scaling.long_factor", "missing"),
         ("llama", rope(json!({"rope_type": "ntk", "factor": 2})), "rope_scaling.rope_type", "\"ntk\""),
         ("llama", rope(json!({"type": "dynamic", "factor": 2})), "rope_scaling.type", "\"dynamic\""),
@@ -163,7 +163,7 @@ fn what_is_not_understood_is_named_with_its_value() {
             "[1]",
         ),
         ("llama", rope(json!(["linear"])), "rope_scaling", "expected an object"),
-        ("llama", rope(json!({"full_attention": {"rope_theta": 1e4}})), "rope_scaling.full_attention", "no meaning"),
+        ("llama", rope(json!({"full_attention": {"rope_theta": 1e4}})), "rope_scaling.full_attention", "not valid"),
         ("llama", rope(json!({"partial_rotary_factor": 0.25})), "rope_scaling.partial_rotary_factor", "0.25"),
         ("llama", json!({"rope_theta": 0.5}), "rope_theta", "above 1"),
         ("llama", json!({"num_attention_heads": 0}), "num_attention_heads", "found 0"),
@@ -210,7 +210,7 @@ fn fields_that_change_nothing_are_let_pass() {
     );
 }
 
-/// Any JSON, mostly under names that are read.
+/// Arbitrary JSON values whose object keys are field names that the parser knows.
 fn values() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -234,7 +234,7 @@ fn values() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn any_fields_give_a_configuration_or_an_error(
+    fn arbitrary_fields_give_a_valid_config_or_an_error(
         kind in prop::sample::select(vec!["llama", "mistral", "qwen2", "qwen3"]),
         changes in prop::collection::vec((prop::sample::select(KNOWN.to_vec()), values()), 1..5),
     ) {
@@ -414,12 +414,12 @@ fn queries_of_ministral_grow_beyond_its_first_context() {
     let without = error("ministral3", json!({"rope_parameters": {"rope_type": "default"}}));
     assert!(without.contains("`rope_parameters.llama_4_scaling_beta`: missing"), "{without}");
     let elsewhere = error("llama", json!({"rope_parameters": rope}));
-    assert!(elsewhere.contains("`rope_parameters.llama_4_scaling_beta`: 0.1 has no meaning"), "{elsewhere}");
+    assert!(elsewhere.contains("`rope_parameters.llama_4_scaling_beta`: 0.1 is not valid"), "{elsewhere}");
 }
 
 #[test]
 fn gemma_has_defaults_of_its_own() {
-    // As published for the model of 4 billion parameters.
+    // The published config of Gemma 3 4B.
     let text = json!({
         "hidden_size": 2560, "intermediate_size": 10240, "model_type": "gemma3_text", "num_hidden_layers": 34,
         "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "sliding_window": 1024
@@ -436,14 +436,14 @@ fn gemma_has_defaults_of_its_own() {
     assert_eq!(model.eos, [1, 106]);
     assert_eq!(model.windows[..7], [Some(1024), Some(1024), Some(1024), Some(1024), Some(1024), None, Some(1024)]);
     let local = model.extras.local_rope.unwrap();
-    // 10,000 and 1,000,000, the second divided by 8.
+    // Theta is 10,000 for sliding-window layers, and 1,000,000 with linear scaling by 8 for the others.
     assert!((local.inv_freq[64] - 0.01).abs() < 1e-7 && (model.rope.inv_freq[64] - 1.25e-4).abs() < 1e-9);
     assert!((model.extras.embedding_scale - 50.596_443).abs() < 1e-5);
 }
 
 #[test]
 fn gemma_4_has_heads_of_two_kinds() {
-    // As published for the model of 31 billion parameters.
+    // The published config of Gemma 4 31B.
     let text = json!({
         "attention_k_eq_v": true, "enable_moe_block": false, "eos_token_id": 1, "final_logit_softcapping": 30.0,
         "global_head_dim": 512, "head_dim": 256, "hidden_activation": "gelu_pytorch_tanh", "hidden_size": 5376,
@@ -469,12 +469,12 @@ fn gemma_4_has_heads_of_two_kinds() {
     };
     assert_eq!((heads(4), heads(5)), ((32, 16, 256, Some(1024), 4), (32, 4, 512, None, 5)));
     assert_eq!((model.windows[59], model.eos.clone(), model.tied_embeddings), (None, vec![1, 106], true));
-    // Of 256 pairs the first quarter is turned.
+    // Only the first quarter of the 256 pairs is rotated.
     assert!(model.rope.inv_freq[63] > 0.0 && model.rope.inv_freq[64..] == [0.0; 192]);
     let kv = model.kv_shape(16, KvDtype::Bf16);
     assert_eq!((kv.layers, kv.kv_heads, kv.head_dim, kv.with_heads(4, 512).unwrap().1), (60, 16, 256, 2));
 
-    // Newer files say by layer what is different there.
+    // Newer files use `per_layer_config` instead.
     let mut by_layer = text.clone();
     let fields = by_layer.as_object_mut().unwrap();
     fields.retain(|name, _| name != "global_head_dim" && name != "num_global_key_value_heads");
@@ -482,7 +482,7 @@ fn gemma_4_has_heads_of_two_kinds() {
     fields.insert("per_layer_config".into(), (0..10).map(|i| own(6 * i + 5)).collect::<serde_json::Map<_, _>>().into());
     assert_eq!(parse(&whole(&by_layer), None).unwrap().model, model);
 
-    // The model of 2 billion: the last 20 layers attend to keys of layers 13 and 14.
+    // The 2B model: the last 20 layers share the KV of layers 13 and 14.
     let small = json!({
         "hidden_size": 1536, "intermediate_size": 6144, "model_type": "gemma4_text", "num_attention_heads": 8,
         "num_hidden_layers": 35, "num_key_value_heads": 1, "num_kv_shared_layers": 20, "use_double_wide_mlp": true,
@@ -496,7 +496,7 @@ fn gemma_4_has_heads_of_two_kinds() {
     let mut wrong = small.clone();
     wrong["num_kv_shared_layers"] = 34.into();
     let error = parse(&whole(&wrong), None).unwrap_err().to_string();
-    assert!(error.contains("num_kv_shared_layers") && error.contains("none whose keys"), "{error}");
+    assert!(error.contains("num_kv_shared_layers") && error.contains("no KV source"), "{error}");
 }
 
 #[test]
@@ -510,6 +510,6 @@ fn granite_keeps_its_residual_stream_divided() {
     let model = read("granite", scaled.clone()).model;
     assert_eq!((model.extras.embedding_scale, model.extras.logit_scale), (24.0, 0.125));
     assert_eq!((model.norm_eps, model.attention.scale), (4e-5, 0.0078125));
-    // Elsewhere the same fields are unknown, and change the model.
+    // For other families these fields are unknown and must be rejected.
     assert!(parse(&config("llama", scaled), None).unwrap_err().to_string().contains("_multiplier"));
 }

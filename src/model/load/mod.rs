@@ -1,5 +1,4 @@
-//! Opening a model: a Hugging Face directory, a GGUF file, or a directory with
-//! one GGUF file in it.
+//! Opens a model: a Hugging Face directory, a GGUF file, or a directory that contains one GGUF model.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -20,40 +19,35 @@ use crate::model::safetensors::{SafetensorsWeights, has_projection};
 use crate::model::tokenizer::Tokenizer;
 use crate::model::weights::{Param, WeightSource};
 
-/// Everything that a model's files say.
+/// An opened model.
 pub struct ModelFiles {
-    /// What the transformer needs.
     pub config: ModelConfig,
-    /// Which biases and head norms there are.
     pub params: OptionalParams,
-    /// How the rotary embedding was stretched, for people.
+    /// RoPE scaling method, for display only; `config.rope` already includes it.
     pub scaling: RopeScaling,
-    /// The weights, mapped.
+    /// Memory-mapped weights.
     pub weights: Arc<dyn WeightSource>,
-    /// The tokenizer, where the model has one.
     pub tokenizer: Option<Tokenizer>,
-    /// The chat template, where the model has one.
     pub chat: Option<ChatTemplate>,
-    /// The file's or directory's name without extension.
+    /// The file or directory name without extension; `org/name` for a snapshot in the Hugging Face cache.
     pub name: String,
-    /// What the model's author recommends for sampling.
+    /// Sampling defaults recommended by the model's author.
     pub generation: GenerationDefaults,
-    /// It was trained to embed texts, by their last token.
+    /// True for an embedding model (last-token pooling).
     pub embeds: bool,
 }
 
 impl ModelFiles {
-    /// The chat template, or an error that says that a chat needs one.
+    /// Returns the chat template, or an error if the model has none.
     pub fn chat(&self) -> Result<&ChatTemplate> {
         self.chat.as_ref().ok_or_else(|| {
-            let problem = format!("{} has none, and a chat needs one; use plain completions", self.name);
+            let problem = format!("{} has no chat template; use plain completions instead", self.name);
             ModelError::Chat(problem)
         })
     }
 }
 
-/// Opens the model at `path`. Reads configuration, headers and tokenizer; the
-/// weights themselves are read when they are asked for.
+/// Opens the model at `path`. Reads the configuration, tensor headers and tokenizer; weights are read on demand.
 pub fn open(path: &Path) -> Result<ModelFiles> {
     let meta = std::fs::metadata(path).map_err(|e| ModelError::io(path, e))?;
     if !meta.is_dir() {
@@ -64,12 +58,12 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
         let file = entry.map_err(|e| ModelError::io(path, e))?.path();
         let is = |extension: &str| file.extension().is_some_and(|e| e.eq_ignore_ascii_case(extension));
         safetensors |= is("safetensors");
-        // Of a split model the first file stands for all.
+        // Count a split model once, by its first file.
         if is("gguf") && part_of(&file).is_none_or(|part| part.index == 1) {
             files.push(file);
         }
     }
-    // Some put a GGUF beside the configuration of the model that it was made from.
+    // Some repositories ship a GGUF together with the original model's config.json.
     if path.join("config.json").exists() && (safetensors || files.is_empty()) {
         return open_hf(path, true);
     }
@@ -83,7 +77,7 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
     }
 }
 
-/// What stands for weights that are not here.
+/// Placeholder for a model opened without weights.
 struct NoWeights;
 
 impl WeightSource for NoWeights {
@@ -98,13 +92,13 @@ impl WeightSource for NoWeights {
     }
 }
 
-/// A model of which only the configuration is here, a `config.json` under any name or a
-/// directory with one, to look at; `None`: it is something else.
+/// Opens only a model's configuration, for inspection. `path` is a `config.json` under any name, or a directory that
+/// has one and no weights. Returns `None` for any other path.
 pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
     let is_config = path.is_file() && path.extension().is_some_and(|extension| extension == "json");
     if is_config && path.file_name().is_some_and(|name| name != "config.json") {
-        // What lies beside it may be of another model.
-        let config = read_json(path)?.ok_or_else(|| ModelError::file(&path.display().to_string(), "is gone"))?;
+        // Ignore the other files in the directory: they may belong to another model.
+        let config = read_json(path)?.ok_or_else(|| ModelError::file(&path.display().to_string(), "not found"))?;
         let parsed = hf::parse(&config, None)?;
         return Ok(Some(ModelFiles {
             config: parsed.model,
@@ -137,15 +131,15 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         hf::check_modelopt(&file)?;
     }
     let tokenizer = Tokenizer::open(dir)?;
-    // The tokenizer's end too, if the model can say it.
+    // Also stop at the tokenizer's EOS token, if it is within the model's vocabulary.
     let eos = tokenizer.as_ref().and_then(Tokenizer::eos).filter(|id| (*id as usize) < parsed.model.vocab);
     if let Some(eos) = eos.filter(|eos| !parsed.model.eos.contains(eos)) {
         parsed.model.eos.push(eos);
     }
     let embeds = embeds(dir)?;
-    // Such a checkpoint has no output projection, whatever its configuration says.
+    // An embedding model's checkpoint has no LM head, regardless of its configuration.
     parsed.model.tied_embeddings |= embeds;
-    // Of a model that sees images the whole and the text part may disagree.
+    // In a multimodal model the top-level and text configurations may disagree; the tensors decide.
     if weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
         parsed.model.tied_embeddings = !has_projection(dir)?;
     }
@@ -166,17 +160,17 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     })
 }
 
-/// Whether the model embeds texts, as sentence-transformers configures it.
+/// Returns true if the sentence-transformers pooling configuration marks this as an embedding model.
 fn embeds(dir: &Path) -> Result<bool> {
     let path = dir.join("1_Pooling/config.json");
     let Some(pooling) = read_json(&path)? else { return Ok(false) };
-    // The other modes mix several tokens.
+    // Only last-token pooling is supported; the other modes combine several tokens.
     let on = |name: &&String| name.starts_with("pooling_mode_") && pooling[name.as_str()] == true;
     let modes: Vec<&String> = pooling.as_object().into_iter().flat_map(|fields| fields.keys()).filter(on).collect();
     match modes.as_slice() {
         [mode] if *mode == "pooling_mode_lasttoken" => Ok(true),
         _ => {
-            let problem = format!("{modes:?} is not supported; [\"pooling_mode_lasttoken\"] is");
+            let problem = format!("pooling modes {modes:?} are not supported; expected only pooling_mode_lasttoken");
             Err(ModelError::file(&path.display().to_string(), problem))
         }
     }
@@ -193,7 +187,7 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
     let count = parsed.get("split.count").and_then(|count| count.as_u64()).unwrap_or(1).max(1);
     if count != files.len() as u64 {
         let problem = format!(
-            "{count}, but this is {} file(s); the parts of a split model are called NAME-00001-of-{count:05}.gguf",
+            "{count}, but found {} file(s); the parts of a split model must be named NAME-00001-of-{count:05}.gguf",
             files.len()
         );
         return Err(ModelError::field(mapping.name(), "split.count", problem));
@@ -206,7 +200,7 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
         (Some(template), Some(tokenizer)) => Some(ChatTemplate::with_tokenizer(mapping.name(), template, tokenizer)?),
         _ => None,
     };
-    // The vocabulary's strings are not read again.
+    // Release the header's pages; the vocabulary strings are not read again.
     let header = parsed.tensors.iter().filter(|t| t.file == 0).map(|t| t.start).min().unwrap_or(mapping.bytes().len());
     mapping.release(0, header);
     Ok(ModelFiles {
@@ -222,10 +216,10 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
     })
 }
 
-/// A JSON file; `None` where there is none.
+/// Reads a JSON file. Returns `None` if it does not exist.
 pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
     match std::fs::read(path) {
-        // Some editors put a byte order mark first.
+        // Some editors write a byte order mark.
         Ok(text) => serde_json::from_slice(&quote_infinity(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text)))
             .map(Some)
             .map_err(|e| ModelError::file(&path.display().to_string(), format!("not valid JSON: {e}"))),
@@ -234,8 +228,8 @@ pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
     }
 }
 
-/// Python writes numbers that JSON does not have: as text they are an error only where
-/// the field is read.
+/// Quotes the `Infinity` and `NaN` that Python writes but JSON forbids, so that they cause an error only in fields that
+/// are actually read.
 fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
     const WORDS: [&[u8]; 3] = [b"-Infinity", b"Infinity", b"NaN"];
     if !WORDS.iter().any(|word| json.windows(word.len()).any(|at| at == *word)) {
@@ -264,7 +258,7 @@ fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// A file of a split GGUF: `NAME-00002-of-00003.gguf`.
+/// One file of a split GGUF: `NAME-00002-of-00003.gguf`.
 struct SplitPart {
     folder: PathBuf,
     name: String,
@@ -290,9 +284,9 @@ impl SplitPart {
 }
 
 fn name(path: &Path) -> String {
-    // A path such as `.` has no name of its own.
+    // A path such as `.` has no file name until it is canonicalized.
     let whole: PathBuf = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    // In Hugging Face's cache a folder is called by its commit.
+    // In the Hugging Face cache, the directory is named after the commit.
     let mut above = path.ancestors().skip(1).filter_map(|folder| folder.file_name()?.to_str());
     if let (Some("snapshots"), Some(repo)) = (above.next(), above.next())
         && let Some((org, name)) = repo.strip_prefix("models--").and_then(|repo| repo.split_once("--"))

@@ -6,7 +6,7 @@ use crate::model::gguf::testing::{Field, write};
 use crate::model::synth;
 
 fn refused(path: &Path) -> String {
-    open(path).err().expect("refused").to_string()
+    open(path).err().expect("opening must fail").to_string()
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_model_without_template_says_that_a_chat_needs_one() {
     std::fs::write(path.join("generation_config.json"), generation).unwrap();
     let model = open(&path).unwrap();
     assert!(model.tokenizer.is_none());
-    assert!(model.chat().err().unwrap().to_string().contains("tiny has none, and a chat needs one"));
+    assert!(model.chat().err().unwrap().to_string().contains("tiny has no chat template"));
     assert_eq!((model.name.as_str(), model.generation.temperature), ("tiny", Some(0.5)));
     assert_eq!(model.config.eos, [3, 4]);
     assert!(model.params.qk_norm);
@@ -107,7 +107,7 @@ fn a_gguf_is_opened_with_its_weights() {
         let bytes = f32s(dims.iter().product::<u64>() as usize);
         (name, dims, 0, bytes)
     });
-    // The same in two files.
+    // The same model split into two files.
     let split = tempfile::tempdir().unwrap();
     let whole = |i: u32| [("split.count", Field::U32(2)), ("split.no", Field::U32(i))];
     let first = write(&[&fields[..], &whole(0)].concat(), &tensors[..5]);
@@ -120,7 +120,7 @@ fn a_gguf_is_opened_with_its_weights() {
         assert_eq!(model.weights.get(param).unwrap().bytes.len(), rows * cols * 4);
     }
     std::fs::write(split.path().join("other.gguf"), &first).unwrap();
-    assert!(refused(&split.path().join("other.gguf")).contains("split.count`: 2, but this is 1 file(s)"));
+    assert!(refused(&split.path().join("other.gguf")).contains("split.count`: 2, but found 1 file(s)"));
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("small.model.gguf");

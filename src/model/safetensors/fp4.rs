@@ -1,12 +1,12 @@
-//! Weights of 4-bit floats (E2M1), neighbours in one byte.
+//! FP4 (E2M1) weights, with two adjacent elements per byte.
 //!
-//! | | codes `[out, in / 2]` | `weight_scale` | for the whole tensor |
+//! | | codes `[out, in / 2]` | `weight_scale` | per-tensor scale |
 //! |---|---|---|---|
-//! | NVFP4, llm-compressor | `weight_packed` | FP8 (E4M3) for 16 input features | `weight_global_scale`, a divisor |
-//! | NVFP4, Model Optimizer | `weight` | the same | `weight_scale_2`, a factor |
-//! | MXFP4, llm-compressor | `weight_packed` | a power of two for 32 | |
+//! | NVFP4, llm-compressor | `weight_packed` | E4M3 per 16 input features | `weight_global_scale`, a divisor |
+//! | NVFP4, Model Optimizer | `weight` | E4M3 per 16 input features | `weight_scale_2`, a multiplier |
+//! | MXFP4, llm-compressor | `weight_packed` | a power of two per 32 input features | none |
 //!
-//! Which layers have them is read off the tensors: no others are of plain bytes.
+//! FP4 layers are recognized by their dtype: no other weights are U8.
 
 use safetensors::Dtype;
 
@@ -18,24 +18,23 @@ use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::weights::by_rows;
 
-/// Codes of a block as devices have them.
+/// Elements per block in the device layout.
 const BLOCK: usize = 32;
 
-/// What scales mean.
 #[derive(Clone, Copy, Debug)]
 enum Meaning {
-    /// They are FP8 for 16 codes each, to be multiplied by this.
+    /// One FP8 scale per 16 elements, multiplied by this per-tensor scale.
     Times(f32),
-    /// The same, to be divided.
+    /// One FP8 scale per 16 elements, divided by this per-tensor scale.
     By(f32),
-    /// They are exponents for 32 codes each.
+    /// One exponent per 32 elements.
     Exponents,
 }
 
-/// Where the parts of a parameter lie.
+/// The source tensors of an FP4 parameter.
 #[derive(Clone, Debug)]
 pub(super) struct Floats {
-    /// First output feature, and how many there are.
+    /// The parameter's first output feature in the tensor.
     first: usize,
     rows: usize,
     ins: usize,
@@ -56,7 +55,7 @@ pub(super) fn find(tensors: &Tensors<'_>, place: &Place, (rows, ins): (usize, us
     let code_piece = tensors.required(&codes, &[Dtype::U8], &[outs, ins / 2])?;
     if !ins.is_multiple_of(BLOCK) {
         let file = tensors.found.get(&codes).map_or("", |tensor| tensors.files[tensor.file].0);
-        let problem = format!("[{outs}, {ins}] is not supported: {BLOCK} input features go together");
+        let problem = format!("shape [{outs}, {ins}]: FP4 needs a multiple of {BLOCK} input features");
         return Err(ModelError::tensor(file, codes, problem));
     }
     const EXPONENTS: [Dtype; 2] = [Dtype::U8, Dtype::F8_E8M0];
@@ -82,7 +81,7 @@ impl Floats {
     pub fn make(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
         let (codes, scales) = (self.codes.of(files), self.scales.of(files));
         let (blocks, size) = (self.ins / BLOCK, self.dtype().block_bytes());
-        // The scales of both halves of a block.
+        // Writes the f32 scales of a block's two 16-element halves.
         let halves = |block: usize, own: &mut [u8], value: &dyn Fn(f32) -> f32| {
             for (i, scale) in own.chunks_exact_mut(4).enumerate() {
                 let stored = e4m3::to_f32(scales.bytes[2 * block + i]);

@@ -1,14 +1,14 @@
-//! Weights of 4 bits as GPTQ, AWQ and llm-compressor write them: codes, and for each run
-//! of input features a scale and a zero point. A value is `(code − zero) · scale`.
+//! INT4 weights from GPTQ, AWQ and llm-compressor: 4-bit codes, with a scale and a zero point per group of input
+//! features. A weight is `(code − zero) · scale`.
 //!
-//! | | codes, eight in 32 bits | scales | zero points |
+//! | | codes, eight per i32 | scales | zero points |
 //! |---|---|---|---|
-//! | GPTQ | `qweight [in / 8, out]` | `scales [groups, out]` | `qzeros [groups, out / 8]`, mostly less one |
-//! | AWQ | `qweight [in, out / 8]`, in an order of its own | as GPTQ | as its codes |
+//! | GPTQ | `qweight [in / 8, out]` | `scales [groups, out]` | `qzeros [groups, out / 8]`, minus 1 except in v2 |
+//! | AWQ | `qweight [in, out / 8]`, interleaved | `scales [groups, out]` | `qzeros [groups, out / 8]`, interleaved |
 //! | compressed-tensors | `weight_packed [out, in / 8]` | `weight_scale [out, groups]` | `weight_zero_point [out / 8, groups]`, or 8 |
 //!
-//! They become blocks of Q4_1, whose minimum is −zero · scale. Only that is rounded, to 11
-//! bits, and not where all zero points are 8.
+//! They are repacked to Q4_1 blocks with the minimum `−zero · scale`, rounded to f16 (exact if the zero point is 8).
+//! Weights with activation reordering (`g_idx`) are dequantized to f16 instead.
 
 use half::f16;
 use safetensors::Dtype;
@@ -20,33 +20,32 @@ use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::weights::by_rows;
 
-/// Who packed the 4-bit weights of a checkpoint.
+/// Packing format of a checkpoint's INT4 weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Packing {
-    /// There are none.
+    /// No INT4 weights.
     #[default]
     None,
-    /// GPTQ, whose zero points are stored less one.
+    /// GPTQ, which stores each zero point minus 1.
     Gptq,
-    /// GPTQ, whose zero points are stored as they are.
+    /// GPTQ v2, which stores zero points unchanged.
     GptqV2,
-    /// AWQ.
     Awq,
-    /// llm-compressor.
+    /// compressed-tensors (llm-compressor).
     Compressed,
 }
 
-/// Codes of a Q4_1 block.
+/// Elements per Q4_1 block.
 const BLOCK: usize = 32;
-/// Where AWQ puts output feature `i` of eight.
+/// The nibble in which AWQ stores each of eight consecutive output features.
 const AWQ_ORDER: [usize; 8] = [0, 4, 1, 5, 2, 6, 3, 7];
 const FLOATS: [Dtype; 3] = [Dtype::F16, Dtype::BF16, Dtype::F32];
 
-/// Where the parts of a parameter lie.
+/// The source tensors of an INT4 parameter.
 #[derive(Clone, Debug)]
 pub(super) struct Packed {
     packing: Packing,
-    /// First output feature, and how many there are; those of the tensor may be more.
+    /// The parameter's first output feature in the tensor. It has `rows` of the tensor's `outs` output features.
     first: usize,
     rows: usize,
     outs: usize,
@@ -55,7 +54,7 @@ pub(super) struct Packed {
     codes: Piece,
     scales: Piece,
     zeros: Option<Piece>,
-    /// The group of each input feature, where they are not in order.
+    /// `g_idx`: the group of each input feature, for activation reordering.
     order: Option<Piece>,
 }
 
@@ -77,7 +76,7 @@ pub(super) fn find(
     let outs = place.rows;
     let error = |problem: String| Err(ModelError::tensor(file, codes.clone(), problem));
     if !ins.is_multiple_of(BLOCK) || !outs.is_multiple_of(8) {
-        return error(format!("[{outs}, {ins}] cannot be packed: {BLOCK} input and 8 output features go together"));
+        return error(format!("shape [{outs}, {ins}]: INT4 needs multiples of 8 output and {BLOCK} input features"));
     }
     let by_out = packing == Packing::Compressed;
     let shape = match packing {
@@ -86,11 +85,11 @@ pub(super) fn find(
         _ => [ins / 8, outs],
     };
     let code_piece = tensors.required(&codes, &[Dtype::I32], &shape)?;
-    // How many groups there are only the scales say.
+    // The number of groups is known only from the shape of the scales.
     let groups = tensors.found.get(&scales).and_then(|t| t.shape.get(usize::from(by_out)).copied()).unwrap_or(1);
     if !(1..=ins / BLOCK).contains(&groups) || !ins.is_multiple_of(groups * BLOCK) {
         return error(format!(
-            "{groups} scales for {ins} input features; groups of a multiple of {BLOCK} are supported"
+            "{groups} scales for {ins} input features; the group size must be a multiple of {BLOCK}"
         ));
     }
     let scale_piece = tensors.required(&scales, &FLOATS, &if by_out { [outs, groups] } else { [groups, outs] })?;
@@ -115,7 +114,7 @@ pub(super) fn find(
     Ok(Some(Recipe { made: Made::Int4(packed), file, extent, used }))
 }
 
-/// The eight codes of a number.
+/// Extracts the 4-bit code `index` (0 to 7) from a word.
 fn nibble(word: u32, index: usize) -> u8 {
     (word >> (4 * index) & 15) as u8
 }
@@ -146,7 +145,7 @@ impl Packed {
         let order = self.order.map(|order| order.of(files));
         let order = order.filter(|order| (0..self.ins).any(|i| order.word(i) as usize != i / size));
         if let Some(order) = order {
-            // Neighbours have other scales: each value for itself.
+            // Adjacent features belong to different groups, which Q4_1 cannot express: dequantize to f16.
             let rows = by_rows(self.rows, 2 * self.ins, &|row, bytes| {
                 let out = self.first + row;
                 for (i, value) in bytes.as_chunks_mut::<2>().0.iter_mut().enumerate() {
@@ -165,7 +164,7 @@ impl Packed {
                 bytes[..2].copy_from_slice(&f16::from_f32(scale).to_le_bytes());
                 bytes[2..4].copy_from_slice(&f16::from_f32(-f32::from(zero) * scale).to_le_bytes());
                 if matches!(self.packing, Packing::Compressed) {
-                    // All of a block at once: they follow each other.
+                    // Fast path: in this layout a block's codes are contiguous.
                     let half = |word: usize| {
                         let at = (out * self.ins + first) / 8 + word;
                         u64::from(codes.word(at)) | u64::from(codes.word(at + 1)) << 32

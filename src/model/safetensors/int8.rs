@@ -1,8 +1,7 @@
-//! Weights of 8 bits as llm-compressor writes them (`int-quantized`, also called W8A8):
-//! `weight [out, in]` of signed bytes, and `weight_scale` for the whole tensor, an output
-//! feature, or a run of input features. Which layers have them is read off the tensors.
+//! INT8 weights from llm-compressor (`int-quantized`, also called W8A8): `weight [out, in]` in I8, and `weight_scale`
+//! per tensor, channel or group of input features. INT8 layers are recognized by their dtype.
 //!
-//! They become blocks of Q8_0, whose scales are f16: these are rounded to 11 bits.
+//! They are repacked to Q8_0 blocks, which rounds the scales to f16.
 
 use half::f16;
 use safetensors::Dtype;
@@ -14,21 +13,21 @@ use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::weights::by_rows;
 
-/// Codes of a Q8_0 block, and its bytes.
+/// Elements per Q8_0 block.
 const BLOCK: usize = 32;
 const BYTES: usize = DType::Q8_0.block_bytes();
 const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
 
-/// Where the parts of a parameter lie.
+/// The source tensors of an INT8 parameter.
 #[derive(Clone, Debug)]
 pub(super) struct Bytes {
-    /// First output feature, and how many there are.
+    /// The parameter's first output feature in the tensor.
     first: usize,
     rows: usize,
     ins: usize,
     codes: Piece,
     scales: Piece,
-    /// Scales of an output feature; 0: one is for all of them.
+    /// Scales per output feature; 0 means one scale for the whole tensor.
     groups: usize,
 }
 
@@ -37,11 +36,11 @@ pub(super) fn find(tensors: &Tensors<'_>, place: &Place, (rows, ins): (usize, us
     let Some(tensor) = tensors.found.get(&codes).filter(|tensor| tensor.dtype == Dtype::I8) else { return Ok(None) };
     let refuse = |name: &str, problem: String| Err(ModelError::tensor(tensors.files[tensor.file].0, name, problem));
     if !ins.is_multiple_of(BLOCK) {
-        return refuse(&codes, format!("[{outs}, {ins}] is not supported: {BLOCK} input features go together"));
+        return refuse(&codes, format!("shape [{outs}, {ins}]: INT8 needs a multiple of {BLOCK} input features"));
     }
     let zeros = format!("{codes}_zero_point");
     if tensors.found.contains_key(&zeros) {
-        return refuse(&zeros, "is not supported: 8-bit weights are code times scale".into());
+        return refuse(&zeros, "zero points are not supported for INT8 weights".into());
     }
     let code_piece = tensors.required(&codes, &[Dtype::I8], &[outs, ins])?;
     let scales = format!("{codes}_scale");
@@ -50,7 +49,7 @@ pub(super) fn find(tensors: &Tensors<'_>, place: &Place, (rows, ins): (usize, us
         [] | [1] => 0,
         [n] if n == outs => 1,
         [_, groups] if (1..=ins / BLOCK).contains(&groups) && ins.is_multiple_of(groups * BLOCK) => groups,
-        _ => return refuse(&scales, format!("shape {shape:?} for a weight of [{outs}, {ins}]")),
+        _ => return refuse(&scales, format!("shape {shape:?} is not valid for a [{outs}, {ins}] weight")),
     };
     let wanted: &[usize] = if shape.len() == 2 { &[outs, groups] } else { &shape };
     let scale_piece = tensors.required(&scales, &FLOATS, wanted)?;

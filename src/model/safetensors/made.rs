@@ -1,5 +1,4 @@
-//! Parameters that no device takes as a checkpoint has them: they are made when they are
-//! loaded, one by one.
+//! Parameters whose checkpoint layout no device supports. Each is repacked when it is loaded.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,7 +17,7 @@ use crate::model::weights::Param;
 use super::names::{Naming, Place};
 use super::{fp4, int4, int8, turns};
 
-/// A tensor's bytes, and how to read numbers among them.
+/// A tensor's file, byte range and dtype.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
     file: usize,
@@ -27,7 +26,7 @@ pub(super) struct Piece {
     dtype: Dtype,
 }
 
-/// The same within the mapped file.
+/// A tensor's mapped bytes, with typed element access.
 #[derive(Clone, Copy)]
 pub(super) struct Numbers<'a> {
     pub bytes: &'a [u8],
@@ -35,7 +34,6 @@ pub(super) struct Numbers<'a> {
 }
 
 impl Piece {
-    /// What of the mapped files it is.
     pub fn of<'a>(&self, files: &'a [Mapping]) -> Numbers<'a> {
         let bytes = files.get(self.file).and_then(|file| file.bytes().get(self.start..self.start + self.len));
         Numbers { bytes: bytes.unwrap_or_default(), dtype: self.dtype }
@@ -43,7 +41,7 @@ impl Piece {
 }
 
 impl Numbers<'_> {
-    /// A float.
+    /// Reads element `index` of an F32, F16 or BF16 tensor.
     pub fn float(&self, index: usize) -> f32 {
         match self.dtype {
             Dtype::F32 => f32::from_le_bytes(self.at(index)),
@@ -52,27 +50,24 @@ impl Numbers<'_> {
         }
     }
 
-    /// A number of 32 bits.
+    /// Reads element `index` of a 32-bit integer tensor.
     pub fn word(&self, index: usize) -> u32 {
         u32::from_le_bytes(self.at(index))
     }
 
-    /// Element `index`, of `N` bytes.
+    /// Reads element `index` as `N` bytes.
     pub fn at<const N: usize>(&self, index: usize) -> [u8; N] {
         self.bytes.as_chunks().0[index]
     }
 }
 
-/// How a parameter is made.
+/// The source format and tensors of a parameter that needs repacking.
 #[derive(Clone, Debug)]
 pub(super) enum Made {
-    /// Of 4-bit codes, scales and zero points.
     Int4(int4::Packed),
-    /// Of signed bytes and scales.
     Int8(int8::Bytes),
-    /// Of 4-bit floats and scales.
     Fp4(fp4::Floats),
-    /// Of a tensor that holds all experts, gate and up features by turns.
+    /// A slice of a gpt-oss tensor that holds all experts.
     Turns(turns::Part),
 }
 
@@ -87,7 +82,7 @@ impl Made {
     }
 }
 
-/// A parameter that is made, the bytes that stand for it, and the tensors that it uses.
+/// How to repack a parameter, the extent that represents it in its file, and the names of its source tensors.
 pub(super) struct Recipe {
     pub made: Made,
     pub file: usize,
@@ -102,26 +97,26 @@ pub(super) struct Tensors<'a> {
 }
 
 impl Tensors<'_> {
-    /// The tensor `name`, if it is there; it must have one of these types and this shape.
+    /// Returns the tensor `name` if it exists. Fails unless it has one of `dtypes` and this `shape`.
     pub fn piece(&self, name: &str, dtypes: &[Dtype], shape: &[usize]) -> Result<Option<Piece>> {
         let Some(tensor) = self.found.get(name) else { return Ok(None) };
         let error = |problem| Err(ModelError::tensor(self.files[tensor.file].0, name, problem));
         if !dtypes.contains(&tensor.dtype) {
-            return error(format!("type {:?}, where one of {dtypes:?} was expected", tensor.dtype));
+            return error(format!("dtype {:?}; expected one of {dtypes:?}", tensor.dtype));
         }
         if tensor.shape != shape {
-            return error(format!("shape {:?}, but the configuration asks for {shape:?}", tensor.shape));
+            return error(format!("shape {:?}, but the configuration requires {shape:?}", tensor.shape));
         }
         Ok(Some(Piece { file: tensor.file, start: tensor.start, len: tensor.len, dtype: tensor.dtype }))
     }
 
-    /// The same of one that must be there.
+    /// Like [`optional`](Self::optional), but fails if the tensor is missing.
     pub fn required(&self, name: &str, dtypes: &[Dtype], shape: &[usize]) -> Result<Piece> {
         let missing = || ModelError::tensor(self.files.first().map_or("", |(name, _)| name), name, "missing");
         self.piece(name, dtypes, shape)?.ok_or_else(missing)
     }
 
-    /// A single f32 that scales a whole tensor.
+    /// Reads a per-tensor scale: a single positive f32.
     pub fn scalar(&self, name: &str) -> Result<f32> {
         let alone = self.found.get(name).is_some_and(|tensor| tensor.shape.is_empty());
         let shape: &[usize] = if alone { &[] } else { &[1] };
@@ -133,7 +128,7 @@ impl Tensors<'_> {
     }
 }
 
-/// How `param` of this shape is made; `None`: it lies in the file as it is.
+/// Returns the plan for repacking `param`, or `None` if it can be loaded as stored.
 pub(super) fn find(
     tensors: &Tensors<'_>,
     params: &OptionalParams,
@@ -163,7 +158,7 @@ pub(super) fn find(
 }
 
 impl Piece {
-    /// What stands for a parameter that is made of some of its bytes.
+    /// Returns the file index and extent that represent a parameter repacked from the bytes `part` of this tensor.
     pub fn extent(&self, dtype: DType, (rows, cols): (usize, usize), part: Range<usize>) -> (usize, Extent) {
         (self.file, Extent { dtype, rows, cols, start: self.start + part.start, len: part.len() })
     }
@@ -177,8 +172,8 @@ impl Piece {
     }
 }
 
-/// Takes 32 codes of which neighbours lie in one byte apart as devices have them: the
-/// first 16 are in the low bits, the others in the high ones.
+/// Reorders 32 4-bit codes from adjacent pairs per byte to the device layout: codes 0 to 15 in the low nibbles, codes
+/// 16 to 31 in the high nibbles.
 pub(super) fn take_apart(codes: &[u8; 16], out: &mut [u8]) {
     let code = |i: usize| codes[i / 2] >> (4 * (i % 2)) & 15;
     for (i, byte) in out.iter_mut().enumerate() {

@@ -1,5 +1,4 @@
-//! Weights that are made when they are loaded, packed here as the tools do it that write
-//! them.
+//! Tests of load-time repacking. Each test packs its weights as the respective quantization tool does.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +16,7 @@ use crate::model::weights::LayerParam;
 
 const HIDDEN: usize = 64;
 const GROUP: usize = 32;
-/// Of the codes of E2M1 without their sign.
+/// Magnitudes of the E2M1 codes.
 const E2M1: [f32; 8] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0];
 
 fn config(quantization: Value) -> Value {
@@ -28,7 +27,7 @@ fn config(quantization: Value) -> Value {
     })
 }
 
-/// A matrix of 4 bits and what its values are.
+/// A reference INT4 matrix.
 struct Matrix {
     outs: usize,
     ins: usize,
@@ -63,10 +62,10 @@ impl Matrix {
         (self.codes[out * self.ins + i] as f32 - self.zeros[group] as f32) * self.scales[group]
     }
 
-    /// The tensors `base…` of a kind of checkpoint.
+    /// Packs the matrix into the tensors of the format `packing`, with names that start with `base`.
     fn tensors(&self, packing: Packing, base: &str) -> Vec<Stored> {
         let (outs, ins, groups) = (self.outs, self.ins, self.groups());
-        // Eight numbers in one, `at(row, column)` of each.
+        // Packs eight 4-bit values per word; `at(row, column, n)` gives nibble `n`.
         let pack = |rows: usize, columns: usize, at: &dyn Fn(usize, usize, usize) -> u32| -> Vec<u8> {
             let word = |r: usize, c: usize| (0..8).fold(0, |word, n| word | at(r, c, n) << (4 * n));
             (0..rows).flat_map(|r| (0..columns).flat_map(move |c| word(r, c).to_le_bytes())).collect()
@@ -131,7 +130,7 @@ impl Matrix {
     }
 }
 
-/// Writes a model whose layer is packed; its matrices by name.
+/// Writes a model with INT4 projections, and returns their reference matrices by tensor name.
 fn packed_model(dir: &Path, packing: Packing, symmetric: bool, ordered: bool) -> HashMap<String, Matrix> {
     let mut plain = config(Value::Null);
     plain.as_object_mut().unwrap().remove("quantization_config");
@@ -164,7 +163,7 @@ fn write(path: &Path, tensors: &[Stored]) {
     fs::write(path, safetensors::serialize(views, None).unwrap()).unwrap();
 }
 
-/// Checks every value that comes out.
+/// Compares every repacked weight with the reference.
 fn check(packing: Packing, quantization: Value, symmetric: bool, ordered: bool) {
     let dir = tempfile::tempdir().unwrap();
     let packed = packed_model(dir.path(), packing, symmetric, ordered);
@@ -182,7 +181,7 @@ fn check(packing: Packing, quantization: Value, symmetric: bool, ordered: bool) 
             dequantize_row(dtype, bytes, &mut row);
             for (i, got) in row.iter().enumerate() {
                 let want = matrix.value(out, i);
-                // Of the zero point times the scale 11 bits are kept.
+                // `zero · scale` is rounded to f16, which has 11 significant bits.
                 let room = if symmetric { 0.0 } else { 16.0 * 65.0 / 1024.0 / 2048.0 };
                 assert!((got - want).abs() <= room, "{packing:?} {param:?} [{out}, {i}]: {got}, not {want}");
                 checked += 1;
@@ -232,7 +231,7 @@ fn other_bits_and_shapes_are_refused() {
     });
     let parsed = hf::parse(&config(json!({"quant_method": "gptq", "bits": 4})), None).unwrap();
     let error = SafetensorsWeights::open(dir.path(), &parsed.model, parsed.params).err().unwrap().to_string();
-    assert!(error.contains("q_proj.qweight`: shape [4, 128], but the configuration asks for [8, 64]"), "{error}");
+    assert!(error.contains("q_proj.qweight`: shape [4, 128], but the configuration requires [8, 64]"), "{error}");
 
     packed_model(dir.path(), Packing::Gptq, true, true);
     edit(&dir.path().join("model.safetensors"), |header| {
@@ -246,7 +245,7 @@ fn other_bits_and_shapes_are_refused() {
     assert!(error.contains("1152921504606846976 scales for 64 input features"), "{error}");
 }
 
-/// Of gpt-oss: gate and up features by turns, 32 values in 16 bytes and an exponent.
+/// gpt-oss: gate and up features are interleaved, and 32 values take 16 bytes and one exponent.
 #[test]
 fn experts_in_mxfp4_are_read() {
     let (experts, ffn) = (3, 32);
@@ -262,7 +261,7 @@ fn experts_in_mxfp4_are_read() {
     let mut tensors: Vec<Stored> = Vec::new();
     let noise = |i: usize| ((i * 2_654_435_761) >> 9) as u8;
     for (name, view) in SafeTensors::deserialize(&bytes).unwrap().iter() {
-        // [experts, ins, outs] of floats.
+        // The unquantized expert tensors are [experts, ins, outs].
         if !name.ends_with("_proj") {
             tensors.push((name.to_owned(), view.dtype(), view.shape().to_vec(), view.data().to_vec()));
             continue;
@@ -300,17 +299,17 @@ fn experts_in_mxfp4_are_read() {
     }
 }
 
-/// How a tool writes floats of 4 bits.
+/// A quantization tool's FP4 format.
 struct Tool {
-    /// Ends the names of codes.
+    /// Name suffix of the codes tensor.
     codes: &'static str,
-    /// Type of the scales, and how many codes share one.
+    /// Dtype of the scales, and elements per scale.
     scales: (Dtype, usize),
-    /// What is for the whole tensor: end of its name, shape and value.
+    /// Per-tensor scale: name suffix, shape and value.
     all: Option<(&'static str, Vec<usize>, f32)>,
 }
 
-/// Writes a model with such projections. Codes and scales are noise of their place.
+/// Writes a model with FP4 projections. Codes and scales are hashes of their index.
 fn floats_model(dir: &Path, tool: &Tool) {
     let mut plain = config(Value::Null);
     plain.as_object_mut().unwrap().remove("quantization_config");
@@ -340,7 +339,7 @@ fn byte(i: usize) -> u8 {
     ((i * 2_654_435_761) >> 9) as u8
 }
 
-/// Any but zero and what is no number.
+/// A pseudorandom scale code that is neither zero nor NaN.
 fn scale_code(i: usize) -> u8 {
     1 + byte(i + 3) % 126
 }
@@ -401,8 +400,7 @@ fn floats_of_4_bits_are_read() {
     }
 }
 
-/// W8A8 of llm-compressor: signed bytes, with one scale, one for each output feature, or
-/// for runs of input features.
+/// llm-compressor's W8A8, with per-tensor, per-channel and per-group scales.
 #[test]
 fn signed_bytes_are_read() {
     let weights = json!({"num_bits": 8, "type": "int", "strategy": "channel", "symmetric": true});

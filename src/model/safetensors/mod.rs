@@ -1,4 +1,4 @@
-//! Weights in Hugging Face's safetensors, one file or sharded.
+//! Weights in Hugging Face safetensors format, in one file or sharded.
 
 mod fp4;
 mod int4;
@@ -25,25 +25,24 @@ pub use names::{Naming, Place, place, tensor_name};
 use scales::OwnScales;
 pub use turns::whole as tensor_of_experts;
 
-/// The model's weights in mapped safetensors files.
+/// A model's weights in memory-mapped safetensors files.
 pub struct SafetensorsWeights {
     files: Vec<Mapping>,
     tensors: Places,
-    /// Of those in FP8.
+    /// Scales of the FP8 parameters.
     scales: HashMap<Param, OwnScales>,
-    /// How some are made of what the files have.
+    /// Parameters that must be repacked when they are loaded.
     made: HashMap<Param, Made>,
     total: u64,
 }
 
-/// Each parameter's file and place in it.
+/// Each parameter's file index and extent.
 type Places = HashMap<Param, (usize, Extent)>;
 
 /// A file's name and bytes.
 type File<'a> = (&'a str, &'a [u8]);
 
-/// What the files hold of a model. `total` is the bytes of all parameters, without
-/// scales.
+/// The result of matching parameters to tensors. `total` is the bytes of all parameters, excluding scales.
 struct Assigned {
     tensors: Places,
     scales: HashMap<Param, OwnScales>,
@@ -51,7 +50,7 @@ struct Assigned {
     total: u64,
 }
 
-/// One tensor of a file: type, shape and byte range in the file.
+/// A tensor's entry in a file header: dtype, shape and byte range.
 struct Found {
     file: usize,
     dtype: Dtype,
@@ -61,9 +60,8 @@ struct Found {
 }
 
 impl SafetensorsWeights {
-    /// Opens `model.safetensors`, or the shards that
-    /// `model.safetensors.index.json` lists, in `dir`, and checks every tensor
-    /// against the configuration.
+    /// Opens `model.safetensors` in `dir`, or the shards listed in `model.safetensors.index.json`, and checks every
+    /// tensor against the configuration.
     pub fn open(dir: &Path, config: &ModelConfig, params: OptionalParams) -> Result<Self> {
         let mut files = Vec::new();
         let mut found = HashMap::new();
@@ -100,7 +98,7 @@ impl WeightSource for SafetensorsWeights {
     }
 }
 
-/// Whether a checkpoint has an output projection beside its embedding.
+/// Returns true if the checkpoint contains an `lm_head` tensor.
 pub fn has_projection(dir: &Path) -> Result<bool> {
     let mut found = HashMap::new();
     for path in weight_files(dir)? {
@@ -109,7 +107,7 @@ pub fn has_projection(dir: &Path) -> Result<bool> {
     Ok(found.keys().any(|name| name.contains("lm_head.")))
 }
 
-/// The files of a checkpoint, without repetition.
+/// Lists the checkpoint's files, without duplicates.
 fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let single = dir.join("model.safetensors");
     if single.exists() {
@@ -138,12 +136,12 @@ fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
         shards.insert(shard);
     }
     if shards.is_empty() {
-        return Err(ModelError::field(&name, "weight_map", "lists no tensor"));
+        return Err(ModelError::field(&name, "weight_map", "is empty"));
     }
     Ok(shards.into_iter().map(|shard| dir.join(shard)).collect())
 }
 
-/// Reads a file's header.
+/// Adds the tensors in a file's header to `found`.
 fn list(mapping: &Mapping, file: usize, found: &mut HashMap<String, Found>) -> Result<()> {
     for (name, tensor) in parse_header(mapping.name(), mapping.bytes())? {
         let twice = found.contains_key(&name);
@@ -167,15 +165,14 @@ fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, Found)>> {
     Ok(tensors.collect())
 }
 
-/// Checks the bytes of one file against a configuration, as opening it does;
-/// bytes of all parameters. Any bytes give a result or an error.
+/// Validates one file's bytes against a configuration, as opening it does, and returns the total bytes of all
+/// parameters. Never panics, whatever the input.
 pub fn check_file(file: &str, bytes: &[u8], config: &ModelConfig, params: OptionalParams) -> Result<u64> {
     let found = parse_header(file, bytes)?.into_iter().collect();
     Ok(assign(&[(file, bytes)], found, config, params)?.total)
 }
 
-/// The model's parameters among what was found in `files`: for each its file and
-/// where in it, and the scales of those in FP8.
+/// Matches each parameter to a tensor in `found`, and reads the scales of FP8 parameters.
 fn assign(
     files: &[File<'_>],
     mut found: HashMap<String, Found>,
@@ -187,10 +184,10 @@ fn assign(
         found = found.into_iter().filter_map(|(name, tensor)| Some((names::in_text_part(&name)?, tensor))).collect();
     }
     if found.contains_key("embed_tokens.weight") {
-        // Embedding models are saved without what would be around them.
+        // Embedding models are saved without the causal LM wrapper and its `model.` prefix.
         found = found.into_iter().map(|(name, tensor)| (format!("model.{name}"), tensor)).collect();
     }
-    // Several parameters may lie in one, or be the same.
+    // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
     for (param, shape) in params.all(config) {
         let place = place(&params, config, param, shape.0);
@@ -218,7 +215,7 @@ fn assign(
         if extent.dtype == DType::F8E4m3 {
             let (scale, scales) = scales::of(files, &found, &name, file, whole)?;
             let Some(scales) = scales.of_rows(first, shape.0) else {
-                let problem = format!("row {first}, where another parameter begins, is inside a block");
+                let problem = format!("row {first}, where a fused parameter starts, is inside a scale block");
                 return Err(ModelError::tensor(files[file].0, scale, problem));
             };
             used.insert(scale);
@@ -243,8 +240,8 @@ fn check(file: &str, name: &str, tensor: &Found, (rows, cols): (usize, usize), l
         Dtype::BF16 => DType::Bf16,
         Dtype::F8_E4M3 if linear => DType::F8E4m3,
         other => {
-            let fp8 = if linear { ", and F8_E4M3 with scales" } else { "" };
-            let problem = format!("type {other:?} is not supported here; F32, F16 and BF16 are{fp8}");
+            let fp8 = if linear { ", or F8_E4M3 with scales" } else { "" };
+            let problem = format!("dtype {other:?} is not supported for this tensor; expected F32, F16 or BF16{fp8}");
             return Err(ModelError::tensor(file, name, problem));
         }
     };
@@ -256,17 +253,16 @@ fn check(file: &str, name: &str, tensor: &Found, (rows, cols): (usize, usize), l
     };
     if !fits {
         let wanted = if rows == 1 { format!("[{cols}]") } else { format!("[{rows}, {cols}]") };
-        let problem = format!("shape {:?}, but the configuration asks for {wanted}", tensor.shape);
+        let problem = format!("shape {:?}, but the configuration requires {wanted}", tensor.shape);
         return Err(ModelError::tensor(file, name, problem));
     }
     if rows.checked_mul(cols).and_then(|n| dtype.bytes(n)) != Some(tensor.len) {
-        return Err(ModelError::tensor(file, name, format!("{} bytes do not hold its shape", tensor.len)));
+        return Err(ModelError::tensor(file, name, format!("{} bytes do not match its shape", tensor.len)));
     }
     Ok(Extent { dtype, rows, cols, start: tensor.start, len: tensor.len })
 }
 
-/// A tensor that was not asked for is ignored, unless leaving it out would be
-/// another model: a bias, a norm, or a layer too many.
+/// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
 fn refuse_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
     if layer.is_some_and(|layer| layer >= config.layers) {
@@ -274,9 +270,9 @@ fn refuse_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()>
         return Err(ModelError::tensor(file, name, problem));
     }
     if name.ends_with(".bias") || name.contains("norm") {
-        return Err(ModelError::tensor(file, name, "the configuration says that the model has no such tensor"));
+        return Err(ModelError::tensor(file, name, "unexpected: the configured model has no such tensor"));
     }
-    tracing::debug!(file, tensor = name, "ignored: not a parameter of this model");
+    tracing::debug!(file, tensor = name, "ignoring unused tensor");
     Ok(())
 }
 

@@ -1,42 +1,40 @@
-//! What Hugging Face's checkpoints call the parameters, and which of them they keep in
-//! one tensor.
+//! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
 
 use crate::model::config::{Family, ModelConfig};
 use crate::model::params::OptionalParams;
 use crate::model::weights::{LayerParam as P, Param};
 
-/// Whose names a checkpoint uses.
+/// A checkpoint's tensor naming scheme.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Naming {
-    /// Llama's, and most others'.
+    /// Llama's names, used by most families.
     #[default]
     Plain,
-    /// Q, K and V are one tensor, gate and up another.
+    /// Fused QKV and fused gate/up tensors.
     Phi3,
-    /// Gate and up are one tensor; there are norms after attention and feed-forward.
+    /// Fused gate/up tensor; post-attention and post-MLP norms.
     Glm4,
-    /// Norms after both, and other names for the one between.
+    /// Post-attention and post-MLP norms; the pre-MLP norm is `pre_feedforward_layernorm`.
     Gemma3,
-    /// As Gemma 3, with names for what it adds.
+    /// Gemma 3's names, plus fused experts and per-layer inputs.
     Gemma4,
-    /// Experts have matrices `w1` to `w3`.
+    /// Expert matrices are named `w1`, `w2` and `w3`.
     Mixtral,
-    /// All experts are one tensor.
+    /// All experts of a layer are fused into one tensor per projection.
     GptOss,
 }
 
-/// Where a parameter lies.
+/// The location of a parameter in a possibly fused tensor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The tensor's name.
     pub tensor: String,
-    /// The parameter's first row in it.
+    /// The parameter's first row in the tensor.
     pub first: usize,
     /// Rows of the whole tensor.
     pub rows: usize,
 }
 
-/// A tensor's name where it is a parameter of its own.
+/// Returns the tensor name of a parameter that is not fused with others.
 pub fn tensor_name(naming: Naming, param: Param) -> String {
     let gemma = matches!(naming, Naming::Gemma3 | Naming::Gemma4);
     let (layer, param) = match param {
@@ -97,7 +95,7 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
     format!("model.layers.{layer}.{name}")
 }
 
-/// An expert's matrix, called so by most and by Mixtral.
+/// Returns the name of an expert's matrix, given its usual name and its name in Mixtral.
 fn expert_name(naming: Naming, layer: usize, expert: u32, [plain, mixtral]: [&str; 2]) -> String {
     match naming {
         Naming::Mixtral => format!("model.layers.{layer}.block_sparse_moe.experts.{expert}.{mixtral}.weight"),
@@ -105,7 +103,7 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, [plain, mixtral]: [&st
     }
 }
 
-/// Where `param`, which has so many `rows`, lies.
+/// Locates `param`, which has `rows` rows.
 pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Place {
     let (q, kv, ffn) = (config.attention.q_width(), config.attention.kv_width(), config.ffn);
     let stacked = match (params.naming, param) {
@@ -118,7 +116,7 @@ pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: 
     };
     if let (Naming::Gemma4, Param::Layer(layer, of)) = (params.naming, param) {
         let own = match of {
-            // All experts are one tensor.
+            // All experts are fused into one tensor per projection.
             P::ExpertGate(e) => Some(("gate_up_proj", 2 * e as usize, 2)),
             P::ExpertUp(e) => Some(("gate_up_proj", 2 * e as usize + 1, 2)),
             P::ExpertDown(e) => Some(("down_proj", e as usize, 1)),
@@ -148,8 +146,8 @@ pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: 
     }
 }
 
-/// The name of a tensor of the text part, as a model without others calls it; `None`:
-/// it is of another part, such as the one for images.
+/// Maps a tensor name in a multimodal checkpoint to its name in a text-only one. Returns `None` for tensors outside the
+/// language model, such as the vision tower.
 pub fn in_text_part(name: &str) -> Option<String> {
     if let Some(rest) = name.strip_prefix("model.language_model.") {
         return Some(format!("model.{rest}"));
@@ -157,8 +155,7 @@ pub fn in_text_part(name: &str) -> Option<String> {
     name.strip_prefix("language_model.").or((name == "lm_head.weight").then_some(name)).map(str::to_owned)
 }
 
-/// Whether a tensor is of the layers behind the last one of GLM-4.5, which guess tokens
-/// further on.
+/// Returns true for tensors of GLM-4.5's multi-token prediction (MTP) layers, which follow the last layer.
 pub fn predicts_further(config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
     config.family == Family::Glm4Moe && layer.is_some_and(|layer| layer >= config.layers)

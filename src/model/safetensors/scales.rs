@@ -1,9 +1,9 @@
-//! Scales of FP8 tensors: beside `name.weight` lies `name.weight_scale` or
-//! `name.weight_scale_inv`, of f32, bf16, f16 or powers of two alone (UE8M0). Which part of the weight a scale is
-//! for is told by the shape: everything (`[]`, `[1]`, `[1, 1]`), a row (`[rows]`,
-//! `[rows, 1]`), 128 × 128 (`[ceil(rows / 128), ceil(cols / 128)]`, also with ones
-//! between, as Model Optimizer has it), or 32 elements of a row (`[rows, ceil(cols / 32)]`,
-//! MXFP8, whose powers of two may lie as plain bytes).
+//! Scales of FP8 tensors. `name.weight` comes with `name.weight_scale` or `name.weight_scale_inv`, in f32, bf16, f16 or
+//! UE8M0 (powers of two). The scale tensor's shape gives the granularity:
+//! - per tensor: `[]`, `[1]` or `[1, 1]`;
+//! - per channel: `[rows]` or `[rows, 1]`;
+//! - per 128 × 128 block: `[ceil(rows / 128), ceil(cols / 128)]`; Model Optimizer adds a 1 after each dimension;
+//! - per 32 elements of a row (MXFP8, whose exponents may be stored as U8): `[rows, ceil(cols / 32)]`.
 
 use std::collections::HashMap;
 
@@ -14,23 +14,23 @@ use super::{File, Found};
 use crate::device::tensor::Scales;
 use crate::model::error::{ModelError, Result};
 
-/// Rows and columns of a block.
+/// Rows and columns per scale block.
 const BLOCK: usize = 128;
 
-/// Elements of a row that share a scale in MXFP8.
+/// Elements per scale in MXFP8.
 const RUN: usize = 32;
 
-/// Names of scales, after that of the weight.
+/// Suffixes that turn a weight's name into the name of its scales.
 const SCALES: [&str; 2] = ["_scale", "_scale_inv"];
 
-/// What else stands beside a weight and changes what it means.
+/// Suffixes of companion tensors that would change how a weight is dequantized; rejected for FP8.
 const OTHERS: [&str; 5] = ["_zero_point", "_scale_2", "_packed", "_g_idx", "_shape"];
 
-/// The scales of a matrix, checked against its shape.
+/// The scales of a matrix, validated against its shape.
 #[derive(Debug)]
 pub(super) struct OwnScales {
     block: (usize, usize),
-    /// Blocks side by side.
+    /// Scale blocks per row.
     width: usize,
     values: Vec<f32>,
 }
@@ -40,7 +40,7 @@ impl OwnScales {
         Scales { block: self.block, values: &self.values }
     }
 
-    /// Those of `rows` rows from `first` on; `None`: these begin inside a block.
+    /// Returns the scales of rows `first .. first + rows`, or `None` if `first` is inside a block.
     pub fn of_rows(mut self, first: usize, rows: usize) -> Option<Self> {
         let (high, wide) = self.block;
         if self.values.len() == 1 {
@@ -52,7 +52,7 @@ impl OwnScales {
     }
 }
 
-/// The scales of the FP8 weight `name`, which is in file `at`, and what they are called.
+/// Returns the name and the values of the scales of the FP8 weight `name`, which is in file `at`.
 pub(super) fn of(
     files: &[File<'_>],
     found: &HashMap<String, Found>,
@@ -62,7 +62,7 @@ pub(super) fn of(
 ) -> Result<(String, OwnScales)> {
     for other in OTHERS {
         if let Some(tensor) = found.get(&format!("{name}{other}")) {
-            let problem = "is not supported: FP8 weights are code times scale and nothing else";
+            let problem = "not supported: an FP8 weight can have only one scale tensor and no zero point";
             return Err(ModelError::tensor(files[tensor.file].0, format!("{name}{other}"), problem));
         }
     }
@@ -76,23 +76,24 @@ pub(super) fn of(
             Err(ModelError::tensor(files[tensor.file].0, scale, "is a second scale of the same weight"))
         }
         (None, _) => {
-            let problem = format!("type F8_E4M3, but there is neither {name}_scale nor {name}_scale_inv");
+            let problem = format!("dtype is F8_E4M3, but neither {name}_scale nor {name}_scale_inv exists");
             Err(ModelError::tensor(files[at].0, name, problem))
         }
     }
 }
 
-/// A scale of a parameter that is not FP8 would make other weights of it.
+/// Rejects an unused scale of a loaded weight, since ignoring it would give wrong values. `unused` holds the tensors
+/// that no parameter uses.
 pub(super) fn refuse_unused(file: &str, name: &str, left: &HashMap<String, Found>) -> Result<()> {
-    // Model Optimizer's for activations before they meet the weight.
+    // Model Optimizer multiplies activations by this tensor before the matmul.
     if name.ends_with(".pre_quant_scale") {
-        return Err(ModelError::tensor(file, name, "is not supported: it scales activations"));
+        return Err(ModelError::tensor(file, name, "pre-scaling of activations is not supported"));
     }
     let weight = SCALES.iter().chain(&OTHERS).find_map(|end| name.strip_suffix(end)).filter(|w| w.ends_with(".weight"));
     match weight {
-        // Neither the weight nor its scale is of this model.
+        // The weight is unused too.
         Some(weight) if left.contains_key(weight) => Ok(()),
-        Some(_) => Err(ModelError::tensor(file, name, "scales a weight that is not FP8 (F8_E4M3)")),
+        Some(_) => Err(ModelError::tensor(file, name, "belongs to a weight that is not FP8 (F8_E4M3)")),
         None => Ok(()),
     }
 }
@@ -107,7 +108,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &Found, (rows, cols): (usiz
         [r, c] if (r, c) == (rows, cols.div_ceil(RUN)) => (1, RUN),
         _ => {
             return Err(error(format!(
-                "shape {:?}; for a weight of [{rows}, {cols}] it is [1], [{rows}, 1] or [{high}, {wide}]",
+                "shape {:?}; a [{rows}, {cols}] weight needs scales of shape [1], [{rows}, 1] or [{high}, {wide}]",
                 tensor.shape
             )));
         }
@@ -117,18 +118,18 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &Found, (rows, cols): (usiz
         Dtype::F32 => bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect(),
         Dtype::BF16 => bytes.as_chunks::<2>().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect(),
         Dtype::F16 => bytes.as_chunks::<2>().0.iter().map(|b| f16::from_le_bytes(*b).to_f32()).collect(),
-        // 255 stands for no number, and becomes infinite.
+        // 255 encodes NaN. It becomes infinity here and is rejected below.
         Dtype::F8_E8M0 | Dtype::U8 if tensor.dtype == Dtype::F8_E8M0 || block.1 == RUN => {
             bytes.iter().map(|exponent| 2f64.powi(i32::from(*exponent) - 127) as f32).collect()
         }
         other => {
-            let problem = format!("type {other:?} is not supported for scales; F32, BF16, F16 and F8_E8M0 are");
+            let problem = format!("scale dtype {other:?} is not supported; expected F32, BF16, F16 or F8_E8M0");
             return Err(error(problem));
         }
     };
     let width = cols.div_ceil(block.1);
     if values.len() != rows.div_ceil(block.0) * width {
-        return Err(error(format!("{} values do not fill its shape", values.len())));
+        return Err(error(format!("{} values do not match its shape", values.len())));
     }
     match values.iter().find(|s| !s.is_finite() || **s <= 0.0) {
         Some(scale) => Err(error(format!("{scale} is not a finite number above 0"))),

@@ -28,10 +28,10 @@ fn open(dir: &Path, config: &Value) -> Result<SafetensorsWeights> {
 }
 
 fn refused(dir: &Path, config: &Value) -> String {
-    open(dir, config).err().expect("refused").to_string()
+    open(dir, config).err().expect("opening must fail").to_string()
 }
 
-/// Rewrites the header of a file; the data stay.
+/// Rewrites a file's header and leaves its data unchanged.
 pub(super) fn edit(path: &Path, edit: impl FnOnce(&mut serde_json::Map<String, Value>)) {
     let bytes = fs::read(path).unwrap();
     let len = u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
@@ -87,7 +87,7 @@ fn what_the_configuration_does_not_fit_is_named() {
     let error = changed("attention_bias", json!(true));
     assert!(error.contains("self_attn.q_proj.bias") && error.contains("missing"), "{error}");
 
-    // The other way round: the file has what the configuration has not.
+    // The reverse case: the file has tensors that the configuration does not expect.
     let mut biased = config();
     biased["mlp_bias"] = json!(true);
     synth_to(dir.path(), &biased, 3, DType::Bf16).unwrap();
@@ -155,7 +155,7 @@ fn every_truncation_is_an_error_that_names_the_file() {
 
 const ALL: [Scaling; 3] = [Scaling::Tensor, Scaling::Channel, Scaling::Block];
 
-/// Wide enough for several blocks, and not for whole ones.
+/// Dimensions that span several scale blocks, the last of them partial.
 fn fp8_config() -> Value {
     json!({
         "model_type": "llama", "hidden_size": 144, "intermediate_size": 272, "num_hidden_layers": 1, "head_dim": 72,
@@ -179,7 +179,7 @@ fn fp8_weights_come_with_their_scales() {
         let scales = gate.scales.unwrap();
         assert_eq!((scales.block, scales.values.len()), (block, count), "{scaling:?}");
         crate::device::fp8::check(&gate).unwrap();
-        // What is not a linear layer of the model's layers is as it was.
+        // Only the linear layers inside decoder layers are quantized.
         for param in [Param::Embedding, Param::LmHead, Param::Layer(0, LayerParam::MlpNorm)] {
             let tensor = weights.get(param).unwrap();
             assert!(tensor.dtype == DType::Bf16 && tensor.scales.is_none(), "{param:?}");
@@ -214,7 +214,7 @@ fn every_way_to_write_a_scale_down_is_read() {
     open(dir.path(), &fp8_config()).unwrap();
 }
 
-/// `GATE`'s scales as exponents alone.
+/// Writes a model in which the scales of `GATE` are these E8M0 exponents.
 fn with_exponents(exponents: [u8; 6]) -> tempfile::TempDir {
     let dir = fp8_model(Scaling::Block);
     let path = dir.path().join("model.safetensors");
@@ -239,14 +239,14 @@ fn scales_may_be_powers_of_two_alone() {
     assert!(error.contains("weight_scale_inv") && error.contains("not a finite number"), "{error}");
 }
 
-/// MXFP8: 32 elements share a power of two, which lies as a byte.
+/// MXFP8: 32 elements share a power of two, stored as a U8 exponent.
 #[test]
 fn scales_may_be_for_runs_of_a_row() {
     let dir = fp8_model(Scaling::Tensor);
     let path = dir.path().join("model.safetensors");
     let bytes = fs::read(&path).unwrap();
     let all = SafeTensors::deserialize(&bytes).unwrap();
-    // The last run of 144 elements has 16.
+    // A row has 144 elements, so its last group has only 16.
     let exponents: Vec<u8> = (0..272 * 5).map(|i| 120 + (i % 13) as u8).collect();
     let tensors = all.iter().map(|(name, view)| match name == format!("{GATE}_scale") {
         true => (name, TensorView::new(Dtype::U8, vec![272, 5], &exponents).unwrap()),
@@ -261,8 +261,8 @@ fn scales_may_be_for_runs_of_a_row() {
     crate::device::fp8::check(&gate).unwrap();
 }
 
-/// A Phi whose Q, K and V, of 128, `kv` and `kv` features, are one tensor of FP8. Scales
-/// count from 1.
+/// Opens a Phi-3 model with a fused FP8 QKV tensor of 128 + `kv` + `kv` rows. Its scales have the shape `scales` and
+/// the values 1, 2, 3, ...
 fn stacked(kv: usize, scales: &[usize]) -> Result<SafetensorsWeights> {
     const QKV: &str = "model.layers.0.self_attn.qkv_proj.weight";
     let config = json!({
@@ -297,7 +297,7 @@ fn parameters_of_one_fp8_tensor_have_their_share_of_its_scales() {
     }
     stacked(64, &[256, 1]).unwrap();
     let error = stacked(64, &[2, 1]).err().unwrap().to_string();
-    assert!(error.contains("qkv_proj.weight_scale`: row 192") && error.contains("inside a block"), "{error}");
+    assert!(error.contains("qkv_proj.weight_scale`: row 192") && error.contains("inside a scale block"), "{error}");
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn scales_that_do_not_fit_are_named() {
     assert!(error.contains(&inverse) && error.contains("[3, 2]"), "{error}");
     let error = said(Scaling::Block, &|header| header[&inverse]["dtype"] = json!("I16"));
     assert!(error.contains(&inverse) && error.contains("I16"), "{error}");
-    // A tensor that a tied model has no use for stands for one of that name.
+    // Add a tensor `name` by renaming the LM head, which a tied model does not use.
     let spare = |dir: tempfile::TempDir, mut config: Value, name: &str| {
         config["tie_word_embeddings"] = json!(true);
         edit(&dir.path().join("model.safetensors"), |header| rename(header, "lm_head.weight", name));
@@ -328,11 +328,11 @@ fn scales_that_do_not_fit_are_named() {
     assert!(beside(&scale).contains("second scale of the same weight"));
     for end in ["_zero_point", "_scale_2"] {
         let error = beside(&format!("{GATE}{end}"));
-        assert!(error.contains(end) && error.contains("nothing else"), "{error}");
+        assert!(error.contains(end) && error.contains("only one scale tensor"), "{error}");
     }
     let error = spare(model(), config(), &scale);
     assert!(error.contains(&scale) && error.contains("not FP8"), "{error}");
-    // FP8 where it cannot be.
+    // The embedding must not be FP8.
     let dir = fp8_model(Scaling::Tensor);
     edit(&dir.path().join("model.safetensors"), |header| {
         header["model.embed_tokens.weight"]["dtype"] = json!("F8_E4M3");
@@ -342,7 +342,7 @@ fn scales_that_do_not_fit_are_named() {
     assert!(error.contains("embed_tokens") && error.contains("F8_E4M3"), "{error}");
 }
 
-/// Writes over the first scale of `GATE`.
+/// Writes a model in which the first scale of `GATE` is overwritten with `bytes`.
 fn with_scale(scaling: Scaling, bytes: &[u8]) -> tempfile::TempDir {
     let dir = fp8_model(scaling);
     let path = dir.path().join("model.safetensors");
@@ -360,7 +360,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(64) })]
 
     #[test]
-    fn a_scale_is_taken_only_where_it_is_finite_and_above_0(bits: u32, kind in 0usize..3) {
+    fn scales_must_be_finite_and_positive(bits: u32, kind in 0usize..3) {
         let scaling = ALL[kind];
         let (value, bytes) = match scaling {
             Scaling::Tensor => (f32::from_bits(bits), bits.to_le_bytes().to_vec()),
@@ -414,7 +414,7 @@ fn scales_of_what_is_not_fp8_are_refused() {
     assert!(check("a.q_proj.weight_scale", &left(&["a.q_proj.weight_scale"])).unwrap_err().contains("not FP8"));
     assert!(check("a.q_proj.weight_zero_point", &left(&[])).is_err());
     assert!(check("a.q_proj.pre_quant_scale", &left(&[])).unwrap_err().contains("activations"));
-    // A spare tensor's, and what only concerns activations, keys and values.
+    // Scales of unused weights, of activations and of the KV cache are ignored.
     check("lm_head.weight_scale", &left(&["lm_head.weight", "lm_head.weight_scale"])).unwrap();
     for inert in ["a.q_proj.input_scale", "a.k_proj.k_scale", "a.v_proj.output_scale", "a.q_proj.input_scale_ub"] {
         check(inert, &left(&[])).unwrap();

@@ -1,7 +1,6 @@
-//! The experts of gpt-oss. A tensor holds all of them, gate and up features by turns;
-//! with input features first where it is of floats, and as MXFP4 where it is quantised:
-//! 32 values are 16 bytes of codes in `…_blocks`, neighbours in one byte, and an exponent
-//! in `…_scales`.
+//! Fused expert tensors of gpt-oss. One tensor holds all experts of a layer, with gate and up features interleaved.
+//! Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are 16 bytes in `…_blocks` (two
+//! adjacent elements per byte) and one exponent in `…_scales`.
 
 use safetensors::Dtype;
 
@@ -14,23 +13,23 @@ use crate::model::weights::{LayerParam, Param, by_rows};
 
 const BLOCK: usize = 32;
 
-/// Which part of which tensor a parameter is.
+/// One expert's parameter within a fused tensor.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     expert: usize,
-    /// Output features of the tensor; of them every `step`th from `first` on.
+    /// Output features per expert in the tensor. The parameter has every `step`-th, starting at `first`.
     outs: usize,
     first: usize,
     step: usize,
     rows: usize,
     ins: usize,
     values: Piece,
-    /// Of MXFP4.
+    /// Present for MXFP4.
     exponents: Option<Piece>,
 }
 
-/// The tensor of floats that holds a parameter of all experts, and its shape; for the
-/// first parameter in it alone. `None`: it is in no such tensor.
+/// Returns the name and shape of the unquantized fused tensor (gpt-oss, Gemma 4) if `param` is its first parameter,
+/// `Some(None)` for its other parameters, and `None` if `param` is not in such a tensor.
 pub fn whole(config: &ModelConfig, param: Param) -> Option<Option<(String, Vec<usize>)>> {
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return None };
@@ -76,7 +75,7 @@ pub(super) fn find(
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
     let name = |end: &str| format!("model.layers.{layer}.mlp.experts.{tensor}{end}");
     const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
-    // A bias is a row, and its elements are what the rows of a matrix are.
+    // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
     let outs = rows * step;
     let (values, exponents, used) = if bias {
@@ -91,7 +90,7 @@ pub(super) fn find(
     };
     let expert = expert as usize;
     let part = Part { expert, outs, first, step, rows, ins, values, exponents };
-    // As many bytes of this expert's.
+    // The parameter's bytes are interleaved with others, so its extent is an equally large share of the expert's.
     let (all, len) = (values.len() / experts, values.len() / experts / step);
     let start = expert * all + first * len;
     let shape = if bias { (1, rows) } else { (rows, ins) };

@@ -1,16 +1,14 @@
-//! Arithmetic over one row of logits. Everything that decides a token is plain
-//! f32/f64 arithmetic in a fixed order (no libm, no fused operations), so the
-//! same logits and seed give the same token on every machine.
+//! Sampling operations on one row of logits. Everything that determines the token is plain f32/f64 arithmetic in a
+//! fixed order (no libm, no FMA), so the same logits and seed give the same token on every machine.
 
 use std::cell::RefCell;
 
-/// Values scanned at once: what the compiler turns into vector registers.
+/// Values processed together, so that the compiler can vectorize the loops.
 const LANES: usize = 16;
-/// Values summarised by one maximum or sum.
+/// Values per partial maximum or sum.
 const CHUNK: usize = 64;
 
-/// The largest value; `None` where a value is infinite or not a number, or
-/// where there is none.
+/// Returns the maximum, or `None` if `values` is empty or contains NaN or infinity.
 pub(super) fn finite_max(values: &[f32]) -> Option<f32> {
     let mut max = [f32::NEG_INFINITY; LANES];
     // x·0 is 0 for every finite x and NaN for the rest.
@@ -32,11 +30,11 @@ pub(super) fn finite_max(values: &[f32]) -> Option<f32> {
     max.into_iter().reduce(f32::max).filter(|max| max.is_finite())
 }
 
-/// The first index that holds `max`.
+/// Returns the index of the first value equal to `max`.
 pub(super) fn position(values: &[f32], max: f32) -> Option<u32> {
     let mut start = 0;
     for chunk in values.chunks(CHUNK) {
-        // A whole chunk is compared without a branch, which vectorises.
+        // Compare a whole chunk without branches, so that the loop vectorizes.
         if chunk.iter().fold(false, |found, &v| found | (v == max)) {
             return chunk.iter().position(|&v| v == max).map(|i| (start + i) as u32);
         }
@@ -45,8 +43,8 @@ pub(super) fn position(values: &[f32], max: f32) -> Option<u32> {
     None
 }
 
-/// Makes all tokens hopeless whose bit in `allowed` is not set: lower than
-/// any that is only held back, and finite.
+/// Sets the logits of tokens that are not in the bitmask `allowed` to `f32::MIN`: finite, but below those of tokens
+/// that are only suppressed by a bias.
 pub(super) fn keep(logits: &mut [f32], allowed: &[u32]) {
     for (logits, bits) in logits.chunks_mut(32).zip(allowed.iter().chain(std::iter::repeat(&0))) {
         if *bits == u32::MAX {
@@ -58,10 +56,10 @@ pub(super) fn keep(logits: &mut [f32], allowed: &[u32]) {
     }
 }
 
-/// eˣ for x ≤ 0, within 2 units in the last place; 0 below e⁻⁸⁷.
+/// eˣ for x ≤ 0, accurate to 2 ULP; 0 for x ≤ −87.
 #[inline]
 pub(super) fn exp(x: f32) -> f32 {
-    // Adding 1.5·2²³ rounds to an integer, which then sits in the low bits.
+    // Adding 1.5·2²³ rounds to an integer, which ends up in the low mantissa bits.
     const SHIFT: f32 = 12_582_912.0;
     let clamped = if x > -87.0 { x } else { -87.0 };
     let shifted = clamped * std::f32::consts::LOG2_E + SHIFT;
@@ -126,7 +124,7 @@ pub(super) fn drop_below(weights: &mut [f32], floor: f32) {
     }
 }
 
-/// Draws an index in proportion to its weight; `unit` is in [0, 1).
+/// Samples an index with probability proportional to its weight. `unit` is uniform in [0, 1).
 pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
     let mut left = unit * sum(weights);
     let mut last = None;
@@ -136,7 +134,7 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
         if mass > 0.0 {
             for (i, &weight) in chunk.iter().enumerate().filter(|(_, w)| **w > 0.0) {
                 last = Some((start + i) as u32);
-                // Only the chunk that holds the mark is walked.
+                // Subtract single weights only in the chunk that contains the drawn point.
                 if left >= mass {
                     continue;
                 }
@@ -148,8 +146,8 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
             if left >= mass {
                 left -= mass;
             } else {
-                // Rounding left the mark between this chunk's parts and its
-                // sum: it belongs to the chunk's last token.
+                // Rounding put the drawn point between the sum of the single weights and the chunk's sum: take the
+                // chunk's last token.
                 return last;
             }
         }
@@ -158,12 +156,10 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
     last
 }
 
-/// A nucleus of at most this many tokens is sorted; a larger one, as of a very
-/// flat distribution, is cut out without sorting.
+/// A nucleus of up to this many tokens is sorted. A larger one (a very flat distribution) is found by radix select.
 const SORTED_NUCLEUS: usize = 512;
 
-/// Draws among the `top_k` largest weights (0: all) cut to the smallest set
-/// with `top_p` of their mass.
+/// Samples after top-k (0 keeps all) and then top-p truncation of the weights.
 pub(super) fn draw_truncated(weights: &mut [f32], top_k: usize, top_p: f32, unit: f64) -> Option<u32> {
     let sorted = with_scratch(|scratch| {
         if top_k > 0 {
@@ -190,7 +186,7 @@ fn mass(picked: &[(f32, u32)]) -> f64 {
     picked.iter().map(|&(weight, _)| f64::from(weight)).sum()
 }
 
-/// Draws among the first of `picked` that reach `target`.
+/// Samples from the shortest prefix of `picked` whose mass reaches `target`.
 fn draw_sorted(picked: &[(f32, u32)], target: f64, unit: f64) -> Option<u32> {
     let mut kept = 0.0;
     let reached = picked.iter().position(|&(weight, _)| {
@@ -206,11 +202,10 @@ fn draw_sorted(picked: &[(f32, u32)], target: f64, unit: f64) -> Option<u32> {
     drawn.or(picked.last()).map(|&(_, token)| token)
 }
 
-/// Zeroes all but the largest weights that reach `target` together; of equals
-/// the first are kept.
+/// Keeps the largest weights whose sum reaches `target` and zeroes the rest; ties keep the lowest indices.
 ///
-/// The smallest weight kept is found digit by digit (non-negative floats sort
-/// as their bits do): a pass over the vocabulary a digit, whatever the weights.
+/// Radix select finds the smallest kept weight (non-negative floats order like their bits), with one pass over the
+/// vocabulary per digit for any distribution.
 fn cut_nucleus(weights: &mut [f32], mut target: f64) {
     const DIGITS: [(u32, u32); 3] = [(20, 11), (9, 11), (0, 9)];
     let mut least = 0u32;
@@ -223,7 +218,7 @@ fn cut_nucleus(weights: &mut [f32], mut target: f64) {
                 mass[(bits >> shift) as usize & ((1 << width) - 1)] += f64::from(weight);
             }
         }
-        // Where rounding leaves the target out of reach, all are kept.
+        // If rounding makes the target unreachable, all weights are kept.
         let mut digit = 0;
         for (candidate, &mass) in mass.iter().enumerate().rev().filter(|(_, mass)| **mass > 0.0) {
             digit = candidate as u32;
@@ -247,7 +242,7 @@ fn cut_nucleus(weights: &mut [f32], mut target: f64) {
     }
 }
 
-/// The `k` largest of `values`, largest first, ties by index, into `top`.
+/// Appends the `k` largest of `values` to `top`, in descending order with ties broken by index.
 pub(super) fn top(values: &[f32], k: usize, top: &mut Vec<(u32, f32)>) {
     with_scratch(|scratch| {
         largest(values, k, scratch);
@@ -255,12 +250,12 @@ pub(super) fn top(values: &[f32], k: usize, top: &mut Vec<(u32, f32)>) {
     });
 }
 
-/// Buffers that calls on one thread reuse: one set a thread, not one a request.
+/// Reusable buffers, one set per thread instead of per request.
 #[derive(Default)]
 struct Scratch {
     /// Maximum of each [`CHUNK`].
     maxima: Vec<f32>,
-    /// (value, index), sorted when a function returns.
+    /// (value, index) pairs, sorted by `largest`.
     picked: Vec<(f32, u32)>,
 }
 
@@ -275,12 +270,10 @@ fn descending(a: &(f32, u32), b: &(f32, u32)) -> std::cmp::Ordering {
     b.0.total_cmp(&a.0).then(a.1.cmp(&b.1))
 }
 
-/// Leaves the `k` largest of `values` in `scratch.picked`, largest first, ties
-/// by index.
+/// Stores the `k` largest of `values` in `scratch.picked`, in descending order with ties broken by index.
 ///
-/// The k-th largest of the chunks' maxima is a floor under the k-th largest
-/// value, so only values at or above it are candidates: two streaming passes
-/// and a sort of few, instead of a sort of the vocabulary.
+/// The k-th largest chunk maximum is a lower bound on the k-th largest value, so only values at or above it are
+/// candidates. This takes two streaming passes and a small sort instead of sorting the vocabulary.
 fn largest(values: &[f32], k: usize, scratch: &mut Scratch) {
     let Scratch { maxima, picked } = scratch;
     picked.clear();
@@ -357,7 +350,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn largest_is_what_a_sort_gives(
+        fn top_k_matches_a_sort(
             values in prop::collection::vec((0u8..40).prop_map(f32::from), 1..700),
             k in 0usize..800,
         ) {
@@ -370,7 +363,7 @@ mod tests {
         }
 
         #[test]
-        fn max_and_its_position_are_the_first_largest(values in prop::collection::vec(-1e30f32..1e30, 1..300)) {
+        fn argmax_returns_the_first_maximum(values in prop::collection::vec(-1e30f32..1e30, 1..300)) {
             let max = finite_max(&values).unwrap();
             prop_assert_eq!(Some(max), values.iter().copied().reduce(f32::max));
             let at = values.iter().position(|&v| v == max).unwrap();
@@ -382,7 +375,7 @@ mod tests {
             values in prop::collection::vec((0u8..8).prop_map(f32::from), 1..400),
             unit in 0.0f64..1.0,
         ) {
-            // Whole numbers: every sum is exact, so the oracle is too.
+            // Integer weights make every sum exact, so the oracle is exact too.
             let mark = unit * values.iter().map(|&v| f64::from(v)).sum::<f64>();
             let mut cumulative = 0.0;
             let expected = values.iter().position(|&v| { cumulative += f64::from(v); mark < cumulative });
@@ -390,7 +383,7 @@ mod tests {
         }
 
         #[test]
-        fn truncation_keeps_the_set_that_a_sort_would(
+        fn truncation_matches_a_sort(
             values in prop::collection::vec((1u16..500).prop_map(f32::from), 1..2000),
             top_k in 0usize..300,
             top_p in 0.05f32..1.0,

@@ -1,6 +1,5 @@
-//! From logits to a token, in vLLM's order: logit bias, penalties, temperature,
-//! min_p, top_k, top_p, then a seeded choice. Logprobs are of the distribution
-//! before all of that.
+//! Token sampling, in vLLM's order: logit bias, penalties, temperature, min_p, top_k, top_p, then a seeded draw.
+//! Logprobs are computed from the raw logits, before any of these.
 
 mod choose;
 mod penalties;
@@ -14,30 +13,29 @@ use crate::device::{Choice, Chosen};
 use crate::model::guide::Constraint;
 use penalties::Penalties;
 
-/// Most alternatives a request may ask logprobs of.
+/// Maximum number of top logprobs that a request may ask for.
 pub const MAX_LOGPROBS: u32 = 20;
 
-/// Below this a temperature is greedy: dividing by it would overflow.
+/// Temperatures below this are treated as greedy, because dividing by them could overflow.
 const GREEDY_BELOW: f32 = 1e-5;
 
-/// 32-bit words of the random stream that one draw takes.
+/// 32-bit words of the random stream consumed per draw.
 const WORDS_A_DRAW: u128 = 2;
 
-/// How to choose tokens; the defaults are OpenAI's.
+/// Sampling parameters of a request. The defaults are OpenAI's.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SamplingParams {
     /// 0 is greedy.
     pub temperature: f32,
-    /// Nucleus: smallest set of tokens with at least this mass.
+    /// Nucleus sampling: keep the smallest set of tokens with at least this probability mass.
     pub top_p: f32,
-    /// Keep the k likeliest; 0 keeps all.
+    /// Keep the k most likely tokens; 0 keeps all.
     pub top_k: u32,
-    /// Keep tokens at least this fraction as likely as the likeliest.
+    /// Keep tokens whose probability is at least this fraction of the highest.
     pub min_p: f32,
-    /// Same seed, same prompt, same model: same tokens.
+    /// The same seed, prompt and model give the same tokens.
     pub seed: Option<u64>,
-    /// Divides (multiplies) positive (negative) logits of tokens seen in
-    /// prompt or output; 1 is none.
+    /// Divides positive and multiplies negative logits of tokens in the prompt or output; 1 disables it.
     pub repetition_penalty: f32,
     /// Subtracted once from logits of tokens already generated.
     pub presence_penalty: f32,
@@ -45,11 +43,11 @@ pub struct SamplingParams {
     pub frequency_penalty: f32,
     /// Added to the logits of given tokens.
     pub logit_bias: Vec<(u32, f32)>,
-    /// Report the chosen token's logprob and this many alternatives.
+    /// Return the logprobs of the sampled token and of this many most likely tokens.
     pub logprobs: Option<u32>,
-    /// Tokens before which no end is chosen.
+    /// EOS is suppressed until this many tokens have been generated.
     pub min_tokens: usize,
-    /// Choose only what this allows.
+    /// Grammar for structured output.
     pub constraint: Option<Constraint>,
 }
 
@@ -72,19 +70,18 @@ impl Default for SamplingParams {
     }
 }
 
-/// Log-probabilities of one position, natural log, of the distribution before
-/// temperature and truncation (as OpenAI reports them).
+/// Natural-log probabilities at one position, before temperature and truncation (as OpenAI reports them).
 #[derive(Clone, Debug, PartialEq)]
 pub struct TokenLogprobs {
-    /// Of the chosen token.
+    /// Logprob of the sampled token.
     pub chosen: f32,
-    /// The likeliest tokens, likeliest first.
+    /// The most likely tokens, in descending order.
     pub top: Vec<(u32, f32)>,
 }
 
 impl SamplingParams {
-    /// Whether every field is in its range; the error names the field and the
-    /// range.
+    /// Checks that every field is in range. The error message must start with the field name: the server uses its first
+    /// word as the error's `param`.
     pub fn validate(&self) -> Result<(), String> {
         check("temperature", self.temperature, "at least 0", |v| v >= 0.0)?;
         check("top_p", self.top_p, "more than 0 and at most 1", |v| v > 0.0 && v <= 1.0)?;
@@ -105,7 +102,6 @@ impl SamplingParams {
         }
     }
 
-    /// Whether the likeliest token is always chosen.
     pub fn is_greedy(&self) -> bool {
         self.temperature < GREEDY_BELOW
     }
@@ -115,50 +111,39 @@ fn check(name: &str, value: f32, range: &str, holds: impl Fn(f32) -> bool) -> Re
     if value.is_finite() && holds(value) { Ok(()) } else { Err(format!("{name} must be {range}, not {value}")) }
 }
 
-/// Why no token could be chosen. The sampler is as before the call.
+/// Sampling failed. The sampler's state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SampleError {
-    /// The model computed something that is no distribution.
-    #[error("the model's logits hold a value that is infinite or not a number; the weights or a kernel are at fault")]
+    #[error("the model's logits contain NaN or infinity; the weights or a kernel are at fault")]
     NotFinite,
-    /// There is nothing to choose from.
     #[error("the model returned no logits")]
     Empty,
-    /// A token id beyond the logits.
-    #[error("token {token} is outside the vocabulary of {vocab}")]
-    OutsideVocabulary {
-        /// The id.
-        token: u32,
-        /// Logits there are.
-        vocab: usize,
-    },
+    #[error("token {token} is outside the vocabulary of {vocab} tokens")]
+    OutsideVocabulary { token: u32, vocab: usize },
 }
 
-/// One request's choice of tokens.
+/// The sampling state of one request.
 pub struct Sampler {
     params: SamplingParams,
     penalties: Option<Penalties>,
     rng: ChaCha8Rng,
-    /// The logit bias until the answer may end, and for how many tokens.
+    /// Until `min_tokens` is reached: the logit bias with EOS suppressed, and the number of tokens left.
     early: Option<(Vec<(u32, f32)>, usize)>,
 }
 
-/// Added to the logit of a token that must not be chosen. Finite, as devices
-/// want it.
+/// Logit bias that suppresses a token. Finite, because sampling rejects non-finite logits.
 const NEVER: f32 = -1e30;
 
 impl Sampler {
-    /// A sampler for a request. `request_seed` is used where `params.seed` is
-    /// not given.
+    /// Creates a sampler. `request_seed` is used if `params.seed` is `None`.
     pub fn new(params: &SamplingParams, prompt: &[u32], request_seed: u64) -> Self {
         Self::resumed(params, prompt, &[], request_seed)
     }
 
-    /// A sampler for a request that has generated `generated` already,
-    /// elsewhere: it goes on as the one that chose those tokens would.
+    /// Creates a sampler for a request that already produced `generated` on another node. It continues exactly as the
+    /// original sampler would have.
     pub fn resumed(params: &SamplingParams, prompt: &[u32], generated: &[u32], request_seed: u64) -> Self {
-        // The key is the seed itself: this does not depend on how a version of
-        // a library stretches seeds.
+        // Use the seed as the key directly, so that results do not depend on a library version's seed expansion.
         let mut key = [0; 32];
         key[..8].copy_from_slice(&params.seed.unwrap_or(request_seed).to_le_bytes());
         let mut rng = ChaCha8Rng::from_seed(key);
@@ -168,8 +153,7 @@ impl Sampler {
         Self { params: params.clone(), penalties: Penalties::new(params, prompt, generated), rng, early: None }
     }
 
-    /// Keeps the answer from ending with one of `ends` before `min_tokens`, of
-    /// which there are `generated`.
+    /// Suppresses `eos_tokens` until `min_tokens` is reached; `generated` tokens already exist.
     pub fn without_ends(mut self, ends: &[u32], generated: usize) -> Self {
         let left = self.params.min_tokens.saturating_sub(generated);
         if left > 0 && !ends.is_empty() {
@@ -179,15 +163,13 @@ impl Sampler {
         self
     }
 
-    /// Chooses the next token from `logits` `[vocab]`, which is overwritten,
-    /// and counts it for the penalties. Logprobs where the parameters ask for
-    /// them.
+    /// Samples the next token from `logits` `[vocab]`, overwriting them, and records it for the penalties. Also returns
+    /// logprobs if the parameters ask for them.
     pub fn sample(&mut self, logits: &mut [f32]) -> Result<(u32, Option<TokenLogprobs>), SampleError> {
         self.sample_allowed(logits, None)
     }
 
-    /// As [`sample`](Self::sample), among the tokens whose bits are set in
-    /// `allowed`, where that is given.
+    /// Like [`sample`](Self::sample), restricted to the tokens set in the bitmask `allowed`, if given.
     pub fn sample_allowed(
         &mut self,
         logits: &mut [f32],
@@ -198,7 +180,7 @@ impl Sampler {
         if self.params.logprobs.is_none() {
             return Ok((self.choose(logits, max, allowed)?, None));
         }
-        // Choosing overwrites the logits and the logprobs are of the originals.
+        // Sampling overwrites the logits, but logprobs need the originals.
         thread_local! {
             static ORIGINAL: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };
         }
@@ -210,8 +192,7 @@ impl Sampler {
         })
     }
 
-    /// Logprobs of a prompt's token `next`, given the logits `[vocab]` of the
-    /// position before it.
+    /// Returns the logprobs of the prompt token `next`, given the logits `[vocab]` of the preceding position.
     pub fn prompt_logprobs(&self, logits: &[f32], next: u32) -> Result<TokenLogprobs, SampleError> {
         let max = checked_max(logits)?;
         if next as usize >= logits.len() {
@@ -220,7 +201,7 @@ impl Sampler {
         Ok(self.describe(logits, max, next))
     }
 
-    /// Whether the parameters speak of tokens of a vocabulary of this size only.
+    /// Checks that all token ids in the logit bias are below `vocab`.
     pub fn check(&self, vocab: usize) -> Result<(), SampleError> {
         match self.params.logit_bias.iter().find(|(t, _)| *t as usize >= vocab) {
             Some(&(token, _)) => Err(SampleError::OutsideVocabulary { token, vocab }),
@@ -228,9 +209,9 @@ impl Sampler {
         }
     }
 
-    /// The next token's choice, to be made from row `row` of logits by a device.
-    /// The sampler stays as it is until [`accept`](Self::accept) takes the token
-    /// in. The same as [`sample`](Self::sample) but for the rounding of sums.
+    /// Returns the parameters for sampling the next token on a device, from row `row` of the logits. The sampler does
+    /// not advance until [`accept`](Self::accept). Equivalent to [`sample`](Self::sample), except for the rounding of
+    /// sums.
     pub fn choice(&self, row: u32, vocab: usize) -> Choice<'_> {
         let greedy = self.params.is_greedy();
         let unit = if greedy { 0.0 } else { unit(&mut self.rng.clone()) };
@@ -252,7 +233,7 @@ impl Sampler {
         }
     }
 
-    /// Takes in what a device chose, and counts it for the penalties.
+    /// Advances the sampler past a token that a device sampled, and records it for the penalties.
     pub fn accept(&mut self, chosen: Chosen) -> Result<(u32, Option<TokenLogprobs>), SampleError> {
         let token = chosen.token.ok_or(SampleError::NotFinite)?;
         if !self.params.is_greedy() {
@@ -262,7 +243,7 @@ impl Sampler {
         Ok((token, chosen.logprobs.map(|l| TokenLogprobs { chosen: l.chosen, top: l.top })))
     }
 
-    /// Counts a token that was chosen.
+    /// Records a sampled token for the penalties and for `min_tokens`.
     fn record(&mut self, token: u32) {
         if let Some(penalties) = &mut self.penalties {
             penalties.record(token);
@@ -279,7 +260,7 @@ impl Sampler {
         let params = &self.params;
         let bias = self.early.as_ref().map_or(&params.logit_bias, |(bias, _)| bias);
         for &(token, bias) in bias {
-            // An end that is held back may lie outside the vocabulary.
+            // A suppressed EOS token may be outside the vocabulary.
             if let Some(logit) = logits.get_mut(token as usize) {
                 *logit += bias;
             }
@@ -298,7 +279,7 @@ impl Sampler {
             choose::position(logits, max)
         } else {
             choose::weights(logits, max, params.temperature);
-            // The likeliest token weighs 1, so min_p is a floor as it stands.
+            // The most likely token has weight 1, so min_p is the threshold itself.
             if params.min_p > 0.0 {
                 choose::drop_below(logits, params.min_p);
             }
@@ -314,7 +295,7 @@ impl Sampler {
         Ok(token)
     }
 
-    /// `token` is inside `logits`.
+    /// `token` must be a valid index into `logits`.
     fn describe(&self, logits: &[f32], max: f32, token: u32) -> TokenLogprobs {
         let normaliser = choose::log_sum_exp(logits, max);
         let logprob = |logit: f32| (f64::from(logit) - normaliser) as f32;
@@ -326,12 +307,12 @@ impl Sampler {
     }
 }
 
-/// A number from 0 up to 1. 53 bits: every value is exact in f64. One a token.
+/// Draws a uniform number in [0, 1), once per token. It has 53 bits, so every value is exact in f64.
 fn unit(rng: &mut ChaCha8Rng) -> f64 {
     (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64
 }
 
-/// The likeliest token of `logits` `[vocab]`; of equals the first.
+/// Returns the argmax of `logits` `[vocab]`; ties go to the lowest id.
 pub fn greedy(logits: &[f32]) -> Result<u32, SampleError> {
     let max = checked_max(logits)?;
     choose::position(logits, max).ok_or(SampleError::NotFinite)

@@ -1,28 +1,28 @@
-//! What a request has already said, and how that lowers (or raises) logits.
+//! Repetition, presence and frequency penalties.
 
 use super::SamplingParams;
 
-/// Tokens a request has seen, with how often it generated each.
+/// The tokens that a request has seen, and how often it generated each.
 pub(super) struct Penalties {
     repetition: f32,
     presence: f32,
     frequency: f32,
-    /// By rising token. A step changes one of them, and a device is given them as they lie.
+    /// (token, times generated), sorted by token. Each step updates one entry, and devices take the slice as is.
     seen: Vec<(u32, u32)>,
 }
 
 impl Penalties {
-    /// `None` where `params` asks for no penalty: then nothing is tracked.
+    /// Returns `None` if `params` enables no penalty.
     pub(super) fn new(params: &SamplingParams, prompt: &[u32], generated: &[u32]) -> Option<Self> {
         let SamplingParams { repetition_penalty, presence_penalty, frequency_penalty, .. } = *params;
         if repetition_penalty == 1.0 && presence_penalty == 0.0 && frequency_penalty == 0.0 {
             return None;
         }
-        // Only the repetition penalty looks at the prompt.
+        // Only the repetition penalty applies to prompt tokens.
         let mut prompt = if repetition_penalty == 1.0 { Vec::new() } else { prompt.to_vec() };
         prompt.sort_unstable();
         prompt.dedup();
-        // Room for a long answer, so that a step does not allocate.
+        // Reserve capacity for a long completion, so that steps do not allocate.
         let mut seen = Vec::with_capacity(prompt.len() + 4096);
         seen.extend(prompt.into_iter().map(|token| (token, 0)));
         let mut penalties =
@@ -31,8 +31,7 @@ impl Penalties {
         Some(penalties)
     }
 
-    /// Changes the logits of the tokens seen: repetition first, then frequency
-    /// and presence.
+    /// Penalizes the logits of seen tokens: repetition first, then frequency and presence.
     pub(super) fn apply(&self, logits: &mut [f32]) {
         for &(token, generated) in &self.seen {
             let Some(logit) = logits.get_mut(token as usize) else { break };
@@ -47,7 +46,7 @@ impl Penalties {
         }
     }
 
-    /// Tokens seen of a vocabulary of this size, with how often each was generated.
+    /// Returns (token, times generated) for the seen tokens below `vocab`.
     pub(super) fn pairs(&self, vocab: usize) -> &[(u32, u32)] {
         &self.seen[..self.seen.partition_point(|&(token, _)| (token as usize) < vocab)]
     }

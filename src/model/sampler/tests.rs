@@ -21,8 +21,7 @@ fn the_same_seed_chooses_the_same_tokens_and_another_does_not() {
     assert_eq!(run(&unseeded, 7, 64, 1000), run(&unseeded, 7, 64, 1000));
 }
 
-/// Pins the choice across machines and versions: these figures may change only
-/// on purpose.
+/// Pins the sampled tokens across machines and versions. Change them only on purpose.
 #[test]
 fn a_seed_chooses_these_tokens_on_every_machine() {
     let mut sampler = Sampler::new(&SamplingParams { seed: Some(42), ..Default::default() }, &[], 0);
@@ -35,8 +34,8 @@ fn a_seed_chooses_these_tokens_on_every_machine() {
     assert_eq!(tokens, PINNED);
 }
 
-/// From an independent program: ChaCha8 with the key 42, the upper 53 bits of each
-/// 64-bit word as the mark on the cumulative distribution.
+/// Computed by an independent program: ChaCha8 with key 42, using the upper 53 bits of each 64-bit word as the point on
+/// the cumulative distribution.
 const PINNED: [u32; 8] = [35, 26, 48, 36, 79, 6, 46, 22];
 
 #[test]
@@ -69,13 +68,13 @@ fn top_k_and_min_p_exclude_the_unlikely() {
     };
     assert_eq!(choices(SamplingParams { top_k: 1, ..Default::default() }), [0]);
     assert_eq!(choices(SamplingParams { top_k: 2, ..Default::default() }), [0, 1]);
-    // e⁻¹ = 0.37 and e⁻² = 0.14 of the likeliest.
+    // Relative to token 0, tokens 1 and 2 have probabilities e⁻¹ = 0.37 and e⁻² = 0.14.
     assert_eq!(choices(SamplingParams { min_p: 0.3, ..Default::default() }), [0, 1]);
     assert_eq!(choices(SamplingParams { min_p: 0.1, ..Default::default() }), [0, 1, 2]);
     // Probabilities 0.66, 0.24, 0.09, 0.0006.
     assert_eq!(choices(SamplingParams { top_p: 0.6, ..Default::default() }), [0]);
     assert_eq!(choices(SamplingParams { top_p: 0.7, ..Default::default() }), [0, 1]);
-    // Of the two kept by top_k the first has 0.73.
+    // After top_k = 2, the first token has probability 0.73.
     assert_eq!(choices(SamplingParams { top_k: 2, top_p: 0.7, ..Default::default() }), [0]);
 }
 
@@ -150,10 +149,9 @@ fn validation_names_the_field_and_its_range() {
 }
 
 proptest! {
-    /// Wherever a request is broken off, whoever goes on with it from the tokens
-    /// so far chooses what the first would have chosen.
+    /// A sampler resumed at any point from the tokens so far samples the same tokens as the original.
     #[test]
-    fn a_resumed_sampler_goes_on_as_an_undisturbed_one(
+    fn resumed_sampler_matches_the_original(
         temperature in prop_oneof![Just(0.0f32), 0.2f32..2.0],
         top_k in 0u32..30,
         repetition_penalty in prop_oneof![Just(1.0f32), 1.05f32..2.0],
@@ -167,7 +165,7 @@ proptest! {
             ..Default::default()
         };
         let (prompt, vocab, steps) = ([1, 2, 3], 50, 40);
-        // Flat enough that the penalties and the draws decide.
+        // Flat enough that the penalties and the random draws affect the result.
         let row = |step: usize| logits(seed ^ step as u64, vocab).into_iter().map(|l| l * 0.2).collect::<Vec<_>>();
         let mut whole = Sampler::new(&params, &prompt, 0);
         let tokens: Vec<u32> = (0..steps).map(|step| whole.sample(&mut row(step)).unwrap().0).collect();
@@ -176,10 +174,9 @@ proptest! {
         prop_assert_eq!(&again, &tokens[cut..]);
     }
 
-    /// Any parameters in range and any finite logits give a token of the
-    /// vocabulary, one that truncation did not exclude.
+    /// Any valid parameters and finite logits give a token that is in the vocabulary and survives truncation.
     #[test]
-    fn every_choice_is_allowed(
+    fn sampled_tokens_survive_truncation(
         row in prop::collection::vec(-50.0f32..50.0, 1..500),
         temperature in 0.0f32..4.0,
         top_p in 0.01f32..=1.0,
@@ -208,10 +205,10 @@ fn a_choice_draws_nothing_until_it_is_accepted() {
     let (mut here, mut there) = (Sampler::new(&params, &[1, 2], 0), Sampler::new(&params, &[1, 2], 0));
     for _ in 0..20 {
         let first = there.choice(0, logits.len()).unit;
-        assert_eq!(there.choice(0, logits.len()).unit, first, "asking twice draws once");
+        assert_eq!(there.choice(0, logits.len()).unit, first, "the RNG advanced before accept");
         let (token, _) = here.sample(&mut logits.clone()).unwrap();
         there.accept(Chosen { token: Some(token), logprobs: None }).unwrap();
     }
-    // Both stand at the same place of the same stream.
+    // Both samplers are at the same position of the same random stream.
     assert_eq!(here.sample(&mut logits.clone()), there.sample(&mut logits.clone()));
 }

@@ -1,23 +1,23 @@
-//! Random weights in FP8, as the files are that are found.
+//! Random FP8 weights, in the layouts of published checkpoints.
 
 use serde_json::{Value, json};
 
 use super::Generator;
 use crate::e4m3;
 
-/// What has a scale.
+/// Granularity of the scales.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scaling {
-    /// A matrix: f32 `weight_scale`, as AutoFP8 and Model Optimizer write it.
+    /// Per tensor: f32 `weight_scale`, as written by AutoFP8 and Model Optimizer.
     Tensor,
-    /// An output feature: bf16 `weight_scale`, as llm-compressor writes it.
+    /// Per output feature: bf16 `weight_scale`, as written by llm-compressor.
     Channel,
-    /// 128 × 128: bf16 `weight_scale_inv`, as in Qwen3-*-FP8.
+    /// Per 128 × 128 block: bf16 `weight_scale_inv`, as in Qwen3-*-FP8.
     Block,
 }
 
 impl Scaling {
-    /// `quantization_config` of `config.json`.
+    /// Returns the `quantization_config` for `config.json`.
     pub(super) fn config(self) -> Value {
         match self {
             Self::Tensor => {
@@ -44,7 +44,7 @@ impl Scaling {
     }
 }
 
-/// A matrix of codes.
+/// Generates the codes and scales of an FP8 matrix.
 #[derive(Clone)]
 pub(super) struct Codes {
     generator: Generator,
@@ -67,7 +67,7 @@ impl Codes {
         Self { generator, scaling, block, shape: (rows, cols), scales: (0..count as u64).map(scale).collect() }
     }
 
-    /// What follows the weight's name in that of its scales.
+    /// The suffix that turns the weight's name into the name of its scales.
     pub fn scales_name(&self) -> &'static str {
         if self.scaling == Scaling::Block { "_scale_inv" } else { "_scale" }
     }
@@ -81,7 +81,7 @@ impl Codes {
         }
     }
 
-    /// The scales' type as safetensors names it, and its bytes.
+    /// Returns the safetensors dtype name of the scales and the bytes per element.
     pub fn scales_stored(&self) -> (&'static str, usize) {
         if self.scaling == Scaling::Tensor { ("F32", 4) } else { ("BF16", 2) }
     }
@@ -89,7 +89,7 @@ impl Codes {
     pub fn fill_scales(&self, first: u64, out: &mut [u8]) {
         let size = self.scales_stored().1;
         for (out, scale) in out.chunks_exact_mut(size).zip(&self.scales[first as usize..]) {
-            // The first two bytes of a bf16 as f32 are zeros.
+            // The scales are exact in bf16, so the upper two bytes of the f32 are its bf16 encoding.
             out.copy_from_slice(&scale.to_le_bytes()[4 - size..]);
         }
     }
@@ -101,7 +101,7 @@ impl Codes {
         let mut left = out;
         while !left.is_empty() {
             let (row, col) = ((index / cols) as usize, (index % cols) as usize);
-            // To the end of the row's part that has one scale.
+            // The number of elements that remain in this row under the current scale.
             let run = (self.block.1 - col % self.block.1).min(self.shape.1 - col).min(left.len());
             let scale = self.scales[row / self.block.0 * wide + col / self.block.1];
             let (now, rest) = left.split_at_mut(run);

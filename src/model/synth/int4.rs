@@ -1,5 +1,4 @@
-//! Random weights in whole numbers of 4 bits, as llm-compressor writes them (W4A16): 32 elements of
-//! an output feature share a bf16 scale.
+//! Random INT4 weights in llm-compressor's W4A16 format: 32 elements of an output feature share a bf16 scale.
 
 use serde_json::{Value, json};
 
@@ -7,10 +6,10 @@ use super::Generator;
 
 /// Elements that share a scale.
 const GROUP: usize = 32;
-/// The largest code but for its sign.
+/// Largest magnitude of a code.
 const MAX: f32 = 7.0;
 
-/// `quantization_config` of `config.json`.
+/// Returns the `quantization_config` for `config.json`.
 pub(super) fn config() -> Value {
     json!({
         "quant_method": "compressed-tensors", "format": "pack-quantized", "quantization_status": "compressed",
@@ -24,12 +23,12 @@ pub(super) fn config() -> Value {
     })
 }
 
-/// Whether a matrix `[rows, cols]` can be written so.
+/// Returns true if a `[rows, cols]` matrix can be packed in this format.
 pub(super) fn takes(rows: usize, cols: usize) -> bool {
     rows.is_multiple_of(8) && cols.is_multiple_of(GROUP)
 }
 
-/// One of the tensors that stand for a matrix.
+/// One of the tensors that store a quantized matrix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Codes,
@@ -41,7 +40,7 @@ impl Part {
     pub const ALL: [Self; 3] = [Self::Codes, Self::Scales, Self::Shape];
 }
 
-/// A matrix `[rows, cols]`.
+/// Generates the tensors of a `[rows, cols]` matrix.
 #[derive(Clone, Copy)]
 pub(super) struct Packed {
     pub generator: Generator,
@@ -50,7 +49,7 @@ pub(super) struct Packed {
 }
 
 impl Packed {
-    /// What follows the weight's name in that of a part.
+    /// The suffix that turns the weight's name into the name of `part`.
     pub fn name(part: Part) -> &'static str {
         match part {
             Part::Codes => "_packed",
@@ -67,7 +66,7 @@ impl Packed {
         }
     }
 
-    /// The type as safetensors names it, and its bytes.
+    /// Returns the safetensors dtype name and the bytes per element.
     pub fn stored(part: Part) -> (&'static str, usize) {
         match part {
             Part::Codes => ("I32", 4),
@@ -76,7 +75,7 @@ impl Packed {
         }
     }
 
-    /// Elements of a part from `first` on, little-endian, until `out` is full.
+    /// Fills `out` with little-endian elements of `part`, starting at element `first`.
     pub fn fill(&self, part: Part, first: u64, out: &mut [u8]) {
         let size = Self::stored(part).1;
         for (out, index) in out.chunks_exact_mut(size).zip(first..) {
@@ -88,7 +87,7 @@ impl Packed {
         }
     }
 
-    /// Eight codes.
+    /// Returns word `index`, which packs eight codes.
     fn word(&self, index: u64) -> u32 {
         let (words, groups) = ((self.cols / 8) as u64, (self.cols / GROUP) as u64);
         let (row, col) = (index / words, index % words * 8);

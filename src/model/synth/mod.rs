@@ -1,25 +1,21 @@
-//! Models with random weights, for tests and benchmarks: the same
-//! configuration, seed and element type give the same bytes everywhere.
+//! Models with random weights, for tests and benchmarks. The same configuration, seed and dtype give the same bytes on
+//! every machine.
 //!
-//! Every weight is computed from its own place alone. For a tensor named `t`
-//! (Hugging Face's name), `key = splitmix64(seed ^ fnv1a64(t))`, and element
-//! `i` (row-major) has `u = (splitmix64(key + i) >> 40) · 2⁻²³ − 1`, uniform in
-//! [−1, 1). Its value, in f32 arithmetic and then rounded to the element type,
-//! is
-//! - `1 + 0.5·u` in the weights of a norm, and in factors,
-//! - `0.2·u` in a bias (names that end with `bias`),
-//! - `0.5·u` in the token embedding and in sinks,
-//! - `a·u`, `a = √(3·g / in)` in every other matrix, which has a standard
-//!   deviation of `√(g / in)`: `g` is 4 in Q and K, so that attention is
-//!   selective, and 1 elsewhere, also where Q and K are one tensor with V.
+//! Each weight depends only on the seed, its tensor's name and its index. For the Hugging Face tensor name `t`, `key =
+//! splitmix64(seed ^ fnv1a64(t))`, and element `i` (row-major) has `u = (splitmix64(key + i) >> 40) · 2⁻²³ − 1`,
+//! uniform in [−1, 1). Its value, computed in f32 and then rounded to the dtype, is
+//! - `1 + 0.5·u` for norm weights and scale factors,
+//! - `0.2·u` for biases (names that end with `bias`),
+//! - `0.5·u` for the token embedding and attention sinks,
+//! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
+//!   and K, to make attention selective, and 1 otherwise, including for fused QKV tensors.
 //!
-//! `scripts/goldens.py` does the same in numpy.
+//! `scripts/goldens.py` implements the same generator in numpy.
 //!
-//! In FP8 the matrices of the layers are codes with scales, all else is bf16.
-//! Scale `j` is `a/448`, times 1, 1.25, 1.5 or 1.75 by the top bits of
-//! `splitmix64(key ^ j)`, rounded up to bf16, so that no value is too large and no
-//! two neighbours need have the same; an element's code is that nearest to value
-//! over scale. In 4 bits 32 elements of a row have a scale, of a 7th instead.
+//! In FP8 models the layers' matrices are quantized and everything else is bf16. Scale `j` is `a/448` times 1, 1.25,
+//! 1.5 or 1.75, selected by the top bits of `splitmix64(key ^ j)` and rounded up to bf16, so no value overflows and
+//! adjacent scales can differ. Each code is the nearest to `value / scale`. INT4 models have one scale per 32 elements
+//! of a row, based on `a/7`.
 
 mod fp8;
 mod int4;
@@ -46,12 +42,12 @@ pub use fp8::Scaling;
 pub use shapes::{SHAPES, shape};
 pub use text::{TOY_SPECIALS, write_tokenizer};
 
-/// Most bytes of tensors in one file.
+/// Maximum tensor bytes per shard.
 const SHARD_BYTES: u64 = 4_000_000_000;
 /// Elements that a thread generates and writes at a time.
 const CHUNK: usize = 1 << 19;
 
-/// splitmix64's output function on `x` plus its increment.
+/// One step of splitmix64 from the state `x`.
 fn splitmix64(x: u64) -> u64 {
     let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -63,10 +59,10 @@ fn fnv1a64(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Ends of the names of tensors that hold factors.
+/// Name suffixes of tensors that hold scale factors.
 const FACTORS: [&str; 2] = ["scale", "layer_scalar"];
 
-/// `base + amplitude · u` for every element of one tensor.
+/// Generates `base + amplitude · u` for each element of one tensor.
 #[derive(Clone, Copy, Debug)]
 struct Generator {
     key: u64,
@@ -92,7 +88,7 @@ impl Generator {
         self.base + self.amplitude * u
     }
 
-    /// The scale with this number, where codes go up to `largest`.
+    /// Returns the quantization scale with index `number`, for codes of magnitude up to `largest`.
     fn scale(&self, largest: f32, number: u64) -> bf16 {
         let quarters = (splitmix64(self.key ^ number) >> 62) as f32;
         let least = self.amplitude / largest * (1.0 + 0.25 * quarters);
@@ -100,7 +96,7 @@ impl Generator {
         if near.to_f32() < least { bf16::from_bits(near.to_bits() + 1) } else { near }
     }
 
-    /// Elements from `first` on, little-endian, until `out` is full.
+    /// Fills `out` with little-endian elements, starting at element `first`.
     fn fill(&self, dtype: DType, first: u64, out: &mut [u8]) {
         match dtype {
             DType::F16 => self.fill_as(first, out, |x| half::f16::from_f32(x).to_le_bytes()),
@@ -116,12 +112,12 @@ impl Generator {
     }
 }
 
-/// Half the width of a uniform distribution of variance `gain / cols`.
+/// Half-width of a uniform distribution with variance `gain / cols`.
 fn spread(gain: f64, cols: usize) -> f32 {
     (3.0 * gain / cols as f64).sqrt() as f32
 }
 
-/// What a tensor's elements are.
+/// The source of a tensor's elements.
 enum Content {
     Plain(DType, Generator),
     Codes(fp8::Codes),
@@ -130,7 +126,7 @@ enum Content {
 }
 
 impl Content {
-    /// As safetensors names the type, and bytes an element.
+    /// Returns the safetensors dtype name and the bytes per element.
     fn stored(&self) -> (&'static str, usize) {
         match self {
             Self::Plain(DType::F16, _) => ("F16", 2),
@@ -142,7 +138,7 @@ impl Content {
         }
     }
 
-    /// Elements from `first` on, little-endian, until `out` is full.
+    /// Fills `out` with little-endian elements, starting at element `first`.
     fn fill(&self, first: u64, out: &mut [u8]) {
         match self {
             Self::Plain(dtype, generator) => generator.fill(*dtype, first, out),
@@ -153,7 +149,7 @@ impl Content {
     }
 }
 
-/// One tensor to write.
+/// A tensor to be written.
 struct Planned {
     name: String,
     shape: Vec<usize>,
@@ -170,39 +166,39 @@ impl Planned {
     }
 }
 
-/// What was written.
+/// Summary of a written model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Synthesized {
-    /// Parameters.
     pub parameters: u64,
-    /// Bytes of weights, without scales.
+    /// Bytes of weights, excluding scales.
     pub bytes: u64,
-    /// Safetensors files.
+    /// Number of safetensors files.
     pub files: usize,
 }
 
-/// Writes a model of random weights into `dir` (made where it is missing):
-/// `config.json` as given, but for what it says of quantised weights, and the
-/// weights, sharded where they are large. `dtype` is f32, bf16 or f16.
+/// Writes a model with random weights to `dir`, creating it if needed: `config.json` without its `quantization_config`,
+/// and the weights, sharded if large. `dtype` must be f32, bf16 or f16.
 pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Result<Synthesized> {
     if !matches!(dtype, DType::F32 | DType::F16 | DType::Bf16) {
-        return Err(ModelError::file(&dir.display().to_string(), format!("cannot write {dtype}; f32, bf16, f16 can")));
+        return Err(ModelError::file(
+            &dir.display().to_string(),
+            format!("cannot write {dtype}; use f32, bf16 or f16"),
+        ));
     }
     write_model(dir, config_json, seed, dtype, None)
 }
 
-/// The same with linear layers in FP8 and scales of this kind, as tools write them
-/// that quantise models (`config.json` then says so).
+/// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`.
 pub fn synth_fp8_to(dir: &Path, config_json: &Value, seed: u64, scaling: Scaling) -> Result<Synthesized> {
     write_model(dir, config_json, seed, DType::Bf16, Some(Quantised::Fp8(scaling)))
 }
 
-/// The same with linear layers in 4 bits.
+/// Like [`synth_to`], with INT4 linear layers and the matching `quantization_config`.
 pub fn synth_int4_to(dir: &Path, config_json: &Value, seed: u64) -> Result<Synthesized> {
     write_model(dir, config_json, seed, DType::Bf16, Some(Quantised::Int4))
 }
 
-/// How linear layers are quantised.
+/// Quantization format of the linear layers.
 #[derive(Clone, Copy)]
 enum Quantised {
     Fp8(Scaling),
@@ -217,7 +213,7 @@ impl Quantised {
         }
     }
 
-    /// The tensors that stand for a matrix.
+    /// Returns the tensors that store one quantized matrix.
     fn tensors(self, name: &str, generator: Generator, rows: usize, cols: usize) -> Vec<Planned> {
         match self {
             Self::Fp8(scaling) => {
@@ -263,11 +259,11 @@ fn write_model(
     for (param, (rows, cols)) in config.params.all(&config.model) {
         let (name, shape) = match tensor_of_experts(&config.model, param) {
             Some(Some(whole)) => whole,
-            // Written with the first parameter that lies there.
+            // The fused tensor is written with its first parameter.
             Some(None) => continue,
             None => {
                 let Place { tensor, first, rows } = place(&config.params, &config.model, param, rows);
-                // A part of one that is there, or the same.
+                // Skip parameters that share a tensor which is already planned.
                 if first > 0 || !names.insert(tensor.clone()) {
                     continue;
                 }
@@ -276,12 +272,12 @@ fn write_model(
         };
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
         written.parameters += shape.iter().map(|n| *n as u64).product::<u64>();
-        // Such files mostly leave the output projection as it was.
+        // Like most quantized checkpoints, leave the LM head unquantized.
         let tensors = match quantised.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
             None => vec![Planned { name, shape, content: Content::Plain(dtype, generator) }],
             Some(Quantised::Int4) if !int4::takes(shape[0], cols) => {
                 let problem =
-                    format!("`{name}` {shape:?} cannot have 4 bits: 32 input and 8 output features go together");
+                    format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");
                 return Err(ModelError::file(&dir.display().to_string(), problem));
             }
             Some(how) => how.tensors(&name, generator, shape[0], cols),
@@ -326,7 +322,7 @@ fn write_json(path: &Path, value: &Value) -> Result<()> {
     std::fs::write(path, format!("{value:#}\n")).map_err(|e| ModelError::io(path, e))
 }
 
-/// Elements of one tensor and where they go.
+/// A range of one tensor's elements, and its position in a file.
 struct Chunk<'a> {
     content: &'a Content,
     first: u64,
@@ -335,7 +331,7 @@ struct Chunk<'a> {
     at: u64,
 }
 
-/// Writes the files of a model, each with its tensors one after another.
+/// Writes all shards in parallel. Tensors are contiguous within a shard.
 fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
     let mut files = Vec::new();
     for (path, tensors) in paths.iter().zip(shards) {
@@ -354,7 +350,7 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
             }
         }
     }
-    // File systems let one thread at a time write to a file: neighbours go to different ones.
+    // File systems serialize writes to one file, so spread consecutive work items over the shards.
     chunks.sort_unstable_by_key(|(place, shard, _)| (*place, *shard));
     let next = AtomicUsize::new(0);
     let write = || {
@@ -370,11 +366,11 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
         let others = std::thread::available_parallelism().map_or(1, usize::from) - 1;
         let others: Vec<_> = (0..others).map(|_| scope.spawn(write)).collect();
         let own = write();
-        others.into_iter().map(|thread| thread.join().expect("it does not panic")).fold(own, Result::and)
+        others.into_iter().map(|thread| thread.join().expect("writer panicked")).fold(own, Result::and)
     })
 }
 
-/// A file with the header for these tensors, and where their data begin.
+/// Creates a shard and writes its header. Returns the file and the offset of the tensor data.
 fn begin_shard(path: &Path, tensors: &[Planned]) -> std::io::Result<(File, u64)> {
     let mut header = Map::new();
     header.insert("__metadata__".into(), json!({"format": "pt"}));
@@ -385,7 +381,7 @@ fn begin_shard(path: &Path, tensors: &[Planned]) -> std::io::Result<(File, u64)>
         header.insert(tensor.name.clone(), entry);
         offset = end;
     }
-    // The data begin at a multiple of 8.
+    // Pad the header so that the data is 8-byte aligned.
     let mut header = Value::Object(header).to_string().into_bytes();
     header.resize(header.len().next_multiple_of(8), b' ');
     let mut file = File::create(path)?;

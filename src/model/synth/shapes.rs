@@ -1,12 +1,12 @@
-//! Shapes of known models, and two of our own for benchmarks.
+//! Configurations of well-known models, and two synthetic ones for benchmarks.
 
 use serde_json::{Value, json};
 
-/// Names that [`shape`] knows.
+/// The names that [`shape`] accepts.
 pub const SHAPES: [&str; 6] =
     ["bench-125m", "bench-500m", "qwen2.5-0.5b", "llama-3.2-1b", "llama-3-8b", "qwen3-30b-a3b"];
 
-/// `config.json` of the model called `name`.
+/// Returns the `config.json` of the model `name`.
 pub fn shape(name: &str) -> Option<Value> {
     Some(match name {
         "bench-125m" => llama(json!({

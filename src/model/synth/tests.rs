@@ -15,7 +15,7 @@ fn tiny() -> Value {
 
 #[test]
 fn generator_gives_known_numbers() {
-    // The same as scripts/goldens.py; splitmix64(0) is its published first output.
+    // Must match scripts/goldens.py. splitmix64(0) is the generator's published first output.
     assert_eq!(splitmix64(0), 0xe220_a839_7b1d_cdaf);
     assert_eq!(fnv1a64("a"), 0xaf63_dc4c_8601_ec8c);
     let generator = Generator::new(7, "model.layers.0.self_attn.q_proj.weight", 32);
@@ -84,7 +84,7 @@ fn weights_of_4_bits_are_near_those_that_they_stand_for() {
     (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(96));
     let (plain, packed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let refused = synth_int4_to(packed.path(), &tiny(), 5).unwrap_err().to_string();
-    assert!(refused.contains("32 input"), "{refused}"); // an intermediate size of 48
+    assert!(refused.contains("32 input"), "{refused}"); // 48 is not a multiple of 32
     synth_to(plain.path(), &config, 5, DType::F32).unwrap();
     let written = synth_int4_to(packed.path(), &config, 5).unwrap();
     let (plain, packed) = (load::open(plain.path()).unwrap(), load::open(packed.path()).unwrap());
@@ -98,7 +98,7 @@ fn weights_of_4_bits_are_near_those_that_they_stand_for() {
         for (want, bytes) in want.chunks(cols).zip(bytes.chunks_exact(bytes.len() * cols / want.len())) {
             dequantize_row(dtype, bytes, &mut row);
             for (want, got) in want.iter().zip(&row) {
-                // Half of the widest step.
+                // Tolerance: half of the largest quantization step.
                 assert!((want - got).abs() <= largest / 7.0 * 1.76 / 2.0, "{param:?}: {got}, not {want}");
             }
         }
@@ -122,13 +122,13 @@ fn fp8_weights_are_near_those_that_they_stand_for() {
             let (want, values) = (reference::dequantize(&want), reference::dequantize(&got));
             let largest = want.iter().fold(0f32, |a, b| a.max(b.abs()));
             for (want, got) in want.iter().zip(&values) {
-                // Three bits of mantissa, and no exponent below 2^-6 of a 448th.
+                // E4M3 has three mantissa bits, and its smallest normal value is 2^-6 (the largest is 448).
                 let room = want.abs() / 16.0 + largest / 448.0 / 256.0;
                 assert!((want - got).abs() <= room, "{param:?} {scaling:?}: {got}, not {want}");
             }
             assert!(got.scales.unwrap().values.len() >= if scaling == Scaling::Tensor { 1 } else { 4 });
         }
-        // A configuration that says FP8 is one of plain weights when these are written.
+        // Writing unquantized weights removes `quantization_config` from the configuration.
         let text = std::fs::read(dir.path().join("config.json")).unwrap();
         let fp8: Value = serde_json::from_slice(&text).unwrap();
         assert!(fp8["quantization_config"]["quant_method"].is_string());

@@ -1,5 +1,4 @@
-//! A toy tokenizer and chat template for models of random weights, so that
-//! text flows through them.
+//! A toy tokenizer and chat template, so that models with random weights can serve text.
 
 use std::path::Path;
 
@@ -9,17 +8,15 @@ use crate::model::error::{ModelError, Result};
 use crate::model::synth::write_json;
 use crate::model::tokenizer::char_of;
 
-/// Special tokens of the toy tokenizer, from id 256 on: text begins, text ends,
-/// a message begins, a message ends.
+/// Special tokens of the toy tokenizer, from id 256 on: BOS, EOS, message start and message end.
 pub const TOY_SPECIALS: [&str; 4] = ["<|bos|>", "<|eos|>", "<|im_start|>", "<|im_end|>"];
 
 const CHAT: &str = "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n\
                     {% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}";
 
-/// Writes `tokenizer.json`, `tokenizer_config.json` and `generation_config.json`
-/// into `dir` for a model of `vocab` tokens: ids 0–255 are the bytes, then come
-/// the specials, then made-up words, one an id, that only random weights will
-/// ever produce. Needs a vocabulary of at least 260.
+/// Writes `tokenizer.json`, `tokenizer_config.json` and `generation_config.json` to `dir` for a vocabulary of `vocab`
+/// tokens, at least 260. Ids 0–255 are bytes, followed by the special tokens and then by one made-up word per id, which
+/// the encoder never produces.
 pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
     let least = 256 + TOY_SPECIALS.len();
     if vocab < least {

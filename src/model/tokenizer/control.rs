@@ -1,10 +1,8 @@
-//! Control tokens, such as the one that ends a turn, and text that spells them
-//! without meaning them.
+//! Escaping of special tokens in user text, against prompt injection.
 //!
-//! A chat template writes control tokens between messages. Where a message
-//! itself spells one, it stays text, or whoever wrote the message could begin
-//! a turn of another role. Before the template sees it, [`MARK`] is put before
-//! such a spelling; what is unmarked afterwards is the template's own.
+//! A chat template writes special tokens between messages. If a message contains the string of a special token, it must
+//! be encoded as plain text, or its author could start a turn of another role. So [`MARK`] is inserted before each such
+//! string before rendering; the unmarked special tokens in the result come from the template.
 
 use std::collections::HashMap;
 
@@ -13,17 +11,16 @@ use tokenizers::{AddedToken, Tokenizer as Inner};
 
 use crate::model::error::{ModelError, Result};
 
-/// Stands before the spelling of a control token that is text. A noncharacter:
-/// Unicode reserves it for use inside a program.
+/// Escapes the special token string that follows it. A Unicode noncharacter, reserved for internal use.
 pub const MARK: char = '\u{fdd0}';
-/// Encloses the id of a control token that is meant.
+/// Encloses the id in the alias of a real special token.
 const MEANT: char = '\u{fdd1}';
 
-/// A vocabulary's control tokens.
+/// A vocabulary's special tokens.
 pub(super) struct Controls {
-    /// `None`: there are none.
+    /// `None` if the vocabulary has no special tokens.
     finder: Option<AhoCorasick>,
-    /// By the finder's patterns.
+    /// Token ids in ascending order, indexed by the finder's pattern id.
     ids: Vec<u32>,
 }
 
@@ -42,7 +39,7 @@ impl Controls {
                 AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts)
             })
             .transpose()
-            .map_err(|e| ModelError::Tokenizer(format!("control tokens: {e}")))?;
+            .map_err(|e| ModelError::Tokenizer(format!("cannot index special tokens: {e}")))?;
         Ok(Self { finder, ids: tokens.iter().map(|(id, _)| *id).collect() })
     }
 
@@ -50,12 +47,12 @@ impl Controls {
         self.ids.binary_search(&id).is_ok()
     }
 
-    /// Whether `text` spells one.
+    /// Returns true if `text` contains the string of a special token.
     pub(super) fn spelt_in(&self, text: &str) -> bool {
         self.finder.as_ref().is_some_and(|finder| finder.is_match(text))
     }
 
-    /// `text` with [`MARK`] before each that it spells.
+    /// Removes any existing marks from `text`, then inserts [`MARK`] before each special token string.
     pub(super) fn mark(&self, text: &str) -> String {
         let text = text.replace([MARK, MEANT], "");
         let mut out = String::with_capacity(text.len() + 8);
@@ -69,13 +66,13 @@ impl Controls {
         out
     }
 
-    /// Marked text with the control tokens that it means spelt as [`Plain`] reads them.
+    /// Replaces unmarked special tokens with their aliases for [`EscapingTokenizer`], and removes the marks.
     fn spell_out(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len() + 64);
         let mut rest = 0;
         for found in self.finder.iter().flat_map(|finder| finder.find_iter(text)) {
             let before = &text[rest..found.start()];
-            // A template may have cut a text behind its mark.
+            // Drop stray marks too: a template may have cut a string right after one.
             out.extend(before.chars().filter(|c| *c != MARK));
             if before.ends_with(MARK) {
                 out.push_str(&text[found.range()]);
@@ -93,12 +90,11 @@ fn alias(id: u32) -> String {
     format!("{MEANT}{id}{MEANT}")
 }
 
-/// A tokenizer to which the spelling of a control token is text. The tokens
-/// themselves have other names here, so that the library cuts text around them
-/// as it always does.
+/// A tokenizer that encodes special token strings as plain text. Real special tokens are added under aliases, so the
+/// `tokenizers` crate still splits the text around them as usual.
 pub(super) struct Plain {
     inner: Inner,
-    /// Ids of the other names to those that the model knows.
+    /// Maps each alias's id to the model's token id.
     meant: HashMap<u32, u32>,
 }
 
@@ -123,7 +119,7 @@ impl Plain {
         Self { inner: plain, meant }
     }
 
-    /// Tokens of marked text.
+    /// Encodes text that may contain marks.
     pub(super) fn encode(&self, controls: &Controls, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let text = controls.spell_out(text);
         let encoding = self.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;

@@ -1,5 +1,5 @@
-//! A tokenizer from GGUF metadata: byte-level BPE ("gpt2") with the pre-
-//! tokenizer that `tokenizer.ggml.pre` names, or SentencePiece BPE ("llama", "gemma4").
+//! Builds a tokenizer from GGUF metadata: byte-level BPE ("gpt2") with the pre-tokenizer named by `tokenizer.ggml.pre`,
+//! or SentencePiece BPE ("llama", "gemma4").
 
 use tokenizers::decoders::DecoderWrapper;
 use tokenizers::decoders::byte_fallback::ByteFallback;
@@ -19,9 +19,9 @@ use crate::model::gguf::{Array, Gguf};
 use crate::model::tokenizer::Tokenizer;
 
 const TOKENS: &str = "tokenizer.ggml.tokens";
-/// SentencePiece's pieces, with merges in the place of scores.
+/// Gemma 4's tokenizer model: SentencePiece with explicit merges instead of scores.
 const GEMMA4: &str = "gemma4";
-/// Longest SentencePiece token that is believed, in bytes.
+/// Sanity limit on the length of a SentencePiece token, in bytes.
 const MAX_PIECE: usize = 1024;
 
 /// GGUF's token types.
@@ -31,13 +31,13 @@ mod kind {
     pub const USER_DEFINED: u64 = 4;
 }
 
-/// How a text is cut before byte-level BPE.
+/// How text is split before byte-level BPE.
 struct PreTokenizer {
-    /// Applied one after the other, each to the pieces of the one before.
+    /// Regular expressions, each applied to the pieces that the previous one produced.
     splits: &'static [&'static str],
-    /// A piece that is a token as a whole is not put together from merges.
+    /// A piece that is in the vocabulary becomes that token directly, without merges.
     ignore_merges: bool,
-    /// Whether texts begin with the bos token unless the file says otherwise.
+    /// Default of `tokenizer.ggml.add_bos_token`.
     add_bos: bool,
 }
 
@@ -45,7 +45,7 @@ const GPT2: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]
 const LLAMA3: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const QWEN2: &str =
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-/// Qwen3.5: marks belong to the letters before them.
+/// Qwen3.5: combining marks count as letters.
 const QWEN35: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const GPT4O: &str = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*(?i:'s|'t|'re|'ve|'m|'ll|'d)?|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const TEKKEN: &str = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
@@ -71,14 +71,14 @@ fn pre_tokenizer(name: &str) -> Option<PreTokenizer> {
     })
 }
 
-/// Builds the tokenizer; `None` where the file has none.
+/// Builds the tokenizer. Returns `None` if the file has none.
 pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
     let Some(model) = gguf.get("tokenizer.ggml.model") else { return Ok(None) };
     let field = |name: &str, problem: String| ModelError::field(gguf.file, name, problem);
     let tokens = array(gguf, TOKENS)?.ok_or_else(|| field(TOKENS, "missing".into()))?;
     let tokens: Vec<&str> = match tokens.strings() {
         Some(strings) => strings.collect(),
-        None => return Err(field(TOKENS, "not an array of text".into())),
+        None => return Err(field(TOKENS, "not an array of strings".into())),
     };
     let kinds: Vec<u64> = match array(gguf, "tokenizer.ggml.token_type")? {
         Some(kinds) => kinds.iter().map(|v| v.as_u64().unwrap_or(0)).collect(),
@@ -93,15 +93,15 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
         Some("gpt2") => byte_level(gguf, &tokens)?,
         Some("llama" | GEMMA4) => sentence_piece(gguf, &tokens, &kinds)?,
         _ => {
-            let known = format!("\"gpt2\", \"llama\" and \"{GEMMA4}\"");
-            let problem = format!("{:?} is not supported; {known} are", model.as_str().unwrap_or("?"));
+            let known = format!("\"gpt2\", \"llama\" or \"{GEMMA4}\"");
+            let problem = format!("{:?} is not supported; expected {known}", model.as_str().unwrap_or("?"));
             return Err(field("tokenizer.ggml.model", problem));
         }
     };
     let is_gemma4 = model.as_str() == Some(GEMMA4);
     for (text, kind) in tokens.iter().zip(&kinds).filter(|(text, _)| !text.is_empty()) {
         let token = |special| AddedToken::from((*text).to_owned(), special).normalized(false);
-        // The marks of its thoughts and calls are control tokens under another name.
+        // Gemma 4's reasoning and tool call markers are typed as user-defined, but are special tokens.
         let is_mark = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
         match *kind {
             kind::USER_DEFINED if is_mark => inner.add_special_tokens(&[token(true)]),
@@ -136,14 +136,13 @@ fn ids(tokens: &[&str]) -> Vocab {
     tokens.iter().enumerate().map(|(id, text)| ((*text).to_owned(), id as u32)).collect()
 }
 
-/// Pairs of tokens that join, the first to be joined first.
+/// Reads the BPE merges, highest priority first.
 fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
     let list = array(gguf, "tokenizer.ggml.merges")?.and_then(|a| a.strings());
     let mut merges = Vec::new();
-    for merge in list.ok_or_else(|| error("missing or not an array of text".into()))? {
-        // A space is spelt otherwise (Ġ, ▁), so that the first one after the first
-        // character separates.
+    for merge in list.ok_or_else(|| error("missing or not an array of strings".into()))? {
+        // Tokens encode spaces as Ġ or ▁, so the first space after the first character is the separator.
         let pair = merge.char_indices().nth(1).and_then(|(from, _)| {
             let at = from + merge[from..].find(' ')?;
             Some((merge[..at].to_owned(), merge[at + 1..].to_owned()))
@@ -156,7 +155,7 @@ fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
 fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
     let name = gguf.get("tokenizer.ggml.pre").and_then(|v| v.as_str()).unwrap_or_else(|| {
         tracing::warn!(
-            "{}: `tokenizer.ggml.pre` is missing: text is cut in the default way, which may make answers worse; \
+            "{}: `tokenizer.ggml.pre` is missing: using the default pre-tokenizer, which may degrade output; \
              convert the model again",
             gguf.file
         );
@@ -186,7 +185,7 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
         Some(tokens[at])
     });
     if let Some(token) = tokens.iter().find(|token| token.len() > MAX_PIECE) {
-        return Err(ModelError::field(gguf.file, TOKENS, format!("a token has {} bytes", token.len())));
+        return Err(ModelError::field(gguf.file, TOKENS, format!("a token is too long ({} bytes)", token.len())));
     }
     let vocab = ids(tokens);
     let merges = match gguf.get("tokenizer.ggml.model").and_then(|model| model.as_str()) {
@@ -219,16 +218,11 @@ fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.scores", problem);
     let scores = array(gguf, "tokenizer.ggml.scores")?.ok_or_else(|| error("missing".into()))?;
     let scores: Vec<f64> = scores.iter().map_while(|v| v.as_f64().filter(|x| !x.is_nan())).collect();
-    if scores.len() == tokens {
-        Ok(scores)
-    } else {
-        Err(error(format!("{} numbers for {tokens} tokens", scores.len())))
-    }
+    if scores.len() == tokens { Ok(scores) } else { Err(error(format!("{} scores for {tokens} tokens", scores.len()))) }
 }
 
-/// SentencePiece joins the two neighbours whose joint piece has the best score;
-/// as merges: every way to join two pieces into a third, best third first. No
-/// text joins to a control token.
+/// Derives BPE merges from SentencePiece scores. SentencePiece merges the adjacent pair whose result has the best
+/// score, so list every pair that forms a token, ordered by that token's score. No merge produces a special token.
 fn merges_of_scores(tokens: &[&str], kinds: &[u64], scores: &[f64], vocab: &Vocab) -> Vec<(String, String)> {
     let mut joins: Vec<(u32, u32, u32)> = Vec::new();
     let control = |id: usize| matches!(kinds[id], kind::CONTROL | kind::UNKNOWN);

@@ -1,4 +1,4 @@
-//! Text to tokens and back, by `tokenizer.json` or by a GGUF's metadata.
+//! The tokenizer, built from `tokenizer.json` or from GGUF metadata.
 
 mod control;
 mod gguf;
@@ -27,34 +27,32 @@ pub struct Tokenizer {
 struct Shared {
     inner: Inner,
     controls: Controls,
-    /// Made when a message first spells a control token.
+    /// Built the first time that a message contains a special token string.
     plain: OnceLock<Plain>,
     spelling: Spelling,
-    /// Put before a text that is encoded with special tokens, where the inner
-    /// tokenizer has no post-processor of its own to do it.
+    /// Prepended when encoding with `add_special`, if the inner tokenizer has no post-processor that does so.
     prefix: Option<u32>,
-    /// Put after it.
+    /// Appended under the same conditions as `prefix`.
     suffix: Option<u32>,
     bos: Option<u32>,
     eos: Option<u32>,
 }
 
-/// How tokens spell bytes.
+/// How token strings map to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Spelling {
-    /// GPT-2's: each byte is one printable character.
+    /// GPT-2: each byte is one printable character.
     ByteLevel,
-    /// SentencePiece's: `▁` is a space, `<0xAB>` is a byte; `strip` spaces at
-    /// the beginning of a text are the encoder's and not the text's.
+    /// SentencePiece: `▁` is a space and `<0xAB>` is a byte.
     Pieces {
-        /// Spaces that the encoder put there.
+        /// Leading spaces that the encoder adds to a text and decoding removes.
         strip: usize,
     },
 }
 
 impl Tokenizer {
-    /// Reads `tokenizer.json`, and from `tokenizer_config.json` beside it which
-    /// tokens begin and end a text; `None` where there is no `tokenizer.json`.
+    /// Reads `tokenizer.json` in `dir`, and the BOS and EOS tokens from `tokenizer_config.json`. Returns `None` if
+    /// there is no `tokenizer.json`.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         let path = dir.join("tokenizer.json");
         let text = match std::fs::read(&path) {
@@ -66,8 +64,8 @@ impl Tokenizer {
         Self::from_json(&path.display().to_string(), &text, config.as_ref()).map(Some)
     }
 
-    /// From the contents of `tokenizer.json` and `tokenizer_config.json`;
-    /// `file` is for messages.
+    /// Builds a tokenizer from the contents of `tokenizer.json` and `tokenizer_config.json`. `file` is used in error
+    /// messages.
     pub fn from_json(file: &str, text: &[u8], config: Option<&Value>) -> Result<Self> {
         let inner = Inner::from_bytes(text).map_err(|e| ModelError::file(file, format!("not a tokenizer: {e}")))?;
         let id = |name: &str| special_text(config?, name).and_then(|token| inner.token_to_id(token));
@@ -75,7 +73,7 @@ impl Tokenizer {
         Self::new(file, inner, None, None, bos, eos)
     }
 
-    /// From a GGUF's metadata; `None` where it has no tokenizer.
+    /// Builds a tokenizer from GGUF metadata. Returns `None` if the file has no tokenizer.
     pub fn from_gguf(gguf: &Gguf<'_>) -> Result<Option<Self>> {
         gguf::build(gguf)
     }
@@ -88,11 +86,11 @@ impl Tokenizer {
         bos: Option<u32>,
         eos: Option<u32>,
     ) -> Result<Self> {
-        // Lengths are the engine's business.
+        // The engine enforces length limits, so disable padding and truncation.
         inner.with_padding(None);
         inner.with_truncation(None).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
         let decoder = serde_json::to_value(inner.get_decoder())
-            .map_err(|e| ModelError::file(file, format!("its decoder cannot be read: {e}")))?;
+            .map_err(|e| ModelError::file(file, format!("cannot read the decoder: {e}")))?;
         let spelling = Spelling::of(&decoder).ok_or_else(|| {
             let problem = format!("{} is not supported", crate::model::fields::show(&decoder));
             ModelError::field(file, "decoder", problem)
@@ -101,23 +99,22 @@ impl Tokenizer {
         Ok(Self { shared: Arc::new(Shared { inner, controls, plain, spelling, prefix, suffix, bos, eos }) })
     }
 
-    /// Tokens of `text`. Special tokens spelt out in it are taken as such;
-    /// `add_special` also puts those around it that the model expects.
+    /// Encodes `text`, parsing any special token strings in it. `add_special` also adds the special tokens that the
+    /// model expects around a text, such as BOS.
     pub fn encode(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let encoding =
             self.shared.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
         Ok(self.within(encoding.get_ids().to_vec(), add_special))
     }
 
-    /// As [`encode`](Self::encode), but control tokens with a [`MARK`] before
-    /// them are text.
+    /// Like [`encode`](Self::encode), but special token strings preceded by [`MARK`] are encoded as plain text.
     pub fn encode_marked(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let Shared { inner, controls, plain, .. } = &*self.shared;
         let ids = plain.get_or_init(|| Plain::of(inner)).encode(controls, text, add_special)?;
         Ok(self.within(ids, add_special))
     }
 
-    /// `ids` between the tokens that begin and end a text.
+    /// Adds the prefix and suffix tokens to `ids` if `add_special` is set.
     fn within(&self, ids: Vec<u32>, add_special: bool) -> Vec<u32> {
         match (self.shared.prefix.filter(|_| add_special), self.shared.suffix.filter(|_| add_special)) {
             (None, None) => ids,
@@ -125,23 +122,22 @@ impl Tokenizer {
         }
     }
 
-    /// Whether `text` spells a control token.
+    /// Returns true if `text` contains the string of a special token.
     pub fn spells_control(&self, text: &str) -> bool {
         self.shared.controls.spelt_in(text)
     }
 
-    /// `text` with a [`MARK`] before each control token that it spells.
+    /// Inserts [`MARK`] before each special token string in `text`.
     pub fn mark_controls(&self, text: &str) -> String {
         self.shared.controls.mark(text)
     }
 
-    /// Whether `id` is a control token, which answers leave out.
+    /// Returns true for special tokens, which are omitted from output text.
     pub fn is_control(&self, id: u32) -> bool {
         self.shared.controls.contains(id)
     }
 
-    /// Text of `ids`, from the beginning of a text. Bytes that are not UTF-8
-    /// become U+FFFD, ids outside the vocabulary nothing.
+    /// Decodes `ids` as the start of a text. Invalid UTF-8 becomes U+FFFD; ids outside the vocabulary are skipped.
     pub fn decode(&self, ids: &[u32], skip_special: bool) -> Result<String> {
         let mut bytes = Vec::new();
         for id in ids {
@@ -154,46 +150,44 @@ impl Tokenizer {
         Ok(String::from_utf8_lossy(&bytes[skip..]).into_owned())
     }
 
-    /// Decodes tokens one at a time, as the continuation of some text, without
-    /// special tokens.
+    /// Returns an incremental decoder that skips special tokens. It decodes a continuation, so it keeps a leading
+    /// space.
     pub fn stream(&self) -> DecodeStream {
         DecodeStream::new(self.clone(), true)
     }
 
-    /// As [`stream`](Self::stream), with special tokens spelt out.
+    /// Like [`stream`](Self::stream), but includes special tokens in the text.
     pub fn stream_with_special(&self) -> DecodeStream {
         DecodeStream::new(self.clone(), false)
     }
 
-    /// Text of one token, special or not.
+    /// Returns the text of one token, including special tokens.
     pub fn token_text(&self, id: u32) -> String {
         String::from_utf8_lossy(&self.token_bytes(id)).into_owned()
     }
 
-    /// Bytes of one token, special or not; part of a character, maybe. None for
-    /// an id outside the vocabulary.
+    /// Returns the bytes of one token, including special tokens. They may be an incomplete UTF-8 character, and are
+    /// empty for an id outside the vocabulary.
     pub fn token_bytes(&self, id: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.append_bytes(id, false, &mut bytes);
         bytes
     }
 
-    /// Id of the token that is spelt so, e.g. `<|im_end|>`.
+    /// Looks up a token by its string, e.g. `<|im_end|>`.
     pub fn token_id(&self, token: &str) -> Option<u32> {
         self.shared.inner.token_to_id(token)
     }
 
-    /// Tokens, special ones included.
+    /// Vocabulary size, including special tokens.
     pub fn vocab_size(&self) -> usize {
         self.shared.inner.get_vocab_size(true)
     }
 
-    /// Token that begins a text.
     pub fn bos(&self) -> Option<u32> {
         self.shared.bos
     }
 
-    /// Token that ends a text.
     pub fn eos(&self) -> Option<u32> {
         self.shared.eos
     }
@@ -209,7 +203,7 @@ impl Tokenizer {
 }
 
 impl Spelling {
-    /// What a `decoder` of tokenizer.json does, if it is one of ours.
+    /// Recognizes the `decoder` of `tokenizer.json`. Returns `None` if it is not supported.
     fn of(decoder: &Value) -> Option<Self> {
         let parts: Vec<&Value> = match decoder["type"].as_str()? {
             "Sequence" => decoder["decoders"].as_array()?.iter().collect(),
@@ -244,7 +238,7 @@ impl Spelling {
                     match byte_of(c) {
                         Some(byte) => bytes.push(byte),
                         None => {
-                            // An added token, spelt as it is.
+                            // Not in the byte-level alphabet, so this is an added token: use its string verbatim.
                             bytes.truncate(from);
                             bytes.extend_from_slice(token.as_bytes());
                             return;
@@ -260,14 +254,14 @@ impl Spelling {
     }
 }
 
-/// The byte that SentencePiece's `<0xAB>` stands for.
+/// Parses a SentencePiece byte-fallback token such as `<0xAB>`.
 fn byte_piece(token: &str) -> Option<u8> {
     let hex = token.strip_prefix("<0x")?.strip_suffix('>')?;
     (hex.len() == 2).then(|| u8::from_str_radix(hex, 16).ok()).flatten()
 }
 
-/// The byte that a character stands for in GPT-2's byte-level alphabet:
-/// printable Latin-1 stands for itself, the 68 others follow from U+0100.
+/// Maps a character of GPT-2's byte-level alphabet to its byte. Printable Latin-1 maps to itself; the other 68 bytes
+/// start at U+0100.
 fn byte_of(c: char) -> Option<u8> {
     match u32::from(c) {
         n @ (0x21..=0x7e | 0xa1..=0xac | 0xae..=0xff) => Some(n as u8),
@@ -278,7 +272,7 @@ fn byte_of(c: char) -> Option<u8> {
     }
 }
 
-/// The character that stands for a byte in GPT-2's byte-level alphabet.
+/// Maps a byte to its character in GPT-2's byte-level alphabet.
 pub(crate) fn char_of(byte: u8) -> char {
     let n = u32::from(byte);
     let code = match n {
@@ -290,8 +284,7 @@ pub(crate) fn char_of(byte: u8) -> char {
     char::from_u32(code).unwrap_or('\u{fffd}')
 }
 
-/// `bos_token` and the like of `tokenizer_config.json`: text, or an object with
-/// the text in it.
+/// Reads a special token such as `bos_token` from `tokenizer_config.json`: a string, or an object with `content`.
 pub(crate) fn special_text<'a>(config: &'a Value, name: &str) -> Option<&'a str> {
     let token = config.get(name)?;
     token.as_str().or_else(|| token.get("content")?.as_str())

@@ -1,15 +1,14 @@
-//! Tokens to text as they come.
+//! Incremental detokenization.
 
 use crate::model::error::Result;
 use crate::model::tokenizer::Tokenizer;
 
-/// Decodes tokens one at a time. What it yields, end to end, is the text of all
-/// tokens; it never yields part of a character. Costs as much as the tokens'
-/// text, however long the stream.
+/// Decodes tokens one at a time. The outputs concatenate to the text of all tokens and never split a character. The
+/// cost per token does not depend on the length of the stream.
 pub struct DecodeStream {
     tokenizer: Tokenizer,
     skip_special: bool,
-    /// Bytes of a character that has begun: at most 3 between calls.
+    /// Bytes of an incomplete UTF-8 character: at most 3 between calls.
     pending: Vec<u8>,
 }
 
@@ -18,21 +17,21 @@ impl DecodeStream {
         Self { tokenizer, skip_special, pending: Vec::new() }
     }
 
-    /// Takes in a token; text, if a character is complete.
+    /// Adds a token, and returns new text if it completes at least one character.
     pub fn push(&mut self, id: u32) -> Result<Option<String>> {
         self.tokenizer.append_bytes(id, self.skip_special, &mut self.pending);
         let text = take_text(&mut self.pending, false);
         Ok((!text.is_empty()).then_some(text))
     }
 
-    /// What is left when no token follows: U+FFFD for a broken-off character.
+    /// Ends the stream. Returns U+FFFD if a character is incomplete, otherwise an empty string.
     pub fn finish(mut self) -> String {
         take_text(&mut self.pending, true)
     }
 }
 
-/// Takes the text that `bytes` begins with; what is not UTF-8 becomes U+FFFD.
-/// A character that is only begun stays, unless this is the `end`.
+/// Drains `bytes` into a string, replacing invalid UTF-8 with U+FFFD. An incomplete trailing character stays in `bytes`
+/// unless `end` is set.
 fn take_text(bytes: &mut Vec<u8>, end: bool) -> String {
     let mut text = String::with_capacity(bytes.len());
     let mut kept = 0;
@@ -41,7 +40,7 @@ fn take_text(bytes: &mut Vec<u8>, end: bool) -> String {
         text.push_str(chunk.valid());
         let invalid = chunk.invalid();
         let only_begun = || std::str::from_utf8(invalid).is_err_and(|e| e.error_len().is_none());
-        // Only what stands at the end can be a beginning.
+        // Only the last chunk can end in an incomplete character.
         if !invalid.is_empty() && !end && chunks.peek().is_none() && only_begun() {
             kept = invalid.len();
         } else if !invalid.is_empty() {
@@ -60,7 +59,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_of_text_join_to_the_text(text in ".*", cuts in prop::collection::vec(0usize..64, 0..8)) {
+        fn split_text_decodes_to_the_original(text in ".*", cuts in prop::collection::vec(0usize..64, 0..8)) {
             let (mut pending, mut joined) = (Vec::new(), String::new());
             let mut rest = text.as_bytes();
             for cut in cuts {
@@ -76,7 +75,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_join_to_what_they_are_at_once(bytes in prop::collection::vec(any::<u8>(), 0..64), cut in 0usize..64) {
+        fn split_bytes_match_lossy_decoding(bytes in prop::collection::vec(any::<u8>(), 0..64), cut in 0usize..64) {
             let (head, tail) = bytes.split_at(cut.min(bytes.len()));
             let mut pending = head.to_vec();
             let mut joined = take_text(&mut pending, false);

@@ -4,7 +4,7 @@ use super::*;
 use crate::model::gguf;
 use crate::model::gguf::testing::{Field, write};
 
-/// A SentencePiece vocabulary with scores: words join in the order of scores.
+/// A small SentencePiece tokenizer. `prefix` sets `add_space_prefix`.
 fn pieces(prefix: bool) -> Tokenizer {
     let mut tokens: Vec<(String, f32, i32)> =
         vec![("<unk>".into(), 0.0, 2), ("<s>".into(), 0.0, 3), ("</s>".into(), 0.0, 3)];
@@ -82,7 +82,7 @@ fn a_stream_gives_the_text_without_half_characters() {
         parts.extend(stream.push(*id).unwrap());
     }
     assert!(parts.iter().all(|part| !part.contains('\u{fffd}')));
-    // A continuation keeps the space that the encoder puts before a text.
+    // A stream decodes a continuation, so it keeps the space that the encoder prepends.
     assert_eq!(parts.concat() + &stream.finish(), format!(" {text}"));
 
     let mut stream = tokenizer.stream();
@@ -103,7 +103,7 @@ fn every_byte_has_its_character() {
 fn refused(fields: &[(&str, Field<'_>)]) -> String {
     let bytes = write(fields, &[]);
     let parsed = gguf::parse("test.gguf", &bytes).unwrap();
-    Tokenizer::from_gguf(&parsed).err().expect("refused").to_string()
+    Tokenizer::from_gguf(&parsed).err().expect("building must fail").to_string()
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn what_is_not_known_is_named() {
     assert!(error.contains("tokenizer.ggml.model") && error.contains("wordpiece"), "{error}");
     let error = refused(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("mystery"))]);
     assert!(error.contains("tokenizer.ggml.pre") && error.contains("mystery"), "{error}");
-    // How text is cut has a default.
+    // The pre-tokenizer has a default, so the first error is the missing merges.
     let error = refused(&[gpt2(), tokens()]);
     assert!(error.contains("tokenizer.ggml.merges"), "{error}");
     let error = refused(&[gpt2()]);
