@@ -119,10 +119,10 @@ proptest! {
             for r in 0..rows {
                 let want = plain(x.row(r), &layer, &plain_router, &weights);
                 // Fast math rounds both operands of some matmuls to eight significant bits.
-                let tolerance = if fast { 0.1 } else { 1e-4 };
+                let tol = if fast { 0.1 } else { 1e-4 };
                 let size = want.iter().fold(1.0f64, |a, b| a.max(b.abs()));
                 for (got, want) in out.row(r).iter().zip(&want) {
-                    prop_assert!((f64::from(*got) - 1.0 - want).abs() < tolerance * size, "{isa:?} row {r}: {got}, {want}");
+                    prop_assert!((f64::from(*got) - 1.0 - want).abs() < tol * size, "{isa:?} row {r}: {got}, {want}");
                 }
             }
         }

@@ -26,7 +26,7 @@ macro_rules! with_layout {
                 type $Q = $crate::device::cpu::layout::$layout;
                 $body
             })*
-            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("dtype is not block-quantized"),
+            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("not a block format"),
         }
     }};
 }

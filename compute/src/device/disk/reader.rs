@@ -102,7 +102,7 @@ impl<M: Room> Reader<M> {
             None => None,
             Some(Ok(uring)) => Some(uring),
             Some(Err(error)) => {
-                tracing::info!(%error, threads = how.threads, "io_uring is unavailable; falling back to reader threads");
+                tracing::info!(%error, threads = how.threads, "io_uring is unavailable; using reader threads");
                 None
             }
         };
