@@ -172,8 +172,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     // GLM's trailing multi-token prediction (MTP) layers are skipped.
     let further = metadata.count_or_none("nextn_predict_layers", MAX_LAYERS)?;
     let layers = blocks.checked_sub(further).filter(|layers| *layers > 0);
-    let problem =
-        || metadata.error("nextn_predict_layers", format!("{further} must be less than block_count ({blocks})"));
+    let problem = || metadata.error("nextn_predict_layers", format!("{further} >= block_count ({blocks})"));
     let layers = layers.ok_or_else(problem)?;
     let hidden = required("embedding_length", MAX_DIM)?;
     let max_positions = required("context_length", MAX_DIM)?;

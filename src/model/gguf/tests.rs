@@ -203,7 +203,7 @@ fn experts_in_nvfp4_have_factors_of_their_own() {
 #[test]
 fn wrong_fields_of_experts_are_named() {
     for (name, value, said) in [
-        ("nextn_predict_layers", Field::U32(1), "1 must be less than block_count (1)"),
+        ("nextn_predict_layers", Field::U32(1), "1 >= block_count (1)"),
         ("expert_gating_func", Field::U32(1), "1 is not supported; expected 2"),
         ("expert_group_count", Field::U32(8), "8 is not supported; expected 1"),
         ("expert_weights_norm", Field::U32(1), "not true or false"),
