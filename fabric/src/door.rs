@@ -11,7 +11,8 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, p
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
-use crate::{Address, Error, PeerId, Result, Waker};
+use crate::peers::Peers;
+use crate::{Address, Error, Event, PeerId, Result, Stats, Waker};
 
 /// Tokens of the readiness source that its users do not have.
 const WAKER: u64 = u64::MAX;
@@ -19,10 +20,10 @@ const LISTENER: u64 = u64::MAX - 1;
 
 /// Strangers taken in at one look: whoever plays a recorded handshake again
 /// costs 0.1 ms, and shall not have all of the owner's time.
-pub(crate) const ADMITTED: usize = 4;
+const ADMITTED: usize = 4;
 
 /// The part of a handshake's time that is sure even when others wait.
-pub(crate) const GRACE: f64 = 0.02;
+const GRACE: f64 = 0.02;
 
 /// How often a spinning owner looks at the clock, in polls, and at the door and
 /// at deadlines once this time has passed.
@@ -42,25 +43,104 @@ pub(crate) struct Door {
     pub look: bool,
     /// Accepted connections in their handshake, oldest first.
     half_open: Vec<PeerId>,
+    /// The maximum number of pending handshakes, and the timeout of each.
+    limits: (usize, Duration),
     /// As many are in their handshake as may be: the listener is not watched.
     full: bool,
 }
 
-/// Who is at the door.
-pub(crate) enum Visit {
-    /// A new connection, not blocking.
-    Stranger(OwnedFd),
-    /// Somebody waits for the place of this one, which has had its time.
-    Oldest(PeerId),
-    /// Nobody who may come in now.
-    Nobody,
+/// The time at which a connection that is not open is closed.
+pub(crate) enum Deadline<'a> {
+    /// The handshake must be complete. The address is the target of an outgoing connection.
+    Handshake(Instant, Option<&'a Address>),
+    /// The peer has disconnected, and its last posts must have arrived.
+    Drain(Instant),
+}
+
+/// A transport with a [`Door`]. The provided methods accept connections and enforce their deadlines.
+pub(crate) trait Acceptor {
+    type Connection;
+
+    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Self::Connection>>, &mut Stats);
+
+    fn deadline(connection: &Self::Connection) -> Option<Deadline<'_>>;
+
+    /// If false, incoming connections are closed at once and are not counted.
+    fn is_accepting(&self) -> bool {
+        true
+    }
+
+    /// Adds a connection for an accepted, non-blocking socket whose handshake times out at `until`.
+    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId>;
+
+    /// Cleans up a connection that has left the peer table, and emits [`Event::Closed`] if the caller knows its id.
+    fn end(&mut self, peer: PeerId, connection: &mut Self::Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>));
+
+    fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
+        if let Some(mut connection) = self.parts().1.remove(peer) {
+            self.end(peer, &mut connection, reason, sink);
+        }
+    }
+
+    /// Accepts a few connections; epoll reports the rest again. At the limit of pending handshakes, new connections
+    /// wait in the kernel's backlog until the oldest has had its [`GRACE`] and is evicted, so slow peers cannot lock
+    /// others out.
+    fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+        for _ in 0..ADMITTED {
+            let accepting = self.is_accepting();
+            let (door, peers, stats) = self.parts();
+            let (max_half_open, timeout) = door.limits;
+            if door.half_open.len() >= max_half_open.max(1) {
+                if !door.somebody_waits()? {
+                    return door.set_full(false);
+                }
+                let oldest = door.half_open[0];
+                if let Some(Deadline::Handshake(until, _)) = peers.get(oldest).and_then(|c| Self::deadline(c))
+                    && until > Instant::now() + timeout.mul_f64(1.0 - GRACE)
+                {
+                    door.look = true;
+                    return door.set_full(true);
+                }
+                self.close(oldest, Error::Protocol("too many handshakes at once".into()), sink);
+                continue;
+            }
+            door.set_full(false)?;
+            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+            let Ok(socket) = rustix::net::accept_with(&door.listener, flags) else { break };
+            // If the socket is already dead, the first read reports it.
+            let _ = sockopt::set_tcp_nodelay(&socket, true);
+            if accepting {
+                stats.accepted += 1;
+                let peer = self.admit(socket, Instant::now() + timeout)?;
+                self.parts().0.half_open.push(peer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the connections whose [`Deadline`] has passed.
+    fn expire(&mut self, now: Instant, sink: &mut dyn FnMut(Event<'_>)) {
+        for slot in 0..self.parts().1.slots() {
+            let (_, peers, stats) = self.parts();
+            let Some((peer, connection)) = peers.at(slot) else { continue };
+            let reason = match Self::deadline(connection) {
+                Some(Deadline::Handshake(until, target)) if until <= now => {
+                    stats.timeouts += 1;
+                    Error::unanswered(target)
+                }
+                Some(Deadline::Drain(until)) if until <= now => Error::PeerGone,
+                _ => continue,
+            };
+            self.close(peer, reason, sink);
+        }
+    }
 }
 
 impl Door {
     /// Listens at `address`; port 0 takes any free one. `advertise` is told to
     /// others, behind the scheme, where the bound address is not how they reach
     /// it.
-    pub fn open(scheme: &str, address: SocketAddr, advertise: Option<&str>) -> Result<Self> {
+    pub fn open(scheme: &str, address: SocketAddr, advertise: Option<&str>, limits: (usize, Duration)) -> Result<Self> {
         let os = |e| Error::os("listening for fabric peers", e);
         let listener = TcpListener::bind(address).map_err(os)?;
         listener.set_nonblocking(true).map_err(os)?;
@@ -72,7 +152,7 @@ impl Door {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("making an eventfd", e))?);
         let (address, ready, half_open) = (Address(format!("{scheme}{told}")), Vec::new(), Vec::new());
-        let door = Self { listener, address, epoll, wake, ready, look: true, half_open, full: false };
+        let door = Self { listener, address, epoll, wake, ready, look: true, half_open, limits, full: false };
         door.watch(&door.wake, WAKER, epoll::EventFlags::IN)?;
         door.watch(&door.listener, LISTENER, epoll::EventFlags::IN)?;
         Ok(door)
@@ -114,39 +194,6 @@ impl Door {
         Ok(())
     }
 
-    /// Takes somebody in, if fewer than `limit` are in their handshake. Others
-    /// wait in the kernel, but not for long: the slow must not keep them out.
-    /// `until` says when the handshake of the oldest ends, of `time` in all.
-    pub fn next(
-        &mut self,
-        limit: usize,
-        time: Duration,
-        until: impl FnOnce(PeerId) -> Option<Instant>,
-    ) -> Result<Visit> {
-        if self.half_open.len() >= limit.max(1) {
-            if !self.somebody_waits()? {
-                self.set_full(false)?;
-                return Ok(Visit::Nobody);
-            }
-            let oldest = self.half_open[0];
-            if until(oldest).is_some_and(|until| until > Instant::now() + time.mul_f64(1.0 - GRACE)) {
-                self.look = true;
-                self.set_full(true)?;
-                return Ok(Visit::Nobody);
-            }
-            return Ok(Visit::Oldest(oldest));
-        }
-        self.set_full(false)?;
-        match rustix::net::accept_with(&self.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
-            Ok(socket) => {
-                // A socket that is dead already says so when it is read.
-                let _ = sockopt::set_tcp_nodelay(&socket, true);
-                Ok(Visit::Stranger(socket))
-            }
-            Err(_) => Ok(Visit::Nobody),
-        }
-    }
-
     /// Is there a connection to accept?
     fn somebody_waits(&self) -> Result<bool> {
         let mut listener = [PollFd::new(&self.listener, PollFlags::IN)];
@@ -157,20 +204,15 @@ impl Door {
         }
     }
 
-    /// A stranger came in as `peer`.
-    pub fn admitted(&mut self, peer: PeerId) {
-        self.half_open.push(peer);
-    }
-
     /// The handshake is over; was `peer` in one?
     pub fn passed(&mut self, peer: PeerId) -> bool {
         let at = self.half_open.iter().position(|p| *p == peer);
         at.map(|at| self.half_open.remove(at)).is_some()
     }
 
-    /// Are there as many in their handshake as may be, and others wait?
-    pub fn is_full(&self) -> bool {
-        self.full
+    /// The longest sleep while a connection has a [`Deadline`].
+    pub fn max_sleep(&self) -> Duration {
+        self.limits.1.mul_f64(if self.full { GRACE } else { 1.0 })
     }
 
     /// Lets new connections end a wait, or not.

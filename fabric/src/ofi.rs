@@ -19,13 +19,14 @@ pub mod sys;
 mod wire;
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::epoll::EventFlags;
 
-use crate::door::{self, ADMITTED, CLOCK, Door, GRACE, LOOK, Visit};
+use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::frame::{self, MESSAGE_HEADER, WRITE_HEADER, WriteFrame};
 use crate::key::{Key, Maker};
 use crate::link::Link;
@@ -152,7 +153,8 @@ impl OfiTransport {
         let lib = Lib::get().map_err(|because| unavailable(because.into()))?;
         let offer = survey::survey(lib, &config, address.ip())?.swap_remove(0);
         let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
-        let door = Door::open(SCHEME, address, None)?;
+        let limits = (config.max_half_open, config.handshake_timeout);
+        let door = Door::open(SCHEME, address, None, limits)?;
         if let Some(signal) = endpoint.signal() {
             door.watch(signal, COMPLETIONS, EventFlags::IN)?;
         }
@@ -202,62 +204,6 @@ impl OfiTransport {
             }
         }
         Ok(())
-    }
-
-    /// Takes in strangers.
-    fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let (limit, time) = (self.config.max_half_open, self.config.handshake_timeout);
-        for _ in 0..ADMITTED {
-            let until = |peer| match self.peers.get(peer)?.phase {
-                Phase::Greeting { until } => Some(until),
-                Phase::Open | Phase::Ending { .. } => None,
-            };
-            match self.door.next(limit, time, until)? {
-                Visit::Stranger(socket) => {
-                    self.incidents.stats.accepted += 1;
-                    let link = Link::accept(socket, &self.secret);
-                    let peer = self.add(Connection::new(link, None, Instant::now() + time)?)?;
-                    self.door.admitted(peer);
-                }
-                Visit::Oldest(oldest) => {
-                    self.close(oldest, Error::Protocol("too many handshakes at once".into()), sink);
-                }
-                Visit::Nobody => break,
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends what has taken too long.
-    fn expire(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        let now = self.looked;
-        for slot in 0..self.peers.slots() {
-            let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            match connection.phase {
-                Phase::Greeting { until } if until <= now => {
-                    self.incidents.stats.timeouts += 1;
-                    let reason = Error::unanswered(connection.target.as_ref());
-                    self.close(peer, reason, sink);
-                }
-                Phase::Ending { until, .. } if until <= now => self.close(peer, Error::PeerGone, sink),
-                _ => {}
-            }
-        }
-    }
-
-    /// Drops a connection and tells whoever may know of it.
-    fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        if let Some(mut connection) = self.peers.remove(peer) {
-            self.end(peer, &mut connection, reason, sink);
-        }
-    }
-
-    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("ofi", &reason, self.door.passed(peer));
-        connection.leave(&mut self.slots);
-        if connection.is_known() {
-            sink(Event::Closed { peer, reason });
-        }
     }
 
     /// Takes messages that have come, and notes those that have left.
@@ -374,6 +320,34 @@ impl OfiTransport {
     }
 }
 
+impl Acceptor for OfiTransport {
+    type Connection = Connection;
+
+    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
+    }
+
+    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
+        match connection.phase {
+            Phase::Greeting { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
+            Phase::Open => None,
+            Phase::Ending { until, .. } => Some(Deadline::Drain(until)),
+        }
+    }
+
+    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
+        self.add(Connection::new(Link::accept(socket, &self.secret), None, until)?)
+    }
+
+    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
+        self.incidents.ended("ofi", &reason, self.door.passed(peer));
+        connection.leave(&mut self.slots);
+        if connection.is_known() {
+            sink(Event::Closed { peer, reason });
+        }
+    }
+}
+
 /// Puts a connection on the list of those with something to do.
 fn list(active: &mut Vec<PeerId>, peer: PeerId, connection: &mut Connection) {
     if !std::mem::replace(&mut connection.listed, true) {
@@ -486,7 +460,7 @@ impl Transport for OfiTransport {
             self.late = false;
             self.looked = Instant::now();
             self.see_ready(Duration::ZERO)?;
-            self.expire(&mut sink);
+            self.expire(self.looked, &mut sink);
             if !self.leaving.is_empty() {
                 self.see_off(self.looked);
             }
@@ -508,8 +482,7 @@ impl Transport for OfiTransport {
                 return Ok(());
             }
             if connection.phase != Phase::Open {
-                let part = if self.door.is_full() { GRACE } else { 1.0 };
-                timeout = timeout.min(self.config.handshake_timeout.mul_f64(part));
+                timeout = timeout.min(self.door.max_sleep());
                 self.late = true;
             }
             let writable = connection.link.has_output();

@@ -41,12 +41,13 @@ mod outbox;
 mod sealing;
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-use crate::door::{self, ADMITTED, CLOCK, Door, GRACE, LOOK, Visit};
+use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::frame::WriteFrame;
 use crate::key::{Key, Maker, Token};
 use crate::peers::Peers;
@@ -102,7 +103,8 @@ pub struct TcpTransport {
 impl TcpTransport {
     /// Listens at `address`; port 0 takes any free one.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
-        let door = Door::open(SCHEME, address, config.advertise.as_deref())?;
+        let limits = (config.max_half_open, config.handshake_timeout);
+        let door = Door::open(SCHEME, address, config.advertise.as_deref(), limits)?;
         let batch = if config.io_uring { Batch::new() } else { None };
         Ok(Self {
             incarnation: Token::random()?.low(),
@@ -184,63 +186,32 @@ impl TcpTransport {
                 }
                 Err(reason) => {
                     self.peers.release(peer);
-                    self.end(peer, &connection, reason, sink);
+                    self.end(peer, &mut connection, reason, sink);
                 }
             }
         }
         self.work = work;
     }
+}
 
-    /// Takes in strangers.
-    fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let (limit, time) = (self.config.max_half_open, self.config.handshake_timeout);
-        for _ in 0..ADMITTED {
-            let until = |peer| match self.peers.get(peer)?.phase {
-                Phase::Greeting { until } => Some(until),
-                Phase::Open => None,
-            };
-            match self.door.next(limit, time, until)? {
-                Visit::Stranger(socket) => {
-                    self.incidents.stats.accepted += 1;
-                    let greeter = Greeter::accept(&self.config.security, self.incarnation);
-                    let until = Instant::now() + time;
-                    let peer = self.add(Connection::new(socket, None, greeter, Vec::new(), until))?;
-                    self.door.admitted(peer);
-                }
-                Visit::Oldest(oldest) => {
-                    self.close(oldest, Error::Protocol("too many handshakes at once".into()), sink);
-                }
-                Visit::Nobody => break,
-            }
-        }
-        // The readiness source tells of the others at the next look.
-        Ok(())
+impl Acceptor for TcpTransport {
+    type Connection = Connection;
+
+    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
     }
 
-    /// Drops those whose handshake's time is up.
-    fn expire(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        let now = self.looked;
-        self.active.retain(|peer| self.peers.get(*peer).is_some());
-        for slot in 0..self.peers.slots() {
-            if let Some((peer, connection)) = self.peers.at(slot)
-                && let Phase::Greeting { until } = connection.phase
-                && until <= now
-            {
-                self.incidents.stats.timeouts += 1;
-                let reason = Error::unanswered(connection.target.as_ref());
-                self.close(peer, reason, sink);
-            }
-        }
+    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
+        let Phase::Greeting { until } = connection.phase else { return None };
+        Some(Deadline::Handshake(until, connection.target.as_ref()))
     }
 
-    /// Drops a connection and tells whoever may know of it.
-    fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        if let Some(connection) = self.peers.remove(peer) {
-            self.end(peer, &connection, reason, sink);
-        }
+    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
+        let greeter = Greeter::accept(&self.config.security, self.incarnation);
+        self.add(Connection::new(socket, None, greeter, Vec::new(), until))
     }
 
-    fn end(&mut self, peer: PeerId, connection: &Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
+    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
         self.incidents.ended("tcp", &reason, self.door.passed(peer));
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
@@ -354,7 +325,8 @@ impl Transport for TcpTransport {
         if due || self.late {
             self.late = false;
             self.looked = Instant::now();
-            self.expire(&mut sink);
+            self.active.retain(|peer| self.peers.get(*peer).is_some());
+            self.expire(self.looked, &mut sink);
         }
         if std::mem::take(&mut self.door.look) {
             self.accept(&mut sink)?;
@@ -387,7 +359,7 @@ impl Transport for TcpTransport {
             }
         }
         if greeting {
-            timeout = timeout.min(self.config.handshake_timeout.mul_f64(if self.door.is_full() { GRACE } else { 1.0 }));
+            timeout = timeout.min(self.door.max_sleep());
             self.late = true;
         }
         self.see_ready(timeout)

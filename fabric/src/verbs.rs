@@ -46,13 +46,14 @@ pub mod wire;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrayvec::ArrayVec;
 use rustix::event::epoll::EventFlags;
 
-use crate::door::{self, ADMITTED, CLOCK, Door, GRACE, LOOK, Visit};
+use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::key::{Key, Maker, Token};
 use crate::link::Link;
 use crate::peers::Peers;
@@ -135,7 +136,8 @@ impl VerbsTransport {
     pub fn over(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let incarnation = Token::random()?.low();
         let (rails, later) = config::open_rails(lib, &config, incarnation)?;
-        let door = Door::open(SCHEME, address, config.advertise.as_deref())?;
+        let limits = (config.max_half_open, config.handshake_timeout);
+        let door = Door::open(SCHEME, address, config.advertise.as_deref(), limits)?;
         for (i, rail) in rails.iter().enumerate() {
             watch(&door, rail, i)?;
         }
@@ -309,76 +311,6 @@ impl VerbsTransport {
         Ok(())
     }
 
-    /// Takes in strangers.
-    fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let (limit, time) = (self.config.max_half_open, self.config.handshake_timeout);
-        for _ in 0..ADMITTED {
-            let until = |peer| match self.peers.get(peer)?.phase {
-                Phase::Greeting { until } => Some(until),
-                Phase::Open | Phase::Ending { .. } => None,
-            };
-            match self.door.next(limit, time, until)? {
-                // No port is up yet: whoever comes hears it at once.
-                Visit::Stranger(socket) if self.rails.is_empty() => drop(socket),
-                Visit::Stranger(socket) => {
-                    self.incidents.stats.accepted += 1;
-                    let link = Link::accept(socket, &self.secret);
-                    let peer = self.add(Connection::new(link, None, 0, Instant::now() + time))?;
-                    self.door.admitted(peer);
-                }
-                Visit::Oldest(oldest) => {
-                    self.close(oldest, Error::Protocol("too many handshakes at once".into()), sink);
-                }
-                Visit::Nobody => break,
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends what has taken too long.
-    fn expire(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        let now = self.looked;
-        for slot in 0..self.peers.slots() {
-            let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            match connection.phase {
-                Phase::Greeting { until } if until <= now => {
-                    self.incidents.stats.timeouts += 1;
-                    let reason = Error::unanswered(connection.target.as_ref());
-                    self.close(peer, reason, sink);
-                }
-                Phase::Ending { until, .. } if until <= now => self.close(peer, Error::PeerGone, sink),
-                _ => {}
-            }
-        }
-    }
-
-    /// Drops a connection and tells whoever may know of it.
-    fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        if let Some(mut connection) = self.peers.remove(peer) {
-            self.end(peer, &mut connection, reason, sink);
-        }
-    }
-
-    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("verbs", &reason, self.door.passed(peer));
-        // The next attempt takes another rail.
-        if let Some(target) = &connection.target
-            && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
-        {
-            let (life, attempts) = self.attempts.entry(target.clone()).or_default();
-            if connection.incarnation.is_some() && connection.incarnation != *life {
-                (*life, *attempts) = (connection.incarnation, 0);
-            }
-            *attempts += 1;
-        }
-        if let Some(rail) = self.rails.get_mut(connection.rail) {
-            connection.leave(rail);
-        }
-        if connection.is_known() {
-            sink(Event::Closed { peer, reason });
-        }
-    }
-
     /// A receive of a rail has completed.
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
         let rail = &mut self.rails[at];
@@ -472,6 +404,50 @@ impl VerbsTransport {
             }
             stays
         });
+    }
+}
+
+impl Acceptor for VerbsTransport {
+    type Connection = Connection;
+
+    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
+    }
+
+    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
+        match connection.phase {
+            Phase::Greeting { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
+            Phase::Open => None,
+            Phase::Ending { until, .. } => Some(Deadline::Drain(until)),
+        }
+    }
+
+    fn is_accepting(&self) -> bool {
+        !self.rails.is_empty()
+    }
+
+    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
+        self.add(Connection::new(Link::accept(socket, &self.secret), None, 0, until))
+    }
+
+    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
+        self.incidents.ended("verbs", &reason, self.door.passed(peer));
+        // The next attempt takes another rail.
+        if let Some(target) = &connection.target
+            && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
+        {
+            let (life, attempts) = self.attempts.entry(target.clone()).or_default();
+            if connection.incarnation.is_some() && connection.incarnation != *life {
+                (*life, *attempts) = (connection.incarnation, 0);
+            }
+            *attempts += 1;
+        }
+        if let Some(rail) = self.rails.get_mut(connection.rail) {
+            connection.leave(rail);
+        }
+        if connection.is_known() {
+            sink(Event::Closed { peer, reason });
+        }
     }
 }
 
@@ -638,7 +614,7 @@ impl Transport for VerbsTransport {
             self.late = false;
             self.looked = Instant::now();
             self.see_ready(Duration::ZERO)?;
-            self.expire(&mut sink);
+            self.expire(self.looked, &mut sink);
             self.list_busy();
             if !self.leaving.is_empty() {
                 self.see_off(self.looked);
@@ -673,8 +649,7 @@ impl Transport for VerbsTransport {
                 return Ok(());
             }
             if !matches!(connection.phase, Phase::Open) {
-                let part = if self.door.is_full() { GRACE } else { 1.0 };
-                timeout = timeout.min(self.config.handshake_timeout.mul_f64(part));
+                timeout = timeout.min(self.door.max_sleep());
                 self.late = true;
             }
             let writable = connection.link.has_output();

@@ -32,14 +32,14 @@ const BUDGET: usize = 4 << 20;
 
 /// How far a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// Greetings are under way until the instant.
     Greeting { until: Instant },
     /// Frames may flow.
     Open,
 }
 
-pub(super) struct Connection {
+pub(crate) struct Connection {
     pub socket: OwnedFd,
     pub phase: Phase,
     /// Where we connected to; none if the peer connected to us.

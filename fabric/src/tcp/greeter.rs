@@ -4,7 +4,7 @@
 use super::handshake::{Reader, greeting};
 use crate::secure::{Bootstrap, Greeting, Heard, Opener, Purpose, Refused, Sealer, Security};
 
-pub(super) struct Greeter {
+pub(crate) struct Greeter {
     form: Form,
     /// Of the transport.
     incarnation: u64,
@@ -20,7 +20,7 @@ enum Form {
 }
 
 /// Frames may flow.
-pub(super) struct Greeted {
+pub(crate) struct Greeted {
     /// What the peer said of itself, if it connected to us.
     pub hello: Vec<u8>,
     /// Under what the frames are sealed.

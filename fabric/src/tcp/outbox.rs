@@ -32,7 +32,7 @@ const SLICE: usize = 1 << 20;
 const FLUSH: usize = 8 << 20;
 
 #[derive(Default)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     queue: Queue,
     /// The last flush ended before the socket was full.
     unfinished: bool,
