@@ -1,4 +1,7 @@
-//! `libnccl.so.2`, opened when the first transport is made, and communicators of two.
+//! Bindings to `libnccl.so.2`, loaded when the first transport is created, and two-rank communicators.
+//!
+//! The bindings are not cudarc's, because its loader keeps one library per process, cannot load from a given path (as
+//! tests do), and panics on a missing library or symbol.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int, c_void};
