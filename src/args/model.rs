@@ -9,6 +9,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use crate::model::load::{self, ModelFiles};
+use crate::model::{hf::GenerationDefaults, sampler::SamplingParams};
 
 /// The model as it was given: `MODEL`, `--model` or `DISTKV_MODEL`. What is typed
 /// counts, not the environment.
@@ -132,6 +133,20 @@ fn snapshot(cache: &Path, name: &str) -> anyhow::Result<PathBuf> {
         bail!("--model {name}: {} has no revision `main`; get it with: hf download {name}", repo.display());
     }
     Ok(folder)
+}
+
+/// How tokens are chosen where a request does not say: as the model's author recommends.
+pub fn defaults(generation: &GenerationDefaults) -> SamplingParams {
+    let (usual, greedy) = (SamplingParams::default(), generation.do_sample == Some(false));
+    SamplingParams {
+        temperature: if greedy { 0.0 } else { generation.temperature.unwrap_or(usual.temperature) },
+        top_p: generation.top_p.unwrap_or(usual.top_p),
+        top_k: generation.top_k.unwrap_or(usual.top_k),
+        min_p: generation.min_p.unwrap_or(usual.min_p),
+        repetition_penalty: generation.repetition_penalty.unwrap_or(usual.repetition_penalty),
+        logit_bias: generation.suppress_tokens.iter().map(|token| (*token, -100.0)).collect(),
+        ..usual
+    }
 }
 
 #[cfg(test)]

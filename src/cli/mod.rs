@@ -2,7 +2,6 @@
 
 pub mod answers;
 mod clients;
-mod control_metrics;
 pub mod doctor;
 pub mod generate;
 pub mod http;

@@ -12,9 +12,8 @@ use tokio::sync::Notify;
 
 use super::answers::{Answers, LocalModel, Piece, Server};
 use super::generate::own_cluster;
-use super::serve::defaults;
 use super::web::Trust;
-use crate::args::model::ModelArg;
+use crate::args::model::{ModelArg, defaults};
 use crate::args::options::{EngineOptions, FabricOptions};
 use crate::args::text_file;
 use crate::log::say;

@@ -2,8 +2,10 @@
 
 use std::str::FromStr;
 
+use distkv_fabric::verbs::device::{Near, SYSFS};
+
 use crate::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
-use crate::device::cuda::{CudaDevice, CudaOptions, Element};
+use crate::device::cuda::{CudaDevice, CudaOptions, Element, driver};
 use crate::device::{Device, DeviceError, HolderKernel};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
@@ -73,6 +75,12 @@ fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, asked: Option<usize>) -> R
         )),
         (None, _) => Ok(local_rank),
     }
+}
+
+/// PCI location of a GPU, for selecting nearby RDMA ports; `Anywhere` if the driver or sysfs does not know it.
+pub fn near_gpu(ordinal: usize) -> Near {
+    let near = driver::address(ordinal).map(Near::Pci).unwrap_or_default();
+    if near.place(SYSFS.as_ref()).is_ok() { near } else { Near::Anywhere }
 }
 
 impl std::fmt::Display for DeviceName {

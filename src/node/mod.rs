@@ -10,12 +10,15 @@ mod datagrams;
 pub mod device;
 pub mod host;
 mod identity;
+mod lifecycle;
 mod listen;
 mod measure;
 pub mod rank;
 mod sockets;
 mod start;
+mod status;
 pub mod transports;
 
 pub use control_loop::ClusterView;
 pub use start::{Job, ModelParts, Node, NodeConfig, NodeError, Tuning};
+pub use status::ControlMetrics;

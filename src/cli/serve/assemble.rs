@@ -1,0 +1,126 @@
+//! Starts the node, and its host memory tier, from the arguments of `distkv serve`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context, Result, bail};
+
+use super::{Args, Placing};
+use crate::args::{model as model_arg, options::Bytes};
+use crate::cli::join::Way;
+use crate::node::device::{DeviceName, near_gpu};
+use crate::node::host::{self, Launcher};
+use crate::node::{ModelParts, Node, NodeConfig, rank::Rank};
+use crate::{log::say, model::load::ModelFiles};
+
+pub struct Assembled {
+    pub node: Node,
+    pub host_tier: Option<Node>,
+    pub files: Option<ModelFiles>,
+    pub way: Way,
+    pub launcher: Option<Launcher>,
+    /// Number of other members that must be up before the node is ready.
+    pub min_members: usize,
+}
+
+/// Loads the model and starts the node's threads. `http` is the server's bound address and `url` its printed form.
+pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &str, spare: usize) -> Result<Assembled> {
+    let way = args.join.way(rank, &args.fabric.cluster)?;
+    let mut config = node_config(args, rank, &way, http)?;
+    config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
+    let launcher = rank.and_then(|_| Launcher::find());
+
+    let files = args.model.path().map(model_arg::open).transpose()?;
+    let kv_bytes = kv_bytes(args, files.as_ref(), rank)?;
+    let local = rank.map_or(1, |rank| rank.local_size as usize);
+    let threads = args.engine.threads.unwrap_or_else(|| host::cores(launcher.as_ref(), local));
+    let node = match &files {
+        Some(files) => {
+            args.vllm.check(files, &args.engine)?;
+            let parts = args.engine.model_parts(files, kv_bytes, threads)?;
+            Node::engine(&config, ModelParts { spare_bytes: spare, ..parts })?
+        }
+        None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
+    };
+    let host_tier = host_tier(args, &config, &node, threads)?;
+    let joins = way.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
+    let wanted = match rank {
+        Some(rank) if rank.size > 1 => args.min_members.unwrap_or(0).max(rank.size as usize - 1),
+        _ => args.min_members.unwrap_or(joins.into()),
+    };
+    let min_members = wanted + usize::from(host_tier.is_some());
+    Ok(Assembled { node, host_tier, files, way, launcher, min_members })
+}
+
+/// Starts the `--host-kv-memory` tier: an in-process lender that the GPU engine borrows from like any other creditor.
+fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> Result<Option<Node>> {
+    let Some(bytes) = args.host_kv_memory else { return Ok(None) };
+    let config = NodeConfig {
+        join: vec![node.control_address().to_owned()],
+        fabric_listen: SocketAddr::new(config.fabric_listen.ip(), 0),
+        peers: None,
+        lend: 1.0,
+        // The engine leaves the cores idle, and waits for these threads in every layer.
+        creditor_threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
+        ..config.clone()
+    };
+    let DeviceName::Cuda(gpu) = args.engine.device else { return Ok(None) };
+    Ok(Some(Node::host_tier(&config, bytes.0, gpu, node.instance(), args.engine.kv_dtype.into())?))
+}
+
+fn node_config(args: &Args, rank: Option<&Rank>, way: &Way, http: Option<SocketAddr>) -> Result<NodeConfig> {
+    let lend = args.lend.unwrap_or(if args.no_model { 1.0 } else { 0.5 });
+    let pin = !args.engine.no_pin && rank.is_none();
+    let mut config = args.fabric.node(way.listen, lend, args.creditor_threads.map_or(1, usize::from), pin)?;
+    config.rank = rank.map_or(0, |r| r.rank);
+    if let DeviceName::Cuda(ordinal) = args.engine.device
+        && !args.no_model
+        && args.fabric.rdma.near.is_none()
+    {
+        config.rdma.near = near_gpu(ordinal);
+    }
+    config.peers = http.and_then(|http| peer_address(args, http, way.listen.ip()));
+    config.join = way.join.iter().map(ToString::to_string).collect();
+    config.job = way.job;
+    Ok(config)
+}
+
+/// Where other nodes hand requests to this one, if they can.
+fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketAddr> {
+    if args.no_model || args.place == Placing::Local {
+        return None;
+    }
+    if http.ip().is_unspecified() {
+        return Some(SocketAddr::new(fabric, http.port()));
+    }
+    if http.ip().is_loopback() && !fabric.is_loopback() {
+        say(format_args!(
+            "--listen {http} is out of other nodes' reach: this node takes no requests in for them; give --listen an \
+             address of the network, or --place local"
+        ));
+        return None;
+    }
+    Some(http)
+}
+
+fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {
+    if let Some(tokens) = args.kv_tokens {
+        let Some(files) = files else { bail!("--kv-tokens needs a model to know a token's size; use --kv-memory") };
+        let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
+        return Ok(Some(shape.blocks_for(tokens) * shape.block_bytes()));
+    }
+    if let Some(bytes) = args.kv_memory {
+        if (args.no_model || args.engine.device == DeviceName::Cpu)
+            && let Some(free) = host::free_memory().map(Bytes).filter(|free| bytes.0 > free.0)
+        {
+            say(format_args!(
+                "--kv-memory {bytes}: only {free} are free here; the system ends the process once it uses more"
+            ));
+        }
+        return Ok(Some(bytes.0));
+    }
+    if files.is_some() && args.engine.device != DeviceName::Cpu {
+        return Ok(None);
+    }
+    let free = host::free_memory().context("the system does not say how much memory is free; give --kv-memory")?;
+    Ok(Some(free / 4 / rank.map_or(1, |rank| rank.local_size.max(1) as usize)))
+}

@@ -1,0 +1,102 @@
+//! Runs a started node: readiness, serving HTTP, and graceful shutdown on a signal.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::{Args, assemble::Assembled, state::state};
+use crate::{log::say, node::host::Launcher, server::Listener};
+
+/// Signals this soon after the first count as the same signal: a launcher and the terminal may both send one.
+const ONE_SIGNAL: Duration = Duration::from_millis(300);
+
+pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, parts: Assembled) -> anyhow::Result<()> {
+    let Assembled { node, host_tier, files, way, launcher, min_members } = parts;
+    let ready = Arc::new(AtomicBool::new(false));
+    // Before anybody is told that the node is there.
+    let signals = runtime.block_on(async { Signals::watch() }).context("watching signals")?;
+    let state = state(args, files, &node, ready.clone())?;
+    say(format_args!("instance {} on {}; {http} fabric {}", node.instance(), node.describe(), node.control_address()));
+    for node in [Some(&node), host_tier.as_ref()].into_iter().flatten() {
+        if let Some(pages) = node.pages() {
+            say(format_args!("KV memory of {} on {pages}", node.instance()));
+        }
+    }
+    let (drain, lost) = (node.drainer(), node.lost());
+    let (own, join) = (node.control_address().to_string(), node.joiner());
+    let (view, draining) = (node.view().clone(), Arc::new(OnceLock::new()));
+    runtime.block_on(async {
+        let announce = async {
+            way.follow(&view, &own, min_members, join).await?;
+            node.wait_for_lendable_memory().await;
+            ready.store(true, Ordering::Release);
+            say(format_args!("ready"));
+            std::future::pending::<anyhow::Result<()>>().await
+        };
+        // From the signal on, debtors move what lies here elsewhere, while this node's own requests finish.
+        let (ending, began) = (lost.clone(), draining.clone());
+        let terminated = async move {
+            // The engine has said why, and has failed its requests.
+            tokio::select! {
+                () = signals.first() => {}
+                () = orphaned(launcher) => {}
+                _ = ending.wait() => {}
+            }
+            say(format_args!("draining"));
+            began.get_or_init(Instant::now);
+            drain();
+        };
+        tokio::select! {
+            result = crate::server::serve(listener, state, terminated) => result.context("serving HTTP"),
+            failed = announce => failed,
+        }
+    })?;
+    let began = draining.get().copied().unwrap_or_else(Instant::now);
+    node.shut_down(host_tier, began + Duration::from_secs(args.drain_seconds.into()));
+    // A launcher is to start another.
+    lost.reason().map_or(Ok(()), |reason| bail!("ended because {reason}"))
+}
+
+/// SIGTERM and SIGINT, which end nothing by themselves from its making on.
+struct Signals(Signal, Signal);
+
+impl Signals {
+    fn watch() -> std::io::Result<Self> {
+        Ok(Self(signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
+    }
+
+    async fn next(&mut self) -> SignalKind {
+        tokio::select! {
+            _ = self.0.recv() => SignalKind::terminate(),
+            _ = self.1.recv() => SignalKind::interrupt(),
+        }
+    }
+
+    /// Resolves with the first. The next one ends the process.
+    async fn first(mut self) {
+        self.next().await;
+        let first = Instant::now();
+        tokio::spawn(async move {
+            loop {
+                let signal = self.next().await;
+                if first.elapsed() > ONE_SIGNAL {
+                    say(format_args!("ended at once by a second signal"));
+                    std::process::exit(128 + signal.as_raw_value());
+                }
+            }
+        });
+    }
+}
+
+/// Resolves when this rank's launcher has died, after which nothing else would stop the rank.
+async fn orphaned(launcher: Option<Launcher>) {
+    let Some(launcher) = launcher else { return std::future::pending().await };
+    while launcher.is_alive() {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    tracing::warn!(launcher = launcher.name, pid = launcher.pid, "the launcher of this rank has died: it ends too");
+}

@@ -1,0 +1,89 @@
+//! Builds the HTTP server's state around a started node.
+
+use std::sync::{Arc, atomic::AtomicBool};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+
+use super::{Args, Placing};
+use crate::args::model::defaults;
+use crate::engine::EngineHandle;
+use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
+use crate::model::{guide::Guides, load::ModelFiles};
+use crate::node::{ControlMetrics, Node, device::DeviceName};
+use crate::server::{Model, ModelText, ServerState};
+
+/// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
+const FOR_REQUESTS: f64 = 0.8;
+
+pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
+    let ingress = IngressStats::default();
+    let (model, runner) = files.map(|files| model(args, files, node, &ingress)).transpose()?.unzip();
+    let (snapshot, requests) = (node.cluster_json(model.as_ref().map(|m| m.name.clone())), ingress.clone());
+    let cluster = Arc::new(move || {
+        let mut cluster = snapshot();
+        cluster["requests"] = requests.json();
+        cluster
+    });
+    let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
+    let state = args.clients.admit(state)?;
+    let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(FOR_REQUESTS);
+    let state = state.with_runner(runner.flatten()).with_drain_limit(limit);
+    state.metrics().register(|registry| {
+        ingress.register(registry);
+        registry.register_collector(Box::new(ControlMetrics(node.view().clone())));
+    });
+    Ok(Arc::new(state))
+}
+
+/// The model as clients ask for it, and what runs it for other nodes.
+fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> Result<(Model, Option<Arc<Runner>>)> {
+    let (chat, variables) = args.clients.template(&files)?;
+    let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();
+    let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer: HTTP clients send text"))?;
+    let mut engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
+    let defaults = defaults(&files.generation);
+    defaults.validate().map_err(|e| anyhow!("generation_config: {e}"))?;
+    let max_len = args.engine.max_model_len(&files.config);
+    let guides = Arc::new(Guides::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
+    let mut runner = None;
+    if let (Placing::Ledger, Some(model)) = (args.place, node.model()) {
+        let identity = Identity {
+            instance: node.instance(),
+            model,
+            vocab: files.config.vocab,
+            block_tokens: args.engine.block_tokens,
+            max_model_len: max_len,
+        };
+        let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
+        let directory = Arc::new(node.view().clone());
+        let taken_in = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
+        runner = Some(Arc::new(taken_in.with_guides(guides.clone())));
+        let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, stats.clone());
+        engine = EngineHandle::new(Arc::new(ingress));
+    }
+    let mut names = args.served_model_name.iter().cloned().chain([files.name]);
+    let name = names.next().unwrap_or_default();
+    let text = ModelText::new(tokenizer, chat, guides).with_variables(variables);
+    let model = Model {
+        engine,
+        text: Arc::new(text.trusting_templates(args.clients.trust_request_chat_template)),
+        root,
+        aliases: names.filter(|other| *other != name).collect(),
+        name,
+        max_len,
+        vocab: files.config.vocab,
+        eos: files.config.eos,
+        defaults,
+        embeds: files.embeds && args.engine.device == DeviceName::Cpu,
+    };
+    Ok((model, runner))
+}
+
+/// The key between nodes. The API key is part of it, where there is one: a cluster's key that only comes of its name
+/// must be no way round it.
+fn peer_key(node: &Node, api_key: Option<&str>) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_derive_key("distkv key between nodes of one api key v1");
+    hasher.update(&node.peer_key()).update(api_key.unwrap_or_default().as_bytes());
+    *hasher.finalize().as_bytes()
+}

@@ -1,0 +1,46 @@
+//! Waits on the cluster before a node becomes ready and before it stops.
+
+use std::time::{Duration, Instant};
+
+use super::{ClusterView, Node};
+
+/// A draining node gives up when its lent and borrowed rBlocks have not decreased for this long.
+const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Node {
+    /// Waits up to a second for the engine to learn what other nodes lend; until then it would reject long prompts.
+    pub async fn wait_for_lendable_memory(&self) {
+        let Some(engine) = self.handle() else { return };
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while !self.view().is_in_reach(engine.stats().reach_tokens) && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Stops a draining node and its host tier once their loans have migrated, or at `deadline`.
+    pub fn shut_down(self, host_tier: Option<Node>, deadline: Instant) {
+        wait_until_drained(self.view(), deadline);
+        if let Some(host) = &host_tier {
+            host.drain();
+            wait_until_drained(host.view(), deadline);
+        }
+        self.stop();
+        host_tier.into_iter().for_each(Node::stop);
+    }
+}
+
+/// Waits until no rBlocks are lent or borrowed. After a timeout, debtors lose the remaining rBlocks and recompute them.
+fn wait_until_drained(view: &ClusterView, deadline: Instant) {
+    let (mut least, mut since) = (u32::MAX, Instant::now());
+    while !view.drained() {
+        let left = view.read(|own, ledger| ledger.get(own).map_or(0, |row| row.lent() + row.borrowed));
+        if left < least {
+            (least, since) = (left, Instant::now());
+        }
+        if since.elapsed() > DRAIN_STALL_TIMEOUT || Instant::now() > deadline {
+            tracing::warn!(blocks = left, "leaving although rBlocks are still lent or borrowed");
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}

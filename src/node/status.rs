@@ -1,0 +1,159 @@
+//! A node's view of the cluster, as the JSON of `/cluster` and as control plane metrics for `/metrics`.
+
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use serde_json::{Value, json};
+
+use super::{ClusterView, Node};
+use crate::attention::exchange::Stage;
+use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
+use crate::control::message::Role;
+use crate::engine::EngineStats;
+use crate::kv::rblock::InstanceId;
+
+impl Node {
+    /// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
+    pub fn cluster_json(&self, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
+        let (view, stats, me) = (self.view().clone(), self.stats_source(), self.instance().to_string());
+        let exchange = self.exchange().clone();
+        move || {
+            let (stats, control) = (stats(), view.control());
+            let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
+            cluster["paths"] = paths_json(&exchange.paths, &me);
+            let stages = exchange.histograms();
+            let stages = stages.iter().filter(|(_, h)| !h.is_empty());
+            let figures = |h: &hdrhistogram::Histogram<u64>| {
+                let us = |q: f64| h.value_at_quantile(q) as f64 / 1e3;
+                json!({"count": h.len(), "p50": us(0.5), "p99": us(0.99), "max": h.max() as f64 / 1e3})
+            };
+            cluster["exchange_us"] = stages.map(|(s, h)| (Stage::name(*s), figures(h))).collect();
+            cluster["moves"] = json!({
+                "sent_blocks": stats.blocks_sent,
+                "fetched_blocks": stats.blocks_fetched,
+                "planned_for_throughput": control.planned_throughput,
+                "planned_for_debt_circles": control.planned_circles,
+                "planned_for_short_creditors": control.planned_short,
+                "planned_for_leaving_creditors": control.planned_leaves,
+            });
+            cluster["recovery"] = json!({
+                "recoveries": stats.recoveries,
+                "recomputed_tokens": stats.recomputed_tokens,
+                "unreplicated_blocks": stats.unreplicated_blocks,
+                "partials_rejected": stats.partials_rejected,
+            });
+            cluster
+        }
+    }
+}
+
+/// The ways from this node to each creditor, and which of them the lane takes.
+fn paths_json(table: &PathTable, me: &str) -> Value {
+    let entry = |to: &InstanceId, path: &PathEntry, lane: Option<LaneEntry>| {
+        let lane = lane.filter(|lane| lane.transport == path.transport);
+        let cost = path.cost.as_ref();
+        json!({
+            "from": me,
+            "to": to.to_string(),
+            "transport": path.transport,
+            "exchange_us": cost.ok().map(|cost| cost.exchange.as_nanos() as f64 / 1e3),
+            "mb_s": cost.ok().map(|cost| (cost.bytes_per_s / 1e6).round()),
+            "error": cost.err(),
+            "lane": lane.is_some(),
+            "direct": lane.is_some_and(|lane| lane.direct),
+            "device_memory": lane.is_some_and(|lane| lane.device_memory),
+        })
+    };
+    let all = table.all();
+    all.iter().flat_map(|(to, paths, lane)| paths.iter().map(move |path| entry(to, path, *lane))).collect()
+}
+
+/// `/cluster`: the ledger as this node knows it.
+fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
+    let ledger = view.ledger();
+    let instances = ledger.instances.iter().map(|i| {
+        let row = i.row.as_ref();
+        let mut entry = json!({
+            "id": i.id,
+            "rank": row.map(|r| r.rank),
+            "role": row.map(|r| r.role),
+            "model": match row.map(|r| r.role) {
+                Some(Role::Engine) if i.me => json!(model),
+                Some(Role::Engine) => {
+                    json!(row.and_then(|r| r.model.as_ref()).map(|m| format!("#{}", &m[..12.min(m.len())])))
+                }
+                Some(Role::Lender) | None => Value::Null,
+            },
+            "http": row.map(|r| &r.http),
+            "peers": row.and_then(|r| r.peers.as_ref()),
+            "life": i.life,
+            "row_version": row.map(|r| r.version),
+            "state": row.map(|r| r.service),
+            "blocks_total": row.map(|r| r.total),
+            "blocks_free": row.map(|r| r.free),
+            "blocks_lent": row.map(|r| r.lent),
+            "blocks_borrowed": row.map(|r| r.borrowed),
+            "lend_cap": row.map(|r| r.lend_cap),
+            "lendable_bytes": row.map(|r| r.shapeable_bytes),
+            "block_tokens": row.and_then(|r| r.shape).map(|s| s.block_tokens),
+            "running": row.map(|r| r.running),
+            "waiting": row.map(|r| r.waiting),
+            "tokens_s": row.map(|r| r.tokens_s),
+            "tiers": row.map(|r| &r.tiers),
+            "perf": row.and_then(|r| r.perf),
+            "links": row.map(|r| &r.links),
+            "row_age_ms": i.row_age_ms,
+        });
+        if i.me {
+            entry["blocks_cached"] = json!(stats.blocks_cached);
+        }
+        entry
+    });
+    let loans = ledger.loans.iter().map(|l| {
+        json!({"id": l.loan, "debtor": l.debtor, "creditor": l.creditor, "request": l.request,
+               "blocks": l.blocks, "epoch": l.epoch})
+    });
+    let links = ledger.links.iter().map(|l| {
+        json!({"from": l.from, "to": l.to, "transport": "control over tcp", "age_ms": l.age_ms, "rtt_us": l.rtt_us})
+    });
+    json!({
+        "self": me,
+        "instances": Value::from_iter(instances),
+        "loans": Value::from_iter(loans),
+        "debts": ledger.debts,
+        "links": Value::from_iter(links),
+        "decisions": ledger.decisions,
+        "control": ledger.control,
+    })
+}
+
+/// Reads them when they are scraped.
+pub struct ControlMetrics(pub ClusterView);
+
+impl fmt::Debug for ControlMetrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ControlMetrics")
+    }
+}
+
+impl Collector for ControlMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let control = self.0.control();
+        let members = ConstGauge::new(self.0.members() as u64);
+        let (name, help) = ("cluster_members", "Other nodes that are up");
+        members.encode(encoder.encode_descriptor(name, help, None, members.metric_type())?)?;
+        for (name, help, value) in [
+            ("control_unsealed", "Datagrams of nodes with another key or cluster name, not taken", control.unsealed),
+            ("control_garbage", "Messages that were none, or of another release", control.garbage),
+            ("control_loans_lapsed", "Loans given that ended without being repaid", control.lapsed),
+            ("control_loans_lost", "Loans taken that were lost", control.lost),
+        ] {
+            let counter = ConstCounter::new(value);
+            counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
+        }
+        Ok(())
+    }
+}
