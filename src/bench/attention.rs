@@ -1,5 +1,5 @@
-//! `distkv bench attention`: MicroAttention over paged KV, beside the read
-//! bandwidth that the same threads, or the same GPU, reach in the same run.
+//! `distkv bench attention`: MicroAttention over a paged KV cache, compared with the memory read bandwidth that the
+//! same threads or GPU reach in the same run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,53 +23,52 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape};
 use crate::node::device::DeviceName;
 
-/// The floor is measured again before each of these rounds.
+/// Number of measurement rounds; read bandwidth is measured again before each.
 const ROUNDS: u32 = 8;
-/// Launches on a GPU that are timed together, at least: in one graph, as the layers of a
-/// step are, where one begins while the one before ends.
+/// Minimum number of kernel launches timed together. They share one CUDA graph so that, like the layers of a step, each
+/// launch overlaps the end of the previous one.
 const LAUNCHES: usize = 8;
 
-/// What to measure.
+/// Arguments of `distkv bench attention`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Query heads.
+    /// Number of query heads.
     #[arg(long, default_value_t = 32)]
     pub heads: usize,
-    /// Key/value heads; divides the query heads.
+    /// Number of KV heads; must divide --heads.
     #[arg(long, default_value_t = 8)]
     pub kv_heads: usize,
-    /// Elements a head.
+    /// Head dimension.
     #[arg(long, default_value_t = 128)]
     pub head_dim: usize,
-    /// Tokens in each sequence's KV.
+    /// Context length of each sequence, in tokens.
     #[arg(long, default_value_t = 8192)]
     pub depth: usize,
-    /// Sequences.
+    /// Number of sequences.
     #[arg(long, default_value_t = 1)]
     pub batch: usize,
-    /// Query rows of each sequence: 1 is decode, more a chunk of a prompt.
+    /// Query tokens per sequence: 1 for decode, more for a prefill chunk.
     #[arg(long, default_value_t = 1)]
     pub rows: usize,
-    /// Element type of the KV: bf16, f16, f32 or fp8.
+    /// KV cache data type: bf16, f16, f32 or fp8.
     #[arg(long, default_value = "bf16", value_parser = kv_dtype)]
     pub kv_dtype: KvDtype,
-    /// Tokens of an rBlock.
+    /// KV cache block (rBlock) size, in tokens.
     #[arg(long, default_value_t = crate::kv::rblock::DEFAULT_BLOCK_TOKENS)]
     pub block_tokens: usize,
-    /// `cpu`, or a GPU, `cuda:0`.
+    /// Device to run on: `cpu` or `cuda:N`.
     #[arg(long, env = "DISTKV_DEVICE", default_value_t)]
     pub device: DeviceName,
-    /// Threads; as many as there are cores unless given.
+    /// Number of CPU threads [default: one per core].
     #[arg(long)]
     pub threads: Option<usize>,
-    /// KV that the iterations rotate over, at least, in MiB: less than a few times
-    /// the last-level cache lets the cache answer.
+    /// Minimum amount of KV cache that the iterations cycle through, in MiB. Use several times the last-level cache
+    /// size, or the benchmark measures that cache.
     #[arg(long, default_value_t = 1024)]
     pub rotation: usize,
-    /// How long to measure, in seconds.
+    /// Measurement duration, in seconds.
     #[arg(long, default_value_t = 5.0)]
     pub seconds: f64,
-    /// Where the results go.
     #[command(flatten)]
     pub output: Output,
 }
@@ -80,19 +79,18 @@ fn kv_dtype(name: &str) -> Result<KvDtype, String> {
         "f16" => Ok(KvDtype::F16),
         "f32" => Ok(KvDtype::F32),
         "fp8" => Ok(KvDtype::Fp8),
-        _ => Err("it may be bf16, f16, f32 or fp8".into()),
+        _ => Err("must be bf16, f16, f32 or fp8".into()),
     }
 }
 
-/// What was measured: times in nanoseconds, and figures (name, value, unit).
+/// Results: latency histograms in nanoseconds, and scalars as (name, value, unit).
 pub struct Figures {
-    /// One value an iteration; on a GPU, an iteration's share of a round of them.
+    /// One sample per iteration; on a GPU, the mean time per launch of one graph replay.
     pub histograms: Vec<(String, Histogram<u64>)>,
     /// Derived from the medians.
     pub values: Vec<(String, f64, &'static str)>,
 }
 
-/// Measures and reports.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let figures = measure(&args)?;
     let mut report = Report::new(format!(
@@ -104,13 +102,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     report.emit(&args.output)
 }
 
-/// Measures.
 pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     ensure!(args.kv_heads > 0 && args.heads.is_multiple_of(args.kv_heads), "--kv-heads must divide --heads");
     ensure!(args.head_dim > 0 && args.head_dim.is_multiple_of(2), "--head-dim must be even");
     ensure!(
         args.batch > 0 && args.rows > 0 && args.block_tokens > 0,
-        "--batch, --rows and --block-tokens must be over 0"
+        "--batch, --rows and --block-tokens must be greater than 0"
     );
     ensure!(args.depth >= args.rows, "--depth must be at least --rows");
     let shape = AttentionShape {
@@ -127,7 +124,7 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
         dtype: args.kv_dtype,
     };
     let blocks = args.batch * kv.blocks_for(args.depth);
-    // Layers are what rotates.
+    // Iterations cycle through layers, so the layer count sets the working set size.
     kv.layers = u32::try_from((args.rotation << 20).div_ceil(blocks * kv.layer_bytes()).max(1))?;
     let work = Work { shape, kv, blocks, layout: layout(args, blocks) };
     match args.device {
@@ -136,7 +133,7 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     }
 }
 
-/// What is to be attended to.
+/// The attention problem to time.
 struct Work {
     shape: AttentionShape,
     kv: KvShape,
@@ -145,7 +142,7 @@ struct Work {
 }
 
 impl Work {
-    /// `[rows, width]` of values in −1 up to 1.
+    /// A `[rows, width]` matrix of values between −1 and 1.
     fn queries(&self, rows: usize, width: usize) -> Vec<f32> {
         (0..rows * width).map(|i| (i * 37 % 101) as f32 / 50.0 - 1.0).collect()
     }
@@ -155,7 +152,7 @@ fn on_cpu(args: &Args, work: &Work) -> anyhow::Result<Figures> {
     let Work { shape, kv, blocks, layout: (seqs, runs) } = work;
     let options = CpuOptions::default();
     let threads = args.threads.unwrap_or(options.threads);
-    let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("allocating the KV")?);
+    let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("allocating the KV cache")?);
     fill(&pool)?;
     let rows = args.batch * args.rows;
     let q = work.queries(rows, shape.q_width());
@@ -197,7 +194,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[] };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope, &step, &pool, &[])?;
-    // What is prepared at first use is none of the recording's.
+    // Run once so that lazy initialization happens outside graph capture.
     device.attention(shape, None, 0, &pool, &qkv, &mut o, &mut lse);
     device.end_step()?;
     let launches = LAUNCHES.next_multiple_of(kv.layers as usize);
@@ -208,7 +205,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     let mut figures = measured(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;
     figures.values.insert(0, ("launches timed together".into(), launches as f64, ""));
 
-    // A partial of each row, as a creditor's answer to each of its queries.
+    // Time the merge too: one partial per row, laid out like a creditor's reply.
     let (creditor, all, dtype) = (InstanceId(1), 0..rows as u32, device.query_dtype());
     let geometry = Geometry { heads: shape.heads, head_dim: shape.head_dim, max_rows: rows, dtype };
     let mut inbox = Mailbox::new(geometry)?;
@@ -220,7 +217,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     let port = LanePort { outbox: Arc::new(Mailbox::new(geometry)?), inbox: Arc::new(inbox), words, room: None };
     match device.open_lane(creditor, port) {
         Err(DeviceError::Unsupported(why)) => {
-            tracing::warn!("merging is not measured: {why}");
+            tracing::warn!("skipping the merge benchmark: {why}");
             return Ok(figures);
         }
         opened => opened?,
@@ -237,7 +234,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     Ok(figures)
 }
 
-/// Launches one behind the other, as a step's graph has them.
+/// Back-to-back kernel launches captured in one CUDA graph, as in a model step.
 struct Row {
     launches: usize,
     graph: Graph,
@@ -246,7 +243,7 @@ struct Row {
 }
 
 impl Row {
-    /// What `launch` does so many times, told which it is.
+    /// Captures `launches` calls of `launch`, passing each its index.
     fn of(
         device: &mut CudaDevice,
         launches: usize,
@@ -262,7 +259,7 @@ impl Row {
         Ok(Self { launches, graph: graph?, marks, stream })
     }
 
-    /// Does them all: one's share of the time.
+    /// Replays the graph and returns the mean time per launch.
     fn time(&self) -> anyhow::Result<Duration> {
         let [begin, end] = &self.marks;
         begin.record(&self.stream)?;
@@ -273,8 +270,7 @@ impl Row {
     }
 }
 
-/// Times `attend`, which takes one layer after the other, beside the bytes a second
-/// that `sweep` reads.
+/// Times `attend`, which cycles through the layers, and compares it with the read bandwidth (bytes/s) from `sweep`.
 fn measured<D>(
     args: &Args,
     work: &Work,
@@ -285,7 +281,7 @@ fn measured<D>(
     let kv = &work.kv;
     let mut times = Histogram::<u64>::new(3)?;
     let mut floors = Vec::new();
-    // Not counted: what is prepared at first use.
+    // Warmup, to exclude lazy initialization.
     for _ in 0..2 {
         attend(device)?;
     }
@@ -300,7 +296,7 @@ fn measured<D>(
     let floor = floors[floors.len() / 2];
     let bytes = (args.batch * args.depth * kv.token_bytes() / kv.layers as usize) as f64;
     let seconds = times.value_at_quantile(0.5) as f64 / 1e9;
-    // Pairs of a row and a key it sees; each costs a product with K and with V.
+    // (query, key) pairs under the causal mask; each costs one multiply-add per element with K and one with V.
     let seen = args.rows * (args.depth - args.rows) + args.rows * (args.rows + 1) / 2;
     let flops = (4 * args.batch * seen * args.heads * args.head_dim) as f64;
     Ok(Figures {
@@ -316,7 +312,7 @@ fn measured<D>(
     })
 }
 
-/// Each sequence's blocks, scattered over the pool as a pool in use has them.
+/// Assigns each sequence blocks scattered over the pool, as in a fragmented KV cache.
 fn layout(args: &Args, blocks: usize) -> (Vec<AttnSeq>, Vec<KvRun>) {
     let each = blocks / args.batch;
     let mut order: Vec<u32> = (0..blocks as u32).collect();

@@ -1,11 +1,10 @@
-//! `distkv bench fabric`: what the fabric's transports do to latency,
-//! bandwidth and message rate, beside the latency of a bare socket, or of NCCL alone, in the same run.
+//! `distkv bench fabric`: latency, bandwidth and message rate of the transports, compared with a baseline (a bare
+//! socket or bare NCCL) measured in the same run.
 //!
-//! Sides, by default processes, spin. A ping-pong posts a write with
-//! notification, or a message, and waits for the peer's; a stream posts as fast
-//! as a window of unacknowledged ones allows. With several peers the one side
-//! pings them in turns and streams to all of them at once. tcp is measured
-//! sealed, as nodes use it, and insecure.
+//! Each side is a busy-polling process or thread. The ping-pong test posts a write with notification, or a message, and
+//! waits for the peer's reply. The stream test posts as fast as its window of unacknowledged operations allows. With
+//! several peers, the measuring side pings them round-robin and streams to all at once. TCP is measured both encrypted,
+//! as nodes use it, and unencrypted.
 
 mod floor;
 mod nccl;
@@ -48,11 +47,10 @@ pub struct Args {
         default_value = "loopback,shm,tcp,tcp-insecure"
     )]
     pub transport: Vec<Subject>,
-    /// What is posted: writes with notification, or messages, which are 1 MiB
-    /// at most.
+    /// Operations to measure: one-sided writes with notification, or messages (at most 1 MiB).
     #[arg(long, env = "DISTKV_BENCH_VERB", value_enum, value_delimiter = ',', default_value = "write,send")]
     pub verb: Vec<Verb>,
-    /// Sizes of a write or a message, bytes, to 16 MiB.
+    /// Write or message sizes, in bytes, up to 16 MiB.
     #[arg(
         long,
         env = "DISTKV_BENCH_SIZE",
@@ -60,67 +58,64 @@ pub struct Args {
         default_value = "8,64,512,4096,65536,1048576,16777216"
     )]
     pub size: Vec<usize>,
-    /// Peers of the measuring side.
+    /// Number of peers that the measuring side talks to.
     #[arg(long, env = "DISTKV_BENCH_PEERS", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub peers: u8,
-    /// Time for each measurement, seconds.
+    /// Duration of each measurement, in seconds.
     #[arg(long, env = "DISTKV_BENCH_SECONDS", default_value_t = 0.5)]
     pub seconds: f64,
-    /// Places that the writes of a stream rotate through; usually all that 64 MiB
-    /// hold. perftest has one, which stays in the caches.
+    /// Number of buffer offsets that streamed writes cycle through [default: as many as fit in 64 MiB]. Use 1 to match
+    /// perftest, whose single buffer stays in cache.
     #[arg(long, env = "DISTKV_BENCH_PLACES", value_parser = clap::value_parser!(u32).range(1..))]
     pub places: Option<u32>,
-    /// Run all sides as threads of one process (loopback always does).
+    /// Run all sides as threads of one process (always the case for loopback).
     #[arg(long, env = "DISTKV_BENCH_THREADS")]
     pub threads: bool,
-    /// A GPU, `cuda:0`: writes go from its memory to that of the other side's GPU, which is the same
-    /// unless a second one is named. For transports that reach it: verbs, nccl.
+    /// Write from GPU memory to GPU memory: `cuda:0` for both sides, or one GPU per side (`cuda:0,cuda:1`). Requires
+    /// the verbs or nccl transport.
     #[arg(long, env = "DISTKV_BENCH_DEVICE", value_delimiter = ',')]
     pub device: Vec<DeviceName>,
-    /// RDMA ports. Of two devices each side of verbs takes one.
+    /// If two RDMA devices are given, each side uses one.
     #[command(flatten)]
     pub rdma: RdmaOptions,
     #[command(flatten)]
-    /// Where the results go.
     pub output: Output,
-    /// A second process: the address to connect to.
+    /// Internal, for peer processes: the address to connect to.
     #[arg(long, hide = true, requires = "subject")]
     pub peer: Option<String>,
-    /// A second process: what is measured.
+    /// Internal, for peer processes: the transport to measure.
     #[arg(long, hide = true)]
     pub subject: Option<Subject>,
 }
 
-/// Bytes of each side's landing region; writes rotate through it.
+/// Size in bytes of each side's receive buffer; writes cycle through it.
 const REGION: usize = 64 << 20;
-/// Largest size, so that there are places to rotate through.
+/// Maximum transfer size, which leaves several offsets to cycle through.
 const MAX_SIZE: usize = 16 << 20;
-/// Places a ping-pong rotates through: a mailbox's slots.
+/// Number of offsets that a ping-pong cycles through, like the slots of a mailbox.
 const SLOTS: usize = 8;
-/// Round trips in a turn, and the fewest turns. Transport and floor take turns
-/// this short so that a disturbance hits both.
+/// Round trips per batch. Transport and baseline alternate in short batches so that noise affects both equally.
 const TURN: u32 = 200;
 const MIN_TURNS: u32 = 5;
-/// Round trips that are not counted.
+/// Warmup round trips.
 const WARM: u32 = 200;
 
-/// Runs the benchmark.
 pub fn run(args: Args) -> Result<()> {
     if let (Some(address), Some(subject)) = (&args.peer, args.subject) {
         return serve(subject, &args, Address(address.clone()));
     }
     ensure!(args.size.iter().all(|s| *s > 0), "--size must be at least 1 byte");
     ensure!(args.size.iter().all(|s| *s <= MAX_SIZE), "--size must be at most {MAX_SIZE} bytes");
-    ensure!(args.device.len() <= 2, "--device names a GPU for each of two sides at most");
+    ensure!(args.device.len() <= 2, "--device takes at most two GPUs, one per side");
     ensure!(args.seconds > 0.0 && args.seconds <= 600.0, "--seconds must be between 0 and 600");
     let mut report = Report::new(format!(
-        "fabric: there and back; {} spinning {}, {} cores",
+        "fabric: round trips; {} spinning {}, {} cores",
         args.peers + 1,
         if args.threads { "threads" } else { "processes" },
         std::thread::available_parallelism().map_or(1, usize::from),
     ));
     if let Some(places) = args.places {
-        report.note(format!("a stream's writes rotate through {places} places at most"));
+        report.note(format!("streamed writes cycle through at most {places} offsets"));
     }
     for subject in &args.transport {
         measure(*subject, &args, &mut report).with_context(|| format!("measuring {subject}"))?;
@@ -181,8 +176,7 @@ fn measure_size(
         side.ping(link, verb, size, WARM.min(rounds * 2), &mut histogram())?;
     }
     let (mut own, mut bare) = (histogram(), histogram());
-    // By time and not by count: on a busy machine a spinner gets its core only
-    // now and then.
+    // Bound by time rather than count: on a busy machine a polling thread is scheduled only occasionally.
     let (start, mut turns) = (Instant::now(), 0);
     while turns < MIN_TURNS.max(args.peers.into()) || start.elapsed() < budget {
         let link = turns as usize % peers;
@@ -200,7 +194,7 @@ fn measure_size(
         report.latency(format!("{floor} beside {name}"), bare);
     }
     report.latency(name, own);
-    // What is not warm yet is not measured.
+    // The first, short stream is a warmup.
     let places = args.places.map_or(REGION / size, |places| (REGION / size).min(places as usize));
     stream(side, verb, size, places, budget / 10)?;
     let flow = stream(side, verb, size, places, budget)?;
@@ -216,7 +210,7 @@ fn measure_size(
     Ok(())
 }
 
-/// Places a ping-pong rotates through: a mailbox's slots, or what has room.
+/// Number of offsets that a ping-pong cycles through: `SLOTS`, or fewer if they do not fit.
 fn slots(size: usize) -> usize {
     SLOTS.min(REGION / size)
 }
@@ -229,27 +223,26 @@ fn human(bytes: usize) -> String {
     }
 }
 
-/// Round trips that follow one another.
+/// Stopwatch for consecutive round trips.
 struct Lap {
     start: Instant,
-    /// Of one that has ended and is not noted.
+    /// Duration of the last round trip, if not yet recorded.
     took: Option<Duration>,
 }
 
 impl Lap {
-    /// The first begins now.
     fn new() -> Self {
         Self { start: Instant::now(), took: None }
     }
 
-    /// One ends, the next begins.
+    /// Ends the current round trip and starts the next.
     fn end(&mut self) {
         let now = Instant::now();
         self.took = Some(now - self.start);
         self.start = now;
     }
 
-    /// Notes what has ended.
+    /// Records the last finished round trip, if any.
     fn note(&mut self, into: &mut Histogram<u64>) {
         if let Some(took) = self.took.take() {
             into.saturating_record(took.as_nanos() as u64);
@@ -309,7 +302,7 @@ mod tests {
                 " writes/s",
             ],
         );
-        assert!(!table.contains("slowest"), "of one peer nobody is slowest:\n{table}");
+        assert!(!table.contains("slowest"), "a single peer has no slowest-peer row:\n{table}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `distkv bench gossip`: how the global debt ledger spreads, in virtual time:
-//! the control plane's own code on a simulated network.
+//! `distkv bench gossip`: measures how fast ledger updates propagate, by running the real control plane on a simulated
+//! network in virtual time.
 
 use std::time::Duration;
 
@@ -8,40 +8,38 @@ use anyhow::ensure;
 use super::report::{Output, Report};
 use crate::sim::gossip::{Setup, run as simulate};
 
-/// What to measure.
+/// Arguments of `distkv bench gossip`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  distkv bench gossip --instances 16,128\n  \
                         distkv bench gossip --instances 1024 --seconds 30 --plot gossip.svg")]
 pub struct Args {
-    /// Cluster sizes, one simulation each.
+    /// Cluster sizes, comma-separated; one simulation runs per size.
     #[arg(long, value_delimiter = ',', default_value = "16,128,1024")]
     pub instances: Vec<usize>,
-    /// Virtual seconds to look at once all know all.
+    /// Measurement duration after membership has converged, in virtual seconds.
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
-    /// Longest delay of a datagram, microseconds.
+    /// Maximum datagram delay, in microseconds.
     #[arg(long, default_value_t = 500)]
     pub delay_us: u64,
-    /// Share of the datagrams that are lost.
+    /// Fraction of datagrams that are lost.
     #[arg(long, default_value_t = 0.001)]
     pub loss: f64,
-    /// Same seed, same figures.
+    /// Random seed; the same seed gives the same results.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Where the results go.
     #[command(flatten)]
     pub output: Output,
 }
 
-/// Runs them one after the other.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    ensure!((0.0..1.0).contains(&args.loss), "--loss {}: give a share from 0 to below 1", args.loss);
+    ensure!((0.0..1.0).contains(&args.loss), "--loss {}: must be at least 0 and less than 1", args.loss);
     ensure!(
         args.instances.iter().all(|n| (2..=65_536).contains(n)),
-        "--instances: each size must be 2 to 65536, as a simulated node is one address of 10.0/16"
+        "--instances: each size must be from 2 to 65536 (each simulated node takes one address in 10.0.0.0/16)"
     );
     let mut report = Report::new(format!(
-        "gossip: every row changes whenever it may; datagrams take up to {} us, {} % are lost; virtual time",
+        "gossip: ledger rows change at the maximum rate; datagram delay up to {} us, {} % loss; virtual time",
         args.delay_us,
         args.loss * 100.0
     ));

@@ -1,13 +1,12 @@
-//! KV to measure with.
+//! Synthetic KV cache contents for benchmarks.
 
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvDtype;
 
-/// Most bytes of random values; a longer pool repeats them.
+/// Maximum bytes of random values to generate; a larger pool repeats them.
 const CHUNK: usize = 64 << 20;
 
-/// Fills a pool with values in −1 up to 1: zeros would be shared pages, and
-/// flatter arithmetic.
+/// Fills a pool with values between −1 and 1. Zeros would share pages and make the arithmetic look faster than it is.
 pub fn fill(pool: &KvPool) -> anyhow::Result<()> {
     let dtype = pool.shape().dtype;
     let len = pool.shape().block_bytes() * pool.blocks() as usize;

@@ -1,4 +1,4 @@
-//! `distkv bench`: measurements with HDR histograms.
+//! `distkv bench`: benchmarks that report HDR histograms.
 
 pub mod attention;
 pub mod fabric;
@@ -19,19 +19,18 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum What {
-    /// MicroAttention over paged KV beside the machine's read bandwidth.
+    /// Benchmark paged attention (MicroAttention) against the memory read bandwidth.
     Attention(attention::Args),
-    /// Latency, bandwidth and message rate of the fabric's transports.
+    /// Benchmark the latency, bandwidth and message rate of the transports between nodes.
     Fabric(fabric::Args),
-    /// The ledger's spread, its cost and the detection of deaths, simulated.
+    /// Simulate gossip: ledger propagation time, traffic and failure detection time.
     Gossip(gossip::Args),
-    /// Prefill and decode of a model by batch and depth beside its memory floor.
+    /// Benchmark a model's prefill and decode by batch size and context length.
     Model(Box<model::Args>),
-    /// Load on any OpenAI server: latencies, throughput, goodput.
+    /// Load-test any OpenAI-compatible server: latency, throughput and goodput.
     Serve(Box<serve::Args>),
 }
 
-/// Runs the subcommand.
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.what {
         What::Attention(args) => attention::run(args),

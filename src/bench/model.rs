@@ -1,5 +1,5 @@
-//! `distkv bench model`: prefill and decode of a model by batch and depth,
-//! beside the floor that the machine's read bandwidth sets in the same run.
+//! `distkv bench model`: prefill and decode speed by batch size and context length, compared with the memory read
+//! bandwidth measured in the same run.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::model::transformer::Transformer;
 use crate::model::weights::{LayerParam, Param};
 use crate::node::device::{DeviceName, EngineDevice};
 
-/// What to measure.
+/// Arguments of `distkv bench model`.
 #[derive(clap::Args)]
 #[command(group = clap::ArgGroup::new("what").args(["MODEL", "model"]).required(true).multiple(true))]
 #[command(after_help = "Example:
@@ -27,16 +27,16 @@ use crate::node::device::{DeviceName, EngineDevice};
 pub struct Args {
     #[command(flatten)]
     model: ModelArg,
-    /// Prompt tokens of the prefill measurements; 0 leaves it out.
+    /// Prompt lengths to measure prefill at, in tokens; 0 skips prefill.
     #[arg(long, value_delimiter = ',', default_value = "512")]
     prefill: Vec<usize>,
-    /// Tokens already in the KV cache when a decode measurement begins.
+    /// Context lengths to measure decode at, in tokens already in the KV cache.
     #[arg(long, value_delimiter = ',', default_value = "0,8192")]
     depth: Vec<usize>,
-    /// Sequences decoded together.
+    /// Decode batch sizes.
     #[arg(long, value_delimiter = ',', default_value = "1")]
     batch: Vec<usize>,
-    /// Decode steps, or prefills, of each measurement.
+    /// Decode steps per measurement; also the number of prefill repetitions, up to 8.
     #[arg(long, default_value_t = 64)]
     steps: usize,
     #[command(flatten)]
@@ -45,7 +45,6 @@ pub struct Args {
     output: Output,
 }
 
-/// Runs the benchmark.
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.engine.device {
         DeviceName::Cpu => {
@@ -56,8 +55,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Runs it on one kind of device; `sweep` measures the bytes a second that the
-/// device reads.
+/// Runs the benchmark on one device type. `sweep` measures the device's read bandwidth in bytes/s.
 fn run_on<D: EngineDevice>(args: &Args, mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>) -> anyhow::Result<()>
 where
     D::Matrix: 'static,
@@ -74,7 +72,7 @@ where
     let threads = args.engine.threads();
     let mut parts = args.engine.model_parts(&files, None, threads)?;
     let shape = parts.kv_shape();
-    // One prompt is prefilled at a time: its KV may lie where sequences' will.
+    // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
     let blocks_a_sequence = shape.blocks_for(deepest + args.steps);
     let blocks = (blocks_a_sequence * batch).max(shape.blocks_for(longest)).max(4);
     parts.kv_bytes = Some(blocks * shape.block_bytes());
@@ -97,10 +95,10 @@ where
         parts.kv_dtype,
     ));
     report.figure("weights loaded", files.weights.total_bytes() as f64 / loading.as_secs_f64() / 1e9, "GB/s");
-    // Of an embedding that is no output projection a step reads a row a sequence.
+    // An untied embedding table is excluded: a step reads only one row of it per sequence.
     let embedding = files.weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
     let read_a_step = files.weights.total_bytes() - embedding.map_or(0, |table| table.bytes.len() as u64);
-    // Of experts those that some row chooses, if all are equally likely.
+    // Exclude the experts that no token in the batch is routed to, assuming uniform routing.
     let expert = |param| files.weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
     let an_expert = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
     let idle = |batch: usize| {
@@ -131,7 +129,7 @@ where
     let mut best = sweep(bench.device)?;
     for &depth in &args.depth {
         for &batch in &args.batch {
-            // The floor is measured before and after, since the machine drifts.
+            // Measure bandwidth before and after, because it drifts.
             let mut bandwidth = sweep(bench.device)?;
             let mut times = histogram();
             finite(&mut bench, |b| b.decode(batch, depth))?;
@@ -157,25 +155,24 @@ where
     report.emit(&args.output)
 }
 
-/// A step whose logits are numbers: how long it took.
+/// Runs a step, checks that its logits are finite and returns its duration.
 fn finite<D: Device>(
     bench: &mut ByHand<'_, D>,
     step: impl FnOnce(&mut ByHand<'_, D>) -> device::Result<Duration>,
 ) -> anyhow::Result<Duration> {
     let took = step(bench)?;
-    ensure!(bench.is_finite(), "the model computed no finite logits");
+    ensure!(bench.is_finite(), "the model produced non-finite logits");
     Ok(took)
 }
 
-/// Operations of a prefill of `tokens` tokens: two a weight and token in the
-/// linear layers, and those of the pairs of positions that attend to each other.
+/// FLOPs to prefill `tokens` tokens: two per weight and token in the linear layers, plus causal attention.
 fn flops(config: &ModelConfig, tokens: usize) -> f64 {
     let shape = &config.attention;
     let features = |layer| {
         let chosen = config.experts(layer).map_or(0, |mixture| mixture.routing.chosen * mixture.ffn);
         3 * (config.plain_ffn(layer) + chosen)
     };
-    // The last feed-forward is computed for one token only.
+    // The last layer's feed-forward runs for one token only.
     let features: usize = (0..config.layers - 1).map(features).sum();
     let weights = config.hidden * (config.layers * (shape.qkv_width() + shape.q_width()) + features);
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;

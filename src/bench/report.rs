@@ -1,5 +1,5 @@
-//! What every benchmark prints: an aligned table of latencies and figures, and
-//! on request the same as JSON, as HdrHistogram percentile files and as a plot.
+//! Benchmark output: an aligned table of latencies and scalar results, and optionally the same data as JSON,
+//! HdrHistogram percentile files or an SVG plot.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -10,14 +10,14 @@ use hdrhistogram::Histogram;
 use plotters::prelude::*;
 use serde_json::{Value, json};
 
-/// Where a benchmark's results go besides the table.
+/// Output files of a benchmark, in addition to the printed table.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Output {
     /// Write the results as JSON to FILE; `-` prints them instead of the table.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Write each latency distribution in HdrHistogram's percentile format (µs);
-    /// several go to FILE with their names put before its extension.
+    /// Write each latency distribution in HdrHistogram's percentile format (µs). With several distributions, each one's
+    /// name is inserted before FILE's extension.
     #[arg(long, value_name = "FILE")]
     pub hgrm: Option<PathBuf>,
     /// Plot latency by percentile to an SVG file.
@@ -25,7 +25,7 @@ pub struct Output {
     pub plot: Option<PathBuf>,
 }
 
-/// A benchmark's results as they come in.
+/// Accumulates a benchmark's results.
 pub struct Report {
     title: String,
     latencies: Vec<Latency>,
@@ -37,7 +37,7 @@ pub struct Report {
 struct Latency {
     name: String,
     histogram: Histogram<u64>,
-    /// Bytes that one operation moves, if that is of interest.
+    /// Bytes transferred per operation, if bandwidth should be reported.
     bytes: Option<u64>,
 }
 
@@ -47,7 +47,7 @@ struct Figure {
     unit: String,
 }
 
-/// An empty histogram of nanoseconds: 1 ns to an hour, three digits.
+/// An empty histogram of nanoseconds, from 1 ns to one hour with three significant digits.
 pub fn histogram() -> Histogram<u64> {
     let made = Histogram::new_with_bounds(1, 3_600_000_000_000, 3);
     // The bounds are constants that the library accepts.
@@ -58,7 +58,6 @@ pub fn histogram() -> Histogram<u64> {
 const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
 
 impl Report {
-    /// An empty report.
     pub fn new(title: impl Into<String>) -> Self {
         Self { title: title.into(), latencies: Vec::new(), figures: Vec::new(), notes: Vec::new() }
     }
@@ -68,18 +67,17 @@ impl Report {
         self.latencies.push(Latency { name: name.into(), histogram, bytes: None });
     }
 
-    /// Adds a distribution of durations in ns of operations that move `bytes`
-    /// each: the table shows their bandwidth at the mean.
+    /// Adds a distribution of durations in ns for transfers of `bytes` each; the table also shows the mean bandwidth.
     pub fn transfer(&mut self, name: impl Into<String>, histogram: Histogram<u64>, bytes: u64) {
         self.latencies.push(Latency { name: name.into(), histogram, bytes: Some(bytes) });
     }
 
-    /// Adds a single figure.
+    /// Adds a scalar result.
     pub fn figure(&mut self, name: impl Into<String>, value: f64, unit: impl Into<String>) {
         self.figures.push(Figure { name: name.into(), value, unit: unit.into() });
     }
 
-    /// Says something about the run that no figure says.
+    /// Adds a free-text remark, printed below the table.
     pub fn note(&mut self, what: impl Into<String>) {
         self.notes.push(what.into());
     }
@@ -107,7 +105,6 @@ impl Report {
         Ok(())
     }
 
-    /// The aligned table.
     pub fn table(&self) -> String {
         let mut text = format!("{}\n", self.title);
         let wide = |names: &mut dyn Iterator<Item = &String>| names.map(|n| n.chars().count()).max().unwrap_or(0);
@@ -148,7 +145,6 @@ impl Report {
         text
     }
 
-    /// Everything, for a program.
     pub fn to_json(&self) -> Value {
         let latencies: Vec<_> = self.latencies.iter().map(Latency::to_json).collect();
         let figures: Vec<_> =
@@ -164,12 +160,11 @@ impl Report {
         Ok(())
     }
 
-    /// Latency (logarithmic) by percentile (by the logarithm of its distance
-    /// from 100 %).
+    /// Plots latency against 1 / (1 − quantile), both on logarithmic axes.
     fn plot(&self, path: &Path) -> Result<()> {
         let shown: Vec<_> = self.latencies.iter().filter(|l| !l.histogram.is_empty()).collect();
         if shown.is_empty() {
-            bail!("nothing was measured that could be plotted to {}", path.display());
+            bail!("no latency samples to plot to {}", path.display());
         }
         self.draw(&shown, path).with_context(|| format!("cannot plot to {}", path.display()))
     }
@@ -214,7 +209,7 @@ impl Report {
 }
 
 impl Latency {
-    /// GB/s at the mean.
+    /// Bandwidth in GB/s at the mean latency.
     fn bandwidth(&self) -> Option<f64> {
         let mean = self.histogram.mean();
         self.bytes.filter(|_| mean > 0.0).map(|bytes| bytes as f64 / mean)
@@ -259,7 +254,7 @@ impl Latency {
     }
 }
 
-/// `path` with a name put before its extension.
+/// Inserts `name` before the extension of `path`.
 fn named(path: &Path, name: &str) -> PathBuf {
     let plain: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -267,13 +262,13 @@ fn named(path: &Path, name: &str) -> PathBuf {
     path.with_file_name(format!("{stem}.{plain}.{extension}"))
 }
 
-/// Nanoseconds as µs with a precision that fits them.
+/// Formats nanoseconds as µs, with three decimals below 1 ms.
 fn micros(nanos: f64) -> String {
     let micros = nanos / 1e3;
     if micros < 1000.0 { format!("{micros:.3}") } else { format!("{micros:.0}") }
 }
 
-/// About four significant digits.
+/// Formats with about four significant digits.
 fn short(value: f64) -> String {
     let digits = match value.abs() {
         v if v >= 1000.0 => 0,

@@ -1,9 +1,7 @@
-//! `distkv bench serve`: load on any server that speaks OpenAI's API, and what its
-//! clients see of it.
+//! `distkv bench serve`: load generator for any OpenAI-compatible server, measuring client-side latency.
 //!
-//! With `--clients` each client waits for its answer before it asks again. With `--rate`
-//! and `--trace` requests have times of their own, and latencies count from those, so
-//! that a server that falls behind cannot hide it.
+//! `--clients` runs a closed loop: each client waits for its response before sending again. `--rate` and `--trace` run
+//! an open loop and measure latency from the scheduled arrival time, which avoids coordinated omission.
 
 mod client;
 mod events;
@@ -32,76 +30,75 @@ use form::{Form, Route};
 use load::{Asker, Pace, drive};
 use prompts::{Scale, Source};
 
-/// What to measure.
+/// Arguments of `distkv bench serve`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   distkv bench serve http://127.0.0.1:8000 --clients 1,4,16 --prompt 1K --answer 128
   distkv bench serve http://127.0.0.1:8000 --rate 2 --limit-ttft-ms 500 --limit-itl-ms 50
   distkv bench serve http://127.0.0.1:8000 --trace conversation.jsonl --speed 2 --plot latency.svg")]
 pub struct Args {
-    /// The server.
+    /// Base URL of the server.
     #[arg(env = "DISTKV_URL", default_value = "http://127.0.0.1:8000")]
     url: String,
-    /// One of its models; by default the first.
+    /// Model name to request [default: the first that the server lists].
     #[arg(short, long, value_name = "NAME")]
     model: Option<String>,
-    /// Its key; also read from OPENAI_API_KEY.
+    /// API key of the server; also read from OPENAI_API_KEY.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     api_key: Option<String>,
-    /// What is asked.
+    /// API endpoint to benchmark.
     #[arg(long, value_enum, default_value_t)]
     route: Route,
-    /// Clients, each of which asks again once it has its answer; several numbers are measured
-    /// one after the other.
+    /// Concurrency: each client sends its next request when the last one finishes. A list runs one measurement each.
     #[arg(long, value_delimiter = ',', default_value = "1", help_heading = "Load")]
     clients: Vec<usize>,
-    /// Instead: requests a second, at random times (Poisson), whether the server keeps up or not.
+    /// Send requests at this rate per second (Poisson arrivals) instead, whether or not the server keeps up.
     #[arg(long, value_delimiter = ',', conflicts_with = "clients", help_heading = "Load")]
     rate: Vec<f64>,
-    /// Instead: the times and lengths of a trace.
+    /// Replay the arrival times and lengths of a trace file instead.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["clients", "rate"], help_heading = "Load")]
     trace: Option<PathBuf>,
-    /// Its format; told by its first line unless given.
+    /// Trace format [default: detected from the first line].
     #[arg(long, requires = "trace", help_heading = "Load")]
     format: Option<TraceFormat>,
-    /// The trace runs this many times as fast.
+    /// Speedup factor for the trace's arrival times.
     #[arg(long, requires = "trace", default_value_t = 1.0, help_heading = "Load")]
     speed: f64,
-    /// Most requests of each measurement.
+    /// Maximum number of requests per measurement.
     #[arg(long, help_heading = "Load")]
     requests: Option<usize>,
-    /// Time for each measurement, seconds; then the last answers are awaited. By default 30,
-    /// unless --requests or --trace says when it ends.
+    /// Duration of each measurement, in seconds; requests in flight then finish. Defaults to 30 unless --requests or
+    /// --trace sets the end.
     #[arg(long, help_heading = "Load")]
     seconds: Option<f64>,
-    /// Requests before each measurement that are not counted; by default one per client.
+    /// Warmup requests before each measurement [default: one per client].
     #[arg(long, value_name = "COUNT", help_heading = "Load")]
     warm_up: Option<usize>,
-    /// Time after which a request has failed, seconds.
+    /// Request timeout, in seconds.
     #[arg(long, default_value_t = 600.0, help_heading = "Load")]
     timeout: f64,
-    /// Tokens of a prompt, such as 1K or 1K-8K: random words, new in each run.
+    /// Input length in tokens, e.g. 1K or 1K-8K. Prompts are random words that differ in every run.
     #[arg(long, value_name = "A-B", default_value = "512", conflicts_with = "trace", help_heading = "Requests")]
     prompt: Tokens,
-    /// Tokens of its answer.
+    /// Output length in tokens, e.g. 128 or 50-500.
     #[arg(long, value_name = "A-B", default_value = "128", conflicts_with = "trace", help_heading = "Requests")]
     answer: Tokens,
-    /// Tokens with which all prompts begin alike, for prefix caches.
+    /// Length in tokens of a prefix shared by all prompts, to exercise prefix caching.
     #[arg(long, value_name = "TOKENS", conflicts_with = "trace", help_heading = "Requests")]
     shared_prefix: Option<u32>,
-    /// Prompts from a file instead, one per line: text, or JSON with `prompt` or `messages`, and
-    /// more `fields` of this request.
+    /// Read prompts from a file, one per line: plain text, or JSON with `prompt` or `messages` and optional extra
+    /// request `fields`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "shared_prefix", "trace"])]
     #[arg(help_heading = "Requests")]
     prompts: Option<PathBuf>,
-    /// Let the model end its answers; else servers that know `ignore_eos` or `min_tokens` are
-    /// told to give all tokens of --answer.
+    /// Let responses stop at EOS. By default `ignore_eos` and `min_tokens` force the length given by --answer, if the
+    /// server accepts them.
     #[arg(long, help_heading = "Requests")]
     natural_end: bool,
-    /// More fields of each request, a JSON object: '{"temperature": 0}'.
+    /// Extra fields for every request, as a JSON object, e.g. '{"temperature": 0}'.
     #[arg(long, value_name = "JSON", value_parser = fields, help_heading = "Requests")]
     fields: Option<Map<String, Value>>,
-    /// Same seed, same times and lengths.
+    /// Random seed for arrival times and lengths.
     #[arg(long, default_value_t = 1, help_heading = "Requests")]
     seed: u64,
     #[command(flatten)]
@@ -111,17 +108,17 @@ pub struct Args {
 }
 
 fn fields(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("it is no JSON object: {error}"))
+    serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))
 }
 
-/// Time for a measurement that nothing else ends, seconds.
+/// Default duration of a measurement, in seconds.
 const SECONDS: f64 = 30.0;
-/// Lengths drawn for clients that ask until the time is over; then they repeat.
+/// Number of request lengths to sample for a time-bounded closed loop; they repeat after that.
 const LENGTHS: usize = 10_000;
 
 /// One measurement.
 struct Load {
-    /// What it is called among others.
+    /// Prefix of this measurement's rows in the report; empty if there is only one.
     name: String,
     pace: Pace,
     jobs: Vec<Job>,
@@ -129,10 +126,9 @@ struct Load {
     warm_up: usize,
 }
 
-/// Runs the benchmark.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let positive = |name: &str, value: f64| {
-        ensure!(value > 0.0 && value <= 1e9, "{name} {value}: it must be above 0");
+        ensure!(value > 0.0 && value <= 1e9, "{name} {value}: must be greater than 0 and at most 1e9");
         Ok(())
     };
     args.rate.iter().try_for_each(|rate| positive("--rate", *rate))?;
@@ -142,19 +138,18 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.clients.iter().all(|clients| (1..=65_536).contains(clients)), "--clients must be 1 to 65536");
     ensure!(args.requests != Some(0), "--requests must be at least 1");
     let loads = loads(&args)?;
-    // One thread: it does little else than wait, and what it measures is its own clock.
+    // One thread is enough: the client mostly waits and takes timestamps.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the client")?;
     let (report, fault) = runtime.block_on(measure(&args, loads))?;
-    // Ends the requests that Ctrl-C has left.
+    // Cancels requests still in flight after Ctrl-C.
     drop(runtime);
     report.emit(&args.output)?;
     match fault {
-        Some(fault) => bail!("no request was answered: {fault}"),
+        Some(fault) => bail!("all requests failed: {fault}"),
         None => Ok(()),
     }
 }
 
-/// The measurements that `args` ask for.
 fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     let time = args.seconds.map(Duration::from_secs_f64);
     if let Some(path) = &args.trace {
@@ -180,7 +175,7 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     };
     if !args.rate.is_empty() {
         let load = |rate: &f64| {
-            // More than will come in this time, but for a chance of one in a million.
+            // Five standard deviations above the expected arrivals: too few about once in a million runs.
             let expected = time.map_or(f64::MAX, |time| rate * time.as_secs_f64());
             let enough = (expected + 5.0 * expected.sqrt() + 10.0) as usize;
             let mut jobs = jobs(*rate, args.requests.unwrap_or(usize::MAX).min(enough));
@@ -198,7 +193,7 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     Ok(args.clients.iter().map(load).collect())
 }
 
-/// Finds out how the server is to be asked, and what the report must say about it.
+/// Probes the server's supported fields and tokenizer. Also returns notes for the report.
 async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Asker, Vec<&'static str>)> {
     let keys = [args.api_key.clone(), std::env::var("OPENAI_API_KEY").ok()];
     let key = keys.into_iter().flatten().find(|key| !key.is_empty());
@@ -208,7 +203,7 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Asker, Vec<&'st
     let form = Form::find(&client, args.route, args.model.as_deref(), extra, args.natural_end).await?;
     let mut notes = Vec::new();
     if !args.natural_end && !form.optional.ignore_eos {
-        notes.push("the server takes neither ignore_eos nor min_tokens: answers may end early");
+        notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
     }
     if let Some(path) = &args.prompts {
         let source = Source::File(prompts::from_file(path)?);
@@ -219,13 +214,13 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Asker, Vec<&'st
     let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1);
     let scale = form.scale(&client, median).await?;
     if scale.is_none() {
-        notes.push("the server does not count a prompt's tokens: each word is taken for one");
+        notes.push("the server does not report prompt tokens: assuming one token per word");
     }
     let source = Source::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
     Ok((Asker { client, form, source }, notes))
 }
 
-/// Measures one load after the other; also a fault, if there was nothing else.
+/// Runs the measurements in order. Also returns an error if every request of the last one failed.
 async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Option<client::Fault>)> {
     let (asker, notes) = prepare(args, &loads).await?;
     let mut report = Report::new(format!("{} at {}: {}", asker.form.model, args.url, describe(args)));
@@ -234,7 +229,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
     let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
     let (mut fault, mut number) = (None, 0);
     for Load { name, pace, jobs, time, warm_up } in loads {
-        // Requests of different numbers have different prompts.
+        // Request numbers seed the prompts, so they must not repeat.
         let mut numbered = |jobs: Vec<Job>, most: usize| {
             let first = number;
             number += most as u64;
@@ -272,7 +267,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
         fault = figures.all_failed().cloned().filter(|_| !stopped);
         figures.tell(&name, &mut report);
         if stopped {
-            report.note("stopped by Ctrl-C: what had not been answered is not counted");
+            report.note("stopped by Ctrl-C: unfinished requests are not counted");
             break;
         }
     }
@@ -282,7 +277,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
 fn describe(args: &Args) -> String {
     let list = |numbers: Vec<String>| numbers.join(", ");
     match &args.trace {
-        Some(path) => format!("{} at {} times its speed", path.display(), args.speed),
+        Some(path) => format!("{} at {}x speed", path.display(), args.speed),
         None if args.rate.is_empty() => list(args.clients.iter().map(|clients| people(*clients)).collect()),
         None => format!("{} requests/s", list(args.rate.iter().map(f64::to_string).collect())),
     }
@@ -325,7 +320,7 @@ mod tests {
         // Five standard deviations.
         assert!(ten.len().abs_diff(1000) < 158, "{}", ten.len());
         assert!(ten.is_sorted() && ten.last().unwrap().as_secs_f64() > 95.0);
-        // Poisson: the gaps spread as widely as they are long.
+        // Exponential inter-arrival times: the standard deviation equals the mean.
         let gaps: Vec<f64> = ten.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let deviation = (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();

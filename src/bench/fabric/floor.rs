@@ -1,23 +1,22 @@
-//! The least that can be done: as many bytes sent and received, nothing else, with as much patience.
+//! Latency baseline: a bare ping-pong of the same size, with the same backoff as the transport under test.
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
 
 use super::{Lap, slots};
 
-/// One side of it.
+/// One end of a baseline connection.
 pub(super) trait Floor {
-    /// What it is called in results.
+    /// Name used in the report.
     fn name(&self) -> &'static str;
-    /// As much memory as the transport's slots: the cache helps both alike.
+    /// Allocates as much buffer memory as the transport's slots, so that both see the same cache behavior.
     fn make_room(&mut self, size: usize);
     fn send(&mut self, at: usize, size: usize) -> Result<()>;
     fn receive(&mut self, at: usize, size: usize) -> Result<()>;
 }
 
 impl dyn Floor {
-    /// Round trips, the first of which waits for the order to arrive and is not
-    /// counted.
+    /// Records `rounds` round trips, after an unrecorded one that waits for the peer to receive the command.
     pub fn ping(&mut self, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
         self.make_room(size);
         let mut lap = Lap::new();

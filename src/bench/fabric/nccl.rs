@@ -1,4 +1,4 @@
-//! The floor beside the transport nccl: `ncclSend` and `ncclRecv`.
+//! Baseline for the nccl transport: bare `ncclSend` and `ncclRecv`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::floor::Floor;
 use super::patience::Patience;
 use super::side::Side;
 
-/// Nothing tells when a GPU has copied.
+/// Maximum sleep between polls; no event signals that a GPU copy has finished.
 const NAP: Duration = Duration::from_micros(50);
 
 impl Floor for Pair {
@@ -18,7 +18,7 @@ impl Floor for Pair {
         "bare NCCL"
     }
 
-    /// It uses the transport's own.
+    /// Nothing to allocate: the baseline reuses the transport's GPU buffers.
     fn make_room(&mut self, _: usize) {}
 
     fn send(&mut self, at: usize, size: usize) -> Result<()> {
@@ -38,20 +38,20 @@ impl Floor for Pair {
     }
 }
 
-/// The first side's.
+/// Creates the communicator on the measuring side and sends its unique ID to the peer.
 pub(super) fn open(side: &mut Side, link: usize) -> Result<Pair> {
-    let memory = side.gpu().context("no GPU")?;
+    let memory = side.gpu().context("NCCL baseline needs a GPU")?;
     let name = pair::name(&*memory[0]).map_err(Error::msg)?;
     let digits: String = name.0.iter().map(|byte| format!("{byte:02x}")).collect();
     side.tell(link, &format!("nccl {digits}"))?;
     side.meanwhile(|| Pair::open(memory, name, false))?.map_err(Error::msg)
 }
 
-/// The second side's, by the name that it was told.
+/// Joins the communicator on the peer side, given the unique ID in hex.
 pub(super) fn join(side: &mut Side, digits: &str) -> Result<Pair> {
-    let (memory, mut name) = (side.gpu().context("no GPU")?, Id([0; 128]));
+    let (memory, mut name) = (side.gpu().context("NCCL baseline needs a GPU")?, Id([0; 128]));
     for (i, byte) in name.0.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(digits.get(2 * i..2 * i + 2).context("a name that is too short")?, 16)?;
+        *byte = u8::from_str_radix(digits.get(2 * i..2 * i + 2).context("NCCL unique ID is too short")?, 16)?;
     }
     side.meanwhile(|| Pair::open(memory, name, true))?.map_err(Error::msg)
 }

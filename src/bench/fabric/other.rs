@@ -1,4 +1,4 @@
-//! A second side: a process or a thread that does what it is told.
+//! The peer side of the benchmark: a process or thread that executes the measuring side's commands.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
@@ -15,7 +15,7 @@ use super::socket::Socket;
 use super::subject::Subject;
 use super::{Args, nccl};
 
-/// A second side, ended with this value.
+/// Handle to a peer. Dropping it kills a peer process.
 pub(super) enum Other {
     Process(Child),
     Thread(Option<JoinHandle<Result<()>>>),
@@ -48,23 +48,24 @@ impl Other {
             let devices: Vec<_> = args.device.iter().map(DeviceName::to_string).collect();
             command.args(["--device", &devices.join(",")]);
         }
-        // NCCL refuses two ranks of one host on one GPU, and takes no network between two GPUs of one.
+        // Pretend to be another host: NCCL rejects two ranks of a host on one GPU, and bypasses the network within a
+        // host.
         command.env("NCCL_HOSTID", "distkv-bench-other");
         command.stdin(Stdio::null()).stdout(Stdio::null());
-        Ok(Self::Process(command.spawn().context("cannot start a second process")?))
+        Ok(Self::Process(command.spawn().context("cannot start the peer process")?))
     }
 
-    /// Waits for its end after it was told to quit.
+    /// Waits for the peer to exit after a `quit` command.
     pub fn join(mut self) -> Result<()> {
         match &mut self {
             Self::Process(child) => {
                 let status = child.wait()?;
-                ensure!(status.success(), "a second process failed: {status}");
+                ensure!(status.success(), "the peer process failed: {status}");
                 Ok(())
             }
             Self::Thread(thread) => match thread.take().map(JoinHandle::join) {
                 Some(Ok(result)) => result,
-                _ => Err(anyhow!("a second thread failed")),
+                _ => Err(anyhow!("the peer thread panicked")),
             },
         }
     }
@@ -72,7 +73,7 @@ impl Other {
 
 impl Drop for Other {
     fn drop(&mut self) {
-        // After `join` both do nothing.
+        // Both calls are no-ops after `join`.
         if let Self::Process(child) = self {
             let _ = child.kill();
             let _ = child.wait();
@@ -80,7 +81,7 @@ impl Drop for Other {
     }
 }
 
-/// A second side's life: does what it is told until it is told to quit.
+/// The peer's main loop: executes commands until `quit`.
 pub(super) fn serve(subject: Subject, args: &Args, address: Address) -> Result<()> {
     let mut side = Side::new(subject, args, false)?;
     side.join(&address)?;
@@ -96,10 +97,13 @@ pub(super) fn serve(subject: Subject, args: &Args, address: Address) -> Result<(
             ["socket", port] => floor = Some(Box::new(Socket::connect(port.parse()?)?)),
             ["nccl", name] => floor = Some(Box::new(nccl::join(&mut side, name)?)),
             ["floor-ping", size, rounds] => {
-                floor.as_mut().context("a floor that was not opened")?.pong(size.parse()?, rounds.parse()?)?;
+                floor
+                    .as_mut()
+                    .context("baseline ping before the baseline was opened")?
+                    .pong(size.parse()?, rounds.parse()?)?;
             }
             ["quit"] => return Ok(()),
-            _ => bail!("an order not known: {order}"),
+            _ => bail!("unknown benchmark command: {order}"),
         }
     }
 }

@@ -1,32 +1,29 @@
-//! How a side spins: the transport's and the floor's alike, or the comparison says
-//! who of them is kinder to the others on a busy machine.
+//! Backoff for polling loops. Transport and baseline share it; otherwise, on a busy machine, the comparison would
+//! measure which of them yields the CPU sooner.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// A spinner lets others have its core after this time: longer than an answer takes
-/// even where RDMA is emulated, or what is measured is how long that lasts.
+/// Start yielding the core after this long. Exceeds a round trip even on emulated RDMA, so yields are not measured.
 const PATIENCE: Duration = Duration::from_micros(50);
-/// And sleeps after this time: longer than 64 KiB take there (1.1 ms), or whoever
-/// posts pays for waking it, 50 µs where a wake-up is emulated too.
+/// Start sleeping after this long. Exceeds a 64 KiB transfer on emulated RDMA (1.1 ms), because waking a sleeper costs
+/// the sender 50 µs there.
 const LIMIT: Duration = Duration::from_millis(2);
 
-/// One wait's.
+/// Backoff state of one wait.
 pub(super) struct Patience {
     start: Instant,
     polls: u32,
 }
 
 impl Patience {
-    /// Of a wait that begins now.
     pub fn new() -> Self {
         Self { start: Instant::now(), polls: 0 }
     }
 
-    /// After a look in vain. Where cores are short the other side, or the
-    /// kernel's own work for a transport, may be waiting for this one. `sleep`
-    /// lasts until there may be something, at most as long as it is told.
+    /// Call after each empty poll: with few cores, the peer or the kernel's transport work may need this core. `sleep`
+    /// blocks until an event may be ready, at most for the given timeout.
     pub fn after_poll(&mut self, sleep: impl FnOnce(Duration) -> Result<()>) -> Result<()> {
         self.polls = self.polls.wrapping_add(1);
         if self.polls.is_multiple_of(16) {

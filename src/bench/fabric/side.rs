@@ -1,4 +1,4 @@
-//! One side of a measurement: a transport, its memory, and who is linked to it.
+//! One side of the benchmark: a transport, its buffers and its connections.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,20 +18,18 @@ use super::patience::Patience;
 use super::subject::{Subject, Verb};
 use super::{Args, Lap, REGION, SLOTS, slots};
 
-/// A message that begins with this carries nothing but bytes; any other is an
-/// order or an answer.
+/// First byte of a payload message; any other message is a command or a reply.
 const DATA: u8 = 0;
-/// What a side's key is said with.
+/// First byte of a message that carries a remote key.
 const KEY: u8 = b'k';
 
-/// Another side as this one sees it.
+/// A connection to another side.
 pub(super) struct Link {
     peer: PeerId,
-    /// Its landing region.
+    /// Key of the peer's receive buffer.
     remote: RemoteKey,
     heard: VecDeque<Vec<u8>>,
-    /// Writes and messages of bytes that have come, and those of them that were
-    /// waited for.
+    /// Payload writes and messages received so far; `awaited` counts those already consumed.
     pub arrived: u64,
     awaited: u64,
 }
@@ -39,19 +37,19 @@ pub(super) struct Link {
 pub(super) struct Side {
     transport: Box<dyn Transport>,
     pub links: Vec<Link>,
-    /// Source of our writes.
+    /// Source buffer of outgoing writes.
     local: RegionId,
-    /// Where others write.
+    /// Target buffer of incoming writes.
     landing: RegionId,
-    /// Source of our messages.
+    /// Source buffer of outgoing messages.
     payload: Vec<u8>,
     closed: Option<Error>,
     _memory: [Arc<Memory>; 2],
-    /// Instead of these, where writes go from GPU to GPU.
+    /// Source and target buffers in GPU memory, used instead of host memory with `--device`.
     gpu: Option<[Arc<dyn GpuRange>; 2]>,
 }
 
-/// Bytes that are not all alike.
+/// Fills `bytes` with pseudorandom data.
 fn fill(bytes: &mut [u8]) {
     let mut state = 1u32;
     for byte in bytes {
@@ -60,7 +58,7 @@ fn fill(bytes: &mut [u8]) {
     }
 }
 
-/// Where writes leave from, and where they land.
+/// Allocates the source and target buffers on a GPU.
 fn gpu_memory(ordinal: usize) -> Result<[Arc<dyn GpuRange>; 2]> {
     let context = driver::Context::open(ordinal)?;
     let memory = || WholePages::new(&context, REGION, "writes");
@@ -71,7 +69,7 @@ impl Side {
     pub fn new(subject: Subject, args: &Args, first: bool) -> Result<Self> {
         let mut transport = subject.bind(&args.rdma, first)?;
         let (source, target) = (Memory::new(REGION)?, Memory::new(REGION)?);
-        // Touched now, so that no page fault is measured.
+        // Touch every page now so that page faults are not measured.
         let mut bytes = vec![0; 1 << 20];
         fill(&mut bytes);
         for memory in [&source, &target] {
@@ -103,7 +101,7 @@ impl Side {
         })
     }
 
-    /// The GPU's memory, where writes go from GPU to GPU: where they leave from, and where they land.
+    /// The source and target buffers in GPU memory, if any.
     pub fn gpu(&self) -> Option<[Arc<dyn GpuRange>; 2]> {
         self.gpu.clone()
     }
@@ -112,7 +110,7 @@ impl Side {
         self.transport.address()
     }
 
-    /// Takes in what has come. Returns how many events.
+    /// Processes pending events and returns their number.
     pub fn poll(&mut self) -> Result<usize> {
         let Self { transport, links, closed, .. } = self;
         let seen = transport.poll(&mut |event| match event {
@@ -134,18 +132,18 @@ impl Side {
             Event::Closed { reason, .. } => *closed = Some(reason),
         })?;
         match self.closed.take() {
-            Some(reason) => Err(reason).context("another side is gone"),
+            Some(reason) => Err(reason).context("a peer disconnected"),
             None => Ok(seen),
         }
     }
 
-    /// The first side's beginning: waits for `peers` others.
+    /// Measuring side: waits for `peers` connections and exchanges remote keys.
     pub fn meet(&mut self, peers: usize) -> Result<()> {
         let start = Instant::now();
         while self.links.len() < peers {
             ensure!(
                 start.elapsed() < Duration::from_secs(20),
-                "{} of {peers} other sides did not connect",
+                "{} of {peers} peers did not connect within 20 s",
                 peers - self.links.len()
             );
             self.transport.wait(Duration::from_millis(50))?;
@@ -154,7 +152,7 @@ impl Side {
         (0..peers).try_for_each(|link| self.exchange_keys(link))
     }
 
-    /// A second side's beginning.
+    /// Peer side: connects to the measuring side and exchanges remote keys.
     pub fn join(&mut self, address: &Address) -> Result<()> {
         let peer = self.transport.connect(address, b"bench")?;
         self.links.push(Link::new(peer));
@@ -166,7 +164,7 @@ impl Side {
         said.extend(self.transport.remote_key(self.landing)?.0);
         self.transport.send(self.links[link].peer, &said)?;
         let heard = self.hear_bytes(link)?;
-        let key = heard.strip_prefix(&[KEY]).context("something else than a key")?;
+        let key = heard.strip_prefix(&[KEY]).context("expected a remote key from the peer")?;
         self.links[link].remote = RemoteKey(key.to_vec());
         Ok(())
     }
@@ -179,9 +177,9 @@ impl Side {
         Ok(())
     }
 
-    /// The next order or answer of a link.
+    /// Waits for the next command or reply on a link.
     pub fn hear(&mut self, link: usize) -> Result<String> {
-        String::from_utf8(self.hear_bytes(link)?).context("an order that is no text")
+        String::from_utf8(self.hear_bytes(link)?).context("benchmark command is not UTF-8")
     }
 
     fn hear_bytes(&mut self, link: usize) -> Result<Vec<u8>> {
@@ -194,7 +192,7 @@ impl Side {
         }
     }
 
-    /// Polls until `done` says so.
+    /// Polls until `done` returns true.
     pub fn spin(&mut self, mut done: impl FnMut(&mut Self) -> bool) -> Result<()> {
         let mut patience = Patience::new();
         while !done(self) {
@@ -204,27 +202,27 @@ impl Side {
         Ok(())
     }
 
-    /// What another thread makes of `work`, which may wait for the other side.
+    /// Runs `work`, which may block on the peer, on another thread while this thread keeps polling.
     pub fn meanwhile<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> Result<T> {
         std::thread::scope(|scope| {
             let working = scope.spawn(work);
             self.spin(|_| working.is_finished())?;
-            working.join().map_err(|_| anyhow!("a thread failed"))
+            working.join().map_err(|_| anyhow!("a worker thread panicked"))
         })
     }
 
-    /// Spins until one more has come.
+    /// Spins until the next payload has arrived.
     fn await_arrival(&mut self, link: usize) -> Result<()> {
         self.links[link].awaited += 1;
         self.spin(|side| side.links[link].arrived >= side.links[link].awaited)
     }
 
-    /// Forgets what has come and was not waited for.
+    /// Marks all received payloads as consumed.
     pub fn settle(&mut self, link: usize) {
         self.links[link].awaited = self.links[link].arrived;
     }
 
-    /// Makes ready to send messages of `size` bytes.
+    /// Prepares the source buffer for messages of `size` bytes.
     pub fn prepare(&mut self, verb: Verb, size: usize) {
         if verb == Verb::Send {
             self.payload.resize(size * SLOTS, 0);
@@ -233,8 +231,7 @@ impl Side {
         }
     }
 
-    /// Posts the `i`th of `size` bytes, of places that follow one another.
-    /// False: there is no room for it now.
+    /// Posts transfer `i` of `size` bytes, cycling through `places` offsets. Returns false if the send queue is full.
     pub fn try_post(&mut self, link: usize, verb: Verb, i: usize, places: usize, size: usize) -> Result<bool> {
         let Link { peer, remote, .. } = &self.links[link];
         match verb {
@@ -264,8 +261,7 @@ impl Side {
         Ok(())
     }
 
-    /// Round trips with one link. Where one ends the next begins; its time is noted
-    /// while the next is under way, so that it costs none itself.
+    /// Times back-to-back round trips on one link. Each is recorded while the next is in flight, to hide that cost.
     pub fn ping(&mut self, link: usize, verb: Verb, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
         self.tell(link, &format!("ping {} {size} {rounds}", verb.name()))?;
         let mut lap = Lap::new();
@@ -289,10 +285,9 @@ impl Side {
         Ok(())
     }
 
-    /// The other side of a stream: tells of every `acknowledge` that have come,
-    /// and at its end how many they were.
+    /// Receiving side of a stream: acknowledges every `acknowledge` payloads and replies to `end` with the total.
     pub fn drain(&mut self, acknowledge: u64) -> Result<()> {
-        // The first may have come with the order.
+        // Count from `awaited`: the first payloads may have arrived together with the command.
         let (before, mut told) = (self.links[0].awaited, 0);
         loop {
             self.spin(|Side { links, .. }| {
@@ -304,9 +299,9 @@ impl Side {
             }
             if !self.links[0].heard.is_empty() {
                 let order = self.hear(0)?;
-                ensure!(order == "end", "an order in the midst of a stream: {order}");
+                ensure!(order == "end", "unexpected command during a stream: {order}");
                 self.settle(0);
-                // What was posted before this order has come before it.
+                // Delivery is in order, so every payload posted before `end` has arrived.
                 return self.tell(0, &(self.links[0].arrived - before).to_string());
             }
         }
@@ -319,7 +314,7 @@ impl Link {
     }
 }
 
-/// Was it posted, or was there no room?
+/// Maps a full send queue to `Ok(false)` and success to `Ok(true)`.
 fn posted(result: distkv_fabric::Result<()>) -> Result<bool> {
     match result {
         Ok(()) => Ok(true),

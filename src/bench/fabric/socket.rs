@@ -1,4 +1,4 @@
-//! The floor beside tcp: `send` and spinning `recv`.
+//! Baseline for the tcp transport: a bare socket with `send` and a busy-polling `recv`.
 
 use std::io::{ErrorKind, Read, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -10,23 +10,21 @@ use super::floor::Floor;
 use super::patience::Patience;
 use super::slots;
 
-/// A socket of one side.
 pub(super) struct Socket {
     stream: TcpStream,
-    /// As much memory as the transport's slots: the cache helps both alike.
+    /// Sized like the transport's slots, so that both see the same cache behavior.
     source: Vec<u8>,
     target: Vec<u8>,
 }
 
 impl Socket {
-    /// Where the other side is to connect, who is told the port by `tell`.
+    /// Listens on a free port, passes the port to `announce` and accepts the peer's connection.
     pub fn open(tell: impl FnOnce(u16) -> Result<()>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         tell(listener.local_addr()?.port())?;
         Self::new(listener.accept()?.0)
     }
 
-    /// The other side's.
     pub fn connect(port: u16) -> Result<Self> {
         Self::new(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?)
     }
@@ -66,7 +64,7 @@ impl Floor for Socket {
         let mut bytes = &mut self.target[at..at + size];
         while !bytes.is_empty() {
             match self.stream.read(bytes) {
-                Ok(0) => bail!("the other side is gone"),
+                Ok(0) => bail!("the peer closed the connection"),
                 Ok(got) => bytes = &mut bytes[got..],
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {
                     let stream = &self.stream;

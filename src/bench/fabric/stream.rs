@@ -1,5 +1,4 @@
-//! A stream: as many as a window of unacknowledged ones allows, to every peer
-//! at once, for a time.
+//! The throughput test: posts to all peers at once for a fixed time, limited by a window of unacknowledged transfers.
 
 use std::time::{Duration, Instant};
 
@@ -8,37 +7,36 @@ use anyhow::{Context, Result, ensure};
 use super::side::Side;
 use super::subject::Verb;
 
-/// Most that are posted to a peer and not acknowledged: so many, or so many
-/// bytes. An acknowledgement covers an eighth of them.
+/// Limits on unacknowledged transfers per peer, by count and by bytes. One ack covers an eighth of the window.
 const WINDOW: usize = 256;
 const WINDOW_BYTES: usize = 64 << 20;
 
-/// What a stream came to.
+/// Result of a stream.
 pub(super) struct Flow {
-    /// Of each peer: how many had been acknowledged when the time was up.
+    /// Transfers acknowledged by each peer when posting stopped.
     pub acknowledged: Vec<u64>,
-    /// When that was, seconds from the beginning.
+    /// Seconds from the start until posting stopped.
     pub measured: f64,
-    /// All that were posted, each of which has arrived.
+    /// Total transfers posted; all have arrived.
     pub posted: u64,
-    /// Until the last had arrived, seconds.
+    /// Seconds from the start until the last transfer arrived.
     pub seconds: f64,
 }
 
 impl Flow {
-    /// How many a second.
+    /// Transfers per second.
     pub fn rate(&self) -> f64 {
         self.posted as f64 / self.seconds
     }
 
-    /// The slowest and the fastest peer's rate while all were posted to.
+    /// Rates of the slowest and the fastest peer during the posting phase.
     pub fn extremes(&self) -> (f64, f64) {
         let of = |count: Option<&u64>| count.map_or(0.0, |count| *count as f64 / self.measured);
         (of(self.acknowledged.iter().min()), of(self.acknowledged.iter().max()))
     }
 }
 
-/// Posts to every peer of `side` for `budget`; writes rotate through `places`.
+/// Posts to every peer of `side` for `budget`; writes cycle through `places` offsets.
 pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, budget: Duration) -> Result<Flow> {
     let peers = side.links.len();
     let window = (WINDOW_BYTES / size).clamp(1, WINDOW) as u64;
@@ -70,7 +68,7 @@ pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, bu
             side.poll()?;
         } else {
             let seen: u64 = side.links.iter().map(|link| link.arrived).sum();
-            // Not for ever: a queue that was full makes no event when it is not.
+            // Bound the wait: no event signals that a full send queue has drained.
             let mut polls = 0;
             side.spin(|side| {
                 polls += 1;
@@ -84,8 +82,8 @@ pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, bu
         side.tell(link, "end")?;
     }
     for link in 0..peers {
-        let came: u64 = side.hear(link)?.parse().context("no count of what has come")?;
-        ensure!(came == posted[link], "{came} of {} have come", posted[link]);
+        let came: u64 = side.hear(link)?.parse().context("the peer's reply is not a transfer count")?;
+        ensure!(came == posted[link], "the peer received {came} of {} transfers", posted[link]);
         side.settle(link);
     }
     let seconds = start.elapsed().as_secs_f64();

@@ -1,4 +1,4 @@
-//! What is measured: a transport as it is used, and which of its two verbs.
+//! The transport and the operation under test.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -10,7 +10,7 @@ use distkv_fabric::{MAX_SEND, Transport};
 
 use crate::args::options::RdmaOptions;
 
-/// A transport as it is measured.
+/// A transport kind, encrypted or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subject {
     pub(super) kind: Kind,
@@ -18,9 +18,9 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// A transport of the first or of a second side.
+    /// Opens the transport; `first` is true on the measuring side.
     pub(super) fn bind(self, rdma: &RdmaOptions, first: bool) -> Result<Box<dyn Transport>> {
-        // It guards noughts and ones for the time of a measurement.
+        // A fixed secret is fine: it protects only benchmark payloads.
         let secret = Secret::new(*b"the same at both sides of a test");
         let security = if self.insecure { Security::Insecure } else { Security::Sealed(secret) };
         let (mut rdma, ofi) = (rdma.config()?, rdma.ofi());
@@ -48,17 +48,17 @@ impl std::fmt::Display for Subject {
     }
 }
 
-/// One of the fabric's two verbs.
+/// The fabric's two operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Verb {
-    /// Bytes placed in the peer's memory, with a notification.
+    /// One-sided write into the peer's memory, with a notification.
     Write,
-    /// A message, handed to the peer.
+    /// Two-sided message.
     Send,
 }
 
 impl Verb {
-    /// As orders name it.
+    /// Name used in commands and reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Write => "write",
@@ -66,7 +66,7 @@ impl Verb {
         }
     }
 
-    /// The most bytes that one of it carries, if there is such a limit.
+    /// Maximum bytes per operation, if limited.
     pub(super) fn limit(self) -> Option<usize> {
         match self {
             Self::Write => None,

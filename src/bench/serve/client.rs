@@ -1,4 +1,4 @@
-//! Requests to the server, and the moments at which their answers come.
+//! HTTP client that timestamps the chunks of streaming responses.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 
 use super::events::{Event, Events, Usage, message};
 
-/// A server, and connections to it that wait for another request.
+/// Client for one server, with a pool of idle keep-alive connections.
 pub struct Client {
-    /// Up to and with `/v1`.
+    /// Base URL, including `/v1`.
     base: Uri,
     addresses: Vec<SocketAddr>,
     key: Option<HeaderValue>,
@@ -25,25 +25,23 @@ pub struct Client {
     patience: Duration,
 }
 
-/// Why there is no answer.
+/// A failed request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// By which such faults are counted.
+    /// Category under which the report counts the error.
     pub kind: String,
-    /// What was said about this one.
     pub detail: String,
-    /// The answer's status, if it was one that tells of an error.
+    /// HTTP status, if the server replied with an error status.
     pub status: Option<StatusCode>,
 }
 
-/// A streamed answer.
+/// Timing of a streamed response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// When text came. Texts that were read at once came at once.
+    /// Arrival time of each chunk with text. Chunks from the same read share a timestamp.
     pub texts: Vec<Instant>,
-    /// When it ended.
     pub end: Instant,
-    /// Tokens, if the server says so.
+    /// Token counts, if the server reported them.
     pub usage: Option<Usage>,
 }
 
@@ -52,7 +50,7 @@ impl Fault {
         Self { kind: kind.into(), detail: detail.to_string(), status: None }
     }
 
-    /// The server does not take the request as it is; another may be taken.
+    /// True if the server rejected the request's contents (400 or 422), so a different request may succeed.
     pub fn is_refusal(&self) -> bool {
         matches!(self.status, Some(StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY))
     }
@@ -68,41 +66,37 @@ impl std::fmt::Display for Fault {
 }
 
 impl Client {
-    /// Looks the server's name up. `base` is an address up to and with `/v1`.
+    /// Resolves the server's host name. `base` is the base URL, including `/v1`.
     pub async fn new(base: &str, key: Option<&str>, patience: Duration) -> anyhow::Result<Self> {
-        let uri: Uri = base.parse().with_context(|| format!("{base} is no address of a server"))?;
-        // Encryption would be measured too, the client's as well as the server's.
+        let uri: Uri = base.parse().with_context(|| format!("{base} is not a valid URL"))?;
+        // TLS would add the client's and the server's encryption cost to the measurement.
         let plain = uri.scheme_str() == Some("http");
-        ensure!(
-            plain,
-            "{base} is no address to measure: it must begin with http://, through a tunnel (ssh -L) if need be"
-        );
-        let host = uri.host().ok_or_else(|| anyhow!("{base} names no host"))?;
+        ensure!(plain, "cannot benchmark {base}: the URL must start with http://; use a tunnel (ssh -L) if needed");
+        let host = uri.host().ok_or_else(|| anyhow!("{base} has no host"))?;
         let place = format!("{host}:{}", uri.port_u16().unwrap_or(80));
-        let found = tokio::net::lookup_host(&place).await.with_context(|| format!("cannot find the host of {base}"))?;
+        let found =
+            tokio::net::lookup_host(&place).await.with_context(|| format!("cannot resolve the host of {base}"))?;
         let key = key.map(|key| HeaderValue::try_from(format!("Bearer {key}"))).transpose();
-        let mut key = key.context("the API key has characters that no header may have")?;
+        let mut key = key.context("the API key contains characters that are invalid in an HTTP header")?;
         key.iter_mut().for_each(|key| key.set_sensitive(true));
         Ok(Self { base: uri, addresses: found.collect(), key, idle: Mutex::default(), patience })
     }
 
-    /// The address of `path`, for messages too.
     pub fn url(&self, path: &str) -> String {
         format!("{}/{path}", self.base.to_string().trim_end_matches('/'))
     }
 
-    /// The JSON at `path`.
     pub async fn get(&self, path: &str) -> Result<Value, Fault> {
         self.in_time(async {
             let (mut response, connection) = self.send(Method::GET, path, Bytes::new()).await?;
             let body = whole(response.body_mut()).await?;
             self.keep(connection);
-            serde_json::from_slice(&body).map_err(|_| Fault::new("no JSON", "the server's answer is not JSON"))
+            serde_json::from_slice(&body).map_err(|_| Fault::new("no JSON", "the response body is not JSON"))
         })
         .await
     }
 
-    /// Posts a request and reads the events of its answer.
+    /// Posts a request and reads the streamed response.
     pub async fn stream(&self, path: &str, request: Bytes) -> Result<Answer, Fault> {
         self.in_time(async {
             let (response, connection) = self.send(Method::POST, path, request).await?;
@@ -114,7 +108,7 @@ impl Client {
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        let late = || Fault::new("too late", format!("no whole answer within {} s", self.patience.as_secs_f64()));
+        let late = || Fault::new("too late", format!("no complete response within {} s", self.patience.as_secs_f64()));
         tokio::time::timeout(self.patience, work).await.map_err(|_| late())?
     }
 
@@ -133,7 +127,7 @@ impl Client {
             };
             match connection.send_request(self.request(&method, path, &body)?).await {
                 Ok(response) => break (response.map(Body::new), connection),
-                // The server closed it just now, as llama.cpp's does behind every stream.
+                // Retry: the server closed the idle connection, as llama.cpp does after every stream.
                 Err(error) if waited && (error.is_canceled() || error.is_incomplete_message()) => {}
                 Err(error) => return Err(Fault::new("hung up before its answer", error)),
             }
@@ -161,7 +155,7 @@ impl Client {
         request.body(Body::from(body.clone())).map_err(|error| Fault::new("no request", error))
     }
 
-    /// A connection that waits for a request.
+    /// Takes a live connection from the pool.
     async fn idle(&self) -> Option<SendRequest<Body>> {
         loop {
             let mut idle = self.idle.lock().ok()?.pop()?;
@@ -176,12 +170,12 @@ impl Client {
         let stream = TcpStream::connect(&self.addresses[..]).await.map_err(|error| no(&error))?;
         stream.set_nodelay(true).map_err(|error| no(&error))?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| no(&error))?;
-        // What goes wrong with it, its request is told.
+        // Connection errors surface through the request.
         tokio::spawn(connection);
         Ok(sender)
     }
 
-    /// Keeps a connection whose answer was read to its end.
+    /// Returns a connection to the pool; its response must have been read completely.
     fn keep(&self, connection: SendRequest<Body>) {
         if let Ok(mut idle) = self.idle.lock() {
             idle.push(connection);
@@ -198,7 +192,7 @@ async fn whole(body: &mut Body) -> Result<Vec<u8>, Fault> {
     Ok(bytes)
 }
 
-/// Reads the events of an answer to the end of its body.
+/// Reads a streamed response to the end of the body.
 async fn read(body: Body) -> Result<Answer, Fault> {
     let (mut events, mut parts) = (Events::default(), body.into_data_stream());
     let mut answer = Answer { texts: Vec::new(), end: Instant::now(), usage: None };
@@ -225,7 +219,7 @@ async fn read(body: Body) -> Result<Answer, Fault> {
     match failed {
         Some(error) => Err(Fault::new("failed while it ran", error)),
         None if done || finished => Ok(answer),
-        None => Err(Fault::new("broke off", "the answer has no end")),
+        None => Err(Fault::new("broke off", "the stream ended without [DONE] or a finish_reason")),
     }
 }
 
@@ -258,7 +252,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_may_close_a_connection_that_waits() {
         let asked = AtomicUsize::new(0);
-        // The second request is the second one of its connection.
+        // The server drops the second request, which reuses the first connection.
         let (client, seen) = server(move |_| match asked.fetch_add(1, Ordering::Relaxed) {
             1 => String::new(),
             _ => stream(&["a"]),
@@ -275,7 +269,7 @@ mod tests {
     async fn a_server_that_hangs_up_is_no_answer() {
         assert_eq!(fault(begun(&["a", "b"])).await.kind, "broke off");
         assert_eq!(fault(String::new()).await.kind, "hung up before its answer");
-        // Its body ends as it should, the answer does not.
+        // The HTTP body ends properly, but the event stream is incomplete.
         assert_eq!(fault(begun(&["a"]) + "0\r\n\r\n").await.kind, "broke off");
     }
 
@@ -286,7 +280,7 @@ mod tests {
         assert!(!busy.is_refusal() && fault(plain("400 Bad Request", &json!({"detail": "no"}))).await.is_refusal());
         let failed = fault(begun(&["a"]) + &chunk(r#"{"error": {"message": "out of memory"}}"#) + "0\r\n\r\n").await;
         assert_eq!(failed.to_string(), "failed while it ran: out of memory");
-        // Bound and dropped: nobody listens there.
+        // Bind and drop to get a port with no listener.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let nobody = Client::new(&format!("http://{address}/v1"), None, Duration::from_secs(60)).await.unwrap();
         assert_eq!(nobody.get("models").await.unwrap_err().kind, "cannot connect");

@@ -1,19 +1,18 @@
-//! Server-sent events, as OpenAI's API streams answers.
+//! Parses the server-sent events of OpenAI streaming responses.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-/// Finds events in bytes that are cut anywhere. Each event of this API is one
-/// line of data.
+/// Incremental parser for a byte stream split at arbitrary points. In this API every event is one `data:` line.
 #[derive(Default)]
 pub struct Events {
-    /// The beginning of a line that has not ended yet.
+    /// The incomplete last line.
     rest: Vec<u8>,
 }
 
 impl Events {
-    /// Takes the next bytes and gives the data of each event that they complete.
+    /// Consumes `bytes` and calls `each` with the data of every event that they complete.
     pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             let line = match self.rest.is_empty() {
@@ -33,50 +32,44 @@ impl Events {
     }
 }
 
-/// What an event says, as far as a measurement wants to know.
+/// The parts of an event that the benchmark needs.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A part of the answer; whether it has text, and whether it is the last.
+    /// A response chunk.
     Part {
-        /// Text, reasoning or a call of a tool.
+        /// The chunk contains text, reasoning or a tool call.
         text: bool,
-        /// It has a reason to finish.
+        /// The chunk has a `finish_reason`.
         last: bool,
-        /// Tokens so far.
         usage: Option<Usage>,
     },
     /// `[DONE]`.
     Done,
-    /// The server failed.
+    /// The server sent an error.
     Failed(String),
-    /// Not of this API.
+    /// Not an OpenAI API event.
     Unknown,
 }
 
-/// Tokens as the server counts them.
+/// Token counts reported by the server.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 pub struct Usage {
-    /// Of the prompt.
     #[serde(default)]
     pub prompt_tokens: u64,
-    /// Of the answer.
     #[serde(default)]
     pub completion_tokens: u64,
-    /// Which of the prompt's were known.
     #[serde(default)]
     pub prompt_tokens_details: Option<PromptDetails>,
 }
 
-/// Details of a prompt's tokens.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 pub struct PromptDetails {
-    /// Found in the prefix cache.
+    /// Prompt tokens found in the prefix cache.
     #[serde(default)]
     pub cached_tokens: Option<u64>,
 }
 
 impl Usage {
-    /// Tokens of the prompt that the prefix cache had.
     pub fn cached(&self) -> u64 {
         self.prompt_tokens_details.and_then(|details| details.cached_tokens).unwrap_or(0)
     }
@@ -105,7 +98,6 @@ struct Delta {
 }
 
 impl Event {
-    /// Reads an event's data.
     pub fn of(data: &[u8]) -> Self {
         if data == b"[DONE]" {
             return Self::Done;
@@ -134,7 +126,7 @@ impl Choice {
     }
 }
 
-/// What an `error` of this API says.
+/// Extracts the message from an API `error` value.
 pub fn message(error: &Value) -> String {
     let message = error.get("message").unwrap_or(error);
     message.as_str().map_or_else(|| message.to_string(), str::to_owned)

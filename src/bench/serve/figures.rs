@@ -1,4 +1,4 @@
-//! What was measured of many answers.
+//! Aggregates request timings into latency, throughput and goodput.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,35 +8,34 @@ use hdrhistogram::Histogram;
 use super::client::{Answer, Fault};
 use crate::bench::report::{Report, histogram};
 
-/// Longest times of an answer that is good.
+/// Latency limits (SLOs) that a request must meet to count toward goodput.
 #[derive(Clone, Copy, Debug, Default, PartialEq, clap::Args)]
 pub struct Limits {
-    /// Goodput: requests whose first token came within this time.
+    /// Goodput limit on the time to first token, in milliseconds.
     #[arg(long, value_name = "MS", help_heading = "Goodput")]
     pub limit_ttft_ms: Option<f64>,
-    /// Goodput: requests in which no two tokens were further apart.
+    /// Goodput limit on a request's longest inter-token latency, in milliseconds.
     #[arg(long, value_name = "MS", help_heading = "Goodput")]
     pub limit_itl_ms: Option<f64>,
-    /// Goodput: requests whose tokens after the first took no longer on average.
+    /// Goodput limit on a request's mean time per output token after the first, in milliseconds.
     #[arg(long, value_name = "MS", help_heading = "Goodput")]
     pub limit_tpot_ms: Option<f64>,
-    /// Goodput: requests that were answered within this time.
+    /// Goodput limit on the end-to-end latency, in milliseconds.
     #[arg(long, value_name = "MS", help_heading = "Goodput")]
     pub limit_e2e_ms: Option<f64>,
 }
 
-/// A request that has ended.
+/// A finished or failed request.
 #[derive(Debug)]
 pub struct Outcome {
-    /// When it was to be sent: its latencies count from here.
+    /// Scheduled send time, from which latencies are measured.
     pub due: Instant,
-    /// Tokens that its answer was to have.
+    /// Requested output tokens.
     pub wanted: u32,
-    /// Its answer.
     pub answer: Result<Answer, Fault>,
 }
 
-/// Figures of the requests so far.
+/// Metrics of one measurement.
 pub struct Figures {
     limits: Limits,
     first: Histogram<u64>,
@@ -52,17 +51,16 @@ pub struct Figures {
     prompt_tokens: u64,
     cached_tokens: u64,
     answer_tokens: u64,
-    /// How many of a kind, and what the first of them said.
+    /// Count and first example of each kind of error.
     faults: BTreeMap<String, (u64, Fault)>,
     begin: Instant,
     end: Instant,
 }
 
-/// Lateness of the load generator's own event loop that is worth a word.
+/// Event loop lag of the load generator (p99) from which the report includes a warning.
 const LATE: Duration = Duration::from_millis(5);
 
 impl Figures {
-    /// None yet; the measurement begins at `begin`.
     pub fn new(limits: Limits, begin: Instant) -> Self {
         Self {
             limits,
@@ -85,7 +83,6 @@ impl Figures {
         }
     }
 
-    /// Counts a request.
     pub fn add(&mut self, outcome: Outcome) {
         let Outcome { due, wanted, answer } = outcome;
         let answer = match answer {
@@ -98,7 +95,7 @@ impl Figures {
         self.answered += 1;
         self.end = self.end.max(answer.end);
         let texts = answer.texts.len() as u64;
-        // Without a count of the server each text is taken for a token.
+        // If the server reports no usage, count one token per chunk.
         let tokens = answer.usage.map_or(texts, |usage| usage.completion_tokens);
         self.uncounted += u64::from(answer.usage.is_none());
         self.texts += texts;
@@ -109,7 +106,7 @@ impl Figures {
         let whole = answer.end.saturating_duration_since(due);
         let mut good = within(whole, self.limits.limit_e2e_ms);
         record(&mut self.whole, whole);
-        // Without a text there is no first token that came in time.
+        // A response without text cannot meet a TTFT limit.
         good &= texts > 0 || self.limits.limit_ttft_ms.is_none();
         if let (Some(first), Some(last)) = (answer.texts.first(), answer.texts.last()) {
             let until_first = first.saturating_duration_since(due);
@@ -129,27 +126,26 @@ impl Figures {
         self.good += u64::from(good);
     }
 
-    /// Notes how late the event loop did something.
+    /// Records a sample of the event loop's lag.
     pub fn late(&mut self, by: Duration) {
         record(&mut self.lag, by);
     }
 
-    /// Requests that have ended.
+    /// Number of finished or failed requests.
     pub fn ended(&self) -> u64 {
         self.answered + self.failed()
     }
 
-    /// Requests without an answer.
     pub fn failed(&self) -> u64 {
         self.faults.values().map(|(count, _)| count).sum()
     }
 
-    /// The first fault, if nothing was answered.
+    /// Returns one of the errors if no request succeeded.
     pub fn all_failed(&self) -> Option<&Fault> {
         self.faults.values().next().filter(|_| self.answered == 0).map(|(_, fault)| fault)
     }
 
-    /// Adds everything to a report, each name after `load`.
+    /// Adds all metrics to `report`, prefixing their names with `load`.
     pub fn tell(self, load: &str, report: &mut Report) {
         let name = |what: &str| format!("{load}{what}");
         let seconds = (self.end - self.begin).as_secs_f64();
@@ -189,19 +185,19 @@ impl Figures {
         }
         if self.short > 0 {
             let (short, all) = (self.short, self.answered);
-            note(format!("{short} of {all} answers ended before they had the tokens that were asked for"));
+            note(format!("{short} of {all} responses ended before the requested output length"));
         }
         if self.uncounted > 0 {
-            note("the server does not count tokens: each event with text is taken for one".into());
+            note("the server does not report usage: assuming one token per event with text".into());
         } else if self.texts > 0 && self.answer_tokens as f64 > 1.02 * self.texts as f64 {
             let tokens = self.answer_tokens as f64 / self.texts as f64;
             note(format!(
-                "an event carries {tokens:.2} tokens on average; the time between tokens is that between events"
+                "an event carries {tokens:.2} tokens on average; time between tokens is measured between events"
             ));
         }
         if lag >= LATE {
             let ms = lag.as_secs_f64() * 1e3;
-            note(format!("this load generator was {ms:.1} ms late at p99, and latencies include it: give it a core"));
+            note(format!("latencies include {ms:.1} ms of load generator lag at p99; give it a dedicated core"));
         }
     }
 }
@@ -219,7 +215,7 @@ mod tests {
     use super::super::events::Usage;
     use super::*;
 
-    /// An answer whose texts come at so many ms after it was due.
+    /// A response whose chunks arrive the given milliseconds after its scheduled send time.
     fn outcome(begin: Instant, texts: &[u64], tokens: Option<u64>) -> Outcome {
         let at = |ms: &u64| begin + Duration::from_millis(*ms);
         let usage = tokens.map(|completion_tokens| Usage { prompt_tokens: 10, completion_tokens, ..Usage::default() });
@@ -282,9 +278,9 @@ mod tests {
             told(figures)["notes"].to_string()
         };
         assert!(notes(vec![outcome(begin, &[1, 2], Some(8))], 0).contains("carries 4.00 tokens"));
-        assert!(notes(vec![outcome(begin, &[1, 2, 3, 4], None)], 0).contains("does not count tokens"));
-        assert!(notes(vec![outcome(begin, &[1, 2], Some(2))], 0).contains("1 of 1 answers ended before"));
-        assert!(notes(vec![outcome(begin, &[1, 2, 3, 4], Some(4))], 9).contains("9.0 ms late"));
+        assert!(notes(vec![outcome(begin, &[1, 2, 3, 4], None)], 0).contains("does not report usage"));
+        assert!(notes(vec![outcome(begin, &[1, 2], Some(2))], 0).contains("1 of 1 responses ended before"));
+        assert!(notes(vec![outcome(begin, &[1, 2, 3, 4], Some(4))], 9).contains("9.0 ms of load generator lag"));
         let fault = Fault { kind: "HTTP 429".into(), detail: "later".into(), status: None };
         let fault = || Outcome { due: begin, wanted: 4, answer: Err(fault.clone()) };
         assert!(notes(vec![fault(), fault()], 0).contains("2 failed; the first with HTTP 429: later"));

@@ -1,5 +1,5 @@
-//! What a request says, found out by asking: servers differ in the fields they take,
-//! in their tokenizers, and in the name of their model.
+//! Builds request bodies. Probes the server first, because servers differ in supported fields, tokenizer and model
+//! name.
 
 use anyhow::{anyhow, bail};
 use axum::body::Bytes;
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::client::{Answer, Client, Fault};
 use super::prompts::{Asked, Prompt, Scale, text};
 
-/// Which of the two routes is asked.
+/// API endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Route {
     /// /v1/chat/completions
@@ -22,29 +22,26 @@ pub enum Route {
 /// A request without its prompt.
 #[derive(Clone, Debug)]
 pub struct Form {
-    /// Where it goes.
     pub route: Route,
-    /// The model's name.
     pub model: String,
-    /// Fields of the user, which replace others.
+    /// Fields from `--fields`, which override the generated ones.
     pub extra: Map<String, Value>,
-    /// Fields that not every server takes.
     pub optional: Optional,
 }
 
-/// Fields that not every server takes.
+/// Request fields that only some servers accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Optional {
-    /// `ignore_eos`: an answer does not end before it has its length.
+    /// `ignore_eos`: do not stop at the EOS token.
     pub ignore_eos: bool,
-    /// `min_tokens`: the same.
+    /// `min_tokens`: force the full output length.
     pub min_tokens: bool,
-    /// `stream_options.include_usage`: the server counts the tokens.
+    /// `stream_options.include_usage`: report token counts.
     pub usage: bool,
 }
 
 impl Optional {
-    /// What is tried, one after the other, until the server takes it.
+    /// Combinations to try in order until the server accepts one.
     const LADDER: [Self; 4] = [Self::new(true, true, true), Self::new(true, false, true), Self::LEAST, Self::NONE];
     const LEAST: Self = Self::new(false, false, true);
     const NONE: Self = Self::new(false, false, false);
@@ -55,8 +52,7 @@ impl Optional {
 }
 
 impl Form {
-    /// Finds out which fields the server takes; `natural` answers end when the model
-    /// ends them.
+    /// Probes which optional fields the server accepts. With `natural`, responses may stop at EOS.
     pub async fn find(
         client: &Client,
         route: Route,
@@ -78,15 +74,13 @@ impl Form {
                 Err(fault) => bail!("{}: {fault}", client.url(route.path())),
             }
         }
-        unreachable!("the last one returns")
+        unreachable!("the last combination always returns")
     }
 
-    /// Asks for an answer of `answer` tokens.
     pub async fn ask(&self, client: &Client, prompt: Prompt, answer: u32) -> Result<Answer, Fault> {
         client.stream(self.route.path(), self.body(prompt.into(), answer)).await
     }
 
-    /// A request for an answer of `answer` tokens.
     pub fn body(&self, asked: Asked, answer: u32) -> Bytes {
         let mut body = json!({"model": self.model, "stream": true, "max_tokens": answer});
         match (self.route, asked.prompt) {
@@ -108,8 +102,7 @@ impl Form {
         body.to_string().into()
     }
 
-    /// Measures how many tokens a word has, near prompts of `tokens`. `None` if the server
-    /// does not count.
+    /// Measures tokens per word for prompts of about `tokens` tokens. Returns `None` if the server reports no usage.
     pub async fn scale(&self, client: &Client, tokens: u32) -> anyhow::Result<Option<Scale>> {
         let count = async |words: usize| {
             let prompt = text((0..words).map(|_| rand::random()));
@@ -120,14 +113,14 @@ impl Form {
         let few = count(2).await.map_err(refused)?;
         let some = count(8).await.map_err(refused)?;
         let Some(scale) = Scale::through(few, some) else { return Ok(None) };
-        // Eight words say little of a tokenizer that splits some. If so many are too many, the run will tell.
+        // Eight words are a poor sample if the tokenizer splits some. If this prompt is too long, the run reports it.
         let many = count(scale.words(tokens).max(16)).await;
         Ok(Some(many.ok().and_then(|many| Scale::through(few, many)).unwrap_or(scale)))
     }
 }
 
 impl Route {
-    /// Below `/v1/`.
+    /// Path relative to `/v1/`.
     pub fn path(self) -> &'static str {
         match self {
             Self::Chat => "chat/completions",
@@ -138,7 +131,8 @@ impl Route {
 
 async fn first_model(client: &Client) -> anyhow::Result<String> {
     let url = client.url("models");
-    let models = client.get("models").await.map_err(|fault| anyhow!("{url}: {fault}; is an OpenAI server there?"))?;
+    let models =
+        client.get("models").await.map_err(|fault| anyhow!("{url}: {fault}; is this an OpenAI-compatible server?"))?;
     let first = models.pointer("/data/0/id").and_then(Value::as_str).map(str::to_owned);
     first.ok_or_else(|| anyhow!("{url} lists no model; name one with --model"))
 }

@@ -1,4 +1,4 @@
-//! Sends requests, each when it is due, and gathers what comes of them.
+//! Sends requests on schedule and collects their outcomes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,22 +14,19 @@ use super::form::Form;
 use super::prompts::Source;
 use crate::sim::workload::Job;
 
-/// When requests are sent.
+/// Arrival process of the requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// So many clients, each of which asks again once it has its answer.
+    /// Closed loop: each of this many clients sends its next request when the last one finishes.
     Clients(usize),
-    /// Each at its own time, whatever has become of the others.
+    /// Open loop: each request is sent at its scheduled time.
     Timed,
 }
 
-/// What asks a server.
+/// Everything needed to build and send requests to one server.
 pub struct Asker {
-    /// Connections to it.
     pub client: Client,
-    /// What each request says.
     pub form: Form,
-    /// What each asks.
     pub source: Source,
 }
 
@@ -40,13 +37,13 @@ struct Order {
     wanted: u32,
 }
 
-/// Requests that are ready before they are due.
+/// Number of requests built ahead of sending.
 const AHEAD: usize = 64;
-/// How often the event loop's own lateness is measured.
+/// Interval between samples of the event loop's lag.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Sends `jobs`, none of them later than `time` after the beginning; `watch` sees the
-/// figures after each answer, and `stop` ends it all. Returns whether it was stopped.
+/// Sends `jobs`; closed-loop clients start none after `begin + time`. Calls `watch` whenever the metrics change.
+/// Returns true if `stop` resolved first.
 pub async fn drive(
     asker: &Arc<Asker>,
     jobs: impl Iterator<Item = (u64, Job)> + Send + 'static,
@@ -59,8 +56,7 @@ pub async fn drive(
 ) -> bool {
     let (orders, ready) = mpsc::channel(AHEAD);
     let author = asker.clone();
-    // Long prompts take a while to write, and a thread's sleep ends with less delay than
-    // that of the event loop.
+    // Use a thread: long prompts are slow to build, and a thread's sleep is more precise than the event loop's timer.
     std::thread::spawn(move || write(&author, jobs, pace, begin, &orders));
     let end = time.map(|time| begin + time);
     let (outcomes, mut ended) = mpsc::unbounded_channel();
@@ -96,7 +92,7 @@ pub async fn drive(
     }
 }
 
-/// Writes requests, and gives those that have a time away when it has come.
+/// Builds the requests and queues them; open-loop requests are queued at their scheduled time.
 fn write(
     asker: &Asker,
     jobs: impl Iterator<Item = (u64, Job)>,
@@ -119,7 +115,7 @@ fn write(
 
 type Outcomes = mpsc::UnboundedSender<Outcome>;
 
-/// One client: a request after the other.
+/// One closed-loop client.
 async fn ask_in_turn(
     asker: Arc<Asker>,
     orders: Arc<Mutex<mpsc::Receiver<Order>>>,
@@ -133,7 +129,7 @@ async fn ask_in_turn(
     }
 }
 
-/// All at once, each from when it comes.
+/// The open loop: sends each request concurrently as soon as it is queued.
 async fn ask_on_time(asker: Arc<Asker>, mut orders: mpsc::Receiver<Order>, outcomes: Outcomes) {
     let mut asked = JoinSet::new();
     while let Some(order) = orders.recv().await {
@@ -147,7 +143,7 @@ async fn ask_on_time(asker: Arc<Asker>, mut orders: mpsc::Receiver<Order>, outco
 async fn ask(asker: &Asker, order: Order, outcomes: &Outcomes) {
     let due = order.due.unwrap_or_else(Instant::now);
     let answer = asker.client.stream(asker.form.route.path(), order.body).await;
-    // Nobody counts any more.
+    // The receiver is gone if the measurement was stopped.
     let _ = outcomes.send(Outcome { due, wanted: order.wanted, answer });
 }
 
@@ -233,6 +229,6 @@ mod tests {
         assert!(drive(&asker, jobs(u64::MAX), Pace::Clients(1), None, &mut figures, begin, ready(()), |_| {}).await);
         let time = Some(Duration::ZERO);
         assert!(!drive(&asker, jobs(u64::MAX), Pace::Clients(2), time, &mut figures, begin, pending(), |_| {}).await);
-        assert_eq!(figures.ended(), 0, "no time, no request");
+        assert_eq!(figures.ended(), 0, "a zero duration sends no requests");
     }
 }

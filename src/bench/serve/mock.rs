@@ -1,4 +1,4 @@
-//! Tests: a server that says what it is told to.
+//! A scripted HTTP server for tests.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::client::Client;
 
-/// Its requests so far, with the number of their connection.
+/// Requests received so far, each with its connection's index.
 pub type Seen = Arc<Mutex<Vec<(usize, Value)>>>;
 
-/// A server at a port of its own that sends what `answer` makes of a request, byte for
-/// byte, and hangs up where that is not the end of an answer.
+/// Starts a server on a free port that replies with the raw bytes from `response`, and closes the connection if they
+/// are not a complete HTTP response.
 pub async fn server(answer: impl Fn(&Value) -> String + Send + Sync + 'static) -> (Client, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let base = format!("http://{}/v1", listener.local_addr().unwrap());
@@ -37,7 +37,7 @@ pub async fn server(answer: impl Fn(&Value) -> String + Send + Sync + 'static) -
     (Client::new(&base, Some("secret"), Duration::from_secs(60)).await.unwrap(), seen)
 }
 
-/// The body of the next request; null if it has none.
+/// Reads the next request's JSON body; null if there is none.
 fn read(stream: &TcpStream) -> Option<Value> {
     let mut reader = BufReader::new(stream);
     let (mut line, mut length) = (String::new(), 0);
@@ -52,13 +52,13 @@ fn read(stream: &TcpStream) -> Option<Value> {
     Some(serde_json::from_slice(&body).unwrap_or_default())
 }
 
-/// An answer with a status and a body.
+/// A non-streaming response.
 pub fn plain(status: &str, body: &Value) -> String {
     let body = body.to_string();
     format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
-/// The head of a stream and `texts`, an event each.
+/// The start of a streaming response, with one event per text.
 pub fn begun(texts: &[&str]) -> String {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
     let mut answer = head.to_owned();
@@ -66,18 +66,18 @@ pub fn begun(texts: &[&str]) -> String {
     answer
 }
 
-/// A whole answer of `texts`.
+/// A complete streaming response.
 pub fn stream(texts: &[&str]) -> String {
     counted(texts, 7)
 }
 
-/// The same to a prompt of so many tokens.
+/// Like [`stream`], reporting `prompt_tokens` in the usage.
 pub fn counted(texts: &[&str], prompt_tokens: usize) -> String {
     let usage = json!({"choices": [], "usage": {"prompt_tokens": prompt_tokens, "completion_tokens": texts.len()}});
     format!("{}{}{}0\r\n\r\n", begun(texts), chunk(&usage.to_string()), chunk("[DONE]"))
 }
 
-/// An event in a chunk of its own.
+/// One event as an HTTP chunk.
 pub fn chunk(data: &str) -> String {
     let event = format!("data: {data}\n\n");
     format!("{:x}\r\n{event}\r\n", event.len())

@@ -1,4 +1,4 @@
-//! Texts of about so many tokens, for any tokenizer.
+//! Generates prompts of approximately a given token count, for any tokenizer.
 
 use std::path::Path;
 
@@ -9,8 +9,8 @@ use crate::args::text_file;
 use crate::sim::toy::mix;
 use crate::sim::workload::Job;
 
-/// Common words of four letters: one token each for most models, and five for one of
-/// bytes, so the words of a text tell its tokens.
+/// Common four-letter words. Each is one token for most models and five for a byte-level one, so the token count is
+/// linear in the word count.
 const WORDS: &str = "able also area army away baby back ball band bank base beat been best bill bird blue boat body \
     book born both call came camp card care case cash cell city club cold come cook cool copy cost dark data date days \
     dead deal deep door down draw drop each east easy edge else even ever face fact fair fall farm fast fear feel feet \
@@ -26,21 +26,18 @@ const WORDS: &str = "able also area army away baby back ball band bank base beat
     unit upon used user vary vast very view vote wait walk wall want warm wash wave weak wear week well went were west \
     what when wide wife wild will wind wine wing wire wise wish with wood word work year your zone";
 
-/// What a request asks.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prompt {
-    /// A text, in a chat the user's only message.
+    /// Plain text; for the chat endpoint, the only user message.
     Text(String),
-    /// A conversation.
+    /// Chat messages.
     Messages(Value),
 }
 
-/// What a request of a file says.
+/// A prompt with optional extra request fields.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Asked {
-    /// What it asks.
     pub prompt: Prompt,
-    /// More fields of it.
     pub fields: Map<String, Value>,
 }
 
@@ -50,51 +47,49 @@ impl From<Prompt> for Asked {
     }
 }
 
-/// How many tokens the server counts for so many words: `fixed + each * words`.
+/// Linear model of the server's token count: `fixed + each * words`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scale {
-    /// Those of the chat template.
+    /// Tokens added by the chat template.
     pub fixed: f64,
-    /// Those of a word.
+    /// Tokens per word.
     pub each: f64,
 }
 
 impl Scale {
-    /// The scale on which lie two pairs of words and tokens.
+    /// Fits the line through two (words, tokens) points.
     pub fn through(few: (usize, u64), many: (usize, u64)) -> Option<Self> {
         let words = many.0.checked_sub(few.0).filter(|words| *words > 0)?;
         let each = many.1.checked_sub(few.1).filter(|tokens| *tokens > 0)? as f64 / words as f64;
         Some(Self { fixed: (few.1 as f64 - each * few.0 as f64).max(0.0), each })
     }
 
-    /// The words of a prompt of `tokens`.
+    /// Number of words that gives about `tokens` tokens.
     pub fn words(self, tokens: u32) -> usize {
         ((f64::from(tokens) - self.fixed) / self.each).round().max(1.0) as usize
     }
 }
 
-/// Where prompts come from.
 pub enum Source {
-    /// Words by chance, as many as a request's length wants; `salt` makes them new.
+    /// Random words, matching each request's input length.
     Random {
-        /// Words for tokens.
         scale: Scale,
-        /// Another one, other words.
+        /// Makes the prompts differ between runs.
         salt: u64,
     },
-    /// A file's, in turns.
+    /// Prompts from a file, used round-robin.
     File(Vec<Asked>),
 }
 
 impl Source {
-    /// What a request says; `own` is its number.
+    /// Returns the prompt of request number `index`.
     pub fn ask(&self, job: &Job, own: u64) -> Asked {
         match self {
             Self::File(all) => all[own as usize % all.len()].clone(),
             Self::Random { scale, salt } => {
                 let run = (f64::from(job.shared_tokens) / scale.each).max(1.0);
                 let word = |i: usize| {
-                    // Another word than in any other request, unless the two share this part.
+                    // Words in a shared prefix depend on the prefix's ID; all others depend on the request.
                     match job.shared.get((i as f64 / run) as usize) {
                         Some(name) => mix(mix(*salt, *name), i as u64),
                         None => mix(mix(*salt, !own), i as u64),
@@ -106,7 +101,7 @@ impl Source {
     }
 }
 
-/// The words that `chosen` numbers stand for.
+/// Maps random numbers to words.
 pub fn text(chosen: impl Iterator<Item = u64>) -> String {
     let words: Vec<&str> = WORDS.split(' ').filter(|word| word.len() == 4).collect();
     let mut text = String::new();
@@ -118,8 +113,7 @@ pub fn text(chosen: impl Iterator<Item = u64>) -> String {
     text
 }
 
-/// The prompts of a file: one per line, as text or as JSON with `prompt` or `messages`, which may
-/// have more `fields` for its request.
+/// Reads one prompt per line: plain text, or JSON with `prompt` or `messages` and optional extra `fields`.
 pub fn from_file(path: &Path) -> anyhow::Result<Vec<Asked>> {
     let shown = path.display();
     let text = text_file::read(path).with_context(|| format!("--prompts {shown}"))?;
@@ -127,7 +121,7 @@ pub fn from_file(path: &Path) -> anyhow::Result<Vec<Asked>> {
     let prompts: Vec<_> = lines
         .map(|(line, number)| asked(line).map_err(|fault| anyhow!("--prompts {shown}: line {number} is JSON {fault}")))
         .collect::<anyhow::Result<_>>()?;
-    ensure!(!prompts.is_empty(), "--prompts {shown}: there is no prompt in it");
+    ensure!(!prompts.is_empty(), "--prompts {shown}: the file contains no prompts");
     Ok(prompts)
 }
 
@@ -136,17 +130,17 @@ fn asked(line: &str) -> Result<Asked, &'static str> {
     let prompt = match (object.remove("prompt"), object.remove("messages")) {
         (Some(Value::String(text)), _) => Prompt::Text(text),
         (None, Some(messages @ Value::Array(_))) => Prompt::Messages(messages),
-        _ => return Err("without `prompt` (a text) or `messages` (a list)"),
+        _ => return Err("without `prompt` (a string) or `messages` (an array)"),
     };
     match object.remove("fields") {
         None => Ok(prompt.into()),
         Some(Value::Object(fields)) => Ok(Asked { prompt, fields }),
-        Some(_) => Err("whose `fields` are no object"),
+        Some(_) => Err("whose `fields` is not an object"),
     }
 }
 
 impl Prompt {
-    /// As the messages of a chat.
+    /// Converts to chat messages.
     pub fn messages(self) -> Value {
         match self {
             Self::Text(text) => json!([{"role": "user", "content": text}]),
@@ -172,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_prompt_has_the_tokens_that_were_asked_for() {
-        // A model of bytes with a template of 12 tokens.
+        // A byte-level tokenizer with a 12-token chat template.
         let tokens = |words: usize| 12 + 5 * words as u64 - 1;
         let scale = Scale::through((4, tokens(4)), (16, tokens(16))).unwrap();
         let source = Source::Random { scale, salt: 1 };
@@ -180,8 +174,8 @@ mod tests {
             let got = tokens(words(&source, &job(asked, &[], 0), 0).len());
             assert!(got.abs_diff(u64::from(asked)) <= 3, "{got} for {asked}");
         }
-        assert_eq!(words(&source, &job(1, &[], 0), 0).len(), 1, "there is always a prompt");
-        assert_eq!(Scale::through((4, 9), (16, 9)), None, "a server that counts nothing");
+        assert_eq!(words(&source, &job(1, &[], 0), 0).len(), 1, "a prompt has at least one word");
+        assert_eq!(Scale::through((4, 9), (16, 9)), None, "a constant token count gives no scale");
     }
 
     #[test]
@@ -212,8 +206,10 @@ mod tests {
         assert_eq!(prompts, all.map(Asked::from));
         let own = read("{\"prompt\": \"a\", \"fields\": {\"top_k\": 3}}").unwrap();
         assert_eq!((own[0].prompt.clone(), own[0].fields["top_k"].clone()), (Prompt::Text("a".into()), json!(3)));
-        assert!(read("{\"prompt\": \"a\", \"fields\": 3}").unwrap_err().to_string().contains("`fields` are no object"));
+        assert!(
+            read("{\"prompt\": \"a\", \"fields\": 3}").unwrap_err().to_string().contains("`fields` is not an object")
+        );
         assert!(read("a\n{\"text\": 1}\n").unwrap_err().to_string().contains("line 2 is JSON without"));
-        assert!(read("\n").unwrap_err().to_string().contains("no prompt in it"));
+        assert!(read("\n").unwrap_err().to_string().contains("no prompts"));
     }
 }
