@@ -1,11 +1,11 @@
-//! Numbers of control messages, little-endian; untrusted.
+//! A bounds-checked reader for the little-endian fields of untrusted control messages.
 
-/// Reads fields off the front of a message.
+/// The unread rest of a message.
 pub(crate) struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     pub fn take<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        let (head, rest) = self.0.split_first_chunk::<N>().ok_or("a control message that is too short")?;
+        let (head, rest) = self.0.split_first_chunk::<N>().ok_or("truncated control message")?;
         self.0 = rest;
         Ok(*head)
     }
@@ -26,10 +26,10 @@ impl<'a> Fields<'a> {
         self.take().map(u64::from_le_bytes)
     }
 
-    /// Bytes behind their length, of one byte.
+    /// Reads a byte string with a one-byte length prefix.
     pub fn text(&mut self) -> Result<&'a [u8], &'static str> {
         let len = usize::from(self.u8()?);
-        let (text, rest) = self.0.split_at_checked(len).ok_or("a control message that is too short")?;
+        let (text, rest) = self.0.split_at_checked(len).ok_or("truncated control message")?;
         self.0 = rest;
         Ok(text)
     }

@@ -1,21 +1,21 @@
-//! The frame: how a message or a write looks between two transports that carry
-//! bytes (tcp, loopback). A header, then `len` bytes of payload.
+//! The wire format of messages and writes on transports that carry a byte stream (tcp, ofi, loopback): a header, then
+//! `len` bytes of payload.
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 0 | kind: 1 message, 2 write |
-//! | 1 | flags: bit 0 of a write, it notifies; all others 0 |
+//! | 1 | flags: bit 0 is set if a write has a notification; all other bits are 0 |
 //! | 2..4 | 0 |
 //! | 4..8 | the notification, u32; 0 without one |
 //! | 8..16 | `len`, u64 |
-//! | *a write goes on:* | |
+//! | *writes only:* | |
 //! | 16..20 | region, u32 |
 //! | 20..24 | 0 |
-//! | 24..32 | first target byte, u64 |
+//! | 24..32 | offset in the region, u64 |
 //! | 32..48 | the region's token |
 //!
-//! All little-endian. What is said to be 0 must be: a stream that went out of
-//! step is noticed at the next header.
+//! All fields are little-endian. The zero fields are checked, so a desynchronized stream is detected at the next
+//! header.
 
 use crate::key::Token;
 use crate::{MAX_SEND, Notify};
@@ -24,9 +24,7 @@ const MESSAGE: u8 = 1;
 const WRITE: u8 = 2;
 const NOTIFIES: u8 = 1;
 
-/// Bytes of a message's header.
 pub const MESSAGE_HEADER: usize = 16;
-/// Bytes of a write's header.
 pub const WRITE_HEADER: usize = 48;
 
 /// A decoded header.
@@ -41,7 +39,7 @@ pub enum Frame {
     Write(WriteFrame),
 }
 
-/// The header of a write. Nothing in it was checked against any region.
+/// The header of a write, not yet validated against any region.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct WriteFrame {
     pub(crate) region: u32,
@@ -51,7 +49,6 @@ pub struct WriteFrame {
     pub(crate) notify: Option<Notify>,
 }
 
-/// The header of a message.
 pub fn message_header(len: usize) -> [u8; MESSAGE_HEADER] {
     let mut bytes = [0; MESSAGE_HEADER];
     bytes[0] = MESSAGE;
@@ -59,7 +56,6 @@ pub fn message_header(len: usize) -> [u8; MESSAGE_HEADER] {
     bytes
 }
 
-/// The header of a write.
 pub fn write_header(write: &WriteFrame) -> [u8; WRITE_HEADER] {
     let mut bytes = [0; WRITE_HEADER];
     bytes[0] = WRITE;
@@ -72,15 +68,14 @@ pub fn write_header(write: &WriteFrame) -> [u8; WRITE_HEADER] {
     bytes
 }
 
-/// Reads the header at the start of `bytes`. `None`: it is not complete yet.
-/// Otherwise the frame and the header's length; the error names what is wrong
-/// with it.
+/// Decodes the header at the start of `bytes`. Returns the frame and the header's length, `None` if the header is
+/// incomplete, or an error if it is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, &'static str> {
     let Some(&kind) = bytes.first() else { return Ok(None) };
     let length = match kind {
         MESSAGE => MESSAGE_HEADER,
         WRITE => WRITE_HEADER,
-        _ => return Err("unknown kind of frame"),
+        _ => return Err("unknown frame kind"),
     };
     let Some(header) = bytes.get(..length) else { return Ok(None) };
     let (flags, notify, len) = (header[1], u32_at(header, 4), u64_at(header, 8));
@@ -89,10 +84,10 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, &'static str> {
     }
     if kind == MESSAGE {
         if flags != 0 || notify != 0 {
-            return Err("a message with flags");
+            return Err("message frame has flags or a notification set");
         }
         if len > MAX_SEND as u64 {
-            return Err("a message over the limit");
+            return Err("message exceeds the size limit");
         }
         return Ok(Some((Frame::Message { len: len as usize }, length)));
     }
@@ -111,14 +106,14 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, &'static str> {
     Ok(Some((Frame::Write(write), length)))
 }
 
-/// The four bytes at `at`, which the caller knows to be there.
+/// Panics if `bytes` is too short.
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut word = [0; 4];
     word.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(word)
 }
 
-/// The eight bytes at `at`, which the caller knows to be there.
+/// Panics if `bytes` is too short.
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(&bytes[at..at + 8]);
@@ -132,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_write_survives_its_encoding(region: u32, token: [u8; 16], offset: u64, len: u64, notify: Option<u32>) {
+        fn write_header_round_trips(region: u32, token: [u8; 16], offset: u64, len: u64, notify: Option<u32>) {
             let write = WriteFrame { region, token: Token(token), offset, len, notify: notify.map(Notify) };
             let bytes = write_header(&write);
             prop_assert!(decode(&bytes) == Ok(Some((Frame::Write(write), WRITE_HEADER))));
@@ -140,7 +135,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_decodes_encodes_to_the_same_bytes(bytes in prop::collection::vec(0u8..4, 0..64)) {
+        fn decoded_headers_encode_to_the_same_bytes(bytes in prop::collection::vec(0u8..4, 0..64)) {
             match decode(&bytes) {
                 Ok(Some((Frame::Message { len }, n))) => prop_assert_eq!(&message_header(len)[..], &bytes[..n]),
                 Ok(Some((Frame::Write(write), n))) => prop_assert_eq!(&write_header(&write)[..], &bytes[..n]),
@@ -153,7 +148,7 @@ mod tests {
     #[test]
     fn a_message_over_the_limit_is_refused() {
         assert!(decode(&message_header(MAX_SEND)).is_ok());
-        assert_eq!(decode(&message_header(MAX_SEND + 1)).err(), Some("a message over the limit"));
-        assert_eq!(decode(b"GET / HTTP/1.1\r\n").err(), Some("unknown kind of frame"));
+        assert_eq!(decode(&message_header(MAX_SEND + 1)).err(), Some("message exceeds the size limit"));
+        assert_eq!(decode(b"GET / HTTP/1.1\r\n").err(), Some("unknown frame kind"));
     }
 }

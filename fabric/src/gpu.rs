@@ -1,56 +1,52 @@
-//! A GPU's memory, as far as the fabric knows of it: what its owner says and does
-//! so that a NIC can reach it.
+//! The traits through which the fabric uses GPU memory and streams without depending on CUDA.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-/// A GPU's memory as a file that another device's driver can map.
+/// GPU memory exported as a dma-buf, which another device's driver can map.
 #[derive(Debug)]
 pub struct Dmabuf {
-    /// The file.
     pub file: OwnedFd,
-    /// Where in it the memory begins, bytes.
+    /// Byte offset of the memory within the dma-buf.
     pub offset: u64,
-    /// Bytes of memory from there on.
+    /// Length of the memory in bytes.
     pub len: usize,
 }
 
-/// A range of a GPU's memory that a NIC may be given.
+/// A range of GPU memory that can be registered with a NIC.
 ///
 /// # Safety
 ///
-/// The range is allocated, and nothing of it is lent to code that expects it
-/// unchanged, for as long as the value lives.
+/// For as long as the value lives, the range stays allocated and no part of it is borrowed by code that expects it not
+/// to change.
 pub unsafe trait GpuRange: Send + Sync + 'static {
-    /// Where it begins, in the GPU's address space, which is the process's.
+    /// The start address, in the unified virtual address space of the GPU and the process.
     fn device_address(&self) -> u64;
-    /// Bytes.
     fn bytes(&self) -> usize;
-    /// Told before a NIC gets the range, by whichever way: what the GPU's driver
-    /// wants done then. An error says what it refused.
+    /// Called before the range is registered with a NIC by any method, to do the setup that the GPU driver requires.
     fn prepare(&self) -> std::result::Result<(), String>;
-    /// All of it as a dmabuf; an error says why the GPU's driver gives none.
+    /// Exports the whole range as a dma-buf.
     fn export(&self) -> std::result::Result<Dmabuf, String>;
-    /// A queue of the GPU's, for a library that copies by kernels of its own.
+    /// Creates a stream on the range's GPU, for a library that copies with its own kernels (NCCL).
     fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, String> {
-        Err("its owner gives no queue of the GPU's".into())
+        Err("this GPU memory does not provide a CUDA stream".into())
     }
 }
 
-/// A queue of a GPU's: what it is given is done in order.
+/// A GPU stream, which executes its work in order.
 ///
 /// # Safety
 ///
-/// The handle is a stream of the GPU's driver for as long as the value lives.
+/// The handle is a valid CUDA stream for as long as the value lives.
 pub unsafe trait GpuQueue: Send {
     /// The driver's `CUstream`.
     fn handle(&self) -> *mut c_void;
-    /// Makes the GPU the calling thread's, as its driver wants it before anything else.
+    /// Makes the GPU's context current on the calling thread, as the driver requires before other calls.
     fn bind(&self) -> std::result::Result<(), String>;
-    /// Whether all that it was given is done; an error says what went wrong on the GPU.
+    /// Returns true if all submitted work has finished, or an error if the GPU failed.
     fn is_done(&self) -> std::result::Result<bool, String>;
-    /// Some bytes of the GPU's that nobody else uses.
+    /// A small scratch buffer on the GPU, reserved for this stream's user.
     fn spare(&self) -> Arc<dyn GpuRange>;
 }

@@ -1,4 +1,4 @@
-//! What one connection receives: frames, from runs of bytes cut anywhere.
+//! The receive side of a connection: parses frames from a byte stream that may be split at any point.
 
 use crate::frame::{self, Frame};
 use crate::regions::Regions;
@@ -24,13 +24,12 @@ enum Body {
 #[derive(Default)]
 pub(crate) struct Inbox {
     body: Body,
-    /// What the peer said when it connected: its name to the regions' guards.
+    /// The hello that the peer connected with, which identifies it to write guards.
     pub hello: Vec<u8>,
 }
 
 impl Inbox {
-    /// Where the next bytes belong if they are a write's: (region, offset,
-    /// bytes).
+    /// If a write's payload is being received, returns its destination: (region, offset, remaining bytes).
     pub fn target(&self) -> Option<(u32, u64, u64)> {
         match self.body {
             Body::Write { region, at, left, .. } => Some((region, at, left)),
@@ -38,7 +37,7 @@ impl Inbox {
         }
     }
 
-    /// `n` bytes went straight to the [`target`](Self::target).
+    /// Records that `n` bytes were received directly into the [`target`](Self::target).
     pub fn landed(&mut self, n: usize) {
         if let Body::Write { at, left, .. } = &mut self.body {
             *at += n as u64;
@@ -46,8 +45,7 @@ impl Inbox {
         }
     }
 
-    /// Works through bytes until what is left is an incomplete header. Returns
-    /// how many it took.
+    /// Processes `bytes`, except for an incomplete header at the end. Returns the number of bytes consumed.
     pub fn take(
         &mut self,
         peer: PeerId,
@@ -102,7 +100,7 @@ impl Inbox {
         }
     }
 
-    /// What follows a header, if the header may stand.
+    /// Validates a frame header and returns the state for receiving its payload.
     fn open(&self, frame: Frame, regions: &Regions) -> Result<Body> {
         match frame {
             Frame::Message { len } => Ok(Body::Message { len, got: Vec::new() }),

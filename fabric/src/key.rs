@@ -1,21 +1,21 @@
-//! Remote keys: what their bytes are. One form serves every transport.
+//! The encoding of remote keys, which is the same for all transports.
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 0 | version, 1 |
 //! | 1 | transport: 1 loopback, 2 tcp, 3 shm, 4 verbs, 5 ofi, 6 nccl |
 //! | 2..6 | region, u32 little-endian |
-//! | 6..14 | region's size, u64 little-endian |
+//! | 6..14 | region size, u64 little-endian |
 //! | 14..30 | random token |
 
 use crate::{Error, RemoteKey, Result};
 
 const VERSION: u8 = 1;
 
-/// Bytes of a key.
+/// Size of an encoded key in bytes.
 pub(crate) const LEN: usize = 30;
 
-/// Which transport made a key.
+/// The transport that issued a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Maker {
@@ -27,7 +27,7 @@ pub(crate) enum Maker {
     Nccl = 6,
 }
 
-/// 128 random bits: who has them was given them.
+/// An unguessable 128-bit secret; presenting it proves that the holder was given it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Token(pub [u8; 16]);
 
@@ -38,7 +38,7 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// Bits from the system's generator.
+    /// Draws a token from the kernel's random number generator.
     pub fn random() -> Result<Self> {
         let mut bytes = [0u8; 16];
         let mut filled = 0;
@@ -47,25 +47,25 @@ impl Token {
             match rustix::rand::getrandom(&mut bytes[filled..], flags) {
                 Ok(n) => filled += n,
                 Err(rustix::io::Errno::INTR) => {}
-                Err(e) => return Err(Error::os("drawing a key's token", e)),
+                Err(e) => return Err(Error::os("generating a random token", e)),
             }
         }
         Ok(Self(bytes))
     }
 
-    /// The first 64 of the bits.
+    /// The low 64 bits.
     pub fn low(&self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.0;
         u64::from_le_bytes([a, b, c, d, e, f, g, h])
     }
 
-    /// Equality in time that does not depend on where the tokens differ.
+    /// Compares in constant time.
     pub fn matches(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).fold(0, |acc, (a, b)| acc | (a ^ b)) == 0
     }
 }
 
-/// A key's content.
+/// A decoded [`RemoteKey`].
 #[derive(Clone, Copy)]
 pub(crate) struct Key {
     pub region: u32,
@@ -78,7 +78,7 @@ impl Key {
         RemoteKey(self.bytes(maker).into())
     }
 
-    /// As it travels.
+    /// The wire encoding.
     pub fn bytes(&self, maker: Maker) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         bytes[..2].copy_from_slice(&[VERSION, maker as u8]);
@@ -101,7 +101,7 @@ impl Key {
         Ok(Self { region: u32::from_le_bytes([a, b, c, d]), size: u64::from_le_bytes(size), token: Token(token) })
     }
 
-    /// Is `[offset, offset + len)` inside the region, as the key tells its size?
+    /// Checks `[offset, offset + len)` against the region size in the key.
     pub fn check(&self, offset: u64, len: u64) -> Result<()> {
         if offset.checked_add(len).is_none_or(|end| end > self.size) {
             return Err(Error::OutOfRange { offset, len, size: self.size });
@@ -123,12 +123,12 @@ mod tests {
         let key = Key::decode(&remote.0, Maker::Tcp).unwrap();
         assert_eq!((key.region, key.size), (7, 1 << 40));
         assert!(key.token.matches(&token));
-        assert!(Key::decode(&remote.0, Maker::Shm).is_err(), "a key of another transport");
+        assert!(Key::decode(&remote.0, Maker::Shm).is_err(), "another transport's key must be rejected");
     }
 
     proptest! {
         #[test]
-        fn foreign_bytes_are_refused_or_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Ok(key) = Key::decode(&bytes, Maker::Tcp) {
                 prop_assert_eq!(key.encode(Maker::Tcp).0, bytes);
             }

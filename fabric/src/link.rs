@@ -1,8 +1,7 @@
-//! The control channel of a connection whose bulk goes another way: control messages
-//! in the records of a [`Session`] over a tcp socket.
+//! The control channel of a verbs or ofi connection: control messages in the encrypted records of a [`Session`] over a
+//! TCP socket.
 //!
-//! A message is its length, u32 little-endian, and its bytes; a long one spans
-//! records, a record may carry several.
+//! Each message has a little-endian u32 length prefix. A message may span records, and a record may hold several.
 
 use std::io;
 use std::marker::PhantomData;
@@ -14,25 +13,23 @@ use rustix::net::{RecvFlags, SendFlags};
 use crate::secure::{Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
 use crate::{Address, Error, MAX_SEND, Result};
 
-/// Longest message: an offer with the longest hello.
+/// Maximum message size: a connection offer with the largest hello.
 const LONGEST: usize = MAX_SEND + 256;
 
-/// Bytes taken from the socket with one call.
+/// Bytes read per `recv` call.
 const WINDOW: usize = 64 << 10;
 
-/// Bytes taken in one go: a member that floods its channel shall not have all
-/// of the owner's time.
+/// Maximum bytes per [`Link::receive`], so that a peer that floods its channel cannot starve the polling thread.
 const BUDGET: usize = 2 << 20;
 
-/// What two transports say to each other over a control channel.
+/// The control message type of a transport.
 pub trait Words: Sized {
-    /// What their sessions are opened for.
+    /// Identifies the transport in the handshake.
     const PURPOSE: Purpose;
 
-    /// A message as it travels.
     fn encode(&self) -> Vec<u8>;
 
-    /// One that has come; the error says what is wrong with it.
+    /// The error describes how the message is malformed.
     fn decode(bytes: &[u8]) -> std::result::Result<Self, &'static str>;
 }
 
@@ -40,26 +37,26 @@ pub trait Words: Sized {
 pub struct Link<W> {
     socket: OwnedFd,
     session: Session,
-    /// Where we connect to; none if the peer connected to us.
+    /// The address of an outgoing connection; `None` for an incoming one.
     target: Option<Address>,
-    /// Messages made before the session's keys were there.
+    /// Messages queued until the session keys are established.
     early: Vec<u8>,
     out: Vec<u8>,
-    /// Received, not opened yet.
+    /// Received bytes that are not decrypted yet.
     sealed: Vec<u8>,
-    /// Opened, not a whole message yet.
+    /// Decrypted bytes that do not form a complete message yet.
     plain: Vec<u8>,
     words: PhantomData<fn() -> W>,
 }
 
 impl<W: Words> Link<W> {
-    /// Over a socket that connects to `target`.
+    /// Creates the channel of an outgoing connection to `target`.
     pub fn connect(socket: OwnedFd, target: Address, secret: &Secret) -> Result<Self> {
         let session = Session::connect(secret, W::PURPOSE).map_err(refused)?;
         Ok(Self::new(socket, session, Some(target)))
     }
 
-    /// Over a socket that was accepted.
+    /// Creates the channel of an incoming connection.
     pub fn accept(socket: OwnedFd, secret: &Secret) -> Self {
         Self::new(socket, Session::accept(secret, W::PURPOSE), None)
     }
@@ -69,18 +66,17 @@ impl<W: Words> Link<W> {
         Self { socket, session, target, early, out, sealed, plain, words: PhantomData }
     }
 
-    /// To be watched.
+    /// The socket, for registration with epoll.
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Is there something that the socket has not taken?
+    /// Returns true if bytes are waiting to be written to the socket.
     pub fn has_output(&self) -> bool {
         !self.out.is_empty() || !self.session.output().is_empty()
     }
 
-    /// Says a message; what cannot go now goes with a later
-    /// [`flush`](Self::flush).
+    /// Queues a message for the next [`flush`](Self::flush).
     pub fn send(&mut self, message: &W) -> Result<()> {
         let bytes = message.encode();
         self.early.extend((bytes.len() as u32).to_le_bytes());
@@ -88,7 +84,7 @@ impl<W: Words> Link<W> {
         self.seal()
     }
 
-    /// Seals what was said, once there are keys.
+    /// Encrypts the queued messages if the session keys are established.
     fn seal(&mut self) -> Result<()> {
         if self.session.is_established() {
             for piece in self.early.chunks(MAX_PLAIN) {
@@ -99,7 +95,7 @@ impl<W: Words> Link<W> {
         Ok(())
     }
 
-    /// Hands the socket what it takes.
+    /// Writes as much output as the socket accepts without blocking.
     pub fn flush(&mut self) -> Result<()> {
         while !self.session.output().is_empty() {
             match send(self.socket.as_fd(), self.session.output()) {
@@ -125,9 +121,8 @@ impl<W: Words> Link<W> {
         }
     }
 
-    /// Takes what has arrived, up to about [`BUDGET`] bytes, and adds whole
-    /// messages to `into`. True if there may be more. The error, the channel's
-    /// end among them, comes after the messages before it.
+    /// Reads up to about [`BUDGET`] bytes and appends the complete messages to `into`. Returns true if more may be
+    /// available. On an error, including end of stream, the messages before it have still been appended.
     pub fn receive(&mut self, into: &mut Vec<W>) -> Result<bool> {
         for _ in 0..BUDGET / WINDOW {
             let at = self.sealed.len();
@@ -143,7 +138,7 @@ impl<W: Words> Link<W> {
                     self.sealed.truncate(at);
                     return Ok(false);
                 }
-                // A connect that is still under way has nothing to receive.
+                // The connect is still in progress.
                 Err(Errno::NOTCONN) if self.target.is_some() => {
                     self.sealed.truncate(at);
                     return Ok(false);
@@ -172,7 +167,7 @@ impl<W: Words> Link<W> {
         let mut at = 0;
         while let Some(opened) = self.session.open(&mut self.sealed[at..]).map_err(refused)? {
             if opened.kind != Kind::Data {
-                return Err(Error::Protocol("a record of another kind than data".into()));
+                return Err(Error::Protocol("non-data record on the control channel".into()));
             }
             self.plain.extend_from_slice(&self.sealed[at..][opened.content]);
             at += opened.taken;
@@ -187,7 +182,7 @@ impl<W: Words> Link<W> {
         while let Some(len) = self.plain[at..].first_chunk::<4>() {
             let len = u32::from_le_bytes(*len) as usize;
             if len > LONGEST {
-                return Err(Error::Protocol("a control message over the limit".into()));
+                return Err(Error::Protocol("control message exceeds the size limit".into()));
             }
             let Some(bytes) = self.plain[at + 4..].get(..len) else { break };
             into.push(W::decode(bytes).map_err(|what| Error::Protocol(what.into()))?);
@@ -200,13 +195,12 @@ impl<W: Words> Link<W> {
 
 fn send(socket: BorrowedFd<'_>, bytes: &[u8]) -> std::result::Result<usize, Errno> {
     match rustix::net::send(socket, bytes, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
-        // A connect that is still under way.
+        // The connect is still in progress, or a signal interrupted the call.
         Err(Errno::NOTCONN | Errno::INTR) => Err(Errno::AGAIN),
         outcome => outcome,
     }
 }
 
-/// What the session refused, as the transport counts it.
 fn refused(refused: Refused) -> Error {
     Error::Refused(refused)
 }

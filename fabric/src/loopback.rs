@@ -1,11 +1,8 @@
-//! The loopback transport: peers in one process, each owned by a thread of its
-//! own.
+//! The loopback transport: connects threads of one process.
 //!
-//! It behaves as a network would. Messages and headers are encoded and decoded
-//! with the same [`frame`] codec as tcp's; the receiver checks
-//! key, range and guard; and the bytes of a write are fetched from their source
-//! only when the receiver polls, so that a caller who reuses a source too early
-//! sees here what it would see on a NIC.
+//! It mimics a network. Frames use the same [`frame`] codec as tcp, and the receiver checks key, range and guard. A
+//! write's payload is read from its source only when the receiver polls, so a caller that reuses a source too early
+//! sees the same corruption as with a NIC.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -37,7 +34,7 @@ pub struct LoopbackTransport {
     by_link: HashMap<u64, PeerId>,
 }
 
-/// Where packets for one transport arrive.
+/// A transport's queue of incoming packets.
 #[derive(Default)]
 struct Inbox {
     state: Mutex<Arrived>,
@@ -50,11 +47,10 @@ struct Arrived {
     woken: bool,
 }
 
-/// What both ends of a connection know of it.
+/// The state that both ends of a connection share.
 struct Link {
     id: u64,
-    /// Bytes queued, and writes whose source is needed, from the connecting
-    /// side to the accepting one (0) and back (1).
+    /// Queued bytes and pending writes per direction: index 0 is from the connecting side, 1 from the accepting side.
     queued: [AtomicUsize; 2],
     pending: [AtomicUsize; 2],
 }
@@ -62,7 +58,7 @@ struct Link {
 struct Connection {
     link: Arc<Link>,
     to: Arc<Inbox>,
-    /// Index in the link's arrays of what we post.
+    /// The index of this side's outgoing direction in the arrays of `link`.
     side: usize,
     hello: Vec<u8>,
 }
@@ -81,7 +77,7 @@ enum Body {
     Accepted,
     /// A message's header and payload.
     Message(Vec<u8>),
-    /// A write's header and where its bytes are.
+    /// A write's header and the location of its payload.
     Write {
         header: [u8; frame::WRITE_HEADER],
         memory: Arc<Memory>,
@@ -91,7 +87,7 @@ enum Body {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds these locks halfway through a change.
+    // Poisoning is harmless: no code panics in the middle of an update under these locks.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -103,7 +99,7 @@ impl Inbox {
 }
 
 impl LoopbackTransport {
-    /// A transport with a name of its own.
+    /// Creates a transport with a unique name.
     pub fn bind() -> Self {
         let name = format!("{SCHEME}{}", NEXT.fetch_add(1, Ordering::Relaxed));
         let inbox = Arc::new(Inbox::default());
@@ -111,7 +107,7 @@ impl LoopbackTransport {
         Self { name, inbox, regions: Regions::default(), peers: Peers::default(), by_link: HashMap::new() }
     }
 
-    /// Takes one packet in. True: an event went to `sink`.
+    /// Handles one packet. Returns true if it produced an event.
     fn handle(&mut self, packet: Packet, sink: &mut dyn FnMut(Event<'_>)) -> Result<bool> {
         if let Body::Connect { link, reply_to, hello } = packet.body {
             reply_to.push(link.id, Body::Accepted);
@@ -121,7 +117,7 @@ impl LoopbackTransport {
             sink(Event::Accepted { peer, hello: &hello });
             return Ok(true);
         }
-        // A link that we closed may still bring what was under way.
+        // Packets may still arrive for a link that this side has closed.
         let Some(&peer) = self.by_link.get(&packet.link) else { return Ok(false) };
         let refused = match packet.body {
             Body::Connect { .. } => return Ok(false),
@@ -159,12 +155,12 @@ impl LoopbackTransport {
                 sink(Event::Message { peer, payload: &bytes[header..] });
                 Ok(())
             }
-            Ok(_) => Err(Error::Protocol("a packet that is not one message".into())),
+            Ok(_) => Err(Error::Protocol("packet does not contain exactly one message".into())),
             Err(what) => Err(Error::Protocol(what.into())),
         }
     }
 
-    /// Lands a write. True: it notified.
+    /// Copies a write into its target region. Returns true if it produced a notification.
     fn land(
         &mut self,
         peer: PeerId,
@@ -176,7 +172,7 @@ impl LoopbackTransport {
         let connection = self.peers.get_mut(peer)?;
         let write = match frame::decode(header) {
             Ok(Some((Frame::Write(write), _))) => write,
-            Ok(_) => return Err(Error::Protocol("a packet that is not one write".into())),
+            Ok(_) => return Err(Error::Protocol("packet does not contain a write header".into())),
             Err(what) => return Err(Error::Protocol(what.into())),
         };
         let target = self.regions.target(write.region, &write.token, write.offset, write.len, &connection.hello)?;
@@ -234,12 +230,12 @@ impl Transport for LoopbackTransport {
             return Err(Error::TooLong(hello.len()));
         }
         if !address.0.starts_with(SCHEME) {
-            return Err(Error::BadAddress(address.clone(), "not loopback://name"));
+            return Err(Error::BadAddress(address.clone(), "expected loopback://name"));
         }
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
         let link = Arc::new(Link { id, queued: Default::default(), pending: Default::default() });
-        // Held until the request is in: a transport that is being dropped
-        // either refuses it or is not found.
+        // Hold the lock until the request is queued, so that a transport being dropped either rejects the request or is
+        // not found.
         let names = locked(&NAMES);
         let target = names.get(&address.0).cloned();
         let to = target.clone().unwrap_or_default();
@@ -251,7 +247,8 @@ impl Transport for LoopbackTransport {
                 to.push(id, Body::Connect { link, reply_to, hello: hello.to_vec() });
             }
             None => {
-                let reason = Error::Unreachable(address.clone(), "no transport of this name in the process".into());
+                let reason =
+                    Error::Unreachable(address.clone(), "no loopback transport with this name in the process".into());
                 self.inbox.push(id, Body::Closed(reason));
             }
         }
@@ -332,7 +329,7 @@ impl Drop for LoopbackTransport {
         for (_, connection) in self.peers.iter_mut() {
             connection.to.push(connection.link.id, Body::Closed(Error::PeerGone));
         }
-        // Those whose request to connect we have not looked at yet.
+        // Reject the connection requests that were never polled.
         for packet in std::mem::take(&mut locked(&self.inbox.state).packets) {
             if let Body::Connect { reply_to, .. } = packet.body {
                 reply_to.push(packet.link, Body::Closed(Error::PeerGone));

@@ -1,10 +1,8 @@
-//! Memory that can be registered: pages of an anonymous file, mapped shared, so
-//! that a process on the same host can map the same pages and every other
-//! transport can treat them as plain memory.
+//! Registrable memory: a shared mapping of a memfd, so that another process on the host can map the same pages while
+//! the other transports treat them as ordinary memory.
 //!
-//! Large pages spare the processor's address translation: reserved ones are
-//! taken where there are enough, else transparent ones where the kernel grants
-//! them to shared memory, else the usual ones ([`Pages`] says which, and why).
+//! Huge pages reduce TLB misses. Allocation prefers reserved huge pages (hugetlbfs), then transparent huge pages if the
+//! kernel enables them for shared memory, then base pages. [`Pages`] reports which kind was used, and why.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,19 +17,17 @@ use rustix::mm::{Advice, MapFlags, ProtFlags};
 use crate::pages::{self, LARGE, Pages};
 use crate::{Error, Result};
 
-/// What tells a file on reserved pages by its file system (`statfs(2)`).
+/// The `statfs(2)` file system type of a file on reserved huge pages.
 const HUGETLBFS_MAGIC: u64 = 0x9584_58f6;
 
-/// More than this is taken from the reserve by several threads: the kernel clears
-/// each page.
+/// Larger allocations are prefaulted by several threads, because the kernel zeroes every page.
 const ALONE: usize = 256 << 20;
 
 /// Page-aligned, zeroed, shareable memory.
 ///
-/// Its bytes may change at any time under the hands of a device, a transport
-/// or a peer, so it never lends a plain slice safely: [`read`](Self::read) and
-/// [`write`](Self::write) copy, and kernels use [`as_ptr`](Self::as_ptr) under
-/// the rBlock table's rules of who may touch what when.
+/// A device, transport or peer may change the bytes at any time, so there is no safe way to borrow a slice.
+/// [`read`](Self::read) and [`write`](Self::write) copy; kernels use [`as_ptr`](Self::as_ptr) under the access rules of
+/// the rBlock table.
 pub struct Memory {
     base: NonNull<u8>,
     len: usize,
@@ -39,15 +35,15 @@ pub struct Memory {
     pages: Pages,
 }
 
-// SAFETY: the mapping lives as long as the value and is reached through raw
-// pointers only; who may access which bytes is the users' protocol.
+// SAFETY: the mapping lives as long as the value and is accessed only through raw pointers; callers coordinate their
+// accesses to its bytes.
 unsafe impl Send for Memory {}
 // SAFETY: as above.
 unsafe impl Sync for Memory {}
 
 impl Memory {
-    /// Allocates `len` zeroed bytes, rounded up to whole pages of the kind that is
-    /// used. Reserved pages are all taken now, others when first touched.
+    /// Allocates `len` zeroed bytes, rounded up to whole pages of the kind used. Reserved huge pages are faulted in
+    /// now, other pages on first access.
     pub fn new(len: usize) -> Result<Arc<Self>> {
         let mm = Path::new(pages::FOLDER);
         let not_reserved = match pages::reserved(mm, len).and_then(Self::on_reserved) {
@@ -62,7 +58,7 @@ impl Memory {
         Self::on_usual(len, pages).map(Arc::new)
     }
 
-    /// On pages of the usual size, or transparent ones where the kernel has them.
+    /// Allocates on base pages, which the kernel may back with transparent huge pages.
     fn on_usual(len: usize, pages: Pages) -> Result<Self> {
         let len = len.max(1).next_multiple_of(rustix::param::page_size());
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -71,31 +67,29 @@ impl Memory {
         Self::map(file, len, pages)
     }
 
-    /// On reserved pages, `len` being whole ones; the error says what is missing.
-    /// A page that could not be had is found out here, not when it is touched.
+    /// Allocates on reserved huge pages; `len` must be a multiple of their size. The pages are prefaulted, so a
+    /// shortage is an error here and not a fault on first access.
     fn on_reserved(len: usize) -> std::result::Result<Self, String> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        let failed = |what: &str| format!("{} of 2 MiB: {what}", len / LARGE);
+        let failed = |what: &str| format!("cannot allocate {} huge pages of 2 MiB: {what}", len / LARGE);
         let file = rustix::fs::memfd_create("distkv", flags).map_err(|e| failed(&e.to_string()))?;
         size(&file, len).map_err(|e| failed(&e.to_string()))?;
         let memory = Self::map(file, len, Pages::Reserved).map_err(|e| failed(&e.to_string()))?;
         memory.take().map_err(|e| match e {
-            Errno::FAULT => {
-                failed("the kernel promised them and refuses one: a limit of the control group's or of NUMA nodes")
-            }
-            e => failed(&format!("taking them from the reserve: {e}")),
+            Errno::FAULT => failed("they were reserved, but faulting one in failed: check the cgroup and NUMA limits"),
+            e => failed(&format!("prefaulting failed: {e}")),
         })?;
         Ok(memory)
     }
 
-    /// Has every page now.
+    /// Faults in every page.
     fn take(&self) -> std::result::Result<(), Errno> {
         let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
         let threads = if self.len > ALONE { cores.min(8) } else { 1 };
         let part = self.len.div_ceil(threads).next_multiple_of(LARGE);
         let take = |at: usize| {
             let len = part.min(self.len - at);
-            // SAFETY: within the mapping; no byte changes by it.
+            // SAFETY: the range is within the mapping, and populating it changes no byte.
             unsafe { rustix::mm::madvise(self.as_ptr().add(at).cast(), len, Advice::LinuxPopulateWrite) }
         };
         let taken = std::thread::scope(|scope| {
@@ -104,37 +98,35 @@ impl Memory {
             others.into_iter().fold(first, |taken, other| taken.and(other.join().unwrap_or(Err(Errno::NOMEM))))
         });
         match taken {
-            // Linux before 5.14.
+            // Linux before 5.14 lacks MADV_POPULATE_WRITE.
             Err(Errno::INVAL) => rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, self.len as u64),
             taken => taken,
         }
     }
 
-    /// Maps memory that another process made and passed as `file`.
-    /// Refuses a file that is shorter than `len` or could still shrink, and part
-    /// of a page.
+    /// Maps memory that another process passed as `file`. Rejects a file that is shorter than `len` or can still
+    /// shrink, and a `len` that ends inside a huge page.
     pub fn from_peer(file: OwnedFd, len: usize) -> Result<Arc<Self>> {
         let failed = |e| Error::os("inspecting a peer's memory", e);
         let stat = rustix::fs::fstat(&file).map_err(failed)?;
         let seals = rustix::fs::fcntl_get_seals(&file).map_err(failed)?;
         if len == 0 || (stat.st_size as u64) < len as u64 || !seals.contains(SealFlags::SHRINK) {
-            return Err(Error::Protocol("shared memory is shorter than said, or not sealed".into()));
+            return Err(Error::Protocol("shared memory is shorter than announced or can still shrink".into()));
         }
         let system = rustix::fs::fstatfs(&file).map_err(failed)?;
         let pages = match system.f_type as u64 {
             HUGETLBFS_MAGIC => Pages::Reserved,
-            _ => Pages::Usual { because: "a peer made it".into() },
+            _ => Pages::Usual { because: "allocated by a peer".into() },
         };
         let page = if pages == Pages::Reserved { system.f_bsize as usize } else { 1 };
         if page == 0 || !len.is_multiple_of(page) {
-            return Err(Error::Protocol("shared memory that ends within a page".into()));
+            return Err(Error::Protocol("shared memory ends inside a huge page".into()));
         }
         Self::map(file, len, pages).map(Arc::new)
     }
 
     fn map(file: OwnedFd, len: usize, pages: Pages) -> Result<Self> {
-        // Of reserved pages the kernel promises as many as are mapped, or says
-        // now that it cannot.
+        // Without NORESERVE, mmap reserves all huge pages up front or fails.
         let flags = match pages {
             Pages::Reserved => MapFlags::SHARED,
             Pages::Transparent | Pages::Usual { .. } => MapFlags::SHARED | MapFlags::NORESERVE,
@@ -145,25 +137,25 @@ impl Memory {
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, ProtFlags::READ | ProtFlags::WRITE, flags, &file, 0) }
                 .map_err(|e| Error::os("mapping shared memory", e))?;
         if pages != Pages::Reserved {
-            // No matter if the system grants none.
+            // Only a hint, so failure is ignored.
             // SAFETY: the range was mapped just now.
             let _ = unsafe { rustix::mm::madvise(base, len, Advice::LinuxHugepage) };
         }
-        let base = NonNull::new(base.cast()).ok_or(Error::Protocol("mapping at address 0".into()))?;
+        let base = NonNull::new(base.cast()).ok_or(Error::Protocol("mmap returned address 0".into()))?;
         Ok(Self { base, len, file, pages })
     }
 
-    /// The pages it lies on.
+    /// The kind of pages that back the memory.
     pub fn pages(&self) -> &Pages {
         &self.pages
     }
 
-    /// Bytes, a multiple of the page size.
+    /// Size in bytes, a multiple of the page size.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Never: memory has at least one page.
+    /// Always false: memory has at least one page.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -173,7 +165,7 @@ impl Memory {
         self.base.as_ptr()
     }
 
-    /// The file behind it, for a peer on this host to map.
+    /// The backing memfd, which a peer on this host can map.
     pub fn file(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -185,17 +177,15 @@ impl Memory {
         Ok(())
     }
 
-    /// Copies bytes out.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<()> {
         self.check(offset, into.len())?;
-        // SAFETY: in range; `into` is ours alone. A concurrent writer can tear
-        // the bytes, which any bit pattern of u8 allows.
+        // SAFETY: the range is checked and `into` is exclusively borrowed. A concurrent writer can only tear the data,
+        // and every bit pattern is a valid u8.
         unsafe { std::ptr::copy_nonoverlapping(self.as_ptr().add(offset), into.as_mut_ptr(), into.len()) };
         Ok(())
     }
 
-    /// Copies `len` bytes to `to`. The ranges must not overlap if both are of
-    /// the same memory; a copy that does gives unspecified bytes.
+    /// Copies `len` bytes to `to`. If the two ranges overlap, the result is unspecified.
     pub fn copy_to(&self, offset: usize, to: &Memory, to_offset: usize, len: usize) -> Result<()> {
         self.check(offset, len)?;
         to.check(to_offset, len)?;
@@ -205,10 +195,9 @@ impl Memory {
         Ok(())
     }
 
-    /// Copies bytes in.
     pub fn write(&self, offset: usize, from: &[u8]) -> Result<()> {
         self.check(offset, from.len())?;
-        // SAFETY: in range; as in `read`.
+        // SAFETY: the range is checked; as in `read`, concurrent access can only tear the data.
         unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.as_ptr().add(offset), from.len()) };
         Ok(())
     }
@@ -221,16 +210,14 @@ impl Drop for Memory {
     }
 }
 
-/// Makes a file as long as `len`, for good: a peer that maps it must never see it
-/// shrink under its feet.
+/// Sets the file's size and seals it, so that the file can never shrink under a peer's mapping.
 fn size(file: &OwnedFd, len: usize) -> Result<()> {
     rustix::fs::ftruncate(file, len as u64).map_err(|e| Error::os("sizing shared memory", e))?;
     rustix::fs::fcntl_add_seals(file, SealFlags::SHRINK | SealFlags::GROW)
         .map_err(|e| Error::os("sealing shared memory", e))
 }
 
-/// Does the kernel give shared memory transparent large pages? Asked once, by
-/// touching some.
+/// Checks that the kernel backs shared memory with transparent huge pages, by touching one. The result is cached.
 fn transparent() -> std::result::Result<(), String> {
     static GIVEN: OnceLock<std::result::Result<(), String>> = OnceLock::new();
     let tried = || {
@@ -240,7 +227,7 @@ fn transparent() -> std::result::Result<(), String> {
         memory.write(whole - memory.as_ptr().addr(), &[1]).map_err(|e| e.to_string())?;
         let smaps = std::fs::read_to_string("/proc/self/smaps").map_err(|e| format!("reading smaps: {e}"))?;
         let given = pages::mapped_large(&smaps, whole);
-        given.then_some(()).ok_or_else(|| "the kernel gave no transparent one when asked".into())
+        given.then_some(()).ok_or_else(|| "a test allocation got no transparent huge page".into())
     };
     GIVEN.get_or_init(tried).clone()
 }

@@ -1,14 +1,13 @@
-//! Between hosts whose GPUs NCCL joins, with its plugins for networks that have neither verbs nor a
-//! libfabric that reaches GPUs.
+//! The nccl transport: GPU-to-GPU writes through NCCL, whose plugins cover networks that have neither verbs nor a
+//! GPU-capable libfabric provider.
 //!
-//! Messages and the host's memory travel over tcp. What goes from a GPU's memory to a GPU's goes by
-//! NCCL ([`wires`]); the other side is told over tcp, and sees nothing of what was posted behind it
-//! before it is there. NCCL's own connections are neither encrypted nor authenticated; only who
-//! was told a communicator's random name can join it.
+//! Messages and host memory travel over tcp. A write between GPUs goes through NCCL ([`transfers`]) and is announced
+//! over tcp; the receiver holds back later posts until the write has arrived. NCCL's own connections are neither
+//! encrypted nor authenticated, but joining a communicator requires its random unique id.
 
 pub mod library;
 pub mod pair;
-mod wires;
+mod transfers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,34 +20,34 @@ use crate::{
 };
 use crate::{Waker, Write};
 use library::Lib;
-use wires::{Copy, Post, Wires};
+use transfers::{Copy, Post, Transfers};
 
 const SCHEME: &str = "nccl://";
-/// Set in the numbers of regions that are a GPU's.
+/// This bit marks the ids of GPU regions.
 const GPU: u32 = 1 << 31;
-/// While copies are under way nothing else tells of them.
+/// The polling interval while GPU copies are in flight, since their completion raises no event.
 const NAP: Duration = Duration::from_micros(50);
 
 /// A transport over tcp and NCCL.
 pub struct NcclTransport {
     tcp: TcpTransport,
-    wires: Wires,
+    transfers: Transfers,
 }
 
 impl NcclTransport {
-    /// Listens at `address`; port 0 takes any free one. An error where there is no NCCL.
+    /// Listens at `address`; port 0 picks a free port. Fails if NCCL cannot be loaded.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
         let lib = Lib::get().map_err(|because| Error::Unavailable { transport: "nccl", because: because.into() })?;
         Self::over(lib, address, config)
     }
 
-    /// The same with a library that was opened before.
+    /// Like [`bind`](Self::bind), with a library that the caller has loaded.
     pub fn over(lib: &'static Lib, address: SocketAddr, config: TcpConfig) -> Result<Self> {
-        Ok(Self { tcp: TcpTransport::bind(address, config)?, wires: Wires::new(lib) })
+        Ok(Self { tcp: TcpTransport::bind(address, config)?, transfers: Transfers::new(lib) })
     }
 }
 
-/// An address of tcp's as ours.
+/// Converts a `tcp://` address to `nccl://`.
 fn renamed(address: &Address) -> Address {
     Address(address.0.replacen("tcp://", SCHEME, 1))
 }
@@ -75,48 +74,48 @@ impl Transport for NcclTransport {
     }
 
     fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
-        self.wires.use_gpu(&**memory)?;
-        Ok(RegionId(self.wires.regions.register_gpu(memory, access)?.0 | GPU))
+        self.transfers.use_gpu(&**memory)?;
+        Ok(RegionId(self.transfers.regions.register_gpu(memory, access)?.0 | GPU))
     }
 
     fn deregister(&mut self, region: RegionId) -> Result<()> {
         match gpu(region) {
-            Some(region) => self.wires.regions.deregister(region),
+            Some(region) => self.transfers.regions.deregister(region),
             None => self.tcp.deregister(region),
         }
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
         match gpu(region) {
-            Some(region) => self.wires.regions.key(region, Maker::Nccl),
+            Some(region) => self.transfers.regions.key(region, Maker::Nccl),
             None => self.tcp.remote_key(region),
         }
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
         let Some(host) = address.0.strip_prefix(SCHEME) else {
-            return Err(Error::BadAddress(address.clone(), "not nccl://host:port"));
+            return Err(Error::BadAddress(address.clone(), "expected nccl://host:port"));
         };
         let peer = self.tcp.connect(&Address(format!("tcp://{host}")), hello)?;
-        let greeted = self.wires.greet(peer).and_then(|greeting| self.tcp.send(peer, &greeting));
+        let greeted = self.transfers.greet(peer).and_then(|greeting| self.tcp.send(peer, &greeting));
         greeted.inspect_err(|_| self.disconnect(peer))?;
         Ok(peer)
     }
 
     fn disconnect(&mut self, peer: PeerId) {
         self.tcp.disconnect(peer);
-        self.wires.forget(peer);
+        self.transfers.forget(peer);
     }
 
     fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         if payload.len() > MAX_SEND {
             return Err(Error::TooLong(payload.len()));
         }
-        if let Some(word) = self.wires.first_word(peer) {
+        if let Some(word) = self.transfers.first_word(peer) {
             self.tcp.send(peer, &word)?;
         }
-        match self.wires.is_behind(peer) {
-            true => self.wires.post(peer, Post::Message(payload.to_vec())),
+        match self.transfers.is_behind(peer) {
+            true => self.transfers.post(peer, Post::Message(payload.to_vec())),
             false => self.tcp.send(peer, payload),
         }
     }
@@ -124,24 +123,24 @@ impl Transport for NcclTransport {
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let Write { local, local_offset, len, remote, remote_offset, notify } = write;
         let Some(region) = gpu(local) else {
-            if !self.wires.is_behind(peer) {
+            if !self.transfers.is_behind(peer) {
                 return self.tcp.write(peer, write);
             }
             let remote = remote.clone();
-            return self.wires.post(peer, Post::Write { local, local_offset, len, remote, remote_offset, notify });
+            return self.transfers.post(peer, Post::Write { local, local_offset, len, remote, remote_offset, notify });
         };
         let key = Key::decode(&remote.0, Maker::Nccl)?;
         key.check(remote_offset, len)?;
-        let from = self.wires.regions.gpu_source(region, local_offset, len)?.clone();
+        let from = self.transfers.regions.gpu_source(region, local_offset, len)?.clone();
         let (region, token, offset) = (key.region, key.token, remote_offset);
-        self.wires
+        self.transfers
             .post(peer, Post::Copy(Copy { from, from_offset: local_offset, len, region, token, offset, notify }))?;
-        self.wires.begin_to_leave(&mut self.tcp);
+        self.transfers.begin_to_leave(&mut self.tcp);
         Ok(())
     }
 
     fn pending(&self, peer: PeerId) -> usize {
-        self.tcp.pending(peer) + self.wires.pending(peer)
+        self.tcp.pending(peer) + self.transfers.pending(peer)
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<usize> {
@@ -150,7 +149,7 @@ impl Transport for NcclTransport {
             events += 1;
             sink(event);
         };
-        let Self { tcp, wires } = self;
+        let Self { tcp, transfers } = self;
         let ours = |reason| match reason {
             Error::Unreachable(address, why) => Error::Unreachable(renamed(&address), why),
             reason => reason,
@@ -160,14 +159,14 @@ impl Transport for NcclTransport {
                 Event::Closed { peer, reason } => Event::Closed { peer, reason: ours(reason) },
                 event => event,
             };
-            wires.take(event, &mut sink);
+            transfers.take(event, &mut sink);
         })?;
-        wires.move_on(tcp, &mut sink)?;
+        transfers.move_on(tcp, &mut sink)?;
         Ok(events)
     }
 
     fn wait(&mut self, timeout: Duration) -> Result<()> {
-        self.tcp.wait(if self.wires.is_busy() { timeout.min(NAP) } else { timeout })
+        self.tcp.wait(if self.transfers.is_busy() { timeout.min(NAP) } else { timeout })
     }
 
     fn waker(&self) -> Waker {

@@ -1,20 +1,17 @@
-//! The ofi transport: libfabric, for networks that have no verbs, such as Slingshot, EFA and
-//! Omni-Path.
+//! The ofi transport: libfabric, for networks without verbs, such as Slingshot, EFA and Omni-Path.
 //!
-//! A transport has one reliable endpoint. Connections share it; each has a control channel over
-//! tcp, sealed under the cluster's secret, on which the two sides learn each other's address and
-//! token, and by which either sees the other's end. Frames are those of tcp, in messages of up
-//! to 64 KiB.
+//! All connections of a transport share one reliable endpoint. Each connection also has a TCP control channel,
+//! encrypted with the cluster key, over which the two sides exchange endpoint addresses and tokens and detect a
+//! disconnect. Frames have the same format as on tcp and travel in messages of up to 64 KiB.
 //!
-//! **What a peer can write.** Nothing is opened to the network: each message lands in memory
-//! that was made for messages, is checked like a frame that came over tcp (token, region, range,
-//! guard), and is copied. That costs a copy at each side, and asks no more of a provider than
-//! that it carries messages. Messages are not encrypted, as with verbs.
+//! **Remote access.** No region is exposed to the network. Each message arrives in a receive buffer, is validated like
+//! a tcp frame (token, region, range, guard) and is then copied. This costs one copy on each side, but needs only send
+//! and receive from the provider. As with verbs, messages are not encrypted.
 
 mod connection;
+mod discovery;
 mod endpoint;
 mod slots;
-mod survey;
 pub mod sys;
 mod wire;
 
@@ -26,10 +23,10 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll::EventFlags;
 
-use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::frame::{self, MESSAGE_HEADER, WRITE_HEADER, WriteFrame};
 use crate::key::{Key, Maker};
 use crate::link::Link;
+use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
 use crate::peers::Peers;
 use crate::queue::Outgoing;
 use crate::regions::Regions;
@@ -39,53 +36,51 @@ use crate::verbs::device::{Near, SYSFS};
 use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
 use connection::{Connection, Phase};
+pub use discovery::Offer;
 use endpoint::Endpoint;
 use slots::{Moved, Slots};
-pub use survey::Offer;
 use sys::Lib;
 use wire::{Header, Word};
 
 const SCHEME: &str = "ofi://";
 
-/// What is told of a connection's socket.
+/// The epoll flags of a connection's control socket.
 const ARRIVALS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
-/// Token of the endpoint's completions.
+/// The epoll token of the endpoint's completion queue.
 const COMPLETIONS: u64 = 4 << 61;
-/// How often the endpoint is asked for completions in one poll.
+/// Maximum reads of the completion queue per poll.
 const LOOKS: usize = 16;
 
-/// How long the last messages of a connection that was ended may take.
+/// The time that a disconnected connection gets to finish sending its last messages.
 const LINGER: Duration = Duration::from_secs(2);
-/// As that, for all connections together, when the transport is dropped.
+/// The same limit for all connections together when the transport is dropped.
 const LAST_LINGER: Duration = Duration::from_millis(500);
 
-/// Where a provider has nothing that ends a wait: the first sleeps are so long, later ones up to
-/// 2^[`LONGER`] times.
+/// If the provider has no wait object, `wait` sleeps for `MIN_SLEEP` and, while idle, backs off to
+/// `2^MAX_BACKOFF_SHIFT` times as long.
 const NAP: Duration = Duration::from_micros(50);
 const LONGER: u32 = 5;
 
-/// What of libfabric's is used.
+/// Selects the libfabric provider and domains.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// The provider, `cxi` or `efa`; by default the first that is for a network of its own.
+    /// The provider, such as `cxi` or `efa`. The default is the first that is not based on sockets, shm or verbs.
     pub provider: Option<String>,
-    /// The domains (network interfaces) to choose from, `cxi0`; all by default.
+    /// The candidate domains (network interfaces), such as `cxi0`. Empty means all.
     pub domains: Vec<String>,
 }
 
-/// How an ofi transport is set up.
+/// Configuration of an ofi transport.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// What is used.
     pub choice: Choice,
-    /// What the interface should be close to.
+    /// Prefer interfaces that are topologically close to this.
     pub near: Near,
-    /// Which of interfaces that are as close and as fast is used, counted round.
+    /// Selects round-robin among interfaces of equal distance and speed.
     pub local_rank: u32,
-    /// How long a connection may take to be made.
     pub handshake_timeout: Duration,
-    /// How many accepted connections may be in their handshake; others wait,
-    /// and push the oldest out when it has had a fiftieth of its time.
+    /// Maximum pending handshakes of incoming connections. Further connections wait, and evict the oldest once it has
+    /// used 2% of its timeout.
     pub max_half_open: usize,
 }
 
@@ -101,66 +96,63 @@ impl Default for Config {
     }
 }
 
-/// The transport cannot be used, because …
 fn unavailable(because: String) -> Error {
     Error::Unavailable { transport: "ofi", because }
 }
 
-/// Where the kernel lists interfaces that libfabric may have a provider for.
+/// The sysfs directories that list interfaces for which libfabric may have a provider.
 const CLASSES: [&str; 2] = ["class/cxi", "class/infiniband"];
 
-/// May this machine have a network for which libfabric is needed? To ask the library itself
-/// takes half a second.
+/// A cheap check for a network that may need libfabric. Querying the library itself takes half a second.
 pub fn may_be_here() -> bool {
     let listed = |class| std::fs::read_dir(Path::new(SYSFS).join(class)).is_ok_and(|mut all| all.next().is_some());
     CLASSES.into_iter().any(listed)
 }
 
-/// The interfaces that could be used, best first; an error where there is none.
+/// Lists the usable interfaces, best first. Fails if there is none.
 pub fn offers(config: &Config, host: IpAddr) -> Result<Vec<Offer>> {
     let lib = Lib::get().map_err(|because| unavailable(because.into()))?;
-    survey::survey(lib, config, host)
+    discovery::discover(lib, config, host)
 }
 
-/// A transport over libfabric. See the module's page.
+/// A transport over libfabric.
 pub struct OfiTransport {
-    door: Door,
+    listener: Listener,
     config: Config,
     secret: Secret,
     slots: Slots,
     regions: Regions,
     peers: Peers<Box<Connection>>,
-    /// Connections that the owner ended and whose last messages are under way.
+    /// Locally disconnected connections whose last messages are still in flight, with their deadlines.
     leaving: Vec<(PeerId, Connection, Instant)>,
     polls: u32,
     looked: Instant,
-    /// The next poll looks at deadlines.
+    /// Forces the next poll to check the deadlines.
     late: bool,
-    /// Waits since something came.
+    /// The number of waits since the last completion; drives the backoff.
     naps: u32,
-    /// Connections that have something to do.
+    /// Connections with pending work.
     active: Vec<PeerId>,
-    /// Kept for their memory.
+    /// Scratch vectors, kept to reuse their allocations.
     work: Vec<PeerId>,
     moved: Vec<Moved>,
     incidents: Incidents,
 }
 
 impl OfiTransport {
-    /// Opens an endpoint, and listens for control channels at `address`; port 0 takes any free
-    /// one.
+    /// Opens an endpoint and listens for control channels at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let lib = Lib::get().map_err(|because| unavailable(because.into()))?;
-        let offer = survey::survey(lib, &config, address.ip())?.swap_remove(0);
+        let offer = discovery::discover(lib, &config, address.ip())?.swap_remove(0);
         let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
         let limits = (config.max_half_open, config.handshake_timeout);
-        let door = Door::open(SCHEME, address, None, limits)?;
+        let listener = Listener::open(SCHEME, address, None, limits)?;
         if let Some(signal) = endpoint.signal() {
-            door.watch(signal, COMPLETIONS, EventFlags::IN)?;
+            listener.watch(signal, COMPLETIONS, EventFlags::IN)?;
         }
         let (regions, peers, leaving, active, work, moved, incidents) = Default::default();
         Ok(Self {
-            door,
+            listener,
             config,
             secret,
             slots: Slots::new(endpoint),
@@ -178,7 +170,7 @@ impl OfiTransport {
         })
     }
 
-    /// Counts since the transport was made.
+    /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
         self.incidents.stats
     }
@@ -186,7 +178,7 @@ impl OfiTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.door.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -194,10 +186,10 @@ impl OfiTransport {
         Ok(peer)
     }
 
-    /// Asks epoll what is ready; sleeps for at most `timeout`.
+    /// Waits up to `timeout` for epoll events and marks the ready connections active.
     fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.door.see_ready(timeout)?;
-        for (token, _) in &self.door.ready {
+        self.listener.see_ready(timeout)?;
+        for (token, _) in &self.listener.ready {
             if let Ok(connection) = self.peers.get_mut(PeerId(*token)) {
                 connection.ready = true;
                 list(&mut self.active, PeerId(*token), connection);
@@ -206,7 +198,7 @@ impl OfiTransport {
         Ok(())
     }
 
-    /// Takes messages that have come, and notes those that have left.
+    /// Processes receive and send completions.
     fn take_moved(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let mut moved = std::mem::take(&mut self.moved);
         for _ in 0..LOOKS {
@@ -229,11 +221,12 @@ impl OfiTransport {
     fn receive(&mut self, slot: u32, len: usize, sink: &mut dyn FnMut(Event<'_>)) {
         let header = Header::decode(self.slots.endpoint.bytes(slot, len)).map(|(header, _)| header);
         let connection = header.and_then(|header| {
-            let connection = self.peers.get_mut(PeerId(header.name)).map_err(|_| "a message of no connection")?;
+            let connection =
+                self.peers.get_mut(PeerId(header.name)).map_err(|_| "message for an unknown connection")?;
             let genuine = connection.token.matches(&header.token) && connection.broken.is_none();
-            if genuine { Ok((header, connection)) } else { Err("a message without the token") }
+            if genuine { Ok((header, connection)) } else { Err("message with a wrong token") }
         });
-        // Of a connection that is over, or of a stranger on the network.
+        // Drop messages for closed connections and messages from unauthenticated senders.
         let Ok((header, connection)) = connection else { return self.slots.give_back(slot) };
         let peer = PeerId(header.name);
         let taken = connection.receive(peer, &header, (slot, len), (&mut self.slots, &self.regions), sink);
@@ -257,7 +250,7 @@ impl OfiTransport {
         }
     }
 
-    /// Attends to the connections that have something to do.
+    /// Services the active connections.
     fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         let mut work = std::mem::take(&mut self.work);
         std::mem::swap(&mut work, &mut self.active);
@@ -266,7 +259,7 @@ impl OfiTransport {
             match connection.advance(peer, &mut self.slots, sink) {
                 Ok(()) => {
                     if !matches!(connection.phase, Phase::Greeting { .. }) {
-                        self.door.passed(peer);
+                        self.listener.passed(peer);
                     }
                     connection.listed = connection.needs_attention();
                     if connection.listed {
@@ -284,7 +277,7 @@ impl OfiTransport {
         self.work = work;
     }
 
-    /// Drops ended connections whose last messages are done.
+    /// Drops disconnected connections that have sent their last messages or timed out.
     fn see_off(&mut self, now: Instant) {
         let slots = &mut self.slots;
         self.leaving.retain_mut(|(peer, connection, until)| {
@@ -296,7 +289,7 @@ impl OfiTransport {
         });
     }
 
-    /// Has a post sent at once, if there is room.
+    /// Sends a newly queued post immediately if credits and the endpoint allow.
     fn posted(&mut self, peer: PeerId) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         if connection.phase == Phase::Open
@@ -311,7 +304,7 @@ impl OfiTransport {
         Ok(())
     }
 
-    /// Is there room for a post that costs so much?
+    /// Fails with [`Error::Full`] if `cost` more bytes would exceed the queue limit.
     fn reserve(&mut self, peer: PeerId, cost: usize) -> Result<()> {
         match self.peers.get_mut(peer)?.queue.bytes() {
             queued if queued > 0 && queued + cost > QUEUE_LIMIT => Err(Error::Full { peer, queued }),
@@ -323,8 +316,8 @@ impl OfiTransport {
 impl Acceptor for OfiTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
+    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
     }
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
@@ -340,7 +333,7 @@ impl Acceptor for OfiTransport {
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("ofi", &reason, self.door.passed(peer));
+        self.incidents.ended("ofi", &reason, self.listener.passed(peer));
         connection.leave(&mut self.slots);
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
@@ -348,7 +341,7 @@ impl Acceptor for OfiTransport {
     }
 }
 
-/// Puts a connection on the list of those with something to do.
+/// Adds a connection to the active list unless it is already there.
 fn list(active: &mut Vec<PeerId>, peer: PeerId, connection: &mut Connection) {
     if !std::mem::replace(&mut connection.listed, true) {
         active.push(peer);
@@ -377,7 +370,7 @@ impl Transport for OfiTransport {
     }
 
     fn address(&self) -> Address {
-        self.door.address.clone()
+        self.listener.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -396,19 +389,19 @@ impl Transport for OfiTransport {
         if hello.len() > MAX_SEND {
             return Err(Error::TooLong(hello.len()));
         }
-        let to = door::resolve(address, SCHEME, "not ofi://host:port")?;
-        let link = Link::<Word>::connect(door::dial(address, to)?, address.clone(), &self.secret)?;
+        let to = listener::resolve(address, SCHEME, "expected ofi://host:port")?;
+        let link = Link::<Word>::connect(listener::dial(address, to)?, address.clone(), &self.secret)?;
         let until = Instant::now() + self.config.handshake_timeout;
         let peer = self.add(Connection::new(link, Some(address.clone()), until)?)?;
         let offered = self.peers.get_mut(peer)?.offer(peer, &self.slots, hello);
-        // Nobody is told of a connection that was never begun.
+        // The caller never learns this id, so no `Closed` event is needed.
         offered.inspect_err(|_| drop(self.peers.remove(peer)))?;
         Ok(peer)
     }
 
     fn disconnect(&mut self, peer: PeerId) {
         let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.door.passed(peer);
+        self.listener.passed(peer);
         if connection.phase == Phase::Open && connection.broken.is_none() {
             connection.say_bye();
             self.leaving.push((peer, *connection, Instant::now() + LINGER));
@@ -466,7 +459,7 @@ impl Transport for OfiTransport {
             }
         }
         self.take_moved(&mut sink)?;
-        if std::mem::take(&mut self.door.look) {
+        if std::mem::take(&mut self.listener.look) {
             self.accept(&mut sink)?;
         }
         if !self.active.is_empty() {
@@ -482,13 +475,13 @@ impl Transport for OfiTransport {
                 return Ok(());
             }
             if connection.phase != Phase::Open {
-                timeout = timeout.min(self.door.max_sleep());
+                timeout = timeout.min(self.listener.max_sleep());
                 self.late = true;
             }
             let writable = connection.link.has_output();
             if writable != connection.told_writable {
                 let flags = if writable { ARRIVALS | EventFlags::OUT } else { ARRIVALS };
-                self.door.watch_for(connection.link.socket(), peer.0, flags)?;
+                self.listener.watch_for(connection.link.socket(), peer.0, flags)?;
                 connection.told_writable = writable;
             }
         }
@@ -506,7 +499,7 @@ impl Transport for OfiTransport {
     }
 
     fn waker(&self) -> Waker {
-        self.door.waker()
+        self.listener.waker()
     }
 }
 

@@ -1,25 +1,22 @@
-//! Pages larger than the system's usual ones, for memory that is read in sweeps:
-//! which there are, and why there are none.
+//! Detects whether huge pages are available and, if not, why.
 
 use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// Bytes of a large page, where the system has them.
+/// Size of a huge page in bytes.
 pub const LARGE: usize = 2 << 20;
 
-/// The pages that memory lies on.
+/// The kind of pages that back a [`Memory`](crate::Memory).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pages {
-    /// Of 2 MiB, reserved by the system's owner (`vm.nr_hugepages`), all of them
-    /// taken from it when the memory was made.
+    /// 2 MiB huge pages from the administrator's pool (`vm.nr_hugepages`), all faulted in at allocation.
     Reserved,
-    /// Of 2 MiB where the kernel finds them when a page is first touched, else of
-    /// the usual size.
+    /// Transparent huge pages: 2 MiB if the kernel has one free at the first access, otherwise base pages.
     Transparent,
-    /// Of the system's usual size.
+    /// Base pages, usually 4 KiB.
     Usual {
-        /// Why not larger ones.
+        /// The reason that huge pages were not used.
         because: String,
     },
 }
@@ -36,48 +33,47 @@ impl fmt::Display for Pages {
     }
 }
 
-/// Where the kernel says what pages it has.
+/// The sysfs directory with the huge page settings.
 pub(crate) const FOLDER: &str = "/sys/kernel/mm";
 
-/// The large pages that `len` bytes take, in bytes; an error where there are none
-/// to be had, or where too much of the last one would lie idle.
+/// Rounds `len` up to whole huge pages. Fails if too few reserved pages are free, or if rounding would waste more than
+/// an eighth of `len`.
 pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
     if len < LARGE {
-        return Err("it is smaller than a large one".into());
+        return Err("the allocation is smaller than a huge page".into());
     }
-    let whole = len.checked_next_multiple_of(LARGE).ok_or("it is larger than all memory")?;
+    let whole = len.checked_next_multiple_of(LARGE).ok_or("the size is larger than all memory")?;
     if whole - len > len / 8 {
-        return Err("an eighth and more of large ones would lie idle".into());
+        return Err("rounding up to huge pages would waste more than an eighth".into());
     }
     let count = |name: &str| -> Option<usize> {
         let path = mm.join("hugepages/hugepages-2048kB").join(name);
         fs::read_to_string(path).ok()?.trim().parse().ok()
     };
-    let Some(free) = count("free_hugepages") else { return Err("this kernel reserves none of 2 MiB".into()) };
-    // Promised to others who have not touched them; and those that the kernel
-    // would find beside the reserved ones.
+    let Some(free) = count("free_hugepages") else { return Err("this kernel has no 2 MiB huge pages".into()) };
+    // Free pages include those that other mappings have reserved but not touched. Overcommit allows surplus pages
+    // beyond the pool.
     let promised = count("resv_hugepages").unwrap_or(0);
     let beside = count("nr_overcommit_hugepages").unwrap_or(0).saturating_sub(count("surplus_hugepages").unwrap_or(0));
     let needed = whole / LARGE;
     match free.saturating_sub(promised) + beside {
-        0 if count("nr_hugepages") == Some(0) => Err("none of 2 MiB are reserved: vm.nr_hugepages is 0".into()),
-        there if there < needed => Err(format!("{needed} of 2 MiB are needed, and {there} of those reserved are free")),
+        0 if count("nr_hugepages") == Some(0) => Err("no huge pages are reserved: vm.nr_hugepages is 0".into()),
+        there if there < needed => Err(format!("{needed} huge pages are needed, but only {there} are free")),
         _ => Ok(whole),
     }
 }
 
-/// What is set for transparent large pages of shared memory: the error says why
-/// there can be none.
+/// Checks that transparent huge pages are enabled for shared memory.
 pub(crate) fn transparent(mm: &Path) -> Result<(), String> {
     let path = mm.join("transparent_hugepage/shmem_enabled");
-    let Ok(text) = fs::read_to_string(&path) else { return Err("this kernel has no transparent ones".into()) };
+    let Ok(text) = fs::read_to_string(&path) else { return Err("this kernel has no transparent huge pages".into()) };
     match text.split_once('[').and_then(|(_, rest)| rest.split_once(']')) {
-        Some((word @ ("never" | "deny"), _)) => Err(format!("transparent ones are off: shmem_enabled is {word}")),
+        Some((word @ ("never" | "deny"), _)) => Err(format!("transparent huge pages are off: shmem_enabled is {word}")),
         _ => Ok(()),
     }
 }
 
-/// Does a process's `smaps` say that a large page is mapped at `address`?
+/// Returns true if, according to `smaps`, the mapping that contains `address` has a huge page.
 pub(crate) fn mapped_large(smaps: &str, address: usize) -> bool {
     let mut here = false;
     for line in smaps.lines() {
@@ -97,21 +93,20 @@ pub(crate) fn mapped_large(smaps: &str, address: usize) -> bool {
 mod tests {
     use super::*;
 
-    /// A kernel's folder, with its numbers of large pages and what it grants of
-    /// transparent ones.
+    /// Creates a fake `/sys/kernel/mm` with these huge page counts and this `shmem_enabled` setting.
     fn kernel(counts: &[(&str, usize)], shmem: Option<&str>) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let (pages, transparent) =
             (folder.path().join("hugepages/hugepages-2048kB"), folder.path().join("transparent_hugepage"));
         if !counts.is_empty() {
-            fs::create_dir_all(&pages).expect("a folder");
+            fs::create_dir_all(&pages).expect("create a directory");
         }
         for (name, count) in counts {
-            fs::write(pages.join(name), format!("{count}\n")).expect("a file");
+            fs::write(pages.join(name), format!("{count}\n")).expect("write a file");
         }
         if let Some(shmem) = shmem {
-            fs::create_dir_all(&transparent).expect("a folder");
-            fs::write(transparent.join("shmem_enabled"), shmem).expect("a file");
+            fs::create_dir_all(&transparent).expect("create a directory");
+            fs::write(transparent.join("shmem_enabled"), shmem).expect("write a file");
         }
         folder
     }
@@ -123,10 +118,10 @@ mod tests {
         let kernel = kernel(&[("nr_hugepages", 9), ("free_hugepages", 8), ("resv_hugepages", 2)], None);
         let asked = |len| reserved(kernel.path(), len);
         assert_eq!((asked(2 * MIB), asked(12 * MIB)), (Ok(2 * MIB), Ok(12 * MIB)));
-        assert_eq!(asked(9 * MIB), Ok(10 * MIB), "a ninth lies idle");
-        assert!(asked(7 * MIB).is_err_and(|e| e.contains("lie idle")), "a seventh");
+        assert_eq!(asked(9 * MIB), Ok(10 * MIB), "wasting a ninth is accepted");
+        assert!(asked(7 * MIB).is_err_and(|e| e.contains("would waste")), "wasting a seventh is rejected");
         assert!(asked(2 * MIB - 1).is_err_and(|e| e.contains("smaller")));
-        assert_eq!(asked(14 * MIB), Err("7 of 2 MiB are needed, and 6 of those reserved are free".into()));
+        assert_eq!(asked(14 * MIB), Err("7 huge pages are needed, but only 6 are free".into()));
         assert!(asked(usize::MAX - 5).is_err_and(|e| e.contains("larger than all memory")));
     }
 
@@ -138,7 +133,7 @@ mod tests {
             [("nr_hugepages", 3), ("free_hugepages", 0), ("nr_overcommit_hugepages", 4), ("surplus_hugepages", 3)];
         let kernel = kernel(&beside, None);
         assert_eq!(reserved(kernel.path(), 2 * MIB), Ok(2 * MIB));
-        assert!(reserved(kernel.path(), 4 * MIB).is_err_and(|e| e.contains("2 of 2 MiB are needed, and 1 of")));
+        assert!(reserved(kernel.path(), 4 * MIB).is_err_and(|e| e.contains("2 huge pages are needed, but only 1")));
         assert!(reserved(Path::new("/nonexistent"), 2 * MIB).is_err_and(|e| e.contains("this kernel")));
     }
 
@@ -152,7 +147,7 @@ mod tests {
         }
         assert!(said("always [never] deny").is_err_and(|e| e.contains("shmem_enabled is never")));
         assert!(said("never [deny]").is_err_and(|e| e.contains("shmem_enabled is deny")));
-        assert!(transparent(Path::new("/nonexistent")).is_err_and(|e| e.contains("no transparent ones")));
+        assert!(transparent(Path::new("/nonexistent")).is_err_and(|e| e.contains("no transparent huge pages")));
     }
 
     #[test]

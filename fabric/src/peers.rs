@@ -1,9 +1,8 @@
-//! Connections by [`PeerId`]: an array whose indices are part of the id, so
-//! that a post finds its connection without hashing.
+//! The connection table. A [`PeerId`] contains its slot index, so a post finds its connection without hashing.
 
 use crate::{Error, PeerId, Result};
 
-/// Low bits of an id: the slot. The others count connections ever made.
+/// The low bits of an id are the slot index; the high bits are a serial number.
 const SLOT_BITS: u32 = 20;
 
 /// The connections of one transport.
@@ -23,7 +22,7 @@ impl<C> Peers<C> {
     pub fn insert(&mut self, connection: C) -> Result<PeerId> {
         let slot = self.free.pop().unwrap_or(self.slots.len());
         if slot >= 1 << SLOT_BITS {
-            return Err(Error::os("adding a connection", "2^20 are open"));
+            return Err(Error::os("adding a connection", "the limit of 2^20 open connections is reached"));
         }
         self.made += 1;
         let id = PeerId(self.made << SLOT_BITS | slot as u64);
@@ -55,29 +54,27 @@ impl<C> Peers<C> {
         Some(connection)
     }
 
-    /// Lends a connection out; its place is kept until it is
-    /// [put](Self::put) back or [released](Self::release).
+    /// Takes a connection out but keeps its slot reserved until [`put`](Self::put) or [`release`](Self::release).
     pub fn take(&mut self, id: PeerId) -> Option<C> {
         self.get(id)?;
         self.slots[slot(id)].take().map(|(_, connection)| connection)
     }
 
-    /// Puts back what was lent out.
+    /// Returns a connection that was removed with [`take`](Self::take).
     pub fn put(&mut self, id: PeerId, connection: C) {
         self.slots[slot(id)] = Some((id, connection));
     }
 
-    /// Gives up the place of a connection that was lent out.
+    /// Frees the slot of a connection that was removed with [`take`](Self::take).
     pub fn release(&mut self, id: PeerId) {
         self.free.push(slot(id));
     }
 
-    /// How many slots there are: indices for [`at`](Self::at).
+    /// The number of slots, occupied or not: the index bound for [`at`](Self::at).
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// The connection in a slot.
     pub fn at(&mut self, slot: usize) -> Option<(PeerId, &mut C)> {
         match self.slots.get_mut(slot) {
             Some(Some((id, connection))) => Some((*id, connection)),
@@ -94,7 +91,6 @@ impl<C> Peers<C> {
     }
 }
 
-/// The slot of an id.
 fn slot(id: PeerId) -> usize {
     (id.0 & ((1 << SLOT_BITS) - 1)) as usize
 }

@@ -1,7 +1,7 @@
-//! What one connection has still to send: frames, in the order in which they were posted.
+//! The send queue of a connection: frames in the order posted.
 //!
-//! A message's bytes are copied, a write keeps a reference to its source. How they leave is
-//! the transport's: [`pour`](Queue::pour) fills whatever it sends next.
+//! A message's bytes are copied; a write keeps a reference to its source. The transport decides how frames are sent,
+//! and [`drain_into`](Queue::drain_into) copies them into its next send buffer.
 
 use std::collections::VecDeque;
 use std::collections::vec_deque::Iter;
@@ -11,14 +11,13 @@ use std::sync::Arc;
 use crate::Memory;
 use crate::frame::{MESSAGE_HEADER, WRITE_HEADER, message_header};
 
-/// What is queued.
 pub(crate) enum Item {
-    /// Bytes of a message, or of its rest.
+    /// An encoded message, or its unsent rest.
     Bytes(Vec<u8>),
     Write(Outgoing),
 }
 
-/// A write under way.
+/// A queued write.
 pub(crate) struct Outgoing {
     pub header: [u8; WRITE_HEADER],
     pub memory: Arc<Memory>,
@@ -26,20 +25,19 @@ pub(crate) struct Outgoing {
     pub len: usize,
 }
 
-/// An item, and how far it is.
 pub(crate) struct Queued {
     pub item: Item,
-    /// Bytes that are gone; a write's header counts.
+    /// Bytes already sent, including a write's header.
     pub sent: usize,
 }
 
 impl Queued {
-    /// Bytes of it that are left.
+    /// Bytes not sent yet.
     pub fn left(&self) -> usize {
         self.size() - self.sent
     }
 
-    /// Bytes of it on the wire.
+    /// Size on the wire in bytes.
     fn size(&self) -> usize {
         match &self.item {
             Item::Bytes(bytes) => bytes.len(),
@@ -48,23 +46,22 @@ impl Queued {
     }
 }
 
-/// What is sent next: something that frames are poured into.
+/// A send buffer that frames are copied into.
 pub(crate) trait Room {
-    /// How much more it holds.
+    /// Remaining capacity in bytes.
     fn left(&self) -> usize;
 
-    /// Pours in the front of `bytes`; returns how many.
+    /// Appends as much of `bytes` as fits. Returns the number of bytes copied.
     fn pour(&mut self, bytes: &[u8]) -> usize;
 
-    /// Pours in the front of a region's bytes; returns how many.
+    /// Appends as much of a region's range as fits. Returns the number of bytes copied.
     fn pour_region(&mut self, memory: &Memory, offset: usize, len: usize) -> io::Result<usize>;
 }
 
-/// The queue. See the module's page.
 #[derive(Default)]
 pub(crate) struct Queue {
     items: VecDeque<Queued>,
-    /// What it costs: payloads of messages, descriptors of writes.
+    /// Bytes that count toward the queue limit: whole messages and the headers of writes.
     bytes: usize,
     writes: usize,
 }
@@ -82,18 +79,17 @@ impl Queue {
         self.writes
     }
 
-    /// What is queued, the next first.
+    /// Iterates in send order.
     pub fn iter(&self) -> Iter<'_, Queued> {
         self.items.iter()
     }
 
-    /// Queues raw bytes.
     fn push_bytes(&mut self, bytes: Vec<u8>) {
         self.bytes += bytes.len();
         self.items.push_back(Queued { item: Item::Bytes(bytes), sent: 0 });
     }
 
-    /// Queues a message of which `sent` bytes are gone, its header among them.
+    /// Queues a message of which `sent` bytes, counting the header, are already sent.
     pub fn push_message(&mut self, payload: &[u8], sent: usize) {
         let header = message_header(payload.len());
         let mut bytes = Vec::with_capacity(MESSAGE_HEADER + payload.len() - sent);
@@ -102,15 +98,15 @@ impl Queue {
         self.push_bytes(bytes);
     }
 
-    /// Queues a write of which `sent` bytes are gone.
+    /// Queues a write of which `sent` bytes, counting the header, are already sent.
     pub fn push_write(&mut self, write: Outgoing, sent: usize) {
         self.bytes += WRITE_HEADER;
         self.writes += 1;
         self.items.push_back(Queued { item: Item::Write(write), sent });
     }
 
-    /// Fills `room` from the front of the queue. The header of a frame is never cut, so that
-    /// the other side can read it where it finds it.
+    /// Fills `buffer` from the front of the queue. A frame header is never split, so the receiver can parse it in
+    /// place.
     pub fn pour(&mut self, room: &mut impl Room) -> io::Result<()> {
         let mut all = 0;
         for queued in &self.items {
@@ -134,7 +130,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes `sent` bytes off the front.
+    /// Removes `sent` bytes from the front of the queue.
     pub fn advance(&mut self, mut sent: usize) {
         while let Some(front) = self.items.front_mut() {
             let left = front.left();

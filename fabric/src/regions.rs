@@ -1,4 +1,4 @@
-//! The regions a transport knows, and the checks every access passes.
+//! A transport's table of registered regions, and the checks on every access to them.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -14,16 +14,15 @@ struct Region {
 
 enum What {
     Bytes(Bytes),
-    /// Handed to peers as it is; nobody here looks into it.
+    /// An opaque file descriptor that is passed on to peers.
     File(OwnedFd),
 }
 
-/// What an adapter can be given.
+/// Memory that can be registered with a NIC.
 #[derive(Clone)]
 pub(crate) enum Bytes {
-    /// Memory of the host's.
     Host(Arc<Memory>),
-    /// Memory of a GPU's, which this process does not read or write.
+    /// The CPU never reads or writes this memory.
     Gpu(Arc<dyn GpuRange>),
 }
 
@@ -40,11 +39,11 @@ impl Region {
     fn memory(&self) -> Result<&Arc<Memory>> {
         match &self.what {
             What::Bytes(Bytes::Host(memory)) => Ok(memory),
-            What::Bytes(Bytes::Gpu(_)) | What::File(_) => Err(protocol("a region that is no memory of this process")),
+            What::Bytes(Bytes::Gpu(_)) | What::File(_) => Err(protocol("a region that is not host memory")),
         }
     }
 
-    /// 0 where it is no memory.
+    /// Size in bytes; 0 for an opaque file descriptor.
     fn len(&self) -> u64 {
         match &self.what {
             What::Bytes(bytes) => bytes.len(),
@@ -53,7 +52,7 @@ impl Region {
     }
 }
 
-/// Registered regions by number. Numbers are not reused.
+/// Registered regions, indexed by id. Ids are never reused.
 #[derive(Default)]
 pub(crate) struct Regions {
     slots: Vec<Option<Region>>,
@@ -68,13 +67,13 @@ impl Regions {
         self.add(What::Bytes(Bytes::Gpu(Arc::clone(memory))), access)
     }
 
-    /// A file that whoever has its key may be handed.
+    /// Registers a file descriptor that any peer with the key may fetch.
     pub fn offer(&mut self, file: OwnedFd) -> Result<RegionId> {
         self.add(What::File(file), Access::RemoteWrite)
     }
 
     fn add(&mut self, what: What, access: Access) -> Result<RegionId> {
-        let id = u32::try_from(self.slots.len()).map_err(|_| Error::os("registering memory", "2^32 regions"))?;
+        let id = u32::try_from(self.slots.len()).map_err(|_| Error::os("registering memory", "out of region ids"))?;
         let token = Token::random()?;
         self.slots.push(Some(Region { what, access, token }));
         Ok(RegionId(id))
@@ -102,7 +101,7 @@ impl Regions {
         Ok(Key { region: id.0, size: region.len(), token: region.token }.encode(maker))
     }
 
-    /// All memory that there is.
+    /// Iterates over the host and GPU memory regions.
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, &Bytes, &Access)> {
         let numbered = (0..).map(RegionId).zip(&self.slots);
         numbered.filter_map(|(id, region)| match region {
@@ -111,17 +110,16 @@ impl Regions {
         })
     }
 
-    /// The file behind a region that a peer was granted, and the bytes of the memory in it; 0
-    /// where it is only handed over.
+    /// The file descriptor behind a region that a peer was granted, and the size of its memory (0 if opaque).
     pub fn file(&self, region: u32) -> Result<(BorrowedFd<'_>, u64)> {
         Ok(match &self.get(RegionId(region))?.what {
             What::Bytes(Bytes::Host(memory)) => (memory.file(), memory.len() as u64),
-            What::Bytes(Bytes::Gpu(_)) => return Err(protocol("a region without a file")),
+            What::Bytes(Bytes::Gpu(_)) => return Err(protocol("a region that has no file descriptor")),
             What::File(file) => (file.as_fd(), 0),
         })
     }
 
-    /// The memory of a source range, if there is such a range.
+    /// Checks the source range of a local write and returns its memory.
     pub fn source(&self, id: RegionId, offset: u64, len: u64) -> Result<&Arc<Memory>> {
         let memory = self.get(id)?.memory()?;
         let size = memory.len() as u64;
@@ -131,7 +129,7 @@ impl Regions {
         Ok(memory)
     }
 
-    /// As [`source`](Self::source), of a GPU's memory.
+    /// Like [`source`](Self::source), for GPU memory.
     pub fn gpu_source(&self, id: RegionId, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.get(id)?;
         let What::Bytes(Bytes::Gpu(memory)) = &region.what else { return Err(Error::UnknownRegion(id)) };
@@ -141,7 +139,7 @@ impl Regions {
         }
     }
 
-    /// As [`target`](Self::target), of a GPU's memory; no guard is asked.
+    /// Like [`target`](Self::target), for GPU memory. Guards are not consulted.
     pub fn gpu_target(&self, region: u32, token: &Token, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.exported_region(region, token)?;
         match &region.what {
@@ -152,18 +150,16 @@ impl Regions {
         }
     }
 
-    /// Bytes of a region that a peer that proved itself with `token` may write, wherever they
-    /// are; the error says what it did wrong.
+    /// Checks that `token` grants access to the region, and returns its size. Works for host and GPU memory.
     pub fn exported_len(&self, region: u32, token: &Token) -> Result<u64> {
         self.exported_region(region, token).map(Region::len)
     }
 
-    /// The same of a region whose file it asks for.
+    /// Checks that `token` grants access to the region, before its file descriptor is passed to a peer.
     pub fn may_have(&self, region: u32, token: &Token) -> Result<()> {
         self.exported_region(region, token).map(drop)
     }
 
-    /// Is the region one whose guard is asked?
     pub fn is_guarded(&self, region: u32) -> bool {
         self.get(RegionId(region)).is_ok_and(|r| matches!(r.access, Access::Guarded(_)))
     }
@@ -177,8 +173,8 @@ impl Regions {
         }
     }
 
-    /// The memory of a target range, if the peer that said `hello` may write
-    /// there.
+    /// Checks an incoming write (token, range, guard) from the peer that connected with `hello`, and returns the target
+    /// memory.
     pub fn target(&self, region: u32, token: &Token, offset: u64, len: u64, hello: &[u8]) -> Result<&Arc<Memory>> {
         let region = self.exported_region(region, token)?;
         let memory = region.memory()?;
@@ -188,13 +184,13 @@ impl Regions {
         if let Access::Guarded(guard) = &region.access
             && !guard.may_write(hello, offset, len)
         {
-            return Err(protocol("a range that its guard refuses"));
+            return Err(protocol("a range that the write guard rejects"));
         }
         Ok(memory)
     }
 
-    /// The memory behind a region that was checked before, if it is still
-    /// registered: a write that lands in several pieces asks before each.
+    /// The memory of an already validated target, if it is still registered. Called before each piece of a write that
+    /// arrives in several pieces.
     pub fn still(&self, region: u32) -> Result<&Arc<Memory>> {
         match self.get(RegionId(region)) {
             Ok(r) => r.memory(),

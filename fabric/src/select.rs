@@ -1,4 +1,4 @@
-//! Which transport reaches a peer.
+//! Selects and creates transports by name or address.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -14,32 +14,31 @@ use crate::verbs::device::VerbsConfig;
 use crate::verbs::{self, VerbsTransport};
 use crate::{Address, Error, Result, Transport};
 
-/// A kind of transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// Peers in one process.
     Loopback,
     /// Processes of one user on one host.
     Shm,
-    /// Hosts that an RDMA network joins.
+    /// Hosts on an RDMA network.
     Verbs,
-    /// Hosts that a network joins which libfabric knows.
+    /// Hosts on a network that libfabric supports.
     Ofi,
     /// Any two hosts.
     Tcp,
-    /// Hosts whose GPUs NCCL joins.
+    /// Hosts whose GPUs are connected through NCCL.
     Nccl,
 }
 
-/// What transports are made with.
+/// Options for creating transports.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// tcp's, and that of the control channels of verbs and ofi. Nobody but this user reaches
-    /// the others.
+    /// Applies to tcp, nccl and the control channels of verbs and ofi. loopback and shm are reachable only by the same
+    /// user.
     pub security: Security,
-    /// Which RDMA devices are used, and how.
+    /// The RDMA devices to use, and their settings.
     pub rdma: VerbsConfig,
-    /// What of libfabric's is used. Its interface is chosen by `rdma`'s closeness and rank.
+    /// The libfabric provider and domains. The topology hint and local rank in `rdma` select among the interfaces.
     pub ofi: ofi::Choice,
 }
 
@@ -50,10 +49,9 @@ impl From<Security> for Options {
 }
 
 impl Kind {
-    /// Every kind there is.
     pub const ALL: [Self; 6] = [Self::Loopback, Self::Shm, Self::Verbs, Self::Ofi, Self::Tcp, Self::Nccl];
 
-    /// Its name, which is also the scheme of its addresses.
+    /// The transport's name, which is also the scheme of its addresses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Loopback => "loopback",
@@ -65,20 +63,19 @@ impl Kind {
         }
     }
 
-    /// The kind that can connect to an address.
+    /// The transport that an address's scheme names.
     pub fn of(address: &Address) -> Result<Self> {
         let scheme = address.0.split_once("://").map(|(scheme, _)| scheme);
         let kind = Self::ALL.into_iter().find(|kind| Some(kind.name()) == scheme);
         kind.ok_or_else(|| {
             Error::BadAddress(
                 address.clone(),
-                "it begins with none of loopback://, shm://, verbs://, ofi://, tcp://, nccl://",
+                "expected it to start with loopback://, shm://, verbs://, ofi://, tcp:// or nccl://",
             )
         })
     }
 
-    /// Makes a transport of this kind. `listen` is where tcp, verbs and ofi
-    /// listen; the others choose a place of their own.
+    /// Creates a transport of this kind. loopback and shm ignore `listen` and pick their own address.
     pub fn bind(self, listen: SocketAddr, options: &Options) -> Result<Box<dyn Transport>> {
         Ok(match self {
             Self::Loopback => Box::new(LoopbackTransport::bind()),
@@ -90,7 +87,7 @@ impl Kind {
             Self::Ofi => {
                 let Options { security, rdma, ofi: choice } = options.clone();
                 if rdma.require_gpu_direct {
-                    let because = "it reaches a GPU's memory by a copy through host memory only".into();
+                    let because = "GPUDirect is required, but it copies GPU data through host memory".into();
                     return Err(Error::Unavailable { transport: "ofi", because });
                 }
                 let config = ofi::Config { choice, near: rdma.near, local_rank: rdma.local_rank, ..Default::default() };
@@ -107,7 +104,7 @@ impl FromStr for Kind {
 
     fn from_str(name: &str) -> std::result::Result<Self, String> {
         let kind = Self::ALL.into_iter().find(|kind| kind.name() == name);
-        kind.ok_or_else(|| format!("no transport is called {name}; there are loopback, shm, verbs, ofi, tcp, nccl"))
+        kind.ok_or_else(|| format!("unknown transport {name}; expected loopback, shm, verbs, ofi, tcp or nccl"))
     }
 }
 
@@ -117,9 +114,8 @@ impl std::fmt::Display for Kind {
     }
 }
 
-/// A text that two processes share exactly if shm can join them: they run under
-/// the same boot of the same kernel, see the same files and are of the same
-/// user. `None` where the system does not tell; then use tcp.
+/// A string that is equal in two processes exactly if shm can connect them: same kernel boot, mount namespace and user.
+/// Returns `None` if `/proc` does not provide these; use tcp then.
 pub fn host_token() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let files = std::fs::metadata("/proc/self/ns/mnt").ok()?;
@@ -127,7 +123,7 @@ pub fn host_token() -> Option<String> {
     Some(format!("{}-{:x}-{:x}-{user}", boot.trim(), files.dev(), files.ino()))
 }
 
-/// The best kind for a peer whose [`host_token`] is `theirs`.
+/// The best transport between two processes, given their [`host_token`]s.
 pub fn best(ours: Option<&str>, theirs: Option<&str>) -> Kind {
     if ours.is_some() && ours == theirs { Kind::Shm } else { Kind::Tcp }
 }
@@ -144,7 +140,7 @@ mod tests {
                 Ok(transport) => {
                     assert_eq!((transport.name(), Kind::of(&transport.address())), (kind.name(), Ok(kind)));
                 }
-                // Where there is no such network.
+                // This machine lacks the library or the network.
                 Err(e) => assert!(matches!(e, Error::Unavailable { transport: "verbs" | "ofi" | "nccl", .. }), "{e}"),
             }
         }
@@ -157,8 +153,11 @@ mod tests {
         options.ofi.provider = Some("tcp".into());
         assert!(Kind::Ofi.bind(([127, 0, 0, 1], 0).into(), &options).is_ok());
         options.rdma.require_gpu_direct = true;
-        let refused = Kind::Ofi.bind(([127, 0, 0, 1], 0).into(), &options).err().expect("a refusal");
-        assert!(refused.to_string().contains("by a copy"), "{refused}");
+        let refused = Kind::Ofi
+            .bind(([127, 0, 0, 1], 0).into(), &options)
+            .err()
+            .expect("ofi must fail when GPUDirect is required");
+        assert!(refused.to_string().contains("through host memory"), "{refused}");
     }
 
     #[test]
@@ -167,6 +166,6 @@ mod tests {
         assert_eq!(here, host_token());
         assert_eq!(best(Some("a"), Some("a")), Kind::Shm);
         assert_eq!(best(Some("a"), Some("b")), Kind::Tcp);
-        assert_eq!(best(None, None), Kind::Tcp, "two that know nothing need not be together");
+        assert_eq!(best(None, None), Kind::Tcp, "two unknown hosts are not the same host");
     }
 }

@@ -1,38 +1,35 @@
-//! What a transport counts of strangers and of peers that misbehave.
+//! Counters of incoming connections, failed handshakes and protocol violations.
 
 use std::collections::HashSet;
 
 use crate::Error;
 use crate::secure::Refused;
 
-/// Counts since a transport was made.
+/// Counters since a transport was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Connections that others opened, whatever became of them.
+    /// Incoming connections, including those whose handshake failed.
     pub accepted: u64,
-    /// Connections closed because the peer broke the protocol, in the
-    /// handshake or later: those below down to `tampered`, and all others.
+    /// Connections closed for a protocol violation, during the handshake or later. Includes the next four counters.
     pub protocol_errors: u64,
-    /// Of these: they spoke something else.
+    /// Peers that spoke a different protocol.
     pub foreign: u64,
-    /// Of another version, for another transport, or sealed where we are
-    /// insecure and the other way round.
+    /// Peers with a different protocol version, transport or encryption setting.
     pub mismatched: u64,
-    /// With another cluster key.
+    /// Peers with a different cluster key.
     pub wrong_key: u64,
-    /// Records that did not open: changed on the way, or played again.
+    /// Records that failed authentication because they were modified or replayed.
     pub tampered: u64,
-    /// Handshakes that took too long.
+    /// Handshakes that timed out.
     pub timeouts: u64,
-    /// Accepted connections that ended in their handshake: closed by the
-    /// stranger, too slow, or pushed out by others.
+    /// Incoming connections that ended during the handshake: closed by the peer, timed out or evicted.
     pub half_open_dropped: u64,
 }
 
-/// Causes that are remembered as logged.
+/// Maximum number of distinct causes that are logged.
 const CAUSES: usize = 64;
 
-/// The counts, and what was logged.
+/// The counters, and the causes that have already been logged.
 #[derive(Default)]
 pub(crate) struct Incidents {
     pub stats: Stats,
@@ -40,7 +37,7 @@ pub(crate) struct Incidents {
 }
 
 impl Incidents {
-    /// A connection has ended for this reason, in its `handshake` or later.
+    /// Records a closed connection. `handshake` is true if it was incoming and its handshake was pending.
     pub fn ended(&mut self, transport: &str, reason: &Error, handshake: bool) {
         match reason {
             Error::Protocol(cause) => self.protocol(transport, cause),
@@ -50,14 +47,13 @@ impl Incidents {
         self.stats.half_open_dropped += u64::from(handshake);
     }
 
-    /// A peer broke the protocol. Logged once a cause: a stranger must not fill
-    /// the log.
+    /// Records a protocol violation. Each cause is logged only once, so that a remote host cannot flood the log.
     pub fn protocol(&mut self, transport: &str, cause: &str) {
         self.stats.protocol_errors += 1;
         self.log(transport, cause);
     }
 
-    /// A peer was refused. Logged as above.
+    /// Records a peer that the handshake or the record layer rejected.
     pub fn refused(&mut self, transport: &str, refused: Refused) {
         let stats = &mut self.stats;
         let class = match refused {
@@ -66,7 +62,7 @@ impl Incidents {
             Refused::Key => &mut stats.wrong_key,
             Refused::Tampered => &mut stats.tampered,
             Refused::Protocol(cause) => return self.protocol(transport, cause),
-            // Our own side.
+            // Local failures are not protocol violations.
             Refused::Exhausted | Refused::Random | Refused::Over => return self.log(transport, &refused.to_string()),
         };
         *class += 1;
@@ -75,7 +71,7 @@ impl Incidents {
 
     fn log(&mut self, transport: &str, cause: &str) {
         if self.logged.len() < CAUSES && self.logged.insert(cause.to_owned()) {
-            tracing::warn!(transport, cause, "closed a connection; more for this cause are only counted");
+            tracing::warn!(transport, cause, "closed a connection; further occurrences of this cause are not logged");
         }
     }
 }

@@ -1,41 +1,35 @@
-//! The tcp transport: any two hosts, no special hardware.
+//! The tcp transport: works between any two hosts, with no special hardware.
 //!
-//! Sockets never block. A post that nothing is queued before goes to the
-//! socket in one system call, a write's bytes straight from its region; what
-//! the socket does not take waits in the connection's outbox. A poll receives
-//! with one system call a connection; the bulk of a write is received straight
-//! into its region. Every header is checked (kind, lengths, region, range,
-//! token, guard) before a byte lands; a peer that breaks the protocol loses
-//! its connection, the transport goes on and counts it in [`Stats`].
+//! All sockets are non-blocking. If the connection's outbox is empty, a post goes to the socket in one system call,
+//! with a write's payload sent directly from its region; any remainder waits in the outbox. A poll makes one receive
+//! call per connection, and the bulk of a write is received directly into its region. Every header is validated (kind,
+//! lengths, region, range, token, guard) before any payload reaches memory. A protocol violation closes only that
+//! connection and is counted in [`Stats`].
 //!
-//! All of this is sealed by default: a connection begins with the bootstrap of
-//! [`secure`](crate::secure), and its frames travel in records. A record has to
-//! be opened before its bytes may land, so bulk takes the way over a buffer in
-//! the cache: copied and sealed there, opened there and copied. An
-//! [insecure](crate::secure::Security::Insecure) transport skips both.
+//! Connections are encrypted by default: they start with the handshake of [`secure`](crate::secure), and frames travel
+//! in encrypted records. A record must be authenticated before its bytes reach a region, so each side copies the
+//! payload through a cache-resident buffer. An [insecure](crate::secure::Security::Insecure) transport skips both the
+//! encryption and the copies.
 //!
-//! With few connections a poll receives from each, which is what a spinning
-//! owner wants: nothing is faster than asking the socket itself. With more, it
-//! asks epoll which have something, once, and attends to those only; with very
-//! many ready at once, one io_uring submission receives for all of them.
-//! Measured with `examples/crowd.rs` (µs until a hub has heard one 64-byte
-//! message of each peer, two cores, dev profile):
+//! With few connections, a poll calls `recv` on each, which gives a busy-polling thread the lowest latency. With more,
+//! it calls epoll once and services only the ready ones. When very many are ready, one io_uring submission receives for
+//! all of them. Measured with `examples/crowd.rs` (µs for a hub to receive one 64-byte message from each peer; two
+//! cores, dev profile):
 //!
 //! | peers | 8 | 16 | 64 | 256 |
 //! |---|---|---|---|---|
-//! | a call each | 3.0 | 5.9 | 23.6 | 105 |
+//! | one `recv` per peer | 3.0 | 5.9 | 23.6 | 105 |
 //! | io_uring | 3.2 | 5.9 | 22.5 | 99 |
 //!
-//! A poll that finds nothing takes 0.14 µs however many peers there are. Sleep
-//! is epoll's: it costs a spinning owner nothing per message, while an armed
-//! io_uring poll interrupts it at each arrival.
+//! An idle poll takes 0.14 µs regardless of the number of peers. Sleeping uses epoll, which costs a busy-polling thread
+//! nothing per message, whereas an armed io_uring poll interrupts the thread on every arrival.
 
 mod batch;
 mod config;
 mod connection;
-mod greeter;
 #[doc(hidden)]
 pub mod handshake;
+mod handshaker;
 mod io;
 mod outbox;
 mod sealing;
@@ -47,9 +41,9 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::frame::WriteFrame;
 use crate::key::{Key, Maker, Token};
+use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
 use crate::peers::Peers;
 use crate::regions::Regions;
 use crate::stats::{Incidents, Stats};
@@ -58,57 +52,54 @@ use crate::{Waker, Write};
 use batch::Batch;
 pub use config::TcpConfig;
 use connection::{Connection, Phase};
-use greeter::Greeter;
+use handshaker::Handshaker;
 
 const SCHEME: &str = "tcp://";
 
-/// What epoll tells of a connection: once when something new is there, so that
-/// asking it costs nothing for those that have nothing new.
+/// The epoll flags of a connection. Edge-triggered, so idle connections add no cost to `epoll_wait`.
 const ARRIVALS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::RDHUP).union(epoll::EventFlags::ET);
-/// Told when the connection ends.
+/// The epoll flags that signal the end of a connection.
 const ENDS: epoll::EventFlags = epoll::EventFlags::RDHUP.union(epoll::EventFlags::HUP).union(epoll::EventFlags::ERR);
 
-/// With up to this many connections a poll receives from each; with more it
-/// asks epoll first which have something.
+/// Up to this many connections, a poll calls `recv` on each; with more, it asks epoll which are ready.
 const FEW: usize = 4;
 
-/// Does the system let many receives be made in one call (io_uring)? Where it
-/// does not, each is a call of its own.
+/// Returns true if the kernel allows batching receives with io_uring. Otherwise each receive is one system call.
 pub fn batches() -> bool {
     Batch::new().is_some()
 }
 
-/// A transport over tcp sockets.
+/// A transport over TCP sockets.
 pub struct TcpTransport {
-    door: Door,
+    listener: Listener,
     config: TcpConfig,
-    /// Names this transport's life to its peers.
+    /// A random id that distinguishes this transport from earlier ones at the same address.
     incarnation: u64,
     regions: Regions,
     peers: Peers<Box<Connection>>,
     polls: u32,
     looked: Instant,
-    /// The next poll looks at handshakes' deadlines.
+    /// Forces the next poll to check the handshake deadlines.
     late: bool,
     incidents: Incidents,
-    /// Batched receives, where the kernel allows them.
+    /// `None` if io_uring is disabled or unavailable.
     batch: Option<Batch>,
-    /// Connections that a poll in a crowd has to attend to.
+    /// Connections with pending work; serviced when there are more than `DIRECT_POLL_LIMIT` connections.
     active: Vec<PeerId>,
-    /// Kept for their memory.
+    /// Scratch vectors, kept to reuse their allocations.
     work: Vec<(PeerId, Box<Connection>)>,
     received: Vec<std::io::Result<usize>>,
 }
 
 impl TcpTransport {
-    /// Listens at `address`; port 0 takes any free one.
+    /// Listens at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
         let limits = (config.max_half_open, config.handshake_timeout);
-        let door = Door::open(SCHEME, address, config.advertise.as_deref(), limits)?;
+        let listener = Listener::open(SCHEME, address, config.advertise.as_deref(), limits)?;
         let batch = if config.io_uring { Batch::new() } else { None };
         Ok(Self {
             incarnation: Token::random()?.low(),
-            door,
+            listener,
             config,
             regions: Regions::default(),
             peers: Peers::default(),
@@ -123,7 +114,7 @@ impl TcpTransport {
         })
     }
 
-    /// Counts since the transport was made.
+    /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
         self.incidents.stats
     }
@@ -131,7 +122,7 @@ impl TcpTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = &self.peers.get_mut(peer)?.socket;
-        if let Err(e) = self.door.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -139,10 +130,10 @@ impl TcpTransport {
         Ok(peer)
     }
 
-    /// Asks epoll which sockets have something; sleeps for at most `timeout`.
+    /// Waits up to `timeout` for epoll events and marks the ready connections active.
     fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.door.see_ready(timeout)?;
-        for (peer, flags) in &self.door.ready {
+        self.listener.see_ready(timeout)?;
+        for (peer, flags) in &self.listener.ready {
             if let Ok(connection) = self.peers.get_mut(PeerId(*peer)) {
                 connection.ready = true;
                 connection.ending |= flags.intersects(ENDS);
@@ -154,8 +145,7 @@ impl TcpTransport {
         Ok(())
     }
 
-    /// Attends to those of many connections that have something to do. What is
-    /// ready is received in one system call where io_uring allows it.
+    /// Services the active connections. If enough of them are readable, io_uring receives for all in one system call.
     fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         for peer in self.active.drain(..) {
             self.work.extend(self.peers.take(peer).map(|connection| (peer, connection)));
@@ -171,13 +161,13 @@ impl TcpTransport {
                 connection.received = Some(result);
             }
             if let Err(e) = outcome {
-                tracing::warn!(error = %e, "io_uring failed; going on without it");
+                tracing::warn!(error = %e, "io_uring failed; falling back to one system call per receive");
                 self.batch = None;
             }
         }
         let mut work = std::mem::take(&mut self.work);
         for (peer, mut connection) in work.drain(..) {
-            match advance(peer, &mut connection, &self.regions, &mut self.door, sink) {
+            match advance(peer, &mut connection, &self.regions, &mut self.listener, sink) {
                 Ok(()) => {
                     if connection.stays_listed() {
                         self.active.push(peer);
@@ -197,8 +187,8 @@ impl TcpTransport {
 impl Acceptor for TcpTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
+    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
     }
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
@@ -207,24 +197,24 @@ impl Acceptor for TcpTransport {
     }
 
     fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
-        let greeter = Greeter::accept(&self.config.security, self.incarnation);
-        self.add(Connection::new(socket, None, greeter, Vec::new(), until))
+        let handshaker = Handshaker::accept(&self.config.security, self.incarnation);
+        self.add(Connection::new(socket, None, handshaker, Vec::new(), until))
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("tcp", &reason, self.door.passed(peer));
+        self.incidents.ended("tcp", &reason, self.listener.passed(peer));
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
         }
     }
 }
 
-/// Moves one connection along; the error is why it has to be closed.
+/// Flushes and receives on one connection. An error is the reason to close it.
 fn advance(
     peer: PeerId,
     connection: &mut Connection,
     regions: &Regions,
-    door: &mut Door,
+    listener: &mut Listener,
     sink: &mut dyn FnMut(Event<'_>),
 ) -> Result<()> {
     if connection.has_output() {
@@ -233,7 +223,7 @@ fn advance(
     let was = connection.phase;
     let received = connection.receive(peer, regions, sink);
     if was != connection.phase {
-        door.passed(peer);
+        listener.passed(peer);
     }
     received
 }
@@ -244,7 +234,7 @@ impl Transport for TcpTransport {
     }
 
     fn address(&self) -> Address {
-        self.door.address.clone()
+        self.listener.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -263,13 +253,13 @@ impl Transport for TcpTransport {
         if hello.len() > MAX_SEND {
             return Err(Error::TooLong(hello.len()));
         }
-        let to = door::resolve(address, SCHEME, "not tcp://host:port")?;
+        let to = listener::resolve(address, SCHEME, "expected tcp://host:port")?;
         let mut greeting = Vec::new();
-        let greeter = Greeter::connect(&self.config.security, self.incarnation, hello, &mut greeting);
-        let greeter = greeter.map_err(Error::Refused)?;
-        let socket = door::dial(address, to)?;
+        let handshaker = Handshaker::connect(&self.config.security, self.incarnation, hello, &mut greeting);
+        let handshaker = handshaker.map_err(Error::Refused)?;
+        let socket = listener::dial(address, to)?;
         let until = Instant::now() + self.config.handshake_timeout;
-        self.add(Connection::new(socket, Some(address.clone()), greeter, greeting, until))
+        self.add(Connection::new(socket, Some(address.clone()), handshaker, greeting, until))
     }
 
     fn disconnect(&mut self, peer: PeerId) {
@@ -328,7 +318,7 @@ impl Transport for TcpTransport {
             self.active.retain(|peer| self.peers.get(*peer).is_some());
             self.expire(self.looked, &mut sink);
         }
-        if std::mem::take(&mut self.door.look) {
+        if std::mem::take(&mut self.listener.look) {
             self.accept(&mut sink)?;
         }
         if !few {
@@ -337,7 +327,7 @@ impl Transport for TcpTransport {
         }
         for slot in 0..self.peers.slots() {
             let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if let Err(reason) = advance(peer, connection, &self.regions, &mut self.door, &mut sink) {
+            if let Err(reason) = advance(peer, connection, &self.regions, &mut self.listener, &mut sink) {
                 self.close(peer, reason, &mut sink);
             }
         }
@@ -354,18 +344,18 @@ impl Transport for TcpTransport {
             let writable = connection.has_output();
             if writable != connection.told_writable {
                 let flags = if writable { ARRIVALS | epoll::EventFlags::OUT } else { ARRIVALS };
-                self.door.watch_for(&connection.socket, peer.0, flags)?;
+                self.listener.watch_for(&connection.socket, peer.0, flags)?;
                 connection.told_writable = writable;
             }
         }
         if greeting {
-            timeout = timeout.min(self.door.max_sleep());
+            timeout = timeout.min(self.listener.max_sleep());
             self.late = true;
         }
         self.see_ready(timeout)
     }
 
     fn waker(&self) -> Waker {
-        self.door.waker()
+        self.listener.waker()
     }
 }

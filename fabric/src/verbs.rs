@@ -1,30 +1,24 @@
 //! The verbs transport: RDMA over InfiniBand and RoCE.
 //!
-//! A connection is one reliable queue pair, which keeps posts in order, and a
-//! control channel over tcp ([`link`](crate::link)) on which queue pairs, keys and the
-//! end are exchanged, sealed under the cluster's secret. A write with
-//! notification is one RDMA WRITE WITH IMMEDIATE; a message is a SEND. Posting
-//! and polling make no system call, take no lock of ours and allocate nothing
-//! while there is room; what the library and the driver do is theirs.
+//! A connection is one reliable (RC) queue pair, which keeps posts in order, plus a TCP control channel
+//! ([`link`](crate::link)), encrypted with the cluster key, that carries queue pair parameters, keys and the
+//! disconnect. A write with a notification is one RDMA WRITE WITH IMMEDIATE; a message is a SEND. While the queues have
+//! capacity, posting and polling make no system call, take no lock and allocate nothing, apart from what libibverbs and
+//! the driver do.
 //!
-//! **Receives** lie in one shared receive queue a device port ([`receives`]).
-//! They are the receiver's: a sender has credits for so many, and gets them back
-//! when they are consumed ([`credit`]), so a sender within its credits never meets
-//! an empty queue.
+//! **Receives** are posted to one shared receive queue per *rail*, a device port ([`receives`]). A sender spends a
+//! credit per receive and gets it back once the receiver has consumed it ([`credit`]), so a sender that stays within
+//! its credits never finds the queue empty.
 //!
-//! **What a peer can write.** A region registered with [`Access::RemoteWrite`]
-//! is opened to a peer that shows its key: it gets a memory window bound to its
-//! queue pair alone (where the device has windows; otherwise the region's own
-//! key, which serves any connected peer that guesses it). A region with a
-//! [guard](crate::WriteGuard) is opened to nobody: what is for it comes down in
-//! the writer's own landing zone ([`landing`]), is checked and copied.
+//! **Remote access.** A peer that presents the key of an [`Access::RemoteWrite`] region gets a memory window bound to
+//! its queue pair alone. On devices without memory windows it gets the region's own rkey, which works for any connected
+//! peer that guesses it. A region with a [guard](crate::WriteGuard) is never exposed: writes to it arrive in a per-peer
+//! receive buffer ([`landing`]), are validated and are then copied.
 //!
-//! A source that is deregistered while a write from it is pending fails the
-//! write, and with it the connection.
+//! Deregistering the source of a pending write fails the write, and with it the connection.
 //!
-//! **Failure.** A failed request, the port, the device, or the end of the
-//! control channel closes the connection; the owner connects again, and the
-//! next attempt goes over the next rail.
+//! **Failure.** A failed work request, port or device, or the end of the control channel, closes the connection. When
+//! the caller reconnects, the new attempt uses the next rail.
 
 mod config;
 mod connection;
@@ -53,9 +47,9 @@ use std::time::{Duration, Instant};
 use arrayvec::ArrayVec;
 use rustix::event::epoll::EventFlags;
 
-use crate::door::{self, Acceptor, CLOCK, Deadline, Door, LOOK};
 use crate::key::{Key, Maker, Token};
 use crate::link::Link;
+use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
 use crate::peers::Peers;
 use crate::regions::{Bytes, Regions};
 use crate::secure::Secret;
@@ -73,81 +67,81 @@ use sys::{Lib, ibv_wc};
 
 const SCHEME: &str = "verbs://";
 
-/// What is told of a connection's socket.
+/// The epoll flags of a connection's control socket.
 const ARRIVALS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 
-/// Tokens of a rail's completion channel, of its device's incidents and of those of
-/// ports that may follow; the low bits are the place in the list.
+/// The epoll tokens for a rail's completion channel, its device's async events, and the async events of ports that are
+/// not up yet. The low bits hold the index in `rails` or `standby_ports`.
 const COMPLETIONS: u64 = 4 << 61;
 const INCIDENTS: u64 = 6 << 61;
 const LATER: u64 = 7 << 61;
 const RAIL_BITS: u64 = (1 << 16) - 1;
 
-/// Completions taken with one call.
+/// Completions read per `ibv_poll_cq` call.
 const TAKE: usize = 16;
-/// Most completions of a rail in one poll.
+/// Maximum completions processed per rail and poll.
 const BUDGET: usize = 256;
 
-/// How long the last posts of a connection that was ended may take.
+/// The time that a disconnected connection gets to complete its last posts.
 const LINGER: Duration = Duration::from_secs(2);
-/// As that, for all connections together, when the transport is dropped.
+/// The same limit for all connections together when the transport is dropped.
 const LAST_LINGER: Duration = Duration::from_millis(500);
 
 /// A transport over RDMA devices.
 pub struct VerbsTransport {
     lib: &'static Lib,
-    /// Tells this transport from a later one at the same address.
+    /// A random id that distinguishes this transport from earlier ones at the same address.
     incarnation: u64,
-    door: Door,
+    listener: Listener,
     config: Config,
     secret: Secret,
     rails: Vec<Rail>,
-    /// Ports that become rails once they are up, while there are fewer than allowed.
+    /// Ports that become rails when they come up, as long as there are fewer than `max_rails`.
     later: Vec<Option<Later>>,
     regions: Regions,
     peers: Peers<Box<Connection>>,
-    /// Connections that the owner ended and whose last posts are under way.
+    /// Locally disconnected connections whose last posts are still in flight, with their deadlines.
     leaving: Vec<(Connection, Instant)>,
-    /// How often an address was tried in vain or lost, in which life of its
-    /// transport: a new one begins with the first rail again.
+    /// Per address: the peer's incarnation and the number of failed or lost connections, which selects the next rail. A
+    /// new incarnation resets the count.
     attempts: HashMap<Address, (Option<u64>, u32)>,
     polls: u32,
     looked: Instant,
-    /// The next poll looks at deadlines.
+    /// Forces the next poll to check the deadlines.
     late: bool,
-    /// Connections that have something to do.
+    /// Connections with pending work.
     active: Vec<PeerId>,
-    /// Kept for its memory.
+    /// Scratch vector, kept to reuse its allocation.
     work: Vec<PeerId>,
     buffer: Box<[u8; BUFFER]>,
     incidents: Incidents,
 }
 
 impl VerbsTransport {
-    /// Opens the devices that `config` names, or all that there are, and listens
-    /// for control channels at `address`; port 0 takes any free one.
+    /// Opens the devices named in `config` (by default all) and listens for control channels at `address`; port 0 picks
+    /// a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let lib = Lib::get().map_err(|because| config::unavailable(because.into()))?;
         Self::over(lib, address, secret, config)
     }
 
-    /// As [`bind`](Self::bind), with a libibverbs of the caller's.
+    /// Like [`bind`](Self::bind), with a libibverbs that the caller has loaded.
     #[doc(hidden)]
     pub fn over(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let incarnation = Token::random()?.low();
         let (rails, later) = config::open_rails(lib, &config, incarnation)?;
         let limits = (config.max_half_open, config.handshake_timeout);
-        let door = Door::open(SCHEME, address, config.advertise.as_deref(), limits)?;
+        let listener = Listener::open(SCHEME, address, config.advertise.as_deref(), limits)?;
         for (i, rail) in rails.iter().enumerate() {
-            watch(&door, rail, i)?;
+            watch(&listener, rail, i)?;
         }
         for (i, later) in later.iter().enumerate() {
-            door.watch(objects::unblock_incidents(&later.context)?, LATER | i as u64, EventFlags::IN)?;
+            listener.watch(objects::unblock_incidents(&later.context)?, LATER | i as u64, EventFlags::IN)?;
         }
         let mut transport = Self {
             lib,
             incarnation,
-            door,
+            listener,
             config,
             secret,
             rails,
@@ -164,14 +158,14 @@ impl VerbsTransport {
             buffer: Box::new([0; BUFFER]),
             incidents: Incidents::default(),
         };
-        // Nobody was told of those that came up since the devices were surveyed.
+        // A port that came up after device discovery, but before the epoll registration, produced no event.
         for at in 0..transport.later.len() {
             transport.hear_later(at);
         }
         Ok(transport)
     }
 
-    /// Counts since the transport was made.
+    /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
         self.incidents.stats
     }
@@ -181,15 +175,14 @@ impl VerbsTransport {
         self.rails.iter().filter(|rail| rail.is_complete()).map(|rail| rail.name.as_str())
     }
 
-    /// Takes the queue pair of a connection to its error state, as a device does
-    /// when it gives a connection up. For tests of what follows.
+    /// For tests: moves a connection's queue pair to the error state, as a device does on a fatal error.
     #[doc(hidden)]
     pub fn break_queue_pair(&mut self, peer: PeerId) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         connection.sender(peer)?.queue.fail()
     }
 
-    /// The number of a connection's queue pair. For tests that break it.
+    /// For tests: the number of a connection's queue pair.
     #[doc(hidden)]
     pub fn queue_pair(&mut self, peer: PeerId) -> Result<u32> {
         Ok(self.peers.get_mut(peer)?.sender(peer)?.queue.number())
@@ -198,7 +191,7 @@ impl VerbsTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.door.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -206,7 +199,7 @@ impl VerbsTransport {
         Ok(peer)
     }
 
-    /// Puts a connection on the list of those with something to do.
+    /// Adds a connection to the active list unless it is already there.
     fn list(&mut self, peer: PeerId) {
         if let Ok(connection) = self.peers.get_mut(peer)
             && !std::mem::replace(&mut connection.listed, true)
@@ -215,11 +208,11 @@ impl VerbsTransport {
         }
     }
 
-    /// Asks epoll what is ready; sleeps for at most `timeout`.
+    /// Waits up to `timeout` for epoll events and dispatches them.
     fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.door.see_ready(timeout)?;
-        for i in 0..self.door.ready.len() {
-            match self.door.ready[i].0 {
+        self.listener.see_ready(timeout)?;
+        for i in 0..self.listener.ready.len() {
+            match self.listener.ready[i].0 {
                 token if token & LATER == LATER => self.hear_later((token & RAIL_BITS) as usize),
                 token if token & INCIDENTS == INCIDENTS => self.hear_incidents((token & RAIL_BITS) as usize),
                 token if token & COMPLETIONS != 0 => {
@@ -238,18 +231,18 @@ impl VerbsTransport {
         Ok(())
     }
 
-    /// What a device says outside its queues.
+    /// Handles the async events of a rail's device: queue pair errors, port changes and device failure.
     fn hear_incidents(&mut self, at: usize) {
         let Some(rail) = self.rails.get_mut(at) else { return };
         let mut broken = Vec::new();
         let (port, name) = (rail.port(), rail.name.clone());
-        // A port that was down for a moment has lost its connections too.
+        // Even a brief port outage closes the port's connections.
         let mut ended = None;
         objects::incidents(&rail.context, |incident| match incident {
             Incident::QueuePair { number, by_peer } => {
                 broken.extend(rail.peers.get(&number).map(|peer| match by_peer {
                     true => (*peer, Error::Protocol("a write that its key does not allow".into())),
-                    false => (*peer, Error::Lost(format!("{name}: the device ended the queue pair"))),
+                    false => (*peer, Error::Lost(format!("{name}: the device reported a fatal queue pair error"))),
                 }))
             }
             Incident::PortDown(number) if number == port => {
@@ -259,18 +252,18 @@ impl VerbsTransport {
                 ended = Some("the device has failed");
                 rail.dead = ended.map(str::to_string);
             }
-            // While it was down, all may have changed.
+            // The port's attributes may have changed while it was down.
             Incident::PortUp(number) if number == port => (rail.down, rail.stale) = (false, true),
             Incident::PortChanged(number) if number == port => rail.stale = true,
             Incident::PortDown(_) | Incident::PortUp(_) | Incident::PortChanged(_) => {}
         });
         if let Some(ended) = ended {
-            tracing::warn!(rail = name, "{ended}; its connections are closed");
+            tracing::warn!(rail = name, "{ended}; closing its connections");
             broken.extend(rail.peers.values().map(|peer| (*peer, Error::Lost(format!("{name}: {ended}")))));
         }
         for (peer, reason) in broken {
             if let Ok(connection) = self.peers.get_mut(peer) {
-                // A request that failed tells more than the queue pair's end.
+                // A failed work request gives a more specific reason than the async event.
                 let failed = connection.move_posts(&self.rails[at]).err();
                 connection.broken.get_or_insert(match reason {
                     Error::Lost(_) => failed.unwrap_or(reason),
@@ -281,22 +274,22 @@ impl VerbsTransport {
         }
     }
 
-    /// What the device of a port that could not be used says: perhaps it can be now.
+    /// Checks whether a standby port has come up, and if so adds it as a rail.
     fn hear_later(&mut self, at: usize) {
         let Some(later) = self.later.get_mut(at) else { return };
         let Some(port) = later.as_ref().and_then(|later| later.look(&self.config.ports)) else { return };
         *later = None;
         let name = format!("{}:{}", port.device, port.port);
         match self.add_rail(port) {
-            Ok(()) => tracing::info!(rail = name, "an RDMA port came up: it is used from now on"),
-            Err(error) => tracing::warn!(rail = name, %error, "an RDMA port came up and cannot be used"),
+            Ok(()) => tracing::info!(rail = name, "an RDMA port came up and is now in use"),
+            Err(error) => tracing::warn!(rail = name, %error, "an RDMA port came up but cannot be used"),
         }
         if self.rails.len() >= self.config.ports.max_rails {
             self.later.clear();
         }
     }
 
-    /// Makes a region known to all devices in use, or to none.
+    /// Registers a region with all live rails. If one fails, deregisters it from all.
     fn tell_rails(&mut self, region: RegionId, bytes: &Bytes, access: &Access) -> Result<RegionId> {
         let mut alive = self.rails.iter_mut().filter(|rail| rail.dead.is_none());
         let told = alive.try_for_each(|rail| rail.register(region, bytes.clone(), access));
@@ -305,19 +298,19 @@ impl VerbsTransport {
 
     fn add_rail(&mut self, port: device::Rail) -> Result<()> {
         let mut rail = Rail::open(self.lib, port, &self.config, self.incarnation)?;
-        watch(&self.door, &rail, self.rails.len())?;
+        watch(&self.listener, &rail, self.rails.len())?;
         rail.catch_up(&self.regions)?;
         self.rails.push(rail);
         Ok(())
     }
 
-    /// A receive of a rail has completed.
+    /// Handles a receive completion on rail `at`.
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
         let rail = &mut self.rails[at];
         let peer = rail.from(completion.qp_num);
         let handled = match peer.and_then(|peer| self.peers.get_mut(peer).ok().map(|connection| (peer, connection))) {
             Some((peer, connection)) => {
-                // After what broke it nothing of it is believed.
+                // Ignore everything that a broken connection still delivers.
                 if connection.broken.is_none()
                     && let Err(reason) =
                         connection.receive(peer, completion, rail, &self.regions, &mut self.buffer, sink)
@@ -326,7 +319,7 @@ impl VerbsTransport {
                 }
                 connection.needs_attention().then_some(peer)
             }
-            // Of a connection that is no more.
+            // The connection is already closed.
             None => None,
         };
         rail.receives.give_back(completion.wr_id);
@@ -335,7 +328,8 @@ impl VerbsTransport {
         }
     }
 
-    /// What nobody waits for may have failed all the same.
+    /// Marks connections with outstanding work requests active, so that failures are noticed even if the caller is not
+    /// waiting for them.
     fn list_busy(&mut self) {
         for slot in 0..self.peers.slots() {
             if let Some((peer, connection)) = self.peers.at(slot)
@@ -346,7 +340,7 @@ impl VerbsTransport {
         }
     }
 
-    /// Takes completed receives of all rails.
+    /// Processes the receive completions of all rails.
     fn receive_all(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         for at in 0..self.rails.len() {
             let mut completions = ArrayVec::<ibv_wc, TAKE>::new();
@@ -367,7 +361,7 @@ impl VerbsTransport {
         Ok(())
     }
 
-    /// Attends to the connections that have something to do.
+    /// Services the active connections.
     fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         let mut work = std::mem::take(&mut self.work);
         std::mem::swap(&mut work, &mut self.active);
@@ -376,7 +370,7 @@ impl VerbsTransport {
             match connection.advance(peer, &mut self.rails, &self.regions, sink) {
                 Ok(()) => {
                     if !matches!(connection.phase, Phase::Greeting { .. }) {
-                        self.door.passed(peer);
+                        self.listener.passed(peer);
                     }
                     connection.listed = connection.needs_attention();
                     if connection.listed {
@@ -394,7 +388,7 @@ impl VerbsTransport {
         self.work = work;
     }
 
-    /// Drops ended connections whose last posts are done.
+    /// Drops disconnected connections that have completed their last posts or timed out.
     fn see_off(&mut self, now: Instant) {
         let rails = &mut self.rails;
         self.leaving.retain_mut(|(connection, until)| {
@@ -410,8 +404,8 @@ impl VerbsTransport {
 impl Acceptor for VerbsTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.door, &mut self.peers, &mut self.incidents.stats)
+    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
+        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
     }
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
@@ -431,8 +425,8 @@ impl Acceptor for VerbsTransport {
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("verbs", &reason, self.door.passed(peer));
-        // The next attempt takes another rail.
+        self.incidents.ended("verbs", &reason, self.listener.passed(peer));
+        // Count the failure, so that the next attempt uses another rail.
         if let Some(target) = &connection.target
             && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
         {
@@ -451,10 +445,10 @@ impl Acceptor for VerbsTransport {
     }
 }
 
-/// Has a rail's completions and its device's incidents told of.
-fn watch(door: &Door, rail: &Rail, at: usize) -> Result<()> {
-    door.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
-    door.watch(objects::unblock_incidents(&rail.context)?, INCIDENTS | at as u64, EventFlags::IN)
+/// Registers a rail's completion channel and async event descriptor with epoll.
+fn watch(listener: &Listener, rail: &Rail, at: usize) -> Result<()> {
+    listener.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
+    listener.watch(objects::unblock_incidents(&rail.context)?, INCIDENTS | at as u64, EventFlags::IN)
 }
 
 impl Drop for VerbsTransport {
@@ -466,8 +460,8 @@ impl Drop for VerbsTransport {
         }
         let until = Instant::now() + LAST_LINGER;
         loop {
-            // None stays beyond the deadline: what keeps a queue pair from its end
-            // is let go first.
+            // Timed-out connections also go through `reap_draining`, which first releases the resources that would
+            // block the destruction of the queue pair.
             let now = Instant::now();
             self.leaving.iter_mut().for_each(|(_, deadline)| *deadline = until.min(*deadline));
             self.see_off(now);
@@ -485,7 +479,7 @@ impl Transport for VerbsTransport {
     }
 
     fn address(&self) -> Address {
-        self.door.address.clone()
+        self.listener.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -499,7 +493,7 @@ impl Transport for VerbsTransport {
 
     fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
         if matches!(access, Access::Guarded(_)) {
-            return Err(config::unavailable("a GPU's memory has no landing zone where a guard could be asked".into()));
+            return Err(config::unavailable("write guards are not supported for GPU memory".into()));
         }
         let region = self.regions.register_gpu(memory, access.clone())?;
         self.tell_rails(region, &Bytes::Gpu(Arc::clone(memory)), &access)
@@ -527,18 +521,18 @@ impl Transport for VerbsTransport {
         if hello.len() > MAX_SEND {
             return Err(Error::TooLong(hello.len()));
         }
-        let to = door::resolve(address, SCHEME, "not verbs://host:port")?;
+        let to = listener::resolve(address, SCHEME, "expected verbs://host:port")?;
         let attempt = self.attempts.get(address).map_or(0, |(_, attempts)| *attempts);
-        // The peer is to be told how our port is now.
+        // Process pending port events first, so that the offer carries current port attributes.
         for at in 0..self.rails.len() {
             self.hear_incidents(at);
         }
-        // Nobody may have polled since a port came up.
+        // A port may have come up since the last poll.
         for at in 0..self.later.len() {
             self.hear_later(at);
         }
         let rail = choose(&mut self.rails, attempt).map_err(|why| Error::os("connecting", why))?;
-        let socket = door::dial(address, to)?;
+        let socket = listener::dial(address, to)?;
         let until = Instant::now() + self.config.handshake_timeout;
         let link = Link::connect(socket, address.clone(), &self.secret)?;
         let peer = self.add(Connection::new(link, Some(address.clone()), rail, until))?;
@@ -554,7 +548,7 @@ impl Transport for VerbsTransport {
 
     fn disconnect(&mut self, peer: PeerId) {
         let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.door.passed(peer);
+        self.listener.passed(peer);
         if connection.phase == Phase::Open && connection.broken.is_none() {
             connection.say_bye();
             self.leaving.push((*connection, Instant::now() + LINGER));
@@ -609,7 +603,7 @@ impl Transport for VerbsTransport {
         };
         self.polls = self.polls.wrapping_add(1);
         let due = self.polls.is_multiple_of(CLOCK) && self.looked.elapsed() >= LOOK;
-        // What is told on a control channel comes after the posts before it.
+        // Control messages are only marked ready here, and handled after the receives posted before them.
         if due || self.late {
             self.late = false;
             self.looked = Instant::now();
@@ -621,7 +615,7 @@ impl Transport for VerbsTransport {
             }
         }
         self.receive_all(&mut sink)?;
-        if std::mem::take(&mut self.door.look) {
+        if std::mem::take(&mut self.listener.look) {
             self.accept(&mut sink)?;
         }
         if !self.active.is_empty() {
@@ -637,7 +631,7 @@ impl Transport for VerbsTransport {
         for rail in &self.rails {
             rail.arm()?;
         }
-        // What came before the arming ends no wait.
+        // Completions that arrived before the queue was armed raise no event.
         for rail in &mut self.rails {
             if rail.take_all()? {
                 return Ok(());
@@ -649,13 +643,13 @@ impl Transport for VerbsTransport {
                 return Ok(());
             }
             if !matches!(connection.phase, Phase::Open) {
-                timeout = timeout.min(self.door.max_sleep());
+                timeout = timeout.min(self.listener.max_sleep());
                 self.late = true;
             }
             let writable = connection.link.has_output();
             if writable != connection.told_writable {
                 let flags = if writable { ARRIVALS | EventFlags::OUT } else { ARRIVALS };
-                self.door.watch_for(connection.link.socket(), peer.0, flags)?;
+                self.listener.watch_for(connection.link.socket(), peer.0, flags)?;
                 connection.told_writable = writable;
             }
             if connection.arm_completions()? {
@@ -670,6 +664,6 @@ impl Transport for VerbsTransport {
     }
 
     fn waker(&self) -> Waker {
-        self.door.waker()
+        self.listener.waker()
     }
 }

@@ -16,12 +16,12 @@ const IN_PROGRESS: c_int = 7;
 /// `ncclInt8`: bytes.
 const BYTES: c_int = 0;
 
-/// What both sides of a communicator name it by: `ncclUniqueId`.
+/// `ncclUniqueId`: identifies a communicator to both of its ranks.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Id(pub [u8; 128]);
 
-/// `ncclConfig_t` as of 2.17; the library takes what it adds since from its own defaults.
+/// `ncclConfig_t` as of NCCL 2.17. Newer libraries use their defaults for the fields added since.
 #[repr(C)]
 struct Config {
     size: usize,
@@ -36,10 +36,10 @@ struct Config {
 
 const MAGIC: u32 = 0xcafe_beef;
 const VERSION: u32 = 21_700;
-/// `NCCL_CONFIG_UNDEF_INT`: the library chooses.
+/// `NCCL_CONFIG_UNDEF_INT`: use the library's default.
 const OPEN: c_int = c_int::MIN;
 
-/// What the library chooses unless told otherwise.
+/// The default configuration (`NCCL_CONFIG_INITIALIZER`).
 const CONFIG: Config = Config {
     size: size_of::<Config>(),
     magic: MAGIC,
@@ -51,7 +51,7 @@ const CONFIG: Config = Config {
     net_name: std::ptr::null(),
 };
 
-/// The library.
+/// The NCCL functions in use.
 pub struct Lib {
     get_unique_id: unsafe extern "C" fn(*mut Id) -> c_int,
     init: unsafe extern "C" fn(*mut *mut c_void, c_int, Id, c_int, *mut Config) -> c_int,
@@ -65,28 +65,27 @@ pub struct Lib {
 }
 
 impl Lib {
-    /// Opens it, once; the error says what is missing, and is the same at every call.
+    /// Loads the library on the first call. The result, or the error, is cached.
     pub fn get() -> Result<&'static Self, &'static str> {
         static LIB: OnceLock<Result<Lib, String>> = OnceLock::new();
         LIB.get_or_init(|| Self::open(LIBRARY)).as_ref().map_err(String::as_str)
     }
 
-    /// Opens the library of this name or path.
+    /// Loads the library with this name or path.
     #[allow(clippy::missing_transmute_annotations, reason = "the types are those of the fields")]
     pub fn open(name: &str) -> Result<Self, String> {
-        // SAFETY: NCCL has no initialisation that asks anything of its caller; a library
-        // that the user names instead is the user's choice.
+        // SAFETY: NCCL's initializers have no preconditions; a user who substitutes another library is responsible for
+        // it.
         let library = unsafe { libloading::os::unix::Library::new(name) };
         let library = library
-            .map_err(|_| format!("{name} cannot be opened: install NCCL (from PyPI nvidia-nccl-cu13, and name its folder in LD_LIBRARY_PATH)"))?;
-        /// A function of this name.
+            .map_err(|_| format!("{name} cannot be opened: install NCCL (nvidia-nccl-cu13 on PyPI) and add its directory to LD_LIBRARY_PATH"))?;
+        /// Looks up a function by name.
         macro_rules! function {
             ($name:literal) => {
-                // SAFETY: the symbol of this name has this type since NCCL 2.14, and the library
-                // stays open: see below.
+                // SAFETY: the symbol has had this type since NCCL 2.14, and the library is never unloaded.
                 unsafe {
                     let found = library.get::<*mut c_void>(concat!($name, "\0").as_bytes());
-                    let lacks = |_| format!("{name} lacks {}: it is older than NCCL 2.14, or no NCCL", $name);
+                    let lacks = |_| format!("{name} lacks {}: it is older than NCCL 2.14, or is not NCCL", $name);
                     std::mem::transmute::<*mut c_void, _>(*found.map_err(lacks)?)
                 }
             };
@@ -102,88 +101,88 @@ impl Lib {
             end: function!("ncclGroupEnd"),
             text: function!("ncclGetErrorString"),
         };
-        // Open for good, as the pointers into it are kept.
+        // Never unload the library: the function pointers refer to it.
         let _ = library.into_raw();
         Ok(lib)
     }
 
-    /// What a result says, where it is neither success nor to be waited for.
+    /// Converts an `ncclResult_t` to a `Result`. `ncclInProgress` is not an error.
     fn check(&self, what: &str, result: c_int) -> Result<(), String> {
         if result == SUCCESS || result == IN_PROGRESS {
             return Ok(());
         }
-        // SAFETY: a text of the library's for any number.
+        // SAFETY: `ncclGetErrorString` accepts any code.
         let text = unsafe { (self.text)(result) };
         let text = if text.is_null() {
             format!("error {result}")
         } else {
-            // SAFETY: as above.
+            // SAFETY: the non-null result is a static C string.
             unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
         };
         Err(format!("NCCL: {what}: {text}"))
     }
 
-    /// The name of a new communicator. The calling thread has the GPU.
+    /// Creates the unique id of a new communicator. The GPU's context must be current.
     pub fn id(&self) -> Result<Id, String> {
         let mut id = Id([0; 128]);
-        // SAFETY: writes the name.
-        self.check("naming a communicator", unsafe { (self.get_unique_id)(&mut id) })?;
+        // SAFETY: `id` is valid for writing an `ncclUniqueId`.
+        self.check("creating a unique id", unsafe { (self.get_unique_id)(&mut id) })?;
         Ok(id)
     }
 }
 
-/// A part of a GPU's memory: address and bytes.
+/// A range of GPU memory: (address, length in bytes).
 pub type Part = (u64, u64);
 
-/// Between this side's GPU and the other's. Nothing of it blocks: what is asked for is under way
-/// until [`is_ready`](Self::is_ready).
+/// A communicator between the local GPU and one peer's. In non-blocking mode, an operation is in progress until
+/// [`is_ready`](Self::is_ready) returns true.
 pub struct Communicator {
     lib: &'static Lib,
     comm: *mut c_void,
     rank: c_int,
 }
 
-// SAFETY: a handle that one thread at a time uses: it belongs to a transport.
+// SAFETY: the handle has a single owner, so only one thread uses it at a time.
 unsafe impl Send for Communicator {}
 
 impl Communicator {
-    /// Begins to open this side's end: the first's, or the second's. The calling thread has the
-    /// GPU.
+    /// Starts opening a non-blocking communicator as rank 0, or as rank 1 if `second`. The GPU's context must be
+    /// current.
     pub fn open(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
-        // One multiprocessor at a time: others are needed for steps.
+        // Limit NCCL to one thread block, to leave the other SMs to the model.
         Self::configured(lib, id, second, Config { blocking: 0, min_ctas: 1, max_ctas: 1, ..CONFIG })
     }
 
-    /// As programs use NCCL that have nothing else to do: whoever calls waits until what was asked for is under way.
+    /// Opens a communicator with NCCL's defaults, so that each call blocks until its operation is enqueued.
     pub fn open_waiting(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
         Self::configured(lib, id, second, CONFIG)
     }
 
     fn configured(lib: &'static Lib, id: Id, second: bool, mut config: Config) -> Result<Self, String> {
         let (mut comm, rank) = (std::ptr::null_mut(), c_int::from(second));
-        // SAFETY: reads the name and the config, and writes the handle.
+        // SAFETY: `config` is initialized and `comm` is valid for writing.
         lib.check("opening a communicator", unsafe { (lib.init)(&mut comm, 2, id, rank, &mut config) })?;
         if comm.is_null() {
-            return Err("NCCL: opening a communicator gave none".into());
+            return Err("NCCL: ncclCommInitRankConfig returned a null communicator".into());
         }
         Ok(Self { lib, comm, rank })
     }
 
-    /// Whether all that was asked for is with the GPU.
+    /// Returns true if initialization has finished and all requested operations are enqueued on the GPU.
     pub fn is_ready(&self) -> Result<bool, String> {
         let mut state = SUCCESS;
-        // SAFETY: the handle lives; writes one number.
-        self.lib.check("asking a communicator", unsafe { (self.lib.state)(self.comm, &mut state) })?;
-        self.lib.check("a communicator", state)?;
+        // SAFETY: the handle is live and `state` is valid for writing.
+        self.lib.check("querying a communicator", unsafe { (self.lib.state)(self.comm, &mut state) })?;
+        self.lib.check("asynchronous operation", state)?;
         Ok(state == SUCCESS)
     }
 
-    /// Gives a queue the sending of parts to the other side, or their receiving.
+    /// Enqueues one group of sends (if `sends`) or receives on `queue`.
     ///
     /// # Safety
     ///
-    /// The parts are memory of the queue's GPU until the queue is done, and nobody else uses what
-    /// is received.
+    /// The parts must stay valid memory of the queue's GPU until the queue is done, and nothing else may access the
+    /// parts being received into.
     pub unsafe fn copy(
         &self,
         queue: &dyn GpuQueue,
@@ -191,12 +190,12 @@ impl Communicator {
         sends: bool,
     ) -> Result<(), String> {
         let (lib, other) = (self.lib, 1 - self.rank);
-        // SAFETY: takes nothing.
-        lib.check("beginning copies", unsafe { (lib.begin)() })?;
+        // SAFETY: `ncclGroupStart` has no preconditions.
+        lib.check("starting a group of copies", unsafe { (lib.begin)() })?;
         let mut given = Ok(());
         for (address, len) in parts {
             let (at, len) = (address as *mut c_void, len as usize);
-            // SAFETY: the caller's promise; the handles live.
+            // SAFETY: the caller guarantees the memory; the communicator and the stream are live.
             let result = unsafe {
                 match sends {
                     true => (lib.send)(at, len, BYTES, other, self.comm, queue.handle()),
@@ -205,7 +204,7 @@ impl Communicator {
             };
             given = given.and_then(|()| lib.check("copying between GPUs", result));
         }
-        // SAFETY: takes nothing; a group that was begun is ended in any case.
+        // SAFETY: ends the group started above, which is required even after an error.
         let ended = lib.check("copying between GPUs", unsafe { (lib.end)() });
         given.and(ended)
     }
@@ -213,14 +212,14 @@ impl Communicator {
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        // SAFETY: the handle is not used afterwards. What still waits for the other side ends.
+        // SAFETY: the handle is not used afterwards. Aborting also ends operations that wait for the peer.
         let _ = unsafe { (self.lib.abort)(self.comm) };
     }
 }
 
 #[cfg(test)]
 impl Lib {
-    /// A library none of whose functions works.
+    /// A stub library whose functions all fail.
     pub fn broken() -> &'static Self {
         macro_rules! fails {
             ($($argument:ty),*) => {{

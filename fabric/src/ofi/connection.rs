@@ -1,12 +1,12 @@
-//! One connection: its control channel, and the messages that flow between two endpoints.
+//! One ofi connection: its control channel and the messages between the two endpoints.
 //!
-//! 1. The connecting side offers its endpoint, with its hello.
-//! 2. The accepting side answers with its own, or refuses.
-//! 3. *Ready*: the connecting side posts. The accepting side's owner hears of the connection by
-//!    that word or by the first message, whichever comes first.
+//! 1. *Offer*: the connecting side sends its endpoint address and its hello.
+//! 2. *Reply*: the accepting side sends its own address, or refuses.
+//! 3. *Ready*: the connecting side may now post. The accepting side emits `Accepted` on this control message or on the
+//!    first data message, whichever arrives first.
 //!
-//! A side may have [`WINDOW`] messages under way that the other has not returned, so nobody
-//! fills another's memory. Messages are numbered, since long ones may be overtaken.
+//! Flow control is credit-based: each side may have at most [`WINDOW`] unacknowledged messages, so it cannot exhaust
+//! the peer's receive buffers. Messages carry sequence numbers, because short ones may overtake long ones.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,65 +20,62 @@ use crate::queue::{Queue, Room};
 use crate::regions::Regions;
 use crate::{Address, Error, Event, PeerId, Result};
 
-/// How long the last messages of a peer that said bye may take.
+/// The time to wait for a peer's last messages after its `Bye`.
 const LAST_MESSAGES: Duration = Duration::from_secs(2);
-/// So many messages that were taken in are worth one of their own.
+/// With this many credits owed, they are returned in a message of their own.
 const RETURN: u16 = WINDOW / 2;
 
-/// How far a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It is being made, until the instant.
+    /// The handshake is in progress and times out at `until`.
     Greeting { until: Instant },
-    /// Messages may flow.
+    /// The handshake is complete.
     Open,
-    /// The peer has ended it; its last messages are awaited until the instant.
+    /// The peer disconnected after sending `messages` messages, which must arrive before `until`.
     Ending { messages: u64, until: Instant },
 }
 
-/// The other side.
+/// The remote end of the connection.
 struct Far {
-    /// As the endpoint knows it.
+    /// The peer's entry in the address vector.
     address: u64,
     name: u64,
     token: Token,
 }
 
-/// Both ends of a connection and what flows between them.
 pub struct Connection {
     pub link: Link<Word>,
     pub phase: Phase,
-    /// Where we connected to; none if the peer connected to us.
+    /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
-    /// What its messages have to show.
+    /// The token that incoming messages must carry.
     pub token: Token,
     far: Option<Far>,
     pub queue: Queue,
     inbox: Inbox,
-    /// Messages that were made so far, how many more may be, and the last one if the endpoint
-    /// had no room for it.
+    /// The next sequence number, the remaining credits, and a filled slot (index, length) that the endpoint's send
+    /// queue could not take yet.
     sent: u64,
     credits: u16,
     unsent: Option<(u32, usize)>,
-    /// Those that the endpoint has not done with.
+    /// Sends that have not completed.
     pub under_way: usize,
-    /// Messages that were taken in, how many of them are to be returned, and those that have
-    /// overtaken others.
+    /// The number of messages consumed, the credits owed to the peer, and messages that arrived out of order.
     taken: u64,
     due: u16,
     early: BTreeMap<u64, (u32, usize)>,
-    /// On the list of those with something to do.
+    /// The connection is on the transport's active list.
     pub listed: bool,
-    /// The control channel may hold something.
+    /// The control socket may be readable.
     pub ready: bool,
-    /// Why it ends, found where it could not be told.
+    /// An error that the next [`advance`](Self::advance) reports as the close reason.
     pub broken: Option<Error>,
-    /// The socket is watched for room.
+    /// The control socket is registered with epoll for writability.
     pub told_writable: bool,
 }
 
 impl Connection {
-    /// A connection of which nothing is exchanged yet; `target` if it is we who connect.
+    /// Creates a connection in the handshake phase. `target` is set for an outgoing connection.
     pub fn new(link: Link<Word>, target: Option<Address>, until: Instant) -> Result<Self> {
         Ok(Self {
             link,
@@ -102,36 +99,36 @@ impl Connection {
         })
     }
 
-    /// May the owner of the transport know of it? Not of a stranger.
+    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
         self.target.is_some() || !matches!(self.phase, Phase::Greeting { .. })
     }
 
-    /// This side, as the other has to know it.
+    /// Describes the local endpoint for the handshake.
     fn end(&self, peer: PeerId, slots: &Slots) -> Result<End> {
         let (info, address) = (slots.endpoint.info(), slots.endpoint.address()?);
         Ok(End { speaks: info.speaks(), provider: info.provider(), address, name: peer.0, token: self.token })
     }
 
-    /// Offers our endpoint.
+    /// Starts the handshake of an outgoing connection.
     pub fn offer(&mut self, peer: PeerId, slots: &Slots, hello: &[u8]) -> Result<()> {
         let end = self.end(peer, slots)?;
         self.link.send(&Word::Offer { end, hello: hello.to_vec() })
     }
 
-    /// Would a poll move it along at once?
+    /// Returns true if a poll could make progress right now.
     pub fn has_moves(&self) -> bool {
         let open = self.phase == Phase::Open;
         let posts = self.unsent.is_some() || self.due >= RETURN || (self.credits > 0 && !self.queue.is_empty());
         self.ready || self.broken.is_some() || (open && posts)
     }
 
-    /// Is there something to do even if nothing arrives?
+    /// Returns true if there is work to do even without new input.
     pub fn needs_attention(&self) -> bool {
         self.has_moves() || self.link.has_output()
     }
 
-    /// Moves it along; the error is why it has to be closed.
+    /// Handles control messages and sends queued posts. An error is the reason to close the connection.
     pub fn advance(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if let Some(broken) = self.broken.take() {
             return Err(broken);
@@ -142,13 +139,13 @@ impl Connection {
         match self.phase {
             Phase::Ending { messages, .. } if self.taken >= messages => return Err(Error::PeerGone),
             Phase::Open => self.post(peer, slots)?,
-            // The peer takes nothing any more, or not yet.
+            // The peer is no longer, or not yet, receiving.
             Phase::Ending { .. } | Phase::Greeting { .. } => {}
         }
         self.link.flush()
     }
 
-    /// Sends what is queued, as far as the peer and the endpoint have room.
+    /// Sends queued frames as far as the credits and the endpoint's send queue allow.
     pub fn post(&mut self, peer: PeerId, slots: &mut Slots) -> Result<()> {
         let Some(Far { address, name, token }) = self.far else { return Ok(()) };
         loop {
@@ -177,7 +174,7 @@ impl Connection {
         }
     }
 
-    /// Takes a message in, whose token is right; the error is why the connection has to be closed.
+    /// Handles a message whose token has been verified. An error is the reason to close the connection.
     pub fn receive(
         &mut self,
         peer: PeerId,
@@ -195,14 +192,14 @@ impl Connection {
             }
             _ => {
                 slots.give_back(slot);
-                return Err(Error::Protocol("a message out of turn".into()));
+                return Err(Error::Protocol("invalid sequence number or credit count".into()));
             }
         };
         if matches!(self.phase, Phase::Greeting { .. }) {
-            // Who connects is sent nothing before it has said that it is ready.
+            // Data may overtake `Ready` on an incoming connection; in any other case it is a violation.
             if self.target.is_some() || self.far.is_none() {
                 slots.give_back(slot);
-                return Err(Error::Protocol("a message before the handshake is over".into()));
+                return Err(Error::Protocol("data message before the end of the handshake".into()));
             }
             self.start(peer, sink);
         }
@@ -217,7 +214,7 @@ impl Connection {
             let taken = self.inbox.take(peer, regions, frames, sink);
             slots.give_back(slot);
             if taken? < all {
-                return Err(Error::Protocol("a header cut by its message".into()));
+                return Err(Error::Protocol("frame header is split across messages".into()));
             }
             self.taken += 1;
             self.due += 1;
@@ -225,7 +222,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Messages may flow.
+    /// Completes the handshake and emits `Connected` or `Accepted`.
     fn start(&mut self, peer: PeerId, sink: &mut dyn FnMut(Event<'_>)) {
         self.phase = Phase::Open;
         match &self.target {
@@ -234,7 +231,7 @@ impl Connection {
         }
     }
 
-    /// Takes what the control channel has.
+    /// Reads and handles control messages.
     fn listen(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let mut words = Vec::new();
         let ended = self.link.receive(&mut words);
@@ -246,7 +243,7 @@ impl Connection {
                 self.ready = more;
                 Ok(())
             }
-            // A bye was the last word: the messages before it are still awaited.
+            // After `Bye`, the control channel may close while the last messages are still in flight.
             Err(_) if matches!(self.phase, Phase::Ending { .. }) => Ok(()),
             Err(e) => Err(e),
         }
@@ -283,16 +280,16 @@ impl Connection {
                 self.phase = Phase::Ending { messages, until: Instant::now() + LAST_MESSAGES };
                 Ok(())
             }
-            _ => Err(Error::Protocol("a control message out of turn".into())),
+            _ => Err(Error::Protocol("unexpected control message".into())),
         }
     }
 
-    /// Makes the other side's endpoint known to ours; the error is for both sides' people.
+    /// Adds the peer's endpoint to the address vector and posts receive buffers. The error is shown on both sides.
     fn meet(&mut self, end: &End, slots: &mut Slots) -> std::result::Result<(), String> {
         let ours = slots.endpoint.info();
         if ours.speaks() != end.speaks {
             let (ours, theirs) = (ours.provider(), &end.provider);
-            return Err(format!("one side's libfabric uses {ours}, the other's {theirs}"));
+            return Err(format!("libfabric provider mismatch: one side uses {ours}, the other {theirs}"));
         }
         let address = slots.endpoint.peer(&end.address).map_err(|e| e.to_string())?;
         slots.expect().map_err(|e| e.to_string())?;
@@ -300,29 +297,29 @@ impl Connection {
         Ok(())
     }
 
-    /// The reason as the owner is to hear it: nobody was reached while the connection was being
-    /// made.
+    /// Converts an error to the close reason: a failure during an outgoing handshake becomes `Unreachable`.
     pub fn gone(&self, reason: Error) -> Error {
         let (Some(address), Phase::Greeting { .. }) = (&self.target, self.phase) else { return reason };
         match reason {
             Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
-            Error::PeerGone => {
-                Error::Unreachable(address.clone(), "closed during the handshake: has it another cluster key?".into())
-            }
+            Error::PeerGone => Error::Unreachable(
+                address.clone(),
+                "closed during the handshake: the peer may have a different cluster key".into(),
+            ),
             Error::Lost(because) => Error::Unreachable(address.clone(), because),
             _ => Error::Unreachable(address.clone(), reason.to_string()),
         }
     }
 
-    /// Says bye: how many messages there are. What is queued is dropped.
+    /// Drops the queued posts and sends `Bye` with the number of messages sent.
     pub fn say_bye(&mut self) {
         self.queue = Queue::default();
-        // Whoever cannot be told sees the channel end.
+        // If `Bye` cannot be sent, the peer sees the control channel close instead.
         let _ = self.link.send(&Word::Bye { messages: self.sent });
         let _ = self.link.flush();
     }
 
-    /// Is something that was posted still under way, to a peer that is there?
+    /// Advances a disconnected connection. Returns true while output is still in flight to a live peer.
     pub fn is_leaving(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
         let mut last_words = Vec::new();
         let ended = self.link.receive(&mut last_words).is_err();
@@ -334,7 +331,7 @@ impl Connection {
         posted && (self.under_way > 0 || self.unsent.is_some() || self.link.has_output())
     }
 
-    /// Gives back the slots that it has.
+    /// Returns the connection's slots to the pool.
     pub fn leave(&mut self, slots: &mut Slots) {
         std::mem::take(&mut self.early).into_values().for_each(|(slot, _)| slots.give_back(slot));
         if let Some((slot, _)) = self.unsent.take() {
@@ -346,15 +343,15 @@ impl Connection {
     }
 }
 
-/// What a member that does not keep to the protocol could do.
+/// Hooks with which tests violate the protocol.
 #[cfg(test)]
 impl Connection {
-    /// Shows another token from now on; the one before.
+    /// Replaces the token in outgoing messages and returns the previous one.
     pub fn show(&mut self, token: Token) -> Token {
-        std::mem::replace(&mut self.far.as_mut().expect("an open connection").token, token)
+        std::mem::replace(&mut self.far.as_mut().expect("the connection is open").token, token)
     }
 
-    /// As if nothing had been sent.
+    /// Resets the sequence number and the credits.
     pub fn begin_anew(&mut self) {
         (self.sent, self.credits) = (0, WINDOW);
     }

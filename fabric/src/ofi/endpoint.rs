@@ -1,7 +1,6 @@
-//! An endpoint of libfabric's: reliable messages to whomever is known by address, from and
-//! into memory that it has for them, a *slot* each.
+//! A libfabric reliable datagram (RDM) endpoint and its message buffers, called *slots*.
 //!
-//! Used by one thread, as its domain is opened for that.
+//! The domain is opened with `FI_THREAD_DOMAIN`, so only one thread may use the endpoint at a time.
 #![allow(unsafe_code)]
 
 use std::cell::UnsafeCell;
@@ -13,63 +12,63 @@ use std::sync::Arc;
 
 use arrayvec::ArrayVec;
 
-use super::survey::{Info, Offer};
+use super::discovery::{Info, Offer};
 use super::sys::*;
 use super::wire::MESSAGE;
 use crate::queue::Room;
 use crate::{Error, Memory, Result};
 
-/// Slots that are allocated together.
+/// Slots per allocation.
 const TOGETHER: usize = 16;
-/// Completions taken with one call.
+/// Completions read per call.
 pub const TAKE: usize = 16;
-/// Longest address of an endpoint.
+/// Maximum length of an endpoint address in bytes.
 const LONGEST: usize = 255;
 
-/// An object of the library's, closed when it is dropped.
+/// A libfabric object, closed on drop.
 struct Object<T>(NonNull<T>);
 
 impl<T> Object<T> {
-    /// What `make` opens.
+    /// Opens an object with `make`. `what` names the operation in errors.
     fn open(lib: &Lib, what: &'static str, make: impl FnOnce(*mut *mut T) -> c_int) -> Result<Self> {
         let mut object = null_mut();
         check(lib, what, make(&mut object))?;
-        NonNull::new(object).map(Self).ok_or_else(|| Error::os(what, "libfabric gave nothing"))
+        NonNull::new(object).map(Self).ok_or_else(|| Error::os(what, "libfabric returned a null object"))
     }
 
     fn raw(&self) -> *mut T {
         self.0.as_ptr()
     }
 
-    /// Every object begins with one.
+    /// Every libfabric object starts with a `fid`.
     fn fid(&self) -> *mut fid {
         self.raw().cast()
     }
 
     fn ops(&self) -> &fi_ops {
-        // SAFETY: the object is open, and its table lives as long.
+        // SAFETY: the object is open, and its ops table lives as long as the object.
         unsafe { &*(*self.fid()).ops }
     }
 
-    /// Has it use another.
+    /// Binds `other` to this object.
     fn bind<U>(&self, lib: &Lib, what: &'static str, other: &Object<U>, flags: u64) -> Result<()> {
-        // SAFETY: both are open, and on one domain.
+        // SAFETY: both objects are open and belong to the same domain.
         check(lib, what, unsafe { (self.ops().bind)(self.fid(), other.fid(), flags) })
     }
 
-    /// After all was bound.
+    /// Enables the object. Call after all binds.
     fn enable(&self, lib: &Lib, what: &'static str) -> Result<()> {
-        // SAFETY: it is open.
+        // SAFETY: the object is open.
         check(lib, what, unsafe { (self.ops().control)(self.fid(), FI_ENABLE, null_mut()) })
     }
 }
 
 impl<T> Drop for Object<T> {
     fn drop(&mut self) {
-        // SAFETY: opened once; what was opened on it has been closed before.
+        // SAFETY: the object is closed only here, after the objects that depend on it.
         let closed = unsafe { (self.ops().close)(self.fid()) };
         if closed != 0 {
-            tracing::debug!(closed, "libfabric did not close an object");
+            tracing::debug!(closed, "fi_close failed");
         }
     }
 }
@@ -84,7 +83,7 @@ fn open_av(lib: &Lib, domain: &Object<fid_domain>, r#type: c_int) -> Result<Obje
         map_addr: null_mut(),
         flags: 0,
     };
-    Object::open(lib, "opening a list of peers", |to| {
+    Object::open(lib, "opening an address vector", |to| {
         // SAFETY: the domain is open; the attributes live through the call.
         unsafe { ((*(*domain.raw()).ops).av_open)(domain.raw(), &mut attr, to, null_mut()) }
     })
@@ -101,7 +100,7 @@ fn open_cq(lib: &Lib, domain: &Object<fid_domain>, size: usize, wait_obj: c_int)
         wait_set: null_mut(),
     };
     Object::open(lib, "opening a completion queue", |to| {
-        // SAFETY: as above.
+        // SAFETY: the domain is open; the attributes live through the call.
         unsafe { ((*(*domain.raw()).ops).cq_open)(domain.raw(), &mut attr, to, null_mut()) }
     })
 }
@@ -110,32 +109,31 @@ fn check(lib: &Lib, what: &'static str, result: c_int) -> Result<()> {
     if result == 0 { Ok(()) } else { Err(Error::os(what, lib.text(result))) }
 }
 
-/// By what the library names a message that is under way. It may use what comes first.
+/// The context of an operation in flight. The provider may use `reserved` (`FI_CONTEXT2`).
 #[repr(C)]
 struct Ticket {
     reserved: [*mut c_void; 8],
     slot: u32,
 }
 
-/// Memory of [`TOGETHER`] slots.
+/// The memory of [`SLOTS_PER_SLAB`] slots.
 struct Slab {
     registered: Option<Object<fid_mr>>,
     memory: Arc<Memory>,
-    /// One a slot; they stay where they are.
+    /// One context per slot; their addresses must not change.
     tickets: Box<[UnsafeCell<Ticket>]>,
 }
 
-/// What has become of a message.
+/// The completion of a send or receive.
 #[derive(Debug)]
 pub struct Done {
     pub slot: u32,
-    /// Bytes, of one that has come; or why it went wrong.
+    /// The length of a received message, or the error.
     pub outcome: std::result::Result<usize, String>,
 }
 
-/// An endpoint. See the module's page.
 pub struct Endpoint {
-    // Closed in this order.
+    // Field order is drop order.
     ep: Object<fid_ep>,
     cq: Object<fid_cq>,
     av: Object<fid_av>,
@@ -144,22 +142,20 @@ pub struct Endpoint {
     fabric: Object<fid_fabric>,
     lib: &'static Lib,
     info: Info,
-    /// Peers, by their addresses. None is ever removed: messages to it may be under way.
+    /// Maps endpoint addresses to address vector entries. Entries are never removed, as sends may be in flight.
     peers: HashMap<Vec<u8>, u64>,
-    /// Tells of completions, where the provider has such a thing.
+    /// The completion queue's wait descriptor, if the provider has one.
     signal: Option<RawFd>,
 }
 
-// SAFETY: handles, used by the thread that has the value; the domain is opened so that any
-// thread may, one at a time.
+// SAFETY: only the owning thread uses the handles, and `FI_THREAD_DOMAIN` allows any one thread at a time.
 unsafe impl Send for Endpoint {}
 
 impl Endpoint {
-    /// Opens what was offered.
     pub fn open(lib: &'static Lib, offer: Offer) -> Result<Self> {
         let info = offer.info;
         let raw = info.raw();
-        // SAFETY: the library has filled all parts of the info.
+        // SAFETY: `fi_getinfo` filled in all attribute structs.
         let (attr, domain_attr, sizes) = unsafe {
             let info = &*raw;
             (info.fabric_attr, &*info.domain_attr, (*info.tx_attr).size + (*info.rx_attr).size)
@@ -168,7 +164,7 @@ impl Endpoint {
             // SAFETY: the attributes live as long as the info.
             unsafe { (lib.fi_fabric)(attr, to, null_mut()) }
         })?;
-        let domain = Object::open(lib, "opening a domain of the fabric's", |to| {
+        let domain = Object::open(lib, "opening a libfabric domain", |to| {
             // SAFETY: the fabric is open, and the info was made for it.
             unsafe { ((*(*fabric.raw()).ops).domain)(fabric.raw(), raw, to, null_mut()) }
         })?;
@@ -181,71 +177,70 @@ impl Endpoint {
             // SAFETY: the domain is open, and the info was made for it.
             unsafe { ((*(*domain.raw()).ops).endpoint)(domain.raw(), raw, to, null_mut()) }
         })?;
-        ep.bind(lib, "giving an endpoint its queue", &cq, FI_SEND | FI_RECV)?;
-        ep.bind(lib, "giving an endpoint its peers", &av, 0)?;
+        ep.bind(lib, "binding a completion queue to an endpoint", &cq, FI_SEND | FI_RECV)?;
+        ep.bind(lib, "binding an address vector to an endpoint", &av, 0)?;
         ep.enable(lib, "enabling an endpoint")?;
         let mut signal: c_int = -1;
-        // SAFETY: for this command a number is written.
+        // SAFETY: `FI_GETWAIT` on an `FI_WAIT_FD` queue writes one int.
         let told = signals && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut signal).cast()) } == 0;
         let signal = (told && signal >= 0).then_some(signal);
         let (slabs, peers) = Default::default();
         Ok(Self { ep, cq, av, slabs, domain, fabric, lib, info, peers, signal })
     }
 
-    /// The address by which peers know it.
+    /// The endpoint's address, for peers to send to.
     pub fn address(&self) -> Result<Vec<u8>> {
         let (mut address, mut len) = (vec![0u8; LONGEST], LONGEST);
-        // SAFETY: writes at most `len` bytes, and how many there are.
+        // SAFETY: `fi_getname` writes at most `len` bytes and stores the actual length in `len`.
         let got = unsafe { ((*(*self.ep.raw()).cm).getname)(self.ep.fid(), address.as_mut_ptr().cast(), &mut len) };
-        check(self.lib, "asking an endpoint for its address", got)?;
+        check(self.lib, "getting the endpoint's address", got)?;
         address.truncate(len);
         Ok(address)
     }
 
-    /// What it is an endpoint of.
     pub fn info(&self) -> &Info {
         &self.info
     }
 
-    /// A file that tells of completions.
+    /// A file descriptor that becomes readable on completions, if the provider has one.
     pub fn signal(&self) -> Option<BorrowedFd<'_>> {
-        // SAFETY: the library keeps it open as long as the queue.
+        // SAFETY: libfabric keeps the descriptor open as long as the completion queue.
         self.signal.map(|file| unsafe { BorrowedFd::borrow_raw(file) })
     }
 
-    /// May its user sleep until the signal? Not if there is something to take.
+    /// Returns true if it is safe to block on the wait descriptor, that is, no completion is pending (`fi_trywait`).
     pub fn may_sleep(&self) -> bool {
         let mut queue = self.cq.fid();
-        // SAFETY: one open object.
+        // SAFETY: the list holds one open completion queue.
         self.signal.is_some() && unsafe { ((*(*self.fabric.raw()).ops).trywait)(self.fabric.raw(), &mut queue, 1) } == 0
     }
 
-    /// Whom an address means.
+    /// Returns the address vector entry for a peer's endpoint address, inserting it if new.
     pub fn peer(&mut self, address: &[u8]) -> Result<u64> {
         if let Some(known) = self.peers.get(address) {
             return Ok(*known);
         }
         let (mut peer, known) = (FI_ADDR_UNSPEC, self.info.address_len());
         if address.len() < known {
-            return Err(Error::Protocol("an endpoint's address that is too short".into()));
+            return Err(Error::Protocol("endpoint address is too short".into()));
         }
-        // SAFETY: the address is as long as the provider's are.
+        // SAFETY: `address` is at least as long as the provider's addresses.
         let added = unsafe {
             ((*(*self.av.raw()).ops).insert)(self.av.raw(), address.as_ptr().cast(), 1, &mut peer, 0, null_mut())
         };
         if added != 1 || peer == FI_ADDR_UNSPEC {
-            return Err(Error::Protocol(format!("an endpoint's address that {} does not take", self.info.provider())));
+            return Err(Error::Protocol(format!("provider {} rejected the endpoint address", self.info.provider())));
         }
         self.peers.insert(address.to_vec(), peer);
         Ok(peer)
     }
 
-    /// How many slots there are.
+    /// The number of slots allocated.
     pub fn slots(&self) -> u32 {
         (self.slabs.len() * TOGETHER) as u32
     }
 
-    /// Allocates more; their numbers.
+    /// Allocates another slab and returns the indices of its slots.
     pub fn add_slots(&mut self) -> Result<std::ops::Range<u32>> {
         let memory = Memory::new(TOGETHER * MESSAGE)?;
         let registered = match self.info.registers() {
@@ -260,19 +255,19 @@ impl Endpoint {
 
     fn register(&self, memory: &Memory) -> Result<Object<fid_mr>> {
         let (base, len, key) = (memory.as_ptr().cast(), memory.len(), self.slabs.len() as u64);
-        // SAFETY: the memory lives as long as its registration, which goes before it.
+        // SAFETY: the memory outlives its registration, which `Slab` drops first.
         let registered = Object::<fid_mr>::open(self.lib, "registering memory", |to| unsafe {
             let register = (*(*self.domain.raw()).mr).reg;
             register(self.domain.fid(), base, len, FI_SEND | FI_RECV, 0, key, 0, to, null_mut())
         })?;
         if self.info.binds() {
-            registered.bind(self.lib, "giving memory to an endpoint", &self.ep, 0)?;
-            registered.enable(self.lib, "enabling memory")?;
+            registered.bind(self.lib, "binding a memory region to an endpoint", &self.ep, 0)?;
+            registered.enable(self.lib, "enabling a memory region")?;
         }
         Ok(registered)
     }
 
-    /// Where a slot is: its memory, the first byte in it, and what the library knows the memory by.
+    /// Returns a slot's memory, its offset in that memory, and the registration descriptor.
     fn place(&self, slot: u32) -> (&Memory, usize, *mut c_void) {
         let slab = &self.slabs[slot as usize / TOGETHER];
         // SAFETY: the registration is open.
@@ -284,14 +279,13 @@ impl Endpoint {
         self.slabs[slot as usize / TOGETHER].tickets[slot as usize % TOGETHER].get().cast()
     }
 
-    /// Sends the first `len` bytes of a slot; false where there is no room now. The slot is the
-    /// library's until that is [done](Self::take).
+    /// Posts a send of the first `len` bytes of a slot. Returns false if the send queue is full. libfabric owns the
+    /// slot until its [completion](Self::read_completions).
     pub fn send(&mut self, slot: u32, len: usize, to: u64) -> Result<bool> {
-        assert!(len <= MESSAGE, "a message longer than its slot");
+        assert!(len <= MESSAGE, "message is longer than its slot");
         let (memory, at, known) = self.place(slot);
         let ticket = self.ticket(slot);
-        // SAFETY: within the memory, which stays as it is until the completion; so does the
-        // ticket.
+        // SAFETY: the range is within the slot. The slot and its context stay valid and untouched until the completion.
         let sent = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
             ((*(*self.ep.raw()).msg).send)(self.ep.raw(), bytes, len, known, to, ticket)
@@ -299,16 +293,16 @@ impl Endpoint {
         self.posted(sent, "sending a message")
     }
 
-    /// Gives a slot to a message that will come; false where there is no room now.
+    /// Posts a slot as a receive buffer. Returns false if the receive queue is full.
     pub fn receive(&mut self, slot: u32) -> Result<bool> {
         let (memory, at, known) = self.place(slot);
         let ticket = self.ticket(slot);
-        // SAFETY: within the memory, which nobody looks at until the completion; the ticket stays.
+        // SAFETY: the range is within the slot, which is not read until the completion; its context stays valid.
         let given = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
             ((*(*self.ep.raw()).msg).recv)(self.ep.raw(), bytes, MESSAGE, known, FI_ADDR_UNSPEC, ticket)
         };
-        self.posted(given, "preparing for a message")
+        self.posted(given, "posting a receive buffer")
     }
 
     fn posted(&self, result: isize, what: &'static str) -> Result<bool> {
@@ -319,25 +313,24 @@ impl Endpoint {
         }
     }
 
-    /// What a message brought to its slot.
+    /// The message received into a slot.
     pub fn bytes(&self, slot: u32, len: usize) -> &[u8] {
         let (memory, at, _) = self.place(slot);
-        // SAFETY: within the memory. The slot is ours again, until it is given away by a call that
-        // borrows mutably.
+        // SAFETY: the range is within the slot. The receive has completed, and reposting the slot needs `&mut self`.
         unsafe { std::slice::from_raw_parts(memory.as_ptr().add(at), len.min(MESSAGE)) }
     }
 
-    /// A slot that is ours, to be filled after its first `filled` bytes.
+    /// Returns a writer that appends after the first `filled` bytes of a slot. The slot must not be posted.
     pub fn fill(&self, slot: u32, filled: usize) -> Filling<'_> {
         let (memory, at, _) = self.place(slot);
         Filling { memory, at, filled }
     }
 
-    /// Takes what is done, and has the provider go on.
+    /// Reads completions, which also drives the provider's progress.
     pub fn take(&mut self, done: &mut ArrayVec<Done, TAKE>) -> Result<()> {
         const NOTHING: fi_cq_msg_entry = fi_cq_msg_entry { op_context: null_mut(), flags: 0, len: 0 };
         let mut entries = [NOTHING; TAKE];
-        // SAFETY: writes at most as many entries, of the format that the queue was opened with.
+        // SAFETY: `fi_cq_read` writes at most `entries.len()` entries, in the format that the queue was opened with.
         let got = unsafe { ((*(*self.cq.raw()).ops).read)(self.cq.raw(), entries.as_mut_ptr().cast(), TAKE) };
         match got {
             1.. => {
@@ -350,25 +343,25 @@ impl Endpoint {
                 done.extend(self.failed()?);
                 Ok(())
             }
-            got => Err(Error::os("taking completions", self.lib.text(got as c_int))),
+            got => Err(Error::os("reading the completion queue", self.lib.text(got as c_int))),
         }
     }
 
     fn failed(&self) -> Result<Option<Done>> {
-        // SAFETY: numbers and pointers, of which all zeros are values.
+        // SAFETY: the struct holds only integers and raw pointers, for which zero is valid.
         let mut error: fi_cq_err_entry = unsafe { std::mem::zeroed() };
-        // SAFETY: writes one entry.
+        // SAFETY: `fi_cq_readerr` writes one entry.
         let got = unsafe { ((*(*self.cq.raw()).ops).readerr)(self.cq.raw(), &mut error, 0) };
         if got < 0 && got != -FI_EAGAIN {
-            return Err(Error::os("taking a failed message", self.lib.text(got as c_int)));
+            return Err(Error::os("reading an error completion", self.lib.text(got as c_int)));
         }
         Ok(self.slot(error.op_context).map(|slot| Done { slot, outcome: Err(self.lib.text(error.err)) }))
     }
 
-    /// The slot that the library was given with a message.
+    /// The slot that a completion's context belongs to.
     fn slot(&self, ticket: *mut c_void) -> Option<u32> {
-        // SAFETY: the library gives back what it was given, which lives as long as the endpoint;
-        // the number is never written again.
+        // SAFETY: libfabric returns the context that was posted, which lives as long as the endpoint. Its `slot` field
+        // is never modified.
         (!ticket.is_null()).then(|| unsafe { (&raw const (*ticket.cast::<Ticket>()).slot).read() })
     }
 }
@@ -381,11 +374,11 @@ impl Drop for Endpoint {
     }
 }
 
-/// A message in the making.
+/// Writes an outgoing message into a slot.
 pub struct Filling<'a> {
     memory: &'a Memory,
     at: usize,
-    /// Bytes that it has.
+    /// Bytes written so far.
     pub filled: usize,
 }
 
@@ -396,7 +389,7 @@ impl Room for Filling<'_> {
 
     fn pour(&mut self, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.left());
-        self.memory.write(self.at + self.filled, &bytes[..n]).expect("slots lie inside their memory");
+        self.memory.write(self.at + self.filled, &bytes[..n]).expect("a slot is within its slab");
         self.filled += n;
         n
     }

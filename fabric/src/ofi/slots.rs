@@ -1,4 +1,4 @@
-//! What the endpoint's slots are used for: some wait for messages, some are under way.
+//! The pool of an endpoint's message buffers (slots), which are free, posted for receiving, or being sent.
 
 use arrayvec::ArrayVec;
 
@@ -6,54 +6,52 @@ use super::endpoint::{Done, Endpoint, TAKE};
 use super::wire::WINDOW;
 use crate::{PeerId, Result};
 
-/// What a slot is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
     Free,
-    /// Waits for a message, or has one.
+    /// Posted as a receive buffer, or holding a received message.
     Receives,
-    /// On its way to this peer.
+    /// Being sent to this peer.
     Sends(PeerId),
 }
 
-/// A message that has come or left.
+/// A completed receive or send.
 pub enum Moved {
-    /// It lies in a slot, which is to be [given back](Slots::give_back).
+    /// The message is in `slot`, which the caller must [repost](Slots::repost).
     Came { slot: u32, len: usize },
-    /// To this peer; the error is why it did not get there.
+    /// The outcome of a send to this peer.
     Left(PeerId, std::result::Result<(), String>),
 }
 
-/// The slots of one endpoint.
 pub struct Slots {
     pub endpoint: Endpoint,
     uses: Vec<Use>,
     free: Vec<u32>,
-    /// Connections whose peers may send.
+    /// The number of connections whose peers may send.
     connections: usize,
-    /// Slots for messages that will come, and those of them that the endpoint had no room for.
+    /// The number of receive slots, and the receive slots that still have to be posted.
     receives: usize,
     waiting: Vec<u32>,
 }
 
 impl Slots {
-    /// None yet.
+    /// Creates an empty pool, which grows on demand.
     pub fn new(endpoint: Endpoint) -> Self {
         let (uses, free, waiting) = Default::default();
         Self { endpoint, uses, free, connections: 0, receives: 0, waiting }
     }
 
-    /// One that is free, to be filled.
+    /// Takes a free slot, allocating more if necessary.
     fn take(&mut self) -> Result<u32> {
         if self.free.is_empty() {
             self.free.extend(self.endpoint.add_slots()?.rev());
             self.uses.resize(self.endpoint.slots() as usize, Use::Free);
         }
-        Ok(self.free.pop().expect("some were added"))
+        Ok(self.free.pop().expect("the free list was just refilled"))
     }
 
-    /// A peer may send from now on: a slot waits for each message that it may have under way, a
-    /// window of them and two that only return others.
+    /// Posts receive buffers for one more connection: one per message of its window, plus two for messages that only
+    /// return credits.
     pub fn expect(&mut self) -> Result<()> {
         self.connections += 1;
         while self.receives < self.connections * usize::from(WINDOW + 2) {
@@ -65,7 +63,7 @@ impl Slots {
         self.post_waiting()
     }
 
-    /// A peer sends no more. Its slots wait for those of the next.
+    /// Removes a connection. Its receive buffers stay posted for the next one.
     pub fn expect_less(&mut self) {
         self.connections -= 1;
     }
@@ -80,29 +78,29 @@ impl Slots {
         Ok(())
     }
 
-    /// What lay in a slot was taken in.
+    /// Queues a receive slot for reposting after its message has been consumed.
     pub fn give_back(&mut self, slot: u32) {
         self.waiting.push(slot);
     }
 
-    /// A slot to be filled and sent.
+    /// Takes a slot for an outgoing message.
     pub fn begin(&mut self) -> Result<u32> {
         self.take()
     }
 
-    /// Sends what was filled; false where there is no room now.
+    /// Sends a filled slot. Returns false if the endpoint's send queue is full.
     pub fn send(&mut self, slot: u32, len: usize, (peer, to): (PeerId, u64)) -> Result<bool> {
         self.uses[slot as usize] = Use::Sends(peer);
         self.endpoint.send(slot, len, to)
     }
 
-    /// A slot that was filled is not sent.
+    /// Frees a send slot.
     pub fn forget(&mut self, slot: u32) {
         self.uses[slot as usize] = Use::Free;
         self.free.push(slot);
     }
 
-    /// Adds what has happened since; returns whether there may be more.
+    /// Reposts receive slots and appends new completions. Returns true if more may be available.
     pub fn look(&mut self, moved: &mut Vec<Moved>) -> Result<bool> {
         self.post_waiting()?;
         let mut done = ArrayVec::<Done, TAKE>::new();
@@ -112,8 +110,8 @@ impl Slots {
             match (self.uses[slot as usize], outcome) {
                 (Use::Receives, Ok(len)) => moved.push(Moved::Came { slot, len }),
                 (Use::Receives, Err(error)) => {
-                    // Longer than any, or broken off: no connection is known to be at fault.
-                    tracing::debug!(error, "a message did not come");
+                    // The message was oversized or aborted. Its sender is unknown, so no connection is closed.
+                    tracing::debug!(error, "a libfabric receive failed");
                     self.waiting.push(slot);
                 }
                 (Use::Sends(peer), outcome) => {
@@ -126,7 +124,7 @@ impl Slots {
         Ok(more)
     }
 
-    /// Would a look move something at once?
+    /// Returns true if receive slots are waiting to be posted.
     pub fn has_moves(&self) -> bool {
         !self.waiting.is_empty()
     }

@@ -1,20 +1,20 @@
-//! `libfabric`, opened at run time: its functions as pointers in a [`Lib`], and the structs
-//! that its inline functions reach into.
+//! Bindings to `libfabric`, loaded at run time: function pointers in a [`Lib`], and the structs that its inline
+//! functions access.
 //!
-//! The library keeps its old interfaces: functions are asked for by the version
-//! (`FABRIC_1.3`, of 2019) whose structs are these, whatever version is installed.
+//! libfabric keeps its old ABIs. Symbols are looked up by the version that matches these structs (`FABRIC_1.3`, from
+//! 2019), whichever release is installed.
 #![allow(unsafe_code, non_camel_case_types, missing_docs)]
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::OnceLock;
 
-/// The library's name where [`LIBRARY_VARIABLE`] names no other.
+/// The default library name.
 pub const LIBRARY: &str = "libfabric.so.1";
 
-/// Environment variable with the name or path of the library to open instead of [`LIBRARY`].
+/// Environment variable with the name or path of a library to load instead of [`LIBRARY`].
 pub const LIBRARY_VARIABLE: &str = "DISTKV_LIBFABRIC";
 
-/// The interface that is asked for: 1.11, of 2020.
+/// The requested API version: 1.11, from 2020.
 pub const API: u32 = 1 << 16 | 11;
 
 pub const FI_MSG: u64 = 1 << 1;
@@ -43,10 +43,10 @@ pub const FI_EAGAIN: isize = 11;
 pub const FI_ENODATA: isize = 61;
 pub const FI_EAVAIL: isize = 259;
 
-/// Functions that are never called.
+/// A placeholder for a pointer that is never used.
 type Unused = *const c_void;
 
-/// Declares a struct as the library has it.
+/// Declares `#[repr(C)]` structs with public fields.
 macro_rules! c_struct {
     ($($name:ident { $($field:ident: $type:ty),* $(,)? })*) => {
         $(#[repr(C)]
@@ -150,7 +150,7 @@ c_struct! {
     fid_ep { fid: fid, ops: Unused, cm: *const fi_ops_cm, msg: *const fi_ops_msg }
 }
 
-/// A completion.
+/// A completion queue entry.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct fi_cq_msg_entry {
@@ -159,20 +159,19 @@ pub struct fi_cq_msg_entry {
     pub len: usize,
 }
 
-/// The library's functions.
+/// The libfabric functions in use.
 pub struct Lib {
     pub fi_getinfo:
         unsafe extern "C" fn(u32, *const c_char, *const c_char, u64, *const fi_info, *mut *mut fi_info) -> c_int,
     pub fi_freeinfo: unsafe extern "C" fn(*mut fi_info),
-    /// Of a null pointer it makes an empty one.
+    /// Allocates an empty `fi_info` if passed null.
     pub fi_dupinfo: unsafe extern "C" fn(*const fi_info) -> *mut fi_info,
     pub fi_fabric: unsafe extern "C" fn(*mut fi_fabric_attr, *mut *mut fid_fabric, *mut c_void) -> c_int,
     pub fi_strerror: unsafe extern "C" fn(c_int) -> *const c_char,
 }
 
 impl Lib {
-    /// The library, opened at the first call and kept; the error says why it cannot be used and
-    /// is the same at every call.
+    /// Loads the library on the first call. The result, or the error, is cached.
     pub fn get() -> Result<&'static Self, &'static str> {
         static LIB: OnceLock<Result<Lib, String>> = OnceLock::new();
         LIB.get_or_init(|| {
@@ -183,26 +182,26 @@ impl Lib {
         .map_err(String::as_str)
     }
 
-    /// Opens the library of this name or path.
+    /// Loads the library with this name or path.
     #[allow(clippy::missing_transmute_annotations, reason = "the types are those of the fields")]
     pub fn open(name: &str) -> Result<Self, String> {
-        // SAFETY: libfabric has no initialisation that asks anything of its caller; a library
-        // that the user names instead is the user's choice.
+        // SAFETY: libfabric's initializers have no preconditions; a user who substitutes another library is responsible
+        // for it.
         let library = unsafe { libloading::os::unix::Library::new(name) };
         let library = library.map_err(|_| format!("{name} cannot be opened: install libfabric"))?;
-        // Open for good, as the pointers into it are kept.
+        // Never unload the library: the function pointers refer to it.
         let library = library.into_raw();
         let find = |symbol: &CStr, version: &CStr| {
             // SAFETY: the library is open.
             let found = unsafe { libc::dlvsym(library, symbol.as_ptr(), version.as_ptr()) };
-            let lacks = || format!("{name} lacks {}: it is older than libfabric 1.8, or no libfabric", text(symbol));
+            let lacks =
+                || format!("{name} lacks {}: it is older than libfabric 1.8, or is not libfabric", text(symbol));
             if found.is_null() { Err(lacks()) } else { Ok(found) }
         };
-        /// A function of this name and version.
+        /// Looks up a function by name and symbol version.
         macro_rules! function {
             ($name:literal, $version:literal) => {
-                // SAFETY: the symbol of this name and version has this type for good, the
-                // library's ABI promise.
+                // SAFETY: libfabric's ABI guarantees this type for the symbol with this name and version.
                 unsafe { std::mem::transmute::<*mut c_void, _>(find($name, $version)?) }
             };
         }
@@ -215,14 +214,14 @@ impl Lib {
         })
     }
 
-    /// What an error's number means.
+    /// The description of an error code.
     pub fn text(&self, error: c_int) -> String {
-        // SAFETY: a text of the library's for any number.
+        // SAFETY: `fi_strerror` accepts any code.
         let text = unsafe { (self.fi_strerror)(error.abs()) };
         if text.is_null() {
             return format!("error {error}");
         }
-        // SAFETY: as above.
+        // SAFETY: the non-null result is a C string that the library owns.
         self::text(unsafe { CStr::from_ptr(text) })
     }
 }

@@ -1,4 +1,4 @@
-//! What a member or a stranger could send that is no message of a connection's.
+//! Tests with forged and out-of-sequence messages.
 
 use super::*;
 use crate::key::Token;
@@ -9,7 +9,7 @@ fn transport() -> OfiTransport {
     OfiTransport::bind(([127, 0, 0, 1], 0).into(), Secret::new([3; 32]), config).unwrap()
 }
 
-/// Two that are connected, and how the first names the other.
+/// Returns two connected transports and the first one's id for the connection.
 fn pair() -> (OfiTransport, OfiTransport, PeerId) {
     let (mut a, mut b) = (transport(), transport());
     let to_b = a.connect(&b.address(), b"a").unwrap();
@@ -21,7 +21,7 @@ fn pair() -> (OfiTransport, OfiTransport, PeerId) {
     (a, b, to_b)
 }
 
-/// What `b` hears first of a message, or of the connection's end.
+/// Polls until `b` receives a message or its connection closes.
 fn heard(a: &mut OfiTransport, b: &mut OfiTransport) -> Result<Vec<u8>> {
     let mut heard = None;
     while heard.is_none() {

@@ -1,26 +1,26 @@
-//! What two ofi transports say to each other: words of the control channel (Noise over tcp;
-//! the only place where addresses and tokens travel), and the header of each message.
+//! The wire formats of the ofi transport: control messages, which travel encrypted over TCP and exchange the endpoint
+//! addresses and tokens, and the header of each data message.
 //!
-//! Words, all little-endian; the first byte is the kind.
+//! Control messages are little-endian, and their first byte is the kind:
 //!
-//! | kind | who | what follows |
+//! | kind | sender | body |
 //! |---|---|---|
-//! | 1 offer | connecting side | [`End`], the hello to the end |
-//! | 2 answer | accepting side | [`End`] |
-//! | 3 refuse | accepting side | why, for people |
+//! | 1 offer | connecting side | [`EndpointInfo`], then the hello |
+//! | 2 reply | accepting side | [`EndpointInfo`] |
+//! | 3 refuse | accepting side | the reason, as text |
 //! | 4 ready | connecting side | nothing; messages may follow |
-//! | 5 bye | who ends it | u64: how many messages it has sent |
+//! | 5 bye | disconnecting side | u64: the number of messages sent |
 //!
-//! Messages:
+//! Data messages:
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
-//! | 0..8 | the connection, as the receiver names it |
-//! | 8..24 | the token that the receiver has given for it |
-//! | 24..32 | number of the message, from 0; all ones where it only returns others |
-//! | 32..34 | messages that were taken in since the last one |
-//! | 34..80 | zero, so that a write's bytes come at a cache line's beginning |
-//! | 80.. | frames, as over tcp; none is cut within its header |
+//! | 0..8 | the receiver's id for the connection |
+//! | 8..24 | the token that the receiver issued for the connection |
+//! | 24..32 | sequence number, from 0; all ones if the message only returns credits |
+//! | 32..34 | credits returned |
+//! | 34..80 | zero, so that a write's payload is cache-line aligned |
+//! | 80.. | frames, as on tcp; a frame header is never split |
 
 use crate::fields::Fields;
 use crate::frame::WRITE_HEADER;
@@ -28,7 +28,7 @@ use crate::key::Token;
 use crate::link::Words;
 use crate::secure::Purpose;
 
-/// Version of what is said here, in every offer and answer.
+/// The protocol version, sent in every offer and reply.
 const VERSION: u8 = 1;
 
 const OFFER: u8 = 1;
@@ -37,45 +37,45 @@ const REFUSE: u8 = 3;
 const READY: u8 = 4;
 const BYE: u8 = 5;
 
-/// Longest address of an endpoint, and name of a provider.
+/// Maximum length of an endpoint address or a provider name.
 const LONGEST: usize = 255;
 
-/// Bytes before a message's frames.
+/// Size of a data message's header in bytes.
 pub const HEADER: usize = 80;
-/// Most bytes of a message: a write of 64 KiB fits one.
+/// Maximum size of a data message, chosen so that a 64 KiB write fits in one.
 pub const MESSAGE: usize = HEADER + WRITE_HEADER + (64 << 10);
-/// Messages that a side may have sent and the other not returned.
+/// Maximum unacknowledged messages per direction.
 pub const WINDOW: u16 = 8;
-/// The number of a message that has no frames.
+/// The sequence number of a message that only returns credits.
 const RETURNS: u64 = u64::MAX;
 
-/// One side of a connection, as the other has to know it.
+/// The description of one side of a connection, exchanged in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
-    /// libfabric's numbers for how its provider writes addresses, and speaks.
+    /// libfabric's address format and wire protocol.
     pub speaks: [u32; 2],
-    /// The provider, for people.
+    /// The provider's name, for error messages.
     pub provider: String,
-    /// Of the endpoint.
+    /// The endpoint's address.
     pub address: Vec<u8>,
-    /// How it names the connection.
+    /// This side's id for the connection.
     pub name: u64,
-    /// What messages to it have to show.
+    /// The token that messages to this side must carry.
     pub token: Token,
 }
 
-/// A word of the control channel.
+/// A control message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Word {
-    /// The connecting side, and its hello.
+    /// The connecting side's endpoint and hello.
     Offer { end: End, hello: Vec<u8> },
-    /// The accepting side.
+    /// The accepting side's endpoint.
     Answer(End),
-    /// There will be no connection.
+    /// The accepting side rejects the connection.
     Refuse(String),
-    /// The connecting side takes messages.
+    /// The connecting side is ready to receive.
     Ready,
-    /// The connection ends once so many messages have come.
+    /// The connection ends once the receiver has consumed `messages` messages in total.
     Bye { messages: u64 },
 }
 
@@ -94,11 +94,11 @@ impl End {
 
     fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
         if fields.u8()? != VERSION {
-            return Err("another version of the ofi transport");
+            return Err("unsupported version of the ofi protocol");
         }
         let speaks = [fields.u32()?, fields.u32()?];
         let (name, token) = (fields.u64()?, Token(fields.take()?));
-        let provider = String::from_utf8(fields.text()?.to_vec()).map_err(|_| "a provider's name that is no text")?;
+        let provider = String::from_utf8(fields.text()?.to_vec()).map_err(|_| "provider name is not UTF-8")?;
         Ok(Self { speaks, provider, address: fields.text()?.to_vec(), name, token })
     }
 }
@@ -139,27 +139,26 @@ impl Words for Word {
             REFUSE => Self::Refuse(String::from_utf8_lossy(fields.rest()).into_owned()),
             READY => Self::Ready,
             BYE => Self::Bye { messages: fields.u64()? },
-            _ => return Err("an unknown control message"),
+            _ => return Err("unknown control message kind"),
         };
-        if fields.rest().is_empty() { Ok(word) } else { Err("a control message with more behind it") }
+        if fields.rest().is_empty() { Ok(word) } else { Err("trailing bytes in a control message") }
     }
 }
 
-/// What a message says before its frames.
+/// The header of a data message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The connection, as the receiver names it.
+    /// The receiver's id for the connection.
     pub name: u64,
-    /// What the receiver has given for it.
+    /// The token that the receiver issued for the connection.
     pub token: Token,
-    /// Its number; `None`: it has no frames.
+    /// The sequence number; `None` if the message has no frames.
     pub number: Option<u64>,
-    /// The receiver's messages that were taken in since the last one.
+    /// Credits returned: the receiver's messages consumed since the previous header.
     pub returned: u16,
 }
 
 impl Header {
-    /// As it travels.
     pub fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(&self.name.to_le_bytes());
@@ -169,9 +168,9 @@ impl Header {
         bytes
     }
 
-    /// Of a message, with what follows.
+    /// Splits a message into its header and its frames.
     pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), &'static str> {
-        let (mut fields, rest) = (Fields(bytes.get(..HEADER).ok_or("a message without its header")?), &bytes[HEADER..]);
+        let (mut fields, rest) = (Fields(bytes.get(..HEADER).ok_or("truncated message header")?), &bytes[HEADER..]);
         let (name, token) = (fields.u64()?, Token(fields.take()?));
         let number = Some(fields.u64()?).filter(|number| *number != RETURNS);
         Ok((Self { name, token, number, returned: fields.u16()? }, rest))
@@ -208,12 +207,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_word_survives_its_encoding(word in word()) {
+        fn control_message_round_trips(word in word()) {
             prop_assert!(Word::decode(&word.encode()) == Ok(word));
         }
 
         #[test]
-        fn foreign_bytes_are_refused_or_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(word @ (Word::Ready | Word::Bye { .. } | Word::Answer(_))) = Word::decode(&bytes) {
                 prop_assert_eq!(&word.encode(), &bytes);
             }
@@ -221,7 +220,7 @@ mod tests {
         }
 
         #[test]
-        fn a_header_survives_its_encoding(name: u64, token: [u8; 16], number in 0..RETURNS, returned: u16) {
+        fn header_round_trips(name: u64, token: [u8; 16], number in 0..RETURNS, returned: u16) {
             let header = Header { name, token: Token(token), number: Some(number), returned };
             let bytes = [&header.encode()[..], b"frames"].concat();
             prop_assert!(Header::decode(&bytes) == Ok((header, b"frames")));

@@ -1,10 +1,7 @@
-//! Many receives in one system call, by io_uring.
+//! Batches the receives of many sockets into one io_uring system call.
 //!
-//! This is what io_uring is used for here, because it is what it was measured
-//! to be good for: a hub that hears from many peers at once spends most of its
-//! time entering the kernel. Sleeping stays with epoll, whose registration
-//! costs nothing per message; io_uring's polls interrupt the spinning owner at
-//! each arrival. See the transport's own page for the figures.
+//! This is the only use of io_uring that measured faster: a node that receives from many peers at once spends most of
+//! its time entering the kernel. Sleeping uses epoll instead. See [`tcp`](super) for the reason and the measurements.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -12,10 +9,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, opcode, types};
 
-/// Receives in one system call.
+/// Maximum receives per system call.
 const ENTRIES: u32 = 64;
 
-/// Below this many, plain calls are as fast.
+/// Below this many ready sockets, separate `recv` calls are just as fast.
 pub(super) const WORTH: usize = 32;
 
 pub(super) struct Batch {
@@ -23,7 +20,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// None where the kernel has or allows no io_uring.
+    /// Returns `None` if the kernel lacks or forbids io_uring.
     pub fn new() -> Option<Self> {
         let ring = IoUring::builder().setup_coop_taskrun().build(ENTRIES).ok()?;
         let mut probe = io_uring::Probe::new();
@@ -31,10 +28,8 @@ impl Batch {
         probe.is_supported(opcode::Recv::CODE).then_some(Self { ring })
     }
 
-    /// Receives once into each buffer from its socket, without blocking, and
-    /// appends the results to `results` in the same order. The error means that
-    /// the ring itself failed: it must be dropped, and with it what it did not
-    /// submit; the results so far are valid.
+    /// Makes one non-blocking receive per socket and appends the results to `results` in the same order. An error means
+    /// that the ring itself failed and must be dropped, with its unsubmitted entries; the results so far are valid.
     pub fn receive<'a>(
         &mut self,
         mut from: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>,
@@ -62,12 +57,12 @@ impl Batch {
         }
     }
 
-    /// Submits, and collects that many completions.
+    /// Submits the queued entries and collects `submitted` completions.
     fn submit(&mut self, submitted: usize, results: &mut [io::Result<usize>]) -> io::Result<()> {
         let mut left = submitted;
         while left > 0 {
             let entered = self.ring.submit_and_wait(left);
-            // First: what has completed counts, whatever became of the others.
+            // Collect completions before checking for an error: their bytes have already left the socket.
             for completion in self.ring.completion() {
                 let result = completion.result();
                 if let Some(at) = results.get_mut(completion.user_data() as usize) {

@@ -1,28 +1,25 @@
-//! How a tcp transport treats its peers and strangers.
+//! Configuration of the tcp transport.
 
 use std::time::Duration;
 
 use crate::secure::Security;
 
-/// How a tcp transport treats its peers and strangers.
 #[derive(Clone, Debug)]
 pub struct TcpConfig {
-    /// What protects the connections; the same at both ends.
+    /// Encryption and authentication; must match at both ends.
     pub security: Security,
-    /// How long a handshake may take.
     pub handshake_timeout: Duration,
-    /// How many accepted connections may be in their handshake; others wait,
-    /// and push the oldest out when it has had a fiftieth of its time.
+    /// Maximum pending handshakes of incoming connections. Further connections wait, and evict the oldest once it has
+    /// used 2% of its timeout.
     pub max_half_open: usize,
-    /// Use io_uring where the kernel allows it.
+    /// Use io_uring if the kernel allows it.
     pub io_uring: bool,
-    /// `host:port` told to others instead of the bound address, where that is
-    /// not how they reach us.
+    /// The `host:port` to advertise instead of the bound address, if peers cannot reach that one.
     pub advertise: Option<String>,
 }
 
 impl TcpConfig {
-    /// Five seconds a handshake, 64 at once, io_uring where there is one.
+    /// The defaults: a 5 s handshake timeout, 64 pending handshakes, and io_uring if available.
     pub fn new(security: Security) -> Self {
         let handshake_timeout = Duration::from_secs(5);
         Self { security, handshake_timeout, max_half_open: 64, io_uring: true, advertise: None }

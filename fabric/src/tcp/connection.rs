@@ -1,10 +1,10 @@
-//! One connection: handshake, then frames out and frames in.
+//! One tcp connection: the handshake, then sending and receiving frames.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Instant;
 
-use super::greeter::Greeter;
+use super::handshaker::Handshaker;
 use super::io::receive;
 use super::outbox::Outbox;
 use super::sealing::{ALIGN, lead};
@@ -16,66 +16,67 @@ use crate::secure::record::HEADER;
 use crate::secure::{Kind, Opener, Refused};
 use crate::{Address, Error, Event, PeerId, QUEUE_LIMIT, Result, Write};
 
-/// Bytes received in one call besides those that go straight to a region. Long
-/// enough for a write of 64 KiB with its header: to move it from here costs less
-/// than a second call for what would go straight.
+/// Size of the receive buffer. It holds a 64 KiB write with its header, because copying that much is cheaper than a
+/// second system call that receives directly into the region.
 const BUFFER: usize = (64 << 10) + 1024;
 
-/// Where records come that are longer than [`LONG_RECORD`]: room for some of
-/// them, since the start of the last has to be moved.
+/// Size of the receive buffer once a record exceeds [`LONG_RECORD`]. It holds several records, because the incomplete
+/// last one has to be moved to the front.
 const LONG_BUFFER: usize = 256 << 10;
 const LONG_RECORD: usize = 16 << 10;
 
-/// Most bytes taken from one connection in one poll, so that it does not keep
-/// the others waiting.
+/// Maximum bytes received from one connection per poll, so that it cannot starve the others.
 const BUDGET: usize = 4 << 20;
 
-/// How far a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Greetings are under way until the instant.
+    /// The handshake is in progress and times out at `until`.
     Greeting { until: Instant },
-    /// Frames may flow.
+    /// The handshake is complete.
     Open,
 }
 
 pub(crate) struct Connection {
     pub socket: OwnedFd,
     pub phase: Phase,
-    /// Where we connected to; none if the peer connected to us.
+    /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
-    /// The outbox's state that the readiness source was told of.
+    /// The socket is registered with epoll for writability.
     pub told_writable: bool,
-    greeter: Greeter,
-    /// Bytes of our greeting that the socket has not taken.
+    handshaker: Handshaker,
+    /// Handshake bytes not yet written to the socket.
     greeting: Vec<u8>,
     pub outbox: Outbox,
-    /// Why nothing more can be sent; the receiving side has the last word.
+    /// A send error. It is reported only after the socket's remaining input has been read.
     broken: Option<Error>,
     buffer: Vec<u8>,
-    /// Received and not consumed: `buffer[start..end]`.
+    /// `buffer[start..end]` is received but not yet consumed.
     start: usize,
     end: usize,
-    /// Where it begins after it was moved.
+    /// The offset that compaction moves unconsumed bytes to, chosen so that write payloads are aligned.
     lead: usize,
-    /// Opens what is received, on a sealed connection.
+    /// Decrypts records; `None` on an insecure connection.
     opener: Option<Opener>,
     inbox: Inbox,
-    /// The socket may hold something: it said so, or was not emptied.
+    /// The socket may be readable: epoll reported it, or the last receive did not drain it.
     pub ready: bool,
-    /// The socket has told of its end: it is ready until that is read.
+    /// epoll reported a hang-up, so the socket stays ready until the end of stream is read.
     pub ending: bool,
-    /// On the list of those with something to do.
+    /// The connection is on the transport's active list.
     listed: bool,
-    /// The result of a receive into the [`window`](Self::window) that was made
-    /// for it.
+    /// The result of a batched io_uring receive into [`window`](Self::window), not yet processed.
     pub received: Option<io::Result<usize>>,
 }
 
 impl Connection {
-    /// A connection of which nothing is exchanged yet; `greeting` is to be sent
-    /// first. A `target` if it is we who connect.
-    pub fn new(socket: OwnedFd, target: Option<Address>, greeter: Greeter, greeting: Vec<u8>, until: Instant) -> Self {
+    /// Creates a connection that first sends `greeting`. `target` is set for an outgoing connection.
+    pub fn new(
+        socket: OwnedFd,
+        target: Option<Address>,
+        handshaker: Handshaker,
+        greeting: Vec<u8>,
+        until: Instant,
+    ) -> Self {
         let buffer = vec![0; BUFFER + ALIGN];
         let lead = lead(&buffer, WRITE_HEADER);
         Self {
@@ -83,7 +84,7 @@ impl Connection {
             phase: Phase::Greeting { until },
             target,
             told_writable: false,
-            greeter,
+            handshaker,
             greeting,
             outbox: Outbox::default(),
             broken: None,
@@ -100,33 +101,32 @@ impl Connection {
         }
     }
 
-    /// May the owner of the transport know of it? Not of a stranger that has
-    /// not greeted.
+    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
         self.target.is_some() || self.phase == Phase::Open
     }
 
-    /// Is there something that the socket has not taken?
+    /// Returns true if bytes are ready to be written to the socket.
     pub fn has_output(&self) -> bool {
         self.broken.is_none() && (!self.greeting.is_empty() || (self.phase == Phase::Open && !self.outbox.is_empty()))
     }
 
-    /// Did the last flush stop though the socket would take more?
+    /// Returns true if a send failed, or the last flush stopped before the socket was full.
     pub fn is_unfinished(&self) -> bool {
         self.broken.is_some() || self.outbox.is_unfinished()
     }
 
-    /// Is there something to do even if nothing arrives?
+    /// Returns true if there is work to do even without new input.
     pub fn needs_attention(&self) -> bool {
         self.broken.is_some() || self.has_output()
     }
 
-    /// Does it have to be put on the list of those with something to do?
+    /// Marks the connection active. Returns true if the caller must add it to the active list.
     pub fn must_list(&mut self) -> bool {
         !std::mem::replace(&mut self.listed, true)
     }
 
-    /// Attended to: is there still something to do?
+    /// Called after servicing. Returns true if the connection stays on the active list.
     pub fn stays_listed(&mut self) -> bool {
         self.listed = self.ready || self.needs_attention();
         self.listed
@@ -136,7 +136,7 @@ impl Connection {
         self.phase == Phase::Open && self.greeting.is_empty() && self.outbox.is_empty() && self.broken.is_none()
     }
 
-    /// Is there room for `cost` bytes more?
+    /// Fails with [`Error::Full`] if `cost` more bytes would exceed the queue limit even after a flush.
     fn reserve(&mut self, peer: PeerId, cost: usize) -> Result<()> {
         if self.outbox.is_empty() || self.outbox.bytes() + cost <= QUEUE_LIMIT {
             return Ok(());
@@ -161,7 +161,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Posts a write whose source range and key were checked.
+    /// Posts a write. The caller has checked the remote key and the target range.
     pub fn write(&mut self, peer: PeerId, regions: &Regions, write: &Write<'_>, to: &WriteFrame) -> Result<()> {
         let memory = regions.source(write.local, write.local_offset, write.len)?;
         let (header, offset, len) = (frame::write_header(to), write.local_offset as usize, write.len as usize);
@@ -177,7 +177,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Hands the socket what is queued.
+    /// Writes as much queued output as the socket accepts.
     pub fn flush(&mut self) {
         let sent = self.try_flush();
         self.note(sent);
@@ -205,7 +205,7 @@ impl Connection {
         }
     }
 
-    /// What a socket error means here.
+    /// Converts a socket error to a close reason.
     fn gone(&self, error: &dyn std::fmt::Display) -> Error {
         match (&self.target, self.phase) {
             (Some(address), Phase::Greeting { .. }) => Error::Unreachable(address.clone(), error.to_string()),
@@ -213,38 +213,36 @@ impl Connection {
         }
     }
 
-    /// Can the next receive be done for it, into [`window`](Self::window)? Not
-    /// in the midst of a write whose bytes go straight to their region.
+    /// Returns true if the next receive can be batched into [`window`](Self::window), which is not the case while a
+    /// write's payload is being received directly into its region.
     pub fn takes_batch(&self) -> bool {
         self.straight().is_none()
     }
 
-    /// Where the next bytes are to land without a stop in the buffer: never
-    /// those of a record, which have to be opened first.
+    /// The region range that the next bytes can be received into directly. Always `None` on an encrypted connection,
+    /// whose records must be authenticated first.
     fn straight(&self) -> Option<(u32, u64, u64)> {
         if self.opener.is_some() { None } else { self.inbox.target() }
     }
 
-    /// The socket, and the free part of the buffer.
+    /// The socket and the free part of the receive buffer.
     pub fn window(&mut self) -> (BorrowedFd<'_>, &mut [u8]) {
         self.compact();
         (self.socket.as_fd(), &mut self.buffer[self.end..])
     }
 
-    /// At most an incomplete header is left over, or an incomplete record.
+    /// Moves the unconsumed bytes, at most one incomplete header or record, to the front of the buffer.
     fn compact(&mut self) {
         self.buffer.copy_within(self.start..self.end, self.lead);
         (self.start, self.end) = (self.lead, self.lead + self.end - self.start);
     }
 
-    /// Takes in what has arrived. Events go to `sink`; the error is why the
-    /// connection has to be closed.
+    /// Receives the available input and passes events to `sink`. An error is the reason to close the connection.
     pub fn receive(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let mut budget = BUDGET;
         self.ready = true;
         loop {
-            // What is received for a region beyond this call's buffer goes
-            // straight there.
+            // The rest of a partly received write goes directly into its region.
             let target = match self.straight() {
                 Some((region, at, left)) if self.start == self.end => {
                     let len = left.min(BUDGET as u64) as usize;
@@ -261,7 +259,7 @@ impl Connection {
                 None => receive(self.socket.as_fd(), memory, &mut self.buffer[self.end..]),
             };
             let got = match received {
-                Ok(0) => return Err(self.gone(&self.greeter.cut_off())),
+                Ok(0) => return Err(self.gone(&self.handshaker.cut_off())),
                 Ok(got) => got,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                     self.ready = false;
@@ -275,8 +273,7 @@ impl Connection {
             }
             self.consume(peer, regions, sink)?;
             budget = budget.saturating_sub(got);
-            // A short read emptied the socket: asking again would only tell so.
-            // Except of its end.
+            // A short read has drained the socket, so another call is needed only to read a pending end of stream.
             self.ready = got >= room || self.ending;
             if got < room || budget == 0 {
                 return Ok(());
@@ -284,7 +281,7 @@ impl Connection {
         }
     }
 
-    /// Works through the received bytes until what is left is incomplete.
+    /// Processes the buffered input, up to an incomplete header or record.
     fn consume(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if let Phase::Greeting { .. } = self.phase {
             self.greet(peer, sink)?;
@@ -300,11 +297,11 @@ impl Connection {
             let record = &mut self.buffer[self.start..self.end];
             let Some(opened) = opener.open(record).map_err(Error::Refused)? else { break };
             if opened.kind != Kind::Data {
-                return Err(Error::Refused(Refused::Protocol("a greeting among the data")));
+                return Err(Error::Refused(Refused::Protocol("handshake record after the handshake")));
             }
             let content = &record[opened.content];
             if self.inbox.take(peer, regions, content, sink)? < content.len() {
-                return Err(Error::Refused(Refused::Protocol("a header cut by its record")));
+                return Err(Error::Refused(Refused::Protocol("frame header is split across records")));
             }
             self.start += opened.taken;
         }
@@ -317,7 +314,7 @@ impl Connection {
     }
 
     fn greet(&mut self, peer: PeerId, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let fed = self.greeter.feed(&self.buffer[self.start..self.end], &mut self.greeting);
+        let fed = self.handshaker.feed(&self.buffer[self.start..self.end], &mut self.greeting);
         let (taken, greeted) = match fed {
             Ok(fed) => fed,
             Err(refused) => {

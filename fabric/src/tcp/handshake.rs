@@ -1,15 +1,13 @@
-//! The plain greeting: what each side of an insecure transport says before the
-//! first frame. The sealed one is in [`secure`](crate::secure).
+//! The plaintext handshake of an insecure transport. The encrypted one is in [`secure`](crate::secure).
 //!
-//! The side that connects sends a greeting with its hello, the side that
-//! accepts answers with an empty one. Nothing else is exchanged until both have
-//! been read, so that neither messages nor keys reach a stranger's socket.
+//! The connecting side sends a greeting with its hello, and the accepting side replies with an empty one. Nothing else
+//! is sent until both have been read, so no message or key reaches a socket that speaks another protocol.
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
-//! | 0..8 | `d1 6b 76 66 61 62 0d 0a`: no text protocol begins so |
+//! | 0..8 | `d1 6b 76 66 61 62 0d 0a`, a magic number that no text protocol starts with |
 //! | 8..10 | version, u16 little-endian |
-//! | 10 | 0: plain |
+//! | 10 | 0: plaintext |
 //! | 11 | 0 |
 //! | 12..16 | length of the hello, u32 little-endian |
 //! | 16.. | the hello |
@@ -17,10 +15,10 @@
 use crate::MAX_SEND;
 use crate::secure::{MAGIC, Refused, SEALED, VERSION};
 
-/// Bytes before the hello.
+/// Size of the greeting's header in bytes.
 pub const HEADER: usize = 16;
 
-/// A greeting that carries `hello`.
+/// Encodes a greeting that carries `hello`.
 pub fn greeting(hello: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER + hello.len());
     bytes.extend(MAGIC);
@@ -31,16 +29,15 @@ pub fn greeting(hello: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Collects the peer's greeting as its bytes come in.
+/// Parses the peer's greeting incrementally.
 #[derive(Default)]
 pub struct Reader {
     got: Vec<u8>,
 }
 
 impl Reader {
-    /// Takes from the front of `bytes` what belongs to the greeting. Returns
-    /// how many bytes that were, and the hello once the greeting is complete.
-    /// The error names what is wrong, as soon as one byte shows it.
+    /// Consumes greeting bytes from the front of `bytes`. Returns the number of bytes consumed and, once the greeting
+    /// is complete, the hello. Fails as early as the bytes allow.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Vec<u8>>), Refused> {
         let head = HEADER.saturating_sub(self.got.len()).min(bytes.len());
         self.got.extend(&bytes[..head]);
@@ -48,7 +45,7 @@ impl Reader {
         if self.got[..known] != MAGIC[..known] {
             return Err(Refused::Foreign);
         }
-        // Told at once: a sealed peer waits for an answer with its first 60 bytes.
+        // Detect an encrypted peer now: it sends only 60 bytes and then waits for a reply.
         if self.got.get(10) == Some(&SEALED) && self.got[8..10] == VERSION.to_le_bytes() {
             return Err(Refused::Sealed);
         }
@@ -61,7 +58,7 @@ impl Reader {
         }
         let hello = u32::from_le_bytes([header[12], header[13], header[14], header[15]]) as usize;
         if hello > MAX_SEND {
-            return Err(Refused::Protocol("a hello over the limit"));
+            return Err(Refused::Protocol("hello exceeds the size limit"));
         }
         let body = (HEADER + hello - self.got.len()).min(bytes.len() - head);
         self.got.extend(&bytes[head..head + body]);
@@ -79,7 +76,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_greeting_is_read_however_it_is_cut(hello in prop::collection::vec(any::<u8>(), 0..200), cut in 1usize..40) {
+        fn greeting_is_parsed_in_chunks_of_any_size(hello in prop::collection::vec(any::<u8>(), 0..200), cut in 1usize..40) {
             let mut bytes = greeting(&hello);
             bytes.extend(b"first frame");
             let (mut reader, mut at, mut got) = (Reader::default(), 0, None);
@@ -94,7 +91,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_header_is_refused_or_only_lengthens_the_hello(at in 0usize..HEADER, to: u8) {
+        fn corrupt_header_is_rejected_or_only_changes_the_hello_length(at in 0usize..HEADER, to: u8) {
             let mut bytes = greeting(b"hello");
             prop_assume!(bytes[at] != to);
             bytes[at] = to;

@@ -1,6 +1,5 @@
-//! The two system calls of the data path, on region memory: `sendmsg` and
-//! `readv`. Region bytes go between socket and memory without a slice being
-//! made of them, since devices and peers may change them meanwhile.
+//! The system calls of the data path, `sendmsg` and `readv`, on region memory. Regions are passed as raw pointers,
+//! never as slices, because devices and peers may modify them concurrently.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -8,15 +7,14 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::Memory;
 
-/// How many parts one call takes.
+/// Maximum iovecs per call.
 pub(super) const MAX_PARTS: usize = 64;
 
-/// One run of bytes to send.
+/// A contiguous range of bytes to send.
 #[derive(Clone, Copy)]
 pub(super) enum Part<'a> {
-    /// Plain bytes.
     Bytes(&'a [u8]),
-    /// `len` bytes of a region from an offset.
+    /// (memory, offset, length)
     Region(&'a Memory, usize, usize),
 }
 
@@ -40,15 +38,15 @@ fn region(memory: &Memory, offset: usize, len: usize) -> io::Result<libc::iovec>
     Ok(libc::iovec { iov_base: base.cast(), iov_len: len })
 }
 
-/// Sends what the socket takes of one run of bytes, without blocking. Returns
-/// the bytes taken. Cheaper for the kernel than a list of parts.
+/// Sends one contiguous buffer without blocking, which is cheaper for the kernel than an iovec list. Returns the number
+/// of bytes sent.
 pub(super) fn send_run(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
     // SAFETY: `bytes` is live memory, borrowed for this call.
     retry(|| unsafe { libc::send(socket.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), flags) })
 }
 
-/// The result of a system call, which is made again when a signal broke it off.
+/// Runs a system call, retrying on `EINTR`.
 fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
     loop {
         match call() {
@@ -63,8 +61,7 @@ fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
     }
 }
 
-/// Sends what the socket takes of up to [`MAX_PARTS`] parts, without blocking.
-/// Returns the bytes taken.
+/// Sends up to [`MAX_PARTS`] parts without blocking. Returns the number of bytes sent.
 pub(super) fn send(socket: BorrowedFd<'_>, parts: &[Part<'_>]) -> io::Result<usize> {
     let mut vectors = [NOTHING; MAX_PARTS];
     let count = parts.len().min(MAX_PARTS);
@@ -80,8 +77,8 @@ pub(super) fn send(socket: BorrowedFd<'_>, parts: &[Part<'_>]) -> io::Result<usi
     retry(|| unsafe { libc::sendmsg(socket.as_raw_fd(), &message, flags) })
 }
 
-/// Receives without blocking: first into `len` bytes of a region, if one is
-/// given, then into `buffer`. Returns the bytes received; 0 is the end.
+/// Receives without blocking, first into `target` (memory, offset, length) if given, then into `buffer`. Returns the
+/// number of bytes received; 0 means end of stream.
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
     target: Option<(&Memory, usize, usize)>,
@@ -93,8 +90,7 @@ pub(super) fn receive(
         return retry(|| unsafe { libc::recv(socket.as_raw_fd(), tail.iov_base, tail.iov_len, libc::MSG_DONTWAIT) });
     };
     let vectors = [region(memory, offset, len)?, tail];
-    // SAFETY: `buffer` as above; the region's range was opened to this peer,
-    // and its users know that its bytes change under them. The socket is
-    // non-blocking.
+    // SAFETY: `buffer` is borrowed mutably for this call. The peer is authorized to write the region's range, and the
+    // region's users expect concurrent changes. The socket is non-blocking.
     retry(|| unsafe { libc::readv(socket.as_raw_fd(), vectors.as_ptr(), 2) })
 }

@@ -1,13 +1,11 @@
-//! What one connection has still to send.
+//! The send side of a tcp connection.
 //!
-//! A post goes to the socket at once when nothing is queued before it: one
-//! system call, no copy. What the socket does not take is queued: a message's
-//! remaining bytes are copied, a write keeps a reference to its source.
+//! If the queue is empty, a post goes straight to the socket in one system call. The part that the socket does not
+//! accept is queued: the rest of a message is copied, while a write keeps a reference to its source.
 //!
-//! On a sealed connection frames become records, one at a time: a post that
-//! nothing waits before is a record of its own and one system call, what is
-//! queued is poured together, a long write cut into many. The header of a frame
-//! is never cut, so that the other side can read it where its record opened.
+//! On an encrypted connection, frames are packed into records, one record at a time. A post to an empty queue starts
+//! its own record, queued frames are coalesced, and a long write is split across records. A frame header is never
+//! split, so the receiver can parse it in the decrypted record.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -20,30 +18,29 @@ use crate::frame::{MESSAGE_HEADER, WRITE_HEADER, message_header};
 use crate::queue::{Item, Outgoing, Queue, Room};
 use crate::secure::{MAX_PLAIN, Sealer};
 
-/// Payloads up to this are copied behind their header and sent as one run: the
-/// copy costs less than what the kernel spends on a list of two.
+/// Payloads up to this size are copied behind their header and sent as one buffer, because the copy costs less than the
+/// kernel's handling of two iovecs.
 const SMALL: usize = 4 << 10;
 
-/// Most bytes of a source offered to the socket in one call.
+/// Maximum bytes of a write's payload passed to the socket per call.
 const SLICE: usize = 1 << 20;
 
-/// About how much one flush sends, so that a reader as fast as we are does not
-/// hold us for the whole of a long queue.
+/// Approximate maximum bytes per flush, so that a long queue to a fast reader does not monopolize the thread.
 const FLUSH: usize = 8 << 20;
 
 #[derive(Default)]
 pub(crate) struct Outbox {
     queue: Queue,
-    /// The last flush ended before the socket was full.
+    /// The last flush stopped at [`FLUSH`] bytes, before the socket was full.
     unfinished: bool,
-    /// The record under way, on a sealed connection.
+    /// The record being sent; `None` on an insecure connection.
     sealing: Option<Box<Sealing>>,
-    /// Where small payloads are copied behind their header.
+    /// Staging buffer for a header and a small payload.
     run: Vec<u8>,
 }
 
 impl Outbox {
-    /// From now on everything is sealed.
+    /// Encrypts all further output.
     pub fn seal_with(&mut self, sealer: Sealer) {
         self.sealing = Some(Box::new(Sealing::new(sealer)));
     }
@@ -64,23 +61,21 @@ impl Outbox {
         self.queue.writes()
     }
 
-    /// Forgets everything: the connection is broken.
+    /// Drops all output, after the connection has failed.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Queues a message.
     pub fn push_message(&mut self, payload: &[u8]) {
         self.queue.push_message(payload, 0);
     }
 
-    /// Queues a write of which `sent` bytes are gone.
+    /// Queues a write of which `sent` bytes are already sent.
     pub fn push_write(&mut self, write: Outgoing, sent: usize) {
         self.queue.push_write(write, sent);
     }
 
-    /// `len` bytes of `run`, which is as long as the longest was: nothing is
-    /// cleared before each use.
+    /// Returns the first `len` bytes of the staging buffer, which only grows and is not cleared between uses.
     fn room(run: &mut Vec<u8>, len: usize) -> &mut [u8] {
         if run.len() < len {
             run.resize(len, 0);
@@ -88,8 +83,7 @@ impl Outbox {
         &mut run[..len]
     }
 
-    /// Sends a message now; queues what the socket does not take. The queue is
-    /// empty.
+    /// Sends a message now and queues the part that the socket does not accept. The queue must be empty.
     pub fn send_message(&mut self, socket: BorrowedFd<'_>, payload: &[u8]) -> io::Result<()> {
         let header = message_header(payload.len());
         if let Some(sealing) = &mut self.sealing {
@@ -124,8 +118,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Sends a write now; queues what the socket does not take. The queue is
-    /// empty.
+    /// Sends a write now and queues the part that the socket does not accept. The queue must be empty.
     pub fn send_write(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -166,7 +159,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Hands the socket as much of the queue as it takes.
+    /// Writes as much of the queue as the socket accepts.
     pub fn flush(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
         let mut flushed = 0;
         self.unfinished = false;
@@ -199,7 +192,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Makes a record of the front of the queue.
+    /// Builds and encrypts the next record from the front of the queue.
     fn seal_front(&mut self) -> io::Result<()> {
         let Some(sealing) = &mut self.sealing else { return Ok(()) };
         let mut wanted = 0;
@@ -217,7 +210,7 @@ impl Outbox {
         sealing.seal()
     }
 
-    /// One call with the front of the queue. Returns (bytes offered, taken).
+    /// Makes one `sendmsg` call from the front of the queue. Returns (bytes offered, bytes sent).
     fn offer(&self, socket: BorrowedFd<'_>) -> io::Result<(usize, usize)> {
         let mut parts = [Part::Bytes(&[]); MAX_PARTS];
         let (mut count, mut offered) = (0, 0);
@@ -240,7 +233,7 @@ impl Outbox {
                     offered += WRITE_HEADER - header + len;
                     count += 2;
                     if len < write.len - body {
-                        // What comes behind must not overtake the rest.
+                        // Later frames must not overtake the rest of this write.
                         break;
                     }
                 }
@@ -250,7 +243,7 @@ impl Outbox {
     }
 }
 
-/// A socket that takes nothing now is no error.
+/// Maps `WouldBlock` to zero bytes sent.
 pub(super) fn taken(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(0),

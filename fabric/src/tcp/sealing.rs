@@ -1,12 +1,9 @@
-//! The record that a sealed connection is sending. Frames are poured into it,
-//! it is sealed where it lies, and only when the socket has taken all of it is
-//! the next one made: so its memory serves all of them.
+//! The outgoing record of an encrypted connection. Frames are copied into one buffer and encrypted in place. The next
+//! record starts only after the socket has accepted the whole previous one, so the buffer is reused.
 //!
-//! Memory is laid out so that a write's bytes lie in a record as they lie in a
-//! region that is aligned: 64 KiB are copied in 1.4 µs then and in 2.3 µs
-//! otherwise, and where the one begins 16 bytes further in its page than the
-//! other in 23 µs (Zen 3, whose `rep movsb` is slow there). Records are as long
-//! as keeps that so for the later parts of a long write.
+//! The buffer is laid out so that a write's payload is cache-line aligned, like its source region. Copying 64 KiB takes
+//! 1.4 µs aligned, 2.3 µs unaligned, and 23 µs if the two page offsets differ by 16 bytes (a slow case of `rep movsb`
+//! on Zen 3). Record lengths preserve this alignment for the later parts of a long write.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -19,20 +16,19 @@ use crate::queue::Room;
 use crate::secure::record::HEADER;
 use crate::secure::{Kind, MAX_PLAIN, OVERHEAD, Sealer};
 
-/// Memory to begin with; small messages need no more.
+/// Initial buffer size, enough for small messages.
 const SMALL: usize = 2048;
 
-/// Of a cache line, and of whatever is copied to and from registered memory.
+/// The cache line size, and the alignment of copies to and from registered memory.
 pub(super) const ALIGN: usize = 64;
 
-/// What a write has left and is longer than this, but would fit a record, goes
-/// in two: one is opened while the other is sealed and sent. Measured: 64 KiB
-/// there and back in 61 µs instead of 68, though each call more costs 3.4.
-/// Smaller records, or halves all along a long write, cost more than they save.
+/// The rest of a write that exceeds this size but would fit in one record is split in two, so that the receiver
+/// decrypts the first half while the sender encrypts the second. Measured: a 64 KiB round trip takes 61 µs instead of
+/// 68, although each extra system call costs 3.4 µs. Smaller records, or halving every record of a long write, cost
+/// more than they save.
 const CUT: usize = 40 << 10;
 
-/// Where something is to begin in `memory`, less than [`ALIGN`] bytes on, so
-/// that the bytes of a write are aligned that come after `headers` bytes of it.
+/// Returns the offset in `memory`, below [`ALIGN`], at which `headers` bytes are followed by an aligned payload.
 pub(super) fn lead(memory: &[u8], headers: usize) -> usize {
     let payload = memory.as_ptr().addr() + headers;
     payload.next_multiple_of(ALIGN) - payload
@@ -41,12 +37,12 @@ pub(super) fn lead(memory: &[u8], headers: usize) -> usize {
 pub(super) struct Sealing {
     sealer: Sealer,
     room: Vec<u8>,
-    /// Where records begin in it.
+    /// The offset of the record in the buffer.
     lead: usize,
-    /// Content of the record in the making, and the most it takes.
+    /// The plaintext length of the record being built, and its limit.
     filled: usize,
     most: usize,
-    /// What the socket has not taken of the sealed one.
+    /// The range of the encrypted record that is not sent yet.
     start: usize,
     end: usize,
 }
@@ -56,18 +52,17 @@ impl Sealing {
         Self { sealer, room: Vec::new(), lead: 0, filled: 0, most: 0, start: 0, end: 0 }
     }
 
-    /// Has the socket taken the whole record?
+    /// Returns true if the whole record has been sent.
     pub fn is_empty(&self) -> bool {
         self.start == self.end
     }
 
-    /// Bytes that the socket has not taken.
+    /// Bytes not sent yet.
     pub fn len(&self) -> usize {
         self.end - self.start
     }
 
-    /// Begins a record for `content` bytes of messages, or as many as a record
-    /// holds.
+    /// Starts a record for `content` bytes of plaintext, capped at the maximum record size.
     pub fn begin(&mut self, content: usize) {
         self.most = content.min(MAX_PLAIN);
         let wanted = self.most + OVERHEAD;
@@ -80,21 +75,21 @@ impl Sealing {
         self.filled = 0;
     }
 
-    /// As [`begin`](Self::begin), for a write, which may be [`CUT`].
+    /// Like [`begin`](Self::begin), for a write, which may be split in two (see [`SPLIT_THRESHOLD`]).
     pub fn begin_write(&mut self, content: usize) {
         let cut = content > CUT && content <= MAX_PLAIN;
-        // So that the second half is aligned like the first.
+        // Round up so that the second half is aligned like the first.
         self.begin(if cut { (content / 2).next_multiple_of(ALIGN) } else { content });
     }
 
-    /// Seals what was poured in.
+    /// Encrypts the record in place.
     pub fn seal(&mut self) -> io::Result<()> {
         let sealed = self.sealer.seal_in_place(Kind::Data, self.filled, &mut self.room[self.lead..]);
         (self.start, self.end) = (self.lead, self.lead + sealed.map_err(io::Error::other)?);
         Ok(())
     }
 
-    /// Sends what the socket takes; is that all?
+    /// Sends as much as the socket accepts. Returns true if the whole record has been sent.
     pub fn send(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         if !self.is_empty() {
             self.start += taken(send_run(socket, &self.room[self.start..self.end]))?;

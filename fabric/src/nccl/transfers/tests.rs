@@ -4,7 +4,7 @@ use super::*;
 
 proptest! {
     #[test]
-    fn foreign_words_are_refused_or_read_without_a_panic(
+    fn arbitrary_control_messages_never_panic(
         mut bytes in prop::collection::vec(any::<u8>(), 0..3 * TOLD),
         whole in any::<bool>(),
     ) {
@@ -13,15 +13,15 @@ proptest! {
             bytes.truncate(bytes.len() / TOLD * TOLD);
         }
         let mut its = Peer { invited: Some([Id([0; 128]); 2]), ..Peer::default() };
-        prop_assert!(its.told(&Regions::default(), &bytes).is_err(), "copies to memory that nobody has");
+        prop_assert!(its.told(&Regions::default(), &bytes).is_err(), "copies to unregistered memory must be rejected");
         prop_assert!(its.inbox.is_empty());
     }
 }
 
-/// A queue of no GPU, which has nothing to do.
+/// A stub stream that is always idle.
 struct Idle;
 #[allow(unsafe_code)]
-// SAFETY: nothing is given to a queue here, whose handle is none.
+// SAFETY: these tests never submit work, so the null handle is never used.
 unsafe impl GpuQueue for Idle {
     fn handle(&self) -> *mut std::ffi::c_void {
         std::ptr::null_mut()
@@ -33,26 +33,26 @@ unsafe impl GpuQueue for Idle {
         Ok(true)
     }
     fn spare(&self) -> Arc<dyn GpuRange> {
-        unreachable!("nothing is copied")
+        unreachable!("these tests copy nothing")
     }
 }
 
-/// The other side's may be under way before we see that ours have left.
+/// The peer's warm-up copy may be in flight before the local send is seen to complete.
 #[test]
 fn first_copies_are_here_when_theirs_have_come_not_when_ours_have_left() {
     let peer = PeerId(1);
     let flight = || Some(Flight { peer, count: 0, given: true, _memory: Vec::new() });
     for (dialled, then) in [(true, First::Done), (false, First::Answer)] {
-        let mut wires = Wires::new(Lib::broken());
-        wires.queues = Some([Box::new(Idle), Box::new(Idle)]);
-        wires.peers.insert(peer, Peer { dialled, first: First::Comes, ..Peer::default() });
-        wires.leaving = flight();
-        wires.end_flights(&mut |_| {}).unwrap();
-        assert!(wires.leaving.is_none());
-        assert_eq!(wires.peers[&peer].first, First::Comes);
-        wires.coming = flight();
-        wires.end_flights(&mut |_| {}).unwrap();
-        assert_eq!(wires.peers[&peer].first, then);
+        let mut transfers = Transfers::new(Lib::broken());
+        transfers.queues = Some([Box::new(Idle), Box::new(Idle)]);
+        transfers.peers.insert(peer, Peer { dialled, first: First::Comes, ..Peer::default() });
+        transfers.leaving = flight();
+        transfers.end_flights(&mut |_| {}).unwrap();
+        assert!(transfers.leaving.is_none());
+        assert_eq!(transfers.peers[&peer].first, First::Comes);
+        transfers.coming = flight();
+        transfers.end_flights(&mut |_| {}).unwrap();
+        assert_eq!(transfers.peers[&peer].first, then);
     }
 }
 
@@ -63,5 +63,5 @@ fn a_connections_first_copies_come_once() {
     assert_eq!(its.told(&Regions::default(), &told), Ok(()));
     assert_eq!(its.first, First::Comes);
     assert!(its.told(&Regions::default(), &told).is_err());
-    assert!(Peer::default().told(&Regions::default(), &told).is_err(), "nobody was invited");
+    assert!(Peer::default().told(&Regions::default(), &told).is_err(), "no communicator was offered");
 }

@@ -1,14 +1,14 @@
-//! What a connection says and hears before its first frame: the bootstrap of
-//! [`secure`](crate::secure), or the plain greeting of an insecure transport.
+//! The handshake before a connection's first frame: the encrypted bootstrap of [`secure`](crate::secure), or the
+//! plaintext greeting of an insecure transport.
 
 use super::handshake::{Reader, greeting};
 use crate::secure::{Bootstrap, Greeting, Heard, Opener, Purpose, Refused, Sealer, Security};
 
-pub(crate) struct Greeter {
+pub(crate) struct Handshaker {
     form: Form,
-    /// Of the transport.
+    /// The local transport's incarnation.
     incarnation: u64,
-    /// It is we who connect: the answer has no hello.
+    /// True for an outgoing connection, where the peer's reply must not carry a hello.
     connecting: bool,
     hello: Vec<u8>,
 }
@@ -19,16 +19,16 @@ enum Form {
     Done,
 }
 
-/// Frames may flow.
+/// The result of a completed handshake.
 pub(crate) struct Greeted {
-    /// What the peer said of itself, if it connected to us.
+    /// The peer's hello; empty for an outgoing connection.
     pub hello: Vec<u8>,
-    /// Under what the frames are sealed.
+    /// The record keys; `None` on an insecure connection.
     pub keys: Option<(Sealer, Opener)>,
 }
 
-impl Greeter {
-    /// Of a side that connects; its first words are put in `out`.
+impl Handshaker {
+    /// Starts the handshake of an outgoing connection and appends its first bytes to `out`.
     pub fn connect(security: &Security, incarnation: u64, hello: &[u8], out: &mut Vec<u8>) -> Result<Self, Refused> {
         let form = match security {
             Security::Insecure => {
@@ -38,7 +38,7 @@ impl Greeter {
             Security::Sealed(secret) => {
                 let greeting = Greeting { incarnation, hello: hello.to_vec() };
                 let mut bootstrap = Bootstrap::connect(secret, Purpose::Tcp, greeting)?;
-                // What it posts early waits for the peer's ready.
+                // Ready can be sent right away: early posts stay queued until the peer's ready arrives.
                 bootstrap.ready()?;
                 take_output(&mut bootstrap, out);
                 Form::Sealed(Box::new(bootstrap))
@@ -47,7 +47,7 @@ impl Greeter {
         Ok(Self { form, incarnation, connecting: true, hello: Vec::new() })
     }
 
-    /// Of a side that is connected to.
+    /// Starts the handshake of an incoming connection.
     pub fn accept(security: &Security, incarnation: u64) -> Self {
         let form = match security {
             Security::Insecure => Form::Plain(Reader::default()),
@@ -56,24 +56,22 @@ impl Greeter {
         Self { form, incarnation, connecting: false, hello: Vec::new() }
     }
 
-    /// Why a handshake ends early, as far as the side that connects can guess:
-    /// whoever refuses says nothing.
+    /// The likely cause if the peer closes during the handshake. A peer that rejects a connection sends no reason.
     pub fn cut_off(&self) -> &'static str {
         match self.form {
-            Form::Sealed(_) => "closed during the handshake: has it another cluster key?",
-            _ => "closed during the handshake: is its fabric sealed, and ours insecure?",
+            Form::Sealed(_) => "closed during the handshake: the peer may have a different cluster key",
+            _ => "closed during the handshake: the peer may require encryption, which is off here",
         }
     }
 
-    /// Takes from the front of `bytes` what belongs to the greeting; what is to
-    /// be sent for it, even after an error, is put in `out`. Returns how many
-    /// bytes that were, and once it is over what came of it.
+    /// Consumes handshake bytes from the front of `bytes` and appends any reply to `out`, which must be sent even after
+    /// an error. Returns the number of bytes consumed and, once the handshake is complete, its result.
     pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, Option<Greeted>), Refused> {
         match &mut self.form {
             Form::Plain(reader) => {
                 let fed = reader.feed(bytes);
                 if fed == Err(Refused::Sealed) && !self.connecting {
-                    // No secret is kept here: the peer shall know why.
+                    // Reply in plaintext, so that the peer can report the mismatch. This reveals no secret.
                     out.extend(greeting(&[]));
                 }
                 let (taken, hello) = fed?;
@@ -123,7 +121,7 @@ impl Greeter {
 
     fn check(&self, hello: &[u8]) -> Result<(), Refused> {
         if self.connecting && !hello.is_empty() {
-            return Err(Refused::Protocol("an answer with a hello"));
+            return Err(Refused::Protocol("handshake reply carries a hello"));
         }
         Ok(())
     }

@@ -1,14 +1,14 @@
-//! Copies between GPUs, over two communicators a connection: one each way, as the library begins no
-//! copy of a communicator before the last one has ended.
+//! GPU-to-GPU copies through NCCL. Each connection has one communicator per direction, because NCCL starts no copy on a
+//! communicator before the previous one has finished.
 //!
-//! NCCL copies by kernels, which hold a multiprocessor until the other side's is there. Two of them
-//! may wait for each other by way of a third GPU, and for multiprocessors that a step needs all of.
-//! So a transport has one group of copies that leaves, and one that comes, at a time; and one that
-//! comes is begun only when told that the other side's is under way. Then each ends by itself.
+//! NCCL's copy kernels occupy an SM until the peer's kernel runs. They could deadlock in a cycle through a third GPU,
+//! or against a model step that needs all SMs. So a transport has at most one outgoing and one incoming group of copies
+//! in flight, and it starts a receive only after the sender has announced the matching send. Every group then completes
+//! on its own.
 //!
-//! For a connection's first copies the library allocates and loads, for which the GPU's driver may wait
-//! for steps that wait for copies. So some bytes are copied to and fro before who has connected hears anything
-//! of the other side.
+//! On a connection's first copies NCCL allocates memory and loads kernels, for which the driver may wait on model steps
+//! that in turn wait for copies. So each connection begins with a small warm-up copy in each direction, and the
+//! connecting side holds back the peer's messages until both are done.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -23,16 +23,16 @@ use crate::{
     Error, Event, GpuQueue, GpuRange, Notify, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result, Transport, Write,
 };
 
-/// Copies that leave together, most, and their bytes.
+/// Maximum number of copies, and of bytes, in one group.
 const TOGETHER: (usize, u64) = (256, 64 << 20);
-/// Instead of a region: the spare bytes, for a connection's first copies.
+/// The region id that marks a warm-up copy, which uses the stream's scratch buffer.
 const SPARE: u32 = u32::MAX;
-/// What who has accepted a connection says before anything else, if it has no GPU.
+/// Sent by the accepting side before its first message if it has no GPU.
 const NO_GPU: &[u8] = &[0];
-/// What a copy is told by: region, token, offset, length, and a notification behind 1, or 0.
+/// Size of one copy's announcement: region, token, offset, length, notification flag, notification.
 const TOLD: usize = 4 + 16 + 8 + 8 + 1 + 4;
 
-/// A copy that has not left.
+/// A GPU copy that has not started.
 pub struct Copy {
     pub from: Arc<dyn GpuRange>,
     pub from_offset: u64,
@@ -43,7 +43,7 @@ pub struct Copy {
     pub notify: Option<Notify>,
 }
 
-/// What is posted behind copies that have not left.
+/// A post in the outbox: a GPU copy, or a post that must wait behind one.
 pub enum Post {
     Copy(Copy),
     Message(Vec<u8>),
@@ -57,62 +57,62 @@ pub enum Post {
     },
 }
 
-/// What has come, and waits for the copies before it.
+/// An inbox entry: announced copies, or an event that must wait for the copies before it.
 enum Came {
     Copies(Vec<(Arc<dyn GpuRange>, u64, u64)>),
     Message(Vec<u8>),
     Notified(Notify),
 }
 
-/// Of a connection's communicators: what leaves goes over the first, what comes over the second.
+/// The indices of a connection's outgoing and incoming communicators.
 const LEAVES: usize = 0;
 const COMES: usize = 1;
 
-/// A connection.
+/// The state of one connection.
 #[derive(Default)]
 struct Peer {
-    /// Begins what the two transports say to each other. None before who connected to us has
-    /// greeted.
+    /// The prefix that distinguishes control messages from the caller's messages. `None` on an incoming connection
+    /// until its greeting arrives.
     token: Option<Token>,
-    /// Name communicators that the other side has begun to open, as this side has them.
+    /// The ids of the communicators that the peer has started opening, in local order (outgoing, incoming).
     invited: Option<[Id; 2]>,
     communicators: Option<[Communicator; 2]>,
-    /// We connected to it.
+    /// This is an outgoing connection.
     dialled: bool,
     first: First,
     outbox: VecDeque<Post>,
     inbox: VecDeque<Came>,
-    /// Bytes of either.
+    /// Bytes queued in the outbox and in the inbox.
     held: [usize; 2],
 }
 
-/// How far a connection's first copies have come.
+/// The progress of a connection's warm-up copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum First {
-    /// None has left: who has connected begins.
+    /// Not started; the connecting side sends first.
     #[default]
     Due,
-    /// Ours has.
+    /// The local copy has been sent.
     Left,
-    /// Theirs is under way.
+    /// The peer's copy is in flight.
     Comes,
-    /// Theirs is here, and ours is to follow.
+    /// The peer's copy has arrived, and the local one is next.
     Answer,
-    /// Both are done, or there will be none.
+    /// Both copies are done, or one side has no GPU.
     Done,
 }
 
-/// Copies that are under way, and the memory that they need.
+/// A group of copies in flight. Keeps their memory alive.
 struct Flight {
     peer: PeerId,
     count: usize,
-    /// The library has given all of them to the GPU.
+    /// NCCL has enqueued all of the copies on the stream.
     given: bool,
     _memory: Vec<Arc<dyn GpuRange>>,
 }
 
 impl Flight {
-    /// Ends a flight whose copies are done; whose they were.
+    /// Clears `flight` if its copies have finished, and returns its peer.
     fn end(
         flight: &mut Option<Self>,
         way: usize,
@@ -123,7 +123,7 @@ impl Flight {
         let Some(under_way) = flight else { return Ok(None) };
         let peer = under_way.peer;
         if !under_way.given {
-            // Who is gone was aborted.
+            // The communicators of a closed connection were aborted, so they count as ready.
             let communicators = peers.get(&peer).and_then(|its| its.communicators.as_ref());
             match communicators.map_or(Ok(true), |ways| ways[way].is_ready()) {
                 Ok(given) => under_way.given = given,
@@ -141,22 +141,22 @@ impl Flight {
     }
 }
 
-/// All connections' copies.
-pub struct Wires {
+/// The GPU copies of all connections.
+pub struct Transfers {
     lib: &'static Lib,
     pub regions: Regions,
-    /// Where copies leave, and where they come, on the GPU whose memory was registered first.
+    /// The send stream and the receive stream, on the GPU whose memory was registered first.
     queues: Option<[Box<dyn GpuQueue>; 2]>,
     peers: BTreeMap<PeerId, Peer>,
     leaving: Option<Flight>,
     coming: Option<Flight>,
-    /// Whose copies left last.
+    /// The peer of the last outgoing group, for round-robin scheduling.
     last: PeerId,
-    /// Connections that are over for something that went wrong here.
+    /// Connections to close because of an error detected here.
     failed: Vec<(PeerId, Error)>,
 }
 
-impl Wires {
+impl Transfers {
     pub fn new(lib: &'static Lib) -> Self {
         Self {
             lib,
@@ -170,7 +170,7 @@ impl Wires {
         }
     }
 
-    /// The GPU whose memory this is copies for us, if none does.
+    /// Creates the streams on the GPU of `memory`, unless they already exist.
     pub fn use_gpu(&mut self, memory: &dyn GpuRange) -> Result<()> {
         if self.queues.is_none() {
             let queue = || memory.queue().map_err(Error::Device);
@@ -179,7 +179,7 @@ impl Wires {
         Ok(())
     }
 
-    /// Greets who we connect to: the first message of a connection.
+    /// Builds the first message of an outgoing connection: the token and, if there is a GPU, the communicator ids.
     pub fn greet(&mut self, peer: PeerId) -> Result<Vec<u8>> {
         let token = Token::random()?;
         let mut greeting = token.0.to_vec();
@@ -198,13 +198,13 @@ impl Wires {
         Ok(greeting)
     }
 
-    /// Opens this side's ends of a connection's communicators.
+    /// Opens the local ranks of a connection's two communicators.
     fn open(&self, ids: [Id; 2], second: bool) -> std::result::Result<[Communicator; 2], String> {
         let [leaves, comes] = ids.map(|id| Communicator::open(self.lib, id, second));
         Ok([leaves?, comes?])
     }
 
-    /// What has to be said before our first message to who has connected to us.
+    /// Returns the [`NO_GPU`] notice if it must precede the first message on this incoming connection.
     pub fn first_word(&mut self, peer: PeerId) -> Option<Vec<u8>> {
         let its = self.peers.get_mut(&peer).filter(|its| !its.dialled && its.first == First::Due)?;
         if self.queues.is_some() {
@@ -218,12 +218,12 @@ impl Wires {
         self.peers.remove(&peer);
     }
 
-    /// Whether what is posted now has to wait for something that was posted before.
+    /// Returns true if a new post must queue behind earlier ones in the outbox.
     pub fn is_behind(&self, peer: PeerId) -> bool {
         self.peers.get(&peer).is_some_and(|its| !its.outbox.is_empty())
     }
 
-    /// Posts something behind copies, or copies.
+    /// Appends a post to the connection's outbox.
     pub fn post(&mut self, peer: PeerId, post: Post) -> Result<()> {
         let its = self.peers.get_mut(&peer).ok_or(Error::UnknownPeer(peer))?;
         if matches!(post, Post::Copy(_)) && its.communicators.is_none() && its.invited.is_none() {
@@ -239,20 +239,20 @@ impl Wires {
         Ok(())
     }
 
-    /// Writes whose source bytes are still needed here.
+    /// The number of writes whose source bytes are still in use here.
     pub fn pending(&self, peer: PeerId) -> usize {
         let leaving = self.leaving.as_ref().filter(|flight| flight.peer == peer).map_or(0, |flight| flight.count);
         let posts = self.peers.get(&peer).map(|its| its.outbox.iter());
         leaving + posts.map_or(0, |posts| posts.filter(|post| !matches!(post, Post::Message(_))).count())
     }
 
-    /// Whether anything is under way that no socket tells of.
+    /// Returns true if there is work in progress whose completion raises no socket event.
     pub fn is_busy(&self) -> bool {
         let waits = |its: &Peer| !its.outbox.is_empty() || (its.communicators.is_some() && its.first != First::Done);
         self.leaving.is_some() || self.coming.is_some() || self.peers.values().any(waits)
     }
 
-    /// Moves copies along, and what waits behind them.
+    /// Advances the copies, and the posts and events that wait behind them.
     pub fn move_on(&mut self, tcp: &mut TcpTransport, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         self.end_flights(sink)?;
         self.accept_invitations();
@@ -282,23 +282,23 @@ impl Wires {
         Ok(())
     }
 
-    /// Hands on what waited for copies that have come.
+    /// Emits the events that were waiting for copies that have now arrived.
     fn deliver(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         for (&peer, its) in self.peers.iter_mut().filter(|(_, its)| !its.is_held()) {
             while its.inbox.front().is_some_and(|came| !matches!(came, Came::Copies(_))) {
-                match its.inbox.pop_front().expect("there is one") {
+                match its.inbox.pop_front().expect("the loop condition saw an entry") {
                     Came::Message(payload) => {
                         its.held[1] -= payload.len();
                         sink(Event::Message { peer, payload: &payload });
                     }
                     Came::Notified(notify) => sink(Event::Notified { peer, notify }),
-                    Came::Copies(_) => unreachable!("left where they are"),
+                    Came::Copies(_) => unreachable!("the loop stops at copies"),
                 }
             }
         }
     }
 
-    /// Opens our ends of communicators, once there is a GPU.
+    /// Joins the communicators that peers have offered, once a local GPU is registered.
     fn accept_invitations(&mut self) {
         let Some([queue, _]) = &self.queues else { return };
         let invited: Vec<_> =
@@ -311,8 +311,8 @@ impl Wires {
         }
     }
 
-    /// Lets the copies of the next connection leave that has some, if none do; and what was posted
-    /// behind them.
+    /// If no outgoing group is in flight, starts one for the next connection with copies, round-robin. Also sends the
+    /// posts that no longer wait behind a copy.
     pub fn begin_to_leave(&mut self, tcp: &mut TcpTransport) {
         let Some([queue, _]) = &self.queues else { return };
         let mut peer = self.last;
@@ -344,7 +344,7 @@ impl Wires {
         }
     }
 
-    /// Begins to take copies in that the other side has under way, if none are.
+    /// If no incoming group is in flight, starts receiving one that a peer has announced.
     fn begin_to_come(&mut self) {
         let Some([_, queue]) = &self.queues else { return };
         if self.coming.is_some() {
@@ -370,7 +370,7 @@ impl Wires {
             };
             let parts = copies.iter().map(|(memory, offset, len)| (memory.device_address() + offset, *len));
             #[allow(unsafe_code)]
-            // SAFETY: the flight keeps the memory, which its owner has lent to peers.
+            // SAFETY: the flight keeps the memory alive, and its owner has exported it for peers to write.
             let begun = queue.bind().and_then(|()| unsafe { communicator.copy(&**queue, parts, false) });
             if let Err(error) = begun {
                 self.failed.push((peer, Error::Lost(error)));
@@ -381,7 +381,7 @@ impl Wires {
         }
     }
 
-    /// Takes an event of the sockets'.
+    /// Handles an event of the tcp transport: consumes control messages, and forwards or queues the rest.
     pub fn take(&mut self, event: Event<'_>, sink: &mut dyn FnMut(Event<'_>)) {
         let (peer, came) = match event {
             Event::Accepted { peer, .. } => {
@@ -410,7 +410,7 @@ impl Wires {
         }
         its.held[1] += came.len();
         if its.held[1] > 2 * QUEUE_LIMIT {
-            self.failed.push((peer, Error::Protocol("more behind copies than there is room for".into())));
+            self.failed.push((peer, Error::Protocol("too much data queued behind GPU copies".into())));
         }
         its.inbox.push_back(match event {
             Event::Notified { notify, .. } => Came::Notified(notify),
@@ -419,35 +419,35 @@ impl Wires {
     }
 }
 
-/// Bytes of a connection's first copies.
+/// Size of a warm-up copy in bytes.
 const FIRST: u64 = 16;
 
 impl Peer {
-    /// Nothing of it is heard before the first copies are done.
+    /// Returns true while an outgoing connection's events are held back for the warm-up.
     fn is_held(&self) -> bool {
         self.dialled && self.first != First::Done
     }
 
-    /// Takes the greeting of who has connected to us.
+    /// Handles the greeting of an incoming connection.
     fn greeted(&mut self, greeting: &[u8]) -> Result<()> {
         let mut fields = Fields(greeting);
         let mut take = || -> std::result::Result<_, &'static str> {
             let token = Token(fields.take()?);
-            // Over the first the other side's leave, and ours come.
+            // The first id is the peer's outgoing communicator, which is the local incoming one.
             let ids = if fields.0.is_empty() { None } else { Some([Id(fields.take()?), Id(fields.take()?)]) };
             let ids = ids.map(|[theirs, ours]| [ours, theirs]);
-            if fields.0.is_empty() { Ok((token, ids)) } else { Err("a greeting that is too long") }
+            if fields.0.is_empty() { Ok((token, ids)) } else { Err("trailing bytes in the NCCL greeting") }
         };
         let (token, ids) = take().map_err(|what| Error::Protocol(what.into()))?;
         (self.token, self.invited) = (Some(token), ids);
         Ok(())
     }
 
-    /// Takes word of copies that are under way.
+    /// Handles a control message: an announcement of copies, or [`NO_GPU`].
     fn told(&mut self, regions: &Regions, told: &[u8]) -> Result<()> {
         let protocol = |what: &str| Error::Protocol(what.into());
         if self.dialled && told == NO_GPU {
-            // What was to leave for a GPU of theirs has nowhere to go.
+            // The peer has no GPU, so drop the queued copies.
             self.outbox.retain(|post| !matches!(post, Post::Copy(_)));
             self.held[0] = self.outbox.iter().map(Post::bytes).sum();
             (self.first, self.communicators) = (First::Done, None);
@@ -457,7 +457,7 @@ impl Peer {
             || told.is_empty()
             || !told.len().is_multiple_of(TOLD)
         {
-            return Err(protocol("copies that nobody can take"));
+            return Err(protocol("malformed or unexpected announcement of GPU copies"));
         }
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
         for told in told.chunks_exact(TOLD) {
@@ -471,7 +471,7 @@ impl Peer {
                 let due = if self.dialled { First::Left } else { First::Due };
                 let is_first = self.first == due && len == FIRST;
                 self.first = First::Comes;
-                return if is_first { Ok(()) } else { Err(protocol("first copies that are not the first")) };
+                return if is_first { Ok(()) } else { Err(protocol("unexpected warm-up copy")) };
             }
             let memory = regions.gpu_target(region, &token, offset, len)?;
             copies.push((memory.clone(), offset, len));
@@ -482,7 +482,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Posts what is before the first copies; whether there are any.
+    /// Sends the posts ahead of the first copy in the outbox over tcp. Returns true if a copy is now at the front.
     fn post_first(&mut self, peer: PeerId, tcp: &mut TcpTransport) -> Result<bool> {
         while let Some(post) = self.outbox.front() {
             let posted = match post {
@@ -496,7 +496,7 @@ impl Peer {
             };
             match posted {
                 Ok(()) => self.held[0] -= post.bytes(),
-                // Another time.
+                // Retry on a later poll.
                 Err(Error::Full { .. }) => return Ok(false),
                 Err(error) => return Err(error),
             }
@@ -505,8 +505,8 @@ impl Peer {
         Ok(false)
     }
 
-    /// Tells the other side of copies that it can take, and gives them to the GPU: those that are
-    /// posted first, or the connection's `first`.
+    /// Announces a group of copies to the peer and enqueues the sends: the copies at the front of the outbox, or the
+    /// warm-up copy if `warmup`.
     fn leave(
         &mut self,
         peer: PeerId,
@@ -548,7 +548,7 @@ impl Peer {
         }
         let count = if first { 0 } else { parts.len() };
         #[allow(unsafe_code)]
-        // SAFETY: the flight keeps the memory, whose owner leaves it as it is while it is pending.
+        // SAFETY: the flight keeps the memory alive, and its owner does not modify it while the write is pending.
         let begun = queue.bind().and_then(|()| unsafe { communicator.copy(queue, parts.into_iter(), true) });
         begun.map_err(Error::Lost)?;
         self.held[0] -= self.outbox.drain(..count).map(|post| post.bytes()).sum::<usize>();
@@ -557,7 +557,7 @@ impl Peer {
 }
 
 impl Post {
-    /// What it counts in a queue.
+    /// The bytes that the post counts toward the queue limit.
     fn bytes(&self) -> usize {
         TOLD + if let Self::Message(message) = self { message.len() } else { 0 }
     }

@@ -1,4 +1,4 @@
-//! Which of libfabric's providers and domains an endpoint is opened on.
+//! Finds the libfabric provider and domain on which to open an endpoint.
 #![allow(unsafe_code)]
 
 use std::cmp::Reverse;
@@ -13,73 +13,72 @@ use super::{Config, unavailable};
 use crate::Result;
 use crate::verbs::device::{Distance, Place, SYSFS};
 
-/// Providers that are nothing but sockets, shared memory or verbs, which other transports
-/// use better.
+/// Providers built on sockets, shared memory or verbs, for which DistKV has better native transports.
 const OTHERS: [&str; 12] =
     ["tcp", "udp", "sockets", "net", "shm", "sm2", "lnx", "verbs", "ofi_rxm", "ofi_rxd", "ofi_mrail", "xnet"];
-/// Of these, those whose endpoints are opened at an address of the host's.
+/// Providers whose endpoints bind to one of the host's IP addresses.
 const BY_ADDRESS: [&str; 5] = ["tcp", "udp", "sockets", "net", "verbs"];
-/// What the memory of messages may need. That of regions never gets there.
+/// The supported memory registration modes. They affect only message buffers; regions are never registered.
 const MODES: c_int = FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PROV_KEY | FI_MR_ENDPOINT;
 
-/// What libfabric has listed, freed when nobody looks at it any more.
+/// An `fi_info` list, freed on drop.
 struct List {
     lib: &'static Lib,
     first: NonNull<fi_info>,
 }
 
-// SAFETY: nobody writes to it, and any thread may free it.
+// SAFETY: the list is not modified while shared, and any thread may free it.
 unsafe impl Send for List {}
 // SAFETY: as above.
 unsafe impl Sync for List {}
 
 impl Drop for List {
     fn drop(&mut self) {
-        // SAFETY: given by the library once.
+        // SAFETY: the library allocated the list, and it is freed only here.
         unsafe { (self.lib.fi_freeinfo)(self.first.as_ptr()) };
     }
 }
 
-/// One entry of it.
+/// One entry of a [`List`], which it keeps alive.
 #[derive(Clone)]
 pub struct Info {
     _list: Arc<List>,
     info: NonNull<fi_info>,
 }
 
-// SAFETY: as its list.
+// SAFETY: the entry is part of a `List`, which is `Send` and `Sync`.
 unsafe impl Send for Info {}
 
 impl Info {
-    /// As the library takes it.
+    /// The pointer to pass to libfabric.
     pub(super) fn raw(&self) -> *mut fi_info {
         self.info.as_ptr()
     }
 
     fn get(&self) -> &fi_info {
-        // SAFETY: it lives as long as its list, and nobody writes to it.
+        // SAFETY: the entry lives as long as its list and is never modified.
         unsafe { self.info.as_ref() }
     }
 
-    /// `cxi`, `efa`, `tcp;ofi_rxm`.
+    /// The provider's name, such as `cxi`, `efa` or `tcp;ofi_rxm`.
     pub fn provider(&self) -> String {
-        // SAFETY: the library has filled it, and keeps the text as long.
+        // SAFETY: `fi_getinfo` filled in the attributes and their strings, which live as long as the list.
         unsafe { text((*self.get().fabric_attr).prov_name) }
     }
 
-    /// `cxi0`.
+    /// The domain's name, such as `cxi0`.
     pub fn domain(&self) -> String {
         // SAFETY: as above.
         unsafe { text((*self.get().domain_attr).name) }
     }
 
-    /// How addresses are written, and what is spoken: the same at both ends.
+    /// The address format and the wire protocol, which must match at both ends.
     pub fn speaks(&self) -> [u32; 2] {
         // SAFETY: as above.
         [self.get().addr_format, unsafe { (*self.get().ep_attr).protocol }]
     }
 
-    /// Bytes of an address, where that is known.
+    /// The length of an endpoint address in bytes, or 0 if unknown.
     pub fn address_len(&self) -> usize {
         self.get().src_addrlen
     }
@@ -89,19 +88,19 @@ impl Info {
         unsafe { (*self.get().domain_attr).mr_mode }
     }
 
-    /// Memory of messages has to be registered.
+    /// Returns true if message buffers must be registered.
     pub fn registers(&self) -> bool {
         self.modes() & FI_MR_LOCAL != 0
     }
 
-    /// And given to its endpoint.
+    /// Returns true if registrations must also be bound to the endpoint.
     pub fn binds(&self) -> bool {
         self.modes() & FI_MR_ENDPOINT != 0
     }
 
-    /// The device's PCI address and its speed in Gbit/s, as far as they are known.
+    /// The device's PCI address and its speed in Gbit/s, if known.
     fn device(&self) -> (Option<String>, Option<u32>) {
-        // SAFETY: parts that are there are whole, and live as long.
+        // SAFETY: the non-null attribute pointers are valid as long as the list.
         unsafe {
             let Some(nic) = self.get().nic.as_ref() else { return (None, None) };
             let pci = nic.bus_attr.as_ref().filter(|bus| bus.bus_type == FI_BUS_PCI).map(|bus| &bus.pci);
@@ -114,9 +113,9 @@ impl Info {
 }
 
 /// # Safety
-/// Null, or a text that ends with a zero.
+/// `at` is null or a NUL-terminated string.
 unsafe fn text(at: *const c_char) -> String {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     if at.is_null() { String::new() } else { unsafe { CStr::from_ptr(at) }.to_string_lossy().into_owned() }
 }
 
@@ -137,9 +136,9 @@ impl std::fmt::Display for Offer {
     }
 }
 
-/// What there is on this machine for the configuration, best first; an error where that is
-/// nothing. `host` is the address of providers that are over sockets.
-pub fn survey(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Offer>> {
+/// Lists the interfaces that match `config`, best first. Fails if there is none. `host` is the source address for
+/// IP-based providers.
+pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Offer>> {
     let near = config.near.place(Path::new(SYSFS)).map_err(unavailable)?;
     let all = list(lib, config, host)?;
     let core = |info: &Info| info.provider().split(';').next().unwrap_or_default().to_string();
@@ -150,7 +149,7 @@ pub fn survey(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Of
     let named = |info: &Info| config.choice.domains.is_empty() || config.choice.domains.contains(&info.domain());
     let mut offers: Vec<Offer> = Vec::new();
     for info in all.iter().filter(|info| wanted(info)).filter(|info| named(info)) {
-        // One domain may be listed several times; libfabric has the best first.
+        // A domain may be listed several times; libfabric lists its best entry first.
         if offers.iter().any(|offer| offer.info.domain() == info.domain()) {
             continue;
         }
@@ -170,32 +169,32 @@ pub fn survey(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Of
     Ok(offers)
 }
 
-/// Why there is nothing.
+/// The error message when no interface matches.
 fn nothing(config: &Config, mut providers: Vec<String>) -> String {
     providers.sort();
     providers.dedup();
     let there = match providers.is_empty() {
-        true => "libfabric offers nothing here".to_string(),
-        false => format!("libfabric offers {}", providers.join(", ")),
+        true => "libfabric found no provider".to_string(),
+        false => format!("libfabric found the providers {}", providers.join(", ")),
     };
     match (&config.choice.provider, config.choice.domains.is_empty()) {
-        (None, true) => format!("{there}, and no network that verbs or tcp would not use better"),
-        (Some(provider), true) => format!("{there}, and no provider `{provider}`"),
-        (_, false) => format!("{there}, and none of the domains {}", config.choice.domains.join(", ")),
+        (None, true) => format!("{there}; there is no network that needs ofi instead of verbs or tcp"),
+        (Some(provider), true) => format!("{there}; there is no provider `{provider}`"),
+        (_, false) => format!("{there}; none has any of the domains {}", config.choice.domains.join(", ")),
     }
 }
 
-/// All that offers reliable messages.
+/// Lists all entries that support reliable, ordered messages.
 fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
     let by_address = config.choice.provider.as_deref().is_some_and(|provider| BY_ADDRESS.contains(&provider));
-    let host = CString::new(host.to_string()).map_err(|_| unavailable("an address with a zero".into()))?;
+    let host = CString::new(host.to_string()).map_err(|_| unavailable("the host address has a NUL byte".into()))?;
     let (node, flags) = if by_address { (host.as_ptr(), FI_SOURCE) } else { (null(), 0) };
-    // SAFETY: makes an empty one, with all its parts.
+    // SAFETY: with a null argument, `fi_dupinfo` allocates an empty `fi_info` with all attribute structs.
     let Some(hints) = NonNull::new(unsafe { (lib.fi_dupinfo)(null()) }) else {
-        return Err(unavailable("libfabric has no memory".into()));
+        return Err(unavailable("fi_dupinfo failed: out of memory".into()));
     };
     let hints = List { lib, first: hints };
-    // SAFETY: ours alone, with all its parts.
+    // SAFETY: `hints` is exclusively owned, and all its attribute structs are allocated.
     unsafe {
         let hints = &mut *hints.first.as_ptr();
         (hints.caps, hints.mode) = (FI_MSG | FI_SEND | FI_RECV, FI_CONTEXT | FI_CONTEXT2);
@@ -212,14 +211,14 @@ fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
         return Ok(Vec::new());
     }
     let Some(first) = NonNull::new(found).filter(|_| result == 0) else {
-        return Err(unavailable(format!("libfabric lists nothing: {}", lib.text(result))));
+        return Err(unavailable(format!("fi_getinfo failed: {}", lib.text(result))));
     };
     let list = Arc::new(List { lib, first });
     let mut all = Vec::new();
     let mut next = Some(first);
     while let Some(info) = next {
         all.push(Info { _list: list.clone(), info });
-        // SAFETY: the list is whole.
+        // SAFETY: `list` keeps every entry alive.
         next = NonNull::new(unsafe { info.as_ref() }.next);
     }
     Ok(all)

@@ -1,5 +1,5 @@
-//! The door of a transport over sockets: its listener, how many strangers may
-//! stand in it, what tells of sockets that are ready, and the waker.
+//! Socket plumbing shared by the tcp, verbs and ofi transports: the TCP listener, the limit on pending handshakes, the
+//! epoll instance and the waker.
 
 use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -14,38 +14,38 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use crate::peers::Peers;
 use crate::{Address, Error, Event, PeerId, Result, Stats, Waker};
 
-/// Tokens of the readiness source that its users do not have.
+/// Reserved epoll tokens; transports must not use them.
 const WAKER: u64 = u64::MAX;
 const LISTENER: u64 = u64::MAX - 1;
 
-/// Strangers taken in at one look: whoever plays a recorded handshake again
-/// costs 0.1 ms, and shall not have all of the owner's time.
+/// Maximum connections accepted per poll. A replayed handshake costs 0.1 ms of CPU time, and a flood of them must not
+/// starve the polling thread.
 const ADMITTED: usize = 4;
 
-/// The part of a handshake's time that is sure even when others wait.
+/// The fraction of the handshake timeout during which a pending handshake cannot be evicted.
 const GRACE: f64 = 0.02;
 
-/// How often a spinning owner looks at the clock, in polls, and at the door and
-/// at deadlines once this time has passed.
+/// A busy-polling thread reads the clock every `POLLS_PER_CLOCK_READ` polls, and checks the listener and the deadlines
+/// if `CHECK_INTERVAL` has passed.
 pub(crate) const CLOCK: u32 = 16;
 pub(crate) const LOOK: Duration = Duration::from_millis(1);
 
-/// A listener and what goes with it.
-pub(crate) struct Door {
-    listener: TcpListener,
-    /// Where others reach it.
+/// A listening TCP socket with its epoll instance and pending handshakes.
+pub(crate) struct Listener {
+    socket: TcpListener,
+    /// The address advertised to peers.
     pub address: Address,
     epoll: OwnedFd,
     wake: Arc<OwnedFd>,
-    /// What [`see_ready`](Self::see_ready) has found.
+    /// Tokens and flags from the last [`poll_ready`](Self::poll_ready).
     pub ready: Vec<(u64, epoll::EventFlags)>,
-    /// Somebody may be at the door.
+    /// The backlog may hold a connection to accept.
     pub look: bool,
-    /// Accepted connections in their handshake, oldest first.
+    /// Accepted connections with a pending handshake, oldest first.
     half_open: Vec<PeerId>,
     /// The maximum number of pending handshakes, and the timeout of each.
     limits: (usize, Duration),
-    /// As many are in their handshake as may be: the listener is not watched.
+    /// The limit is reached and more connections are waiting; epoll ignores the listening socket meanwhile.
     full: bool,
 }
 
@@ -57,11 +57,11 @@ pub(crate) enum Deadline<'a> {
     Drain(Instant),
 }
 
-/// A transport with a [`Door`]. The provided methods accept connections and enforce their deadlines.
+/// A transport with a [`Listener`]. The provided methods accept connections and enforce their deadlines.
 pub(crate) trait Acceptor {
     type Connection;
 
-    fn parts(&mut self) -> (&mut Door, &mut Peers<Box<Self::Connection>>, &mut Stats);
+    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Self::Connection>>, &mut Stats);
 
     fn deadline(connection: &Self::Connection) -> Option<Deadline<'_>>;
 
@@ -88,25 +88,25 @@ pub(crate) trait Acceptor {
     fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         for _ in 0..ADMITTED {
             let accepting = self.is_accepting();
-            let (door, peers, stats) = self.parts();
-            let (max_half_open, timeout) = door.limits;
-            if door.half_open.len() >= max_half_open.max(1) {
-                if !door.somebody_waits()? {
-                    return door.set_full(false);
+            let (listener, peers, stats) = self.parts();
+            let (max_half_open, timeout) = listener.limits;
+            if listener.half_open.len() >= max_half_open.max(1) {
+                if !listener.somebody_waits()? {
+                    return listener.set_full(false);
                 }
-                let oldest = door.half_open[0];
+                let oldest = listener.half_open[0];
                 if let Some(Deadline::Handshake(until, _)) = peers.get(oldest).and_then(|c| Self::deadline(c))
                     && until > Instant::now() + timeout.mul_f64(1.0 - GRACE)
                 {
-                    door.look = true;
-                    return door.set_full(true);
+                    listener.look = true;
+                    return listener.set_full(true);
                 }
-                self.close(oldest, Error::Protocol("too many handshakes at once".into()), sink);
+                self.close(oldest, Error::Protocol("too many pending handshakes".into()), sink);
                 continue;
             }
-            door.set_full(false)?;
+            listener.set_full(false)?;
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-            let Ok(socket) = rustix::net::accept_with(&door.listener, flags) else { break };
+            let Ok(socket) = rustix::net::accept_with(&listener.socket, flags) else { break };
             // If the socket is already dead, the first read reports it.
             let _ = sockopt::set_tcp_nodelay(&socket, true);
             if accepting {
@@ -136,41 +136,41 @@ pub(crate) trait Acceptor {
     }
 }
 
-impl Door {
-    /// Listens at `address`; port 0 takes any free one. `advertise` is told to
-    /// others, behind the scheme, where the bound address is not how they reach
-    /// it.
+impl Listener {
+    /// Listens at `address`; port 0 picks a free port. `advertise` replaces the bound `host:port` in the advertised
+    /// address, for hosts that peers reach under another name.
     pub fn open(scheme: &str, address: SocketAddr, advertise: Option<&str>, limits: (usize, Duration)) -> Result<Self> {
         let os = |e| Error::os("listening for fabric peers", e);
-        let listener = TcpListener::bind(address).map_err(os)?;
-        listener.set_nonblocking(true).map_err(os)?;
+        let socket = TcpListener::bind(address).map_err(os)?;
+        socket.set_nonblocking(true).map_err(os)?;
         let told = match advertise {
             Some(name) => name.to_owned(),
-            None => listener.local_addr().map_err(os)?.to_string(),
+            None => socket.local_addr().map_err(os)?.to_string(),
         };
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("making an epoll", e))?;
+        let epoll =
+            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("creating an epoll instance", e))?;
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
-        let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("making an eventfd", e))?);
+        let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("creating an eventfd", e))?);
         let (address, ready, half_open) = (Address(format!("{scheme}{told}")), Vec::new(), Vec::new());
-        let door = Self { listener, address, epoll, wake, ready, look: true, half_open, limits, full: false };
-        door.watch(&door.wake, WAKER, epoll::EventFlags::IN)?;
-        door.watch(&door.listener, LISTENER, epoll::EventFlags::IN)?;
-        Ok(door)
+        let listener = Self { socket, address, epoll, wake, ready, look: true, half_open, limits, full: false };
+        listener.watch(&listener.wake, WAKER, epoll::EventFlags::IN)?;
+        listener.watch(&listener.socket, LISTENER, epoll::EventFlags::IN)?;
+        Ok(listener)
     }
 
-    /// Has a file told of by `token`.
+    /// Registers a file descriptor with epoll under `token`.
     pub fn watch(&self, file: impl AsFd, token: u64, flags: epoll::EventFlags) -> Result<()> {
         epoll::add(&self.epoll, file, epoll::EventData::new_u64(token), flags)
-            .map_err(|e| Error::os("watching a file", e))
+            .map_err(|e| Error::os("adding a file descriptor to epoll", e))
     }
 
-    /// Changes what a file is told of for.
+    /// Changes the epoll flags of a registered file descriptor.
     pub fn watch_for(&self, file: impl AsFd, token: u64, flags: epoll::EventFlags) -> Result<()> {
         epoll::modify(&self.epoll, file, epoll::EventData::new_u64(token), flags)
-            .map_err(|e| Error::os("watching a file", e))
+            .map_err(|e| Error::os("changing the epoll flags of a file descriptor", e))
     }
 
-    /// Finds which files are [`ready`](Self::ready); sleeps for at most `timeout`.
+    /// Calls `epoll_wait` with `timeout` and stores the events in `ready`.
     pub fn see_ready(&mut self, timeout: Duration) -> Result<()> {
         self.ready.clear();
         let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("waiting", e))?;
@@ -187,24 +187,23 @@ impl Door {
                     let mut count = [0; 8];
                     let _ = rustix::io::read(&*self.wake, &mut count);
                 }
-                // A copy: the event is packed.
+                // The braces copy the field out of the packed struct.
                 token => self.ready.push((token, { event.flags })),
             }
         }
         Ok(())
     }
 
-    /// Is there a connection to accept?
     fn somebody_waits(&self) -> Result<bool> {
-        let mut listener = [PollFd::new(&self.listener, PollFlags::IN)];
+        let mut listener = [PollFd::new(&self.socket, PollFlags::IN)];
         match poll(&mut listener, Some(&Timespec::default())) {
             Ok(ready) => Ok(ready > 0),
             Err(Errno::INTR) => Ok(true),
-            Err(e) => Err(Error::os("looking at the listener", e)),
+            Err(e) => Err(Error::os("polling the listening socket", e)),
         }
     }
 
-    /// The handshake is over; was `peer` in one?
+    /// Removes `peer` from the pending handshakes. Returns true if it was pending.
     pub fn passed(&mut self, peer: PeerId) -> bool {
         let at = self.half_open.iter().position(|p| *p == peer);
         at.map(|at| self.half_open.remove(at)).is_some()
@@ -215,40 +214,39 @@ impl Door {
         self.limits.1.mul_f64(if self.full { GRACE } else { 1.0 })
     }
 
-    /// Lets new connections end a wait, or not.
+    /// Suspends or resumes epoll events for the listening socket.
     fn set_full(&mut self, full: bool) -> Result<()> {
         if self.full != full {
             self.full = full;
             let flags = if full { epoll::EventFlags::empty() } else { epoll::EventFlags::IN };
-            self.watch_for(&self.listener, LISTENER, flags)?;
+            self.watch_for(&self.socket, LISTENER, flags)?;
         }
         Ok(())
     }
 
-    /// Ends a [`see_ready`](Self::see_ready) from any thread.
+    /// Returns a waker that interrupts `epoll_wait` from any thread.
     pub fn waker(&self) -> Waker {
         let wake = Arc::clone(&self.wake);
-        // A full counter has woken already.
+        // The write fails only if the counter is full, and then a wake-up is already pending.
         Waker::new(move || {
             let _ = rustix::io::write(&*wake, &1u64.to_ne_bytes());
         })
     }
 }
 
-/// The socket address behind `scheme` in an address; `form` says how it should
-/// look.
+/// Resolves `<scheme>host:port` to a socket address. `expected` is the error text for a malformed address.
 pub(crate) fn resolve(address: &Address, scheme: &str, form: &'static str) -> Result<SocketAddr> {
     let name = address.0.strip_prefix(scheme).ok_or_else(|| Error::BadAddress(address.clone(), form))?;
     let found = name.to_socket_addrs().map_err(|e| match e.kind() {
         std::io::ErrorKind::InvalidInput => Error::BadAddress(address.clone(), form),
         _ => Error::Unreachable(address.clone(), e.to_string()),
     });
-    found?.next().ok_or_else(|| Error::Unreachable(address.clone(), "the name has no address".into()))
+    found?.next().ok_or_else(|| Error::Unreachable(address.clone(), "the host name resolves to no address".into()))
 }
 
-/// A socket that is connecting to `to`, which is `address`.
+/// Starts a non-blocking connect to `to`. `address` is used in errors.
 pub(crate) fn dial(address: &Address, to: SocketAddr) -> Result<OwnedFd> {
-    let os = |e| Error::os("making a socket", e);
+    let os = |e| Error::os("creating a socket", e);
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None).map_err(os)?;
