@@ -1,7 +1,6 @@
 //! DistKV: an LLM serving engine whose KV cache is one pool across all nodes.
 //!
-//! See docs/architecture.md for the whole and `kv`, `lane`, `attention` and `control` for
-//! the parts this project exists for.
+//! See docs/architecture.md for an overview. The distributed KV cache is in `kv`, `lane`, `attention` and `control`.
 
 pub mod args;
 pub mod attention;

@@ -1,6 +1,5 @@
-//! What a process says on stderr: its log, and the few lines about itself that
-//! scripts wait for (`distkv: ready`). A line that cannot be written is dropped:
-//! a full disk or a closed pipe ends no node.
+//! Output on stderr: the log, and the status lines that scripts wait for (`distkv: ready`). Write errors are ignored,
+//! so a full disk or a closed pipe never stops a node.
 
 use std::fmt;
 use std::io::{IsTerminal, Write};
@@ -15,19 +14,19 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// How lines are written.
+/// Log output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// A JSON object a line: `timestamp`, `level`, `target`, `message`, and the line's own fields.
+    /// One JSON object per line with `timestamp`, `level`, `target`, `message` and the event's own fields.
     Json,
 }
 
 static IN_JSON: AtomicBool = AtomicBool::new(false);
 
-/// Begins the process's log.
+/// Installs the global log subscriber.
 pub fn begin(filter: EnvFilter, format: LogFormat) {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Stderr).log_internal_errors(false);
     match format {
@@ -42,7 +41,7 @@ pub fn begin(filter: EnvFilter, format: LogFormat) {
     }
 }
 
-/// Says something of this process, whatever is logged: `distkv: …`.
+/// Prints a status line, `distkv: …`, regardless of the log filter.
 pub fn say(what: fmt::Arguments<'_>) {
     let line = match IN_JSON.load(Ordering::Relaxed) {
         false => format!("distkv: {what}\n"),
@@ -54,7 +53,7 @@ pub fn say(what: fmt::Arguments<'_>) {
     let _ = Stderr.write_all(line.as_bytes());
 }
 
-/// Stderr, whose errors are nobody's.
+/// Stderr, ignoring write errors.
 struct Stderr;
 
 impl Write for Stderr {

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // SAFETY: the process has begun just now.
+    // SAFETY: no other thread exists yet, so changing the environment cannot race.
     unsafe {
         distkv::device::cuda::driver::have_queues();
         if let Some(own) = distkv::node::device::own_mig(|name| std::env::var(name).ok()) {

@@ -1,4 +1,4 @@
-//! Which model a command is given, and where its files lie.
+//! The model argument, and its resolution to local files.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use crate::model::load::{self, ModelFiles};
 use crate::model::{hf::GenerationDefaults, sampler::SamplingParams};
 
-/// The model as it was given: `MODEL`, `--model` or `DISTKV_MODEL`. What is typed
-/// counts, not the environment.
+/// The model from `MODEL`, `--model` or `DISTKV_MODEL`. The command line overrides the environment.
 #[derive(Clone, Debug, Default)]
 pub struct ModelArg {
     given: Option<PathBuf>,
@@ -21,26 +20,24 @@ pub struct ModelArg {
 
 #[derive(clap::Args)]
 struct ModelSpellings {
-    /// Model: a Hugging Face directory, a .gguf file, or an org/name that `hf download` has fetched.
+    /// Model: a Hugging Face directory, a .gguf file, or an org/name already fetched with `hf download`.
     #[arg(id = "MODEL")]
     typed: Option<PathBuf>,
-    /// The same as an option.
+    /// Alternative to the positional MODEL.
     #[arg(short, long, env = "DISTKV_MODEL", display_order = 1)]
     model: Option<PathBuf>,
 }
 
 impl ModelArg {
-    /// The path or name, if there is one.
     pub fn path(&self) -> Option<&Path> {
         self.given.as_deref()
     }
 
-    /// The path or name, if it is not the environment's.
+    /// The path or name, only if it was given on the command line.
     pub fn typed(&self) -> Option<&Path> {
         self.path().filter(|_| self.typed)
     }
 
-    /// Opens it.
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
         open(self.path().ok_or_else(|| anyhow!("no model was given"))?)
     }
@@ -74,8 +71,7 @@ impl FromArgMatches for ModelArg {
     }
 }
 
-/// Opens the model at a path, or one of Hugging Face's cache by its name there.
-/// Errors name what was given.
+/// Opens a model by path, or by `org/name` from the Hugging Face cache. Errors include the argument.
 pub fn open(given: &Path) -> anyhow::Result<ModelFiles> {
     let Some(name) = hub_name(given) else {
         return load::open(given).with_context(|| format!("--model {}", given.display()));
@@ -87,7 +83,7 @@ pub fn open(given: &Path) -> anyhow::Result<ModelFiles> {
     Ok(files)
 }
 
-/// `org/name`, where that is no path of this machine.
+/// Returns `given` if it has the form `org/name` and is not an existing path.
 fn hub_name(given: &Path) -> Option<&str> {
     let name = given.to_str()?;
     let word = |word: &str| {
@@ -99,7 +95,7 @@ fn hub_name(given: &Path) -> Option<&str> {
     (word(org) && word(repo) && !is_file && matches!(given.try_exists(), Ok(false))).then_some(name)
 }
 
-/// Where `hf download` puts models, by the variables that it reads.
+/// The Hugging Face cache directory, from the same environment variables that `hf download` reads.
 fn hub_cache(env: impl Fn(&str) -> Option<OsString>) -> anyhow::Result<PathBuf> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = env("HOME");
@@ -115,10 +111,10 @@ fn hub_cache(env: impl Fn(&str) -> Option<OsString>) -> anyhow::Result<PathBuf> 
         .or_else(|| Some(dir("HF_HOME")?.join("hub")))
         .or_else(|| Some(dir("XDG_CACHE_HOME")?.join("huggingface/hub")))
         .or_else(|| Some(home.as_ref()?.join(".cache/huggingface/hub")))
-        .ok_or_else(|| anyhow!("Hugging Face's cache is not known without HOME; set HF_HUB_CACHE"))
+        .ok_or_else(|| anyhow!("cannot locate the Hugging Face cache without HOME; set HF_HUB_CACHE"))
 }
 
-/// The files of a model's main revision.
+/// Directory of the model's `main` revision in the cache.
 fn snapshot(cache: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let repo = cache.join(format!("models--{}", name.replace('/', "--")));
     if !repo.is_dir() {
@@ -135,7 +131,7 @@ fn snapshot(cache: &Path, name: &str) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// How tokens are chosen where a request does not say: as the model's author recommends.
+/// Default sampling parameters from the model's generation config.
 pub fn defaults(generation: &GenerationDefaults) -> SamplingParams {
     let (usual, greedy) = (SamplingParams::default(), generation.do_sample == Some(false));
     SamplingParams {

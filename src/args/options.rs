@@ -45,7 +45,7 @@ impl std::str::FromStr for Bytes {
             "Mi" | "MiB" => 1024.0 * 1024.0,
             "Gi" | "GiB" => 1024.0 * 1024.0 * 1024.0,
             "Ti" | "TiB" => 1024.0 * 1024.0 * 1024.0 * 1024.0,
-            unit => return Err(format!("`{unit}` is no unit of bytes; use KiB, MiB, GiB or TiB")),
+            unit => return Err(format!("`{unit}` is not a size unit; use KiB, MiB, GiB or TiB")),
         };
         Ok(Self((number * factor) as usize))
     }
@@ -63,7 +63,7 @@ impl std::fmt::Display for Bytes {
     }
 }
 
-/// Element type of keys and values.
+/// KV cache data type.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum KvDtypeArg {
     /// bfloat16.
@@ -73,7 +73,7 @@ pub enum KvDtypeArg {
     F16,
     /// IEEE single precision.
     F32,
-    /// 8-bit float (E4M3): half of bf16's memory, less precise.
+    /// 8-bit float (E4M3): half the memory of bf16, at lower precision.
     Fp8,
 }
 
@@ -88,7 +88,7 @@ impl From<KvDtypeArg> for KvDtype {
     }
 }
 
-/// Precision of activations inside matrix products.
+/// Precision of activations in matrix multiplications.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum MathArg {
     /// f32 throughout.
@@ -98,72 +98,71 @@ pub enum MathArg {
     Fast,
 }
 
-/// How a model runs.
+/// Engine options.
 #[derive(Clone, Debug, clap::Args)]
 pub struct EngineOptions {
-    /// Device of the model: `cpu`, a GPU, `cuda:0`, or `cuda`: under a launcher that of the local rank.
+    /// Device to run the model on: `cpu`, `cuda:N`, or `cuda` for the GPU of the launcher's local rank.
     #[arg(long, env = "DISTKV_DEVICE", default_value_t, display_order = 6)]
     pub device: DeviceName,
-    /// Device threads; by default this process's share of the cores.
+    /// Number of CPU compute threads [default: this process's share of the cores].
     #[arg(long, env = "DISTKV_THREADS", help_heading = "Computing")]
     pub threads: Option<usize>,
-    /// Let the system move threads between cores.
+    /// Do not pin threads to cores.
     #[arg(long, env = "DISTKV_NO_PIN", help_heading = "Computing")]
     pub no_pin: bool,
-    /// Precision of activations inside matrix products.
+    /// Precision of activations in matrix multiplications.
     #[arg(long, env = "DISTKV_MATH", value_enum, default_value_t, help_heading = "Computing")]
     pub math: MathArg,
-    /// Give a request the same logits, to the last bit, whatever else runs or is cached, as long as its keys
-    /// stay with its device. Slower; on CPUs and Hopper GPUs.
+    /// Make a request's logits bitwise identical regardless of batching and prefix caching, as long as its KV cache
+    /// stays on its device. Slower; supported on CPUs and Hopper GPUs.
     #[arg(long, env = "DISTKV_BATCH_INVARIANT", help_heading = "Computing")]
     pub batch_invariant: bool,
-    /// Element type of keys and values. A GPU computes in it, and keeps its weights
-    /// in it: bf16 or f16; files of another type are converted as they are loaded.
+    /// KV cache data type. On a GPU, bf16 or f16 is also the compute and weight type; other weights are converted while
+    /// loading.
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
     pub kv_dtype: KvDtypeArg,
-    /// Tokens an rBlock, 16 to 256.
+    /// KV cache block (rBlock) size in tokens, a multiple of 16 up to 256.
     #[arg(long, env = "DISTKV_BLOCK_TOKENS", default_value_t = DEFAULT_BLOCK_TOKENS, value_parser = block_tokens)]
     #[arg(help_heading = "Memory")]
     pub block_tokens: usize,
-    /// Longest context in tokens, prompt and answer together; by default, and with 0, the model's own.
+    /// Maximum context length in tokens, prompt plus output; 0 or unset uses the model's own limit.
     #[arg(long, env = "DISTKV_MAX_MODEL_LEN", short = 'c', visible_alias = "ctx-size", display_order = 7)]
     pub max_model_len: Option<usize>,
-    /// Most prompt tokens computed in one step: 256, on a GPU 4096, unless given.
+    /// Maximum prompt tokens per step (chunked prefill) [default: 256 on CPU, 4096 on GPU].
     #[arg(long, env = "DISTKV_CHUNK_TOKENS", value_parser = clap::value_parser!(u32).range(1..=32768))]
     #[arg(help_heading = "Computing")]
     pub chunk_tokens: Option<u32>,
-    /// While answers run, compute so little of prompts in a step that their next token comes within this time,
-    /// milliseconds; at least 16 tokens. On CPUs 250 unless given.
+    /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it, down
+    /// to 16 tokens [default: 250 on CPU, none on GPU].
     #[arg(long, env = "DISTKV_MAX_INTER_TOKEN_MS", value_parser = clap::value_parser!(u32).range(1..=60000))]
     #[arg(help_heading = "Computing")]
     pub max_inter_token_ms: Option<u32>,
-    /// Most sequences in one step: 64, on a GPU 256, unless given.
+    /// Maximum number of sequences per step [default: 64 on CPU, 256 on GPU].
     #[arg(long, env = "DISTKV_MAX_SEQUENCES", value_parser = clap::value_parser!(u32).range(1..=4096))]
     #[arg(visible_alias = "max-num-seqs", display_order = 8)]
     pub max_sequences: Option<u32>,
-    /// Creditors that each lent rBlock is written to, 1 or 2. With 2 a creditor
-    /// may be lost without anything being computed again.
+    /// Number of nodes that store each borrowed KV block, 1 or 2. With 2, losing one needs no recomputation.
     #[arg(long, env = "DISTKV_KV_REPLICAS", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     #[arg(help_heading = "Memory")]
     pub kv_replicas: u8,
-    /// Most tokens of KV that planned moves take to creditors or home in one
-    /// step; fewer where steps take longer for it. 0: nothing is moved by plan.
+    /// Maximum KV cache tokens migrated between nodes per step for rebalancing; fewer if that slows steps down. 0
+    /// disables planned migration.
     #[arg(long, env = "DISTKV_MOVE_TOKENS", default_value_t = 64, value_parser = clap::value_parser!(u32).range(0..=4096))]
     #[arg(help_heading = "Memory")]
     pub move_tokens: u32,
-    /// Layers, from the first on, whose experts a GPU reads from the host's memory, or `all`: for
-    /// models that are larger than its own.
+    /// Keep the MoE expert weights of the first LAYERS layers, or `all`, in host memory, for models larger than the
+    /// GPU.
     #[arg(long, env = "DISTKV_HOST_EXPERTS", value_name = "LAYERS", value_parser = layers, default_value = "0")]
     #[arg(visible_alias = "n-cpu-moe", help_heading = "Memory")]
     pub host_experts: usize,
-    /// The same of all layers, as llama.cpp has it.
+    /// Keep all MoE expert weights in host memory; same as `--host-experts all`.
     #[arg(long, conflicts_with = "host_experts", help_heading = "Memory")]
     pub cpu_moe: bool,
-    /// Nodes on this host that have nothing to do help with prompts of at least this many tokens,
-    /// and with their answers; 0: with none. On GPUs 65536 is a good choice.
+    /// Let idle nodes on this host share the attention work of requests with at least this many prompt tokens; 0
+    /// disables it. 65536 is a good value on GPUs.
     #[arg(long, env = "DISTKV_SHARE_PROMPTS", value_name = "TOKENS", default_value_t = 0, help_heading = "Requests")]
     pub share_prompts: usize,
-    /// Most requests in the queue; more are answered 429.
+    /// Maximum number of queued requests; further requests get HTTP 429.
     #[arg(long, env = "DISTKV_MAX_WAITING", default_value_t = 1024, help_heading = "Requests")]
     pub max_waiting: usize,
 }
@@ -182,36 +181,36 @@ fn layers(text: &str) -> Result<usize, String> {
 }
 
 impl EngineOptions {
-    /// Layers of a model whose experts a GPU has in the host's memory.
+    /// Number of layers whose experts stay in host memory.
     fn host_experts(&self, model: &ModelConfig) -> usize {
         let layers = if self.cpu_moe { usize::MAX } else { self.host_experts };
         if layers > 0 && model.mixture.is_none() {
-            tracing::warn!("this model has no experts to keep in the host's memory");
+            tracing::warn!("this model has no MoE experts to keep in host memory");
         }
         layers
     }
 
-    /// Device threads of a process that has this host to itself.
+    /// Number of compute threads, assuming that this process has the host to itself.
     pub fn threads(&self) -> usize {
         self.threads.unwrap_or_else(|| host::cores(None, 1))
     }
 
-    /// Longest context of a model, in tokens.
+    /// Effective maximum context length, in tokens.
     pub fn max_model_len(&self, model: &ModelConfig) -> usize {
         self.max_model_len.filter(|len| *len > 0).unwrap_or(model.max_positions)
     }
 
-    /// Limits of a step, for a model with or without `experts` whose dense layers have such `weights`.
+    /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
     fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
         let (chunk, sequences, free_rows, longest) = match self.device {
-            // Of so many each row costs hardly more than of hundreds. A whole chunk takes most of a second on two
-            // cores; shorter ones cost no throughput.
+            // From 32 rows on, the cost per row is nearly flat. A full chunk takes most of a second on two cores, and
+            // shorter chunks lose no throughput.
             DeviceName::Cpu => (256, 64, 32, Some(250)),
-            // So many on an H200: 250 operations for each byte of the weights. Of a mixture more: each expert has
-            // a few of them.
+            // An H200 is compute-bound from about 250 FLOPs per weight byte. MoE needs more rows, as each expert sees
+            // few.
             DeviceName::Cuda(_) => (4096, 256, if experts { 512 } else { 256 }, None),
         };
-        // On an H200 128 rows take 1.4 times as long as one. Not so with experts, or weights that are widened first.
+        // On an H200, 128 rows take only 1.4 times as long as one, except for MoE or weights that need dequantizing.
         let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && !experts;
         let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
         let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
@@ -230,7 +229,7 @@ impl EngineOptions {
         }
     }
 
-    /// What a node is told of a model.
+    /// Combines these options with a model's files into the parameters of an engine node.
     pub fn model_parts(
         &self,
         files: &ModelFiles,
@@ -240,7 +239,7 @@ impl EngineOptions {
         let max_model_len = self.max_model_len(&files.config);
         if max_model_len > files.config.max_positions {
             bail!(
-                "--max-model-len {max_model_len} is over what the model was made for, {} tokens",
+                "--max-model-len {max_model_len} exceeds the model's maximum context length of {} tokens",
                 files.config.max_positions
             );
         }
@@ -286,37 +285,36 @@ fn progress_bar(bytes: u64) -> ProgressBar {
     }
 }
 
-/// How a node takes part in a cluster.
+/// Cluster and network options.
 #[derive(Clone, Debug, clap::Args)]
 pub struct FabricOptions {
-    /// Name of the cluster; members of another are not heard.
+    /// Cluster name; nodes with a different name are ignored.
     #[arg(long, env = "DISTKV_CLUSTER", default_value = "default", help_heading = "Cluster")]
     pub cluster: String,
-    /// File with the cluster's key, any secret of 16 bytes or more: nodes with another are not heard.
-    /// Without one, whoever knows the cluster's name can join.
+    /// File containing the cluster key, any secret of at least 16 bytes; nodes with a different key are ignored.
+    /// Without a key, anyone who knows the cluster name can join.
     #[arg(long, env = "DISTKV_CLUSTER_KEY_FILE", help_heading = "Cluster")]
     pub cluster_key_file: Option<PathBuf>,
-    /// Leave the connections between nodes in the clear and open to whoever reaches the fabric's port:
-    /// trusted networks only. All nodes of a cluster have it or none.
+    /// Disable encryption and authentication of connections between nodes; for trusted networks only. Must be the same
+    /// on all nodes.
     #[arg(long, env = "DISTKV_INSECURE_FABRIC", help_heading = "Cluster")]
     pub insecure_fabric: bool,
     /// Transport between nodes.
     #[arg(long, env = "DISTKV_FABRIC", value_enum, default_value_t, help_heading = "Cluster")]
     pub fabric: FabricChoice,
-    /// Ports for everything between nodes that was given none, 7946-7999 say: those that a firewall
-    /// lets through, for tcp and udp. By default any.
+    /// TCP and UDP port range for traffic between nodes, e.g. 7946-7999 to match a firewall; used wherever no port is
+    /// set explicitly [default: any free port].
     #[arg(long, env = "DISTKV_FABRIC_PORTS", help_heading = "Cluster")]
     pub fabric_ports: Option<Ports>,
-    /// Start only where RDMA can be used.
+    /// Fail at startup if RDMA is unavailable.
     #[arg(long, env = "DISTKV_REQUIRE_RDMA", help_heading = "RDMA")]
     pub require_rdma: bool,
     #[command(flatten)]
-    /// RDMA ports.
     pub rdma: RdmaOptions,
-    /// Longest wait for a creditor's answer before it counts as lost, milliseconds.
+    /// Timeout in milliseconds for a remote attention reply, after which the lending node counts as lost.
     #[arg(long, env = "DISTKV_EXCHANGE_DEADLINE_MS", default_value_t = 5000, help_heading = "Cluster")]
     pub exchange_deadline_ms: u64,
-    /// A control connection to a creditor that is silent for this long is closed, milliseconds.
+    /// Idle timeout in milliseconds for the control connection to a lending node.
     #[arg(long, env = "DISTKV_LOST_AFTER_MS", default_value_t = 2000, help_heading = "Cluster")]
     pub lost_after_ms: u64,
 }
@@ -338,7 +336,7 @@ impl Default for FabricOptions {
 }
 
 impl FabricOptions {
-    /// A node's configuration, before what is particular to it.
+    /// Builds a node configuration; the caller fills in rank, join and HTTP addresses.
     pub fn node(
         &self,
         fabric_listen: SocketAddr,
@@ -374,24 +372,23 @@ impl FabricOptions {
     }
 }
 
-/// Which RDMA ports are used, and how.
+/// RDMA device selection and settings.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RdmaOptions {
-    /// RDMA devices to use, `mlx5_0` or `mlx5_0:1` for one port; any by default.
+    /// RDMA devices to use, e.g. `mlx5_0`, or `mlx5_0:1` for one port [default: any].
     #[arg(long, env = "DISTKV_VERBS_DEVICES", value_delimiter = ',', help_heading = "RDMA")]
     pub verbs_devices: Vec<String>,
-    /// RDMA ports to use at most: a connection goes over one, and over the next when that has failed.
+    /// Maximum number of RDMA ports to use. Each connection uses one and fails over to the next.
     #[arg(long, env = "DISTKV_RAILS", default_value_t = 1, help_heading = "RDMA")]
     pub rails: usize,
-    /// Order RDMA ports by closeness to this: a PCI address (of a GPU, say) or `node:N`, a NUMA node; `serve` takes
-    /// the GPU that its model runs on. Of ports as close and as fast, engines of one host that a launcher has
-    /// started begin with different ones, by their rank on the host.
+    /// Prefer RDMA ports close to this PCI address or NUMA node (`node:N`); `serve` defaults to the model's GPU. Under
+    /// a launcher, the ranks of a host spread over equally good ports.
     #[arg(long, env = "DISTKV_NEAR", value_parser = near, help_heading = "RDMA")]
     pub near: Option<Near>,
-    /// Index of the GID to use, where the automatic choice (RoCE v2 over IPv4 first) is not right.
+    /// GID index to use [default: automatic, preferring RoCE v2 over IPv4].
     #[arg(long, env = "DISTKV_VERBS_GID_INDEX", help_heading = "RDMA")]
     pub verbs_gid_index: Option<u8>,
-    /// P_Key of the partition to use, `0x8001`; by default the first of each port's table.
+    /// P_Key of the InfiniBand partition, e.g. `0x8001` [default: the first in each port's table].
     #[arg(long, env = "DISTKV_VERBS_PKEY", value_name = "P_KEY", help_heading = "RDMA")]
     pub verbs_pkey: Option<Pkey>,
     /// IP traffic class of RDMA packets; on RoCE its upper six bits are the DSCP.
@@ -400,13 +397,13 @@ pub struct RdmaOptions {
     /// InfiniBand service level, 0 to 15.
     #[arg(long, env = "DISTKV_VERBS_SERVICE_LEVEL", default_value_t = 0, help_heading = "RDMA")]
     pub verbs_service_level: u8,
-    /// libfabric's provider to use, `cxi` or `efa`; by default one is chosen where there are no ports for verbs.
+    /// libfabric provider, e.g. `cxi` or `efa` [default: automatic if there are no verbs ports].
     #[arg(long, env = "DISTKV_OFI_PROVIDER", value_name = "NAME", help_heading = "RDMA")]
     pub ofi_provider: Option<String>,
-    /// Its network interfaces to choose from, `cxi0,cxi1`; any by default.
+    /// libfabric domains (network interfaces) to choose from, e.g. `cxi0,cxi1` [default: any].
     #[arg(long, env = "DISTKV_OFI_DOMAINS", value_name = "NAMES", value_delimiter = ',', help_heading = "RDMA")]
     pub ofi_domains: Vec<String>,
-    /// Start only where RDMA can be used and reaches a GPU's memory without a copy through the host's.
+    /// Fail at startup unless GPUDirect RDMA works, i.e. the NIC reaches GPU memory without a host copy.
     #[arg(long, env = "DISTKV_REQUIRE_GPUDIRECT", help_heading = "RDMA")]
     pub require_gpudirect: bool,
 }
@@ -429,13 +426,13 @@ impl Default for RdmaOptions {
 }
 
 impl RdmaOptions {
-    /// As the fabric takes them, in the process that a launcher may have started.
+    /// The verbs configuration for this process, taking its local rank from the launcher's environment.
     pub fn config(&self) -> anyhow::Result<VerbsConfig> {
         let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("rank environment: {e}"))?;
         self.config_of(rank.as_ref())
     }
 
-    /// What of libfabric's is used.
+    /// The libfabric provider and domain selection.
     pub fn ofi(&self) -> ofi::Choice {
         ofi::Choice { provider: self.ofi_provider.clone(), domains: self.ofi_domains.clone() }
     }
@@ -460,19 +457,19 @@ impl RdmaOptions {
 
 fn near(text: &str) -> Result<Near, String> {
     match text.strip_prefix("node:") {
-        Some(node) => node.parse().map(Near::Node).map_err(|_| format!("{node} is no NUMA node's number")),
+        Some(node) => node.parse().map(Near::Node).map_err(|_| format!("{node} is not a NUMA node number")),
         None if text.contains(':') => Ok(Near::Pci(text.to_string())),
         None => Err("neither a PCI address (0000:17:00.0) nor node:N".into()),
     }
 }
 
-/// The key that a file's bytes give; a last line end does not count.
+/// Derives the cluster key from a file's contents, ignoring trailing whitespace.
 fn cluster_key(path: &Path) -> anyhow::Result<[u8; 32]> {
     let bytes = std::fs::read(path).with_context(|| format!("--cluster-key-file {}", path.display()))?;
     let secret = bytes.trim_ascii_end();
     if secret.len() < 16 {
         bail!(
-            "--cluster-key-file {}: {} bytes are too short for a secret; write 16 or more, e.g. with: openssl rand -hex 32",
+            "--cluster-key-file {}: the secret has only {} bytes; write at least 16, e.g. with: openssl rand -hex 32",
             path.display(),
             secret.len()
         );

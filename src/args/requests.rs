@@ -1,4 +1,4 @@
-//! Requests as the command line describes them: lengths in tokens, and traces.
+//! Workload arguments: token count ranges and request traces.
 
 use std::path::Path;
 
@@ -23,26 +23,26 @@ impl std::str::FromStr for Tokens {
                 None => text.strip_suffix(['m', 'M']).map_or((text, 1), |digits| (digits, 1_000_000)),
             };
             let number = digits.parse::<u32>().ok().and_then(|n| n.checked_mul(factor));
-            number.filter(|n| *n > 0).ok_or(format!("`{text}` is no number of tokens; write 4000, 4K or 1K-2M"))
+            number.filter(|n| *n > 0).ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"))
         };
         let (least, most) = text.split_once('-').unwrap_or((text, text));
         let range = Self(number(least)?, number(most)?);
-        if range.0 > range.1 { Err(format!("`{text}` begins above its end")) } else { Ok(range) }
+        if range.0 > range.1 { Err(format!("the range `{text}` starts above its end")) } else { Ok(range) }
     }
 }
 
-/// Formats of traces.
+/// Trace file formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TraceFormat {
-    /// TIMESTAMP,ContextTokens,GeneratedTokens
+    /// CSV: TIMESTAMP,ContextTokens,GeneratedTokens
     Azure,
     /// JSON lines: timestamp, input_length, output_length, hash_ids
     Mooncake,
-    /// Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type
+    /// CSV: Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type
     Burstgpt,
 }
 
-/// Up to `most` requests of the trace at `path`, which runs `speed` times as fast.
+/// Reads up to `limit` requests from the trace at `path` and divides their arrival times by `speed`.
 pub fn read_trace(path: &Path, format: Option<TraceFormat>, most: usize, speed: f64) -> anyhow::Result<Vec<Job>> {
     let shown = path.display();
     let text = text_file::read(path).with_context(|| format!("--trace {shown}"))?;
@@ -51,7 +51,7 @@ pub fn read_trace(path: &Path, format: Option<TraceFormat>, most: usize, speed: 
         Some(TraceFormat::Mooncake) => Format::Mooncake,
         Some(TraceFormat::Burstgpt) => Format::BurstGpt,
         None => Format::of(&text)
-            .ok_or_else(|| anyhow!("--trace {shown}: its first line tells no format; name one with --format"))?,
+            .ok_or_else(|| anyhow!("--trace {shown}: cannot detect the format from the first line; set --format"))?,
     };
     let mut jobs = trace::read(format, &text, most).map_err(|error| anyhow!("--trace {shown}: {error}"))?;
     jobs.iter_mut().for_each(|job| job.at = job.at.div_f64(speed));

@@ -1,4 +1,4 @@
-//! Text as people save it: in UTF-8 or not, with the line ends of any system.
+//! Reads text in UTF-8, UTF-16 or Windows-1252, and normalizes CRLF line endings.
 
 use std::path::Path;
 
@@ -7,14 +7,13 @@ use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 
 use crate::log::say;
 
-/// Reads a text file.
 pub fn read(path: &Path) -> anyhow::Result<String> {
     decode(&path.display().to_string(), &std::fs::read(path)?)
 }
 
-/// The text that `bytes` are; says so where they are not UTF-8. `name` is for messages.
+/// Decodes `bytes`, printing a notice that mentions `name` if they are not UTF-8.
 pub fn decode(name: &str, bytes: &[u8]) -> anyhow::Result<String> {
-    let (text, encoding) = text_of(bytes).context("it is no text")?;
+    let (text, encoding) = text_of(bytes).context("not a text file")?;
     if encoding != UTF_8 {
         say(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
     }
@@ -29,14 +28,14 @@ fn text_of(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
     };
     let (text, malformed) = encoding.decode_with_bom_removal(bytes);
     if malformed {
-        bail!("it is marked as {}, and holds bytes that are none", encoding.name());
+        bail!("invalid bytes for {}, the encoding of the byte order mark", encoding.name());
     }
     if text.contains('\0') {
-        bail!("it holds zero bytes; text in UTF-16 must begin with a byte order mark");
+        bail!("the input contains NUL bytes; UTF-16 text must begin with a byte order mark");
     }
-    // What Windows-1252 has no character for is in no text of it.
+    // Bytes that Windows-1252 leaves undefined decode to C1 control characters.
     if !marked && encoding == WINDOWS_1252 && text.contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
-        bail!("it is neither UTF-8 nor Windows-1252; save it as UTF-8");
+        bail!("the encoding is neither UTF-8 nor Windows-1252; save it as UTF-8");
     }
     Ok((text.replace("\r\n", "\n"), encoding))
 }
@@ -72,7 +71,7 @@ mod tests {
     #[test]
     fn what_is_no_text_is_refused() {
         let refused = |bytes: &[u8]| text_of(bytes).unwrap_err().to_string();
-        assert!(refused(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR").contains("zero bytes"));
+        assert!(refused(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR").contains("NUL bytes"));
         assert!(refused(b"h\0i\0").contains("byte order mark"));
         assert!(refused(b"\x81\x8d").contains("save it as UTF-8"));
         assert!(refused(b"\xff\xfeh\0\x00\xd8").contains("UTF-16LE"));

@@ -1,5 +1,4 @@
-//! Where a chat's answers come from: a model in this process, or a server that
-//! speaks OpenAI's API.
+//! Backends of `distkv run`: a model in this process, or an OpenAI-compatible server.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -14,39 +13,33 @@ use crate::model::chat::{Chat, ChatTemplate};
 use crate::model::sampler::SamplingParams;
 use crate::model::tokenizer::Tokenizer;
 
-/// A part of an answer.
+/// A part of a streamed response.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// More of its text.
     Text(String),
-    /// It ends here because it has become too long.
+    /// The response hit the token limit.
     Cut,
 }
 
-/// An answer as it comes; dropping it ends it.
+/// A streamed response; dropping it cancels the request.
 pub type Answer = Receiver<anyhow::Result<Piece>>;
 
-/// What answers. To be used within a runtime.
+/// Generates chat responses. Must be used inside a tokio runtime.
 pub trait Answers {
-    /// Begins the answer to a conversation, OpenAI's objects with `role` and `content`.
+    /// Starts the response to `messages`, which are OpenAI objects with `role` and `content`.
     fn answer(&self, messages: &[Value]) -> anyhow::Result<Answer>;
 }
 
 /// A model in this process.
 pub struct LocalModel {
-    /// Runs it.
     pub engine: EngineHandle,
-    /// Its tokenizer.
     pub tokenizer: Tokenizer,
-    /// Its template.
     pub chat: ChatTemplate,
-    /// Longest context.
+    /// Maximum context length, in tokens.
     pub max_len: usize,
-    /// Most tokens of an answer; else what the context has room for.
+    /// Maximum output tokens; `None` allows the rest of the context.
     pub max_tokens: Option<u32>,
-    /// How tokens are chosen.
     pub sampling: SamplingParams,
-    /// Tokens that end an answer.
     pub eos: Vec<u32>,
 }
 
@@ -63,7 +56,8 @@ impl Answers for LocalModel {
             prompt_logprobs: false,
             resume: Vec::new(),
         };
-        let mut tokens = self.engine.submit(request).map_err(|error| anyhow!("{error}; /clear begins a new chat"))?;
+        let mut tokens =
+            self.engine.submit(request).map_err(|error| anyhow!("{error}; use /clear to start a new chat"))?;
         let mut decoder = self.tokenizer.stream();
         let (pieces, answer) = channel(16);
         tokio::spawn(async move {
@@ -87,7 +81,7 @@ impl Answers for LocalModel {
                     }
                     Some(Output::Failed { message }) => Err(anyhow!(message)),
                     Some(_) => continue,
-                    None => Err(anyhow!("the engine ended")),
+                    None => Err(anyhow!("the engine stopped")),
                 };
                 let failed = piece.is_err();
                 if pieces.send(piece).await.is_err() || failed {
@@ -99,18 +93,18 @@ impl Answers for LocalModel {
     }
 }
 
-/// A server that speaks OpenAI's API.
+/// An OpenAI-compatible server.
 pub struct Server {
     agent: ureq::Agent,
-    /// Up to and with `/v1`.
+    /// Base URL, including `/v1`.
     base: String,
     api_key: Option<String>,
-    /// What every request says beside its messages.
+    /// Fields of every request other than `messages`.
     request: Value,
 }
 
 impl Server {
-    /// The server at `url`, and which model it is asked for: `model`, or the first that it has.
+    /// Creates a client for the server at `url`. Without `model`, uses the first model that the server lists.
     pub fn at(
         url: &str,
         (api_key, trust): (Option<String>, &Trust),
@@ -134,7 +128,7 @@ impl Server {
         Ok(server)
     }
 
-    /// The answer's body, where the server did as it was told.
+    /// Sends a GET, or a POST if there is a `body`, and returns the response body. Error statuses become errors.
     fn send(&self, path: &str, body: Option<&Value>) -> anyhow::Result<impl Read + Send + use<>> {
         let url = format!("{}/{path}", self.base);
         let key = self.api_key.as_ref().map(|key| format!("Bearer {key}"));
@@ -149,14 +143,14 @@ impl Server {
             }
         };
         let mut response = sent.map_err(|error| match hint(&error) {
-            "" => anyhow!("cannot reach {url} ({error}); is a server there?"),
+            "" => anyhow!("cannot reach {url} ({error}); is the server running?"),
             hint => anyhow!("cannot reach {url} ({error}){hint}"),
         })?;
         let status = response.status();
         if !status.is_success() {
             let text = response.body_mut().read_to_string().unwrap_or_default();
             let said = serde_json::from_str::<Value>(&text).ok().and_then(|body| error_of(&body));
-            bail!("{url} answered {status}{}", said.map_or(String::new(), |message| format!(": {message}")));
+            bail!("{url} returned {status}{}", said.map_or(String::new(), |message| format!(": {message}")));
         }
         Ok(response.into_body().into_reader())
     }
@@ -185,16 +179,16 @@ fn error_of(body: &Value) -> Option<String> {
     Some(message.as_str().map_or_else(|| message.to_string(), str::to_owned))
 }
 
-/// Reads server-sent events up to `[DONE]`, or until nobody wants them.
+/// Forwards server-sent events until `[DONE]`, or until the receiver is dropped.
 fn pass_on(events: impl BufRead, pieces: &Sender<anyhow::Result<Piece>>) -> anyhow::Result<()> {
     let mut finished = false;
     for line in events.lines() {
-        let line = line.context("the server broke off its answer")?;
+        let line = line.context("the response stream ended early")?;
         let Some(data) = line.strip_prefix("data:").map(str::trim) else { continue };
         if data == "[DONE]" {
             return Ok(());
         }
-        let event: Value = serde_json::from_str(data).with_context(|| format!("the server sent {data:?}"))?;
+        let event: Value = serde_json::from_str(data).with_context(|| format!("invalid event {data:?}"))?;
         if let Some(error) = error_of(&event) {
             bail!("the server failed: {error}");
         }
@@ -208,7 +202,7 @@ fn pass_on(events: impl BufRead, pieces: &Sender<anyhow::Result<Piece>>) -> anyh
             }
         }
     }
-    if finished { Ok(()) } else { Err(anyhow!("the server broke off its answer")) }
+    if finished { Ok(()) } else { Err(anyhow!("the response stream ended early")) }
 }
 
 #[cfg(test)]
@@ -242,7 +236,7 @@ mod tests {
         let text = |text: &str| Piece::Text(text.into());
         let whole = format!(": ping\n\n{}{}data: [DONE]\n\n", delta("a", "null"), delta("b", "\"length\""));
         assert_eq!(read(&whole), (vec![text("a"), text("b"), Piece::Cut], Ok(())));
-        assert_eq!(read(&delta("a", "null")), (vec![text("a")], Err("the server broke off its answer".into())));
+        assert_eq!(read(&delta("a", "null")), (vec![text("a")], Err("the response stream ended early".into())));
         let failed = "data: {\"error\": {\"message\": \"out of memory\"}}\n";
         assert_eq!(read(failed), (vec![], Err("the server failed: out of memory".into())));
     }

@@ -1,4 +1,4 @@
-//! Options about clients of the HTTP server: who may ask, and how chats are put.
+//! HTTP server options for authentication, CORS, TLS and chat templates.
 
 use std::path::PathBuf;
 
@@ -9,28 +9,27 @@ use crate::model::chat::ChatTemplate;
 use crate::model::load::ModelFiles;
 use crate::server::{Listener, ServerState, tls_acceptor};
 
-/// See the module's page.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClientOptions {
-    /// File of further keys that clients may send, one a line; read again when it changes.
+    /// File of additional API keys, one per line; reloaded when it changes.
     #[arg(long, env = "DISTKV_API_KEY_FILE", value_name = "FILE", help_heading = "Requests")]
     api_key_file: Option<PathBuf>,
-    /// Web pages that may ask, e.g. https://chat.example, or * for all; those of this machine always may.
+    /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
     #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
     allow_origin: Vec<String>,
-    /// Certificate chain (PEM) to speak TLS with.
+    /// TLS certificate chain (PEM); enables HTTPS.
     #[arg(long, env = "DISTKV_TLS_CERT", value_name = "FILE", requires = "tls_key", help_heading = "Requests")]
     tls_cert: Option<PathBuf>,
-    /// The certificate's key (PEM).
+    /// TLS private key (PEM).
     #[arg(long, env = "DISTKV_TLS_KEY", value_name = "FILE", requires = "tls_cert", help_heading = "Requests")]
     tls_key: Option<PathBuf>,
-    /// Chat template instead of the model's: a file, or the template itself.
+    /// Chat template that overrides the model's: a file path, or the template text.
     #[arg(long, env = "DISTKV_CHAT_TEMPLATE", value_name = "FILE", help_heading = "Requests")]
     chat_template: Option<String>,
-    /// Let requests bring chat templates (`chat_template`). One can use up all memory: for known clients only.
+    /// Accept a `chat_template` in requests. A template can exhaust memory, so enable this for trusted clients only.
     #[arg(long, env = "DISTKV_TRUST_REQUEST_CHAT_TEMPLATE", help_heading = "Requests")]
     pub trust_request_chat_template: bool,
-    /// Variables of the chat template where a request gives none, e.g. '{"enable_thinking": false}'.
+    /// Default chat template variables, which requests can override, e.g. '{"enable_thinking": false}'.
     #[arg(long, env = "DISTKV_CHAT_TEMPLATE_KWARGS", value_name = "JSON", value_parser = object)]
     #[arg(alias = "default-chat-template-kwargs", help_heading = "Requests")]
     chat_template_kwargs: Option<Map<String, Value>>,
@@ -41,14 +40,14 @@ fn object(text: &str) -> Result<Map<String, Value>, String> {
 }
 
 impl ClientOptions {
-    /// With TLS where that is asked for; the address for people changes with it.
+    /// Enables TLS on the listener if configured, and switches the printed address to `https://`.
     pub fn secure(&self, listener: Listener, address: String) -> anyhow::Result<(Listener, String)> {
         let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok((listener, address)) };
         let acceptor = tls_acceptor(certificate, key).context("--tls-cert, --tls-key")?;
         Ok((listener.with_tls(acceptor), address.replacen("http://", "https://", 1)))
     }
 
-    /// Who may ask.
+    /// Applies the CORS origins and the API key file.
     pub fn admit(&self, state: ServerState) -> anyhow::Result<ServerState> {
         let state = state.with_origins(self.allow_origin.clone());
         match &self.api_key_file {
@@ -63,7 +62,7 @@ impl ClientOptions {
     pub fn template(&self, files: &ModelFiles) -> anyhow::Result<(Option<ChatTemplate>, Map<String, Value>)> {
         let variables = self.chat_template_kwargs.clone().unwrap_or_default();
         let Some(given) = &self.chat_template else { return Ok((files.chat.clone(), variables)) };
-        // A template has tags, a path has none.
+        // Jinja tags distinguish a template from a path.
         let text = match given.contains("{{") || given.contains("{%") {
             true => given.clone(),
             false => std::fs::read_to_string(given).with_context(|| format!("--chat-template {given}"))?,

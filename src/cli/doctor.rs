@@ -1,4 +1,4 @@
-//! `distkv doctor`: what of this machine can be used, and why the rest cannot.
+//! `distkv doctor`: reports which of this machine's transports and devices are usable, and why the others are not.
 
 mod gpu;
 mod machine;
@@ -20,9 +20,9 @@ use super::web::Trust;
 use crate::args::options::RdmaOptions;
 use serde::Serialize;
 
-/// Look at this machine: fabric transports, RDMA devices, limits, processor.
+/// Check this machine's transports, RDMA devices, GPUs, limits and CPU.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Ends with exit code 0 if nodes on this machine can be reached by any transport.\n\n\
+#[command(after_help = "Exits with code 0 if at least one transport between processes works.\n\n\
                         Examples:\n  distkv doctor\n  distkv doctor --near 0000:17:00.0 --rails 2\n  \
                         distkv doctor --json | jq .verbs")]
 pub struct Args {
@@ -30,22 +30,20 @@ pub struct Args {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    /// RDMA ports.
     pub rdma: RdmaOptions,
-    /// Also show what a running node has measured of the paths to others.
+    /// Also show the latency and bandwidth to peers, as measured by the running node at URL.
     #[arg(long, value_name = "URL", num_args = 0..=1, default_missing_value = "http://127.0.0.1:8000")]
     pub peers: Option<String>,
-    /// Key of a server started with --api-key, for --peers.
+    /// API key of that node, for --peers.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     pub api_key: Option<String>,
     #[command(flatten)]
     trust: Trust,
-    /// Where the kernel shows its devices.
+    /// Root of sysfs.
     #[arg(long, hide = true, default_value = SYSFS)]
     pub sysfs: PathBuf,
 }
 
-/// All that was found.
 #[derive(Serialize)]
 struct Report {
     version: &'static str,
@@ -53,23 +51,23 @@ struct Report {
     verbs: rdma::Verbs,
     gpus: gpu::Gpus,
     machine: machine::Machine,
-    /// Of the node asked, if one was.
+    /// Measured paths of the node named by `--peers`.
     #[serde(skip_serializing_if = "Option::is_none")]
     paths: Option<Vec<serde_json::Value>>,
 }
 
-/// Can a transport be used here?
+/// Availability of one transport.
 #[derive(Serialize)]
 struct TransportLine {
     name: &'static str,
     usable: bool,
-    /// What it joins and how; or why it cannot.
+    /// What the transport can connect, or why it is unusable.
     because: String,
-    /// What is used in its place.
+    /// The fallback transport.
     next: Option<&'static str>,
 }
 
-/// Prints what was found on stdout. An error where nothing joins two processes.
+/// Prints the report on stdout. Returns an error if no transport between processes works.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let config = args.rdma.config()?;
     let place = config.near.place(&args.sysfs).map_err(|fault| anyhow!("--near: {fault}"))?;
@@ -92,28 +90,28 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let text = if args.json { serde_json::to_string_pretty(&report)? + "\n" } else { render(&report) };
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
-        // `doctor | head` is done when head is.
+        // A closed pipe, as in `doctor | head`, is not an error.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {}
         written => written.context("cannot write the report")?,
     }
     if !usable {
-        bail!("no transport joins two processes here; the lines above say why");
+        bail!("no transport between processes works on this machine; see the report above");
     }
     Ok(())
 }
 
-/// Tries a transport by making one.
+/// Tests a transport by opening it.
 fn probe(kind: Kind) -> TransportLine {
     let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let made = kind.bind(nowhere, &Security::Insecure.into());
     let because = match (&made, kind) {
         (Err(error), _) => error.to_string(),
-        (Ok(_), Kind::Tcp) if tcp::batches() => "any two hosts; many receives in one call, by io_uring".into(),
-        (Ok(_), Kind::Tcp) => "any two hosts; a call for each receive, as this system allows no io_uring".into(),
+        (Ok(_), Kind::Tcp) if tcp::batches() => "any two hosts; receives are batched with io_uring".into(),
+        (Ok(_), Kind::Tcp) => "any two hosts; one system call per receive (io_uring is unavailable)".into(),
         (Ok(_), Kind::Shm) => "processes of one user on one host".into(),
         (Ok(_), Kind::Loopback) => "nodes in one process".into(),
-        (Ok(_), Kind::Nccl) => "GPUs of any two hosts that NCCL joins, with --fabric nccl".into(),
-        (Ok(_), Kind::Verbs | Kind::Ofi) => "hosts that an RDMA network joins".into(),
+        (Ok(_), Kind::Nccl) => "GPUs on any two hosts that NCCL can connect, with --fabric nccl".into(),
+        (Ok(_), Kind::Verbs | Kind::Ofi) => "hosts on the same RDMA network".into(),
     };
     let next = match kind {
         Kind::Shm if made.is_err() => Some(Kind::Tcp.name()),
@@ -122,7 +120,7 @@ fn probe(kind: Kind) -> TransportLine {
     TransportLine { name: kind.name(), usable: made.is_ok(), because, next }
 }
 
-/// Usable where this machine has a port for it.
+/// verbs is usable if this machine has a suitable RDMA port.
 fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
     let (usable, because) = match verbs.ports() {
         Ok(ports) => (true, format!("RDMA between hosts, over {ports}")),
@@ -131,7 +129,7 @@ fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
     TransportLine { name: rdma::NAME, usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
 }
 
-/// Usable where libfabric has a network that verbs has not.
+/// ofi is usable if libfabric offers a suitable provider.
 fn ofi_line(config: &ofi::Config) -> TransportLine {
     let (usable, because) = match ofi::offers(config, Ipv4Addr::LOCALHOST.into()) {
         Ok(offers) => {
@@ -144,7 +142,7 @@ fn ofi_line(config: &ofi::Config) -> TransportLine {
     TransportLine { name: Kind::Ofi.name(), usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
 }
 
-/// What people read.
+/// Formats the report as text.
 fn render(report: &Report) -> String {
     let mut out = format!("distkv {}\n\nFABRIC\n", report.version);
     for line in &report.transports {
@@ -160,7 +158,7 @@ fn render(report: &Report) -> String {
     report.machine.render(&mut out);
     match report.paths.as_deref() {
         None => {}
-        Some([]) => out += "\nPEERS\n  that node has measured no path: it knows no other, or only lends\n",
+        Some([]) => out += "\nPEERS\n  no paths measured: that node has no peers, or only lends memory\n",
         Some(paths) => out += &status::paths(paths),
     }
     out

@@ -1,5 +1,4 @@
-//! `distkv generate`: a completion on the terminal, by one node or by a small
-//! cluster inside this process.
+//! `distkv generate`: prints one completion, computed by a single node or a small in-process cluster.
 
 use std::io::{IsTerminal, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -33,41 +32,40 @@ use crate::node::{Node, NodeConfig};
 pub struct Args {
     #[command(flatten)]
     model: ModelArg,
-    /// The prompt.
+    /// Prompt text.
     #[arg(short, long, conflicts_with = "prompt_file", display_order = 2)]
     prompt: Option<String>,
-    /// A file with the prompt; without both, stdin.
+    /// Read the prompt from a file. Without this or --prompt, it is read from stdin.
     #[arg(long, display_order = 2)]
     prompt_file: Option<PathBuf>,
-    /// Put the prompt through the model's chat template.
+    /// Apply the model's chat template to the prompt.
     #[arg(long, display_order = 2)]
     chat: bool,
-    /// Most tokens to generate.
+    /// Maximum number of tokens to generate.
     #[arg(long, display_order = 3, default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..))]
     max_tokens: u32,
-    /// 0 is greedy.
+    /// Sampling temperature; 0 is greedy.
     #[arg(long, display_order = 3, default_value_t = 0.0)]
     temperature: f32,
-    /// Nucleus.
+    /// Top-p (nucleus) sampling threshold.
     #[arg(long, display_order = 3, default_value_t = 1.0)]
     top_p: f32,
-    /// Same seed, same text.
+    /// Sampling seed; the same seed gives the same text.
     #[arg(long, help_heading = "Requests")]
     seed: Option<u64>,
-    /// Go on after the model's end-of-text token.
+    /// Keep generating after the EOS token.
     #[arg(long, help_heading = "Requests")]
     ignore_eos: bool,
-    /// Nodes of the cluster that runs it: the first runs the model, the others lend
-    /// memory, on a GPU (--device cuda:0) that GPU's.
+    /// Number of in-process nodes: one runs the model and the others lend KV cache memory, on the same --device.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64), help_heading = "Cluster")]
     nodes: u32,
-    /// KV memory of each node, in tokens; by default the model's longest context.
+    /// KV cache size of each node, in tokens [default: the model's maximum context length].
     #[arg(long, help_heading = "Memory")]
     kv_tokens_per_node: Option<usize>,
-    /// Show what remote exchanges cost by stage.
+    /// Print the latency of remote attention exchanges by stage.
     #[arg(long, help_heading = "Cluster")]
     stages: bool,
-    /// One JSON object instead of text.
+    /// Print one JSON object instead of text.
     #[arg(long, display_order = 4)]
     json: bool,
     #[command(flatten)]
@@ -76,7 +74,6 @@ pub struct Args {
     fabric: FabricOptions,
 }
 
-/// Runs the subcommand.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let files = args.model.open()?;
     let tokenizer = files.tokenizer.as_ref().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
@@ -140,14 +137,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         args.nodes,
     );
     if args.stages {
-        let mut report = Report::new("cost of a remote exchange (a layer and creditor) by stage");
+        let mut report = Report::new("remote attention latency by stage, per layer and creditor");
         exchange.into_iter().for_each(|(stage, times)| report.latency(stage.name(), times));
         eprint!("{}", report.table());
     }
     Ok(())
 }
 
-/// The prompt's tokens.
+/// Reads and tokenizes the prompt.
 fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Result<Vec<u32>> {
     let text = prompt_text(args)?;
     let prompt = if args.chat {
@@ -157,22 +154,21 @@ fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Res
         tokenizer.encode(&text, true)?
     };
     if prompt.is_empty() {
-        bail!("the prompt is empty: give --prompt, --prompt-file or text on stdin");
+        bail!("the prompt is empty: pass --prompt, --prompt-file or text on stdin");
     }
     Ok(prompt)
 }
 
-/// The nodes within this process.
+/// An in-process cluster.
 struct Cluster {
-    /// Runs the model.
+    /// The node that runs the model.
     node: Node,
-    /// How long it took to load.
     load_time: Duration,
     lenders: Vec<Node>,
 }
 
 impl Cluster {
-    /// Starts the nodes that `args` ask for and waits until they know each other.
+    /// Starts the nodes and waits until they have joined.
     fn start(args: &Args, files: &ModelFiles) -> anyhow::Result<Self> {
         let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         let tokens = args.kv_tokens_per_node.unwrap_or(files.config.max_positions);
@@ -186,7 +182,7 @@ impl Cluster {
         for _ in 1..args.nodes {
             lenders.push(match args.engine.device {
                 DeviceName::Cpu => Node::lender(&config, kv_bytes)?,
-                // Whoever lends a GPU's memory attends to it there, as an engine's node does.
+                // Lending GPU memory takes an engine node, which runs attention on that GPU.
                 DeviceName::Cuda(_) => engine(&config)?,
             });
         }
@@ -205,17 +201,17 @@ impl Cluster {
     }
 }
 
-/// What was generated, and how long it took.
+/// The generated output and its timing.
 struct Answer {
     ids: Vec<u32>,
     text: String,
     finish: FinishReason,
-    /// To the first token.
+    /// Time to first token.
     first: Duration,
     total: Duration,
 }
 
-/// Has the request answered, printing the text as it comes.
+/// Runs the request and prints the text as it streams.
 fn answer(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Answer> {
     let handle = node.handle().ok_or_else(|| anyhow!("the node runs no model"))?;
     let started = Instant::now();
@@ -235,7 +231,7 @@ fn answer(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> 
             Some(Output::Finished { reason }) => break reason,
             Some(Output::Failed { message }) => bail!("generation failed: {message}"),
             Some(_) => {}
-            None => bail!("generation failed: the engine ended"),
+            None => bail!("generation failed: the engine stopped"),
         }
     };
     let total = started.elapsed();
@@ -245,7 +241,7 @@ fn answer(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> 
     Ok(Answer { ids, text, finish, first: first.unwrap_or(total), total })
 }
 
-/// The configuration of a cluster within this process: no other's node may wander in.
+/// Configuration for an in-process cluster. Its random name keeps outside nodes from joining.
 pub fn own_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let mut config = fabric.node(anywhere, 1.0, 1, false)?;
@@ -295,8 +291,7 @@ fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
-/// Waits until `count` other members can be borrowed from, and a moment for the engine
-/// to hear of what they lend.
+/// Waits until `count` other members are up, then briefly for the engine to learn what they lend.
 fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(10);
     while node.view().members() < count {

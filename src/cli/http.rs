@@ -1,4 +1,4 @@
-//! Where a node's HTTP server listens.
+//! The HTTP server's listen address: its options, and binding it.
 
 use std::fmt::Display;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -15,17 +15,17 @@ use super::join::Endpoint;
 use crate::node::rank::Rank;
 use crate::server::Listener;
 
-/// The port, where none is given.
+/// Default HTTP port.
 const PORT: u16 = 8000;
-/// How many jobs of one host find a port by themselves.
+/// Number of jobs on one host that can find free ports automatically.
 const JOBS: u32 = 16;
 
 /// `HOST:PORT`, `PORT` or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpAddress {
-    /// On the network; without a host on 127.0.0.1.
+    /// TCP; the host defaults to 127.0.0.1.
     Tcp(Endpoint),
-    /// A socket in the file system.
+    /// Unix domain socket.
     Unix(PathBuf),
 }
 
@@ -34,30 +34,30 @@ impl FromStr for HttpAddress {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.strip_prefix("unix:") {
-            Some("") => Err(format!("`{text}` names no file")),
+            Some("") => Err(format!("`{text}` has no socket path")),
             Some(path) => Ok(Self::Unix(path.into())),
             None => text.parse().map(Self::Tcp).map_err(|error: String| format!("{error}, or unix:PATH")),
         }
     }
 }
 
-/// The address as it was given: `--listen`, or `--host` and `--port`.
+/// The address from `--listen`, or from `--host` and `--port`.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
-    /// `None`: the default.
+    /// `None` selects the default.
     pub address: Option<HttpAddress>,
 }
 
 #[derive(clap::Args)]
 struct HttpSpellings {
-    /// Address or name to answer HTTP at; 0.0.0.0 for all of this machine's. By default 127.0.0.1.
+    /// Host name or IP address for the HTTP server; 0.0.0.0 listens on all interfaces [default: 127.0.0.1].
     #[arg(long, value_parser = host, display_order = 2)]
     host: Option<String>,
-    /// Port to answer HTTP at, by default 8000.
+    /// Port of the HTTP server [default: 8000].
     #[arg(long, display_order = 3)]
     port: Option<u16>,
-    /// HTTP address in one: HOST:PORT, a port alone on 127.0.0.1, or unix:PATH; by default 127.0.0.1:8000.
-    /// Under a launcher the local rank is added to the port.
+    /// HTTP listen address: HOST:PORT, PORT (on 127.0.0.1) or unix:PATH. Under a launcher, the local rank is added to
+    /// the port [default: 127.0.0.1:8000].
     #[arg(long, env = "DISTKV_LISTEN", help_heading = "Requests")]
     listen: Option<HttpAddress>,
 }
@@ -65,7 +65,7 @@ struct HttpSpellings {
 fn host(text: &str) -> Result<String, String> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     match bare.is_empty() || bare.contains(['/', ':']) && bare.parse::<Ipv6Addr>().is_err() {
-        true => Err(format!("`{text}` is no host alone; the port goes to --port")),
+        true => Err(format!("`{text}` is not a host name or IP address; set the port with --port")),
         false => Ok(bare.to_owned()),
     }
 }
@@ -88,10 +88,10 @@ impl FromArgMatches for HttpOptions {
             return Ok(Self { address: listen });
         }
         if typed {
-            let problem = "--listen says host and port already; leave out --host and --port, or --listen";
+            let problem = "--listen cannot be combined with --host or --port";
             return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
         }
-        // What is typed counts, part by part, before DISTKV_LISTEN.
+        // --host and --port each override their part of DISTKV_LISTEN.
         let given = match listen {
             Some(HttpAddress::Tcp(endpoint)) => endpoint,
             _ => Endpoint { host: None, port: PORT },
@@ -106,8 +106,8 @@ impl FromArgMatches for HttpOptions {
     }
 }
 
-/// The server's socket, and its address for people. Ranks of one host have one each;
-/// where no port was given, further jobs take the next that are free.
+/// Binds the server's socket and returns it with a printable address. Each local rank gets its own port. If no address
+/// was given, further jobs on the host take the next free ports.
 pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow::Result<(Listener, String)> {
     let (local, size) = rank.map_or((0, 1), |rank| (rank.local_rank, rank.local_size));
     let endpoint = match given {
@@ -121,7 +121,7 @@ pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow:
     for job in 0..jobs {
         let port = if endpoint.port == 0 { 0 } else { u32::from(endpoint.port) + local + job * size };
         let port = u16::try_from(port)
-            .map_err(|_| anyhow!("{}: no port is left for local rank {local}", no_http_at(&endpoint)))?;
+            .map_err(|_| anyhow!("{}: the port for local rank {local} exceeds 65535", no_http_at(&endpoint)))?;
         for address in addresses.iter().map(|address| SocketAddr::new(address.ip(), port)) {
             match TcpListener::bind(address).await {
                 Ok(listener) => {
@@ -132,13 +132,14 @@ pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow:
             }
         }
     }
-    let (address, error) = refused.ok_or_else(|| anyhow!("{}: the name has no address", no_http_at(&endpoint)))?;
+    let (address, error) =
+        refused.ok_or_else(|| anyhow!("{}: the host name does not resolve", no_http_at(&endpoint)))?;
     Err(error).with_context(|| no_http_at(&address))
 }
 
-/// Of an address that may have been given in several ways, or not at all.
+/// Error context that names the address rather than an option, since several options or a default can set it.
 fn no_http_at(address: &impl Display) -> String {
-    format!("cannot answer HTTP at {address}")
+    format!("cannot listen for HTTP on {address}")
 }
 
 async fn listen_in_files(path: &Path, local_rank: Option<u32>) -> anyhow::Result<(Listener, String)> {
@@ -190,7 +191,7 @@ mod tests {
         let (held, _) = listen(given(0).as_ref(), None).await.unwrap();
         let address = held.address().unwrap();
         let error = listen(given(address.port()).as_ref(), None).await.err().unwrap();
-        assert!(format!("{error:#}").starts_with(&format!("cannot answer HTTP at {address}: ")), "{error:#}");
+        assert!(format!("{error:#}").starts_with(&format!("cannot listen for HTTP on {address}: ")), "{error:#}");
     }
 
     #[tokio::test]

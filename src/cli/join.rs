@@ -1,6 +1,5 @@
-//! How a node finds the others: it is told where (`--join`), or a launcher's ranks
-//! meet at rank 0. They know its host (`--master`, or the launcher's word), or hear its
-//! address by the launcher's PMI, or read it from a file that all see (`--rendezvous`).
+//! Cluster bootstrap. A node either joins explicit addresses (`--join`), or is a rank of a launched job and joins
+//! rank 0. Ranks find rank 0 through `--master`, the launcher's environment, PMI, or a shared file (`--rendezvous`).
 
 use std::fmt;
 use std::fs;
@@ -17,21 +16,21 @@ use crate::node::host::{self, Launcher};
 use crate::node::rank::Rank;
 use crate::node::{ClusterView, Job};
 
-/// Rank 0's port, unless it is taken.
+/// Rank 0's preferred port.
 const PORT: u16 = 7946;
-/// Ports from there on that rank 0 tries, and at which others ask for it.
+/// Number of consecutive ports that rank 0 tries to bind and the other ranks try to contact.
 const PORTS: u16 = 16;
-/// A node that has heard nobody says so after this time, and then once a minute.
+/// A node that has found no peer warns after this time, and then once a minute.
 const SILENCE: Duration = Duration::from_secs(10);
-/// A file that does not appear in this time is not shared.
+/// A rendezvous file that does not appear within this time is assumed not to be on a shared file system.
 const UNSHARED: Duration = Duration::from_secs(60);
 
 /// `HOST:PORT`, `:PORT` or `PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// A name or an address; `None`: the node chooses.
+    /// Host name or IP address; `None` lets the node pick one.
     pub host: Option<String>,
-    /// 0: any.
+    /// 0 means any free port.
     pub port: u16,
 }
 
@@ -58,16 +57,16 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Its addresses, of which there is at least one; those of this host where it
-    /// names none.
+    /// Resolves to at least one address; the host defaults to `localhost`.
     pub fn addresses(&self) -> anyhow::Result<Vec<SocketAddr>> {
         let host = self.host.as_deref().unwrap_or("localhost");
-        let found = host::resolve(host, self.port).with_context(|| format!("{self}: the name has no address"))?;
-        if found.is_empty() { Err(anyhow!("{self}: the name has no address")) } else { Ok(found) }
+        let found =
+            host::resolve(host, self.port).with_context(|| format!("{self}: the host name does not resolve"))?;
+        if found.is_empty() { Err(anyhow!("{self}: the host name does not resolve")) } else { Ok(found) }
     }
 }
 
-/// Where the ranks of a job leave and find the address of rank 0.
+/// Path of the shared file in which rank 0 publishes its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rendezvous(PathBuf);
 
@@ -82,42 +81,41 @@ impl FromStr for Rendezvous {
     }
 }
 
-/// How a node finds the others.
+/// Options for finding the other nodes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct JoinOptions {
-    /// Where other nodes reach this one: HOST:PORT, or a port alone, for the address on the way to
-    /// them. Port 0 takes any free one; under a launcher rank 0 takes the first free one from 7946 on.
+    /// Listen address for other nodes: HOST:PORT, or PORT on the interface that routes to them. Port 0 takes any free
+    /// port. Under a launcher, rank 0 defaults to the first free port from 7946.
     #[arg(long, env = "DISTKV_FABRIC_LISTEN", help_heading = "Cluster")]
     pub fabric_listen: Option<Endpoint>,
-    /// Fabric addresses (host:port) of nodes to join; one is enough.
+    /// Fabric addresses (HOST:PORT) of nodes to join; one is enough.
     #[arg(long, env = "DISTKV_JOIN", value_delimiter = ',', help_heading = "Cluster")]
     pub join: Vec<Endpoint>,
-    /// Under a launcher: the host of rank 0, or its host:port. Most launchers say it themselves.
+    /// Under a launcher: HOST or HOST:PORT of rank 0. Most launchers provide this themselves.
     #[arg(long, env = "DISTKV_MASTER", help_heading = "Cluster")]
     pub master: Option<String>,
-    /// Under a launcher: file:PATH on a file system that all hosts share, where rank 0 leaves its
-    /// address for the others. By default a file in the working directory, where nobody says rank 0's host.
+    /// Under a launcher: file:PATH on a shared file system, where rank 0 publishes its address. If rank 0's host is not
+    /// otherwise known, a file in the working directory is used.
     #[arg(long, env = "DISTKV_RENDEZVOUS", conflicts_with = "master", help_heading = "Cluster")]
     pub rendezvous: Option<Rendezvous>,
 }
 
-/// What came of the options, the rank and the host.
+/// How this node joins its cluster, derived from the options, the rank and the host's network.
 #[derive(Debug)]
 pub struct Way {
-    /// Where the node listens.
+    /// Address of the control plane.
     pub listen: SocketAddr,
-    /// Where it asks to be let in.
+    /// Seed addresses to contact.
     pub join: Vec<SocketAddr>,
-    /// The job whose ranks find each other by rank 0's host.
+    /// Identifies the launched job, whose port range other jobs may share.
     pub job: Option<Job>,
-    /// The file, and whether this is rank 0, which writes it.
+    /// The rendezvous file, and whether this is rank 0, which writes it.
     pub file: Option<(PathBuf, bool)>,
-    /// By which all ranks hear of rank 0's address, and whether this is rank 0.
+    /// The launcher's PMI connection, and whether this is rank 0, which publishes its address there.
     pub pmi: Option<(Pmi, bool)>,
 }
 
 impl JoinOptions {
-    /// The way of a node of `cluster`.
     pub fn way(&self, rank: Option<&Rank>, cluster: &str) -> anyhow::Result<Way> {
         let (ip, port) = self.own()?;
         let launched = rank.filter(|rank| rank.size > 1 && self.join.is_empty());
@@ -138,7 +136,7 @@ impl JoinOptions {
             Some(Rendezvous(path)) => path.clone(),
             None => PathBuf::from(format!(".distkv-{}", plain(rank.job.as_deref().unwrap_or(cluster)))),
         };
-        // Where rank 0 is, by the first who says it and is understood.
+        // Rank 0's host comes from --master, or else from the launcher if that name resolves.
         let launcher = || Some(host::resolve(rank.master.as_deref()?, 0).ok()?.iter().map(SocketAddr::ip).collect());
         let (masters, port): (Vec<IpAddr>, _) = match (&self.master, &self.rendezvous) {
             (Some(master), _) => {
@@ -152,17 +150,17 @@ impl JoinOptions {
             (None, Some(_)) => (Vec::new(), port),
             (None, None) => (launcher().unwrap_or_default(), port),
         };
-        // A host's own name may be one of loopback's addresses there.
+        // Skip loopback addresses: a host's own name may resolve to one.
         let apart = masters.iter().filter(|ip| !ip.is_loopback()).map(|ip| SocketAddr::new(*ip, 9));
         let towards = apart.filter_map(|master| host::address_towards(master).ok()).next();
         let ip = ip.or(towards).or_else(launchers_network).or_else(host::own_address).ok_or_else(no_address)?;
-        // Without a name of its own the job is told from others by the file alone.
+        // An unnamed job is distinguished from others only by its rendezvous file.
         let job = rank.job.as_deref().or(masters.is_empty().then_some(cluster));
         let mut way = Way::of_rank(rank, ip, port, &masters, job);
         if self.master.is_none() {
             way.file = Some((path.clone(), rank.rank == 0));
         }
-        // Empty: the address comes.
+        // Create the file empty; the address is written once the node is listening.
         if let Some((_, true)) = way.file
             && let Err(error) = fs::write(&path, "")
         {
@@ -170,8 +168,8 @@ impl JoinOptions {
             if masters.is_empty() {
                 return Err(error).with_context(|| {
                     format!(
-                        "{} cannot be written, where the other ranks would find this one; name a file that all hosts \
-                         see by --rendezvous file:PATH, or the host of rank 0 by --master HOST",
+                        "cannot write the rendezvous file {}; set --rendezvous file:PATH to a file that all hosts \
+                         share, or --master to the host of rank 0",
                         path.display()
                     )
                 });
@@ -180,7 +178,7 @@ impl JoinOptions {
         Ok(way)
     }
 
-    /// The address to listen at, as far as it was given.
+    /// The IP address and port from `--fabric-listen`, where given.
     fn own(&self) -> anyhow::Result<(Option<IpAddr>, Option<u16>)> {
         let Some(endpoint) = &self.fabric_listen else { return Ok((None, None)) };
         if endpoint.host.is_none() {
@@ -198,10 +196,8 @@ impl JoinOptions {
         let towards = || join.iter().find_map(|address| host::address_towards(*address).ok());
         let ip = match (ip, &self.fabric_listen) {
             (Some(ip), _) => ip,
-            (None, _) if !join.is_empty() => {
-                towards().ok_or_else(|| anyhow!("no route leads to {}", addresses(&join)))?
-            }
-            // A port alone, or all addresses: others are told the one that they reach.
+            (None, _) if !join.is_empty() => towards().ok_or_else(|| anyhow!("no route to {}", addresses(&join)))?,
+            // Only a port or a wildcard address was given: advertise an address that other hosts can reach.
             (None, Some(_)) => host::own_address().ok_or_else(no_address)?,
             (None, None) => Ipv4Addr::LOCALHOST.into(),
         };
@@ -210,7 +206,7 @@ impl JoinOptions {
     }
 }
 
-/// Drops what a socket at `ip` cannot send to, unless that is all there is.
+/// Drops addresses of a different IP family than `ip`, unless none would remain.
 fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
     if join.iter().any(|address| address.is_ipv4() == ip.is_ipv4()) {
         join.retain(|address| address.is_ipv4() == ip.is_ipv4());
@@ -218,15 +214,15 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
 }
 
 impl Way {
-    /// Rank 0 listens at `ip`, and the others ask for it at `masters`: at several
-    /// ports where none was given, and the job has a name to tell it from others there.
+    /// Rank 0 listens on `ip`; the other ranks contact it at `masters`. They scan a port range if no port was given and
+    /// the job has a name that distinguishes it from other jobs in that range.
     fn of_rank(rank: &Rank, ip: IpAddr, port: Option<u16>, masters: &[IpAddr], job: Option<&str>) -> Self {
         let given = port.filter(|port| *port != 0);
         let ports = if given.is_some() { 1 } else { PORTS };
         let job = job.map(|job| Job { id: number(job), ports });
         let first = given.unwrap_or(PORT);
         if rank.rank == 0 {
-            // Any will do where the others read it.
+            // Any port works if the other ranks learn it from the file or PMI.
             let any = port == Some(0) && masters.is_empty();
             return Self {
                 listen: SocketAddr::new(ip, if any { 0 } else { first }),
@@ -242,8 +238,8 @@ impl Way {
         Self { listen: SocketAddr::new(ip, 0), join, job, file: None, pmi: None }
     }
 
-    /// Follows the node until `wanted` others are known: hands on what the file or the
-    /// launcher says, and says when nobody is heard.
+    /// Waits until `wanted` other members are up. Meanwhile publishes or discovers rank 0's address through the file or
+    /// PMI, passes it to `join`, and warns if no peer responds.
     pub async fn follow(
         mut self,
         view: &ClusterView,
@@ -252,10 +248,10 @@ impl Way {
         join: impl Fn(SocketAddr),
     ) -> anyhow::Result<()> {
         if let Some((path, true)) = &self.file {
-            // Whole at once: who reads it sees nothing or all.
+            // Write and rename, so that readers never see a partial address.
             let part = path.with_file_name(format!("{}.part", path.file_name().unwrap_or_default().display()));
             let left = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
-            left.with_context(|| format!("leaving this rank's address in {}", path.display()))?;
+            left.with_context(|| format!("writing this rank's address to {}", path.display()))?;
         }
         let mut meeting = self.pmi.take().map(|(pmi, first)| meet(pmi, first.then(|| own.to_string())));
         let (begun, mut silence, mut told) = (Instant::now(), SILENCE, None);
@@ -266,8 +262,8 @@ impl Way {
                     Err(TryRecvError::Disconnected) => meeting = None,
                     Ok(address) => {
                         let address = address.context(
-                            "the launcher's PMI should say where rank 0 is: name its host by --master HOST, or a file \
-                             that all hosts see by --rendezvous file:PATH",
+                            "cannot get rank 0's address through PMI; set --master to its host, or --rendezvous \
+                             file:PATH to a file that all hosts share",
                         )?;
                         told = Some(address);
                         join(address);
@@ -282,8 +278,8 @@ impl Way {
                         join(address);
                     }
                     Err(error) if self.join.is_empty() && told.is_none() && begun.elapsed() > UNSHARED => bail!(
-                        "rank 0 should have left its address in {} ({error}): name a file that all hosts see by \
-                         --rendezvous file:PATH, or the host of rank 0 by --master HOST",
+                        "cannot read rank 0's address from {} ({error}); set --rendezvous file:PATH to a file that \
+                         all hosts share, or --master to the host of rank 0",
                         path.display()
                     ),
                     _ => {}
@@ -294,31 +290,31 @@ impl Way {
                 let asked: Vec<SocketAddr> = self.join.iter().copied().chain(told).collect();
                 let waited = begun.elapsed().as_secs();
                 match (&self.file, asked.is_empty()) {
-                    _ if meeting.is_some() => tracing::warn!(waited, "not all ranks of the job are there yet"),
+                    _ if meeting.is_some() => tracing::warn!(waited, "still waiting for all ranks of the job to start"),
                     (Some((path, false)), true) => tracing::warn!(
-                        waited, file = %path.display(), "no other node is heard: rank 0 has not left its address yet"
+                        waited, file = %path.display(), "no peer found: rank 0 has not written its address yet"
                     ),
-                    (_, true) => tracing::warn!(waited, address = own, "no other node has come to this one's address"),
+                    (_, true) => tracing::warn!(waited, address = own, "no peer has joined this node yet"),
                     (_, false) => tracing::warn!(
                         waited,
                         asked = addresses(&asked),
-                        "no other node is heard: does one listen there, is the way open for tcp and udp, are the \
-                         cluster's name and key the same?"
+                        "no peer found: check that a node listens there, that TCP and UDP are not blocked, and that \
+                         the cluster name and key match"
                     ),
                 }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         if let Some((path, true)) = &self.file {
-            // All are here. Whoever comes later has another file, or is told where.
+            // All ranks have joined. Later nodes use another file or --join.
             let _ = fs::remove_file(path);
         }
         Ok(())
     }
 }
 
-/// Meets the other ranks by the launcher, which waits for the last of them: on a thread
-/// of its own. All but rank 0, which names its address, hear where that is.
+/// Exchanges rank 0's address through PMI, on a separate thread because the barrier blocks until all ranks arrive. Rank
+/// 0 passes `own`; the other ranks receive the address.
 fn meet(pmi: Pmi, own: Option<String>) -> Receiver<anyhow::Result<SocketAddr>> {
     let (tell, met) = channel();
     std::thread::spawn(move || {
@@ -326,14 +322,14 @@ fn meet(pmi: Pmi, own: Option<String>) -> Receiver<anyhow::Result<SocketAddr>> {
         let address = pmi.meet(own.as_deref().map(|own| own.trim_start_matches("tcp://")));
         let address = address.map_err(anyhow::Error::from).and_then(|address| Ok(address.parse()?));
         if !first || address.is_err() {
-            // Nobody listens any more where the process ends.
+            // The receiver is gone if the process is exiting.
             let _ = tell.send(address);
         }
     });
     met
 }
 
-/// This host's address on the network over which OpenMPI's daemons speak.
+/// This host's address on the network that OpenMPI's daemons use.
 fn launchers_network() -> Option<IpAddr> {
     let uri = std::env::var("OMPI_MCA_orte_local_daemon_uri").ok()?;
     let (addresses, _) = uri.split_once("tcp://")?.1.rsplit_once(':')?;
@@ -342,10 +338,10 @@ fn launchers_network() -> Option<IpAddr> {
 }
 
 fn no_address() -> anyhow::Error {
-    anyhow!("this host has no address at which others could reach it; name one by --fabric-listen HOST:PORT")
+    anyhow!("this host has no address that other nodes can reach; set --fabric-listen HOST:PORT")
 }
 
-/// Of a port that is asked at in a row only the first and the last.
+/// Formats addresses; a long list is abbreviated to its first and last.
 fn addresses(all: &[SocketAddr]) -> String {
     match all {
         [first, .., last] if all.len() > 4 => format!("{first} to {last}"),
@@ -353,13 +349,13 @@ fn addresses(all: &[SocketAddr]) -> String {
     }
 }
 
-/// A number out of a name, the same on all hosts.
+/// Hashes a job name to an ID that is the same on all hosts.
 fn number(name: &str) -> u64 {
     let hash = blake3::derive_key("distkv job v1", name.as_bytes());
     hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// A name as a file may have it.
+/// Replaces characters that are unsafe in a file name.
 fn plain(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' }).collect()
 }
@@ -397,7 +393,7 @@ mod tests {
         assert_eq!((third.listen, third.join.len()), (loopback(0), 16));
         assert!(third.join.contains(&first.listen) && third.job == first.job);
         assert_ne!(NONE.way(Some(&rank(0, 1, Some("8"))), "c").unwrap().job, first.job);
-        // A port that was given is the port.
+        // An explicit port disables the port scan.
         let given = JoinOptions { fabric_listen: "10.0.0.9:5000".parse().ok(), ..NONE };
         assert_eq!(given.way(Some(&rank(1, 1, None)), "c").unwrap().join, [SocketAddr::from(([10, 0, 0, 9], 5000))]);
     }
@@ -406,7 +402,7 @@ mod tests {
     fn ranks_of_several_hosts_ask_at_the_masters() {
         let told = JoinOptions { master: Some("10.0.0.9:5000".into()), ..NONE };
         let second = told.way(Some(&rank(1, 4, None)), "c");
-        // (Where this machine has no network there is no address to be reached at.)
+        // `bootstrap` fails on a machine without a network.
         if let Ok(second) = second {
             assert_eq!(second.join, [SocketAddr::from(([10, 0, 0, 9], 5000))]);
             assert!(!second.listen.ip().is_loopback() && second.file.is_none());

@@ -1,9 +1,8 @@
-//! `distkv launch`: starts ranks on many hosts, where no launcher does.
+//! `distkv launch`: starts ranks on several hosts, for clusters without mpirun or srun.
 //!
-//! One *agent* a host (ssh, or what stands for it) runs `distkv launch-host`
-//! ([`host`]), which starts that host's ranks. Over the agent's stdin go signals; its
-//! end ends the ranks, however this process died. Lines come back with the rank
-//! before them.
+//! One *agent* per host (ssh or a substitute) runs `distkv launch-host` ([`host`]), which starts that host's ranks.
+//! Signals are forwarded over the agent's stdin, and EOF there stops the ranks, however this process died. Output lines
+//! come back prefixed with their rank.
 
 mod host;
 mod hostfile;
@@ -31,36 +30,35 @@ use crate::log::say;
   distkv launch -n 4 --hostfile hosts -- serve --model DIR
   distkv launch -n 2 -- serve --no-model            # both on this host
 
-The hostfile has a line a host: `node1 slots=2` or `node1:2`. The program must be at the same path on
+The hostfile has one line per host: `node1 slots=2` or `node1:2`. The program must be at the same path on
 all hosts.")]
 pub struct Args {
-    /// Ranks to start; by default one for each slot of the hostfile.
+    /// Number of ranks to start [default: one per slot in the hostfile].
     #[arg(short = 'n', long = "np")]
     ranks: Option<u32>,
-    /// File with the hosts and their slots. Without one all ranks are started here.
+    /// File listing the hosts and their slots. Without it, all ranks start on this host.
     #[arg(long)]
     hostfile: Option<PathBuf>,
-    /// Command that runs another on a host: it is given the host and a shell's command line.
+    /// Remote shell command; it is called with a host name and a shell command line.
     #[arg(long, default_value = "ssh")]
     agent: String,
-    /// Variable that the ranks get, with this value or with that it has here.
+    /// Export an environment variable to the ranks, with the given value or its current one.
     #[arg(short = 'x', value_name = "VAR[=VALUE]")]
     export: Vec<String>,
-    /// Folder for a file with the output of each rank; by default all of it comes here, each line
-    /// with its rank.
+    /// Directory for one output file per rank. By default all output is printed, prefixed with the rank.
     #[arg(long)]
     output: Option<PathBuf>,
-    /// What each rank runs: a subcommand of distkv with its arguments.
+    /// The distkv subcommand and arguments that each rank runs.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
-/// Ranks get so much time to end by themselves once they are told to.
+/// Time that ranks get to exit after a termination signal before they are killed.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// What happens on a host.
+/// An event from an agent.
 enum Event {
-    /// A line, from stderr or stdout.
+    /// An output line; the flag is true for stderr.
     Said(bool, Vec<u8>),
     Ended(usize, ExitStatus),
 }
@@ -72,7 +70,7 @@ struct Agent {
     ended: bool,
 }
 
-/// Runs the subcommand. The exit code is that of the first rank that fails.
+/// Runs the job. The exit code is that of the first rank that fails.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let hosts = match &args.hostfile {
         Some(path) => {
@@ -95,7 +93,9 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
         signals.push((kind, signal(kind)?));
     }
     let (mut user1, mut user2) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
-    let [(_, interrupt), (_, terminate), (_, hangup)] = &mut signals[..] else { unreachable!("three were made") };
+    let [(_, interrupt), (_, terminate), (_, hangup)] = &mut signals[..] else {
+        unreachable!("three signals were registered")
+    };
     let (sender, mut events) = unbounded_channel();
     let mut agents = start(args, hosts, &sender)?;
     drop(sender);
@@ -118,7 +118,7 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
                         let code = code(status);
                         if code != 0 && failed.is_none() {
                             failed = Some(code);
-                            say(format_args!("a rank on {} ended with {code}: the others end too", agents[at].host));
+                            say(format_args!("a rank on {} exited with code {code}; stopping the rest", agents[at].host));
                             tell(&mut agents, SignalKind::terminate());
                             last_moment = Some(tokio::time::Instant::now() + GRACE);
                         }
@@ -154,8 +154,8 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
 }
 
 fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow::Result<Vec<Agent>> {
-    let program = std::env::current_exe().context("finding this program")?;
-    let program = program.to_str().context("the program's path is no UTF-8")?.to_string();
+    let program = std::env::current_exe().context("locating the distkv executable")?;
+    let program = program.to_str().context("the executable's path is not UTF-8")?.to_string();
     let folder = std::env::current_dir().context("finding the working directory")?;
     let size: u32 = hosts.iter().map(|host| host.slots).sum();
     let job: u64 = rand::random();
@@ -164,7 +164,10 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
         exports.push(match name.split_once('=') {
             Some(_) => name.clone(),
             None => {
-                format!("{name}={}", std::env::var(name).with_context(|| format!("-x {name}: it is not set here"))?)
+                format!(
+                    "{name}={}",
+                    std::env::var(name).with_context(|| format!("-x {name}: the variable is not set"))?
+                )
             }
         });
     }
@@ -194,7 +197,7 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
             command.args(agent).arg(&host.name).arg(format!("cd {folder} && exec {}", line.join(" ")));
             command
         };
-        // A terminal's Ctrl-C reaches this process alone, which passes it on.
+        // Use a separate process group so that Ctrl-C reaches only this process, which forwards it.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let name = if host.name.is_empty() { "this host" } else { &host.name };
         let mut child = command.spawn().with_context(|| format!("starting the agent of {name}: {}", args.agent))?;
@@ -206,7 +209,7 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     Ok(agents)
 }
 
-/// Hands on what an agent says until it has ended.
+/// Forwards an agent's output and finally its exit status.
 fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
     let (out, err) = (child.stdout.take(), child.stderr.take());
     std::thread::scope(|scope| {
@@ -214,11 +217,11 @@ fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
         lines(err, |line| drop(events.send(Event::Said(true, line))));
     });
     let status = child.wait().unwrap_or(ExitStatus::from_raw(1 << 8));
-    // Who launched has ended, if nobody listens.
+    // The receiver is gone if the launcher is exiting.
     let _ = events.send(Event::Ended(at, status));
 }
 
-/// Calls `take` with each line of `from`, its end included; what is no text is kept.
+/// Calls `take` with each line of `from`, including the newline. Lines need not be UTF-8.
 fn lines(from: Option<impl Read>, mut take: impl FnMut(Vec<u8>)) {
     let Some(mut from) = from.map(BufReader::new) else { return };
     loop {
@@ -235,7 +238,7 @@ fn lines(from: Option<impl Read>, mut take: impl FnMut(Vec<u8>)) {
     }
 }
 
-/// A shell's exit code for how a process ended.
+/// Converts an exit status to a shell exit code (128 + N for signal N).
 fn code(status: ExitStatus) -> u8 {
     let signal = status.signal().map(|signal| 128 + signal);
     status.code().or(signal).and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
@@ -243,7 +246,7 @@ fn code(status: ExitStatus) -> u8 {
 
 fn tell(agents: &mut [Agent], signal: SignalKind) {
     for agent in agents.iter_mut().filter(|agent| !agent.ended) {
-        // An agent that does not take it has ended.
+        // A failed write means that the agent has exited.
         let told = agent.child_stdin.as_mut().map(|stdin| writeln!(stdin, "{}", signal.as_raw_value()));
         if matches!(told, Some(Err(_))) {
             agent.child_stdin = None;
@@ -251,7 +254,7 @@ fn tell(agents: &mut [Agent], signal: SignalKind) {
     }
 }
 
-/// Ends the agents; the ranks end as their stdin does.
+/// Kills the agents; their ranks stop on the resulting EOF on stdin.
 fn kill(agents: &mut [Agent]) {
     for agent in agents.iter_mut().filter(|agent| !agent.ended) {
         agent.child_stdin = None;
@@ -259,19 +262,19 @@ fn kill(agents: &mut [Agent]) {
     }
 }
 
-/// A word that a shell reads as it is.
+/// Quotes a word for a POSIX shell.
 fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Where the ranks' lines go.
+/// Destination of the ranks' output.
 struct Output {
     folder: Option<PathBuf>,
     files: BTreeMap<String, File>,
 }
 
 impl Output {
-    /// A line as [`host`] sends it: `[3] text`. An agent's own has no rank.
+    /// Writes a line from [`host`], such as `[3] text`. The agent's own lines have no rank prefix.
     fn line(&mut self, error: bool, line: &[u8]) -> anyhow::Result<()> {
         let rank = line.strip_prefix(b"[").and_then(|rest| {
             let end = rest.iter().position(|byte| *byte == b']')?;
@@ -285,21 +288,21 @@ impl Output {
                 self.files.insert(rank.to_string(), file);
             }
             if let Some(file) = self.files.get_mut(rank) {
-                // A full disk ends no rank.
+                // Ignore errors: a full disk must not stop the job.
                 let _ = file.write_all(text);
             }
         } else {
-            // Nor does a reader that has gone.
+            // Ignore errors: a closed pipe must not stop the job.
             let _ = if error { std::io::stderr().write_all(line) } else { std::io::stdout().write_all(line) };
         }
         Ok(())
     }
 }
 
-/// Refuses what would start nothing.
+/// Rejects a job with zero ranks.
 fn check(ranks: u32) -> anyhow::Result<()> {
     if ranks == 0 {
-        bail!("no rank is to be started: give -n or a hostfile with slots");
+        bail!("no ranks to start; pass -n or a hostfile with slots");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The command line: one file a subcommand.
+//! The command line, with one module per subcommand.
 
 pub mod answers;
 mod clients;
@@ -33,46 +33,45 @@ use crate::log::{self, LogFormat};
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// What to log to stderr, e.g. `info` or `distkv::attention=debug`.
+    /// Log filter for stderr, e.g. `info` or `distkv::attention=debug`.
     #[arg(long, global = true, env = "DISTKV_LOG", default_value = "warn", display_order = 90)]
     log: String,
-    /// How the log is written.
+    /// Log output format.
     #[arg(long, global = true, env = "DISTKV_LOG_FORMAT", value_enum, default_value_t, display_order = 90)]
     log_format: LogFormat,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one engine node: OpenAI-compatible HTTP, and its share of the cluster.
+    /// Run a node: an OpenAI-compatible HTTP server and a member of the cluster.
     Serve(Box<serve::Args>),
-    /// Start ranks of a command on many hosts, where there is no mpirun or srun.
+    /// Start a distkv command on several hosts, without mpirun or srun.
     Launch(launch::Args),
-    /// The ranks of one host; `launch` runs it there.
+    /// Internal: run the ranks of one host for `launch`.
     #[command(hide = true)]
     LaunchHost(launch::HostArgs),
-    /// Complete a prompt and stream the text, on one node or a cluster on this machine.
+    /// Stream the completion of one prompt, on one node or an in-process cluster.
     Generate(Box<generate::Args>),
     /// Chat with a model in the terminal.
     Run(Box<run::Args>),
-    /// Print the completions of a shell: `source <(distkv completions bash)`.
+    /// Print a shell completion script: `source <(distkv completions bash)`.
     Completions {
-        /// The shell.
+        /// Shell to generate completions for.
         shell: clap_complete::Shell,
     },
-    /// Look into a model's files, or make one with random weights.
+    /// Inspect a model, or create one with random weights.
     Model(model::Args),
-    /// Measure: latencies as histograms, and the share of what the machine can do.
+    /// Run benchmarks of attention, transports, models or servers.
     Bench(Box<bench::Args>),
-    /// Simulate a cluster: the real control plane under virtual time, with faults.
+    /// Simulate a cluster with the real control plane, in virtual time and with fault injection.
     Sim(Box<sim::Args>),
-    /// Show the cluster as any node sees it.
+    /// Show the state of a running cluster.
     Status(status::Args),
-    /// Say what of this machine can be used, and why the rest cannot.
+    /// Check which transports and devices work on this machine, and why the others do not.
     Doctor(doctor::Args),
 }
 
-/// Parses the arguments and runs. An error is one line on stderr that says what
-/// to do, and a non-zero exit code.
+/// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
 pub fn main() -> ExitCode {
     let cli = Cli::parse_from(arguments(std::env::args_os()));
     let filter = match EnvFilter::try_new(&cli.log) {
@@ -103,12 +102,12 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The command line, for what checks the manual.
+/// The clap definition of the command line, for the tests that check the docs.
 pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// The arguments, with the `-np` that every mpirun takes as clap can read it.
+/// Rewrites mpirun's `-np` to `--np` in the arguments of `launch`, since clap cannot parse it.
 fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<_> = given.collect();
     if all.get(1).is_some_and(|word| word == "launch") {
@@ -123,7 +122,7 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// What was tried and what stopped it, in a line. Some errors name their cause themselves.
+/// Joins an error chain into one line, skipping causes that an outer message already includes.
 fn line(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain().map(ToString::to_string) {

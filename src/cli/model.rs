@@ -1,4 +1,4 @@
-//! `distkv model`: what is in a model's files, and models of random weights.
+//! `distkv model`: inspects model files and creates models with random weights.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::model::rope::RopeScaling;
 use crate::model::synth::{self, Scaling};
 use crate::model::weights::{LayerParam, Param};
 
-/// Inspects models and makes random ones.
+/// Inspect models, or create models with random weights.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -26,40 +26,39 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Says what a model is: family, shape, weights, tokenizer, chat template,
-    /// and what a token of its KV costs.
+    /// Show a model's family, shape, weights, tokenizer, chat template and KV cache size per token.
     #[command(
         after_help = "Examples:\n  distkv model inspect SmolLM2-135M-Instruct.Q4_1.gguf\n  distkv model inspect ./Llama-3.2-1B --json"
     )]
     Inspect {
-        /// A Hugging Face directory, a .gguf file, or a directory with one; or a config.json alone, to see
-        /// whether such a model can be served.
+        /// A Hugging Face directory, a .gguf file or a directory containing one; or just a config.json, to check
+        /// whether the model is supported.
         path: PathBuf,
-        /// One JSON object instead of text.
+        /// Print one JSON object instead of text.
         #[arg(long, env = "DISTKV_JSON")]
         json: bool,
     },
-    /// Writes a model of random weights: any shape, for benchmarks and tests.
+    /// Write a model of any shape with random weights, for benchmarks and tests.
     #[command(
         after_help = "Examples:\n  distkv model synth --shape bench-125m --out /tmp/bench\n  distkv model synth --config config.json --seed 7 --dtype f32 --out /tmp/tiny\n  distkv model synth --shape llama-3-8b --dtype fp8-block --out /tmp/fp8"
     )]
     Synth {
-        /// A config.json to fill.
+        /// Hugging Face config.json that defines the model's shape.
         #[arg(long, conflicts_with = "shape", required_unless_present = "shape")]
         config: Option<PathBuf>,
-        /// A known shape instead.
+        /// Use a built-in shape instead of --config.
         #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(synth::SHAPES))]
         shape: Option<String>,
-        /// Same seed, same weights.
+        /// Random seed; the same seed gives the same weights.
         #[arg(long, env = "DISTKV_SEED", default_value_t = 0)]
         seed: u64,
-        /// Element type of the weights.
+        /// Data type of the weights.
         #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t = Dtype::Bf16)]
         dtype: Dtype,
-        /// Directory to write; made where it is missing.
+        /// Output directory; created if missing.
         #[arg(long)]
         out: PathBuf,
-        /// Copy the tokenizer of this directory instead of writing a toy one.
+        /// Copy the tokenizer from this directory instead of writing a toy one.
         #[arg(long)]
         tokenizer: Option<PathBuf>,
     },
@@ -70,17 +69,16 @@ enum Dtype {
     F32,
     Bf16,
     F16,
-    /// Layers in FP8 with a scale a matrix, the rest bf16.
+    /// FP8 layers with per-tensor scales; other weights in bf16.
     Fp8,
-    /// FP8 with a scale an output feature.
+    /// FP8 with per-channel scales.
     Fp8Channel,
-    /// FP8 with a scale a block of 128 x 128.
+    /// FP8 with one scale per 128 x 128 block.
     Fp8Block,
-    /// Layers in 4 bits with a scale for 32 weights, the rest bf16.
+    /// 4-bit layers with one scale per 32 weights; other weights in bf16.
     Int4,
 }
 
-/// Runs the subcommand.
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
         Command::Inspect { path, json } => {
@@ -99,8 +97,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Command::Synth { config, shape, seed, dtype, out, tokenizer } => {
             let config = match (config, shape) {
                 (Some(path), _) => read_config(&path)?,
-                (None, Some(name)) => synth::shape(&name).with_context(|| format!("no shape is called {name}"))?,
-                (None, None) => bail!("give --config FILE or --shape NAME"),
+                (None, Some(name)) => synth::shape(&name).with_context(|| format!("unknown shape {name}"))?,
+                (None, None) => bail!("pass --config FILE or --shape NAME"),
             };
             let written = match dtype {
                 Dtype::F32 => synth::synth_to(&out, &config, seed, DType::F32),
@@ -148,14 +146,14 @@ fn copy_tokenizer(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What `inspect` says, as one JSON object.
+/// The report of `inspect` as a JSON object.
 pub fn inspect(model: &ModelFiles) -> Value {
     let config = &model.config;
     let mut types: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut parameters = 0u64;
     for (param, (rows, cols)) in model.params.all(config) {
         if matches!(param, Param::Layer(layer, LayerParam::V) if config.values_are_keys(layer)) {
-            continue; // counted as keys
+            continue; // already counted as K
         }
         let tensor = model.weights.get(param);
         if let Some(tensor) = &tensor {
@@ -221,7 +219,7 @@ fn print_report(report: &Value) {
     line("name", report["name"].as_str().unwrap_or_default().to_owned());
     line("family", report["family"].as_str().unwrap_or_default().to_owned());
     let there = match number("weight_bytes") {
-        0 => "none are here: this is what its configuration says".to_owned(),
+        0 => "computed from the config (no weight files)".to_owned(),
         size => bytes(size),
     };
     line("weights", format!("{} parameters, {there}", count(number("parameters"))));
@@ -232,12 +230,14 @@ fn print_report(report: &Value) {
     line("shape", format!("{} layers, hidden {}, ffn {}", report["layers"], report["hidden"], report["ffn"]));
     if number("experts") > 0 {
         let text =
-            format!("{} of {} a token, ffn {}", report["experts_chosen"], report["experts"], report["expert_ffn"]);
+            format!("{} of {} per token, ffn {}", report["experts_chosen"], report["experts"], report["expert_ffn"]);
         line("experts", text);
     }
-    let mut heads = format!("{} heads, {} KV heads of {}", report["heads"], report["kv_heads"], report["head_dim"]);
+    let mut heads =
+        format!("{} heads, {} KV heads, head dim {}", report["heads"], report["kv_heads"], report["head_dim"]);
     if number("full_head_dim") > 0 {
-        heads += &format!("; {} of {} without a window", report["full_kv_heads"], report["full_head_dim"]);
+        heads +=
+            &format!("; full attention: {} KV heads, head dim {}", report["full_kv_heads"], report["full_head_dim"]);
     }
     line("attention", heads);
     let mut options = vec![format!("rope {}", report["rope"].as_str().unwrap_or_default())];
@@ -257,12 +257,12 @@ fn print_report(report: &Value) {
     }
     line("options", options.join(", "));
     line("context", format!("{} tokens", report["max_positions"]));
-    line("KV", format!("{} a token in bf16", bytes(number("kv_bytes_per_token"))));
+    line("KV", format!("{} per token in bf16", bytes(number("kv_bytes_per_token"))));
     let tokens = match report["tokenizer"].as_u64() {
         Some(n) => format!("{n} tokens"),
         None => "none".to_owned(),
     };
-    line("tokenizer", format!("{tokens}; the model has {}; ends with {}", report["vocab"], report["eos"]));
+    line("tokenizer", format!("{tokens}; model vocabulary {}; EOS {}", report["vocab"], report["eos"]));
     line("chat", if yes("chat_template") { "has a template" } else { "has no template" }.to_owned());
 }
 
@@ -309,7 +309,7 @@ mod tests {
         command(&["inspect", &at("a")]).unwrap();
         let report = inspect(&load::open(Path::new(&at("a"))).unwrap());
         assert_eq!(report["family"], "mistral");
-        // The same from the configuration alone.
+        // The config alone gives the same report.
         std::fs::copy(at("config.json"), at("tiny.json")).unwrap();
         let renamed = load::open_config(Path::new(&at("tiny.json"))).unwrap().unwrap();
         let config = load::open_config(Path::new(&at("config.json"))).unwrap().unwrap();
@@ -317,7 +317,10 @@ mod tests {
         for field in ["family", "parameters", "layers", "kv_bytes_per_token", "sliding_layers"] {
             assert_eq!(inspect(&config)[field], report[field], "{field}");
         }
-        assert!(load::open_config(Path::new(&at("a"))).unwrap().is_none(), "it has weights");
+        assert!(
+            load::open_config(Path::new(&at("a"))).unwrap().is_none(),
+            "a directory with weights is not a bare config"
+        );
         assert_eq!(report["sliding_layers"], 2);
         assert_eq!(report["kv_bytes_per_token"], 2 * 2 * 2 * 8 * 2);
         assert_eq!(report["weight_bytes"], report["weights"]["f16"]["bytes"]);

@@ -1,5 +1,5 @@
-//! The launcher as a place to meet. Hydra (MPICH, Intel MPI) and Flux offer each rank a
-//! socket that speaks PMI-1: a line of `key=value` words, answered by another.
+//! Minimal PMI-1 client for distributing rank 0's address. Hydra (MPICH, Intel MPI) and Flux give each rank a socket on
+//! which requests and replies are lines of `key=value` words.
 #![allow(unsafe_code)]
 
 use std::io::{BufRead, BufReader, Error, ErrorKind, Result, Write};
@@ -7,12 +7,12 @@ use std::os::fd::FromRawFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// What speaks PMI answers in this time, as long as no other rank is waited for.
+/// Timeout for every PMI reply except the barrier's.
 const ANSWER: Duration = Duration::from_secs(10);
-/// The name under which rank 0 leaves its address.
+/// Key under which rank 0 publishes its address.
 const KEY: &str = "distkv-rank-0";
 
-/// The launcher's end of the socket, and what it calls the job.
+/// A connection to the launcher's PMI server.
 #[derive(Debug)]
 pub struct Pmi {
     socket: BufReader<UnixStream>,
@@ -20,14 +20,13 @@ pub struct Pmi {
 }
 
 impl Pmi {
-    /// Of the launcher that started this process; `None` where it offers nothing of the
-    /// kind. To be called once: it takes the socket.
+    /// Connects through `PMI_FD`; `None` if the launcher offers no PMI-1. Call at most once: it takes over the socket.
     pub fn of_launcher() -> Option<Self> {
         let number = std::env::var("PMI_FD").ok()?.parse().ok().filter(|number| *number > 2)?;
         let name = std::fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
         name.to_str()?.strip_prefix("socket:")?;
-        // SAFETY: a socket that is open and, by the variable's meaning, ours to use; nobody
-        // else in this process looks at that variable.
+        // SAFETY: the descriptor is an open socket (checked above), `PMI_FD` hands it to this process, and nothing else
+        // in the process reads that variable.
         let socket = unsafe { UnixStream::from_raw_fd(number) };
         Self::greet(socket).inspect_err(|error| tracing::debug!(%error, "PMI_FD does not speak PMI-1")).ok()
     }
@@ -40,12 +39,12 @@ impl Pmi {
         Ok(pmi)
     }
 
-    /// The job's name, which no other of this launcher has.
+    /// The job's name, unique within the launcher.
     pub fn job(&self) -> &str {
         &self.job
     }
 
-    /// Waits for all ranks. `address` is rank 0's, of which the others hear.
+    /// Waits for all ranks and returns rank 0's address. Only rank 0 passes `address`.
     pub fn meet(mut self, address: Option<&str>) -> Result<String> {
         if let Some(address) = address {
             self.ask(&format!("put kvsname={} key={KEY} value={address}", self.job), "put_result")?;
@@ -54,7 +53,7 @@ impl Pmi {
         self.ask("barrier_in", "barrier_out")?;
         self.socket.get_ref().set_read_timeout(Some(ANSWER))?;
         let found = self.ask(&format!("get kvsname={} key={KEY}", self.job), "get_result")?.word("value")?;
-        // Without it the launcher would take the end of this process for a crash.
+        // Without `finalize`, the launcher would treat this process's exit as a crash.
         self.ask("finalize", "finalize_ack")?;
         Ok(found)
     }
@@ -69,7 +68,7 @@ impl Pmi {
     }
 }
 
-/// A line of the launcher's.
+/// One reply line.
 struct Answer(String);
 
 impl Answer {
@@ -79,7 +78,7 @@ impl Answer {
     }
 
     fn refused(&self, what: &str) -> Error {
-        Error::new(ErrorKind::InvalidData, format!("the launcher answered {:?} to {what}", self.0))
+        Error::new(ErrorKind::InvalidData, format!("unexpected PMI reply {:?} for {what}", self.0))
     }
 }
 
@@ -90,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// The launcher's side for one rank of several.
+    /// Mock PMI server for one rank.
     fn launcher(socket: UnixStream, all: &Barrier, kept: &Mutex<String>) {
         let lines = BufReader::new(socket.try_clone().unwrap()).lines().map_while(Result::ok);
         let mut socket = socket;

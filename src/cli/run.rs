@@ -1,4 +1,4 @@
-//! `distkv run`: a chat in the terminal.
+//! `distkv run`: interactive chat in the terminal.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::node::{Node, host};
 /// Arguments of `distkv run`.
 #[derive(clap::Args)]
 #[command(group = ArgGroup::new("what").args(["MODEL", "model", "url"]).required(true).multiple(true))]
-#[command(after_help = "Ctrl-C ends an answer, Ctrl-D the chat; /clear begins a new one.
+#[command(after_help = "Ctrl-C stops a response, Ctrl-D ends the chat, and /clear starts a new one.
 
 Examples:
   distkv run smollm2.gguf
@@ -32,41 +32,41 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     model: ModelArg,
-    /// Talk to the OpenAI server here instead; MODEL is then one of its names, by default the first.
+    /// Chat with the OpenAI-compatible server at this URL; MODEL is then a served model name [default: its first].
     #[arg(long, display_order = 2)]
     url: Option<String>,
-    /// Key of that server.
+    /// API key for --url.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 3)]
     api_key: Option<String>,
     #[command(flatten)]
     trust: Trust,
-    /// What the model is told before the chat.
+    /// System prompt.
     #[arg(long, value_name = "TEXT", display_order = 3)]
     system: Option<String>,
-    /// Most tokens of an answer; by default what the context has room for.
+    /// Maximum tokens per response [default: the rest of the context].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), display_order = 3)]
     max_tokens: Option<u32>,
-    /// 0 is greedy; by default what the model's author recommends, else 0.
+    /// Sampling temperature; 0 is greedy [default: from the model's generation config, else 0].
     #[arg(long, display_order = 3)]
     temperature: Option<f32>,
-    /// Nucleus.
+    /// Top-p (nucleus) sampling threshold.
     #[arg(long, display_order = 3)]
     top_p: Option<f32>,
-    /// Same seed, same text.
+    /// Sampling seed; the same seed gives the same text.
     #[arg(long, display_order = 3)]
     seed: Option<u64>,
     #[command(flatten)]
     engine: EngineOptions,
 }
 
-/// Runs the subcommand until the input ends.
+/// Runs the chat until end of input.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("chat")
         .enable_all()
         .build()
-        .context("starting the chat's thread")?;
+        .context("starting the async runtime")?;
     if let Some(url) = &args.url {
         let mut request = json!({});
         for (name, value) in [
@@ -93,7 +93,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     let tokenizer = files.tokenizer.clone().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
     let usual = defaults(&files.generation);
     let sampling = SamplingParams {
-        // At 1, the API's default, small models lose their thread.
+        // Default to greedy: at the API's default temperature of 1, small models become incoherent.
         temperature: args.temperature.unwrap_or(files.generation.temperature.map_or(0.0, |_| usual.temperature)),
         top_p: args.top_p.unwrap_or(usual.top_p),
         seed: args.seed,
@@ -101,7 +101,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     };
     sampling.validate().map_err(|e| anyhow!(e))?;
     let max_len = args.engine.max_model_len(&files.config);
-    // On a GPU all that the model leaves, here room for one context if it takes no more than a quarter.
+    // A GPU uses all remaining memory. On the CPU, allocate one full context, up to a quarter of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {
         let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         (shape.blocks_for(max_len) * shape.block_bytes()).min(host::free_memory().map_or(usize::MAX, |free| free / 4))
@@ -113,7 +113,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     Ok((node, LocalModel { engine, tokenizer, chat, max_len, max_tokens: args.max_tokens, sampling, eos }))
 }
 
-/// Reads a line, answers it, and so on. Without a terminal an error ends it.
+/// The chat loop. If stdin is not a terminal, the first error ends it.
 fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&str>) -> anyhow::Result<()> {
     let terminal = std::io::stdin().is_terminal();
     let prompt = if terminal { "> " } else { "" };
@@ -136,7 +136,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
     loop {
         eprint!("{prompt}");
         let mut line = Vec::new();
-        if std::io::stdin().lock().read_until(b'\n', &mut line).context("reading the chat")? == 0 {
+        if std::io::stdin().lock().read_until(b'\n', &mut line).context("reading stdin")? == 0 {
             if terminal {
                 eprintln!();
             }
@@ -174,7 +174,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
             }
             print("\n")?;
             if cut {
-                say(format_args!("the answer was cut: it reached the most tokens it may have"));
+                say(format_args!("the response was truncated at the token limit"));
             }
             anyhow::Ok(())
         });
@@ -184,7 +184,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
             Err(error) => say(format_args!("{}", super::line(&error))),
             Ok(()) => {}
         }
-        // Templates want a question and an answer by turns.
+        // Chat templates require user and assistant messages to alternate.
         match text.is_empty() {
             true => drop(messages.pop()),
             false => messages.push(json!({"role": "assistant", "content": text})),
@@ -194,5 +194,5 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
 
 fn print(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("writing the answer")
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("writing the response")
 }

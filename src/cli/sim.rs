@@ -20,20 +20,19 @@ use crate::sim::report::Report;
 use crate::sim::workload::{Job, Synthetic};
 use crate::sim::world::{Config, World};
 
-/// Longest span of faults by chance.
+/// Random faults are injected within at most this span of virtual time.
 const FAULT_SPAN: Duration = Duration::from_secs(120);
 
-/// What the pooled cluster is compared with.
+/// Baseline to compare the pooled cluster with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Baseline {
-    /// The same instances, none lending to another.
+    /// The same instances, without lending memory to each other.
     Isolated,
-    /// All instances as one tensor-parallel whole.
+    /// All instances as one tensor-parallel group.
     Static,
 }
 
-/// Simulate a cluster: the real control plane and schedulers under virtual
-/// time, every token checked.
+/// Simulate a cluster: run the real control plane and schedulers in virtual time, and verify every token.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  distkv sim --small --seeds 100\n  \
                         distkv sim --instances 8 --trace conversation.jsonl --cost a100 --baseline isolated\n  \
@@ -41,85 +40,87 @@ pub enum Baseline {
                         --baseline static --json\n  \
                         distkv sim --instances 32 --cost a100 --longest")]
 pub struct Args {
-    /// Instances.
+    /// Number of instances.
     #[arg(long, env = "DISTKV_SIM_INSTANCES", default_value_t = 8)]
     instances: usize,
-    /// Seed of everything that is left to chance.
+    /// Random seed.
     #[arg(long, env = "DISTKV_SIM_SEED", default_value_t = 1)]
     seed: u64,
-    /// Worlds to run, with this many seeds from --seed on.
+    /// Number of simulations, with consecutive seeds starting at --seed.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     seeds: u64,
-    /// Small worlds in which much goes wrong; the seed says the rest.
+    /// Simulate small clusters with many faults; the seed determines the whole configuration.
     #[arg(long)]
     small: bool,
-    /// What breaks: `default` (by chance), `none`, or a JSON file
-    /// [{"at_ms": 5000, "fault": {"crash": {"node": 1, "back_ms": 3000}}}].
+    /// Faults to inject: `default` (random), `none`, or a JSON file such as [{"at_ms": 5000, "fault": {"crash":
+    /// {"node": 1, "back_ms": 3000}}}].
     #[arg(long, value_name = "default|none|FILE", default_value = "none")]
     faults: String,
-    /// A trace of requests; without one they are made from the seed.
+    /// Request trace to replay; without one, requests are generated from the seed.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Its format; told by its first line unless given.
+    /// Trace format [default: detected from the first line].
     #[arg(long)]
     format: Option<TraceFormat>,
-    /// Most requests.
+    /// Maximum number of requests [default: 200, or the whole trace].
     #[arg(long)]
     requests: Option<usize>,
-    /// Requests a second of those made from the seed; a trace's times are kept.
+    /// Arrival rate of generated requests, per second; a trace keeps its own times.
     #[arg(long, default_value_t = 1.0)]
     rate: f64,
-    /// A trace runs this many times as fast.
+    /// Speedup factor for the trace's arrival times.
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
-    /// Tokens of a prompt made from the seed.
+    /// Input length of generated requests, in tokens.
     #[arg(long, value_name = "A-B", default_value = "1K-60K")]
     prompt: Tokens,
-    /// Tokens of its answer.
+    /// Output length of generated requests, in tokens.
     #[arg(long, value_name = "A-B", default_value = "50-500")]
     answer: Tokens,
-    /// Share of requests, also of a trace, that are long instead.
+    /// Fraction of requests, generated or from a trace, that get a --long prompt instead.
     #[arg(long, default_value_t = 0.0)]
     long_share: f64,
-    /// Tokens of a long prompt.
+    /// Length of long prompts, in tokens.
     #[arg(long, value_name = "A-B", default_value = "200K-1M")]
     long: Tokens,
-    /// How long things take: a100 (7B), a100-13b, h200 (8B), or a JSON file.
+    /// Cost model: a100 (7B), a100-13b, h200 (8B), or a JSON file.
     #[arg(long, value_name = "NAME|FILE", default_value = "a100")]
     cost: String,
-    /// Share of its memory that each instance lends.
+    /// Fraction of its KV cache memory that each instance may lend.
     #[arg(long, default_value_t = 0.9)]
     lend: f64,
-    /// Most prompt tokens of a step.
+    /// Maximum prompt tokens per step (chunked prefill).
     #[arg(long, default_value_t = 2048)]
     chunk: usize,
-    /// Idle instances of a host help with prompts of at least this many tokens; 0: with none.
+    /// Let idle instances on a host share the attention work of prompts of at least this many tokens; 0 disables it.
     #[arg(long, value_name = "TOKENS", default_value_t = 0)]
     share_prompts: usize,
-    /// Most sequences of a step.
+    /// Maximum number of sequences per step.
     #[arg(long, default_value_t = 256)]
     sequences: usize,
-    /// Also run the same requests on this, and compare.
+    /// Also run the same requests on this baseline and compare throughput.
     #[arg(long)]
     baseline: Option<Baseline>,
-    /// Instead: find the longest context that one instance and all together
-    /// can answer.
+    /// Instead of running a workload, find the longest context that one instance and the whole cluster can serve.
     #[arg(long)]
     longest: bool,
-    /// Write the first world's log to FILE.
+    /// Write the event log of the first simulation to FILE.
     #[arg(long, value_name = "FILE")]
     world_log: Option<PathBuf>,
-    /// Print the figures as JSON; the same seed gives the same bytes.
+    /// Print the results as JSON; the same seed gives byte-identical output.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the worlds and prints what was seen. An error if an invariant broke.
+/// Runs the simulations and prints the results. Returns an error if an invariant was violated.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    ensure!(args.instances > 0 && args.instances <= 256, "--instances from 1 to 256");
-    ensure!((0.0..=1.0).contains(&args.lend) && (0.0..=1.0).contains(&args.long_share), "shares are from 0 to 1");
-    ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate are above 0");
-    ensure!(args.chunk > 0 && args.sequences > 0, "--chunk and --sequences are above 0");
+    ensure!(args.instances > 0 && args.instances <= 256, "--instances must be from 1 to 256");
+    ensure!(
+        (0.0..=1.0).contains(&args.lend) && (0.0..=1.0).contains(&args.long_share),
+        "--lend and --long-share must be from 0 to 1"
+    );
+    ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
+    ensure!(args.chunk > 0 && args.sequences > 0, "--chunk and --sequences must be greater than 0");
     let cost = cost(&args.cost)?;
     if args.longest {
         return longest(&args, &cost);
@@ -151,7 +152,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     } else if reports.len() <= 4 {
         reports.iter().for_each(print);
         if let Some(ratio) = ratio {
-            println!("throughput of the pooled over the other: {ratio:.3}");
+            println!("throughput ratio, pooled to baseline: {ratio:.3}");
         }
     } else {
         summary(&reports);
@@ -164,7 +165,7 @@ fn verdict(reports: &[Report]) -> anyhow::Result<()> {
         None => Ok(()),
         Some(v) => {
             let ms = v.at_ns as f64 / 1e6;
-            bail!("an invariant broke: seed {}, event {} at {ms:.3} ms ({}): {}", v.seed, v.event, v.what, v.broken)
+            bail!("invariant violated: seed {}, event {} at {ms:.3} ms ({}): {}", v.seed, v.event, v.what, v.broken)
         }
     }
 }
@@ -174,7 +175,7 @@ fn cost(name: &str) -> anyhow::Result<CostModel> {
         return Ok(cost);
     }
     let text = text_file::read(Path::new(name))
-        .with_context(|| format!("--cost {name} is neither a100, a100-13b or h200, nor a file that can be read"))?;
+        .with_context(|| format!("--cost {name} is not a100, a100-13b, h200 or a readable file"))?;
     let cost: CostModel = serde_json::from_str(&text).with_context(|| format!("--cost {name}"))?;
     cost.check().map_err(|error| anyhow!("--cost {name}: {error}"))?;
     Ok(cost)
@@ -203,7 +204,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         "default" => fault::chance(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfa17), args.instances, span),
         file => {
             let text = text_file::read(Path::new(file))
-                .with_context(|| format!("--faults {file} is neither default or none, nor a file that can be read"))?;
+                .with_context(|| format!("--faults {file} is not `default`, `none` or a readable file"))?;
             fault::read(&text, args.instances).map_err(|error| anyhow!("--faults {file}: {error}"))?
         }
     };
@@ -235,7 +236,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
     })
 }
 
-/// The same requests on what the pooled cluster is compared with.
+/// Derives the baseline's configuration, with the same requests.
 fn against(pooled: &Config, baseline: Baseline) -> Config {
     let mut config = pooled.clone();
     config.setup.lend = 0.0;
@@ -249,14 +250,14 @@ fn against(pooled: &Config, baseline: Baseline) -> Config {
             schedule.max_rows = schedule.chunk_rows + sequences;
             (schedule.max_sequences, schedule.max_logits) = (sequences, sequences);
             config.instances = 1;
-            // Whatever broke one broke the whole.
+            // Drop the faults: any one of them would take down the whole tensor-parallel group.
             config.faults.clear();
         }
     }
     config
 }
 
-/// Pooled over baseline, the mean over all seeds.
+/// Ratio of pooled to baseline throughput, averaged over the seeds.
 fn compare(reports: &[Report]) -> f64 {
     let ratios: Vec<_> = reports.chunks_exact(2).map(|pair| pair[0].tokens_s / pair[1].tokens_s).collect();
     ratios.iter().sum::<f64>() / ratios.len().max(1) as f64
@@ -274,7 +275,7 @@ fn watched(config: Config) -> crate::sim::world::Outcome {
     outcome
 }
 
-/// Finds the longest context of one instance and of all.
+/// Finds the longest context that one instance and the whole cluster can serve.
 fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
     let block = cost.block_tokens;
     let alone = cost.blocks * block;
@@ -288,8 +289,7 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
     };
     let find = |instances: usize| -> anyhow::Result<u32> {
         let (mut good, mut bad) = (32, alone.saturating_mul(instances as u32) + 1);
-        // A step of the search is a world, and a large one where the context is
-        // long: so it begins near what the memory would hold.
+        // Each probe is a full simulation, and slow for long contexts, so search downward from the memory capacity.
         let fine = block.max(alone / 512);
         let mut below = 2 * fine;
         while bad - good > below {
@@ -320,28 +320,28 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
 
 fn print(r: &Report) {
     println!("{} of {} instances, seed {}", r.mode, r.instances, r.seed);
-    println!("  requests     {} answered, {} too long, {} tried again", r.finished, r.too_long, r.retries);
+    println!("  requests     {} completed, {} too long, {} retried", r.finished, r.too_long, r.retries);
     println!("  throughput   {:.1} tokens/s ({:.1} generated) over {:.1} s", r.tokens_s, r.generated_s, r.seconds);
-    println!("  context      {} tokens the longest", r.longest);
-    for (name, t) in [("first token", r.first_token_ms), ("whole", r.whole_ms), ("between", r.between_ms)] {
+    println!("  context      up to {} tokens", r.longest);
+    for (name, t) in [("TTFT", r.first_token_ms), ("end to end", r.whole_ms), ("TPOT", r.between_ms)] {
         println!("  {name:<12} p50 {:.1}  p90 {:.1}  p99 {:.1}  max {:.1} ms", t.p50, t.p90, t.p99, t.max);
     }
-    println!("  loans        {} given, {} refused, {} lapsed, {} lost", r.loans, r.refused, r.lapsed, r.lost);
+    println!("  loans        {} granted, {} refused, {} expired, {} lost", r.loans, r.refused, r.lapsed, r.lost);
     println!("  data         {} rBlocks moved, {} exchanges, {} bytes", r.moves, r.exchanges, r.lane_bytes);
     println!("  control      {} messages, {} bytes", r.control_messages, r.control_bytes);
     println!(
-        "  recovery     {} sequences, {} tokens computed again, {} preempted",
+        "  recovery     {} sequences, {} tokens recomputed, {} preempted",
         r.recoveries, r.recomputed, r.preemptions
     );
-    println!("  world        {} events, {} faults, log {}", r.events, r.faults, r.log_hash);
+    println!("  simulation   {} events, {} faults, log hash {}", r.events, r.faults, r.log_hash);
 }
 
 fn summary(reports: &[Report]) {
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let broken = reports.iter().filter(|r| r.violation.is_some()).count();
-    println!("{} worlds, {broken} with a broken invariant, {} events", reports.len(), sum(|r| r.events));
-    println!("  requests     {} answered, {} too long", sum(|r| r.finished as u64), sum(|r| r.too_long as u64));
-    println!("  loans        {} given, {} lapsed, {} lost", sum(|r| r.loans), sum(|r| r.lapsed), sum(|r| r.lost));
+    println!("{} simulations, {broken} with a violated invariant, {} events", reports.len(), sum(|r| r.events));
+    println!("  requests     {} completed, {} too long", sum(|r| r.finished as u64), sum(|r| r.too_long as u64));
+    println!("  loans        {} granted, {} expired, {} lost", sum(|r| r.loans), sum(|r| r.lapsed), sum(|r| r.lost));
     println!("  data         {} rBlocks moved, {} exchanges", sum(|r| r.moves), sum(|r| r.exchanges));
-    println!("  failed       {} times closed, {} recoveries", sum(|r| r.failed_closed), sum(|r| r.recoveries));
+    println!("  failures     {} rejected operations, {} recoveries", sum(|r| r.failed_closed), sum(|r| r.recoveries));
 }

@@ -1,4 +1,4 @@
-//! `distkv status`: the cluster as one node knows it.
+//! `distkv status`: prints one node's view of the cluster.
 
 use std::io::Write;
 use std::time::Duration;
@@ -9,9 +9,8 @@ use serde_json::Value;
 use super::web::{Trust, hint};
 use crate::args::options::Bytes;
 
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Planned moves shown, the latest first.
+/// Number of planned migrations to show, newest first.
 const DECISIONS: usize = 8;
 
 /// Show the cluster: instances, memory, load, loans, links.
@@ -19,19 +18,18 @@ const DECISIONS: usize = 8;
 #[command(after_help = "Examples:\n  distkv status\n  distkv status --url http://node7:8000 --watch\n  \
                         distkv status --json | jq .loans")]
 pub struct Args {
-    /// Any node of the cluster.
+    /// URL of any node in the cluster.
     #[arg(long, env = "DISTKV_URL", default_value = "http://127.0.0.1:8000")]
     pub url: String,
-    /// Print the node's JSON as it is.
+    /// Print the node's raw JSON.
     #[arg(long)]
     pub json: bool,
-    /// Show it again every second until interrupted.
+    /// Refresh every second until interrupted.
     #[arg(long)]
     pub watch: bool,
-    /// Key of a server started with --api-key.
+    /// API key, if the server was started with --api-key.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true)]
     pub api_key: Option<String>,
-    /// Whose certificates are trusted.
     #[command(flatten)]
     pub trust: Trust,
 }
@@ -43,12 +41,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let cluster = fetch(&agent, &args)?;
         let mut text = if args.json { format!("{cluster}\n") } else { render(&cluster) };
         if args.watch && !args.json {
-            // Home and clear to the end: no flicker, unlike clearing first.
+            // Move the cursor home and overwrite; clearing the screen first would flicker.
             text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
         }
         let mut stdout = std::io::stdout().lock();
         match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
-            // `status --watch | head` is done when head is.
+            // A closed pipe, as in `status --watch | head`, is not an error.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
             written => written.context("cannot write the status")?,
         }
@@ -60,7 +58,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// What the node at `url` says of the cluster.
+/// Fetches `/cluster` from the node at `url`.
 pub(super) fn cluster(url: String, api_key: Option<String>, trust: Trust) -> anyhow::Result<Value> {
     fetch(&trust.agent(Some(PATIENCE))?, &Args { url, json: true, watch: false, api_key, trust })
 }
@@ -73,20 +71,20 @@ fn fetch(agent: &ureq::Agent, args: &Args) -> anyhow::Result<Value> {
         request = request.header("Authorization", format!("Bearer {key}"));
     }
     let mut response = request.call().map_err(|error| match hint(&error) {
-        "" => anyhow!("cannot reach {url} ({error}); is a node serving there? Name one with --url"),
+        "" => anyhow!("cannot reach {url} ({error}); check that a node is running there, or set --url"),
         hint => anyhow!("cannot reach {url} ({error}){hint}"),
     })?;
     let status = response.status();
-    let body = response.body_mut().read_to_string().with_context(|| format!("{url} broke off its answer"))?;
+    let body = response.body_mut().read_to_string().with_context(|| format!("incomplete response from {url}"))?;
     let json: Result<Value, _> = serde_json::from_str(&body);
     if !status.is_success() {
         let message = json.ok().and_then(|body| body.pointer("/error/message")?.as_str().map(str::to_owned));
-        bail!("{url} answered {status}{}", message.map_or(String::new(), |message| format!(": {message}")));
+        bail!("{url} returned {status}{}", message.map_or(String::new(), |message| format!(": {message}")));
     }
-    json.with_context(|| format!("{url} answered no JSON; is it a distkv node?"))
+    json.with_context(|| format!("{url} did not return JSON; is it a distkv node?"))
 }
 
-/// What people read: a summary and a table for each list.
+/// Formats `/cluster` as a summary line and one table per list.
 fn render(cluster: &Value) -> String {
     let list = |name: &str| cluster[name].as_array().map(Vec::as_slice).unwrap_or_default();
     let instances = list("instances");
@@ -121,7 +119,7 @@ fn render(cluster: &Value) -> String {
     if !debts.is_empty() {
         out += "\n";
         out += &table(
-            &["DEBTS OF ALL", "", "CREDITOR", "BLOCKS"],
+            &["DEBTOR", "", "CREDITOR", "BLOCKS"],
             debts
                 .iter()
                 .map(|debt| vec![text(&debt["debtor"]), "owes".into(), text(&debt["creditor"]), text(&debt["blocks"])]),
@@ -175,8 +173,7 @@ fn render(cluster: &Value) -> String {
     out
 }
 
-/// What exchanges take from the node that was asked to each creditor; nothing where it
-/// has measured nothing.
+/// Table of the measured paths from the queried node to each creditor; empty if there are none.
 pub(super) fn paths(paths: &[Value]) -> String {
     if paths.is_empty() {
         return String::new();
@@ -185,7 +182,7 @@ pub(super) fn paths(paths: &[Value]) -> String {
         let figure = |name: &str, unit: &str| path[name].as_f64().map_or("-".into(), |n| format!("{n:.1} {unit}"));
         let is = |name: &str| path[name] == true;
         let used = match (is("lane"), is("direct")) {
-            (true, true) if is("device_memory") => "lane, device to device, in their own memory".into(),
+            (true, true) if is("device_memory") => "lane, device to device, in GPU memory".into(),
             (true, true) => "lane, device to device".into(),
             (true, false) => "lane".into(),
             (false, _) => path["error"].as_str().map_or(String::new(), clean),
@@ -197,7 +194,7 @@ pub(super) fn paths(paths: &[Value]) -> String {
     format!("\n{}", table(&heads, paths.iter().map(row)))
 }
 
-/// One line: how many instances, how much memory in all.
+/// One line with the cluster's total instances, memory and load.
 fn summary(cluster: &Value, instances: &[Value]) -> String {
     let sum = |name: &str| instances.iter().filter_map(|instance| instance[name].as_u64()).sum::<u64>();
     let tokens = |name: &str| {
@@ -206,7 +203,7 @@ fn summary(cluster: &Value, instances: &[Value]) -> String {
     };
     let plural = if instances.len() == 1 { "" } else { "s" };
     format!(
-        "{} instance{plural} as {} knows them: {} rBlocks ({} tokens), {} free ({} tokens), {} lent; {} running, {} waiting\n\n",
+        "{} instance{plural} as seen by {}: {} rBlocks ({} tokens), {} free ({} tokens), {} lent; {} running, {} waiting\n\n",
         instances.len(),
         text(&cluster["self"]),
         sum("blocks_total"),
@@ -232,7 +229,7 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         Some(ms) => format!("{} s", ms / 1000),
         None => "-".into(),
     };
-    // Memory that nobody has borrowed of yet is not cut in blocks.
+    // A lender's memory is not divided into blocks until the first loan, so show bytes.
     let blocks = match (instance["blocks_total"].as_u64(), instance["lendable_bytes"].as_u64()) {
         (Some(0), Some(bytes @ 1..)) => Bytes(bytes as usize).to_string(),
         _ => cell("blocks_total"),
@@ -258,7 +255,7 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     ]
 }
 
-/// A value in a cell; "-" where the node says nothing.
+/// Formats a value for a table cell; "-" if it is missing.
 fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),
@@ -267,13 +264,12 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// Without control characters: what another machine says must not steer this
-/// terminal.
+/// Strips control characters, so that a remote node cannot inject terminal escape sequences.
 fn clean(text: &str) -> String {
     if text.is_empty() { "-".into() } else { text.chars().filter(|c| !c.is_control()).collect() }
 }
 
-/// Columns aligned: to the right those that hold figures.
+/// Formats an aligned table; numeric columns are right-aligned.
 fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.collect();
     let figure =
@@ -341,7 +337,7 @@ mod tests {
             "requests": {"placed_elsewhere": 3, "continued": 1},
         });
         let expected = "\
-2 instances as a knows them: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
+2 instances as seen by a: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
 
 INSTANCE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE
 a*           0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self
@@ -350,8 +346,8 @@ b            1  (lender)  127.0.0.1:8001  ready    1000   930       -    70     
 LOAN  DEBTOR      CREDITOR  REQUEST  BLOCKS  EPOCH
    7  a       ->  b               3      70      1
 
-DEBTS OF ALL        CREDITOR  BLOCKS
-a             owes  b             70
+DEBTOR        CREDITOR  BLOCKS
+a       owes  b             70
 
 FROM      TO  TRANSPORT     RTT
 a     ->  b   shm        8.2 us
@@ -384,7 +380,7 @@ requests: placed_elsewhere 3 continued 1
 
     #[test]
     fn an_absent_node_is_one_clear_line() {
-        // Bound and dropped: nobody listens there.
+        // Bind and drop to get a port with no listener.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let args = Args { url: address.to_string(), json: false, watch: false, api_key: None, trust: Trust::default() };
         let error = format!("{:#}", run(args).unwrap_err());

@@ -1,5 +1,4 @@
-//! Options of vLLM's command line that are no names of ours: what they ask for is
-//! done, or refused with what to do instead.
+//! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice.
 
 use anyhow::bail;
 use clap::ValueEnum;
@@ -11,10 +10,10 @@ use crate::model::load::ModelFiles;
 use crate::model::weights::{LayerParam, Param};
 use crate::node::device::DeviceName;
 
-/// Type that weights are computed in.
+/// Data type of the weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Dtype {
-    /// As the model's files have them.
+    /// Use the type in the model's files.
     #[default]
     Auto,
     #[value(alias = "bf16")]
@@ -25,17 +24,16 @@ enum Dtype {
     Float32,
 }
 
-/// What else people know from vLLM.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VllmOptions {
-    /// Share of a GPU's memory that may be in use, from 0 to 1: KV memory is what the model leaves of it.
+    /// Fraction of GPU memory to use, from 0 to 1; the KV cache gets what the model leaves of it.
     #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = share, display_order = 10)]
     #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"])]
     gpu_memory_utilization: Option<f64>,
-    /// Type of the weights. They are not converted: another one than the model has is an error.
+    /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
     #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
     dtype: Dtype,
-    /// GPUs that share a layer: 1. More GPUs run a node each, and lend each other KV memory.
+    /// Must be 1: there is no tensor parallelism. Run one node per GPU; the nodes share their KV cache memory.
     #[arg(long, env = "DISTKV_TENSOR_PARALLEL_SIZE", value_parser = one_gpu, default_value_t = 1)]
     #[arg(help_heading = "Computing")]
     tensor_parallel_size: u32,
@@ -43,14 +41,14 @@ pub struct VllmOptions {
 
 fn share(text: &str) -> Result<f64, String> {
     let share = text.parse().ok().filter(|share| *share > 0.0 && *share <= 1.0);
-    share.ok_or_else(|| format!("`{text}` is not a share above 0 and up to 1, such as 0.9"))
+    share.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
 }
 
 fn one_gpu(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(1) => Ok(1),
         Ok(gpus @ 2u32..) => Err(format!(
-            "a model runs whole on one GPU. Start one node per GPU, which lend each other KV memory: \
+            "tensor parallelism is not supported; start one node per GPU to pool their KV cache memory: \
              mpirun -np {gpus} distkv serve MODEL --device cuda"
         )),
         _ => Err("must be 1".into()),
@@ -58,16 +56,16 @@ fn one_gpu(text: &str) -> Result<u32, String> {
 }
 
 impl VllmOptions {
-    /// Bytes of the GPU's memory that the KV pool leaves free.
+    /// Bytes of GPU memory that the KV pool must leave free.
     pub fn spare(&self, device: DeviceName) -> anyhow::Result<usize> {
         let Some(share) = self.gpu_memory_utilization else { return Ok(0) };
         let DeviceName::Cuda(ordinal) = device else {
-            bail!("--gpu-memory-utilization is for a model on a GPU (--device cuda:0); here --kv-memory says how much");
+            bail!("--gpu-memory-utilization requires a GPU (--device cuda:0); on the CPU, use --kv-memory");
         };
         Ok(spare(driver::Context::open(ordinal)?.properties().memory, share))
     }
 
-    /// Refuses a type that the weights will not have.
+    /// Rejects a `--dtype` that differs from the type of the loaded weights.
     pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<()> {
         let layer = files.weights.get(Param::Layer(0, LayerParam::Q)).map(|tensor| tensor.dtype);
         check(self.dtype, layer.unwrap_or(DType::Bf16), engine)
@@ -85,10 +83,10 @@ fn check(asked: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<(
         Dtype::Float16 => DType::F16,
         Dtype::Float32 => DType::F32,
     };
-    // A GPU computes in the type of its KV, whatever the files have.
+    // On a GPU the compute type follows the KV cache type, not the files.
     let on_gpu = engine.device != DeviceName::Cpu;
     let loaded = match engine.kv_dtype {
-        // Widened as it is loaded.
+        // The CPU dequantizes FP8 while loading.
         _ if !on_gpu && files == DType::F8E4m3 => DType::Bf16,
         _ if !on_gpu => files,
         KvDtypeArg::F16 => DType::F16,
@@ -97,10 +95,12 @@ fn check(asked: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<(
     match asked == loaded {
         true => Ok(()),
         false if on_gpu && asked != DType::F32 => {
-            bail!("--dtype: this GPU is to compute in {loaded}; for {asked} give --kv-dtype {asked}")
+            bail!("--dtype: the GPU is set to compute in {loaded}; for {asked}, use --kv-dtype {asked}")
         }
         false => {
-            bail!("--dtype: the model's weights are {loaded} and stay so; leave --dtype out, or load {asked} files")
+            bail!(
+                "--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or load {asked} files"
+            )
         }
     }
 }
@@ -158,6 +158,6 @@ mod tests {
         let gpu = |dtype| said(&["--device", "cuda:0", "--dtype", dtype], DType::F16);
         assert_eq!(gpu("bfloat16"), None);
         assert!(gpu("float16").unwrap().contains("--kv-dtype f16"));
-        assert!(gpu("float32").unwrap().contains("stay so"));
+        assert!(gpu("float32").unwrap().contains("not converted"));
     }
 }

@@ -1,4 +1,4 @@
-//! How subcommands ask servers over HTTP and HTTPS.
+//! HTTP and HTTPS client setup for subcommands that talk to a server.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,19 +8,19 @@ use anyhow::{Context, ensure};
 use tokio_rustls::rustls::crypto::ring;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
-/// Which certificates of https:// servers are trusted.
+/// TLS certificate verification options.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Trust {
-    /// Certificates to trust at an https:// address, as PEM; by default this machine's.
+    /// CA certificates (PEM) to trust for https:// URLs [default: the system's].
     #[arg(long, env = "DISTKV_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// Trust any certificate there.
+    /// Skip TLS certificate verification.
     #[arg(long)]
     pub insecure: bool,
 }
 
 impl Trust {
-    /// Who asks, waiting for a whole answer for so long at most.
+    /// Builds an HTTP client. `timeout` covers a whole request, including the response body.
     #[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
     pub fn agent(&self, patience: Option<Duration>) -> anyhow::Result<ureq::Agent> {
         let roots = match &self.tls_ca {
@@ -32,7 +32,7 @@ impl Trust {
                     _ => None,
                 };
                 let found: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
-                ensure!(!found.is_empty(), "--tls-ca {} has no certificate in PEM", file.display());
+                ensure!(!found.is_empty(), "--tls-ca {} contains no PEM certificate", file.display());
                 RootCerts::from(found)
             }
         };
@@ -46,10 +46,10 @@ impl Trust {
     }
 }
 
-/// What else to say of a server that cannot be reached.
+/// Advice to append to a connection error; empty unless the error is about a certificate.
 pub fn hint(error: &ureq::Error) -> &'static str {
     match error.to_string().contains("certificate") {
-        true => "; --tls-ca names certificates to trust, and --insecure trusts any",
+        true => "; trust the certificate with --tls-ca, or skip verification with --insecure",
         false => "",
     }
 }

@@ -1,5 +1,5 @@
-//! The one impure loop of the control plane: feeds the controller with what the
-//! control transport, the engine and the clock say, and does what it asks.
+//! The control plane's I/O loop: feeds network events, engine commands and the time to the sans-IO controller, and
+//! executes its outputs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,10 +23,10 @@ use crate::kv::moves::Held;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::{HeldLoan, SeqId};
 
-/// How long after a refusal the engine is told anew what can be borrowed.
+/// Delay after a refused loan before the engine is sent the borrowable capacity again.
 const RETELL: Duration = Duration::from_millis(200);
 
-/// What reaches the control loop from the node's other threads.
+/// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
     Borrow {
         seq: SeqId,
@@ -56,22 +56,22 @@ pub(super) enum NodeCommand {
     Join(SocketAddr),
     Drain,
     Leave,
-    /// End without a word.
+    /// Stop without notifying peers.
     Vanish,
 }
 
-/// How other threads reach the control loop.
+/// Handle for sending commands to the control loop.
 #[derive(Clone)]
 pub(super) struct NodeLink {
     pub(super) commands: Sender<NodeCommand>,
     pub(super) waker: Waker,
-    /// Read by the engine in the middle of a step, when no command reaches it.
+    /// Shared directly because the engine checks leases in the middle of a step, when it processes no commands.
     pub(super) leases: Leases,
 }
 
 impl NodeLink {
     pub(super) fn tell(&self, command: NodeCommand) {
-        // A control loop that has ended needs no news.
+        // Sending fails if the control loop has already stopped.
         if self.commands.send(command).is_ok() {
             self.waker.wake();
         }
@@ -104,15 +104,15 @@ impl Treasury for NodeLink {
     }
 }
 
-/// What the control plane knows, for other threads to read.
+/// Snapshot of the control plane's state, readable from other threads.
 #[derive(Clone)]
 pub struct ClusterView(Arc<Mutex<Known>>);
 
-/// As of a moment ago.
+/// Republished every 50 ms or so.
 struct Known {
     own: InstanceId,
     ledger: Ledger,
-    /// The same and more, for people.
+    /// The ledger with further details, for `/cluster`.
     view: LedgerView,
     drained: bool,
 }
@@ -123,29 +123,27 @@ impl ClusterView {
         Self(Arc::new(Mutex::new(Known { own, ledger, view, drained: false })))
     }
 
-    /// All that is known, for people.
     pub fn ledger(&self) -> LedgerView {
         self.known().view.clone()
     }
 
-    /// What `read` makes of this instance's id and the rows of all that are up.
+    /// Calls `read` with this instance's ID and the ledger of live instances.
     pub fn read<R>(&self, read: impl FnOnce(InstanceId, &Ledger) -> R) -> R {
         let known = self.known();
         read(known.own, &known.ledger)
     }
 
-    /// The control plane's own figures.
     pub fn control(&self) -> ControlStats {
         self.known().view.control
     }
 
-    /// Other members that are up and have told of themselves.
+    /// Number of other live members that have published a ledger row.
     pub fn members(&self) -> usize {
         self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own).count())
     }
 
-    /// Whether an engine that can hold so many tokens has heard of all that the others
-    /// lend by now: it refuses what is longer.
+    /// Whether `tokens`, the longest context that the engine currently accepts, already includes all memory that the
+    /// ledger shows as lendable.
     pub fn is_in_reach(&self, tokens: usize) -> bool {
         self.read(|own, ledger| {
             let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
@@ -157,7 +155,7 @@ impl ClusterView {
         })
     }
 
-    /// Nothing is lent or borrowed any more, and nothing will be.
+    /// True once the node is draining and has nothing lent or borrowed.
     pub fn drained(&self) -> bool {
         self.known().drained
     }
@@ -184,9 +182,9 @@ pub(super) struct ControlLoop {
     pub(super) controller: Controller,
     pub(super) inbox: Receiver<NodeCommand>,
     pub(super) leases: Leases,
-    /// The engine, where there is one.
+    /// `None` on a lender.
     pub(super) engine: Option<SyncSender<Command>>,
-    /// The engine's figures for the ledger row.
+    /// Collects the statistics for this node's ledger row.
     pub(super) figures: Box<dyn FnMut() -> LocalStats + Send>,
     pub(super) shape: Option<KvShape>,
     pub(super) host: u64,
@@ -194,7 +192,7 @@ pub(super) struct ControlLoop {
 }
 
 impl ControlLoop {
-    /// Runs until told to leave.
+    /// Runs until a `Leave` or `Vanish` command.
     pub(super) fn run(mut self) {
         let start = Instant::now();
         let mut state = State::new(start);
@@ -219,7 +217,7 @@ impl ControlLoop {
             }
             let until = self.controller.deadline().unwrap_or(now).max(now) - now;
             if let Err(error) = self.transport.wait(until.min(Duration::from_millis(100))) {
-                tracing::error!(%error, "the control transport failed; this node is alone now");
+                tracing::error!(%error, "the control transport failed; this node is disconnected from the cluster");
                 break;
             }
         }
@@ -242,7 +240,7 @@ impl ControlLoop {
                 }
                 NodeCommand::Plan { requests, queue } => self.feed(now, state, Input::Plan { requests, queue }),
                 NodeCommand::Repay { creditor, loan } => self.feed(now, state, Input::RepayLoan { creditor, loan }),
-                // The control plane hears itself of those that are gone.
+                // Report only unreachable creditors; the control plane detects dead ones by itself.
                 NodeCommand::CreditorFailed(Failure { creditor, out_of_reach: true, .. }) => {
                     self.feed(now, state, Input::OutOfReach { creditor });
                 }
@@ -277,14 +275,14 @@ impl ControlLoop {
                 OwnedEvent::Message(peer, bytes) => {
                     self.feed(now, state, Input::PeerMessage { conn: peer.0, bytes: &bytes });
                 }
-                // Nothing is exported here, so nothing can be notified of.
+                // The control transport exports no memory, so a write notification is a protocol violation.
                 OwnedEvent::Notified(peer, _) => {
                     self.transport.disconnect(peer);
                     self.feed(now, state, Input::PeerClosed { conn: peer.0 });
                 }
                 OwnedEvent::Closed(peer, reason) => match state.dialing.remove(&peer.0) {
                     Some(address) => {
-                        tracing::debug!(address, reason, "a member could not be reached");
+                        tracing::debug!(address, reason, "cannot connect to a member");
                         self.feed(now, state, Input::ConnectFailed { address: &address });
                     }
                     None => self.feed(now, state, Input::PeerClosed { conn: peer.0 }),
@@ -309,13 +307,13 @@ impl ControlLoop {
                     state.dialing.insert(peer.0, address);
                 }
                 Err(error) => {
-                    tracing::debug!(address, %error, "a member could not be reached");
+                    tracing::debug!(address, %error, "cannot connect to a member");
                     self.controller.handle(now, Input::ConnectFailed { address: &address });
                 }
             },
             Output::Send { conn, bytes } => {
                 if let Err(error) = self.transport.send(PeerId(conn), &bytes) {
-                    tracing::debug!(conn, %error, "a control message was not sent");
+                    tracing::debug!(conn, %error, "cannot send a control message");
                     self.transport.disconnect(PeerId(conn));
                     self.controller.handle(now, Input::PeerClosed { conn });
                 }
@@ -326,8 +324,8 @@ impl ControlLoop {
                 self.tell_engine(Command::Granted { seq: request, loans });
             }
             Output::Refused { request, reason } => {
-                // The engine asks no more until it hears of creditors anew: it is
-                // told again, changed or not, but not at once.
+                // After a refusal the engine waits for a capacity update, so resend one after a delay even if
+                // unchanged.
                 state.retell = Some(now + RETELL);
                 self.tell_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
@@ -338,7 +336,7 @@ impl ControlLoop {
             Output::CreditorLeaves { creditor } => self.tell_engine(Command::CreditorLeaves(creditor)),
             Output::Moves(moves) => {
                 for planned in &moves {
-                    tracing::debug!(?planned, "a move is planned");
+                    tracing::debug!(?planned, "planned a migration");
                 }
                 self.tell_engine(Command::Moves(moves.iter().map(Into::into).collect()));
             }
@@ -353,7 +351,7 @@ impl ControlLoop {
             Output::CreditorDown { instance } => {
                 state.creditors.remove(&instance);
                 self.leases.forget(instance);
-                let reason = "it left the cluster or stopped answering".to_string();
+                let reason = "it left the cluster or stopped responding".to_string();
                 self.tell_engine(Command::CreditorLost { creditor: instance, reason });
             }
             Output::Note(note) => log(&note),
@@ -364,7 +362,7 @@ impl ControlLoop {
     fn locate(&self, state: &State, loan: Loan) -> GrantedLoan {
         let creditor = state.creditors.get(&loan.creditor);
         let same_host = creditor.is_some_and(|c| c.host == self.host);
-        // Shared memory is only an address on the same host.
+        // Shared memory addresses are valid only on the same host.
         let usable = |a: &&Address| same_host || !a.0.starts_with("shm://");
         let addresses = creditor.map_or(&[][..], |c| &c.endpoints).iter().filter(usable).cloned().collect();
         let Loan { creditor, loan, epoch, blocks, .. } = loan;
@@ -372,7 +370,7 @@ impl ControlLoop {
         GrantedLoan { loan, addresses, same_host }
     }
 
-    /// Tells the engine what could be borrowed, and when lent memory is back.
+    /// Notifies the engine of changes in borrowable capacity, and when lent memory is returned.
     fn report_memory(&mut self, now: Duration, state: &mut State) {
         if self.shape.is_none() {
             return;
@@ -392,20 +390,20 @@ impl ControlLoop {
 
     fn tell_engine(&self, command: Command) {
         if let Some(engine) = &self.engine {
-            // An engine that has ended needs no news.
+            // Sending fails if the engine has already stopped.
             let _ = engine.send(command);
         }
     }
 }
 
 struct State {
-    /// The controller's time began then.
+    /// Origin of the controller's clock.
     start: Instant,
     creditors: BTreeMap<InstanceId, Creditor>,
     dialing: BTreeMap<u64, String>,
     events: Vec<OwnedEvent>,
     slack: Slack,
-    /// When the engine is to be told of it again.
+    /// When to resend `slack` to the engine.
     retell: Option<Duration>,
     lent: u32,
     drained: bool,
@@ -431,14 +429,14 @@ impl State {
 fn log(note: &Note) {
     match note {
         Note::Up(instance) => tracing::info!(%instance, "a member joined"),
-        Note::Down(instance) => tracing::warn!(%instance, "a member is gone"),
+        Note::Down(instance) => tracing::warn!(%instance, "a member is down"),
         Note::Left(instance) => tracing::info!(%instance, "a member has left"),
-        Note::Renewed(life) => tracing::warn!(life, "others took this node for dead; it has joined again"),
-        Note::Unheard { from, reason } => tracing::warn!(%from, reason, "datagrams of another node are not taken"),
+        Note::Renewed(life) => tracing::warn!(life, "this node was declared dead and has rejoined"),
+        Note::Unheard { from, reason } => tracing::warn!(%from, reason, "ignoring datagrams from another node"),
         Note::Dropped { conn, reason } => tracing::warn!(conn, reason, "closed a control connection"),
-        Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused"),
+        Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused a loan"),
         Note::Lapsed { debtor, loan, blocks } => {
-            tracing::warn!(%debtor, loan = loan.0, blocks, "a loan ended without being repaid");
+            tracing::warn!(%debtor, loan = loan.0, blocks, "a loan expired without being repaid");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The socket that gossip travels by: datagrams beside the control plane's tcp
-//! port, at the same address.
+//! The UDP socket for gossip, on the same address and port as the control plane's TCP listener.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -10,27 +9,24 @@ use std::time::Duration;
 
 use distkv_fabric::Waker;
 
-/// Longest datagram taken in; what is longer is cut, and then its seal broken.
+/// Maximum datagram size in bytes; longer ones are truncated and then fail authentication.
 const LONGEST: usize = 2048;
-/// Datagrams that may wait for the control loop; more are dropped, as a network
-/// would.
+/// Capacity of the queue to the control loop; further datagrams are dropped, like any packet loss.
 const QUEUE: usize = 4096;
-/// How often the receiving thread looks whether it is to end, should the word
-/// of it be lost.
+/// Interval at which the receive thread checks `stop`, in case its wakeup datagram is lost.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// A datagram and where it came from.
+/// Source address and payload.
 pub(super) type Datagram = (SocketAddr, Vec<u8>);
 
-/// The socket, and what arrived at it.
+/// The socket and its queue of received datagrams.
 pub(super) struct Datagrams {
     socket: Arc<UdpSocket>,
     inbox: Receiver<Datagram>,
 }
 
 impl Datagrams {
-    /// Receives at `socket` by a thread of its own, which wakes the control loop
-    /// through `waker` and ends when `stop` is set.
+    /// Starts a thread that receives from `socket` and wakes the control loop through `waker`, until `stop` is set.
     pub(super) fn start(
         socket: UdpSocket,
         waker: Waker,
@@ -46,21 +42,21 @@ impl Datagrams {
         Ok((Self { socket, inbox }, thread))
     }
 
-    /// The next that arrived.
+    /// Returns the next queued datagram without blocking.
     pub(super) fn receive(&self) -> Option<Datagram> {
         self.inbox.try_recv().ok()
     }
 
-    /// Sends one, or not: the network may lose it as well.
+    /// Sends a datagram. Errors are only logged, as gossip tolerates loss.
     pub(super) fn send(&self, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = self.socket.send_to(bytes, to) {
-            tracing::debug!(%to, %error, "a datagram was not sent");
+            tracing::debug!(%to, %error, "cannot send a datagram");
         }
     }
 }
 
 impl Drop for Datagrams {
-    /// Nobody listens any more: wakes the receiving thread, which finds out.
+    /// Wakes the receive thread with an empty datagram so that it exits.
     fn drop(&mut self) {
         if let Ok(own) = self.socket.local_addr() {
             self.send(own, &[]);
@@ -71,8 +67,7 @@ impl Drop for Datagrams {
 fn receive(socket: &UdpSocket, sender: &SyncSender<Datagram>, waker: &Waker, stop: &AtomicBool) {
     let mut buffer = [0; LONGEST];
     while !stop.load(Ordering::Acquire) {
-        // An error here is a time-out, or an ICMP answer to something sent
-        // before: in both cases there is just nothing to read.
+        // Errors are timeouts or ICMP responses to earlier sends; either way there is nothing to read.
         let Ok((bytes, from)) = socket.recv_from(&mut buffer) else { continue };
         match sender.try_send((from, buffer[..bytes].to_vec())) {
             Ok(()) => waker.wake(),

@@ -1,4 +1,4 @@
-//! What a node's model runs on.
+//! Selects and initializes the device that runs a node's model.
 
 use std::str::FromStr;
 
@@ -13,13 +13,12 @@ use crate::kv::rblock::KvShape;
 use super::rank::{self, Rank};
 use super::start::{ModelParts, NodeConfig, NodeError};
 
-/// Names a device: `cpu`, `cuda:N`, or `cuda`, the GPU of this rank.
+/// A device: `cpu`, `cuda:N`, or `cuda` for this rank's GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeviceName {
-    /// The processor's cores.
     #[default]
     Cpu,
-    /// A GPU of NVIDIA's.
+    /// An NVIDIA GPU, by ordinal.
     Cuda(usize),
 }
 
@@ -27,7 +26,7 @@ impl FromStr for DeviceName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let unknown = || format!("`{text}` is no device: `cpu`, or `cuda:0` and so on");
+        let unknown = || format!("`{text}` is not a device; use `cpu`, `cuda` or `cuda:N`");
         match text.split_once(':') {
             None if text == "cpu" => Ok(Self::Cpu),
             None if text == "cuda" => own_gpu(None).map(Self::Cuda),
@@ -37,15 +36,15 @@ impl FromStr for DeviceName {
     }
 }
 
-/// The GPU of this process, which a launcher may have started beside others.
+/// GPU ordinal for this process, taking the launcher's local rank into account.
 fn own_gpu(asked: Option<usize>) -> Result<usize, String> {
     let env = |name: &str| std::env::var(name).ok();
     let rank = rank::discover(env).map_err(|error| format!("rank environment: {error}"))?;
     gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), asked)
 }
 
-/// Of the MIG devices that `CUDA_VISIBLE_DEVICES` lists for all ranks of this host, the one
-/// of this rank: CUDA itself shows a process the first alone.
+/// Picks this rank's MIG device if `CUDA_VISIBLE_DEVICES` lists several. CUDA exposes only the first MIG device to a
+/// process, so each rank must narrow the list.
 pub fn own_mig(env: impl Fn(&str) -> Option<String>) -> Option<String> {
     let list = env("CUDA_VISIBLE_DEVICES")?;
     let visible: Vec<&str> = list.split(',').filter(|name| !name.is_empty()).collect();
@@ -54,8 +53,7 @@ pub fn own_mig(env: impl Fn(&str) -> Option<String>) -> Option<String> {
     visible.get(rank.local_rank as usize).filter(|_| shared).map(|own| own.to_string())
 }
 
-/// Ranks of one host have a GPU each: the only one that a rank sees, or that of its
-/// number on the host.
+/// Gives each rank of a host its own GPU: the only visible one, or the one at its local rank.
 fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, asked: Option<usize>) -> Result<usize, String> {
     let Some(Rank { local_rank, local_size: 2.., .. }) = rank else { return Ok(asked.unwrap_or(0)) };
     let visible: Option<Vec<&str>> = visible.map(|list| list.split(',').filter(|name| !name.is_empty()).collect());
@@ -63,14 +61,14 @@ fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, asked: Option<usize>) -> R
     match (asked, visible) {
         (_, Some(visible)) if visible.len() == 1 => Ok(asked.unwrap_or(0)),
         (Some(asked), _) => Err(format!(
-            "all ranks of this host would take cuda:{asked}; `--device cuda` gives each its own, by its local rank"
+            "all ranks on this host would share cuda:{asked}; use `--device cuda` to give each its own GPU"
         )),
         (None, Some(visible)) if local_rank >= visible.len() => Err(format!(
-            "no GPU is left for local rank {local_rank}: CUDA_VISIBLE_DEVICES names {}; start as many ranks a host",
+            "no GPU for local rank {local_rank}: CUDA_VISIBLE_DEVICES lists only {}; start one rank per GPU",
             visible.len()
         )),
         (None, Some(visible)) if visible.iter().any(|name| name.starts_with("MIG")) => Err(format!(
-            "CUDA shows a process only the first of {} MIG devices: give each rank its own in CUDA_VISIBLE_DEVICES",
+            "CUDA exposes only the first of {} MIG devices; give each rank its own in CUDA_VISIBLE_DEVICES",
             visible.len()
         )),
         (None, _) => Ok(local_rank),
@@ -99,34 +97,33 @@ where
     Self::Vector: 'static,
     Self::Buffer: 'static,
 {
-    /// Whether the first steps take longer, as it chooses, tries and loads what they need: the node
-    /// takes some before it is ready.
+    /// True if the first steps are slow because of autotuning and kernel loading; the node then runs warmup steps.
     const LEARNS: bool = false;
 
-    /// Behind those steps: chooses what steps of other lengths would wait for.
+    /// Called after the warmup steps to autotune the remaining batch sizes.
     fn learn(&mut self) -> Result<(), DeviceError> {
         Ok(())
     }
 
-    /// Makes it; `pin`: threads stay on their cores.
+    /// Creates the device; `pin` pins its threads to cores.
     fn make(pin: bool, model: &ModelParts) -> Result<Self, NodeError>;
 
-    /// What attends to its lent rBlocks, for one transport.
+    /// Creates the kernel that computes attention over lent rBlocks; called once per transport.
     fn holder(&self, config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
         cpu_holder(config)
     }
 
-    /// The weights are loaded; makes the pool, of `bytes`, or of all that is left but `spare`.
+    /// Allocates the KV pool after the weights are loaded: `bytes`, or else all free memory except `spare` bytes.
     fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> Result<KvPool, NodeError>;
 }
 
-/// The processor's cores, to attend to what lies in the host's memory.
+/// Creates the CPU kernel for attention over lent rBlocks in host memory.
 pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
     let options = CpuOptions { threads: config.creditor_threads, pin: config.pin, ..CpuOptions::default() };
     Ok(Box::new(CpuHolder::spinning(options, config.tuning.spin)?))
 }
 
-/// Fewest blocks with which an engine can do anything.
+/// Minimum KV pool size, in blocks.
 const LEAST_BLOCKS: usize = 4;
 
 fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
@@ -148,7 +145,7 @@ impl EngineDevice for CpuDevice {
             max_rows: model.schedule.max_rows,
             isa: None,
         };
-        // Before the weights are loaded: what cannot work is found out at once.
+        // Check the pool size now, to fail before the weights are loaded.
         blocks(&model.kv_shape(), model.kv_bytes.unwrap_or(0))?;
         Ok(Self::new(options)?)
     }
@@ -166,7 +163,7 @@ impl EngineDevice for CudaDevice {
     }
 
     fn make(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
-        let DeviceName::Cuda(ordinal) = model.device else { unreachable!("asked for by its name") };
+        let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         let options = CudaOptions {
             host_experts: model.host_experts,
             math: model.math,
@@ -190,7 +187,7 @@ impl EngineDevice for CudaDevice {
         let bytes = match bytes {
             Some(bytes) => bytes,
             None => {
-                // The reserve stays free in any case.
+                // The device already keeps its reserve free, so count that toward `spare`.
                 let spared = spare.saturating_sub(self.reserve());
                 let (left, least) = (self.room(shape.dtype)?, LEAST_BLOCKS * shape.block_bytes());
                 if left < least {
@@ -222,7 +219,7 @@ mod tests {
         let own = |local, visible| gpu_of(Some(&rank(local, 8)), visible, None);
         assert_eq!((0..8).map(|local| own(local, None).unwrap()).collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
         assert_eq!(own(1, Some("4,5,6,7,0,1,2,3")), Ok(1));
-        // Slurm and others may show each rank its own only.
+        // Slurm and other launchers may make only one GPU visible to each rank.
         assert_eq!((own(5, Some("5")), own(5, Some("MIG-1a"))), (Ok(0), Ok(0)));
         assert_eq!(gpu_of(Some(&rank(5, 8)), Some("5"), Some(0)), Ok(0));
         assert!(own(4, Some("0,1")).is_err_and(|e| e.contains("local rank 4")));
@@ -234,6 +231,6 @@ mod tests {
         assert_eq!(of("1", "MIG-1a,MIG-1b").as_deref(), Some("MIG-1b"));
         assert_eq!((of("1", "MIG-1a"), of("1", "0,1")), (None, None));
         assert!(gpu_of(Some(&rank(1, 8)), None, Some(0)).is_err_and(|e| e.contains("--device cuda`")));
-        assert_eq!(gpu_of(Some(&rank(0, 1)), None, Some(3)), Ok(3), "alone on its host");
+        assert_eq!(gpu_of(Some(&rank(0, 1)), None, Some(3)), Ok(3), "a single rank may use any GPU");
     }
 }

@@ -1,5 +1,4 @@
-//! What this host says of itself and of who started this process: addresses, free
-//! memory, cores. Read from `/proc`, where the tests put texts of their own.
+//! Facts about this host, mostly from `/proc`: addresses, free memory, cores, and the launcher of this process.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -11,11 +10,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::debug!(%error, "the limit of open files stays");
+        tracing::debug!(%error, "cannot raise the open file limit");
     }
 }
 
-/// Our address on the way to `target`. Nothing is sent.
+/// The local address that the kernel would use to reach `target`. Sends no packets.
 pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -31,24 +30,24 @@ pub fn resolve(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// The address under which other hosts most likely reach this one: on the network
-/// of the default route, else on the first that is no container's.
+/// The address at which other hosts most likely reach this one: on the default route's network, else on the first
+/// non-virtual network.
 pub fn own_address() -> Option<IpAddr> {
     let routes = fs::read_to_string("/proc/net/route").ok()?;
     let towards = |target| address_towards(SocketAddr::new(IpAddr::V4(target), 9)).ok();
     neighbours(&routes).into_iter().filter_map(towards).find(|ip| !ip.is_loopback())
 }
 
-/// Bridges and tunnels of containers and virtual machines: hosts do not meet there.
+/// Name prefixes of loopback, container and VM interfaces, which other hosts cannot reach.
 const INNER: [&str; 8] = ["lo", "docker", "br-", "virbr", "veth", "cni", "flannel", "podman"];
 
-/// An address on each network of `/proc/net/route`, that of the default route first.
+/// One address on each network in `/proc/net/route`, the default route's first.
 fn neighbours(routes: &str) -> Vec<Ipv4Addr> {
     let mut found = Vec::new();
     for line in routes.lines().skip(1) {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [interface, network, gateway, ..] = fields[..] else { continue };
-        // Written as the memory holds it: in the order of the network.
+        // The kernel prints the network-order address as a native-endian integer.
         let address = |hex: &str| u32::from_str_radix(hex, 16).map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
         let (Ok(network), Ok(gateway)) = (address(network), address(gateway)) else { continue };
         if INNER.iter().any(|inner| interface.starts_with(inner)) {
@@ -63,8 +62,7 @@ fn neighbours(routes: &str) -> Vec<Ipv4Addr> {
     found
 }
 
-/// Bytes of memory that this process can still have: of what the host has free
-/// and what its control groups allow, the least.
+/// Bytes that this process can still allocate: the minimum of the host's available memory and its cgroups' headroom.
 pub fn free_memory() -> Option<usize> {
     let host = fs::read_to_string("/proc/meminfo").ok().and_then(|text| field(&text, "MemAvailable:"));
     let group = fs::read_to_string("/proc/self/cgroup").ok();
@@ -76,7 +74,7 @@ fn field(text: &str, name: &str) -> Option<usize> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
-/// What the control groups of `/proc/self/cgroup` leave, each with those above it.
+/// Smallest memory headroom among the cgroups in `/proc/self/cgroup` and their ancestors.
 fn left_to_groups(root: &Path, groups: &str) -> Option<usize> {
     let mut least = None;
     for group in groups.lines() {
@@ -93,7 +91,7 @@ fn left_to_groups(root: &Path, groups: &str) -> Option<usize> {
         for folder in folder.ancestors().take_while(|folder| folder.starts_with(&root)) {
             let number = |name: &str| fs::read_to_string(folder.join(name)).ok()?.trim().parse::<usize>().ok();
             let (Some(limit), Some(usage)) = (number(limit), number(usage)) else { continue };
-            // Files that are only cached make room.
+            // Inactive page cache is reclaimable.
             let cached = fs::read_to_string(folder.join("memory.stat")).ok();
             let cached = cached.and_then(|stat| field(&stat, "inactive_file ")).unwrap_or(0);
             let left = limit.saturating_sub(usage.saturating_sub(cached));
@@ -103,8 +101,7 @@ fn left_to_groups(root: &Path, groups: &str) -> Option<usize> {
     least
 }
 
-/// Programs that start ranks, as `/proc/PID/comm` names them, which ends after 15
-/// characters.
+/// Process names of job launchers. `/proc/PID/comm` truncates names to 15 characters.
 const LAUNCHERS: [&str; 14] = [
     "mpirun",
     "mpiexec",
@@ -122,18 +119,15 @@ const LAUNCHERS: [&str; 14] = [
     "distkv",
 ];
 
-/// The process that started this rank: the nearest launcher above it.
+/// The process that started this rank: its nearest ancestor that is a known launcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launcher {
-    /// Its number.
     pub pid: u32,
-    /// Its name.
     pub name: String,
     proc: PathBuf,
 }
 
 impl Launcher {
-    /// Looks for it.
     pub fn find() -> Option<Self> {
         Self::above(Path::new("/proc"), "self")
     }
@@ -145,7 +139,7 @@ impl Launcher {
             let pid = field(&status, "PPid:").filter(|pid| *pid > 1)?;
             process = pid.to_string();
             let name = fs::read_to_string(proc.join(&process).join("comm")).ok()?.trim().to_string();
-            // torchrun is a Python program, and may be called so, or by what it does.
+            // torchrun is a Python script, so its process name varies; check the command line.
             let is_torch = || fs::read(proc.join(&process).join("cmdline")).is_ok_and(|line| names_torchrun(&line));
             let is_launcher = LAUNCHERS.iter().any(|launcher| name == launcher[..launcher.len().min(15)]);
             if is_launcher || is_torch() {
@@ -154,13 +148,12 @@ impl Launcher {
         }
     }
 
-    /// Does it still run?
     pub fn is_alive(&self) -> bool {
         let comm = fs::read_to_string(self.proc.join(self.pid.to_string()).join("comm"));
         comm.is_ok_and(|name| name.trim() == self.name)
     }
 
-    /// How many cores it may use itself.
+    /// Number of cores in the launcher's own affinity mask.
     fn cores(&self) -> Option<usize> {
         let status = fs::read_to_string(self.proc.join(self.pid.to_string()).join("status")).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed:"))?;
@@ -168,8 +161,8 @@ impl Launcher {
     }
 }
 
-/// Cores for one of `local` ranks of this host. The launcher may have bound it to some
-/// already, alone (a core or more a rank) or with others (a socket for several).
+/// Number of cores for one of this host's `local` ranks. The launcher may already have bound the rank to its own cores,
+/// or to a socket shared with other ranks.
 pub fn cores(launcher: Option<&Launcher>, local: usize) -> usize {
     let ours = std::thread::available_parallelism().map_or(1, |n| n.get());
     share(ours, launcher.and_then(Launcher::cores), local)
@@ -258,9 +251,9 @@ mod tests {
     #[test]
     fn cores_are_shared_by_those_who_have_them() {
         assert_eq!(share(64, None, 4), 16);
-        assert_eq!(share(64, Some(64), 4), 16, "nobody was bound");
-        assert_eq!(share(1, Some(64), 2), 1, "each to a core");
-        assert_eq!(share(32, Some(64), 8), 8, "four to each of two sockets");
+        assert_eq!(share(64, Some(64), 4), 16, "no binding");
+        assert_eq!(share(1, Some(64), 2), 1, "one core per rank");
+        assert_eq!(share(32, Some(64), 8), 8, "four ranks on each of two sockets");
         assert_eq!(share(2, Some(2), 8), 1);
     }
 }

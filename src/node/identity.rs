@@ -1,4 +1,4 @@
-//! What others know a node by: its host, its cluster, its model.
+//! Identifiers of a node's host, cluster and model.
 
 use super::device::DeviceName;
 use super::start::ModelParts;
@@ -6,8 +6,7 @@ use crate::device::DeviceError;
 use crate::device::disk::Stored;
 use crate::model::weights::{LayerParam, Param};
 
-/// Names this host: equal for processes that can share memory. Where the system
-/// does not say, every process is a host of its own and shared memory unused.
+/// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
 pub(super) fn host_id() -> u64 {
     let Some(token) = distkv_fabric::select::host_token() else { return rand::random() };
     let mut id = [0; 8];
@@ -15,16 +14,15 @@ pub(super) fn host_id() -> u64 {
     u64::from_le_bytes(id)
 }
 
-/// `N` bytes out of the cluster's name, for one purpose.
+/// Derives `N` bytes from the cluster name, with `purpose` as the key derivation context.
 pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     let mut bytes = [0; N];
     blake3::Hasher::new_derive_key(purpose).update(name.as_bytes()).finalize_xof().fill(&mut bytes);
     bytes
 }
 
-/// Names everything that changes the KV of the same tokens: configuration,
-/// element types, arithmetic, and a sample of every weight. The same in every
-/// process.
+/// Hashes everything that affects the KV cache of given tokens: configuration, data types, math mode and a sample of
+/// the weights. Deterministic across processes.
 pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
     const SAMPLE: usize = 4096;
     let (config, weights, dtype) = (&model.config, model.weights.as_ref(), model.kv_dtype);
@@ -40,8 +38,7 @@ pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
         hasher.update(format!("{param:?} {} {}x{}", tensor.dtype, tensor.rows, tensor.cols).as_bytes());
         let len = tensor.bytes.len().min(SAMPLE);
         match tensor.stored {
-            // Not by the mapping: that would bring much more of the file, and a file
-            // cut short would end the process.
+            // Read instead of using the mmap, which would trigger readahead and raise SIGBUS on a truncated file.
             Some(Stored { file, offset }) => {
                 let mut sample = [0; SAMPLE];
                 file.read(&mut sample[..len], offset).map_err(DeviceError::System)?;

@@ -38,7 +38,7 @@ fn wait_until_drained(view: &ClusterView, deadline: Instant) {
             (least, since) = (left, Instant::now());
         }
         if since.elapsed() > DRAIN_STALL_TIMEOUT || Instant::now() > deadline {
-            tracing::warn!(blocks = left, "leaving although rBlocks are still lent or borrowed");
+            tracing::warn!(blocks = left, "drain timed out; leaving with rBlocks still lent or borrowed");
             return;
         }
         std::thread::sleep(Duration::from_millis(20));

@@ -1,4 +1,4 @@
-//! The addresses at which a node's control plane is reached.
+//! Binds the control plane's TCP and UDP sockets.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -7,12 +7,11 @@ use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 
 use super::start::NodeError;
 
-/// How often any port is tried that is free for both tcp and udp.
+/// Attempts to find an ephemeral port that is free for both TCP and UDP.
 const TRIES: u16 = 16;
 
-/// The control plane's listener, and the socket of its datagrams at the same
-/// address and port. Where any port will do, one is looked for that is free for
-/// both; else `ports` of them are tried, from the address's own on.
+/// Binds the TCP listener and the gossip socket to the same port. Port 0 takes any port that is free for both;
+/// otherwise tries `ports` consecutive ports starting at the given one.
 pub(super) fn listen(
     address: SocketAddr,
     ports: u16,
@@ -38,7 +37,7 @@ fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, 
     Ok((control, gossip))
 }
 
-/// `tcp://ip:port`, or without its scheme.
+/// Parses `tcp://ip:port`; the scheme is optional.
 pub(super) fn parse(address: &str) -> Result<SocketAddr, NodeError> {
     let bare = address.strip_prefix("tcp://").unwrap_or(address);
     bare.parse().map_err(|_| NodeError::Address(address.to_owned()))

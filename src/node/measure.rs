@@ -1,6 +1,5 @@
-//! The thread that measures the paths to creditors: each once, soon after it is known,
-//! and again where one led nowhere, over transports of its own. An engine in a step
-//! would look late for the answers.
+//! The thread that measures latency and bandwidth to each new creditor, and retries paths that failed. It has its own
+//! transports because an engine in the middle of a step would poll for replies too late.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,29 +15,26 @@ use crate::attention::probe::measure;
 use crate::control::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
-/// Longest time for one path.
+/// Time limit for measuring one path.
 const LIMIT: Duration = Duration::from_secs(2);
-/// How often it is looked whether there are new creditors.
+/// Interval between checks for new creditors.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// What the thread works with.
+/// State of the measuring thread.
 pub(super) struct Measuring<F> {
-    /// Where what was found is kept.
+    /// Receives the results.
     pub table: PathTable,
-    /// Who is there.
     pub view: ClusterView,
-    /// Names this host.
     pub host: u64,
-    /// Hears of the best path to each.
+    /// Reports the best path to each creditor to the control loop.
     pub link: NodeLink,
-    /// Opens the transports, once there is somebody to measure.
+    /// Opens the transports; called when the first creditor appears.
     pub open: F,
-    /// Ends the thread, once it is unparked.
+    /// Set this and unpark the thread to stop it.
     pub stop: Arc<AtomicBool>,
 }
 
 impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
-    /// Starts it.
     pub fn start(self) -> std::io::Result<JoinHandle<()>> {
         std::thread::Builder::new().name("paths".into()).spawn(move || self.run())
     }
@@ -60,7 +56,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
                 let Some(address) = addresses.iter().find(fits) else { continue };
                 let before = known.iter().find(|path| path.transport == name).and_then(|path| path.cost.clone().ok());
                 let cost = before.map_or_else(|| measure(&mut **transport, address, LIMIT, &stop), Ok);
-                tracing::debug!(%creditor, transport = name, ?cost, "a path was measured");
+                tracing::debug!(%creditor, transport = name, ?cost, "measured a path");
                 paths.push(PathEntry { transport: name, cost });
             }
             let costs = paths.iter().filter_map(|path| path.cost.as_ref().ok());
@@ -74,7 +70,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
     }
 }
 
-/// Others, and where their creditors are reached from here.
+/// The other instances, each with its creditor addresses that are usable from this host.
 fn creditors(view: &ClusterView, host: u64) -> Vec<(InstanceId, Vec<Address>)> {
     view.read(|own, ledger| {
         let others = ledger.rows().filter(|row| row.instance != own && !row.profile.creditor.is_empty());

@@ -1,9 +1,8 @@
-//! A node: one process's engine, creditors and control plane, put together.
+//! A node: the engine, creditors and control plane of one process.
 //!
-//! Threads: *engine* (the step loop, with the device's own workers), *fabric*
-//! (the one impure loop around the sans-IO controller), one *creditor* a data
-//! transport, and *paths*, which measures the ways to other nodes' creditors. They share the rBlock table, the published loans and
-//! bounded queues, nothing else.
+//! Threads: *engine* (the step loop, plus the device's workers), *fabric* (the I/O loop around the sans-IO controller),
+//! one *creditor* per transport, and *paths* (measures the connections to other nodes). They share only the rBlock
+//! table, the published loans and queues.
 
 mod control_loop;
 mod datagrams;

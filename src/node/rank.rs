@@ -1,32 +1,31 @@
-//! The rank environment that launchers give their processes.
+//! Reads a process's rank from the environment variables of job launchers.
 
-/// Where a process stands among those its launcher started.
+/// A process's position in a launched job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rank {
     /// 0 ..< `size`.
     pub rank: u32,
-    /// Processes in all.
+    /// Total number of processes.
     pub size: u32,
-    /// Rank among those on this host.
+    /// Rank among the processes on this host.
     pub local_rank: u32,
-    /// Processes on this host.
+    /// Number of processes on this host.
     pub local_size: u32,
-    /// Host of rank 0, where the launcher says.
+    /// Host of rank 0, if the launcher provides it.
     pub master: Option<String>,
-    /// Names the job, where the launcher does: the same for all its ranks, and
-    /// another for every other job that runs.
+    /// Job name, if the launcher provides one: shared by all ranks and unique among running jobs.
     pub job: Option<String>,
 }
 
 impl Rank {
-    /// All processes of the job are on this host.
+    /// Whether all processes of the job are on this host.
     pub fn is_all_here(&self) -> bool {
         self.local_size == self.size
     }
 }
 
-/// The environment variables by which one kind of launcher says it. Of several
-/// names the first that is set counts; a job is named by all that are.
+/// The environment variables of one launcher. In each list the first variable that is set wins, except for `job`, where
+/// all that are set are joined.
 struct Dialect {
     rank: &'static str,
     size: &'static [&'static str],
@@ -35,8 +34,7 @@ struct Dialect {
     job: &'static [&'static str],
 }
 
-/// First match wins: launchers start each other, and MPI libraries also set each
-/// other's variables.
+/// The first match wins. Order matters, because launchers start one another and set each other's variables.
 const DIALECTS: [Dialect; 7] = [
     Dialect {
         rank: "DISTKV_RANK",
@@ -95,19 +93,16 @@ const SLURM: Dialect = Dialect {
     job: &["SLURM_JOB_ID", "SLURM_STEP_ID"],
 };
 
-/// From here on Slurm's step numbers name no `srun`, but the batch script itself
-/// or an interactive shell.
+/// Slurm step IDs from this value up denote the batch script or an interactive shell, not an `srun`.
 const SLURM_OWN_STEPS: u32 = 0xffff_fff0;
 
-/// The rank environment, if a launcher started this process. An error where
-/// the variables are there but make no sense.
+/// Returns the rank if a launcher started this process, or an error if its variables are invalid.
 pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, String> {
     let number = |name: &str| -> Result<Option<u32>, String> {
         let Some(text) = env(name) else { return Ok(None) };
         text.trim().parse().map(Some).map_err(|_| format!("{name}={text} is not a number"))
     };
-    // With `srun --mpi=pmi2` both speak; a Hydra that `srun` spreads over the hosts
-    // has a size of its own.
+    // `srun --mpi=pmi2` sets both Slurm and PMI variables. If the sizes differ, srun only started Hydra's proxies.
     let step = number("SLURM_STEP_ID").ok().flatten().is_some_and(|step| step < SLURM_OWN_STEPS);
     let srun = step && env("PMI_SIZE").is_none_or(|size| SLURM.size.iter().find_map(|name| env(name)) == Some(size));
     let speaks = |d: &&Dialect| {
@@ -130,7 +125,7 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
             tasks.and_then(|tasks| nth_of(&tasks, number("SLURM_NODEID").ok()??))
         }
         "FLUX_TASK_RANK" => number("FLUX_JOB_NNODES")?.map(|hosts| size.div_ceil(hosts.max(1))),
-        // Set by hand, and without a word on hosts: one a rank, if they meet elsewhere.
+        // Variables set by hand: assume one rank per host if the master is not local.
         "RANK" if env("LOCAL_WORLD_SIZE").is_none() => {
             let here = |master: String| master == "localhost" || master.starts_with("127.") || master == "::1";
             env("MASTER_ADDR").is_some_and(|master| !here(master)).then_some(1)
@@ -155,7 +150,7 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
     }))
 }
 
-/// Slurm's `2(x3),1`: the value of the host numbered `at`.
+/// Returns the value for host index `at` from a Slurm list such as `2(x3),1`.
 fn nth_of(list: &str, at: u32) -> Option<u32> {
     let mut before = 0;
     for part in list.split(',') {
@@ -168,7 +163,7 @@ fn nth_of(list: &str, at: u32) -> Option<u32> {
     None
 }
 
-/// The first of Slurm's `rack[2-3]n[01-16,20],login`: `rack2n01`.
+/// Returns the first host of a Slurm node list: `rack[2-3]n[01-16,20],login` gives `rack2n01`.
 fn first_host(list: &str) -> String {
     let mut host = String::new();
     let mut rest = list;
@@ -271,7 +266,7 @@ mod tests {
             ("SLURM_JOB_NODELIST", "n[1-2]"),
         ];
         assert_eq!(from(&script), Ok(None));
-        // Of the step that Slurm makes for the script or a shell likewise.
+        // Neither is the step that Slurm creates for the script or a shell.
         assert_eq!(from(&[&script[..], &[("SLURM_STEP_ID", "4294967291")]].concat()), Ok(None));
     }
 
@@ -279,7 +274,7 @@ mod tests {
     fn of_srun_and_what_it_starts_the_one_that_counts_ranks_is_heard() {
         let pmi2 = [("PMI_RANK", "2"), ("PMI_SIZE", "3")];
         assert_eq!(rank(&[&SRUN[..], &pmi2].concat()), third(Some("n07"), Some("7.0")));
-        // Hydra has started its proxies by srun, one a host, and they two ranks each.
+        // srun started one Hydra proxy per host, and each proxy started two ranks.
         let hydra = [("PMI_RANK", "5"), ("PMI_SIZE", "6"), ("MPI_LOCALRANKID", "1"), ("MPI_LOCALNRANKS", "2")];
         let found = rank(&[&SRUN[..], &hydra].concat());
         assert_eq!((found.rank, found.size, found.local_rank, found.local_size), (5, 6, 1, 2));

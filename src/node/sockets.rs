@@ -1,5 +1,4 @@
-//! Where a node listens. All of it is taken before weights are loaded, so that a port in
-//! use and a transport that does not work are known at once.
+//! Opens a node's listeners. This happens before loading weights, so a port in use or a broken transport fails early.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -13,15 +12,15 @@ use super::start::{NodeConfig, NodeError};
 use super::transports::{Ports, Transports, security};
 use crate::control::seal::KEY_BYTES;
 
-/// The sockets, and what those who know them have in common.
+/// A node's listeners and the cluster credentials that protect them.
 pub(super) struct Sockets {
     pub cluster: [u8; 16],
     pub key: [u8; KEY_BYTES],
-    /// Of every transport of this node.
+    /// Shared by all of this node's transports.
     pub security: Security,
     pub control: TcpTransport,
     pub gossip: UdpSocket,
-    /// Where debtors come.
+    /// Transports on which debtors connect.
     pub creditors: Transports,
 }
 
@@ -42,9 +41,9 @@ impl Sockets {
         for (transport, error) in left_out {
             match error {
                 Error::Unavailable { .. } => {
-                    tracing::info!(%error, "this transport is left out; distkv doctor says more");
+                    tracing::info!(%error, "skipping an unavailable transport; run distkv doctor for details");
                 }
-                error => tracing::warn!(%error, "{transport} is here and does not work: this node goes on without it"),
+                error => tracing::warn!(%error, "{transport} is present but failed to start; continuing without it"),
             }
         }
         Ok(Self { cluster, key, security, control, gossip, creditors })

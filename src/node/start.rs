@@ -1,4 +1,4 @@
-//! Putting a node together and taking it apart.
+//! Starts and stops a node.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,21 +43,21 @@ use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::schedule::scheduler::SchedulerConfig;
 
-/// How long threads spin that a GPU waits for: over a layer of its step. Waking them takes as long as one.
+/// Spin time of threads that a GPU waits on. It covers one layer of a step, since a wakeup would cost as much.
 const SPIN_BESIDE_GPU: Duration = Duration::from_millis(1);
 
-/// Times that rarely need a change.
+/// Timing parameters that rarely need changing.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A loan that is not renewed for this long ends.
+    /// A loan expires if it is not renewed within this time.
     pub lease: Duration,
     /// Time between heartbeats.
     pub heartbeat: Duration,
     /// A connection to a creditor that is silent for this long is closed.
     pub lost_after: Duration,
-    /// A creditor that does not answer a query for this long is lost.
+    /// A creditor that does not reply to a query within this time counts as lost.
     pub deadline: Duration,
-    /// How long a thread spins for an answer before it sleeps.
+    /// How long a thread spins for a reply before it sleeps.
     pub spin: Duration,
 }
 
@@ -73,147 +73,129 @@ impl Default for Tuning {
     }
 }
 
-/// A job whose ranks find each other by rank 0's host alone.
+/// A launched job whose ranks locate rank 0 by scanning a port range on its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// Its ranks only are answered when they ask to be let in, and no other's.
+    /// Only join requests with this job ID are accepted.
     pub id: u64,
-    /// Ports from that of [`NodeConfig::fabric_listen`] on, of which rank 0 takes
-    /// the first that is free.
+    /// Size of the port range starting at [`NodeConfig::fabric_listen`]; rank 0 binds the first free port.
     pub ports: u16,
 }
 
-/// What every node is told.
+/// Configuration common to engine and lender nodes.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Names the cluster: members of another are not heard.
+    /// Cluster name; nodes with a different name are ignored.
     pub cluster: String,
-    /// The cluster's key: who has another is not heard. `None`: one derived from
-    /// the cluster's name, which keeps nobody out who knows the name.
+    /// Cluster key; nodes with a different key are ignored. `None` derives it from the name, which is not secret.
     pub key: Option<[u8; KEY_BYTES]>,
-    /// The fabric's connections are neither encrypted nor authenticated:
-    /// trusted networks only, and all nodes alike.
+    /// Disables encryption and authentication of fabric connections. Must be the same on all nodes.
     pub insecure_fabric: bool,
     /// RDMA ports to use.
     pub rdma: VerbsConfig,
-    /// What of libfabric's is used.
+    /// libfabric provider and domain selection.
     pub ofi: ofi::Choice,
-    /// Start only where RDMA can be used.
+    /// Fail at startup if RDMA is unavailable.
     pub require_rdma: bool,
     /// Rank under a launcher.
     pub rank: u32,
     /// Control addresses (`tcp://ip:port`) to join at.
     pub join: Vec<String>,
-    /// The launched job that this node is a rank of, where its ranks ask for each
-    /// other at ports that other jobs may have.
+    /// Set if this node is a rank of a launched job, whose port range other jobs may share.
     pub job: Option<Job>,
-    /// Where the control plane and the tcp lanes listen.
+    /// Listen address of the control plane and the TCP lanes.
     pub fabric_listen: SocketAddr,
-    /// Ports for all that listens and was given none; any by default.
+    /// Port range for listeners without an explicit port; `None` allows any port.
     pub ports: Option<Ports>,
-    /// `host:port` of the HTTP server, for others to show.
+    /// `host:port` of the HTTP server, for display in the cluster status.
     pub http: String,
-    /// `ip:port` at which other nodes hand it requests, if it takes any in.
+    /// Address at which this node accepts requests forwarded by other nodes, if it does.
     pub peers: Option<SocketAddr>,
     /// Transports of the lanes.
     pub fabric: FabricChoice,
-    /// Share of the pool that may be lent, 0 ..= 1.
+    /// Fraction of the pool that may be lent, from 0 to 1.
     pub lend: f64,
-    /// Threads that answer queries over lent memory.
+    /// Number of threads that compute attention over lent memory.
     pub creditor_threads: usize,
-    /// Keep threads on their cores.
+    /// Pin threads to cores.
     pub pin: bool,
-    /// Times.
     pub tuning: Tuning,
 }
 
 impl NodeConfig {
-    /// What its transports are made with.
     pub(super) fn fabric_options(&self, security: Security) -> Options {
         Options { security, rdma: self.rdma.clone(), ofi: self.ofi.clone() }
     }
 }
 
-/// What a node that runs a model is told of it.
+/// The model and engine settings of a node that runs a model.
 pub struct ModelParts {
-    /// The configuration.
     pub config: ModelConfig,
-    /// The weights.
     pub weights: Arc<dyn WeightSource>,
-    /// Element type of the KV.
     pub kv_dtype: KvDtype,
-    /// Tokens an rBlock.
+    /// Tokens per rBlock.
     pub block_tokens: usize,
-    /// What it runs on.
     pub device: DeviceName,
-    /// Bytes of local KV memory; `None`: all that is left of a GPU's.
+    /// Bytes of local KV cache memory; `None` takes all remaining GPU memory.
     pub kv_bytes: Option<usize>,
-    /// Layers, from the first on, whose experts a GPU reads from the host's memory.
+    /// Number of leading layers whose expert weights stay in host memory.
     pub host_experts: usize,
-    /// Bytes that the KV pool leaves free where it takes all that is left.
+    /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
     pub spare_bytes: usize,
-    /// Device threads.
+    /// Number of CPU compute threads.
     pub threads: usize,
-    /// Precision of activations inside products.
+    /// Precision of activations in matrix multiplications.
     pub math: Math,
-    /// Logits do not depend on what else a step computes.
+    /// Makes logits independent of the rest of the batch.
     pub batch_invariant: bool,
-    /// Limits of a step.
     pub schedule: SchedulerConfig,
-    /// Longest context.
+    /// Maximum context length, in tokens.
     pub max_model_len: usize,
-    /// Most requests in the queue.
+    /// Maximum number of queued requests.
     pub max_waiting: usize,
-    /// Sees all logits, where given.
+    /// Optional callback that observes all logits.
     pub tap: Option<LogitTap>,
     /// Called with the bytes of weights loaded so far.
     pub progress: Box<dyn FnMut(u64) + Send>,
 }
 
-/// Why a node did not start.
+/// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The fabric refused.
     #[error(transparent)]
     Fabric(#[from] distkv_fabric::Error),
-    /// The device refused.
     #[error("device: {0}")]
     Device(#[from] DeviceError),
-    /// The model could not be loaded.
     #[error("model: {0}")]
     Model(#[from] LoadError),
-    /// The control plane found no port.
+    /// The control plane could not bind a port.
     #[error(
-        "cannot listen at {address}{}: {refused}; a free port is needed, for tcp and for udp (--fabric-listen)",
+        "cannot listen on {address}{}: {refused}; the port must be free for both TCP and UDP (--fabric-listen)",
         match ports { 1 => String::new(), _ => format!(" or the {} ports after it", ports - 1) }
     )]
     Listen {
-        /// Where it was to listen.
         address: SocketAddr,
-        /// How many ports were tried.
+        /// Number of ports tried.
         ports: u16,
-        /// Why the first was not to be had.
+        /// The error from the first port.
         refused: String,
     },
-    /// An address that is none.
+    /// A malformed join address.
     #[error("{0}: not an address of the form tcp://ip:port")]
     Address(String),
-    /// The control plane refused its configuration.
+    /// The control plane rejected its configuration.
     #[error("control: {0}")]
     Control(#[from] ConfigError),
-    /// A thread could not be started.
     #[error("starting a thread: {0}")]
     Thread(#[from] std::io::Error),
-    /// The memory given is too small.
-    #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; give at least {least} bytes")]
+    /// The KV cache memory is too small.
+    #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {least} bytes are required")]
     Memory {
-        /// Bytes given.
         given: usize,
-        /// Blocks that makes.
         blocks: usize,
-        /// Bytes of a block.
+        /// Bytes per block.
         block: usize,
-        /// Bytes of the fewest that make sense.
+        /// Minimum usable size, in bytes.
         least: usize,
     },
 }
@@ -239,15 +221,13 @@ pub struct Node {
 }
 
 impl ModelParts {
-    /// Shape of the model's KV.
     pub fn kv_shape(&self) -> KvShape {
         self.config.kv_shape(self.block_tokens, self.kv_dtype)
     }
 }
 
 impl Node {
-    /// Starts a node that runs a model: loads the weights, allocates the pool,
-    /// starts all threads.
+    /// Starts a node that runs a model: loads the weights, allocates the KV pool and starts all threads.
     pub fn engine(config: &NodeConfig, model: ModelParts) -> Result<Self, NodeError> {
         match model.device {
             DeviceName::Cpu => Self::engine_on::<CpuDevice>(config, model),
@@ -255,8 +235,7 @@ impl Node {
         }
     }
 
-    /// As [`engine`](Self::engine), on a device of a given kind, whatever the model's
-    /// parts name.
+    /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
         let sockets = Sockets::open(config)?;
@@ -338,8 +317,8 @@ impl Node {
         holder: impl Fn(&NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError>,
     ) -> Result<Self, NodeError> {
         let sockets = Sockets::open(config)?;
-        // Here, not when the first debtor comes: a large page that is missing is
-        // found out at start, and the control plane's thread waits for none.
+        // Allocate now rather than at the first loan: missing huge pages show at startup, and the control thread never
+        // blocks on allocation.
         let memory = Memory::new(bytes)?;
         let pages = memory.pages().clone();
         let assembly = Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), Role::Lender)?;
@@ -348,8 +327,8 @@ impl Node {
         Ok(Self { pages: Some(pages), ..assembly.finish(config, None, None, holders, Arc::default(), describe)? })
     }
 
-    /// Starts a node that lends `bytes` of the host's memory beside a GPU whose engine
-    /// keeps KV of `dtype`: the GPU attends to it where many rows ask for the same keys.
+    /// Starts a lender of `bytes` of host memory for `engine`, which runs on `gpu` with a KV cache of `dtype`. The GPU
+    /// itself computes attention over that memory when many query rows share the same keys.
     pub fn host_tier(
         config: &NodeConfig,
         bytes: usize,
@@ -364,27 +343,26 @@ impl Node {
         })
     }
 
-    /// This instance.
     pub fn instance(&self) -> InstanceId {
         self.instance
     }
 
-    /// Where others join it.
+    /// Address that other nodes join.
     pub fn control_address(&self) -> &str {
         &self.control_address
     }
 
-    /// Takes requests, where the node runs a model.
+    /// Handle for submitting requests; `None` on a lender.
     pub fn handle(&self) -> Option<&EngineHandle> {
         self.engine.as_ref().map(|e| &e.handle)
     }
 
-    /// The engine's figures; a lender's are those of its memory.
+    /// Engine statistics; on a lender, only the block counts are set.
     pub fn stats(&self) -> EngineStats {
         self.stats_source()()
     }
 
-    /// As [`stats`](Self::stats), to be called without the node.
+    /// Returns a function that computes [`stats`](Self::stats) without borrowing the node.
     pub fn stats_source(&self) -> Arc<dyn Fn() -> EngineStats + Send + Sync> {
         if let Some(handle) = self.handle().cloned() {
             return Arc::new(move || handle.stats());
@@ -401,65 +379,61 @@ impl Node {
         })
     }
 
-    /// What the control plane knows.
     pub fn view(&self) -> &ClusterView {
         &self.view
     }
 
-    /// The local pool, where the node runs a model.
+    /// The local KV pool; `None` on a lender.
     pub fn pool(&self) -> Option<&Arc<KvPool>> {
         self.pool.as_ref()
     }
 
-    /// The pool that is lent from.
+    /// The pool that loans are allocated from.
     pub fn lent_pool(&self) -> Option<Arc<KvPool>> {
         self.rmanager_pool.current()
     }
 
-    /// Costs of remote exchanges as a debtor.
+    /// Latency statistics of this node's remote attention exchanges as a debtor.
     pub fn exchange(&self) -> &Arc<ExchangeStats> {
         &self.exchange
     }
 
-    /// Figures as a creditor.
     pub fn creditor_stats(&self) -> &Arc<CreditorStats> {
         &self.creditor_stats
     }
 
-    /// Fingerprint of the model, where the node runs one.
+    /// Fingerprint of the model; `None` on a lender.
     pub fn model(&self) -> Option<[u8; 32]> {
         self.model
     }
 
-    /// A key for what nodes of this cluster say to each other of requests.
+    /// Key that protects requests forwarded between the nodes of this cluster.
     pub fn peer_key(&self) -> [u8; KEY_BYTES] {
         self.peer_key
     }
 
-    /// The pages that its KV memory lies on, where that is the host's.
+    /// The page type backing the KV cache, if it is in host memory.
     pub fn pages(&self) -> Option<&Pages> {
         self.pages.as_ref()
     }
 
-    /// For people: what it runs on.
+    /// Human-readable description of the device.
     pub fn describe(&self) -> &str {
         &self.describe
     }
 
-    /// Joins the cluster of whoever listens at an address, besides those of the
-    /// configuration; to be called from anywhere.
+    /// Returns a function, callable from any thread, that joins a further seed address.
     pub fn joiner(&self) -> impl Fn(SocketAddr) + Send + 'static + use<> {
         let link = self.link.clone();
         move |address| link.tell(NodeCommand::Join(address))
     }
 
-    /// Takes no new requests or loans from now on; what runs goes on, and debtors
-    /// move what lies here elsewhere.
+    /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
     pub fn drain(&self) {
         self.drainer()();
     }
 
-    /// [`drain`](Self::drain), to be called from anywhere.
+    /// Returns a function that calls [`drain`](Self::drain) from any thread.
     pub fn drainer(&self) -> impl Fn() + Send + 'static + use<> {
         let engine = self.engine.as_ref().map(|engine| engine.draining.clone());
         let link = self.link.clone();
@@ -471,27 +445,24 @@ impl Node {
         }
     }
 
-    /// Says when the engine's device was lost: nothing can be computed any more, and
-    /// the node is to end. A lender's never is.
+    /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.
     pub fn lost(&self) -> Lost {
         self.engine.as_ref().map(|engine| engine.lost.clone()).unwrap_or_default()
     }
 
-    /// Ends the node: the engine first (requests that still run fail), then it
-    /// leaves the cluster.
+    /// Stops the engine, failing any running requests, and then leaves the cluster.
     pub fn stop(self) {
         self.end(NodeCommand::Leave);
     }
 
-    /// Ends the node as a crash would, as far as others can tell: its
-    /// connections close and nobody is told why. What it lent is gone.
+    /// Stops the node without notifying its peers, simulating a crash. Lent blocks are lost.
     pub fn vanish(self) {
         self.end(NodeCommand::Vanish);
     }
 
     fn end(mut self, last: NodeCommand) {
         if let Some(engine) = self.engine.take() {
-            // If the engine has ended by itself there is nothing to tell it.
+            // Sending fails if the engine has already stopped.
             let _ = engine.commands.send(Command::Stop);
             if engine.thread.join().is_err() {
                 tracing::error!("the engine's thread panicked");
@@ -508,10 +479,10 @@ impl Node {
     }
 }
 
-/// What all kinds of node have in common while they are put together.
+/// The parts common to engine and lender nodes during startup.
 struct Assembly {
     control: Box<dyn Transport>,
-    /// Of every transport of this node.
+    /// Shared by all of this node's transports.
     security: Security,
     gossip: UdpSocket,
     creditors: Vec<Box<dyn Transport>>,
@@ -551,7 +522,7 @@ impl Assembly {
         Ok(Self { control, security, gossip, creditors, rmanager, config, link, inbox })
     }
 
-    /// The engine's transports: as the creditors' are.
+    /// Opens the debtor side's transports, with the same options as the creditors'.
     fn transports(&self, config: &NodeConfig) -> Result<Transports, NodeError> {
         let options = config.fabric_options(self.security.clone());
         Ok(config.fabric.open(config.fabric_listen.ip(), &options, config.require_rdma)?.0)
@@ -592,7 +563,7 @@ impl Assembly {
         let (mut rate, lends) = (Rate::default(), creditor_stats.clone());
         let figures = Box::new(move || {
             let stats = handle.as_ref().map(EngineHandle::stats).unwrap_or_default();
-            // Others want to know how fast memory is, also where no model runs.
+            // A lender has no engine, but peers still need its attention speed for planning.
             let memory = || lends.key_ns().filter(|_| handle.is_none()).map(PerfModel::of_memory);
             LocalStats {
                 running: stats.running as u32,
@@ -618,7 +589,7 @@ impl Assembly {
         if engine.is_some() {
             let (fabric, at, options) =
                 (config.fabric, config.fabric_listen.ip(), config.fabric_options(self.security));
-            // What cannot be opened now was there for the lanes: it is not measured.
+            // The lanes already opened these transports; if reopening fails, paths just go unmeasured.
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
             let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), stop.clone());
@@ -648,8 +619,8 @@ impl Assembly {
     }
 }
 
-/// Tokens a second out of a count of tokens, over spans of at least
-/// [`Rate::SPAN`], each as heavy as all before it.
+/// Tokens per second from a running count: an exponential moving average (weight 1/2) over intervals of at least
+/// [`Rate::SPAN`].
 #[derive(Default)]
 struct Rate {
     last: Option<(Instant, u64)>,

@@ -50,7 +50,7 @@ impl Node {
     }
 }
 
-/// The ways from this node to each creditor, and which of them the lane takes.
+/// The measured paths from this node to each creditor, marking the one that the lane uses.
 fn paths_json(table: &PathTable, me: &str) -> Value {
     let entry = |to: &InstanceId, path: &PathEntry, lane: Option<LaneEntry>| {
         let lane = lane.filter(|lane| lane.transport == path.transport);
@@ -71,7 +71,7 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
     all.iter().flat_map(|(to, paths, lane)| paths.iter().map(move |path| entry(to, path, *lane))).collect()
 }
 
-/// `/cluster`: the ledger as this node knows it.
+/// This node's copy of the ledger, as JSON.
 fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
     let ledger = view.ledger();
     let instances = ledger.instances.iter().map(|i| {
@@ -130,7 +130,7 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
     })
 }
 
-/// Reads them when they are scraped.
+/// Prometheus collector that reads the control plane's counters at scrape time.
 pub struct ControlMetrics(pub ClusterView);
 
 impl fmt::Debug for ControlMetrics {
@@ -146,10 +146,10 @@ impl Collector for ControlMetrics {
         let (name, help) = ("cluster_members", "Other nodes that are up");
         members.encode(encoder.encode_descriptor(name, help, None, members.metric_type())?)?;
         for (name, help, value) in [
-            ("control_unsealed", "Datagrams of nodes with another key or cluster name, not taken", control.unsealed),
-            ("control_garbage", "Messages that were none, or of another release", control.garbage),
-            ("control_loans_lapsed", "Loans given that ended without being repaid", control.lapsed),
-            ("control_loans_lost", "Loans taken that were lost", control.lost),
+            ("control_unsealed", "Datagrams dropped for a wrong cluster key or name", control.unsealed),
+            ("control_garbage", "Messages that were malformed or from another release", control.garbage),
+            ("control_loans_lapsed", "Granted loans that expired without being repaid", control.lapsed),
+            ("control_loans_lost", "Loans to this node that were lost", control.lost),
         ] {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;

@@ -1,4 +1,4 @@
-//! Which transports a node's lanes use.
+//! Selects and opens the transports for a node's lanes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,8 +8,7 @@ use distkv_fabric::{Access, Error, Memory, Result, Transport, ofi};
 
 use crate::control::seal::KEY_BYTES;
 
-/// How the fabric of a cluster is protected: under a secret of its own, made of
-/// the cluster's key and name, or not at all.
+/// Fabric security: encryption with a secret derived from the cluster's key and ID, or none if `insecure`.
 pub fn security(key: &[u8; KEY_BYTES], cluster: &[u8; 16], insecure: bool) -> Security {
     if insecure {
         return Security::Insecure;
@@ -25,33 +24,31 @@ pub type Transports = Vec<Box<dyn Transport>>;
 /// `--fabric`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum FabricChoice {
-    /// Shared memory between instances of one host; between hosts verbs where both have it, else ofi, else tcp.
+    /// Shared memory within a host; between hosts verbs if both have it, else ofi, else TCP.
     #[default]
     Auto,
     /// RDMA only (InfiniBand, RoCE).
     Verbs,
     /// libfabric only (Slingshot, EFA, Omni-Path).
     Ofi,
-    /// Shared memory only; instances on other hosts are not reached.
+    /// Shared memory only; instances on other hosts are unreachable.
     Shm,
-    /// tcp only.
+    /// TCP only.
     Tcp,
-    /// NCCL from GPU to GPU, and tcp for all else: for networks that have a plugin of NCCL's and
-    /// neither verbs nor libfabric.
+    /// NCCL between GPUs and TCP for everything else; for networks with an NCCL plugin but no verbs or libfabric.
     Nccl,
-    /// Within this process only: for tests.
+    /// In-process only, for tests.
     Loopback,
 }
 
 impl FabricChoice {
-    /// New transports, the preferred one first: one set for the engine's lanes,
-    /// another for the creditors; and why `Auto` has left out what the machine
-    /// lacks. With `require_rdma` that is an error.
+    /// Opens a new set of transports, the preferred one first; the debtor and creditor sides each need their own. Also
+    /// returns those that `Auto` skipped, with the reason. With `require_rdma`, missing RDMA is an error.
     pub fn open(self, host: IpAddr, options: &Options, require_rdma: bool) -> Result<(Transports, Vec<(Kind, Error)>)> {
         self.open_at(host, None, options, require_rdma)
     }
 
-    /// As [`open`](Self::open), listening at the first free ports of a range.
+    /// Like [`open`](Self::open), but listens on the first free ports of a range.
     pub fn open_at(
         self,
         host: IpAddr,
@@ -70,7 +67,7 @@ impl FabricChoice {
         };
         let is_rdma = |kind: &Kind| matches!(kind, Kind::Verbs | Kind::Ofi);
         if require_rdma && !kinds.iter().any(is_rdma) {
-            let because = "RDMA is required, and --fabric leaves it out".to_string();
+            let because = "RDMA is required, but --fabric excludes it".to_string();
             return Err(Error::Unavailable { transport: "verbs", because });
         }
         let (mut transports, mut left_out): (Transports, Vec<_>) = (Vec::new(), Vec::new());
@@ -87,7 +84,7 @@ impl FabricChoice {
                     has_rdma |= is_rdma(kind);
                     transports.push(transport);
                 }
-                // tcp is what the others are left out for.
+                // TCP is the fallback, so its failure is fatal.
                 Err(error) if self == Self::Auto && *kind != Kind::Tcp => left_out.push((*kind, error)),
                 Err(error) => return Err(error),
             }
@@ -100,7 +97,7 @@ impl FabricChoice {
     }
 }
 
-/// Ports that a firewall lets through, the first and the last.
+/// An inclusive port range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports(pub u16, pub u16);
 
@@ -110,15 +107,16 @@ impl std::str::FromStr for Ports {
     fn from_str(text: &str) -> std::result::Result<Self, String> {
         let range = text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
         let range = range.filter(|(first, last)| 0 < *first && first <= last);
-        range.map(|(first, last)| Self(first, last)).ok_or_else(|| format!("`{text}` is no range of ports: 7946-7999"))
+        range
+            .map(|(first, last)| Self(first, last))
+            .ok_or_else(|| format!("`{text}` is not a port range such as 7946-7999"))
     }
 }
 
-/// Memory that is registered to see whether a transport can: more than ordinary
-/// users may lock where RDMA was not prepared for.
+/// Size of the test registration with an RDMA device. It exceeds the default locked memory limit of ordinary users.
 pub const TRIED: usize = 16 << 20;
 
-/// A transport that works: its ports are free, and it can register memory.
+/// Binds a transport to a free port and, for verbs, checks that it can register memory.
 fn bind(kind: Kind, host: IpAddr, ports: Option<Ports>, options: &Options) -> Result<Box<dyn Transport>> {
     let Ports(first, last) = ports.filter(|_| !matches!(kind, Kind::Loopback | Kind::Shm)).unwrap_or(Ports(0, 0));
     let mut bound = kind.bind(SocketAddr::new(host, first), options);
@@ -131,7 +129,7 @@ fn bind(kind: Kind, host: IpAddr, ports: Option<Ports>, options: &Options) -> Re
     let mut transport = bound.map_err(|error| match ports {
         Some(_) => Error::Unavailable {
             transport: kind.name(),
-            because: format!("none of the ports {first} to {last} (--fabric-ports) will do: {error}"),
+            because: format!("none of the ports {first} to {last} (--fabric-ports) can be used: {error}"),
         },
         None => error,
     })?;
@@ -169,7 +167,7 @@ mod tests {
         assert_eq!((auto.contains(&"verbs"), auto.last()), (has_rdma, Some(&"tcp")));
         assert_eq!(left_out.is_empty(), has_rdma, "{left_out:?}");
         let left_out = open(FabricChoice::Tcp, true).unwrap_err().to_string();
-        assert!(left_out.contains("--fabric leaves it out"), "{left_out}");
+        assert!(left_out.contains("--fabric excludes it"), "{left_out}");
     }
 
     #[test]

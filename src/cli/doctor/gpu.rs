@@ -1,5 +1,4 @@
-//! The doctor's look at GPUs: driver, kernels, the matrix library, and what a NIC
-//! could reach.
+//! GPU checks: driver, kernels, cuBLASLt and GPUDirect RDMA.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -13,20 +12,18 @@ use serde::Serialize;
 use crate::device::cuda::driver::{self, NicWrites, Properties};
 use crate::device::cuda::{WholePages, images, matrix_library};
 
-/// Bytes of the GPU's memory that are exported and registered, to see whether
-/// that works.
+/// Bytes of GPU memory to export and register as a test.
 const TRIED: usize = 2 << 20;
 
-/// What was found.
 #[derive(Serialize)]
 pub struct Gpus {
-    /// Why no GPU can be used; `None` where one can.
+    /// Why no GPU is usable; `None` if one is.
     because: Option<String>,
-    /// Files of kernels in this program; 0: it was built without.
+    /// Number of kernel images embedded in this binary; 0 if it was built without CUDA kernels.
     kernels: usize,
-    /// Why there are none.
+    /// Why there are no kernel images.
     without_kernels: Option<&'static str>,
-    /// Why the matrix library cannot be used.
+    /// Why cuBLASLt is unusable.
     matrix_library: Option<String>,
     devices: Vec<Gpu>,
 }
@@ -38,43 +35,42 @@ struct Gpu {
     capability: String,
     memory_gib: f64,
     multiprocessors: u32,
-    /// Where it sits on the bus.
+    /// PCI address.
     pci: String,
     numa_node: Option<u32>,
-    /// As 13.0.
+    /// CUDA version of the driver, e.g. 13.0.
     driver: String,
-    /// Its driver says that memory can be exported as a dma-buf, for a NIC.
+    /// The driver reports support for exporting memory as a dma-buf.
     dma_buf: bool,
-    /// Who sees a NIC's writes in order without a flush.
+    /// Which devices see a NIC's writes in order without a flush.
     nic_writes: &'static str,
-    /// What came of exporting some.
     export: Export,
-    /// How each RDMA device reached that, tried.
+    /// Result of registering the test allocation with each RDMA device.
     nics: Vec<Nic>,
-    /// How its kernels run here: machine code, or PTX compiled at start.
+    /// Whether the kernels run as precompiled machine code or as PTX compiled at startup.
     code: &'static str,
 }
 
-/// A small allocation's export.
+/// Result of exporting a test allocation as a dma-buf.
 #[derive(Default, Serialize)]
 struct Export {
-    /// Bytes of the file, where there is one.
+    /// Size of the dma-buf, on success.
     bytes: Option<u64>,
-    /// Why there is none.
+    /// The error, on failure.
     because: Option<String>,
 }
 
-/// A NIC and the GPU's memory.
+/// How one NIC reaches the GPU's memory.
 #[derive(Serialize)]
 struct Nic {
     name: String,
-    /// `dmabuf`, `peermem` or `bounce`; `none` where nothing worked.
+    /// `dmabuf`, `peermem`, `bounce`, or `none` if nothing worked.
     way: &'static str,
-    /// Why none better.
+    /// Why a better method did not work.
     because: Option<String>,
 }
 
-/// Looks, and tries to make memory of each GPU known to each RDMA device.
+/// Queries every GPU and tests registering its memory with every RDMA device.
 pub fn look(nics: &[Device]) -> Gpus {
     let found = driver::count().and_then(|count| {
         let open = |ordinal| {
@@ -88,7 +84,7 @@ pub fn look(nics: &[Device]) -> Gpus {
         Ok(devices) => (None, devices),
         Err(error) => (Some(crate::device::DeviceError::to_string(&error)), Vec::new()),
     };
-    let because = because.or_else(|| devices.is_empty().then(|| "CUDA: the driver knows no GPU".into()));
+    let because = because.or_else(|| devices.is_empty().then(|| "CUDA: the driver reports no GPUs".into()));
     Gpus {
         because,
         kernels: images::IMAGES.len(),
@@ -98,14 +94,14 @@ pub fn look(nics: &[Device]) -> Gpus {
     }
 }
 
-/// Exports some memory, and has each NIC take it.
+/// Exports a test allocation and registers it with each NIC.
 fn tried(context: &Arc<driver::Context>, nics: &[Device]) -> (Export, Vec<Nic>) {
-    let memory: Arc<dyn GpuRange> = match WholePages::new(context, TRIED, "a try") {
+    let memory: Arc<dyn GpuRange> = match WholePages::new(context, TRIED, "a GPUDirect test") {
         Ok(memory) => Arc::new(memory),
         Err(error) => return (Export { bytes: None, because: Some(error.to_string()) }, Vec::new()),
     };
     let size = memory.export().and_then(|dmabuf| {
-        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("asking for the dma-buf's size: {e}"))
+        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("querying the dma-buf size: {e}"))
     });
     let export = match size {
         Ok(bytes) => Export { bytes: Some(bytes), because: None },
@@ -127,7 +123,7 @@ impl Nic {
                 GpuDirect::Dmabuf => ("dmabuf", None),
                 GpuDirect::PeerMem => (
                     "peermem",
-                    reached.failed.into_iter().next().map(|(what, because)| format!("not by {what}: {because}")),
+                    reached.failed.into_iter().next().map(|(what, because)| format!("{what} failed: {because}")),
                 ),
                 GpuDirect::Bounce { because } => ("bounce", Some(because)),
             },
@@ -138,10 +134,10 @@ impl Nic {
 
     fn render(&self, out: &mut String) {
         let way = match self.way {
-            "dmabuf" => "its memory registered as a dma-buf",
-            "peermem" => "its memory registered by nvidia-peermem",
-            "bounce" => "a copy through host memory",
-            _ => "not reached",
+            "dmabuf" => "GPUDirect via dma-buf",
+            "peermem" => "GPUDirect via nvidia-peermem",
+            "bounce" => "copies through host memory",
+            _ => "cannot access GPU memory",
         };
         let because = self.because.as_ref().map_or(String::new(), |because| format!(": {because}"));
         let _ = writeln!(out, "            {}: {way}{because}", self.name);
@@ -177,7 +173,6 @@ fn gpu(ordinal: usize, p: &Properties, export: Export, nics: Vec<Nic>) -> Gpu {
 }
 
 impl Gpus {
-    /// What people read.
     pub fn render(&self, out: &mut String) {
         if let Some(because) = &self.because {
             let _ = writeln!(out, "  none      {because}");
@@ -187,7 +182,7 @@ impl Gpus {
             let dma_buf = if gpu.dma_buf { "dma-buf" } else { "no dma-buf" };
             let _ = writeln!(
                 out,
-                "  cuda:{}    {}, {:.0} GiB, {} multiprocessors, compute capability {}, driver for CUDA {}, {}{numa}, {dma_buf}; {}",
+                "  cuda:{}    {}, {:.0} GiB, {} SMs, compute capability {}, driver for CUDA {}, {}{numa}, {dma_buf}; {}",
                 gpu.ordinal,
                 gpu.name,
                 gpu.memory_gib,
@@ -200,25 +195,29 @@ impl Gpus {
             let _ = match (&gpu.export.bytes, &gpu.export.because) {
                 (Some(bytes), _) => {
                     let order = match gpu.nic_writes {
-                        "all" => "by every GPU",
-                        "owner" => "by this GPU",
-                        "none" => "after a flush only",
-                        _ => "late, so nothing uses it",
+                        "all" => "to every GPU",
+                        "owner" => "to this GPU",
+                        "none" => "only after a flush",
+                        _ => "out of order, so it is not used",
                     };
-                    writeln!(out, "            exported {bytes} bytes as a dma-buf; a NIC's writes are seen {order}")
+                    writeln!(out, "            exported {bytes} bytes as a dma-buf; NIC writes are visible {order}")
                 }
                 (None, because) => {
-                    writeln!(out, "            exported nothing: {}", because.as_deref().unwrap_or("no reason given"))
+                    writeln!(
+                        out,
+                        "            dma-buf export failed: {}",
+                        because.as_deref().unwrap_or("no reason given")
+                    )
                 }
             };
             gpu.nics.iter().for_each(|nic| nic.render(out));
         }
         let _ = match self.without_kernels {
-            Some(because) => writeln!(out, "  kernels   none in this program: {because}"),
-            None => writeln!(out, "  kernels   {} files in this program", self.kernels),
+            Some(because) => writeln!(out, "  kernels   none in this binary: {because}"),
+            None => writeln!(out, "  kernels   {} images in this binary", self.kernels),
         };
         if let Some(because) = &self.matrix_library {
-            let _ = writeln!(out, "  matrices  {because}");
+            let _ = writeln!(out, "  cuBLASLt  {because}");
         }
     }
 }
@@ -238,7 +237,7 @@ mod tests {
         };
         let mut text = String::new();
         gpus.render(&mut text);
-        assert_eq!(text, "  none      no driver\n  kernels   none in this program: no nvcc\n");
+        assert_eq!(text, "  none      no driver\n  kernels   none in this binary: no nvcc\n");
     }
 
     #[test]
@@ -268,22 +267,22 @@ mod tests {
         };
         let ways = vec![
             nic("mlx5_0", "dmabuf", None),
-            nic("mlx5_1", "peermem", Some("not by dmabuf: too old")),
+            nic("mlx5_1", "peermem", Some("dmabuf failed: too old")),
             nic("rxe0", "bounce", Some("too soft")),
             nic("bad0", "none", Some("no memory may be locked")),
         ];
         let text = shown(Export { bytes: Some(2 << 20), because: None }, ways);
         let told: Vec<&str> = text.lines().skip(1).map(str::trim).collect();
         let expected = [
-            "exported 2097152 bytes as a dma-buf; a NIC's writes are seen by this GPU",
-            "mlx5_0: its memory registered as a dma-buf",
-            "mlx5_1: its memory registered by nvidia-peermem: not by dmabuf: too old",
-            "rxe0: a copy through host memory: too soft",
-            "bad0: not reached: no memory may be locked",
-            "kernels   1 files in this program",
+            "exported 2097152 bytes as a dma-buf; NIC writes are visible to this GPU",
+            "mlx5_0: GPUDirect via dma-buf",
+            "mlx5_1: GPUDirect via nvidia-peermem: dmabuf failed: too old",
+            "rxe0: copies through host memory: too soft",
+            "bad0: cannot access GPU memory: no memory may be locked",
+            "kernels   1 images in this binary",
         ];
         assert_eq!(told, expected);
         let text = shown(Export { bytes: None, because: Some("the driver refused".into()) }, Vec::new());
-        assert!(text.contains("exported nothing: the driver refused"), "{text}");
+        assert!(text.contains("dma-buf export failed: the driver refused"), "{text}");
     }
 }

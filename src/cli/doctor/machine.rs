@@ -1,5 +1,4 @@
-//! The doctor's look at what is not network: memory limits, large pages, the
-//! processor.
+//! Host checks: CPU, locked memory limit, huge pages and io_uring.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,10 +11,9 @@ use serde::Serialize;
 use crate::device::Device;
 use crate::device::cpu::{CpuDevice, CpuOptions, Isa, Math};
 
-/// Less locked memory than this, bytes, is too little for a pool of KV.
+/// A locked memory limit below this many bytes is too small for a KV pool.
 const LOCKED_ENOUGH: u64 = 64 << 30;
 
-/// What was found.
 #[derive(Serialize)]
 pub struct Machine {
     processor: Processor,
@@ -27,36 +25,36 @@ pub struct Machine {
 #[derive(Serialize)]
 struct Processor {
     model: Option<String>,
-    /// That this process may use at once.
+    /// Hardware threads available to this process.
     threads: usize,
     numa_nodes: Option<usize>,
-    /// The instruction set of the kernels.
+    /// Instruction set that the CPU kernels use.
     kernels: Option<String>,
-    /// The device with `--math fast`.
+    /// Description of the CPU device with `--math fast`.
     fast: Option<String>,
-    /// Why there are no kernels.
+    /// Why the CPU kernels are unusable.
     kernels_error: Option<String>,
 }
 
 #[derive(Serialize)]
 struct Locked {
-    /// Bytes; `None`: no limit.
+    /// In bytes; `None` means unlimited.
     soft: Option<u64>,
     hard: Option<u64>,
-    /// May this process lock more than the limit says?
+    /// The process has CAP_IPC_LOCK, which lifts the limit.
     privileged: bool,
     advice: Option<String>,
 }
 
 #[derive(Serialize)]
 struct LargePages {
-    /// For the memory of one process: weights and activations.
+    /// Transparent huge page mode for private memory: weights and activations.
     private: Option<String>,
-    /// For memory that is registered and shared: the KV pool and mailboxes.
+    /// Transparent huge page mode for shared memory: the KV pool and mailboxes.
     shared: Option<String>,
-    /// Pages of 2 MiB that are reserved for such memory, and how many are free.
+    /// Reserved 2 MiB huge pages.
     reserved: Option<Reserved>,
-    /// What such memory gets here, tried.
+    /// The page type that a test allocation of shared memory got.
     got: String,
     advice: Option<String>,
 }
@@ -67,10 +65,10 @@ struct Reserved {
     free: usize,
 }
 
-/// Bytes of memory that are made to see on which pages they come to lie.
+/// Size of the test allocation, in bytes.
 const TRIED: usize = 4 << 20;
 
-/// Looks. `registers`: is there a device that pins memory?
+/// Inspects the host. `registers` is true if there is an RDMA device, which pins memory.
 pub fn look(sysfs: &Path, registers: bool) -> Machine {
     let limit = getrlimit(Resource::Memlock);
     let privileged = may_lock(&fs::read_to_string("/proc/self/status").unwrap_or_default());
@@ -107,7 +105,7 @@ fn processor(sysfs: &Path) -> Processor {
     }
 }
 
-/// Does `/proc/self/status` show the capability to lock any amount of memory?
+/// Whether `/proc/self/status` shows CAP_IPC_LOCK.
 fn may_lock(status: &str) -> bool {
     const IPC_LOCK: u32 = 14;
     let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -123,7 +121,7 @@ fn locked_advice(soft: Option<u64>, privileged: bool, registers: bool) -> Option
     })
 }
 
-/// The word in brackets: `always [madvise] never`.
+/// Extracts the bracketed word from a sysfs setting such as `always [madvise] never`.
 fn selected(text: &str) -> Option<String> {
     let (_, rest) = text.split_once('[')?;
     rest.split_once(']').map(|(word, _)| word.to_string())
@@ -146,14 +144,14 @@ fn large_pages(sysfs: &Path) -> LargePages {
     };
     let reserved = count("nr_hugepages").and_then(|pages| Some(Reserved { pages, free: count("free_hugepages")? }));
     if reserved.as_ref().is_some_and(|reserved| reserved.pages == 0) {
-        advice.push("for the KV pool, sysctl vm.nr_hugepages=N, as many of 2 MiB as it takes".to_string());
+        advice.push("for the KV pool, sysctl vm.nr_hugepages=N, with enough 2 MiB pages to hold it".to_string());
     }
     let advice = (!advice.is_empty()).then(|| format!("as root, for faster memory: {}", advice.join("; ")));
     let got = Memory::new(TRIED).map_or_else(|error| error.to_string(), |memory| memory.pages().to_string());
     LargePages { private, shared, reserved, got, advice }
 }
 
-/// Bytes for people; no limit where there is none.
+/// Formats a resource limit in bytes; `None` is unlimited.
 fn limit(bytes: Option<u64>) -> String {
     match bytes {
         None => "unlimited".into(),
@@ -164,7 +162,6 @@ fn limit(bytes: Option<u64>) -> String {
 }
 
 impl Machine {
-    /// Lines for people.
     pub fn render(&self, out: &mut String) {
         let cpu = &self.processor;
         let model = cpu.model.as_deref().unwrap_or("unknown");
@@ -178,16 +175,16 @@ impl Machine {
         let privileged = if locked.privileged { ", not applied to this process (CAP_IPC_LOCK)" } else { "" };
         let (soft, hard) = (limit(locked.soft), limit(locked.hard));
         let _ = writeln!(out, "  locked memory  limit {soft} (hard {hard}){privileged}");
-        let word = |word: &Option<String>| word.clone().unwrap_or_else(|| "not offered".into());
+        let word = |word: &Option<String>| word.clone().unwrap_or_else(|| "unsupported".into());
         let pages = &self.large_pages;
         let reserved = match &pages.reserved {
-            Some(Reserved { pages, free }) => format!("{free} of {pages} reserved ones free"),
+            Some(Reserved { pages, free }) => format!("{free} of {pages} reserved pages free"),
             None => "none can be reserved".into(),
         };
         let (private, shared) = (word(&pages.private), word(&pages.shared));
-        let _ = writeln!(out, "  large pages    private {private}, shared {shared}, {reserved}");
-        let _ = writeln!(out, "                 the KV pool would lie on {}", pages.got);
-        let missing = "no: not offered, forbidden, or too little memory may be locked";
+        let _ = writeln!(out, "  huge pages     private {private}, shared {shared}, {reserved}");
+        let _ = writeln!(out, "                 the KV pool would use {}", pages.got);
+        let missing = "no: unsupported, disabled, or the locked memory limit is too low";
         let _ = writeln!(out, "  io_uring       {}", if self.io_uring { "yes" } else { missing });
         for advice in [&locked.advice, &pages.advice].into_iter().flatten() {
             let _ = writeln!(out, "  advice: {advice}");
@@ -228,7 +225,7 @@ mod tests {
         let advice = pages.advice.unwrap();
         assert!(advice.contains("echo advise > ") && !advice.contains("echo madvise"), "{advice}");
         assert!(pages.reserved.is_none() && !advice.contains("nr_hugepages"), "{advice}");
-        assert!(pages.got.contains("2 MiB"), "of this machine, larger ones or why not: {}", pages.got);
+        assert!(pages.got.contains("2 MiB"), "expected 2 MiB pages or the reason for their absence: {}", pages.got);
         let folder = sysfs.path().join("kernel/mm/hugepages/hugepages-2048kB");
         fs::create_dir_all(&folder).unwrap();
         for (reserved, free, advised) in [(0, 0, true), (64, 62, false)] {

@@ -1,5 +1,4 @@
-//! The doctor's look at RDMA: library, devices, ports, the rails that would be
-//! used, and how they reach a GPU's memory.
+//! RDMA checks: libibverbs, devices, ports, the rails (ports) that a node would use, and GPUDirect support.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -13,21 +12,19 @@ use serde::Serialize;
 
 use crate::node::transports::TRIED;
 
-/// The transport's name.
 pub const NAME: &str = "verbs";
 
-/// What was found.
 #[derive(Serialize)]
 pub struct Verbs {
-    /// Why there is nothing below.
+    /// Why RDMA is unavailable; if set, the other fields are empty.
     error: Option<String>,
     devices: Vec<DeviceLine>,
-    /// In the order in which they would be used.
+    /// In order of preference.
     rails: Vec<RailLine>,
     passed_over: Vec<PassedOver>,
-    /// What is in the way of a node that would use the first rail.
+    /// Why registering memory on the first rail failed.
     refused: Option<String>,
-    /// The devices that could be looked into, to try GPUs' memory with.
+    /// The devices that could be queried, for the GPUDirect tests.
     #[serde(skip)]
     pub found: Vec<Device>,
 }
@@ -35,12 +32,12 @@ pub struct Verbs {
 #[derive(Serialize)]
 struct DeviceLine {
     name: String,
-    /// Why it could not be looked into; then the rest is empty.
+    /// Why the device could not be queried; if set, the other fields are empty.
     error: Option<String>,
     pci: Option<String>,
     numa_node: Option<u32>,
     gpu_direct: &'static str,
-    /// Why `gpu_direct` is no better than it is.
+    /// Why GPUDirect is unavailable.
     gpu_direct_because: Option<String>,
     ports: Vec<PortLine>,
 }
@@ -54,11 +51,11 @@ struct PortLine {
     gigabits: Option<u32>,
     lid: u16,
     gids: usize,
-    /// The partitions that it is in.
+    /// P_Keys of the port's partitions.
     pkeys: Vec<String>,
     /// The GID that would be used.
     gid: Option<GidLine>,
-    /// Why none would.
+    /// Why no GID is usable.
     gid_error: Option<String>,
 }
 
@@ -86,7 +83,7 @@ struct PassedOver {
     because: String,
 }
 
-/// Looks at the library and every device.
+/// Loads libibverbs and queries every device.
 pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
     let lib = match Lib::get() {
         Ok(lib) => lib,
@@ -102,7 +99,7 @@ pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
     };
     if found.devices.is_empty() && found.failed.is_empty() {
         let folder = sysfs.join("class/infiniband");
-        return Verbs::failed(format!("there is no RDMA device (none in {})", folder.display()));
+        return Verbs::failed(format!("no RDMA device found in {}", folder.display()));
     }
     let mut devices: Vec<DeviceLine> = found.devices.iter().map(|device| DeviceLine::of(device, config)).collect();
     devices.extend(found.failed.into_iter().map(|(name, error)| DeviceLine::unknown(name, error)));
@@ -123,20 +120,20 @@ pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
     Verbs { error: None, devices, rails, passed_over, refused, found: found.devices }
 }
 
-/// Does a device take memory, as a node will ask it to when it starts?
+/// Tests memory registration on a device, as a node does at startup.
 fn registers(lib: &'static Lib, device: &str) -> distkv_fabric::Result<()> {
     let pd = Pd::new(&Context::open(lib, device)?)?;
     Mr::register(&pd, &Memory::new(TRIED)?, MrAccess::RemoteWrite).map(drop)
 }
 
 impl Verbs {
-    /// Nothing can be used.
+    /// A report that RDMA is unavailable.
     pub fn failed(because: String) -> Self {
         let (devices, rails, passed_over, refused, found) = Default::default();
         Self { error: Some(because), devices, rails, passed_over, refused, found }
     }
 
-    /// The ports that would be used, in words; or why there is none.
+    /// Lists the ports that a node would use, or explains why there are none.
     pub fn ports(&self) -> Result<String, String> {
         if let Some(error) = &self.error {
             return Err(error.clone());
@@ -150,17 +147,16 @@ impl Verbs {
         }
         let names: Vec<String> = self.rails.iter().map(|rail| format!("{}:{}", rail.device, rail.port)).collect();
         match &self.refused {
-            Some(refused) => Err(format!("{} would do, but {refused}", names.join(", "))),
+            Some(refused) => Err(format!("{} would be used, but {refused}", names.join(", "))),
             None => Ok(names.join(", ")),
         }
     }
 
-    /// Is there a device that pins memory?
+    /// True if there is an RDMA device, which pins the memory that it accesses.
     pub fn needs_locked_memory(&self) -> bool {
         !self.devices.is_empty()
     }
 
-    /// Lines for people.
     pub fn render(&self, out: &mut String) {
         if let Some(error) = &self.error {
             let _ = writeln!(out, "  {error}");
@@ -218,20 +214,20 @@ impl DeviceLine {
             let _ = writeln!(out, "  {}: {error}", self.name);
             return;
         }
-        let place = self.pci.as_deref().unwrap_or("in software");
+        let place = self.pci.as_deref().unwrap_or("software device");
         let node = self.numa_node.map_or(String::new(), |node| format!(", NUMA node {node}"));
         let gpu = match &self.gpu_direct_because {
-            Some(because) => format!("a copy through host memory: {because}"),
+            Some(because) => format!("copies through host memory: {because}"),
             None => self.gpu_direct.to_string(),
         };
-        let _ = writeln!(out, "  {} ({place}{node}); GPU memory by {gpu}", self.name);
+        let _ = writeln!(out, "  {} ({place}{node}); GPU memory via {gpu}", self.name);
         for port in &self.ports {
             let speed = port.gigabits.map_or(String::new(), |speed| format!(", {speed} Gbit/s"));
             let gid = match &port.gid {
                 Some(gid) => format!("GID {} ({}, {}) of {}", gid.index, gid.address, gid.kind, port.gids),
                 None => port.gid_error.clone().unwrap_or_default(),
             };
-            // One alone is the default partition's.
+            // A single P_Key is the default partition's and not worth showing.
             let pkeys = if port.pkeys.len() > 1 { format!(", P_Keys {}", port.pkeys.join(" ")) } else { String::new() };
             let _ = writeln!(
                 out,

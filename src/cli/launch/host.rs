@@ -1,5 +1,5 @@
-//! `distkv launch-host`: the ranks of one host. Signals come over stdin, a number a
-//! line; when it ends, whoever launched has died, and the ranks end too.
+//! `distkv launch-host`: runs the ranks of one host. Signal numbers arrive on stdin, one per line. EOF means that the
+//! launcher has died, and stops the ranks.
 
 use std::io::{BufRead, Write};
 use std::os::unix::process::CommandExt;
@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Arguments of `distkv launch-host`, as `distkv launch` gives them.
+/// Arguments of `distkv launch-host`, set by `distkv launch`.
 #[derive(clap::Args)]
 pub struct HostArgs {
-    /// The first rank here.
+    /// First rank on this host.
     #[arg(long)]
     first: u32,
-    /// Ranks here.
+    /// Number of ranks on this host.
     #[arg(long)]
     count: u32,
-    /// Ranks in all.
+    /// Total number of ranks.
     #[arg(long)]
     size: u32,
-    /// Names the job.
+    /// Job ID.
     #[arg(long)]
     job: String,
-    /// Host of rank 0, where there are several.
+    /// Host of rank 0, for multi-host jobs.
     #[arg(long)]
     master: Option<String>,
-    /// Variables of the ranks.
+    /// Environment variables for the ranks, as VAR=VALUE.
     #[arg(short = 'x')]
     export: Vec<String>,
-    /// What they run.
+    /// The distkv subcommand and arguments that each rank runs.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -39,13 +39,13 @@ pub struct HostArgs {
 enum Event {
     Signal(Signal),
     Orphaned,
-    /// A rank has ended, with this code.
+    /// A local rank exited with this code.
     Ended(usize, u8),
 }
 
-/// Runs the subcommand. The exit code is that of the first rank that fails.
+/// Runs the ranks. The exit code is that of the first rank that fails.
 pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
-    let program = std::env::current_exe().context("finding this program")?;
+    let program = std::env::current_exe().context("locating the distkv executable")?;
     let (sender, events) = channel();
     let mut ranks = Vec::new();
     for local in 0..args.count {
@@ -64,7 +64,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
             let (out, err) = (child.stdout.take(), child.stderr.take());
             let tagged = |line: Vec<u8>| [format!("[{rank}] ").as_bytes(), &line].concat();
             std::thread::scope(|scope| {
-                // A reader that has gone ends no rank.
+                // Ignore write errors: a closed pipe must not stop the rank.
                 scope.spawn(|| super::lines(out, |line| drop(std::io::stdout().write_all(&tagged(line)))));
                 super::lines(err, |line| drop(std::io::stderr().write_all(&tagged(line))));
             });
@@ -81,7 +81,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
     })?;
 
     let mut failed = None;
-    // When those that still run are killed.
+    // Deadline for killing the remaining ranks.
     let mut until: Option<Instant> = None;
     while ranks.iter().any(Option::is_some) {
         let wait = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
@@ -107,7 +107,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
             Err(RecvTimeoutError::Disconnected) => break,
         };
         for rank in ranks.iter().flatten() {
-            // One that has just ended needs no signal.
+            // Fails harmlessly if the rank has just exited.
             let _ = kill_process_group(*rank, signal);
         }
     }

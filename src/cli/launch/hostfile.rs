@@ -1,18 +1,16 @@
-//! Which hosts a job's ranks are started on.
+//! Parses hostfiles and assigns ranks to hosts.
 
 use anyhow::{anyhow, bail};
 
-/// A host, and how many ranks it takes.
+/// A host and its number of ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// As the agent is given it; empty: this host, without an agent.
+    /// Name passed to the agent; empty means this host, without an agent.
     pub name: String,
-    /// Ranks.
     pub slots: u32,
 }
 
-/// Reads a hostfile: a line a host, as OpenMPI writes it (`node1 slots=2`) or as
-/// MPICH does (`node1:2`).
+/// Parses a hostfile with one line per host, in OpenMPI (`node1 slots=2`) or MPICH (`node1:2`) syntax.
 pub fn read(text: &str) -> anyhow::Result<Vec<Host>> {
     let mut hosts: Vec<Host> = Vec::new();
     for line in text.lines() {
@@ -31,13 +29,13 @@ pub fn read(text: &str) -> anyhow::Result<Vec<Host>> {
     Ok(hosts)
 }
 
-/// The hosts that `ranks` need, in their order.
+/// Assigns `ranks` to the hosts in order and drops the unused hosts.
 pub fn fill(hosts: Vec<Host>, ranks: Option<u32>) -> anyhow::Result<Vec<Host>> {
     let slots = hosts.iter().map(|host| host.slots).sum();
     let mut left = ranks.unwrap_or(slots);
     super::check(left)?;
     if left > slots {
-        bail!("{left} ranks are to be started, and the hostfile has {slots} slots");
+        bail!("cannot start {left} ranks: the hostfile has only {slots} slots");
     }
     let mut filled = Vec::new();
     for host in hosts {

@@ -59,7 +59,7 @@ fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> Res
         fabric_listen: SocketAddr::new(config.fabric_listen.ip(), 0),
         peers: None,
         lend: 1.0,
-        // The engine leaves the cores idle, and waits for these threads in every layer.
+        // The GPU engine leaves the cores idle, and waits for these threads in every layer.
         creditor_threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
         ..config.clone()
     };
@@ -84,7 +84,7 @@ fn node_config(args: &Args, rank: Option<&Rank>, way: &Way, http: Option<SocketA
     Ok(config)
 }
 
-/// Where other nodes hand requests to this one, if they can.
+/// Address at which other nodes can forward requests to this one, if any.
 fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketAddr> {
     if args.no_model || args.place == Placing::Local {
         return None;
@@ -94,8 +94,8 @@ fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketA
     }
     if http.ip().is_loopback() && !fabric.is_loopback() {
         say(format_args!(
-            "--listen {http} is out of other nodes' reach: this node takes no requests in for them; give --listen an \
-             address of the network, or --place local"
+            "--listen {http} is unreachable from other nodes, so they cannot forward requests here; set --listen \
+             to a network address, or use --place local"
         ));
         return None;
     }
@@ -104,7 +104,7 @@ fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketA
 
 fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {
     if let Some(tokens) = args.kv_tokens {
-        let Some(files) = files else { bail!("--kv-tokens needs a model to know a token's size; use --kv-memory") };
+        let Some(files) = files else { bail!("--kv-tokens requires a model; with --no-model, use --kv-memory") };
         let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         return Ok(Some(shape.blocks_for(tokens) * shape.block_bytes()));
     }
@@ -112,15 +112,13 @@ fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Res
         if (args.no_model || args.engine.device == DeviceName::Cpu)
             && let Some(free) = host::free_memory().map(Bytes).filter(|free| bytes.0 > free.0)
         {
-            say(format_args!(
-                "--kv-memory {bytes}: only {free} are free here; the system ends the process once it uses more"
-            ));
+            say(format_args!("--kv-memory {bytes}: only {free} is free; the process may be killed when it uses more"));
         }
         return Ok(Some(bytes.0));
     }
     if files.is_some() && args.engine.device != DeviceName::Cpu {
         return Ok(None);
     }
-    let free = host::free_memory().context("the system does not say how much memory is free; give --kv-memory")?;
+    let free = host::free_memory().context("cannot determine the amount of free memory; set --kv-memory")?;
     Ok(Some(free / 4 / rank.map_or(1, |rank| rank.local_size.max(1) as usize)))
 }

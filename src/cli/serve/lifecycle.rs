@@ -17,7 +17,7 @@ const ONE_SIGNAL: Duration = Duration::from_millis(300);
 pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, parts: Assembled) -> anyhow::Result<()> {
     let Assembled { node, host_tier, files, way, launcher, min_members } = parts;
     let ready = Arc::new(AtomicBool::new(false));
-    // Before anybody is told that the node is there.
+    // Install the handlers before announcing the node.
     let signals = runtime.block_on(async { Signals::watch() }).context("watching signals")?;
     let state = state(args, files, &node, ready.clone())?;
     say(format_args!("instance {} on {}; {http} fabric {}", node.instance(), node.describe(), node.control_address()));
@@ -37,10 +37,10 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
             say(format_args!("ready"));
             std::future::pending::<anyhow::Result<()>>().await
         };
-        // From the signal on, debtors move what lies here elsewhere, while this node's own requests finish.
+        // Once draining starts, debtors migrate their blocks away while this node's requests finish.
         let (ending, began) = (lost.clone(), draining.clone());
         let terminated = async move {
-            // The engine has said why, and has failed its requests.
+            // On device loss, the engine has already logged the cause and failed its requests.
             tokio::select! {
                 () = signals.first() => {}
                 () = orphaned(launcher) => {}
@@ -57,11 +57,11 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
     })?;
     let began = draining.get().copied().unwrap_or_else(Instant::now);
     node.shut_down(host_tier, began + Duration::from_secs(args.drain_seconds.into()));
-    // A launcher is to start another.
-    lost.reason().map_or(Ok(()), |reason| bail!("ended because {reason}"))
+    // Exit with an error so that a supervisor restarts the node.
+    lost.reason().map_or(Ok(()), |reason| bail!("exiting because {reason}"))
 }
 
-/// SIGTERM and SIGINT, which end nothing by themselves from its making on.
+/// Handlers for SIGTERM and SIGINT. Once they are installed, neither signal kills the process by itself.
 struct Signals(Signal, Signal);
 
 impl Signals {
@@ -76,7 +76,7 @@ impl Signals {
         }
     }
 
-    /// Resolves with the first. The next one ends the process.
+    /// Resolves on the first signal. A second signal exits the process immediately.
     async fn first(mut self) {
         self.next().await;
         let first = Instant::now();
@@ -84,7 +84,7 @@ impl Signals {
             loop {
                 let signal = self.next().await;
                 if first.elapsed() > ONE_SIGNAL {
-                    say(format_args!("ended at once by a second signal"));
+                    say(format_args!("second signal received; exiting immediately"));
                     std::process::exit(128 + signal.as_raw_value());
                 }
             }
@@ -98,5 +98,5 @@ async fn orphaned(launcher: Option<Launcher>) {
     while launcher.is_alive() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    tracing::warn!(launcher = launcher.name, pid = launcher.pid, "the launcher of this rank has died: it ends too");
+    tracing::warn!(launcher = launcher.name, pid = launcher.pid, "this rank's launcher has died; shutting down");
 }

@@ -36,11 +36,11 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     Ok(Arc::new(state))
 }
 
-/// The model as clients ask for it, and what runs it for other nodes.
+/// Builds the served model and, unless `--place local` is set, the runner for requests from other nodes.
 fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> Result<(Model, Option<Arc<Runner>>)> {
     let (chat, variables) = args.clients.template(&files)?;
     let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();
-    let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer: HTTP clients send text"))?;
+    let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer, which the HTTP API needs"))?;
     let mut engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
     let defaults = defaults(&files.generation);
     defaults.validate().map_err(|e| anyhow!("generation_config: {e}"))?;
@@ -80,8 +80,8 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     Ok((model, runner))
 }
 
-/// The key between nodes. The API key is part of it, where there is one: a cluster's key that only comes of its name
-/// must be no way round it.
+/// Key for forwarding requests between nodes. It includes the API key, so that a cluster key derived from the cluster
+/// name alone cannot be used to bypass authentication.
 fn peer_key(node: &Node, api_key: Option<&str>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("distkv key between nodes of one api key v1");
     hasher.update(&node.peer_key()).update(api_key.unwrap_or_default().as_bytes());
