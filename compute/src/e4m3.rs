@@ -1,16 +1,12 @@
-//! The 8-bit float E4M3 of the Open Compute Project (OFP8, 2023): sign, four bits
-//! of exponent (bias 7), three of mantissa; largest 448, no infinities, and all
-//! ones for what is no number.
+//! The FP8 format E4M3 of the Open Compute Project (OFP8, 2023): a sign, four exponent bits (bias 7) and three mantissa
+//! bits. The largest value is 448, there are no infinities, and all ones encode NaN.
 
-/// The largest value.
 pub const MAX: f32 = 448.0;
 
-/// What makes a value of the exponent and mantissa, put where an f32 has its own:
-/// the difference of the biases. Exact, the small ones without a leading one
-/// among them.
+/// Corrects for the difference of the exponent biases after E4M3's exponent and mantissa have been shifted into an
+/// f32's fields. The multiplication is exact, also for subnormals.
 pub const SCALE: f32 = f32::from_bits((127 + 127 - 7) << 23);
 
-/// The value of a byte.
 pub fn to_f32(byte: u8) -> f32 {
     if byte & 0x7f == 0x7f {
         return f32::NAN.copysign(if byte & 0x80 == 0 { 1.0 } else { -1.0 });
@@ -19,20 +15,19 @@ pub fn to_f32(byte: u8) -> f32 {
     f32::from_bits(bits) * SCALE
 }
 
-/// The byte nearest to a value, to even where two are; what is too large becomes
-/// the largest ([`MAX`]).
+/// Rounds to nearest, ties to even, and saturates at [`MAX`].
 pub fn from_f32(x: f32) -> u8 {
     let sign = (x.to_bits() >> 24) as u8 & 0x80;
     if x.is_nan() {
         return sign | 0x7f;
     }
     let x = x.abs().min(MAX);
-    // Adding a number whose last bit weighs what the result's last bit will
-    // rounds as wanted; below 2^-6 the last bit is always 2^-9.
+    // Adding a number whose ulp equals the result's ulp makes the FPU do the rounding. Below 2^-6 the ulp is always
+    // 2^-9.
     let exponent = (x.to_bits() >> 23).max(127 - 6);
     let big = f32::from_bits((exponent + 20) << 23);
     let rounded = (x + big) - big;
-    // The inverse of `to_f32`, exact: the product has no more bits.
+    // The inverse of `to_f32`; exact, because `rounded` has no further significant bits.
     sign | ((rounded * SCALE.recip()).to_bits() >> 20) as u8
 }
 

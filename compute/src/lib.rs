@@ -1,12 +1,11 @@
-//! What computes: the devices with their kernels, and the rBlocks that they read
-//! and write. A crate of its own, since the kernels are useless without
-//! optimisation, and the engine above them is compiled more often.
+//! The compute devices (CPU and CUDA) and their kernels. This is a separate crate because the kernels must be optimized
+//! even in dev builds, while the engine above them is recompiled more often.
 
-// A build for one processor (`-C target-cpu=native`) has no kernels for lesser ones.
+// A build for one processor (`-C target-cpu=native`) never calls the fallback kernels for older ones.
 #![cfg_attr(target_feature = "avx512bw", allow(dead_code))]
 
-/// As `debug_assert`, which is off here even in tests (`Cargo.toml` says why): holds in
-/// tests and everyday builds, and costs a release nothing.
+/// Replaces `debug_assert`, which is disabled in this crate even in tests (see `Cargo.toml`). Checked in tests and dev
+/// builds, compiled out in release builds.
 macro_rules! invariant {
     ($($condition:tt)*) => {
         if cfg!(invariants) {

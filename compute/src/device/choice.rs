@@ -1,55 +1,50 @@
-//! How a token is to be chosen from a row of logits, for devices that choose
-//! where the logits lie. The meaning of each field is that of
-//! `SamplingParams` in `model/sampler`, as is the order: bias, penalties,
-//! what is allowed, temperature, min_p, top_k, top_p, draw.
+//! Sampling requests and results, for devices that sample without copying the logits to the host. The fields mean the
+//! same as in `SamplingParams` (`model/sampler`) and apply in the same order: bias, penalties, token mask, temperature,
+//! min_p, top_k, top_p, random draw.
 
-/// A choice to be made.
+/// Sampling parameters for one row of logits.
 #[derive(Clone, Copy, Debug)]
 pub struct Choice<'a> {
     /// Row of the step's logits.
     pub row: u32,
-    /// 0 takes the likeliest token; the rest is then not looked at but for bias
-    /// and penalties.
+    /// 0 means greedy sampling, which ignores `top_p`, `top_k`, `min_p` and `uniform`.
     pub temperature: f32,
-    /// Smallest set of tokens with at least this mass.
+    /// Keep the smallest set of tokens with at least this probability mass.
     pub top_p: f32,
     /// Keep the k likeliest; 0 keeps all.
     pub top_k: u32,
     /// Keep tokens at least this fraction as likely as the likeliest.
     pub min_p: f32,
-    /// Where in the distribution the token is drawn, 0 up to 1.
+    /// The random number for the draw, uniform in [0, 1).
     pub unit: f64,
-    /// Added to logits, by token.
+    /// Logit bias as (token, bias).
     pub bias: &'a [(u32, f32)],
-    /// A bit for each token that may be chosen, the lowest first; else all may.
+    /// Bitmask of the allowed tokens, least significant bit first; `None` allows all.
     pub allowed: Option<&'a [u32]>,
-    /// Distinct tokens seen, in rising order, with how often each was generated.
+    /// The distinct tokens to penalize, in ascending order, each with the number of times it was generated.
     pub seen: &'a [(u32, u32)],
-    /// Divides positive logits of tokens seen, multiplies negative ones.
+    /// Repetition penalty: divides positive logits of `seen` tokens and multiplies negative ones.
     pub repetition: f32,
-    /// Subtracted from logits of tokens generated.
+    /// Presence penalty: subtracted once from the logit of a generated token.
     pub presence: f32,
-    /// Subtracted from logits of tokens generated, for each time.
+    /// Frequency penalty: subtracted from a token's logit for each time it was generated.
     pub frequency: f32,
-    /// Log-probabilities of the chosen token and of this many likeliest ones.
+    /// Also return the logprobs of the sampled token and of this many top tokens.
     pub logprobs: Option<u32>,
 }
 
-/// A choice made.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Chosen {
-    /// The token; `None` where a logit was infinite or not a number.
+    /// `None` if a logit was infinite or NaN.
     pub token: Option<u32>,
-    /// Where they were asked for.
+    /// Present if requested.
     pub logprobs: Option<Logprobs>,
 }
 
-/// Natural log-probabilities, of the distribution before bias, penalties and
-/// temperature.
+/// Natural log-probabilities of the raw distribution, before bias, penalties and temperature.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Logprobs {
-    /// Of the chosen token.
     pub chosen: f32,
-    /// The likeliest tokens, likeliest first, of equals the first.
+    /// The likeliest tokens in descending order; ties go to the lower token id.
     pub top: Vec<(u32, f32)>,
 }

@@ -1,57 +1,50 @@
-//! A feed-forward of experts: a router chooses a few of them for each row, and the row
-//! is what they add, weighted.
+//! Mixture-of-experts (MoE) layers: a router selects a few experts for each row, and the output is the weighted sum of
+//! their feed-forwards.
 
-/// How a router's scores become choices and weights.
+/// How router scores select and weight experts. The model fingerprint hashes this type's `Debug` output.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Routing {
-    /// Experts that each row is given to.
+    /// Experts per token (top-k).
     pub chosen: usize,
-    /// Scores become weights one by one, by the logistic function; else by softmax.
+    /// Weights are the sigmoid of each score, rather than a softmax over all.
     pub logistic: bool,
-    /// The weights of those chosen are divided by their sum.
+    /// Renormalize the weights of the selected experts to sum to 1.
     pub normalised: bool,
-    /// Factor on the weights.
+    /// Factor on the routing weights.
     pub scale: f32,
 }
 
-/// How gate and up features become one.
+/// The gated activation that combines the gate and up projections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Gating {
     /// `silu(gate) · up`.
     #[default]
     Silu,
-    /// `gelu(gate) · up`, by tanh.
+    /// `gelu(gate) · up`, with the tanh approximation.
     Gelu,
-    /// `gate · logistic(1.702 · gate) · (up + 1)`, the gate at most 7 and up within ±7.
+    /// `gate · sigmoid(1.702 · gate) · (up + 1)`, with the gate clamped to at most 7 and up to ±7.
     Clamped,
 }
 
-/// The weights of such a layer.
+/// The weights of an MoE layer.
 pub struct Experts<M, V> {
     /// `[experts, hidden]`.
     pub router: M,
-    /// Of the router's scores.
     pub router_bias: Option<V>,
-    /// Added to what experts are chosen by, not to their weights.
+    /// Score correction bias: affects which experts are selected, but not their weights.
     pub correction: Option<V>,
-    /// Factor on what each expert adds.
+    /// Per-expert factor on the output.
     pub scales: Option<V>,
-    /// One for each expert.
     pub experts: Vec<Expert<M, V>>,
-    /// How their features are gated.
     pub gating: Gating,
-    /// How they are chosen.
     pub routing: Routing,
 }
 
-/// One of them.
+/// The feed-forward weights of one expert.
 pub struct Expert<M, V> {
-    /// Gate features, then up features.
+    /// The gate projection stacked on the up projection.
     pub gate_up: M,
-    /// Of these.
     pub gate_up_bias: Option<V>,
-    /// Back to the residual stream.
     pub down: M,
-    /// Of that.
     pub down_bias: Option<V>,
 }

@@ -1,28 +1,25 @@
-//! What holds of FP8 weights on every device.
+//! Device-independent validation of FP8 weights.
 //!
-//! A value is `code · scale`: codes are [`e4m3`](crate::e4m3), scales are those of
-//! the whole matrix, of a row, or of a block ([`Scales`](super::tensor::Scales)).
-//! Activations stay 16 or 32 bits wide on both devices, so what a file says of how
-//! they are to be rounded to FP8 (static or dynamic, scales of its own) is not
-//! needed. The CPU device widens weights to bf16 as it packs them; the CUDA device
-//! keeps the codes.
+//! A weight is `code · scale`: codes are [`e4m3`](crate::e4m3), and [`Scales`](super::tensor::Scales) are per tensor,
+//! per row or per block. A checkpoint's activation quantization scheme (static or dynamic, input scales) is ignored:
+//! activations stay 16 or 32 bits wide, except that CUDA with fast math quantizes them dynamically for large GEMMs. The
+//! CPU device dequantizes the weights to bf16 as it packs them; the CUDA device keeps them in FP8.
 
 use super::tensor::{DType, RawTensor};
 use super::{DeviceError, Result};
 
-/// Refuses FP8 without its scales, scales of something else, and codes that are no
-/// number.
+/// Rejects FP8 weights with missing or mismatched scales, or with NaN codes.
 pub fn check(part: &RawTensor<'_>) -> Result<()> {
     check_scales(part)?;
-    // No branch inside a run, so that it goes at the speed of memory.
+    // Branch-free within a chunk, so that the scan runs at memory speed.
     let nan = |run: &[u8]| run.iter().fold(false, |found, code| found | (code & 0x7f == 0x7f));
     match part.scales.is_some() && part.bytes.chunks(4096).any(nan) {
-        true => Err(DeviceError::Unsupported("an FP8 weight that is not a number".into())),
+        true => Err(DeviceError::Unsupported("FP8 weights contain NaN".into())),
         false => Ok(()),
     }
 }
 
-/// The same without the codes, for who reads them elsewhere.
+/// Like [`check`], but does not read the codes: for callers that check them on the GPU.
 pub fn check_scales(part: &RawTensor<'_>) -> Result<()> {
     let Some(scales) = part.scales else {
         return match part.dtype {
@@ -37,7 +34,7 @@ pub fn check_scales(part: &RawTensor<'_>) -> Result<()> {
     };
     if part.dtype != DType::F8E4m3 || count != Some(scales.values.len()) {
         return Err(DeviceError::Unsupported(format!(
-            "{} scales of {rows} × {cols} for a {} matrix of {} × {}",
+            "{} scales of block size {rows} × {cols} do not match the {} matrix of {} × {}",
             scales.values.len(),
             part.dtype,
             part.rows,
@@ -45,7 +42,7 @@ pub fn check_scales(part: &RawTensor<'_>) -> Result<()> {
         )));
     }
     if !scales.values.iter().all(|s| s.is_finite() && *s > 0.0) {
-        return Err(DeviceError::Unsupported("a scale of FP8 weights that is not a finite number above 0".into()));
+        return Err(DeviceError::Unsupported("every FP8 weight scale must be a finite number above 0".into()));
     }
     Ok(())
 }
@@ -78,7 +75,7 @@ mod tests {
         }
         for nan in [0x7f, 0xff] {
             let codes = [0, 0, 0, 0, 0, nan];
-            assert!(check(DType::F8E4m3, &codes, Some((2, 3, &[1.0]))).unwrap_err().contains("not a number"));
+            assert!(check(DType::F8E4m3, &codes, Some((2, 3, &[1.0]))).unwrap_err().contains("NaN"));
         }
     }
 }

@@ -1,11 +1,10 @@
-//! Inboxes in a device's own memory. Where devices of one host reach each other's memory, a
-//! lane's queries and partials go straight there, and so do the words that say so: nobody
-//! crosses the host's.
+//! Device-resident inboxes. When the GPUs of one host can map each other's memory, a lane's queries, partials and gates
+//! are written there directly and bypass host memory.
 //!
-//! How the two sides come to it: each has its inbox made, offers its file to the peer, and
-//! leaves the key in its [`LaneWords`], which the peer maps anyway. A peer that takes the
-//! file says so there. What is left undone, by older releases too, leaves the host's memory
-//! in use, for either direction by itself.
+//! Setup: each side allocates its inbox, offers the file descriptor to the peer, and publishes the key for it in its
+//! [`LaneWords`], which the peer has mapped anyway. A peer that imports the inbox acknowledges this in the same words.
+//! Each direction falls back to host memory independently if a step of the setup fails, or if the peer is an older
+//! release.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -17,84 +16,78 @@ use super::Result;
 use super::mailbox::{Geometry, LaneWords};
 use crate::kv::exchange::SLOTS;
 
-/// The gates of a lane's layers, then its slots, then a creditor's ring for KV, in the memory
-/// of a device.
+/// Device memory that holds a lane's per-layer gates, then its slots, then (on a creditor) the ring for incoming KV.
 pub trait DeviceInbox: Send + Sync {
-    /// Where it begins, for this process's device.
+    /// Base address on this process's device.
     fn address(&self) -> u64;
 
-    /// What another process's device opens it by; `None` where that is how we have it.
+    /// The file descriptor by which another process imports the inbox; `None` if this inbox is itself imported.
     fn file(&self) -> Option<BorrowedFd<'_>>;
 
-    /// Opens all gates, also while the device waits at one.
+    /// Opens all gates, even while the device is waiting at one.
     fn open_gates(&self);
 }
 
-/// Makes memory of one device that others reach.
+/// Allocates device memory that other devices or NICs can access.
 pub trait InboxMaker: Send + Sync {
-    /// One of ours, for peers to write to, all gates closed.
+    /// Allocates a local inbox for a peer to write to, with all gates closed.
     fn make(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
 
-    /// That of a peer's device, by its file.
+    /// Maps a peer's inbox from its file descriptor.
     fn open(&self, file: OwnedFd, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
 
-    /// Memory for a [`Room`](super::room::Room), which the network's adapters may be given.
+    /// Allocates the memory of a [`GpuDirectBuffer`](super::gpudirect::GpuDirectBuffer), for registration with a NIC.
     fn make_room(&self, bytes: usize) -> Result<Arc<dyn GpuRange>>;
 
-    /// What adapters have written to such memory, and told of, is seen by the device from now on.
+    /// Makes completed NIC writes to such memory visible to the device.
     fn see_writes(&self) -> Result<()>;
 }
 
-/// How large an inbox in a device's memory is.
+/// The layout of a device-resident inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InboxSize {
-    /// Layers that have a gate.
+    /// Number of gates, one per layer.
     pub layers: usize,
-    /// Of its slots.
     pub geometry: Geometry,
-    /// Bytes of the ring.
+    /// Size of the KV ring in bytes.
     pub ring: usize,
 }
 
 impl InboxSize {
-    /// Offset of the slots: they begin at a page of their own.
+    /// Offset of the slots, page-aligned.
     pub const fn slots_at(&self) -> usize {
         (self.layers * size_of::<u32>()).next_multiple_of(4096)
     }
 
-    /// Offset of the ring, likewise.
+    /// Offset of the KV ring, page-aligned.
     pub const fn ring_at(&self) -> usize {
         self.slots_at() + SLOTS * self.geometry.stride()
     }
 
-    /// All of it.
     pub const fn bytes(&self) -> usize {
         self.ring_at() + self.ring
     }
 }
 
-/// The inbox and the gates of a lane's other side.
+/// The inbox and gates at the other end of a lane.
 #[derive(Clone)]
 pub enum PeerInbox {
-    /// In the host's memory.
     Host {
-        /// Its slots.
         slots: Arc<Memory>,
-        /// [`LaneWords`], of which the gates count.
+        /// The peer's [`LaneWords`]; only the gates are used.
         words: Arc<Memory>,
     },
-    /// In its device's.
     Device(Arc<dyn DeviceInbox>),
 }
 
 impl PeerInbox {
-    /// Whether mailboxes of these sizes, and gates for each layer, have room there.
+    /// True if the inbox is large enough for the slots and gates of `size`.
     pub fn fits(&self, size: InboxSize) -> bool {
         match self {
             Self::Host { slots, words } => {
                 slots.len() >= SLOTS * size.geometry.stride() && LaneWords::fit(words, size.layers)
             }
-            // Opened in this size, or not at all.
+            // Importing a smaller inbox would have failed.
             Self::Device(_) => true,
         }
     }

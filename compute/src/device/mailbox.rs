@@ -1,16 +1,13 @@
-//! A lane's fixed memory: where queries and partials land, and the words by which
-//! a device and the thread that carries the lane's messages wait for each other.
+//! A lane's fixed buffers for queries and partials, and the flag words that synchronize a device with the host thread
+//! that drives the lane.
 //!
-//! A lane has [`SLOTS`] query slots at the creditor and as many partial slots at
-//! the debtor. A slot's life: the debtor's device fills the same-numbered slot of
-//! its outbox, which is written to the creditor's inbox with a notification; the
-//! creditor computes from its inbox into its outbox and writes that to the debtor's
-//! inbox, which also says that the slot is free again. Layer l+1 cannot start before
-//! layer l's partials are merged, so a lane never has more than one exchange under
-//! way and two slots are enough.
+//! A lane has [`SLOTS`] query slots on the creditor and as many partial slots on the debtor. In one exchange, the
+//! debtor's device fills an outbox slot, which is written with a notification to the same slot of the creditor's inbox.
+//! The creditor computes from its inbox into its outbox and writes the result to the debtor's inbox, which also frees
+//! the slot. Layer l+1 cannot start before layer l's partials are merged, so a lane has at most one exchange in flight
+//! and two slots are enough.
 //!
-//! Transports write this memory and devices read it, a GPU too: it has its pages
-//! locked and reaches them at the same address.
+//! Transports write this memory and devices read it. A GPU pins the pages and accesses them at their host address.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +19,7 @@ use super::inbox::DeviceInbox;
 use super::room::Room;
 use crate::kv::exchange::{QueryDtype, SLOTS};
 
-/// Bytes before a slot's rows.
+/// Size of a slot's header in bytes.
 pub const HEADER: usize = 64;
 
 /// Sizes of a lane's slots.
@@ -30,21 +27,21 @@ pub const HEADER: usize = 64;
 pub struct Geometry {
     /// Query heads.
     pub heads: usize,
-    /// Elements a head, in the layers with the widest.
+    /// The largest head dimension of any layer.
     pub head_dim: usize,
-    /// Most query rows of one exchange.
+    /// Maximum query rows per exchange.
     pub max_rows: usize,
-    /// Type of queries and of a partial's output; its lse is f32.
+    /// Element type of queries and of a partial's `o`; its `lse` is f32.
     pub dtype: QueryDtype,
 }
 
 impl Geometry {
-    /// What travels in a layer of heads of this width.
+    /// The row layout of a layer with this head dimension.
     pub const fn with(&self, head_dim: usize) -> Rows {
         Rows { heads: self.heads, width: self.heads * head_dim, dtype: self.dtype }
     }
 
-    /// Elements of the queries (or of `o`) of one row.
+    /// Elements per row of queries, or of `o`.
     pub const fn width(&self) -> usize {
         self.heads * self.head_dim
     }
@@ -54,17 +51,17 @@ impl Geometry {
         self.with(self.head_dim).bytes(rows)
     }
 
-    /// Bytes that travel for `rows` queries.
+    /// Message size for `rows` queries, including the header.
     pub const fn query_bytes(&self, rows: usize) -> usize {
         self.with(self.head_dim).query_bytes(rows)
     }
 
-    /// Bytes that travel for the partials of `rows` queries: `o`, then `lse`.
+    /// Message size for the partials of `rows` queries: header, `o`, `lse`.
     pub const fn partial_bytes(&self, rows: usize) -> usize {
         self.with(self.head_dim).partial_bytes(rows)
     }
 
-    /// Bytes from one slot to the next; the same for queries and partials.
+    /// Distance between slots in bytes; the same for queries and partials.
     pub const fn stride(&self) -> usize {
         self.partial_bytes(self.max_rows).next_multiple_of(4096)
     }
@@ -75,14 +72,14 @@ impl Geometry {
     }
 }
 
-/// The rows of a layer's exchange.
+/// The row sizes of one layer's exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rows {
     /// Query heads.
     pub heads: usize,
-    /// Elements of the queries (or of `o`) of one row.
+    /// Elements per row of queries, or of `o`.
     pub width: usize,
-    /// Type of queries and of `o`.
+    /// Element type of queries and of `o`.
     pub dtype: QueryDtype,
 }
 
@@ -92,18 +89,18 @@ impl Rows {
         rows * self.width * self.dtype.size()
     }
 
-    /// Bytes that travel for `rows` queries.
+    /// Message size for `rows` queries, including the header.
     pub const fn query_bytes(&self, rows: usize) -> usize {
         HEADER + self.bytes(rows)
     }
 
-    /// Bytes that travel for the partials of `rows` queries: `o`, then `lse`.
+    /// Message size for the partials of `rows` queries: header, `o`, `lse`.
     pub const fn partial_bytes(&self, rows: usize) -> usize {
         HEADER + self.bytes(rows) + rows * self.heads * 4
     }
 }
 
-/// One side's slots of one direction.
+/// An inbox or outbox: the slots for one direction at one end of a lane.
 pub struct Mailbox {
     memory: Arc<Memory>,
     geometry: Geometry,
@@ -115,176 +112,173 @@ impl Mailbox {
         Ok(Self { memory: Memory::new(SLOTS * geometry.stride())?, geometry })
     }
 
-    /// The memory, to register.
+    /// The memory, for registration with a transport or device.
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
 
-    /// Its sizes.
     pub fn geometry(&self) -> &Geometry {
         &self.geometry
     }
 
-    /// A slot's header, copied out before it is looked at.
+    /// Copies out a slot's header, so that the peer cannot change it during validation.
     ///
     /// # Panics
     ///
-    /// Where there is no such slot.
+    /// If `slot` is out of range.
     pub fn header(&self, slot: u8) -> [u8; HEADER] {
         let mut raw = [0; HEADER];
-        self.memory.read(self.at(slot, 0), &mut raw).expect("slots lie inside their mailbox");
+        self.memory.read(self.at(slot, 0), &mut raw).expect("slots are within the mailbox");
         raw
     }
 
-    /// Writes a slot's header.
     pub fn set_header(&self, slot: u8, header: &[u8; HEADER]) {
-        self.memory.write(self.at(slot, 0), header).expect("slots lie inside their mailbox");
+        self.memory.write(self.at(slot, 0), header).expect("slots are within the mailbox");
     }
 
-    /// Writes one row of queries, or of `o`, behind others of the same width.
+    /// Writes row number `row` of queries, or of `o`. Every row is `bytes.len()` long.
     pub fn write_row(&self, slot: u8, row: usize, bytes: &[u8]) {
         let at = row * bytes.len();
         let start = self.at(slot, HEADER + at + bytes.len()) + HEADER + at;
-        self.memory.write(start, bytes).expect("slots lie inside their mailbox");
+        self.memory.write(start, bytes).expect("slots are within the mailbox");
     }
 
-    /// The first `len` bytes behind a slot's header.
+    /// The first `len` bytes of a slot's payload.
     ///
-    /// An inbox is written by the peer. Between its notification and our answer
-    /// the protocol leaves the slot to us; a peer that writes all the same
-    /// changes numbers that it alone gave and that only its own sequences see,
-    /// and any bit pattern is a number.
+    /// The peer writes an inbox. The protocol forbids it to do so between its notification and our reply. A peer that
+    /// writes anyway only corrupts values that it supplied and that only its own sequences use, and every bit pattern
+    /// is a valid float.
     pub fn body(&self, slot: u8, len: usize) -> &[u8] {
         let at = self.at(slot, HEADER + len) + HEADER;
         // SAFETY: in range, as `at` checks; see above for concurrent writes.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(at), len) }
     }
 
-    /// As [`body`](Self::body), to fill an outbox: its memory is exported to
-    /// nobody, and the transport only reads it between post and arrival.
+    /// Like [`body`](Self::body), for filling an outbox. Outbox memory is never exported, and the transport reads it
+    /// only between posting a write and its delivery.
     pub fn body_mut(&mut self, slot: u8, len: usize) -> &mut [u8] {
         let at = self.at(slot, HEADER + len) + HEADER;
-        // SAFETY: in range; `&mut self` is the only handle on it.
+        // SAFETY: in range, as `at` checks; `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr().add(at), len) }
     }
 
-    /// Where a slot begins, `len` bytes of which are wanted.
+    /// Returns a slot's offset, after checking that the slot exists and holds `len` bytes.
     fn at(&self, slot: u8, len: usize) -> usize {
-        assert!((slot as usize) < SLOTS && len <= self.geometry.stride(), "{len} bytes of slot {slot}");
+        assert!((slot as usize) < SLOTS && len <= self.geometry.stride(), "slot {slot} does not hold {len} bytes");
         self.geometry.offset(slot)
     }
 }
 
-/// A debtor's end of a lane, as its device takes part in it.
+/// The debtor's end of a lane: the memory that its device accesses.
 #[derive(Clone)]
 pub struct LanePort {
-    /// Where queries are put.
+    /// Holds outgoing queries.
     pub outbox: Arc<Mailbox>,
-    /// Where partials land.
+    /// Receives partials.
     pub inbox: Arc<Mailbox>,
-    /// How the two are told of.
     pub words: Arc<LaneWords>,
-    /// Where the rows of both lie instead, if the network's adapters reach the device's memory.
+    /// With GPUDirect RDMA, holds the payloads of both mailboxes instead.
     pub room: Option<Arc<Room>>,
 }
 
-/// The words of a debtor's lane. A device that computes a step by itself raises
-/// [`sent`](Self::sent) when a layer's queries are in the outbox, and waits for that
-/// layer's gate before it merges what came.
+/// A lane's synchronization words, in host memory that the device can access. An asynchronous device increments
+/// [`sent`](Self::sent) when a layer's queries are in the outbox, and waits at that layer's gate before it merges the
+/// partials.
+///
+/// A *gate* is a 32-bit word that a GPU stream or kernel waits on: 0 is closed, anything else is open.
 pub struct LaneWords {
     memory: Arc<Memory>,
     layers: usize,
-    /// What the device has of its own for the peer's to write to.
+    /// The device-resident inbox offered to the peer.
     device: OnceLock<Arc<dyn DeviceInbox>>,
 }
 
 impl LaneWords {
-    /// Offsets: words that different sides write lie in different cache lines.
+    /// Byte offsets. Words written by different parties are in different cache lines.
     const SENT: usize = 0;
     const PASSED: usize = 128;
     const GATES: usize = 192;
-    /// Written by the peer: it uses the device's own inbox.
+    /// Set by the peer when it accepts the device inbox.
     const TAKEN: usize = 64;
-    /// The key of that inbox, behind its length; 0: there is none.
+    /// A length byte (0: no offer), followed by the key of the device inbox.
     const OFFER: usize = Self::PASSED + 4;
 
-    /// All zero, all gates closed.
+    /// All counters start at zero and all gates closed.
     pub fn new(layers: usize) -> distkv_fabric::Result<Self> {
         let memory = Memory::new(Self::stamps_at(layers) + layers * 2 * size_of::<u32>())?;
         Ok(Self { memory, layers, device: OnceLock::new() })
     }
 
-    /// The memory, for a device to reach.
+    /// The memory, for registration with a device or transport.
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
 
-    /// Gates there are.
+    /// Number of gates, one per layer.
     pub fn layers(&self) -> usize {
         self.layers
     }
 
-    /// Whether memory that a peer says holds words has a gate for each layer.
+    /// True if `memory`, which a peer claims holds its words, is large enough for `layers` gates.
     pub fn fit(memory: &Memory, layers: usize) -> bool {
         memory.len() >= Self::GATES + layers * 4
     }
 
-    /// The device has an inbox of its own, whose file the peer is handed for `key`. False where
-    /// that cannot be said: keys of this length have no room.
+    /// Offers a device inbox, whose file descriptor the peer can obtain with `key`. Returns false if the key is too
+    /// long or an inbox was already offered.
     pub fn offer(&self, inbox: Arc<dyn DeviceInbox>, key: &[u8]) -> bool {
         let fits = Self::OFFER + 1 + key.len() <= Self::GATES && self.device.set(inbox).is_ok();
         if fits {
             let said = [&[key.len() as u8], key].concat();
-            self.memory.write(Self::OFFER, &said).expect("before the gates");
+            self.memory.write(Self::OFFER, &said).expect("the offer ends before the gates");
         }
         fits
     }
 
-    /// What a peer's words say of its device's own inbox; untrusted.
+    /// Reads the key of the device inbox that a peer offers. The value is untrusted.
     pub fn offered(theirs: &Memory) -> Option<Vec<u8>> {
         let mut said = [0; Self::GATES - Self::OFFER];
         theirs.read(Self::OFFER, &mut said).ok()?;
         said[1..].get(..said[0] as usize).filter(|key| !key.is_empty()).map(<[u8]>::to_vec)
     }
 
-    /// Tells a peer, in its words, that our device uses that inbox from now on.
+    /// Marks a peer's offer as accepted: our device writes to its device inbox from now on.
     pub fn take(theirs: &Memory) {
         theirs.write(Self::TAKEN, &1u32.to_ne_bytes()).expect("memory has at least a page");
     }
 
-    /// The device's own inbox, if the peer's device uses it: then its gates count, not those
-    /// here.
+    /// The local device inbox, if the peer has accepted it. Its gates then replace the gates in these words.
     pub fn device_inbox(&self) -> Option<&Arc<dyn DeviceInbox>> {
         self.device.get().filter(|_| self.word(Self::TAKEN).load(Ordering::Acquire) != 0)
     }
 
-    /// Layers' queries that lay in the outbox so far, modulo 2³².
+    /// Number of times that a layer's queries were written to the outbox, modulo 2³².
     pub fn sent(&self) -> u32 {
         self.word(Self::SENT).load(Ordering::Acquire)
     }
 
-    /// A layer's queries lie there: said by a device of the host's.
+    /// Increments [`sent`](Self::sent) on behalf of a device that runs on the host.
     pub fn raise_sent(&self) {
         self.word(Self::SENT).fetch_add(1, Ordering::Release);
     }
 
-    /// A step begins whose partials nobody is told of but the device.
+    /// Resets [`is_passed`](Self::is_passed) before a direct step, whose partials signal only the device.
     pub fn begin_direct(&self) {
         self.word(Self::PASSED).store(0, Ordering::Release);
     }
 
-    /// The device has passed the last gate of that step.
+    /// True once the device has passed the last gate of a direct step.
     pub fn is_passed(&self) -> bool {
         self.word(Self::PASSED).load(Ordering::Acquire) != 0
     }
 
-    /// A layer's partials have come. The device closes the gate again.
+    /// Opens a layer's gate because its partials have arrived. The device closes it again.
     pub fn open(&self, layer: usize) {
-        assert!(layer < self.layers, "gate {layer} of {}", self.layers);
+        assert!(layer < self.layers, "gate {layer} is out of range for {} layers", self.layers);
         self.word(Self::GATES + layer * 4).store(1, Ordering::Release);
     }
 
-    /// Nothing more will come: what waits goes on without.
+    /// Opens every gate of a lost or closed lane, so that the device continues without its partials.
     pub fn lose(&self) {
         (0..self.layers).for_each(|layer| self.open(layer));
         if let Some(inbox) = self.device.get() {
@@ -292,34 +286,33 @@ impl LaneWords {
         }
     }
 
-    /// Offset in the memory of the word that counts queries.
+    /// Offset of the [`sent`](Self::sent) counter.
     pub const fn sent_at() -> usize {
         Self::SENT
     }
 
-    /// Offset of the word that says that the last gate was passed.
+    /// Offset of the [`is_passed`](Self::is_passed) flag.
     pub const fn passed_at() -> usize {
         Self::PASSED
     }
 
-    /// Behind the gates are the times, in nanoseconds of the device's clock modulo 2³², at which
-    /// each layer's queries were sent and at which their partials were there.
+    /// Offset of the timestamps, which follow the gates: two per layer, in device nanoseconds modulo 2³².
     const fn stamps_at(layers: usize) -> usize {
         (Self::GATES + layers * size_of::<u32>()).next_multiple_of(64)
     }
 
-    /// Offset of the first of a layer's times.
+    /// Offset of the time at which a layer's queries were sent.
     pub const fn left_at(&self, layer: usize) -> usize {
         Self::stamps_at(self.layers) + layer * 2 * size_of::<u32>()
     }
 
-    /// Offset of the second.
+    /// Offset of the time at which the merge of a layer's partials began.
     pub const fn merged_at(&self, layer: usize) -> usize {
         self.left_at(layer) + size_of::<u32>()
     }
 
-    /// How long the device was without a layer's partials, ns; `None` where it has not had both
-    /// times since.
+    /// Nanoseconds from sending a layer's queries to merging its partials; `None` if the latest exchange does not have
+    /// both timestamps yet.
     pub fn exchange_ns(&self, layer: usize) -> Option<u64> {
         let [left, merged] =
             [self.left_at(layer), self.merged_at(layer)].map(|at| self.word(at).load(Ordering::Acquire));
@@ -333,8 +326,8 @@ impl LaneWords {
     }
 
     fn word(&self, at: usize) -> &AtomicU32 {
-        // SAFETY: within the memory (`new` made room for all gates) and aligned, as
-        // memory begins with a page; everybody treats it as an atomic word.
+        // SAFETY: in bounds, because `new` allocated all words, and aligned, because the memory is page-aligned. All
+        // parties access the word atomically.
         unsafe { AtomicU32::from_ptr(self.memory.as_ptr().add(at).cast()) }
     }
 }
@@ -362,7 +355,7 @@ mod tests {
         assert!(std::panic::catch_unwind(outside).is_err());
     }
 
-    /// On no device; counts how often its gates were opened.
+    /// A fake inbox that counts calls to `open_gates`.
     #[derive(Default)]
     struct Inbox(AtomicU32);
 
@@ -386,19 +379,19 @@ mod tests {
         let theirs = words.memory();
         assert_eq!(LaneWords::offered(theirs), None);
         LaneWords::take(theirs);
-        assert!(words.device_inbox().is_none(), "there is none");
+        assert!(words.device_inbox().is_none(), "no inbox was offered");
         let key: Vec<u8> = (1..=59).collect();
         assert!(!words.offer(inbox.clone(), &[1; 60]));
         let words = LaneWords::new(1000).unwrap();
         let theirs = words.memory();
         assert!(words.offer(inbox.clone(), &key));
         assert_eq!((LaneWords::offered(theirs), words.sent(), words.is_passed()), (Some(key), 0, false));
-        assert!(words.device_inbox().is_none(), "the peer may not be able to use it");
+        assert!(words.device_inbox().is_none(), "the peer has not accepted the offer yet");
         LaneWords::take(theirs);
         assert!(words.device_inbox().is_some());
         words.lose();
         assert_eq!(inbox.0.load(Ordering::Relaxed), 1);
-        // Whatever a peer says there.
+        // A malformed offer is ignored.
         theirs.write(LaneWords::OFFER, &[255; 60]).unwrap();
         assert_eq!(LaneWords::offered(theirs), None);
     }
@@ -418,7 +411,7 @@ mod tests {
         }
         assert_eq!((words.exchange_ns(1), words.exchange_ns(2)), (None, Some(230)));
         words.memory().write(words.left_at(2), &900u32.to_ne_bytes()).unwrap();
-        assert_eq!(words.exchange_ns(2), None, "of the next step only the first");
+        assert_eq!(words.exchange_ns(2), None, "the next step has only its send time");
         assert_eq!(gates(&words), [1, 1, 1]);
     }
 }

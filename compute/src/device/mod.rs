@@ -1,11 +1,13 @@
-//! What runs on the hardware. A [`Device`] offers the kernels of a transformer
-//! step over its own matrices, vectors and activation buffers; everything above
-//! is written once for all devices.
+//! The hardware abstraction. A [`Device`] provides the kernels of a transformer forward pass over its own matrix,
+//! vector and activation buffer types; all code above it is generic over the device.
 //!
-//! A step is: [`Device::begin_step`] with the step's metadata, then kernels in
-//! order, then [`Device::end_step`], then [`Device::choose`] or
-//! [`Device::download`]. Kernels are asynchronous where the hardware is; those
-//! two wait. Nothing in a step allocates.
+//! A step calls [`Device::begin_step`], the kernels in order, [`Device::end_step`], and then either [`Device::sample`]
+//! and [`Device::read_sampled`], or [`Device::download`]. On a GPU the kernels are asynchronous; `read_sampled` and
+//! `download` wait for them.
+//!
+//! Activation buffers are allocated up front. On the CPU, a decode step allocates nothing once a similar step has run
+//! (`tests/cpu_allocations.rs`). On CUDA, a step may make small heap allocations, and allocates GPU or pinned memory
+//! when it is the first to need a cuBLASLt shape, an attention plan, or a larger scratch or staging buffer.
 
 mod choice;
 pub mod cpu;
@@ -36,41 +38,33 @@ use inbox::{InboxMaker, PeerInbox};
 use mailbox::{Geometry, LanePort, LaneWords};
 use tensor::RawTensor;
 
-/// A device refused something.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// The weights are of a kind or shape that this device cannot hold.
+    /// The device does not support this weight type, shape or configuration.
     #[error("unsupported: {0}")]
     Unsupported(String),
-    /// Memory is short.
     #[error("out of memory: {0}")]
     OutOfMemory(String),
-    /// The system refused.
+    /// An OS, driver or library call failed; the device is still usable.
     #[error("{0}")]
     System(String),
-    /// The device broke down: nothing can be done with it any more, in this process.
+    /// A fatal error: this process can no longer use the device.
     #[error("the device is lost: {0}")]
     Lost(String),
 }
 
-/// Result of a device call.
 pub type Result<T> = std::result::Result<T, DeviceError>;
 
-/// Weights of the norms of each query and key head, and of each value head where those
-/// are normed too.
+/// RMSNorm weights applied to each head of Q and K (QK-norm) and optionally V; `[head_dim]` each.
 #[derive(Debug)]
 pub struct HeadNorms<'a, V> {
-    /// Of queries `[head_dim]`.
     pub q: &'a V,
-    /// Of keys.
     pub k: &'a V,
-    /// Of values.
     pub v: Option<&'a V>,
-    /// What is added to the mean square.
     pub eps: f32,
 }
 
-// Derived, they would ask the same of the vector.
+// Deriving `Clone` and `Copy` would require them of `V` too.
 impl<V> Clone for HeadNorms<'_, V> {
     fn clone(&self) -> Self {
         *self
@@ -79,71 +73,65 @@ impl<V> Clone for HeadNorms<'_, V> {
 
 impl<V> Copy for HeadNorms<'_, V> {}
 
-/// Rotary embedding, resolved from the model's configuration.
+/// Rotary position embedding (RoPE), resolved from the model's configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rope {
-    /// Angle a position, for each pair; `head_dim / 2` of them, or fewer where the rest
-    /// of each head is not turned.
+    /// Radians per position for each pair: `head_dim / 2` entries, or fewer with partial RoPE.
     pub inv_freq: Vec<f32>,
-    /// Factor on cos and sin (yarn's attention factor; 1 otherwise).
+    /// Factor on cos and sin: YaRN's attention factor, otherwise 1.
     pub magnitude: f32,
     /// Pairs are (2i, 2i+1) as in GGUF's llama tensors; otherwise (i, i + n) for n pairs.
     pub interleaved: bool,
 }
 
-/// Queries that are longer the further on they stand, for contexts beyond the one that a
-/// model was first trained for.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Position-dependent query scaling for long contexts (Llama 4 style).
+#[derive(Clone, Copy, PartialEq)]
 pub struct Growth {
-    /// How much longer.
     pub by: f32,
-    /// Positions that are alike.
+    /// Number of consecutive positions that share a factor.
     pub every: u32,
 }
 
+// The model fingerprint hashes this text, so it must not follow renames.
+impl std::fmt::Debug for Growth {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Growth").field("by", &self.by).field("every", &self.every).finish()
+    }
+}
+
 impl Growth {
-    /// Factor on the queries at `position`.
     pub fn at(&self, position: u32) -> f32 {
         1.0 + self.by * (1.0 + (position / self.every) as f32).ln()
     }
 }
 
-/// What is to be done for a step that a device has taken in.
+/// What the caller of [`Device::begin_step`] must do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Call its kernels, for this many rows and rows of logits: those of the step,
-    /// or more where the device pads it.
-    Run {
-        /// Rows.
-        rows: usize,
-        /// Rows of logits.
-        logits: usize,
-    },
-    /// The device repeats kernels that it has recorded: call none.
+    /// Call the kernels with these numbers of rows and logit rows, which exceed the step's if the device pads it.
+    Run { rows: usize, logits: usize },
+    /// The device has replayed a CUDA graph: call no kernels.
     Replayed,
 }
 
-/// The rows of a step that have keys with one creditor.
+/// The rows of a step that have KV on one creditor.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneRows<'a> {
-    /// Which.
     pub creditor: InstanceId,
     /// Ascending, disjoint.
     pub rows: &'a [Range<u32>],
-    /// They go to the inbox that the lane has [joined](Device::join_lane).
+    /// The queries go directly to the creditor's inbox; see [`Device::join_lane`].
     pub near: bool,
 }
 
-/// An RMS norm.
+/// The parameters of an RMSNorm.
 #[derive(Debug)]
 pub struct Norm<'a, V> {
-    /// Its weights.
     pub weight: &'a V,
-    /// What is added to the mean square.
     pub eps: f32,
 }
 
-// Derived, they would ask the same of the vector.
+// Deriving `Clone` and `Copy` would require them of `V` too.
 impl<V> Clone for Norm<'_, V> {
     fn clone(&self) -> Self {
         *self
@@ -154,49 +142,47 @@ impl<V> Copy for Norm<'_, V> {}
 
 /// The kernels of a transformer step.
 pub trait Device: Send {
-    /// A linear layer's weights `[out, in]`, in the device's own packing.
+    /// A linear layer's weights `[out, in]`, in a device-specific layout.
     type Matrix: Send + Sync;
     /// A norm's weights or a bias, f32.
     type Vector: Send + Sync;
     /// Activations `[rows, cols]`.
     type Buffer: Send;
 
-    /// For people: `cpu (AVX-512 VNNI, 2 threads)`.
+    /// A human-readable description, such as `cpu (AVX-512 VNNI, 2 threads)`.
     fn describe(&self) -> String;
 
-    /// Loads weights, stacking `parts` along the output features (so Q, K and
-    /// V, or gate and up, become one product). Parts may differ in dtype.
+    /// Loads weights, stacking `parts` along the output features, so that Q, K and V, or gate and up, take one GEMM.
+    /// Parts may differ in dtype.
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Matrix>;
 
-    /// The experts of this layer of the model are loaded next.
+    /// Announces that the experts of `layer` are loaded next.
     fn begin_experts(&mut self, layer: usize) {
         let _ = layer;
     }
 
-    /// As [`load_matrix`](Self::load_matrix), for an expert: a device's kernels for those
-    /// may want weights in another form.
+    /// Like [`load_matrix`](Self::load_matrix), for an expert: MoE kernels may need a different weight layout.
     fn load_expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Matrix> {
         self.load_matrix(parts)
     }
 
-    /// Loads one vector, or several end to end, as f32.
+    /// Loads `parts`, concatenated, as one f32 vector.
     fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Vector>;
 
     /// Allocates activations for up to `rows` rows.
     fn buffer(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer>;
 
-    /// As [`buffer`](Self::buffer), in single precision whatever precision the
-    /// device computes in: the residual stream, logits, lse.
+    /// Like [`buffer`](Self::buffer), but always f32: for the residual stream, logits and lse.
     fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer> {
         self.buffer(rows, cols)
     }
 
-    /// Takes in a step's metadata: positions, KV slots, attention lists, the pool of
-    /// its KV, and which rows have keys with creditors, whose lanes are open.
+    /// Begins a step with its metadata (positions, KV slots, page lists) and KV pool. `lanes` lists the rows that have
+    /// KV on creditors; these lanes must be open.
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass>;
 
-    /// All kernels of the step were called. An error of any of them comes out
-    /// here, at the latest with what waits for them.
+    /// Ends the step, after its last kernel call. A kernel's error is returned here, or at the latest by the next call
+    /// that waits for the device.
     fn end_step(&mut self) -> Result<()> {
         Ok(())
     }
@@ -217,7 +203,7 @@ pub trait Device: Send {
         out: &mut Self::Buffer,
     );
 
-    /// `out[r] += x[r] · Wᵀ (+ bias)`: a projection into the residual stream.
+    /// `out[r] += x[r] · Wᵀ (+ bias)`: a projection added to the residual stream.
     fn linear_add(
         &mut self,
         x: &Self::Buffer,
@@ -227,8 +213,7 @@ pub trait Device: Send {
         out: &mut Self::Buffer,
     );
 
-    /// A linear layer of stacked gate and up features, and SwiGLU of them;
-    /// `gate_up` is scratch for what lies between.
+    /// The fused gate/up projection followed by SwiGLU. `gate_up` is scratch space for the projection.
     fn linear_swiglu(
         &mut self,
         x: &Self::Buffer,
@@ -242,8 +227,8 @@ pub trait Device: Send {
         self.glu(gate_up, rows, Gating::Silu, out);
     }
 
-    /// As [`linear_add`](Self::linear_add) into `out`, and the norm of the sum
-    /// into `normed`, for the linear layer that comes next.
+    /// [`linear_add`](Self::linear_add) into `out`, then RMSNorm of the sum into `normed`. Only a linear layer or MoE
+    /// layer may read `normed`: the device may defer part of the norm to it.
     fn linear_add_norm(
         &mut self,
         x: &Self::Buffer,
@@ -258,9 +243,9 @@ pub trait Device: Send {
         self.rms_norm(out, rows, norm, normed);
     }
 
-    /// On the step's fused QKV rows: RMS-norm of each head where weights are given,
-    /// rotary embedding of Q and K in place, then K and V of every row into `pool` at its
-    /// slot of `layer`. Without KV heads that is all of queries alone.
+    /// On the step's fused QKV rows: applies the per-head RMSNorm if `norms` is given, applies RoPE to Q and K in
+    /// place, and appends each row's K and V to the KV cache at its slot in `layer` of `pool`. If `shape` has no KV
+    /// heads, only the queries are processed.
     fn rope_append(
         &mut self,
         shape: &AttentionShape,
@@ -270,19 +255,17 @@ pub trait Device: Send {
         qkv: &mut Self::Buffer,
     );
 
-    /// The queries of all steps will grow so: told when a model is loaded that needs it.
+    /// Called at load time for models whose steps call [`scale_queries`](Self::scale_queries).
     fn expect_growth(&mut self, growth: Growth) {
         let _ = growth;
     }
 
-    /// Multiplies the query heads of each of the step's rows by what `growth` says of its
-    /// position.
+    /// Multiplies each row's query heads by the [factor](QueryScaling::factor) for its position.
     fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Self::Buffer);
 
-    /// MicroAttention of the step's rows over their local KV in `layer`:
-    /// causal, and limited to the last `window` positions where given. Rows
-    /// `[heads · head_dim]` of `o`, natural-log `lse` `[heads]`; (0, −∞) for a
-    /// row that sees no key.
+    /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to the last `window` positions
+    /// if given. Each row gets `[heads · head_dim]` in `o` and `[heads]` natural-log values in `lse`; a row without
+    /// keys gets (0, −∞).
     fn attention(
         &mut self,
         shape: &AttentionShape,
@@ -294,53 +277,50 @@ pub trait Device: Send {
         lse: &mut Self::Buffer,
     );
 
-    /// Whether the device is given work ahead of what it does: queries are then in the outbox
-    /// once [`LaneWords::sent`](mailbox::LaneWords::sent) says so, not when
-    /// [`send_queries`](Self::send_queries) returns. Partials are there before
-    /// [`merge_partials`](Self::merge_partials) is called, but for a step that is
-    /// [recorded](Self::is_recording): it waits for the gate of their layer.
+    /// True if kernels run asynchronously. Queries are then in the outbox once
+    /// [`LaneWords::sent`](mailbox::LaneWords::sent) has advanced, not when [`send_queries`](Self::send_queries)
+    /// returns. Partials must have arrived before [`merge_partials`](Self::merge_partials) is called, except while
+    /// [capturing](Self::is_capturing): a CUDA graph waits at the layer's [gate](mailbox::LaneWords) instead.
     const AHEAD: bool = false;
 
-    /// Whether the step at hand is only recorded: nothing of it happens before
-    /// [`end_step`](Self::end_step).
+    /// True while the current step is being captured as a CUDA graph: nothing runs before [`end_step`](Self::end_step).
     fn is_recording(&self) -> bool {
         false
     }
 
-    /// Whether what was given to the device can still happen.
+    /// False after an error that keeps the enqueued work from completing.
     fn is_well(&mut self) -> bool {
         true
     }
 
-    /// Type in which queries leave and partials come.
+    /// Element type of the queries sent to creditors and of the partials that they return.
     fn query_dtype(&self) -> QueryDtype {
         QueryDtype::F32
     }
 
-    /// A lane to a creditor is open.
+    /// Registers the memory of a newly opened lane to `creditor`.
     fn open_lane(&mut self, creditor: InstanceId, port: LanePort) -> Result<()>;
 
-    /// What makes inboxes in the device's own memory; `None`: nobody else would reach them.
+    /// The allocator of device-resident inboxes; `None` if peers cannot access this device's memory.
     fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
         None
     }
 
-    /// From now on queries of its rows are put into the creditor's own inbox, and its
-    /// device is told there. Its answers come into
-    /// [our device's](mailbox::LaneWords::device_inbox) where it has taken that.
+    /// Joins a lane, i.e. connects the two devices directly: peer-mapped steps then write queries into `peer_inbox` and
+    /// signal the creditor's device there. Partials arrive in [this device's inbox](mailbox::LaneWords::device_inbox)
+    /// if the creditor has accepted it.
     fn join_lane(&mut self, creditor: InstanceId, theirs: PeerInbox) -> Result<()> {
         let _ = theirs;
-        Err(DeviceError::Unsupported(format!("an exchange with the device of {creditor}")))
+        Err(DeviceError::Unsupported(format!("this device cannot exchange directly with the device of {creditor}")))
     }
 
-    /// It is closed: its gates are open for good, and nothing it brings is merged.
+    /// Forgets a closed lane. Its gates stay open, and no more of its partials are merged.
     fn close_lane(&mut self, creditor: InstanceId);
 
-    /// Puts the query heads (after rotary embedding) of the rows with keys at
-    /// `creditor` into slot `layer % SLOTS` of its outbox.
+    /// Writes the queries (after RoPE) of the rows that have KV on `creditor` to slot `layer % SLOTS` of the outbox.
     fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Self::Buffer);
 
-    /// Merges the partials in that slot of the inbox into `o` and `lse` of these rows.
+    /// Merges the partials in slot `layer % SLOTS` of the inbox into the same rows of `o` and `lse`.
     fn merge_partials(
         &mut self,
         shape: &AttentionShape,
@@ -350,27 +330,26 @@ pub trait Device: Send {
         lse: &mut Self::Buffer,
     );
 
-    /// `out[r]` = what the gates, the first half of `gate_up[r]`, leave of the second half.
+    /// Gated activation (SwiGLU, GeGLU): the gate is the first half of `gate_up[r]`, the up projection the second.
     fn glu(&mut self, gate_up: &Self::Buffer, rows: usize, gating: Gating, out: &mut Self::Buffer);
 
-    /// `out[r] = x[r]`, in the precision of what is computed with.
+    /// `out[r] = x[r]`, cast to the device's compute dtype.
     fn copy(&mut self, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 
-    /// `out[r] = gelu(gate[r]) · up[r]`, of whose parts, each as wide as a gate, the one of
-    /// this number is taken.
+    /// `out[r] = gelu(gate[r]) · up[r][part]`, where a row of `up` consists of slices as wide as `gate`.
     fn gate_by(&mut self, gate: &Self::Buffer, rows: usize, up: &Self::Buffer, part: usize, out: &mut Self::Buffer);
 
-    /// `x[r] *= factor`; with 0 it is 0 whatever it was.
+    /// `x[r] *= factor`. A factor of 0 zeroes `x`, even if it held NaN.
     fn scale(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32);
 
-    /// `x[r]` = `limit` · tanh(`x[r]` / `limit`).
+    /// Logit soft-capping: `x[r] = limit · tanh(x[r] / limit)`.
     fn cap(&mut self, x: &mut Self::Buffer, rows: usize, limit: f32);
 
-    /// `out[r] += x[r] / rms(x[r]) · weight`. Where there are fewer weights than a row has
-    /// elements, each part of so many is normed alone.
+    /// `out[r] += x[r] / rms(x[r]) · weight`. If `weight` is shorter than a row, each slice of that length is
+    /// normalized separately.
     fn add_normed(&mut self, x: &Self::Buffer, rows: usize, norm: Norm<'_, Self::Vector>, out: &mut Self::Buffer);
 
-    /// `out[r] += ` what the experts that are chosen by `routed[r]` make of `x[r]`.
+    /// An MoE layer: routes each row by `routed[r]` and adds the weighted expert outputs for `x[r]` to `out[r]`.
     fn experts(
         &mut self,
         x: &Self::Buffer,
@@ -380,127 +359,121 @@ pub trait Device: Send {
         out: &mut Self::Buffer,
     );
 
-    /// Makes room for steps of up to `rows` rows through such a layer.
+    /// Allocates the scratch space that [`experts`](Self::experts) needs for up to `rows` rows of `layer`.
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Self::Matrix, Self::Vector>) -> Result<()>;
 
-    /// As if each head had seen one key more, whose score is in `sinks` and whose value is
-    /// zero: scales `o`, whose `lse` are over all its keys, wherever they are.
+    /// Attention sinks: rescales `o` as if each head had one more key, with the score in `sinks` and a zero value.
+    /// `lse` must cover all keys, so remote partials are merged first.
     fn sink(&mut self, rows: usize, sinks: &Self::Vector, lse: &Self::Buffer, o: &mut Self::Buffer);
 
-    /// The layers from here on turn queries and keys by another rotary embedding, for which
-    /// room was [made](Self::reserve_rope).
+    /// Selects the RoPE of the following layers, which must have been [reserved](Self::reserve_rope).
     fn turn_by(&mut self, rope: &Rope);
 
-    /// Makes ready for layers that [turn by](Self::turn_by) this.
+    /// Allocates the cos/sin table of `rope`, for [`select_rope`](Self::select_rope).
     fn reserve_rope(&mut self, rope: &Rope) -> Result<()> {
         let _ = rope;
         Ok(())
     }
 
-    /// `out[i] = x[rows[i]]`, for the step's logit rows. All that follows in the step is of these.
+    /// `out[i] = x[rows[i]]`, for the step's logit rows. The rest of the step operates on these rows only.
     fn gather(&mut self, x: &Self::Buffer, rows: &[u32], out: &mut Self::Buffer);
 
-    /// Waits for everything before it and copies `rows` rows to the host.
+    /// Waits for all earlier kernels and copies `rows` rows to the host.
     fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
 
-    /// Whether [`choose`](Self::choose) does.
+    /// True if the device implements [`sample`](Self::sample).
     const CHOOSES: bool = false;
 
-    /// Has a token chosen by each of `choices` from its row of `logits`, which may be
-    /// changed. [`chosen`](Self::chosen) tells which; the next step may have them before,
-    /// as [`CHOSEN`](crate::kv::step::CHOSEN). False where this device leaves that to the
-    /// host.
+    /// Starts sampling one token per request from `logits`, which may be overwritten.
+    /// [`read_sampled`](Self::read_sampled) returns the tokens; the next step can use them before that, through
+    /// [`CHOSEN`](crate::kv::step::CHOSEN) placeholders. Returns false if this device leaves sampling to the host.
     fn choose(&mut self, logits: &mut Self::Buffer, choices: &[Choice<'_>]) -> Result<bool> {
         let _ = (logits, choices);
         Ok(false)
     }
 
-    /// Waits for the tokens that were chosen last, and adds them to `chosen` in the
-    /// order of their choices. A step that was begun since goes on meanwhile.
-    fn chosen(&mut self, chosen: &mut Vec<Chosen>) -> Result<()> {
-        let _ = chosen;
+    /// Waits for the tokens of the last [`sample`](Self::sample) call and appends them to `out` in request order. A
+    /// step begun since then keeps running.
+    fn chosen(&mut self, out: &mut Vec<Chosen>) -> Result<()> {
+        let _ = out;
         Ok(())
     }
 
-    /// Whether there is something that can be done only while it computes nothing: so the
-    /// tokens that were chosen last are to be awaited before it is given another step.
+    /// True if the device has deferred work (frees) that can only run while it is idle. The caller should then wait for
+    /// the last sampled tokens before it begins another step.
     fn needs_rest(&self) -> bool {
         false
     }
 
-    /// How long the step took whose tokens came last; `None`: this device has no clock.
+    /// Timing of the last step that sampled tokens; `None` if the device does not measure it.
     fn step_time(&mut self) -> Result<Option<StepTime>> {
         Ok(None)
     }
 }
 
-/// A step by a device's own clock.
+/// A step's duration, measured by the device's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepTime {
-    /// From its first kernel to the choice of its tokens, but for what is `idle`.
+    /// From the first kernel to the end of sampling, excluding `idle` time.
     pub computed: Duration,
-    /// Waiting for the host: since the step before, and between its logits and that choice.
+    /// Time spent waiting for the host: since the previous step, and between the logits and sampling.
     pub idle: Duration,
 }
 
-/// A debtor's step over lent rBlocks: what is the same in all its layers.
+/// A debtor's step as its creditor sees it: the metadata common to all layers.
 #[derive(Clone, Copy, Debug)]
 pub struct HeldStep<'a> {
-    /// No other step that the kernel is given has it.
+    /// Unique among the steps given to one kernel, which may cache by it.
     pub id: u64,
-    /// The debtor's sequences, in the order of their rows.
+    /// The debtor's sequences, in row order.
     pub seqs: &'a [AttnSeq],
-    /// Their KV here.
+    /// The sequences' KV in the creditor's pool.
     pub runs: &'a [KvRun],
 }
 
-/// What lies in a lane's slots, behind their headers.
+/// The payloads of a lane's query slot and partial slot, without their headers.
 pub struct SlotBody<'a> {
-    /// Type of the elements.
     pub dtype: QueryDtype,
     /// `[rows, heads · head_dim]`.
     pub queries: &'a [u8],
-    /// Room for `o`, alike, then `lse`, f32 `[rows, heads]`.
+    /// Output: `o`, shaped like `queries`, followed by `lse`, f32 `[rows, heads]`.
     pub partials: &'a mut [u8],
 }
 
-/// The memory by which a creditor's device and a debtor's exchange queries and partials.
+/// The memory through which a creditor's device exchanges queries and partials directly with a debtor's.
 pub struct DirectEnds {
     /// The layers of the debtor's model.
     pub layers: Arc<[LayerAttention]>,
-    /// Sizes of the mailboxes.
     pub geometry: Geometry,
-    /// Where queries are put, unless the debtor has taken [our device's
-    /// inbox](LaneWords::device_inbox); within [reach](HolderKernel::reach) already.
+    /// Receives queries, unless the debtor has accepted the [device inbox](LaneWords::device_inbox). Already
+    /// [registered](HolderKernel::register_memory).
     pub inbox: Arc<Memory>,
-    /// Whose gates the debtor opens, likewise.
+    /// Holds the gates that the debtor opens, unless it has accepted the device inbox.
     pub words: Arc<LaneWords>,
-    /// Where the debtor takes partials.
+    /// The debtor's inbox, which receives partials.
     pub theirs: PeerInbox,
 }
 
-/// MicroAttention over lent rBlocks, for a creditor: the same mathematics as
-/// [`Device::attention`], over queries that came from a peer.
+/// The attention backend of a creditor, which holds lent rBlocks. Computes the same MicroAttention as
+/// [`Device::attention`], for queries received from a debtor.
 pub trait HolderKernel: Send {
-    /// Whether it attends to keys in this pool.
+    /// True if this backend can read KV from `pool`.
     fn holds(&self, pool: &KvPool) -> bool {
         pool.on_host().is_some()
     }
 
-    /// Has a lane's memory within reach, until it is [released](Self::release).
+    /// Makes a lane's host memory accessible to the device, until it is [unregistered](Self::unregister_memory).
     fn reach(&mut self, memory: &Arc<Memory>) -> Result<()> {
         let _ = memory;
         Ok(())
     }
 
-    /// A lane's memory is not used any more.
     fn release(&mut self, memory: &Arc<Memory>) {
         let _ = memory;
     }
 
-    /// Attends over one layer, and returns once the partials are there. All of the
-    /// step's sequences lie inside the rows, and all its runs inside the pool (the
-    /// caller has checked).
+    /// Computes one layer's partials and waits for them. The caller has checked that the step's sequences are within
+    /// the query rows and its runs within the pool.
     fn micro_attention(
         &mut self,
         layer: &LayerAttention,
@@ -509,15 +482,13 @@ pub trait HolderKernel: Send {
         body: SlotBody<'_>,
     ) -> Result<()>;
 
-    /// Whether it takes queries of this type where they lie in its device's memory: see
-    /// [`attend_in_place`](Self::attend_in_place).
+    /// True if [`attend_in_place`](Self::attend_in_place) supports queries of `dtype`.
     fn takes_in_place(&self, dtype: QueryDtype) -> bool {
         let _ = dtype;
         false
     }
 
-    /// As [`micro_attention`](Self::micro_attention), with queries at one address of the device's
-    /// and partials at another.
+    /// Like [`micro_attention`](Self::micro_attention), with queries and partials at device addresses.
     fn attend_in_place(
         &mut self,
         layer: &LayerAttention,
@@ -526,28 +497,28 @@ pub trait HolderKernel: Send {
         (queries, partials): (u64, u64),
     ) -> Result<()> {
         let _ = (layer, pool, step);
-        Err(DeviceError::System(format!("queries at {queries:#x} and partials at {partials:#x} of no device")))
+        Err(DeviceError::System(format!("this backend cannot access device addresses {queries:#x}, {partials:#x}")))
     }
 
-    /// Whether it takes queries from this debtor's device, and when: see [`join`](Self::join).
+    /// The kinds of steps for which `debtor` may [`join`](Self::join); `None` if it may not.
     fn joins(&self, debtor: InstanceId) -> Option<Joins> {
         let _ = debtor;
         None
     }
 
-    /// As [`Device::inboxes`].
+    /// See [`Device::inbox_allocator`].
     fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
         None
     }
 
-    /// A lane's devices reach each other's mailboxes. `lane` names it from now on.
+    /// Joins a lane whose two devices can access each other's mailboxes. Later calls identify it by `lane`.
     fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
         let _ = ends;
-        Err(DeviceError::Unsupported(format!("lane {lane}: answers to a debtor's device")))
+        Err(DeviceError::Unsupported(format!("lane {lane}: this backend cannot reply directly to a device")))
     }
 
-    /// As [`micro_attention`](Self::micro_attention), of the layer's queries where that lane's
-    /// debtor has put them, with partials where its device looks for them.
+    /// Like [`micro_attention`](Self::micro_attention), for a joined lane: reads the queries where the debtor's device
+    /// wrote them, and writes the partials to that device's inbox.
     fn attend_joined(
         &mut self,
         lane: u64,
@@ -556,23 +527,21 @@ pub trait HolderKernel: Send {
         step: &HeldStep<'_>,
     ) -> Result<()> {
         let _ = (layer, pool, step);
-        Err(DeviceError::System(format!("lane {lane} was not joined: layer {index}")))
+        Err(DeviceError::System(format!("lane {lane} was not joined (layer {index})")))
     }
 
-    /// Answers all layers of a step of that lane, each as soon as its queries are there;
-    /// returns at once.
+    /// Enqueues all layers of a joined lane's step and returns. Each layer runs as soon as its queries arrive.
     fn answer_ahead(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         let _ = (pool, step);
         Err(DeviceError::System(format!("lane {lane} was not joined")))
     }
 
-    /// That lane is over; its gates are open for good.
+    /// Releases a joined lane. The caller has opened all its gates, so that enqueued work can finish.
     fn part(&mut self, lane: u64) {
         let _ = lane;
     }
 
-    /// Copies one layer of rBlocks that a debtor wrote, one behind the other from `at`
-    /// on, to their places in the pool.
+    /// Copies one layer of `blocks` into the pool. The debtor wrote them contiguously at offset `at` of `from`.
     fn take_in(
         &mut self,
         pool: &Arc<KvPool>,
@@ -586,20 +555,19 @@ pub trait HolderKernel: Send {
         blocks.iter().enumerate().try_for_each(copied).map_err(|e| DeviceError::System(e.to_string()))
     }
 
-    /// As [`take_in`](Self::take_in), from an address of the device's, where the debtor's device
-    /// has put them.
+    /// Like [`import_layer`](Self::import_layer), from a device address.
     fn take_over(&mut self, pool: &Arc<KvPool>, layer: usize, blocks: &[BlockIndex], from: u64) -> Result<()> {
         let _ = (pool, layer, from);
-        Err(DeviceError::System(format!("{} rBlocks in a ring on no device", blocks.len())))
+        Err(DeviceError::System(format!("this backend cannot copy {} rBlocks from device memory", blocks.len())))
     }
 
-    /// As [`give_back`](Self::give_back), to an address that the device reaches.
+    /// Like [`export_block`](Self::export_block), to a device address.
     fn give_over(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
         let _ = (pool, to);
-        Err(DeviceError::System(format!("rBlock {block} for a device, from none")))
+        Err(DeviceError::System(format!("cannot copy rBlock {block} to device memory: the pool is not on a GPU")))
     }
 
-    /// Copies an rBlock, layer after layer, to `at` of `to`.
+    /// Copies all layers of an rBlock, contiguously, to offset `at` of `to`.
     fn give_back(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
         let bytes = pool.shape().layer_bytes();
         let copied = |layer| pool.copy_layer_to(layer, block, to, at + layer * bytes);

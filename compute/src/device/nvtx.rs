@@ -1,6 +1,5 @@
-//! Named ranges of time for profilers (Nsight Systems), by NVIDIA's NVTX library,
-//! opened at run time. Where there is none, or before [`open`], a range costs one
-//! branch and does nothing.
+//! NVTX ranges for profilers such as Nsight Systems. The library is loaded at run time; without it, or before [`open`],
+//! a range costs one branch and does nothing.
 
 #![allow(unsafe_code)]
 
@@ -9,23 +8,23 @@ use std::marker::PhantomData;
 use std::sync::Once;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-/// Where the functions are: version 3 as a library, and the one before.
+/// Libraries to try, in order: NVTX 3, then its predecessor.
 const LIBRARIES: [&CStr; 3] = [c"libnvtx3interop.so", c"libnvtx3interop.so.1", c"libnvToolsExt.so.1"];
 
 type Push = unsafe extern "C" fn(*const c_char) -> c_int;
 type Pop = unsafe extern "C" fn() -> c_int;
 
-/// Null until a library was found. The first is set last.
+/// Null until a library is loaded. `PUSH` is set last.
 static PUSH: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
 static POP: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
 
-/// Looks for the library, once. Ranges that begin afterwards are shown.
+/// Loads the library, once. Only ranges that begin afterwards reach the profiler.
 pub fn open() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         for name in LIBRARIES {
-            // SAFETY: opens a library by its name and looks two functions up in it. It
-            // stays open, so that they remain callable.
+            // SAFETY: `dlopen` and `dlsym` get valid C strings. The library is never closed, so its functions remain
+            // callable.
             let found = unsafe {
                 let library = libc::dlopen(name.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL);
                 if library.is_null() {
@@ -38,17 +37,16 @@ pub fn open() {
             }
             POP.store(found[1], Ordering::Relaxed);
             PUSH.store(found[0], Ordering::Release);
-            tracing::debug!(library = ?name, "ranges of time are shown to profilers");
+            tracing::debug!(library = ?name, "NVTX ranges enabled");
             return;
         }
     });
 }
 
-/// A range of time of this thread, which ends when it is dropped. Ranges of a
-/// thread lie inside one another.
+/// A profiler range on the current thread, which ends on drop. A thread's ranges must nest.
 pub struct Range {
     open: bool,
-    /// It ends in its own thread.
+    /// A range must end on the thread that began it.
     _stays: PhantomData<*const ()>,
 }
 
@@ -58,8 +56,7 @@ pub fn range(name: &'static CStr) -> Range {
     let push = PUSH.load(Ordering::Acquire);
     let open = !push.is_null();
     if open {
-        // SAFETY: the library's function, of this type by its documentation; the name
-        // is a string that lives for ever.
+        // SAFETY: `push` is `nvtxRangePushA`, whose documented signature is `Push`; `name` is a static C string.
         unsafe { std::mem::transmute::<*mut c_void, Push>(push)(name.as_ptr()) };
     }
     Range { open, _stays: PhantomData }
@@ -69,8 +66,8 @@ impl Drop for Range {
     #[inline]
     fn drop(&mut self) {
         if self.open {
-            // SAFETY: set before the function that began it; of this type by its
-            // documentation.
+            // SAFETY: `POP` was set before `PUSH`, which was non-null. It is `nvtxRangePop`, whose documented signature
+            // is `Pop`.
             unsafe { std::mem::transmute::<*mut c_void, Pop>(POP.load(Ordering::Relaxed))() };
         }
     }

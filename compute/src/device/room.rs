@@ -1,10 +1,8 @@
-//! A lane's memory on a device, for the network's adapters. Between hosts, queries, partials and
-//! KV go from one GPU's memory to the other's; the threads that carry the lane post the writes,
-//! and are told of them, but no byte of a row crosses the host's memory.
+//! A lane's GPUDirect RDMA buffer. Between hosts, queries, partials and KV move from GPU memory to GPU memory. Host
+//! threads post the writes and poll the completions, but no payload passes through host memory.
 //!
-//! Each side makes a room and gives the other its key. Both lay theirs out alike, so each knows
-//! where the other's parts begin. The headers of the slots stay in the host's
-//! [mailboxes](super::mailbox), as who reads them is the host.
+//! Each side allocates a buffer and sends its remote key to the other. Both use the same layout, so each knows the
+//! other's offsets. Slot headers stay in the host [mailboxes](super::mailbox), because the host reads them.
 
 use std::sync::Arc;
 
@@ -15,41 +13,37 @@ use super::inbox::InboxMaker;
 use super::mailbox::{Geometry, HEADER};
 use crate::kv::exchange::SLOTS;
 
-/// What a room holds: KV that comes, from its first byte on, rows that come, rows that leave, KV
-/// that leaves.
+/// The layout of a [`GpuDirectBuffer`]: incoming KV (at offset 0), inbox slots, outbox slots, outgoing KV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoomSize {
-    /// Of the slots for rows.
     pub geometry: Geometry,
-    /// Bytes of KV that comes.
+    /// In bytes.
     pub kv: usize,
-    /// Bytes of KV that leaves.
+    /// In bytes.
     pub leaving: usize,
 }
 
 impl RoomSize {
-    /// Offset of the rows that come to a slot.
+    /// Offset of the payload of an inbox slot.
     pub const fn inbox_at(&self, slot: u8) -> usize {
         self.kv.next_multiple_of(4096) + self.geometry.offset(slot) + HEADER
     }
 
-    /// Offset of the rows that leave from a slot.
+    /// Offset of the payload of an outbox slot.
     pub const fn outbox_at(&self, slot: u8) -> usize {
         self.inbox_at(slot) + SLOTS * self.geometry.stride()
     }
 
-    /// Offset of the KV that leaves.
     pub const fn leaving_at(&self) -> usize {
         self.outbox_at(0) - HEADER + SLOTS * self.geometry.stride()
     }
 
-    /// All of it.
     pub const fn bytes(&self) -> usize {
         self.leaving_at() + self.leaving
     }
 }
 
-/// A room of our device's.
+/// A lane's buffer in the local device's memory.
 pub struct Room {
     memory: Arc<dyn GpuRange>,
     maker: Arc<dyn InboxMaker>,
@@ -57,28 +51,26 @@ pub struct Room {
 }
 
 impl Room {
-    /// Allocates one.
     pub fn new(maker: &Arc<dyn InboxMaker>, size: RoomSize) -> Result<Self> {
         Ok(Self { memory: maker.make_room(size.bytes())?, maker: maker.clone(), size })
     }
 
-    /// The memory, to register.
+    /// The memory, for registration with a NIC.
     pub fn memory(&self) -> &Arc<dyn GpuRange> {
         &self.memory
     }
 
-    /// Its parts.
     pub fn size(&self) -> &RoomSize {
         &self.size
     }
 
-    /// Where the device finds what is at an offset.
+    /// The device address of offset `at`.
     pub fn address(&self, at: usize) -> u64 {
-        assert!(at < self.size.bytes(), "a byte beyond its room");
+        assert!(at < self.size.bytes(), "offset is outside the GPUDirect buffer");
         self.memory.device_address() + at as u64
     }
 
-    /// What has been written here, and was told of, is seen by the device from now on.
+    /// Makes completed NIC writes to this buffer visible to the device.
     pub fn see_writes(&self) -> Result<()> {
         self.maker.see_writes()
     }

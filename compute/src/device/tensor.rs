@@ -1,4 +1,4 @@
-//! Weights as they lie in a file: element type, shape and bytes.
+//! Weights as stored in a checkpoint: element type, shape and bytes.
 
 use std::fmt;
 
@@ -13,8 +13,7 @@ pub enum DType {
     F16,
     /// bfloat16.
     Bf16,
-    /// 8-bit float E4M3 ([`crate::e4m3`]); a value is code times scale, and scales
-    /// lie apart ([`Scales`]).
+    /// FP8 E4M3 ([`crate::e4m3`]). A value is code times scale; the [`Scales`] are stored separately.
     F8E4m3,
     /// GGUF: 32 signed bytes and one f16 scale.
     Q8_0,
@@ -36,45 +35,41 @@ pub enum DType {
     Q5K,
     /// GGUF: 256 6-bit values with 8-bit sub-scales.
     Q6K,
-    /// GGUF: 32 entries of a table of 16 and one f16 scale.
+    /// GGUF: 32 indices into a 16-entry lookup table, and one f16 scale.
     Iq4Nl,
-    /// GGUF: 256 entries of the same table with 6-bit sub-scales.
+    /// GGUF: 256 indices into the `Iq4Nl` table, with 6-bit sub-scales.
     Iq4Xs,
-    /// GGUF: 128 signs and one f16 scale.
+    /// GGUF: 128 sign bits and one f16 scale.
     Q1_0,
-    /// GGUF: 256 values −1, 0 and 1 and one f16 scale, five values a byte.
+    /// GGUF: 256 ternary values (−1, 0, 1), five per byte, and one f16 scale.
     Tq1_0,
-    /// The same, four values a byte.
+    /// Like `Tq1_0`, with four values per byte.
     Tq2_0,
-    /// GGUF: 256 values of three, eight at a time on a grid and moved up or down by an
-    /// eighth, with 3-bit sub-scales.
+    /// GGUF: 256 ternary values, coded eight at a time by a grid (codebook) and shifted by ±1/8, with 3-bit sub-scales.
     Iq1S,
-    /// The same with twice as many sub-scales.
+    /// Like `Iq1S`, with twice as many sub-scales.
     Iq1M,
-    /// GGUF: 256 values of 2 bits and a little, eight at a time on a grid, with 4-bit
-    /// sub-scales.
+    /// GGUF: 256 values of just over 2 bits, coded eight at a time by a grid, with 4-bit sub-scales.
     Iq2Xxs,
-    /// The same on a finer grid.
+    /// Like `Iq2Xxs`, with a larger grid.
     Iq2Xs,
-    /// The same on the finest.
+    /// Like `Iq2Xs`, with a still larger grid.
     Iq2S,
-    /// GGUF: 256 values of 3 bits and a little, four at a time on a grid, with 4-bit
-    /// sub-scales.
+    /// GGUF: 256 values of just over 3 bits, coded four at a time by a grid, with 4-bit sub-scales.
     Iq3Xxs,
-    /// The same on a finer grid.
+    /// Like `Iq3Xxs`, with a larger grid.
     Iq3S,
-    /// 32 4-bit floats E2M1 that share a power of two (OCP microscaling).
+    /// 32 FP4 (E2M1) values that share a power-of-two scale (OCP microscaling).
     Mxfp4,
-    /// 32 4-bit floats E2M1, and an f32 scale for each half of them: what NVFP4 becomes
-    /// when it is read.
+    /// NVFP4 as the loader repacks it: 32 FP4 (E2M1) values and one f32 scale per 16.
     Nvfp4,
-    /// 4-bit codes whose scales and zero points lie apart (GPTQ, AWQ and others). No
-    /// device takes them: whoever reads the file makes another type of them.
+    /// 4-bit codes with separately stored scales and zero points (GPTQ, AWQ and others). No device accepts this type:
+    /// the loader converts it first.
     Int4,
 }
 
 impl DType {
-    /// Elements that are stored together.
+    /// Elements per quantization block.
     pub const fn block_len(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 | Self::F8E4m3 => 1,
@@ -88,7 +83,7 @@ impl DType {
         }
     }
 
-    /// Bytes of one such block.
+    /// Bytes per quantization block.
     pub const fn block_bytes(self) -> usize {
         match self {
             Self::F32 => 4,
@@ -121,8 +116,7 @@ impl DType {
         }
     }
 
-    /// Bytes of `elements` elements; `None` where they do not fill whole blocks
-    /// or the size overflows.
+    /// Size of `elements` elements in bytes; `None` if they do not fill whole blocks or the size overflows.
     pub fn bytes(self, elements: usize) -> Option<usize> {
         if !elements.is_multiple_of(self.block_len()) {
             return None;
@@ -167,29 +161,28 @@ impl fmt::Display for DType {
     }
 }
 
-/// Scales of a matrix of FP8: one for each block of it.
+/// The scales of an FP8 matrix, one per block.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scales<'a> {
-    /// Rows and columns that share a scale; the last blocks may have fewer. All of
-    /// the matrix, a row, or 128 × 128 in files as they are found.
+    /// Rows and columns that share a scale; edge blocks may be smaller. Checkpoints use the whole matrix, one row, or
+    /// 128 × 128.
     pub block: (usize, usize),
     /// `[ceil(rows / block.0), ceil(cols / block.1)]`, row-major; finite and above 0.
     pub values: &'a [f32],
 }
 
 impl Scales<'_> {
-    /// The scales of a row of a matrix of `cols` columns: one for each `block.1`.
+    /// The scales for one row of a matrix with `cols` columns: one per `block.1` columns.
     pub fn row(&self, row: usize, cols: usize) -> &[f32] {
         let width = cols.div_ceil(self.block.1);
         &self.values[row / self.block.0 * width..][..width]
     }
 }
 
-/// A tensor in a mapped or read file: `[rows, cols]`, row-major, quantisation
-/// blocks along `cols`. A vector has one row.
+/// A checkpoint tensor in host memory: `[rows, cols]`, row-major, with quantization blocks along `cols`. A vector has
+/// one row.
 #[derive(Clone, Copy, Debug)]
 pub struct RawTensor<'a> {
-    /// Element type.
     pub dtype: DType,
     /// Output features (rows of a weight matrix).
     pub rows: usize,
@@ -197,9 +190,9 @@ pub struct RawTensor<'a> {
     pub cols: usize,
     /// `rows × dtype.bytes(cols)` bytes, of no particular alignment.
     pub bytes: &'a [u8],
-    /// Where the same bytes lie in a file, if they do: for devices that read them
-    /// from there rather than through the mapping.
+    /// The location of `bytes` in a file, if any: for devices that read the file directly instead of through the memory
+    /// mapping.
     pub stored: Option<Stored<'a>>,
-    /// What the codes are multiplied with: those of FP8 have them, no others.
+    /// Present for FP8 only.
     pub scales: Option<Scales<'a>>,
 }

@@ -1,4 +1,3 @@
-//! What the kernels are told: the structs of `cuda/api.h`, written from it when
-//! the program is built.
+//! Kernel argument structs, generated from `cuda/api.h` by the build script.
 
 include!(concat!(env!("OUT_DIR"), "/cuda_api.rs"));

@@ -9,25 +9,23 @@ use super::gemm::quantized::Codes;
 use crate::device::Result;
 use crate::device::cpu::affine::Form;
 
-/// Rows for which a buffer holds sums of squares: those of the kernels for few
-/// rows.
+/// Maximum rows of the GEMV chain kernels, and the number of rows for which a buffer stores sums of squares.
 pub const FEW_ROWS: usize = 32;
 
-/// Activations `[rows, cols]`: of the working precision, or f32.
+/// Activations `[rows, cols]`, in the compute dtype or f32.
 pub struct Buffer {
     memory: GpuMemory,
     rows: usize,
     cols: usize,
     single: bool,
     squares: GpuMemory,
-    /// The rows are not divided by their root mean square yet: the sums of
-    /// squares that the next linear layer needs for that lie in `squares`, and
-    /// this is what it adds to their mean.
+    /// `Some(eps)` if the RMSNorm of these rows is incomplete: the next linear layer must divide by the root mean
+    /// square, using the sums of squares in `squares`.
     pub(super) unscaled: Option<f32>,
 }
 
 impl Buffer {
-    /// Room for `rows` rows, all NaN: what is read before it is written shows.
+    /// Allocates `rows` rows, uninitialized. The device fills its buffers with NaN to expose reads before writes.
     pub(super) fn new(
         context: &Arc<Context>,
         element: Element,
@@ -41,32 +39,28 @@ impl Buffer {
         Ok(Self { memory, rows, cols, single, squares, unscaled: None })
     }
 
-    /// Where it begins.
     pub fn address(&self) -> u64 {
         self.memory.address()
     }
 
-    /// Where the sums of squares are: f32 `[FEW_ROWS, ceil(cols / 32)]`.
+    /// Address of the sums of squares: f32 `[GEMV_MAX_ROWS, ceil(cols / 32)]`.
     pub(super) fn squares(&self) -> u64 {
         self.squares.address()
     }
 
-    /// Its memory.
     pub(super) fn memory(&self) -> &GpuMemory {
         &self.memory
     }
 
-    /// Rows there is room for.
+    /// Capacity in rows.
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// Elements of a row.
     pub fn cols(&self) -> usize {
         self.cols
     }
 
-    /// Elements are f32.
     pub fn is_single(&self) -> bool {
         self.single
     }
@@ -83,17 +77,14 @@ impl Vector {
         Self { memory, len }
     }
 
-    /// Where it begins.
     pub fn address(&self) -> u64 {
         self.memory.address()
     }
 
-    /// Elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// No elements at all.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -102,25 +93,25 @@ impl Vector {
 /// The scales of FP8 weights: f32 `[ceil(outs / 2^shift), cols]`.
 pub(super) struct Fp8Scales {
     pub memory: GpuMemory,
-    /// A scale is for `2^shift` output features.
+    /// Each scale covers `2^shift` output features.
     pub shift: u32,
-    /// 1, or one for each 128 input features and up to three more.
+    /// 1, or one per 128 input features, rounded up to a multiple of 4.
     pub cols: u32,
 }
 
-/// How the weights of a matrix lie.
+/// The memory layout of a matrix.
 pub(super) enum Layout {
-    /// In the working precision.
+    /// Row-major in the compute dtype.
     Plain,
     /// See `cuda/gemm/fp8.cuh`.
     Fp8(Fp8Scales),
-    /// Quantised: see `cuda/gemm/quantized.cuh`.
+    /// See `cuda/gemm/quantized.cuh`.
     Packed(Codes),
-    /// Quantised, of an expert: see `cuda/moe/quantized.cuh`.
+    /// See `cuda/moe/quantized.cuh`.
     Strips(Form),
 }
 
-/// A linear layer's weights `[outs, ins]`: of the working precision, FP8, or quantised.
+/// A linear layer's weights `[outs, ins]`: in the compute dtype, FP8, or quantized.
 pub struct Matrix {
     memory: Arc<GpuMemory>,
     outs: usize,
@@ -133,37 +124,36 @@ impl Matrix {
         Self { memory, outs, ins, layout }
     }
 
-    /// Whether the GPU reads the weights from the host's memory.
+    /// True if the GPU reads the weights from pinned host memory.
     pub(super) fn is_on_host(&self) -> bool {
         self.memory.is_on_host()
     }
 
-    /// Whether they are of the working precision.
+    /// True if the weights are in the compute dtype.
     pub(super) fn is_plain(&self) -> bool {
         matches!(self.layout, Layout::Plain)
     }
 
-    /// What its codes stand for, where the weights are quantised and not an expert's.
+    /// The dequantization parameters, if the weights are quantized and not an expert's.
     pub(super) fn packed(&self) -> Option<&Codes> {
         if let Layout::Packed(codes) = &self.layout { Some(codes) } else { None }
     }
 
-    /// The form, where the weights are an expert's and quantised.
+    /// The quantization format, if the weights are a quantized expert's.
     pub(super) fn strips(&self) -> Option<Form> {
         if let Layout::Strips(form) = self.layout { Some(form) } else { None }
     }
 
-    /// The scales, where the weights are FP8.
+    /// The scales, if the weights are FP8.
     pub(super) fn fp8(&self) -> Option<&Fp8Scales> {
         if let Layout::Fp8(scales) = &self.layout { Some(scales) } else { None }
     }
 
-    /// Bytes from one feature of an expert to the next.
+    /// Bytes per output feature of an expert's matrix.
     pub(super) fn feature_bytes(&self) -> usize {
         self.memory.len() / self.outs.max(1)
     }
 
-    /// Where it begins.
     pub fn address(&self) -> u64 {
         self.memory.address()
     }

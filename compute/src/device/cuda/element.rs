@@ -1,27 +1,25 @@
-//! The working precision of a CUDA device: activations, weights, and KV unless
-//! that is FP8.
+//! The compute dtype of a CUDA device.
 
 use crate::device::{DeviceError, Result};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::rblock::KvDtype;
 
-/// Element type of activations, weights and most KV. The residual stream, sums and
-/// logits are f32 whatever it is.
+/// Element type of activations, unquantized weights, and the KV cache unless that is FP8. The residual stream,
+/// accumulators and logits are always f32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Element {
-    /// bfloat16.
     Bf16,
     /// IEEE half precision.
     F16,
 }
 
 impl Element {
-    /// Bytes.
+    /// Size in bytes.
     pub const fn size(self) -> usize {
         2
     }
 
-    /// How kernels for it are named: `<kernel>_bf16`.
+    /// The suffix of kernel names for this type, as in `<kernel>_bf16`.
     pub const fn suffix(self) -> &'static str {
         match self {
             Self::Bf16 => "bf16",
@@ -29,18 +27,18 @@ impl Element {
         }
     }
 
-    /// That in which KV of `dtype` is attended to.
+    /// The compute dtype for a KV cache of `dtype`.
     pub fn of_kv(dtype: KvDtype) -> Result<Self> {
         match dtype {
             KvDtype::Bf16 | KvDtype::Fp8 => Ok(Self::Bf16),
             KvDtype::F16 => Ok(Self::F16),
             KvDtype::F32 => {
-                Err(DeviceError::Unsupported("CUDA: KV in f32; its kernels read bf16, f16 or fp8 (--kv-dtype)".into()))
+                Err(DeviceError::Unsupported("CUDA: f32 KV cache; use bf16, f16 or fp8 (--kv-dtype)".into()))
             }
         }
     }
 
-    /// The same for queries on their way to a creditor.
+    /// The matching dtype of queries sent to a creditor.
     pub const fn query_dtype(self) -> QueryDtype {
         match self {
             Self::Bf16 => QueryDtype::Bf16,
@@ -48,7 +46,7 @@ impl Element {
         }
     }
 
-    /// The two bytes of a value, rounded to nearest even.
+    /// Converts to this type's bits, rounding to nearest even.
     pub fn narrow(self, value: f32) -> u16 {
         match self {
             Self::Bf16 => half::bf16::from_f32(value).to_bits(),
@@ -56,7 +54,6 @@ impl Element {
         }
     }
 
-    /// One value, from its two bytes.
     pub fn widen(self, bits: u16) -> f32 {
         match self {
             Self::Bf16 => half::bf16::from_bits(bits).to_f32(),

@@ -1,13 +1,11 @@
 //! The CUDA device: one GPU.
 //!
-//! A step's metadata is copied to fixed places in the GPU's memory; its kernels
-//! read there how many rows and sequences it has and where their KV lies. So the
-//! kernels of a decode step can be recorded once for each of a few numbers of
-//! rows and replayed as one graph: the host then gives the GPU one copy and one
-//! launch a step.
+//! A step's metadata is copied to fixed addresses in GPU memory, where the kernels read the row and sequence counts and
+//! the KV page lists. A decode step can therefore be captured as a CUDA graph once per padded batch size; replaying it
+//! costs the host one copy and one launch.
 //!
-//! Activations, weights and KV are of one [`Element`]; the residual stream,
-//! sums, lse and logits are f32.
+//! Activations, weights and KV have one [`Element`] type, the compute dtype; the residual stream, accumulators, lse and
+//! logits are f32.
 
 pub mod api;
 mod attention;
@@ -64,17 +62,17 @@ use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 
-/// Query heads and rows that one tile of the decode kernel takes: a sequence of
-/// at most so many is decoded, any other prefilled (`cuda/attention/paged_kv.cuh`).
+/// Query rows times GQA group size that fit one tile of the decode kernel. Sequences within this limit use the decode
+/// kernel, all others the prefill kernel (`cuda/attention/paged_kv.cuh`).
 const DECODE_TILE: usize = 16;
-/// Pages of a step there is room for at first.
+/// Initial capacity of a step's page list.
 const FIRST_PAGES: usize = 1 << 16;
-/// Where in a step's metadata the number of logit rows is.
+/// Offset of the logit row count in the step metadata.
 const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
 
 /// A GPU as a [`Device`].
 pub struct CudaDevice {
-    // Waits for the GPU before anything is freed: fields go in order.
+    // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: Drain,
     recorded: Recorded,
     options: CudaOptions,
@@ -87,39 +85,39 @@ pub struct CudaDevice {
     turns: Turns,
     clock: Clock,
     chooser: Option<Chooser>,
-    /// u32 `[logits]`: the tokens that were chosen last, for the step that follows.
+    /// u32 `[logits]`: the tokens sampled last, which the next step embeds.
     chosen: GpuMemory,
     loader: Option<Loader>,
     step: StepMemory,
     at: Addresses,
     taken: Taken,
-    /// The rest of the step is of its logit rows.
+    /// The rest of the step operates on its logit rows only.
     gathered: bool,
-    /// The step's contexts are short: a layer's attention turns and appends too, and
-    /// this is what it will need for that.
+    /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,
-    /// Where the experts lie that are being loaded.
+    /// Where the experts that are being loaded are placed.
     experts_at: Place,
-    /// Queries are longer from this position on, and each as many.
+    /// The interval of query scaling, which is also the first position that it affects.
     grow_every: Option<usize>,
-    /// What a kernel of the step was refused for.
+    /// The step's first error. Later kernel calls are skipped, and `end_step` returns it.
     failed: Option<DeviceError>,
     stream: Arc<Stream>,
     context: Arc<Context>,
 }
 
+/// Waits for the GPU on drop.
 struct Drain(Arc<Context>);
 
 impl Drop for Drain {
     fn drop(&mut self) {
-        // An error was reported by the step that it belongs to.
+        // The step that caused an error has already reported it.
         let _ = self.0.synchronize();
     }
 }
 
 impl Drop for CudaDevice {
     fn drop(&mut self) {
-        // Before the fields go, the first of which waits for the GPU.
+        // Unblock streams that wait for a creditor, because dropping `_drain` waits for the GPU.
         self.lanes.lose_all();
     }
 }
@@ -157,7 +155,7 @@ impl CudaDevice {
             turns: Turns::new(&context, options.ordinal)?,
             clock: Clock::new(&context)?,
             chooser: None,
-            chosen: GpuMemory::new(&context, most.logits * size_of::<u32>(), "chosen tokens")?,
+            chosen: GpuMemory::new(&context, most.logits * size_of::<u32>(), "sampled tokens")?,
             loader: None,
             kernels,
             options,
@@ -174,33 +172,32 @@ impl CudaDevice {
         })
     }
 
-    /// Behind its first steps, the longest of which was taken twice: chooses how those of other lengths are computed.
+    /// Autotunes cuBLASLt for smaller batch sizes. Call it after the warm-up steps, the largest of which must have run
+    /// twice.
     pub fn learn(&mut self) -> Result<()> {
         self.context.bind()?;
         let started = std::time::Instant::now();
         self.linears.learn(&self.stream);
         self.stream.synchronize()?;
-        tracing::info!(took = ?started.elapsed(), "learnt to compute steps of other lengths");
+        tracing::info!(took = ?started.elapsed(), "autotuned cuBLASLt for all batch sizes");
         Ok(())
     }
 
-    /// Whether the step that was begun last is of short contexts only, which a kernel
-    /// of their own attends to.
+    /// True if the last step begun uses the fused attention kernel for short contexts.
     pub fn is_short(&self) -> bool {
         self.short.is_some()
     }
 
-    /// What the GPU is.
     pub fn properties(&self) -> &driver::Properties {
         self.context.properties()
     }
 
-    /// The stream of its steps.
+    /// The stream that runs the steps.
     pub fn stream(&self) -> &Arc<Stream> {
         &self.stream
     }
 
-    /// Copies rows from the host to the beginning of `x`: for tests and benches.
+    /// Copies rows from the host to the start of `x`, for tests and benchmarks.
     pub fn upload(&mut self, x: &mut Buffer, values: &[f32]) -> Result<()> {
         self.context.bind()?;
         self.settle()?;
@@ -209,30 +206,28 @@ impl CudaDevice {
         self.rows.upload(&self.stream, x, values)
     }
 
-    /// A creditor's kernel on the same GPU, to attend to what its pool lends.
+    /// A creditor backend on the same GPU, for the rBlocks that this device's pool lends.
     pub fn holder(&self) -> Result<CudaHolder> {
         CudaHolder::new(&self.context, &self.kernels, self.options.element, self.inbox_maker())
     }
 
-    /// They leave half of the reserve to the driver and the matrix library.
+    /// Inboxes leave half of the reserve free for the driver and cuBLASLt.
     fn inbox_maker(&self) -> Arc<Inboxes> {
         Arc::new(Inboxes::new(&self.context, self.reserve() / 2))
     }
 
-    /// Merges partials that lie in a lane's inbox, without waiting for them: for
-    /// benches.
+    /// Merges the partials already in a lane's inbox, without waiting at the gate. For benchmarks.
     pub fn merge_again(&mut self, shape: &AttentionShape, creditor: InstanceId, o: &mut Buffer, lse: &mut Buffer) {
         let rows = self.taken.rows;
         self.attempt(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
     }
 
-    /// Address of the number of rows in use.
+    /// Device address of the number of rows in use.
     fn counts(&self) -> u64 {
         self.at.step + if self.gathered { LOGIT_ROWS } else { 0 }
     }
 
-    /// Does `launch`, behind the linear layers that are queued, unless a kernel of
-    /// the step was refused already.
+    /// Flushes the queued linear layers and runs `launch`, unless the step has already failed.
     fn attempt<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
         self.queue(|d| {
             d.linears.flush(&d.stream)?;
@@ -240,7 +235,7 @@ impl CudaDevice {
         })
     }
 
-    /// As [`attempt`](Self::attempt), for linear layers, which queue themselves.
+    /// Like [`try_launch`](Self::try_launch) without the flush: for linear layers, which may join the queue.
     fn queue<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
         if self.failed.is_some() {
             return T::default();
@@ -251,10 +246,10 @@ impl CudaDevice {
         })
     }
 
-    /// The address of a layer of the pool.
+    /// The device address of a layer of the pool.
     fn layer(pool: &KvPool, layer: usize) -> Result<u64> {
         let base = pool.device_address().ok_or_else(|| {
-            DeviceError::Unsupported("CUDA: KV in the host's memory; its pool lies on the GPU".into())
+            DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into())
         })?;
         Ok(base + pool.offset(layer, 0) as u64)
     }
@@ -278,7 +273,7 @@ impl CudaDevice {
         let (mut rows, mut logits) = (self.taken.rows, self.taken.logits);
         let padded = driver::graphs::padded(rows);
         let fits = self.attention.is_fit(pool);
-        // There queries are turned where nobody else sees them.
+        // Query scaling rules out the fused kernel, which applies RoPE to queries without storing them.
         let grown = self.grow_every.is_some_and(|every| self.taken.deepest + self.taken.most > every);
         let shares = self.attention.shares(padded, &self.taken).filter(|_| fits && lanes.is_empty() && !grown);
         self.short = shares.map(|shares| ShortStep { shares, norms: NormsAt::default() });
@@ -431,7 +426,7 @@ impl Device for CudaDevice {
         self.attempt(|d| {
             if shape.kv_heads > 0 && d.attention.fit(&d.kernels, &d.stream, shape, pool)? {
                 d.recorded.clear();
-                d.short = None; // it was for others
+                d.short = None; // the split was computed for another shape or pool
             }
             if norms.is_some_and(|norms| norms.v.is_some()) {
                 d.attention.forgo_short();
@@ -556,7 +551,7 @@ impl Device for CudaDevice {
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
-        // The router may share a launch with what comes before.
+        // The router's GEMV may join the launch of the preceding linear layers.
         self.queue(|d| {
             let counts = d.counts();
             d.mixtures.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
@@ -581,7 +576,7 @@ impl Device for CudaDevice {
     }
 
     fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Buffer) {
-        // In short contexts they are as they were: `begin` has seen to it.
+        // `begin` selects the fused kernel only if every row's factor is 1.
         if self.short.is_none() {
             let rows = self.recorded.rows().unwrap_or(self.taken.rows);
             self.attempt(|d| d.rows.grow(&d.stream, &d.at, rows, shape.q_width(), growth, qkv));
@@ -615,7 +610,7 @@ impl Device for CudaDevice {
             self.chooser = Some(Chooser::new(&self.context, &self.kernels, most, logits.cols())?);
         }
         let counts = self.at.step + LOGIT_ROWS;
-        let Self { chooser: Some(chooser), stream, chosen, clock, .. } = self else { unreachable!("made above") };
+        let Self { chooser: Some(chooser), stream, chosen, clock, .. } = self else { unreachable!("created above") };
         let staged = chooser.stage(rows, choices)?;
         clock.choose(stream)?;
         chooser.run(stream, counts, logits, staged, chosen)?;

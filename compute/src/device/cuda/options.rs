@@ -1,4 +1,4 @@
-//! How to make a CUDA device.
+//! Configuration of a CUDA device.
 
 use super::driver::Properties;
 use super::element::Element;
@@ -6,34 +6,33 @@ use super::gemm::chain::FENCED_BELOW;
 use crate::device::cpu::Math;
 use crate::device::{DeviceError, Result};
 
-/// How to make a CUDA device.
 #[derive(Clone, Copy, Debug)]
 pub struct CudaOptions {
-    /// Which GPU, from 0 on.
+    /// The GPU's index, from 0.
     pub ordinal: usize,
-    /// Type of activations, weights and KV.
+    /// Compute dtype of activations, weights and KV.
     pub element: Element,
-    /// Most rows of a step.
+    /// Maximum rows per step.
     pub max_rows: usize,
-    /// Most sequences, and rows of logits, of a step.
+    /// Maximum sequences, and logit rows, per step.
     pub max_seqs: usize,
-    /// Record decode steps and replay them. Off for comparisons.
+    /// Capture decode steps as CUDA graphs and replay them. Disabled only for comparisons.
     pub graphs: bool,
-    /// Layers of the model, from the first on, whose experts lie in the host's memory.
+    /// Number of leading layers whose experts are stored in pinned host memory.
     pub host_experts: usize,
-    /// Whether rows of prompts, and of many answers at once, are multiplied in FP8 where the weights
-    /// are: `Exact` leaves them in the working precision.
+    /// With `Fast`, prefill and large decode batches quantize activations for FP8 GEMMs with FP8 weights. With `Exact`,
+    /// activations stay in the compute dtype.
     pub math: Math,
-    /// A row's results do not depend on the other rows of its step, to the last bit: all rows take the kernels
-    /// of prompts, and no sum is split.
+    /// Makes a row's results bitwise independent of the rest of the batch: all rows use the prefill kernels, and there
+    /// is no split-K.
     pub batch_invariant: bool,
-    /// Launches of linear layers with fewer bytes of weights hand rows on behind a
-    /// fence: for comparisons.
+    /// GEMV chains with fewer weight bytes than this pass activations between layers with a memory fence. Tests
+    /// override it to cover both paths.
     pub fenced_below: u64,
 }
 
 impl CudaOptions {
-    /// For steps of so many rows and sequences: recorded, exact, with all weights on the GPU.
+    /// The defaults: CUDA graphs, exact math, all weights on the GPU.
     pub fn new(ordinal: usize, element: Element, max_rows: usize, max_seqs: usize) -> Self {
         Self {
             ordinal,
@@ -48,13 +47,13 @@ impl CudaOptions {
         }
     }
 
-    /// Refuses what such a GPU cannot do.
+    /// Rejects options that `gpu` does not support.
     pub(super) fn check(&self, gpu: &Properties) -> Result<()> {
         let (major, minor) = gpu.capability;
         if self.batch_invariant && gpu.capability != (9, 0) {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: --batch-invariant needs compute capability 9.0 (H100, H200); on {}, which has {major}.{minor}, \
-                 cuBLASLt multiplies, whose sums depend on the number of rows",
+                "CUDA: --batch-invariant needs compute capability 9.0 (H100, H200); {} has {major}.{minor} and \
+                 uses cuBLASLt, whose results depend on the batch size",
                 gpu.name
             )));
         }

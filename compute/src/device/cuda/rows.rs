@@ -1,5 +1,5 @@
-//! The kernels that go over rows: embedding, norms, rotary embedding and the way
-//! of K and V into the pool, and rows on their way to and from the host.
+//! Row-wise kernels (embedding, RMSNorm, RoPE with KV cache append, elementwise operations) and copies of activations
+//! to and from the host.
 
 #![allow(unsafe_code)]
 
@@ -15,28 +15,28 @@ use super::step::Addresses;
 use crate::device::{AttentionShape, DeviceError, Growth, HeadNorms, Norm, Result, Rope};
 use crate::kv::rblock::{KvDtype, KvShape};
 
-/// Rotary embeddings that are kept: a model has one or two.
+/// Maximum number of cached RoPE tables; a model uses one or two.
 const MOST_ROPES: usize = 4;
 
-/// A step's cos and sin, and what they are made from.
+/// One RoPE's inverse frequencies and its cos/sin table for the current step.
 struct Angles {
     rope: Rope,
     inv_freq: GpuMemory,
     table: GpuMemory,
 }
 
-/// Where a kernel finds how far to turn the step's rows.
+/// A step's RoPE cos/sin table, as kernels receive it.
 #[derive(Clone, Copy, Debug)]
 pub struct Turned {
     /// f32 `[rows, pairs, 2 (cos, sin)]`.
     pub table: u64,
-    /// Pairs of a head that are rotated.
+    /// Number of rotated pairs per head.
     pub pairs: u32,
-    /// Pairs are neighbours.
+    /// Pairs are adjacent elements.
     pub interleaved: bool,
 }
 
-/// The kernels and their memory.
+/// The row-wise kernels and their buffers.
 pub struct Rows {
     context: Arc<Context>,
     element: Element,
@@ -44,7 +44,6 @@ pub struct Rows {
     gather: Kernel,
     rms_norm: Kernel,
     add_normed: Kernel,
-    /// The same of f32.
     add_normed_single: Kernel,
     narrow: Kernel,
     gate_by: Kernel,
@@ -54,20 +53,19 @@ pub struct Rows {
     sink: Kernel,
     rope_table: Kernel,
     rope_append: Kernel,
-    /// Of each rotary embedding that the model's layers turn by.
+    /// One entry for each RoPE that the model uses.
     angles: Vec<Angles>,
-    /// That of the layer at hand, and of the first layer.
+    /// Indices into `ropes` of the current layer's RoPE and the first layer's.
     current: usize,
     first: usize,
     max_rows: usize,
-    /// Squares are added in one order, however many rows there are.
+    /// RMSNorm uses the same reduction order for every batch size.
     batch_invariant: bool,
-    /// Between the device and the host.
+    /// Staging buffer for `upload` and `download`.
     staging: Option<(GpuMemory, Pinned)>,
 }
 
 impl Rows {
-    /// For steps of up to so many rows.
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,
@@ -100,8 +98,8 @@ impl Rows {
         })
     }
 
-    /// A step begins, whose first layer turns by this; true where that is another than
-    /// before, so that recorded launches are of no use.
+    /// Selects the RoPE of a step's first layer. Returns true if it differs from the previous step's, which invalidates
+    /// all CUDA graphs.
     pub fn fit(&mut self, stream: &Stream, rope: &Rope) -> Result<bool> {
         let known = self.angles.len();
         self.reserve(stream, rope)?;
@@ -111,36 +109,36 @@ impl Rows {
         Ok(other)
     }
 
-    /// The layers from here on turn by this, for which room was made before the step.
+    /// Selects the RoPE of the following layers. It must have been reserved before the step.
     pub fn turn_by(&mut self, rope: &Rope) -> Result<()> {
         self.current = self.angles.iter().position(|angles| angles.rope == *rope).ok_or_else(unfit)?;
         Ok(())
     }
 
-    /// Makes room for the angles of a rotary embedding.
+    /// Allocates the tables for `rope`, unless they are cached.
     pub fn reserve(&mut self, stream: &Stream, rope: &Rope) -> Result<()> {
         if self.angles.iter().any(|angles| angles.rope == *rope) {
             return Ok(());
         }
         if self.angles.len() == MOST_ROPES {
-            // Of other models.
+            // The cached tables belong to other models.
             stream.synchronize()?;
             self.angles.clear();
         }
         let bytes: &[u8] = bytemuck::cast_slice(&rope.inv_freq);
         let mut staging = Pinned::new(&self.context, bytes.len())?;
         staging.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
-        let inv_freq = GpuMemory::new(&self.context, bytes.len(), "the rotary embedding")?;
+        let inv_freq = GpuMemory::new(&self.context, bytes.len(), "RoPE tables")?;
         inv_freq.upload(stream, 0, &staging, 0..bytes.len())?;
         stream.synchronize()?;
-        let table = GpuMemory::new(&self.context, self.max_rows * rope.inv_freq.len() * 8, "the rotary embedding")?;
+        let table = GpuMemory::new(&self.context, self.max_rows * rope.inv_freq.len() * 8, "RoPE tables")?;
         self.angles.push(Angles { rope: rope.clone(), inv_freq, table });
         Ok(())
     }
 
-    /// cos and sin of the step's positions, for all layers.
+    /// Computes cos and sin for the step's positions, once for all layers.
     pub fn turn(&self, stream: &Stream, at: &Addresses, rows: usize) -> Result<()> {
-        assert!(rows <= self.max_rows, "rows of a step");
+        assert!(rows <= self.max_rows, "step has more rows than the RoPE tables");
         for Angles { rope, inv_freq, table } in &self.angles {
             let pairs = rope.inv_freq.len();
             let arguments = api::RopeTable {
@@ -151,20 +149,20 @@ impl Rows {
                 pairs: pairs as u32,
                 magnitude: rope.magnitude,
             };
-            // SAFETY: the table has room for `rows` rows of `pairs`.
+            // SAFETY: the table holds `rows` rows of `pairs` pairs.
             unsafe { self.rope_table.overlap(stream, Grid::new((rows * pairs).div_ceil(256), 256), &arguments)? };
         }
         Ok(())
     }
 
-    /// What [`turn`](Self::turn) wrote.
+    /// The current layer's table, as written by [`fill_rope_tables`](Self::fill_rope_tables).
     pub fn turned(&self) -> Result<Turned> {
         let Some(Angles { rope, table, .. }) = self.angles.get(self.current) else { return Err(unfit()) };
         let (pairs, interleaved) = (rope.inv_freq.len() as u32, rope.interleaved);
         Ok(Turned { table: table.address(), pairs, interleaved })
     }
 
-    /// `out[r] = table[tokens[r]]`. Those that the device chose last are at `chosen`.
+    /// `out[r] = table[tokens[r]]`. Placeholder tokens are looked up at `sampled`, the output of the last sampling.
     pub fn embed(
         &self,
         stream: &Stream,
@@ -174,9 +172,12 @@ impl Rows {
         table: &Matrix,
         out: &Buffer,
     ) -> Result<()> {
-        assert!(out.is_single() && out.cols() == table.ins() && rows <= out.rows(), "an embedding's rows");
+        assert!(
+            out.is_single() && out.cols() == table.ins() && rows <= out.rows(),
+            "embedding: shape or dtype mismatch"
+        );
         if table.fp8().is_some() {
-            return Err(DeviceError::Unsupported("CUDA: an embedding in FP8; its rows are read as they are".into()));
+            return Err(DeviceError::Unsupported("CUDA: embedding table in FP8".into()));
         }
         let arguments = api::Embed {
             table: table.address(),
@@ -187,7 +188,7 @@ impl Rows {
             cols: out.cols() as u32,
             vocab: table.outs() as u32,
         };
-        // SAFETY: sizes were checked; a token outside the table makes NaN.
+        // SAFETY: sizes were checked; a token outside the table yields NaN.
         unsafe { self.embed.overlap(stream, sweep(rows, out.cols()), &arguments) }
     }
 
@@ -201,7 +202,10 @@ impl Rows {
         x: &Buffer,
         out: &Buffer,
     ) -> Result<()> {
-        assert!(x.is_single() && out.is_single() && x.cols() == out.cols() && rows <= out.rows(), "rows to gather");
+        assert!(
+            x.is_single() && out.is_single() && x.cols() == out.cols() && rows <= out.rows(),
+            "gather: shape or dtype mismatch"
+        );
         let arguments = api::Gather {
             x: x.address(),
             index: at.logit_rows,
@@ -210,7 +214,7 @@ impl Rows {
             cols: out.cols() as u32,
             reserved: 0,
         };
-        // SAFETY: sizes were checked, and the rows named when the step was taken.
+        // SAFETY: sizes were checked, and the row indices were validated when the step was uploaded.
         unsafe { self.gather.overlap(stream, sweep(rows, out.cols()), &arguments) }
     }
 
@@ -225,8 +229,11 @@ impl Rows {
         out: &Buffer,
     ) -> Result<()> {
         let cols = x.cols();
-        assert!(x.is_single() && !out.is_single() && out.cols() == cols && norm.weight.len() == cols, "a norm");
-        assert!(rows <= x.rows() && rows <= out.rows(), "rows of a norm");
+        assert!(
+            x.is_single() && !out.is_single() && out.cols() == cols && norm.weight.len() == cols,
+            "RMSNorm: shape or dtype mismatch"
+        );
+        assert!(rows <= x.rows() && rows <= out.rows(), "RMSNorm: too many rows");
         let arguments = api::RmsNorm {
             x: x.address(),
             delta: 0,
@@ -244,8 +251,7 @@ impl Rows {
         unsafe { self.rms_norm.overlap(stream, grid, &arguments) }
     }
 
-    /// `out[r] += x[r] / rms(x[r]) · weight`, for each part of a row that is as long as
-    /// the weights.
+    /// `out[r] += x[r] / rms(x[r]) · weight`, separately for each slice of a row that is as long as `weight`.
     pub fn add_normed(
         &self,
         stream: &Stream,
@@ -257,8 +263,14 @@ impl Rows {
     ) -> Result<()> {
         let cols = norm.weight.len();
         let parts = x.cols() / cols;
-        assert!(out.is_single() && out.cols() == x.cols() && x.cols() == parts * cols, "a norm");
-        assert!(rows <= x.rows() && rows <= out.rows() && x.unscaled.is_none(), "rows of a norm");
+        assert!(
+            out.is_single() && out.cols() == x.cols() && x.cols() == parts * cols,
+            "add_normed: shape or dtype mismatch"
+        );
+        assert!(
+            rows <= x.rows() && rows <= out.rows() && x.unscaled.is_none(),
+            "add_normed: too many rows, or a deferred norm"
+        );
         let arguments = api::AddNormed {
             x: x.address(),
             weight: norm.weight.address(),
@@ -275,17 +287,17 @@ impl Rows {
         unsafe { kernel.overlap(stream, grid, &arguments) }
     }
 
-    /// `out[r] = x[r]`, rounded.
+    /// `out[r] = x[r]`, cast from f32 to the compute dtype.
     pub fn narrow(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
-        assert!(x.is_single() && !out.is_single() && x.cols() == out.cols(), "rows to round");
-        assert!(rows <= x.rows() && rows <= out.rows(), "rows to round");
+        assert!(x.is_single() && !out.is_single() && x.cols() == out.cols(), "downcast: shape or dtype mismatch");
+        assert!(rows <= x.rows() && rows <= out.rows(), "downcast: too many rows");
         let (cols, x, out) = (x.cols(), x.address(), out.address());
         let arguments = api::Narrow { x, out, rows: counts, cols: cols as u32, reserved: 0 };
         // SAFETY: sizes were checked.
         unsafe { self.narrow.overlap(stream, sweep(rows, cols), &arguments) }
     }
 
-    /// `out[r] = gelu(gate[r]) · up[r]`, of whose parts one is taken.
+    /// `out[r] = gelu(gate[r]) · up[r][part]`, where a row of `up` consists of slices as wide as `gate`.
     pub fn gate_by(
         &self,
         stream: &Stream,
@@ -296,9 +308,9 @@ impl Rows {
         out: &Buffer,
     ) -> Result<()> {
         let cols = gate.cols();
-        assert!(!gate.is_single() && !out.is_single() && out.cols() == cols, "a gate");
-        assert!(up.is_single() && (part + 1) * cols <= up.cols(), "a part of what is gated");
-        assert!(rows <= gate.rows() && rows <= up.rows() && rows <= out.rows(), "rows to gate");
+        assert!(!gate.is_single() && !out.is_single() && out.cols() == cols, "gelu_mul: shape or dtype mismatch");
+        assert!(up.is_single() && (part + 1) * cols <= up.cols(), "gelu_mul: `up` must be f32 and contain `part`");
+        assert!(rows <= gate.rows() && rows <= up.rows() && rows <= out.rows(), "gelu_mul: too many rows");
         let arguments = api::GateBy {
             gate: gate.address(),
             up: up.address() + (part * cols * 4) as u64,
@@ -313,21 +325,21 @@ impl Rows {
 
     /// `x[r] *= factor`.
     pub fn scale(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, factor: f32) -> Result<()> {
-        assert!(x.is_single() && rows <= x.rows(), "rows to scale");
+        assert!(x.is_single() && rows <= x.rows(), "scale: too many rows, or not f32");
         let arguments = api::Scale { x: x.address(), rows: counts, cols: x.cols() as u32, factor };
         // SAFETY: sizes were checked.
         unsafe { self.scale.overlap(stream, sweep(rows, x.cols()), &arguments) }
     }
 
-    /// `x[r]` = `limit` · tanh(`x[r]` / `limit`).
+    /// Logit soft-capping: `x[r] = limit · tanh(x[r] / limit)`.
     pub fn cap(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, limit: f32) -> Result<()> {
-        assert!(x.is_single() && rows <= x.rows(), "rows to cap");
+        assert!(x.is_single() && rows <= x.rows(), "softcap: too many rows, or not f32");
         let arguments = api::Cap { x: x.address(), rows: counts, cols: x.cols() as u32, limit };
         // SAFETY: sizes were checked.
         unsafe { self.cap.overlap(stream, sweep(rows, x.cols()), &arguments) }
     }
 
-    /// The first `width` elements of each row, its queries, as long as `growth` has them.
+    /// Multiplies the queries, the first `width` elements of each row, by the factor for the row's position.
     pub fn grow(
         &self,
         stream: &Stream,
@@ -337,7 +349,10 @@ impl Rows {
         growth: Growth,
         qkv: &Buffer,
     ) -> Result<()> {
-        assert!(!qkv.is_single() && width <= qkv.cols() && rows <= qkv.rows(), "queries");
+        assert!(
+            !qkv.is_single() && width <= qkv.cols() && rows <= qkv.rows(),
+            "query scaling: shape or dtype mismatch"
+        );
         let arguments = api::Grow {
             x: qkv.address(),
             slots: at.slots,
@@ -351,7 +366,7 @@ impl Rows {
         unsafe { self.grow.overlap(stream, sweep(rows, width), &arguments) }
     }
 
-    /// As if each head had seen one key more: see [`Device::sink`](crate::device::Device::sink).
+    /// See [`Device::apply_sinks`](crate::device::Device::apply_sinks).
     pub fn sink(
         &self,
         stream: &Stream,
@@ -362,8 +377,11 @@ impl Rows {
         o: &Buffer,
     ) -> Result<()> {
         let heads = sinks.len();
-        assert!(lse.is_single() && lse.cols() == heads && o.cols().is_multiple_of(heads) && !o.is_single(), "sinks");
-        assert!(rows <= o.rows() && rows <= lse.rows(), "rows with sinks");
+        assert!(
+            lse.is_single() && lse.cols() == heads && o.cols().is_multiple_of(heads) && !o.is_single(),
+            "attention sinks: shape or dtype mismatch"
+        );
+        assert!(rows <= o.rows() && rows <= lse.rows(), "attention sinks: too many rows");
         let arguments = api::Sink {
             o: o.address(),
             lse: lse.address(),
@@ -376,8 +394,7 @@ impl Rows {
         unsafe { self.sink.overlap(stream, sweep(rows, o.cols()), &arguments) }
     }
 
-    /// Norms of the heads, rotary embedding, K and V into the pool's layer at
-    /// `kv`.
+    /// Applies the per-head norms and RoPE, and appends K and V to the pool layer at address `kv`.
     pub fn rope_append(
         &self,
         stream: &Stream,
@@ -391,15 +408,18 @@ impl Rows {
     ) -> Result<()> {
         let turned = self.turned()?;
         let d = shape.head_dim;
-        assert!(qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_single(), "fused QKV rows");
-        // Those beyond 256 go through the kernel in pieces of 16.
+        assert!(
+            qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_single(),
+            "RoPE: QKV shape or dtype mismatch"
+        );
+        // Above a head dimension of 256, the kernel works on 16 elements at a time.
         if d > 512 || !d.is_multiple_of(2) || d > 256 && !(d.is_multiple_of(16) && turned.pairs.is_multiple_of(8)) {
             let known = "an even number up to 256, and 512";
-            return Err(DeviceError::Unsupported(format!("CUDA: heads of {d} elements; {known}")));
+            return Err(DeviceError::Unsupported(format!("CUDA: head dimension {d}; it must be {known}")));
         }
         let Some((pool, spread)) = pool.with_heads(shape.kv_heads, d) else { return Err(others(shape)) };
         let norm = |weight: Option<&Vector>| {
-            assert!(weight.is_none_or(|weight| weight.len() == d), "norms of heads");
+            assert!(weight.is_none_or(|weight| weight.len() == d), "per-head norm weights must have head_dim elements");
             weight.map_or(0, Vector::address)
         };
         let arguments = api::RopeAppend {
@@ -426,15 +446,14 @@ impl Rows {
         let lanes = d.div_ceil(16).next_power_of_two();
         let shares = if rows >= 1024 { 1 } else { ((shape.heads + 2 * shape.kv_heads) * lanes).div_ceil(128) };
         let grid = Grid { blocks: (rows.clamp(1, 2112) as u32, shares as u32, 1), threads: 128, cluster: 1 };
-        // SAFETY: sizes were checked; slots lie in the pool, which was checked when
-        // the step was taken.
+        // SAFETY: sizes were checked; the slots were checked against the pool when the step was uploaded.
         unsafe { self.rope_append.overlap(stream, grid, &arguments) }
     }
 
-    /// The first `rows` rows of `x`, to the host, as f32.
+    /// Copies the first `rows` rows of `x` to the host as f32.
     pub fn download(&mut self, stream: &Stream, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
         let count = rows * x.cols();
-        assert!(rows <= x.rows() && dst.len() >= count, "rows to the host");
+        assert!(rows <= x.rows() && dst.len() >= count, "download: too many rows");
         let (element, size) = (self.element, if x.is_single() { 4 } else { self.element.size() });
         let (_, host) = self.staging(count * size)?;
         x.memory().download(stream, 0, host, 0..count * size)?;
@@ -449,10 +468,9 @@ impl Rows {
         Ok(())
     }
 
-    /// Rows from the host to the beginning of `x`, rounded to nearest even where
-    /// it is of the working precision.
+    /// Copies rows from the host to the start of `x`, rounding to nearest even unless `x` is f32.
     pub fn upload(&mut self, stream: &Stream, x: &Buffer, values: &[f32]) -> Result<()> {
-        assert!(values.len() <= x.rows() * x.cols(), "rows from the host");
+        assert!(values.len() <= x.rows() * x.cols(), "upload: too many values");
         let element = self.element;
         let bytes = values.len() * if x.is_single() { 4 } else { element.size() };
         stream.synchronize()?;
@@ -471,10 +489,10 @@ impl Rows {
     fn staging(&mut self, bytes: usize) -> Result<&mut (GpuMemory, Pinned)> {
         if self.staging.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
             let bytes = bytes.next_power_of_two();
-            let made = (GpuMemory::new(&self.context, bytes, "rows for the host")?, Pinned::new(&self.context, bytes)?);
+            let made = (GpuMemory::new(&self.context, bytes, "a staging buffer")?, Pinned::new(&self.context, bytes)?);
             self.staging = Some(made);
         }
-        Ok(self.staging.as_mut().expect("made above"))
+        Ok(self.staging.as_mut().expect("allocated above"))
     }
 }
 
@@ -482,12 +500,11 @@ fn sweep(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
 }
 
-/// Heads that a pool was not made for.
 pub fn others(shape: &AttentionShape) -> DeviceError {
     let AttentionShape { kv_heads, head_dim, .. } = shape;
-    DeviceError::System(format!("CUDA: a pool for other heads than {kv_heads} of {head_dim}"))
+    DeviceError::System(format!("CUDA: the KV pool does not fit {kv_heads} KV heads of dimension {head_dim}"))
 }
 
 fn unfit() -> DeviceError {
-    DeviceError::System("a step before its rotary embedding was made known".into())
+    DeviceError::System("the step uses a RoPE that was not reserved".into())
 }

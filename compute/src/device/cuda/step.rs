@@ -1,5 +1,4 @@
-//! A step's metadata on the GPU. Where a graph reads it, it stays at the same
-//! addresses from one replay to the next.
+//! A step's metadata in GPU memory. Its addresses stay fixed between replays of a CUDA graph.
 
 use std::sync::Arc;
 
@@ -13,23 +12,20 @@ use crate::kv::step::CHOSEN;
 
 const _: () = assert!(CHOSEN == api::CHOSEN);
 
-/// Steps whose metadata may be on its way while the next is written.
+/// Number of pinned staging buffers, so that one can be filled while another is being copied.
 const IN_FLIGHT: usize = 2;
 
-/// The most that a step may hold.
+/// Upper limits on the size of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Rows.
     pub rows: usize,
-    /// Sequences.
     pub seqs: usize,
-    /// Rows of logits.
     pub logits: usize,
-    /// KV pages of all sequences together.
+    /// KV pages, summed over all sequences.
     pub pages: usize,
 }
 
-/// Where the parts of a step lie, in bytes from its beginning.
+/// Byte offsets of the parts of the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Layout {
     capacity: Capacity,
@@ -71,60 +67,55 @@ pub struct Addresses {
     pub pages: u64,
 }
 
-/// What the host remembers of the step that the device was given last.
+/// The host's summary of the last step uploaded, from which it selects kernels and grids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Taken {
-    /// Rows.
     pub rows: usize,
-    /// Sequences.
     pub seqs: usize,
-    /// Rows of logits.
     pub logits: usize,
-    /// Rows of the sequence that has the fewest.
     pub fewest: usize,
-    /// Rows of the sequence that has the most.
     pub most: usize,
-    /// Position of the first row of the sequence that is the longest.
+    /// The largest position of any sequence's first row.
     pub deepest: usize,
-    /// Where the pages of sequences of more than one row begin and end.
+    /// Start and end of the page range that covers all sequences with more than one row.
     pub long_pages: (usize, usize),
-    /// Sequences of one row, and their pages.
+    /// Number of single-row sequences, and their total pages.
     pub single: (usize, usize),
-    /// Rows and pages of the first of the others.
+    /// (rows, pages) of the first eight sequences with more than one row.
     pub several: [(usize, usize); 8],
-    /// Every sequence has one row, and one row of logits.
+    /// Every sequence has one row and one logit row.
     pub plain_decode: bool,
 }
 
 impl Taken {
-    /// Rows and pages of all sequences of several rows, unless they are many.
+    /// (rows, pages) of every sequence with more than one row; `None` if there are more than eight.
     pub fn chunks(&self) -> Option<&[(usize, usize)]> {
         self.several.get(..self.seqs - self.single.0)
     }
 }
 
-/// A device's copy of a [`StepInput`], and the way there.
+/// The GPU copy of a [`StepInput`] and its pinned staging buffers.
 pub struct StepMemory {
     context: Arc<Context>,
-    /// For steps of few rows, and for all.
+    /// A compact layout for small steps, and the full layout.
     layouts: [Layout; 2],
     device: GpuMemory,
     staging: Vec<(Pinned, Event)>,
     next: usize,
     pages: usize,
-    /// What rows without tokens of their own have instead.
+    /// Placeholder tokens and slots for [`upload_queries`](Self::upload_queries).
     no_tokens: Vec<u32>,
     no_slots: Vec<RowSlot>,
 }
 
 impl StepMemory {
-    /// Memory for steps of up to `most`; those of up to `few` rows are kept
-    /// closer together, so that less is copied for them.
+    /// Allocates metadata for steps up to `max`. Steps of up to `small_rows` rows use a compact layout, which shortens
+    /// the copy.
     pub fn new(context: &Arc<Context>, most: Capacity, few: usize) -> Result<Self> {
         let small = Capacity { rows: few.min(most.rows), seqs: few.min(most.seqs), ..most };
         let layouts = [Layout::new(small), Layout::new(most)];
         let bytes = layouts[1].end.max(layouts[0].end);
-        let device = GpuMemory::new(context, bytes, "a step's metadata")?;
+        let device = GpuMemory::new(context, bytes, "step metadata")?;
         let staging = (0..IN_FLIGHT)
             .map(|_| Ok((Pinned::new(context, bytes)?, Event::new(context, false)?)))
             .collect::<Result<_>>()?;
@@ -140,8 +131,7 @@ impl StepMemory {
         })
     }
 
-    /// Makes room for `pages` pages. True where that moved everything: what was
-    /// recorded with the old addresses is of no use any more.
+    /// Grows the capacity to at least `pages` pages. Returns true if it reallocated, which invalidates all CUDA graphs.
     pub fn reserve(&mut self, pages: usize, stream: &Stream) -> Result<bool> {
         if pages <= self.pages {
             return Ok(false);
@@ -152,15 +142,14 @@ impl StepMemory {
         Ok(true)
     }
 
-    /// Copies a step over a pool of `blocks` rBlocks of `block_tokens` tokens to the
-    /// device, behind what the stream was given; refuses one that contradicts itself.
+    /// Validates a step against a pool of `blocks` rBlocks of `block_tokens` tokens, and enqueues its copy to the GPU.
     pub fn upload(&mut self, stream: &Stream, step: &StepInput<'_>, blocks: u32, block_tokens: u32) -> Result<Taken> {
         let _metadata = range(c"metadata");
         let taken = check(step, &self.layouts[1].capacity, blocks, block_tokens)?;
         let layout = self.layout(taken.rows, taken.seqs);
         let (staging, event) = &mut self.staging[self.next];
         self.next = (self.next + 1) % IN_FLIGHT;
-        // The copy before last has long been made; this only makes sure.
+        // The copy that last used this buffer has normally finished long ago.
         event.synchronize()?;
         let bytes = staging.bytes_mut();
         let header =
@@ -180,7 +169,7 @@ impl StepMemory {
         Ok(taken)
     }
 
-    /// As [`upload`](Self::upload), of rows that bring queries only.
+    /// Like [`upload`](Self::upload), for a creditor's step, whose rows have queries but no tokens or KV slots.
     pub fn upload_queries(
         &mut self,
         stream: &Stream,
@@ -199,7 +188,7 @@ impl StepMemory {
         taken
     }
 
-    /// Where a step of so many rows and sequences lies.
+    /// The metadata addresses for a step of this size.
     pub fn addresses(&self, rows: usize, seqs: usize) -> Addresses {
         let layout = self.layout(rows, seqs);
         let at = |offset: usize| self.device.address() + offset as u64;
@@ -226,12 +215,12 @@ fn put<T: bytemuck::Pod>(bytes: &mut [u8], at: usize, values: impl ExactSizeIter
     }
 }
 
-/// Looks a step over: the kernels trust it.
+/// Validates and summarizes a step. The kernels do no bounds checks of their own.
 fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) -> Result<Taken> {
-    let bad = |what: String| Err(DeviceError::Unsupported(format!("a step that contradicts itself: {what}")));
+    let bad = |what: String| Err(DeviceError::Unsupported(format!("invalid step: {what}")));
     let (rows, seqs, logits) = (step.tokens.len(), step.seqs.len(), step.logit_rows.len());
     if rows > most.rows || seqs > most.seqs || logits > most.logits {
-        return bad(format!("{rows} rows, {seqs} sequences, {logits} rows of logits on a device made for {most:?}"));
+        return bad(format!("{rows} rows, {seqs} sequences, {logits} logit rows exceed {most:?}"));
     }
     if step.slots.len() != rows {
         return bad(format!("{rows} rows with {} slots", step.slots.len()));
@@ -239,23 +228,28 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
     let is_slot = |s: &RowSlot| s.block < blocks && s.offset < block_tokens;
     let is_run = |r: &KvRun| r.block < blocks && r.tokens <= block_tokens;
     if !step.slots.iter().all(is_slot) || !step.runs.iter().all(is_run) {
-        return bad(format!("a token outside a pool of {blocks} blocks of {block_tokens}"));
+        return bad(format!("a token is outside the pool of {blocks} blocks of {block_tokens}"));
     }
     if step.tokens.iter().any(|&token| token & CHOSEN != 0 && (token & !CHOSEN) as usize >= most.logits) {
-        return bad("a token chosen from logits that there never were".into());
+        return bad("a sampled-token placeholder refers to a logit row out of range".into());
     }
     if step.logit_rows.iter().any(|&row| row as usize >= rows) {
-        return bad(format!("logits of a row outside of {rows}"));
+        return bad(format!("a logit row is out of range for {rows} rows"));
     }
     let mut row = 0;
     let mut taken = Taken { rows, seqs, logits, plain_decode: seqs == rows && logits == rows, ..Taken::default() };
     for seq in step.seqs {
         if seq.row as usize != row || seq.rows == 0 {
-            return bad(format!("a sequence of {} rows from row {}, not {row}", seq.rows, seq.row));
+            return bad(format!("sequence has {} rows at row {}, expected 1 or more at row {row}", seq.rows, seq.row));
         }
         row += seq.rows as usize;
         if u64::from(seq.run) + u64::from(seq.runs) > step.runs.len() as u64 {
-            return bad(format!("a sequence of {} pages from {} on, of {}", seq.runs, seq.run, step.runs.len()));
+            return bad(format!(
+                "{} pages from index {} exceed the step's {} pages",
+                seq.runs,
+                seq.run,
+                step.runs.len()
+            ));
         }
         let rows = seq.rows as usize;
         taken.fewest = if taken.fewest == 0 { rows } else { taken.fewest.min(rows) };
@@ -275,7 +269,7 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
         }
     }
     if row != rows {
-        return bad(format!("sequences of {row} rows, of {rows}"));
+        return bad(format!("the sequences cover {row} of {rows} rows"));
     }
     Ok(taken)
 }
@@ -286,7 +280,7 @@ mod tests {
 
     const MOST: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, pages: 8 };
 
-    /// Two sequences, of two rows and of one, in a pool of three blocks of 16.
+    /// Two sequences, of two rows and one row, in a pool of three blocks of 16 tokens.
     struct Step {
         tokens: Vec<u32>,
         slots: Vec<RowSlot>,
@@ -339,26 +333,26 @@ mod tests {
 
     #[test]
     fn a_step_that_contradicts_itself_is_refused() {
-        const OUTSIDE: &str = "a token outside a pool of 3 blocks of 16";
+        const OUTSIDE: &str = "a token is outside the pool of 3 blocks of 16";
         type Spoil = fn(&mut Step);
         let spoilt: [(&str, Spoil); 11] = [
-            ("a token chosen from", |s| s.tokens[0] = CHOSEN | 4),
+            ("sampled-token placeholder", |s| s.tokens[0] = CHOSEN | 4),
             ("9 rows", |s| s.tokens = vec![0; 9]),
             ("3 rows with 2 slots", |s| s.slots.truncate(2)),
             (OUTSIDE, |s| s.slots[0].block = 3),
             (OUTSIDE, |s| s.slots[2].offset = 16),
             (OUTSIDE, |s| s.runs[2].block = 3),
             (OUTSIDE, |s| s.runs[0].tokens = 17),
-            ("logits of a row outside of 3", |s| s.logit_rows[0] = 3),
-            ("a sequence of 1 rows from row 1, not 2", |s| s.seqs[1].row = 1),
-            ("a sequence of 2 pages from 2 on, of 3", |s| s.seqs[1].runs = 2),
-            ("sequences of 2 rows, of 3", |s| s.seqs.truncate(1)),
+            ("a logit row is out of range for 3 rows", |s| s.logit_rows[0] = 3),
+            ("sequence has 1 rows at row 1, expected 1 or more at row 2", |s| s.seqs[1].row = 1),
+            ("2 pages from index 2 exceed the step's 3 pages", |s| s.seqs[1].runs = 2),
+            ("the sequences cover 2 of 3 rows", |s| s.seqs.truncate(1)),
         ];
         for (what, spoil) in spoilt {
             let mut step = Step::new();
             spoil(&mut step);
             let error = step.checked().unwrap_err().to_string();
-            assert!(error.contains(what), "{error:?} does not say {what:?}");
+            assert!(error.contains(what), "{error:?} does not contain {what:?}");
         }
     }
 }

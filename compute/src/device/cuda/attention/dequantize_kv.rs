@@ -1,6 +1,5 @@
-//! FP8 keys and values on their way into Hopper's prefill kernel, which multiplies
-//! what lies in shared memory as it is: a layer's pages are widened first, into
-//! memory that all layers use in turn.
+//! Dequantizes FP8 KV for Hopper's prefill kernel, whose tensor cores read shared memory without conversion. Each
+//! layer's pages are dequantized into a scratch buffer that all layers reuse.
 
 #![allow(unsafe_code)]
 
@@ -14,31 +13,29 @@ use crate::device::cuda::step::{Addresses, Taken};
 use crate::device::{AttentionShape, Result};
 use crate::kv::rblock::{KvDtype, KvShape};
 
-/// Bytes that pages are widened into; of more context the keys are widened by the
-/// products themselves, which takes longer.
+/// Size of the scratch buffer. Steps with more context use the slower kernel that dequantizes inline.
 pub const ROOM: usize = 256 << 20;
-/// Pages of one sequence that are widened at once.
+/// Maximum thread blocks per sequence, each of which dequantizes one page at a time.
 const AT_ONCE: usize = 1024;
 
-/// Room for widened pages, and the kernels that fill and read it.
+/// The scratch buffer for dequantized pages, and the kernels that write and read it.
 pub struct Widened {
     widen: Kernel,
-    /// The prefill kernel of the device's own element.
+    /// The prefill kernel for KV in the compute dtype.
     pub prefill: Kernel,
-    /// The room, as the copy engine sees it.
+    /// The TMA tensor map of the scratch buffer.
     pub map: TensorMap,
     memory: GpuMemory,
     pages: usize,
 }
 
 impl Widened {
-    /// Whether pools of this element are widened for prefill on such a GPU.
+    /// True if prefill on `gpu` dequantizes KV of this dtype first.
     pub fn is_needed(gpu: &Properties, kv: KvDtype) -> bool {
         gpu.capability == (9, 0) && kv == KvDtype::Fp8
     }
 
-    /// For pools of this shape; `map` makes the tensor map of so many blocks at an
-    /// address. Elements widened have two bytes.
+    /// `map(address, blocks)` builds the tensor map of the scratch buffer, whose elements have two bytes.
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,
@@ -48,22 +45,21 @@ impl Widened {
     ) -> Result<Self> {
         let block = 2 * kv.layer_bytes();
         let pages = ROOM / block;
-        let memory = GpuMemory::new(context, pages * block, "widened keys and values")?;
+        let memory = GpuMemory::new(context, pages * block, "dequantized KV")?;
         let map = map(memory.address(), pages as u64)?;
         Ok(Self { widen: kernels.typed("widen_pages", 0)?, prefill, map, memory, pages })
     }
 
-    /// Whether there is room for all pages of the step's longer sequences.
+    /// True if the pages of all the step's multi-row sequences fit in the scratch buffer.
     pub fn holds(&self, taken: &Taken) -> bool {
         taken.long_pages.1 - taken.long_pages.0 <= self.pages
     }
 
-    /// Where widened pages begin.
     pub fn address(&self) -> u64 {
         self.memory.address()
     }
 
-    /// Widens a layer's pages, of the pool at `kv`.
+    /// Dequantizes the pages of the pool layer at address `kv`.
     pub fn run(
         &self,
         stream: &Stream,
@@ -87,8 +83,7 @@ impl Widened {
         };
         let grid =
             Grid { blocks: ((end - first).clamp(1, AT_ONCE) as u32, taken.seqs as u32, 1), threads: 256, cluster: 1 };
-        // SAFETY: the step's pages lie in the pool, which was checked when it was
-        // taken in, and `holds` said that there is room.
+        // SAFETY: the pages were checked against the pool when the step was uploaded, and the caller checked `fits`.
         unsafe { self.widen.launch(stream, grid, &arguments) }
     }
 }

@@ -1,4 +1,4 @@
-//! Attention of heads of 512 elements: see `cuda/attention/head512.cu`.
+//! Attention for head dimension 512: see `cuda/attention/head512.cu`.
 
 #![allow(unsafe_code)]
 
@@ -12,37 +12,34 @@ use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::kv::rblock::KvShape;
 
-/// The width that it is for.
 pub const HEAD_DIM: usize = 512;
-/// Threads of a block.
+/// Threads per thread block.
 const THREADS: u32 = 256;
-/// Packed rows of a block that prefills.
+/// Packed query rows per prefill thread block.
 const ROWS: usize = 64;
-/// Bytes of a share's part.
+/// Size in bytes of one KV split's partial.
 const PART: usize = 4 * 16 * (HEAD_DIM + 2);
-/// Shares of a sequence's keys, most: one thread adds them all up.
+/// Maximum KV splits per sequence; a single thread sums over them.
 const MOST_SHARES: usize = 64;
 
-/// The kernels, and room for parts.
+/// The kernels and the split-KV scratch buffer.
 pub struct Wide {
     decode: Kernel,
     prefill: Kernel,
     join: Kernel,
-    /// Of all blocks that there may be at once.
+    /// One partial per thread block.
     parts: GpuMemory,
-    /// Blocks of a launch that has several shares, most.
+    /// Maximum thread blocks of a launch that splits the KV.
     blocks: usize,
 }
 
-/// Dynamic shared memory of a block with so many packed rows: queries, 32 keys, as many
-/// values, and their weights.
+/// Dynamic shared memory for `rows` packed rows: the queries, 32 keys, 32 values, and the attention weights.
 const fn shared(rows: usize) -> u32 {
     const PITCH: usize = 2 * HEAD_DIM + 16;
     ((rows + 2 * 32) * PITCH + rows * 80) as u32
 }
 
 impl Wide {
-    /// For pools of this shape.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, kv: &KvShape) -> Result<Self> {
         let blocks = 2 * context.properties().multiprocessors as usize;
         let kernel = |name: &str, rows| kernels.typed(&format!("attention_wide_{name}{}", of_pool(kv)), shared(rows));
@@ -55,14 +52,14 @@ impl Wide {
         })
     }
 
-    /// Those of up to `seqs` sequences that have few rows.
+    /// Attention for the sequences with few rows, among up to `seqs` sequences.
     pub fn decode(&self, stream: &Stream, seqs: usize, arguments: api::AttentionWide) -> Result<()> {
         let (kv_heads, seqs) = (arguments.kv_heads, seqs.max(1) as u32);
         let shares = (self.blocks / (kv_heads * seqs) as usize).clamp(1, MOST_SHARES) as u32;
         let arguments = api::AttentionWide { parts: self.parts.address(), shares, ..arguments };
         let grid = Grid { blocks: (shares, kv_heads, seqs), threads: THREADS, cluster: 1 };
-        // SAFETY: the caller's buffers hold the step's rows; there is room for the parts of
-        // as many blocks as there are where a sequence has several.
+        // SAFETY: the caller's buffers hold the step's rows. With several splits the grid has at most `self.blocks`
+        // thread blocks, and `parts` holds a partial for each.
         unsafe {
             self.decode.launch(stream, grid, &arguments)?;
             if shares > 1 {
@@ -73,7 +70,7 @@ impl Wide {
         Ok(())
     }
 
-    /// The others.
+    /// Attention for the sequences that [`decode`](Self::decode) skips.
     pub fn prefill(&self, stream: &Stream, rows: usize, seqs: usize, arguments: api::AttentionWide) -> Result<()> {
         let group = (arguments.heads / arguments.kv_heads) as usize;
         let tiles = (rows * group).div_ceil(ROWS) + seqs;

@@ -1,4 +1,4 @@
-//! Which kernels attend to one pool with one shape of heads.
+//! Selects the attention kernels for a KV pool and head shape, and builds their TMA tensor maps.
 
 use std::sync::Arc;
 
@@ -16,21 +16,19 @@ use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 
-/// Widths of heads for which there are tensor-core kernels.
+/// Head dimensions that the tiled tensor core kernels support.
 const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
-/// Widest group of query heads a KV head that one tile of the decode kernel takes.
+/// Largest GQA group that fits one tile of the decode kernel.
 const MAX_GROUP: usize = crate::device::cuda::DECODE_TILE;
-/// Shared memory that the decode kernel leaves, in bytes: the block of the join
-/// that stands by beside it has its own.
+/// Bytes of shared memory that the decode kernel leaves free, so that a thread block of the split-KV merge can already
+/// be resident on the same SM.
 const JOIN_ROOM: u32 = 16 << 10;
 
-/// The kernels for one pool and one shape of heads.
+/// The kernels for one pool and head shape.
 pub struct Fit {
     pub shape: AttentionShape,
-    /// Of the pool, as it is.
     pub whole: KvShape,
-    /// As these heads have it: rBlocks of their size, of which each of the pool has room
-    /// for `spread`.
+    /// The pool viewed as blocks of this head shape; each real rBlock holds `spread` of them.
     pub kv: KvShape,
     pub spread: u32,
     pub pool: u64,
@@ -39,30 +37,29 @@ pub struct Fit {
     pub short: Option<Short>,
 }
 
-/// What attends.
 pub enum Fast {
-    /// Tensor cores.
+    /// The tensor core kernels for [`HEAD_DIMS`].
     Tiled(Box<Tiled>),
-    /// Tensor cores as well, for heads too wide for those.
+    /// The tensor core kernels for head dimension 512.
     Wide(Wide),
-    /// One warp a row and head.
+    /// The fallback: one warp per row and head.
     Plain(Kernel),
 }
 
-/// The kernels for tensor cores, and what they need.
+/// The tensor core kernels for decode and prefill, and their buffers.
 pub struct Tiled {
     pub decode: Kernel,
-    /// The same for up to 8 columns a sequence.
+    /// The decode kernel for up to 8 columns (query rows times GQA group size) per sequence.
     pub narrow: Kernel,
     pub join: Kernel,
     pub unit: Unit,
     pub slots: u32,
-    /// The pool as the copy engine of Hopper sees it; in the device's memory.
+    /// Hopper only: the TMA tensor map of the whole pool, stored in GPU memory.
     pub decode_map: Option<GpuMemory>,
     pub prefill: Kernel,
-    /// Likewise, a layer each.
+    /// Hopper only: one TMA tensor map per layer.
     pub prefill_maps: Vec<TensorMap>,
-    /// Where keys are widened before the products.
+    /// Present if FP8 KV is dequantized before prefill.
     pub widened: Option<Widened>,
     pub prefill_grid: Grid,
     pub tile_rows: u32,
@@ -70,7 +67,7 @@ pub struct Tiled {
     pub parts: GpuMemory,
 }
 
-/// The device that they are chosen for.
+/// The device properties that kernel selection depends on.
 pub struct Fitter<'a> {
     pub context: &'a Arc<Context>,
     pub element: Element,
@@ -78,7 +75,7 @@ pub struct Fitter<'a> {
 }
 
 impl Fitter<'_> {
-    /// For a pool that lies at `address`.
+    /// Selects the kernels for `shape` and the pool at device address `address`.
     pub fn fit(
         &self,
         kernels: &Kernels,
@@ -92,7 +89,10 @@ impl Fitter<'_> {
         };
         let blocks = pool.blocks() * spread;
         if Element::of_kv(kv.dtype)? != self.element {
-            return Err(DeviceError::Unsupported(format!("CUDA: {:?} KV on a device of {:?}", kv.dtype, self.element)));
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: {:?} KV with compute dtype {:?}",
+                kv.dtype, self.element
+            )));
         }
         let group = shape.heads / shape.kv_heads;
         let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
@@ -101,7 +101,10 @@ impl Fitter<'_> {
             false if shape.head_dim == head512::HEAD_DIM => Fast::Wide(Wide::new(self.context, kernels, &kv)?),
             false if shape.head_dim > 256 => {
                 let known = "up to 256, and 512";
-                return Err(DeviceError::Unsupported(format!("CUDA: heads of {} elements; {known}", shape.head_dim)));
+                return Err(DeviceError::Unsupported(format!(
+                    "CUDA: head dimension {}; supported: {known}",
+                    shape.head_dim
+                )));
             }
             false => Fast::Plain(kernels.typed(&format!("attention_plain{}", of_pool(&kv)), 0)?),
         };
@@ -128,10 +131,12 @@ impl Fitter<'_> {
         let unit = Unit::new(kv);
         let (element, of_pool) = (kv.dtype.size(), of_pool(kv));
         let Some(slots) = unit.slots(d as u32, element as u32, shared) else {
-            return Err(DeviceError::Unsupported(format!("CUDA: heads of {d} in {shared} bytes of shared memory")));
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: head dimension {d} needs more than {shared} bytes of shared memory"
+            )));
         };
-        // All that is left: with the least that suffices, the multiprocessor's memory
-        // would be divided so that nothing fits beside it.
+        // Request all the rest: with only the minimum, the driver would pick a carveout too small for the merge kernel
+        // to share the SM.
         let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(JOIN_ROOM));
         let decode = kernels.typed(&format!("attention_decode_d{d}{of_pool}"), decode_shared)?;
         let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{of_pool}"), decode_shared)?;
@@ -144,7 +149,7 @@ impl Fitter<'_> {
         let sm90 = |kernels: &Kernels| kernels.typed(&format!("attention_prefill_sm90_d{d}"), tile.shared(d as u32));
         let sm90_map = |address: u64, blocks: u64| self.prefill_map(d, kv.block_tokens, address, rows_of(blocks));
         let hopper_takes = hopper && element == self.element.size();
-        // Whether keys are widened depends on how many a step has.
+        // Not batch-invariant: whether KV is dequantized first depends on the step's total context.
         let widened = match Widened::is_needed(properties, kv.dtype) && !self.batch_invariant {
             true => Some(Widened::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
             false => None,
@@ -182,7 +187,7 @@ impl Fitter<'_> {
         })
     }
 
-    /// A layer's pool as Hopper's prefill kernel has it brought.
+    /// The TMA tensor map of one pool layer for Hopper's prefill kernel.
     fn prefill_map(&self, d: usize, block_tokens: u32, address: u64, rows: u64) -> Result<TensorMap> {
         let row_bytes = (d * self.element.size()) as u64;
         let keys = Tile::new(d).keys;
@@ -208,7 +213,7 @@ impl Fitter<'_> {
         rows: u64,
         unit: Unit,
     ) -> Result<GpuMemory> {
-        // In elements of two bytes, whatever they are.
+        // The map counts in two-byte elements, whatever the KV dtype.
         let d = (shape.head_dim * kv.dtype.size() / 2) as u64;
         let (width, swizzle) = match d {
             d if d.is_multiple_of(64) => (64, Swizzle::Bytes128),
@@ -234,7 +239,6 @@ impl Fitter<'_> {
 }
 
 impl Fit {
-    /// Whether it was made for this pool.
     pub fn is_of(&self, pool: &KvPool) -> bool {
         let is_there = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
         is_there && self.whole == *pool.shape()
@@ -242,14 +246,13 @@ impl Fit {
 }
 
 impl Tiled {
-    /// Where the step's longer sequences are widened, if they are.
+    /// The dequantization buffer, if this step's prefill uses it.
     pub fn widened(&self, taken: &Taken) -> Option<&Widened> {
         self.widened.as_ref().filter(|widened| widened.holds(taken))
     }
 }
 
-/// What the names of kernels for a pool say of its element, where it is not the
-/// device's.
+/// The kernel name suffix for a KV dtype that differs from the compute dtype.
 pub fn of_pool(kv: &KvShape) -> &'static str {
     if kv.dtype == KvDtype::Fp8 { "_fp8" } else { "" }
 }

@@ -1,15 +1,13 @@
-//! MicroAttention on the GPU: a plan a step, then a launch or two a layer.
+//! Paged MicroAttention on the GPU: planner kernels run once per step, then one or two launches per layer.
 //!
-//! A sequence with few rows is decoded: its KV is cut into equal shares for the
-//! multiprocessors, and the shares' partials are joined by a second kernel.
-//! Any other is prefilled, tile by tile of its queries. Which is which, the
-//! planners on the device and [`Taken`] on the host decide by the same rule.
-//! Heads of a width that those kernels do not know go through a plain one.
+//! A sequence with few rows uses the decode kernel: its KV is split evenly across the SMs (split-KV), and a second
+//! kernel merges the partials. Any other sequence uses the prefill kernel, one query tile at a time. The planners on
+//! the GPU and the host (from [`StepInfo`]) classify sequences by the same rule. Head dimensions that these kernels do
+//! not support fall back to a generic kernel.
 //!
-//! Decoding begins to read KV while the launch before it still runs. Of the KV
-//! that a sequence of the step reads, that launch may therefore write only the
-//! step's own rows of the same sequence: a block that several sequences share
-//! is complete before a step begins (as [`PrefixCache`] has it).
+//! The decode kernel starts reading KV while the previous launch is still running. Of the KV that a sequence reads,
+//! that launch may therefore write only the same sequence's new rows: a block shared by several sequences must be
+//! complete before the step begins, which [`PrefixCache`] guarantees.
 //!
 //! [`PrefixCache`]: crate::kv::prefix::PrefixCache
 
@@ -32,42 +30,43 @@ use crate::device::cuda::step::{Addresses, Taken};
 use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
 
-/// Columns (query rows times heads of a group) of the narrow decode kernel.
+/// Columns (query rows times GQA group size) of the narrow decode kernel.
 const NARROW: usize = 8;
-/// Blocks' shares are at least this many units.
+/// Minimum decode work units per thread block.
 const LEAST_UNITS: u32 = 1;
-/// Shapes of heads that are kept ready: a model has one or two, a creditor's debtors may
-/// have several.
+/// Maximum cached kernel sets. A model has one or two head shapes; a creditor's debtors may have more.
 const MOST_FITS: usize = 8;
 
-/// Where a launch finds queries and leaves partials: addresses that the GPU reaches.
+/// Device addresses of an attention launch's queries and outputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Ends {
-    /// Elements `[rows, q_stride]`, the queries first in each row.
+    /// `[rows, q_stride]`; each row starts with its queries.
     pub q: u64,
-    /// Elements from one row of `q` to the next.
+    /// Row stride of `q` in elements.
     pub q_stride: usize,
-    /// Elements `[rows, heads · head_dim]`.
+    /// `[rows, heads · head_dim]`.
     pub o: u64,
     /// f32 `[rows, heads]`.
     pub lse: u64,
 }
 
 impl Ends {
-    /// Of a step's buffers.
     pub fn of(shape: &AttentionShape, qkv: &Buffer, o: &Buffer, lse: &Buffer) -> Self {
-        assert!(qkv.cols() >= shape.q_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads, "buffers");
+        assert!(
+            qkv.cols() >= shape.q_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads,
+            "attention buffer widths"
+        );
         Self { q: qkv.address(), q_stride: qkv.cols(), o: o.address(), lse: lse.address() }
     }
 }
 
-/// What the planners wrote for the layers of one window and shape of heads.
+/// The planners' work lists, shared by all layers with the same window and head shape.
 struct Plan {
     window: u32,
     fit: usize,
-    /// Of this step.
+    /// The plan was computed for the current step.
     fresh: bool,
-    /// Those that decode.
+    /// Grid size of the decode kernel.
     decode_blocks: usize,
     items: GpuMemory,
     spans: GpuMemory,
@@ -75,24 +74,23 @@ struct Plan {
     prefill: GpuMemory,
 }
 
-/// Attention's kernels and what they need between launches.
+/// The attention kernels and their plans.
 pub struct Attention {
     context: Arc<Context>,
     element: Element,
     max_rows: usize,
     max_seqs: usize,
-    /// All sequences are prefilled: there a row goes through its keys in their order, whatever is beside it.
+    /// All sequences use the prefill kernel, which visits a row's keys in the same order in any batch.
     batch_invariant: bool,
     decode_plan: Kernel,
     prefill_plan: Kernel,
     plans: Vec<Plan>,
     fits: Vec<Fit>,
-    /// That of the layer at hand.
+    /// Index of the current layer's kernel set.
     current: usize,
 }
 
 impl Attention {
-    /// For steps of up to so many rows and sequences.
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,
@@ -114,24 +112,23 @@ impl Attention {
         })
     }
 
-    /// Whether it is ready for this pool.
+    /// True if kernels have been prepared for `pool`.
     pub fn is_fit(&self, pool: &KvPool) -> bool {
         self.fits.first().is_some_and(|fit| fit.is_of(pool))
     }
 
-    /// Whether a step of so many rows, or fewer that are padded, can be run by
-    /// [`run_short`](Self::run_short), and how its positions are then shared out.
+    /// The KV split for [`run_short`](Self::run_short), if it can run this step padded to `rows` rows.
     pub fn shares(&self, rows: usize, taken: &Taken) -> Option<Shares> {
         let [fit] = &self.fits[..] else { return None };
         fit.short.as_ref()?.takes(rows, taken)
     }
 
-    /// The model's layers do what [`run_short`](Self::run_short) does not.
+    /// Disables [`run_short`](Self::run_short), for models with features that its kernel lacks.
     pub fn forgo_short(&mut self) {
         self.fits.iter_mut().for_each(|fit| fit.short = None);
     }
 
-    /// Makes room for steps of so many rows and sequences.
+    /// Raises the maximum numbers of rows and sequences per step.
     pub fn reserve(&mut self, stream: &Stream, rows: usize, seqs: usize) -> Result<()> {
         if rows > self.max_rows || seqs > self.max_seqs {
             stream.synchronize()?;
@@ -141,16 +138,16 @@ impl Attention {
         Ok(())
     }
 
-    /// A new step: what was planned is of the last one.
+    /// Begins a step, which makes all plans stale.
     pub fn begin(&mut self) {
         self.plans.iter_mut().for_each(|plan| plan.fresh = false);
     }
 
-    /// Makes ready for a pool and a shape; true where they are others than before,
-    /// so that recorded launches are of no use.
+    /// Selects the kernel set for `shape` and `pool`. Returns true if it had to be created, which invalidates all CUDA
+    /// graphs.
     pub fn fit(&mut self, kernels: &Kernels, stream: &Stream, shape: &AttentionShape, pool: &KvPool) -> Result<bool> {
         let Some(address) = pool.device_address() else {
-            return Err(DeviceError::Unsupported("CUDA: KV in the host's memory; its pool lies on the GPU".into()));
+            return Err(DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into()));
         };
         if let Some(known) = self.fits.iter().position(|fit| fit.shape == *shape && fit.is_of(pool)) {
             self.current = known;
@@ -167,8 +164,8 @@ impl Attention {
         Ok(true)
     }
 
-    /// The attention of one layer, launched for `rows` rows, of which the step may have
-    /// fewer: see [`Device::attention`](crate::device::Device::attention).
+    /// Launches one layer's attention for `rows` rows, which may include padding. See
+    /// [`Device::attention`](crate::device::Device::attention).
     pub fn run(
         &mut self,
         stream: &Stream,
@@ -180,7 +177,7 @@ impl Attention {
         ends: Ends,
     ) -> Result<()> {
         let Some(fit) = self.fits.get(self.current) else {
-            return Err(DeviceError::System("attention before its pool was made known".into()));
+            return Err(DeviceError::System("attention kernels were not prepared for a KV pool".into()));
         };
         let shape = fit.shape;
         let Ends { q, q_stride, o, lse } = ends;
@@ -235,8 +232,7 @@ impl Attention {
                 };
                 let rows = rows.max(1) as u32;
                 let grid = Grid { blocks: (rows, shape.heads.div_ceil(4) as u32, 1), threads: 128, cluster: 1 };
-                // SAFETY: the buffers hold the step's rows, checked when it was
-                // taken in, and so were its blocks.
+                // SAFETY: the buffers hold the step's rows; rows and blocks were validated when the step was uploaded.
                 return unsafe { kernel.launch(stream, grid, &arguments) };
             }
         }
@@ -244,10 +240,10 @@ impl Attention {
         let (decodes, prefills) = kinds(taken, &shape, self.batch_invariant);
         let (index, planned) = self.plan(stream, at, taken, window)?;
         let Some(Fit { kernels: Fast::Tiled(tiled), .. }) = self.fits.get(self.current) else {
-            unreachable!("seen above")
+            unreachable!("the other kernel kinds returned above")
         };
         let plan = &self.plans[index];
-        // First, as its work comes in few long pieces: decoding fills the multiprocessors beside them.
+        // Prefill goes first because it has few, long work items; decode fills the remaining SMs.
         if prefills {
             let widened = tiled.widened(taken);
             if let Some(widened) = widened {
@@ -321,14 +317,14 @@ impl Attention {
                 head_dim: shape.head_dim as u32,
                 together: tiled.unit.together,
             };
-            // SAFETY: as above; the plan is of this step, and its memory and that
-            // of the parts are of the sizes that api.h asks for.
+            // SAFETY: as above; the plan is for this step, and the plan and split-KV buffers have the sizes that api.h
+            // requires.
             unsafe {
                 let grid = Grid::new(plan.decode_blocks, tiled.unit.threads());
                 let narrow = most_decoded(taken, &shape) * (shape.heads / shape.kv_heads) <= NARROW;
                 let kernel = if narrow { tiled.narrow } else { tiled.decode };
                 match planned && !prefills {
-                    // It reads the plan, and KV, before it waits.
+                    // No PDL right after the planner: the kernel reads the plan, and KV, before it waits.
                     true => kernel.launch(stream, grid, &arguments)?,
                     false => kernel.overlap(stream, grid, &arguments)?,
                 }
@@ -338,8 +334,7 @@ impl Attention {
         Ok(())
     }
 
-    /// The rotary embedding, the way of keys and values into the pool and the
-    /// attention of one layer, for a step that has [`shares`](Self::shares).
+    /// Fused RoPE, KV append and attention for one layer of a step that has a [`short_split`](Self::short_split).
     pub fn run_short(
         &self,
         stream: &Stream,
@@ -354,12 +349,12 @@ impl Attention {
         lse: &Buffer,
     ) -> Result<()> {
         let Some(Fit { shape, kv, short: Some(short), .. }) = self.fits.get(self.current) else {
-            return Err(DeviceError::System("attention before its pool was made known".into()));
+            return Err(DeviceError::System("attention kernels were not prepared for a KV pool".into()));
         };
         short.run(stream, at, rows, shape, window, step, turned, (self.layer(layer), kv), qkv, o, lse)
     }
 
-    /// The address of a layer of the pool.
+    /// The device address of a layer of the pool.
     fn layer(&self, layer: usize) -> u64 {
         self.fits.get(self.current).map_or(0, |f| f.pool + (layer * f.kv.layer_bytes() * f.blocks as usize) as u64)
     }
@@ -368,10 +363,10 @@ impl Attention {
         self.context.properties().multiprocessors as usize
     }
 
-    /// The index of the step's plan for `window`, and whether it had to be made.
+    /// Returns the index of the step's plan for `window`, and whether this call launched the planners.
     fn plan(&mut self, stream: &Stream, at: &Addresses, taken: &Taken, window: u32) -> Result<(usize, bool)> {
         let Some(Fit { shape, kv, kernels: Fast::Tiled(tiled), .. }) = self.fits.get(self.current) else {
-            return Err(DeviceError::System("a plan for a plain kernel".into()));
+            return Err(DeviceError::System("only the tiled attention kernels use a plan".into()));
         };
         let group = (shape.heads / shape.kv_heads) as u32;
         let capacity = self.max_rows * group as usize / tiled.tile_rows as usize + self.max_seqs;
@@ -422,7 +417,7 @@ impl Attention {
                 least: LEAST_UNITS,
                 reserved: 0,
             };
-            // SAFETY: the plan's memory is of the sizes that api.h asks for.
+            // SAFETY: the plan's buffers have the sizes that api.h requires.
             unsafe { self.decode_plan.launch(stream, Grid::new(1, 1024), &arguments)? };
         }
         if prefills {
@@ -456,23 +451,23 @@ impl Attention {
     }
 }
 
-/// Whether a step has sequences to decode, and to prefill: the rule of
-/// `is_decode` in `cuda/attention/paged_kv.cuh`.
+/// Whether a step needs the decode kernel and the prefill kernel, by the rule of `is_decode` in
+/// `cuda/attention/paged_kv.cuh`.
 fn kinds(taken: &Taken, shape: &AttentionShape, prefills_all: bool) -> (bool, bool) {
     let decode =
         |rows: usize| !prefills_all && rows * (shape.heads / shape.kv_heads) <= crate::device::cuda::DECODE_TILE;
     (taken.seqs > 0 && decode(taken.fewest), taken.seqs > 0 && !decode(taken.most))
 }
 
-/// Rows that a sequence which is decoded may have.
+/// Upper bound on the rows of any sequence that uses the decode kernel.
 fn most_decoded(taken: &Taken, shape: &AttentionShape) -> usize {
     let decoded = crate::device::cuda::DECODE_TILE / (shape.heads / shape.kv_heads);
     let Some(chunks) = taken.chunks() else { return taken.most.min(decoded) };
     chunks.iter().map(|(rows, _)| *rows).filter(|rows| *rows <= decoded).max().unwrap_or(1)
 }
 
-/// Blocks that decode beside Hopper's prefill kernel: one for each multiprocessor that it leaves, where these are
-/// done sooner than `all` would be, some of which begin only behind it.
+/// Grid size for decode alongside Hopper's prefill kernel: one thread block per SM that prefill leaves free, if that
+/// finishes sooner than `all` thread blocks, some of which would start only after prefill.
 fn beside_prefill(taken: &Taken, shape: &AttentionShape, tile_rows: usize, block_tokens: usize, all: usize) -> usize {
     let Some(chunks) = taken.chunks() else { return all };
     let (mut pages, mut tiles, mut longest) = (taken.single.1, 0, 0);
@@ -483,8 +478,8 @@ fn beside_prefill(taken: &Taken, shape: &AttentionShape, tile_rows: usize, block
         }
     }
     let left = all.saturating_sub(tiles * shape.kv_heads);
-    // In the time that a block takes to decode with one key. Beside it, prefill takes three times as long for
-    // a key, and as long to begin as for 300.
+    // The unit is the time a thread block takes to decode one key. Prefill takes three units per key, plus a startup
+    // cost equal to 300 keys.
     let (decode, prefill) = (pages * block_tokens * shape.kv_heads, 3 * (longest * block_tokens + 300));
     if left > 0 && decode / left < prefill + decode / all { left } else { all }
 }
@@ -495,7 +490,7 @@ mod tests {
 
     const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0 };
 
-    /// 32 answers of so many pages each, and rows of a prompt.
+    /// 32 decoding sequences of `pages` pages each, plus a prefill chunk of `rows` rows.
     fn mixed(pages: usize, rows: usize) -> Taken {
         let (single, several) = ((32, 32 * pages), [(rows, 40); 8]);
         Taken { rows: 32 + rows, seqs: 33, fewest: 1, most: rows, single, several, ..Taken::default() }
@@ -505,8 +500,8 @@ mod tests {
     fn decoding_makes_way_for_a_few_rows_of_a_prompt() {
         let blocks = |pages, rows| beside_prefill(&mixed(pages, rows), &SHAPE, 128, 16, 132);
         assert_eq!(blocks(70, 224), 76);
-        assert_eq!(blocks(2000, 224), 132, "long contexts need all multiprocessors");
-        assert_eq!([blocks(70, 480), blocks(70, 4064)], [132, 132], "too few are left, or none");
+        assert_eq!(blocks(2000, 224), 132, "long contexts need all SMs");
+        assert_eq!([blocks(70, 480), blocks(70, 4064)], [132, 132], "prefill leaves too few SMs, or none");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Decode attention of short contexts, in one launch a layer with the rotary
-//! embedding: see `cuda/attention/decode_short.cu`.
+//! Decode attention for short contexts, fused with RoPE and KV append into one launch per layer: see
+//! `cuda/attention/decode_short.cu`.
 
 #![allow(unsafe_code)]
 
@@ -13,88 +13,85 @@ use crate::device::cuda::step::{Addresses, Taken};
 use crate::device::{AttentionShape, HeadNorms, Result};
 use crate::kv::rblock::KvShape;
 
-/// Widths of heads that the kernel exists for.
+/// Supported head dimensions.
 const HEAD_DIMS: [usize; 2] = [64, 128];
-/// Most query heads a KV head.
+/// Largest supported GQA group.
 const MAX_GROUP: usize = 8;
-/// Elements of keys of one head that a block attends to, most, in steps of one row, of
-/// two, and of more: beyond these the other kernels are faster.
+/// Maximum key elements (tokens times head dimension) per thread block, for batches of one, two, and more rows. Beyond
+/// these the paged kernels are faster.
 const REACH: [usize; 3] = [24 << 10, 16 << 10, 12 << 10];
-/// Dynamic shared memory of a block, most (256 positions of 4 query heads): with 10 KiB,
-/// which leave a block of the linear layers no room beside it, a step takes 5 to 8%
-/// longer.
+/// Maximum dynamic shared memory per thread block (256 tokens with a GQA group of 4). With 10 KiB, a thread block of
+/// the GEMV chain no longer fits on the same SM, and a step takes 5 to 8% longer.
 const SHARED: usize = 5 << 10;
-/// Positions, times query heads a KV head, that a block attends to before others share
-/// them: they have to wait for each other.
+/// Tokens times GQA group size that one thread block handles before the KV is split, which costs synchronization.
 const ALONE: usize = 256;
-/// And positions, most.
+/// Upper limit on that threshold, in tokens.
 const ALONE_MOST: usize = 64;
-/// Blocks that share a row and KV head, most.
+/// Maximum thread blocks per row and KV head.
 const SHARERS: usize = 8;
-/// Blocks a multiprocessor of which a launch consists, most: with more, the other
-/// kernels are faster.
+/// Maximum grid size per SM. With more thread blocks the paged kernels are faster.
 const BLOCKS: usize = 2;
-/// Threads of a block.
+/// Threads per thread block.
 const THREADS: u32 = 256;
 
-/// The kernel for one shape of heads.
+/// The fused kernel for one head shape.
 pub struct Short {
     kernel: Kernel,
     kv_heads: usize,
     head_dim: usize,
-    /// Query heads a KV head, as many as the kernel has room for.
+    /// GQA group size, rounded up to a power of two.
     group: usize,
-    /// Blocks of a launch, most.
+    /// Maximum grid size.
     blocks: usize,
-    /// Positions that a block attends to before others share them.
+    /// Tokens that one thread block handles before the KV is split.
     alone: usize,
-    /// Blocks that may share a row and KV head.
+    /// Maximum thread blocks per row and KV head.
     sharers: usize,
 }
 
-/// The queries' and keys' norms of a layer, by their addresses.
+/// Device addresses of a layer's QK-norm weights.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NormsAt {
-    /// Address of the queries' weights, or 0.
+    /// 0 if absent.
     pub q: u64,
-    /// Address of the keys' weights, or 0.
+    /// 0 if absent.
     pub k: u64,
-    /// Added to the mean square.
     pub eps: f32,
 }
 
 impl NormsAt {
-    /// Of a layer, where the model has them.
     pub fn new(shape: &AttentionShape, norms: Option<HeadNorms<'_, Vector>>) -> Self {
         let Some(HeadNorms { q, k, v: None, eps }) = norms else {
-            assert!(norms.is_none(), "normed values in a step of short contexts");
+            assert!(norms.is_none(), "the short-context kernel does not support a V norm");
             return Self::default();
         };
-        assert!(q.len() == shape.head_dim && k.len() == shape.head_dim, "norms of heads");
+        assert!(
+            q.len() == shape.head_dim && k.len() == shape.head_dim,
+            "per-head norm weights must have head_dim elements"
+        );
         Self { q: q.address(), k: k.address(), eps }
     }
 }
 
-/// How the positions of a row and KV head are shared out.
+/// How the tokens of one row and KV head are split across thread blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shares {
-    /// Blocks that share them.
     pub blocks: usize,
-    /// Positions that each has room for.
+    /// Capacity of each thread block, in tokens.
     pub tokens: usize,
 }
 
-/// A step of short contexts.
+/// The state of a step that uses the fused kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct ShortStep {
-    /// What [`Short::takes`] said.
+    /// The result of [`ShortDecode::plan`].
     pub shares: Shares,
-    /// The norms of the layer at hand.
+    /// The current layer's norms.
     pub norms: NormsAt,
 }
 
 impl Short {
-    /// `None` where there is no kernel for these heads, or for this KV.
+    /// Returns `None` if the kernel does not support this head shape or KV dtype.
     pub fn new(
         properties: &Properties,
         kernels: &Kernels,
@@ -113,20 +110,20 @@ impl Short {
             group,
             blocks: BLOCKS * properties.multiprocessors as usize,
             alone: (ALONE / group).min(ALONE_MOST),
-            // Older GPUs have no clusters.
+            // GPUs before Hopper have no thread block clusters.
             sharers: if properties.capability.0 >= 9 { SHARERS } else { 1 },
         }))
     }
 
-    /// Whether a step is of short contexts, recorded for `rows` rows: how the positions
-    /// of a row and KV head are then shared out.
+    /// The KV split for a step padded to `rows` rows; `None` unless it is a pure decode step with short enough
+    /// contexts.
     pub fn takes(&self, rows: usize, taken: &Taken) -> Option<Shares> {
         let most = self.blocks / (rows.max(1) * self.kv_heads);
         let reach = (REACH[rows.clamp(1, REACH.len()) - 1] / self.head_dim).min(room(self.group));
         shares(taken.deepest, self.alone, reach, most.min(self.sharers)).filter(|_| taken.plain_decode)
     }
 
-    /// Rotates, appends and attends: `rows` rows of the step, a sequence each.
+    /// Applies RoPE, appends KV and attends, for `rows` single-row sequences.
     pub fn run(
         &self,
         stream: &Stream,
@@ -141,8 +138,11 @@ impl Short {
         o: &Buffer,
         lse: &Buffer,
     ) -> Result<()> {
-        assert!(rows <= qkv.rows() && rows <= o.rows() && rows <= lse.rows(), "rows of attention");
-        assert!(qkv.cols() == shape.qkv_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads, "buffers");
+        assert!(rows <= qkv.rows() && rows <= o.rows() && rows <= lse.rows(), "attention: too many rows");
+        assert!(
+            qkv.cols() == shape.qkv_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads,
+            "attention buffer widths"
+        );
         let arguments = api::DecodeShort {
             qkv: qkv.address(),
             pool: kv,
@@ -166,31 +166,29 @@ impl Short {
             tokens: shares.tokens as u32,
             reserved: 0,
         };
-        assert!((1..=self.sharers).contains(&shares.blocks), "blocks of a cluster");
+        assert!((1..=self.sharers).contains(&shares.blocks), "KV split exceeds the cluster size");
         let blocks = ((self.kv_heads * shares.blocks) as u32, rows.max(1) as u32, 1);
         let grid = Grid { blocks, threads: THREADS, cluster: shares.blocks as u32 };
         let kernel = self.kernel.with_shared(shared(shares.tokens, self.group));
-        // SAFETY: the buffers hold `rows` rows of their widths, checked above; the
-        // step's blocks and pages were checked when it was taken in, and nobody
-        // attends to more positions than the blocks have room for (`takes`). It
-        // waits before it touches what the step's kernels write.
+        // SAFETY: the buffers hold `rows` rows of the right widths, as checked above. Blocks and pages were validated
+        // when the step was uploaded, and `plan` ensured that no context exceeds the thread blocks' capacity. The
+        // kernel waits for its predecessor before it touches what the step's kernels write.
         unsafe { kernel.overlap(stream, grid, &arguments) }
     }
 }
 
-/// Dynamic shared memory of a block with room for so many positions: `attention/decode_short.cu`
-/// has it.
+/// Dynamic shared memory for a capacity of `tokens` tokens; mirrors `cuda/attention/decode_short.cu`.
 fn shared(tokens: usize, group: usize) -> u32 {
     (((tokens + 1) * group + tokens) * 4) as u32
 }
 
-/// Positions that a block has room for, most.
+/// The most tokens that fit in [`SHARED`] bytes.
 fn room(group: usize) -> usize {
     (SHARED / 4 - group) / (group + 1)
 }
 
-/// How the `deepest` positions before a row's own are shared out: by a power of two of
-/// blocks, up to `most`, of which each has `alone` of them or fewer, else up to `reach`.
+/// Splits `context` cached tokens across a power of two of thread blocks, at most `max_blocks`. Each holds
+/// `split_threshold` tokens if that suffices, otherwise `max_tokens`.
 fn shares(deepest: usize, alone: usize, reach: usize, most: usize) -> Option<Shares> {
     let most = 1 << most.checked_ilog2()?;
     let blocks = deepest.div_ceil(alone).next_power_of_two().min(most);
@@ -212,7 +210,7 @@ mod tests {
         assert_eq!(found(64, 128, 8, &[0, 64, 65, 512, 1024, 1025]), of_one);
         let of_several = [Some((1, 32)), Some((1, 32)), Some((2, 32)), Some((2, 64)), None];
         assert_eq!(found(32, 64, 3, &[0, 32, 33, 128, 129]), of_several);
-        assert_eq!(found(64, 64, 0, &[0]), [None], "more rows than blocks");
+        assert_eq!(found(64, 64, 0, &[0]), [None], "more rows than thread blocks");
     }
 
     #[test]

@@ -1,26 +1,24 @@
-//! What attention's kernels take at once: shapes that the kernels' files know too.
+//! Tile shapes of the attention kernels. They must match the CUDA sources.
 
 use crate::device::cuda::api;
 use crate::kv::rblock::KvShape;
 
-/// Rows of the pool that one copy brings, most, and slots of a block's ring, most:
-/// more of either is slower, measured on an H200.
+/// Maximum KV rows per copy, and maximum pipeline stages (slots) per thread block. Raising either is slower on an H200.
 const COPIED: u32 = 64;
 const MOST_SLOTS: u32 = 5;
 
-/// What the decode kernel takes at once: see `cuda/attention/decode.cuh`.
+/// The decode kernel's unit of work: see `cuda/attention/decode.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unit {
-    /// Rows of a unit.
+    /// KV rows per unit.
     pub rows: u32,
-    /// Rows that one copy brings.
+    /// KV rows per copy (TMA box).
     pub copied: u32,
-    /// KV heads that a copy spans.
+    /// KV heads that one copy spans.
     pub together: u32,
 }
 
 impl Unit {
-    /// For a pool's blocks and heads.
     pub fn new(kv: &KvShape) -> Self {
         let (rows, tokens) = (if kv.head_dim <= 128 { 128 } else { 64 }, kv.block_tokens);
         if COPIED.is_multiple_of(tokens) {
@@ -32,41 +30,40 @@ impl Unit {
         Self { rows, copied: [COPIED, 32, 16].into_iter().find(fits).unwrap_or(16), together: 1 }
     }
 
-    /// Of a block: those that compute, and the warp that brings units.
+    /// Threads per thread block: the consumer warps and one producer warp.
     pub const fn threads(self) -> u32 {
         2 * self.rows + 32
     }
 
-    /// Bytes of shared memory with so many slots.
+    /// Bytes of shared memory for `slots` pipeline stages.
     pub const fn shared(self, slots: u32, head_dim: u32, element: u32) -> u32 {
         let warps = self.rows / 16;
         slots * self.rows * head_dim * element + warps * 8 * (head_dim + 4) * 4 + warps * 64 + 256 + 16 * warps * 8
     }
 
-    /// Slots that fit, at most, with KV of `element` bytes.
+    /// The most pipeline stages that fit in `available` bytes, for KV elements of `element` bytes.
     pub fn slots(self, head_dim: u32, element: u32, room: u32) -> Option<u32> {
         let most = MOST_SLOTS * 2 / element;
         (2..=most.min(api::DECODE_SLOTS)).rev().find(|&slots| self.shared(slots, head_dim, element) <= room)
     }
 }
 
-/// A tile of the prefill kernel on Hopper: as `Shape` in `cuda/attention/prefill_producer.cuh`.
+/// A tile of Hopper's prefill kernel; mirrors `Shape` in `cuda/attention/prefill_producer.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tile {
-    /// Packed query rows.
+    /// Query rows, with the heads of a GQA group packed as rows.
     pub rows: u32,
-    /// Tiles of them in flight.
+    /// Query tiles in flight.
     pub queries: u32,
-    /// Keys, and values.
+    /// Keys (and values) per KV tile.
     pub keys: u32,
-    /// Tiles of either in flight.
+    /// KV tiles in flight.
     pub stages: u32,
-    /// Of a block.
+    /// Threads per thread block.
     pub threads: u32,
 }
 
 impl Tile {
-    /// For heads of this width.
     pub const fn new(head_dim: usize) -> Self {
         match head_dim {
             64 => Self { rows: 192, queries: 2, keys: 96, stages: 4, threads: 512 },
@@ -75,7 +72,7 @@ impl Tile {
         }
     }
 
-    /// Bytes of shared memory; the first tile begins at a multiple of 1024.
+    /// Bytes of shared memory, including padding to align the first tile to 1024.
     pub const fn shared(self, head_dim: u32) -> u32 {
         head_dim.div_ceil(64) * 128 * (self.queries * self.rows + 2 * self.stages * self.keys) + 1024
     }

@@ -1,4 +1,4 @@
-//! What the GPU's memory gives in the same run, for benches.
+//! Measures GPU memory bandwidth, as the baseline for benchmarks in the same run.
 
 #![allow(unsafe_code)]
 
@@ -9,20 +9,19 @@ use crate::device::cuda::CudaDevice;
 use crate::device::cuda::api;
 use crate::device::cuda::driver::{Event, Stream};
 
-/// Bytes that are read: many times what caches hold.
+/// Bytes to read: many times the L2 cache size.
 const BYTES: usize = 4 << 30;
 const RUNS: usize = 5;
 
 impl CudaDevice {
-    /// Bytes a second that the GPU reads from its memory, now.
+    /// Measures the read bandwidth of GPU memory in bytes per second.
     pub fn read_bandwidth(&mut self) -> Result<f64> {
         self.context.bind()?;
         read(&self.stream, &self.kernels)
     }
 }
 
-/// Bytes a second that a kernel reads, the best of a few runs, of as much memory
-/// as is free, up to 4 GiB.
+/// Best of [`RUNS`] reads of half the free memory, up to [`BYTES`].
 fn read(stream: &Stream, kernels: &Kernels) -> Result<f64> {
     let context = stream.context();
     let bytes = (context.free_memory()? / 2).min(BYTES) / 16 * 16;
@@ -42,7 +41,7 @@ fn read(stream: &Stream, kernels: &Kernels) -> Result<f64> {
     let mut best = f32::INFINITY;
     for _ in 0..RUNS {
         marks[0].record(stream)?;
-        // SAFETY: the memory holds the pieces; the sink a number.
+        // SAFETY: `memory` holds `pieces` 16-byte vectors, and `sink` one u32.
         unsafe { kernel.launch(stream, Grid::new(blocks, 512), &arguments)? };
         marks[1].record(stream)?;
         marks[1].synchronize()?;

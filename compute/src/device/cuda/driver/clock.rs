@@ -1,44 +1,43 @@
-//! When steps began and ended, by the GPU's own clock.
+//! Step timing with CUDA events.
 
 use std::time::Duration;
 
 use crate::device::cuda::driver::{Context, Event, Stream};
 use crate::device::{Result, StepTime};
 
-/// Marks in the stream, for two steps each: one may be under way while the other is read.
+/// Events are double-buffered: one step may be running while the previous one is read.
 pub struct Clock {
     began: [Event; 2],
-    /// The logits are there.
+    /// Recorded at the end of the forward pass.
     passed: [Event; 2],
     ended: [Event; 2],
-    /// The last choice of tokens that the GPU had to wait for, and its step.
+    /// The last time that sampling was enqueued on an idle stream, and that step's number.
     late: (Event, usize),
-    /// Steps that have begun.
+    /// Number of steps begun.
     steps: usize,
-    /// The last two whose end was marked.
+    /// The numbers of the last two steps whose end was recorded.
     marked: [usize; 2],
 }
 
 impl Clock {
-    /// No step has begun.
     pub fn new(context: &Context) -> Result<Self> {
         let event = || Event::new(context, true);
         let two = || -> Result<_> { Ok([event()?, event()?]) };
         Ok(Self { began: two()?, passed: two()?, ended: two()?, late: (event()?, 0), steps: 0, marked: [0; 2] })
     }
 
-    /// A step's kernels come next.
+    /// Call before a step's first kernel.
     pub fn begin(&mut self, stream: &Stream) -> Result<()> {
         self.steps += 1;
         self.began[self.steps % 2].record(stream)
     }
 
-    /// Those of the model were all given to the stream.
+    /// Call after the last kernel of the forward pass.
     pub fn pass(&mut self, stream: &Stream) -> Result<()> {
         self.passed[self.steps % 2].record(stream)
     }
 
-    /// Those that choose tokens come next. A stream that is still busy has not waited, and is spared a mark.
+    /// Call before the sampling kernels. If the stream is still busy, the GPU has not been idle and no event is needed.
     pub fn choose(&mut self, stream: &Stream) -> Result<()> {
         if stream.is_done()? {
             self.late.1 = self.steps;
@@ -47,13 +46,13 @@ impl Clock {
         Ok(())
     }
 
-    /// They were given to the stream too.
+    /// Call after the sampling kernels.
     pub fn end(&mut self, stream: &Stream) -> Result<()> {
         self.marked = [self.marked[1], self.steps];
         self.ended[self.steps % 2].record(stream)
     }
 
-    /// Of the last step whose end was marked, which it waits for.
+    /// Waits for the last step whose end was recorded and returns its timing.
     pub fn last(&self) -> Result<Option<StepTime>> {
         let [before, step] = self.marked;
         if step == 0 {

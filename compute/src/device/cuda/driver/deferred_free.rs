@@ -1,9 +1,8 @@
-//! What is given back to the driver only while no stream waits for anybody.
+//! Defers freeing memory until no stream is blocked on a peer.
 //!
-//! To free memory the driver waits for all that the GPU was given. A stream may be waiting for a
-//! peer just then, and the peer for the thread that frees. So whatever may make a stream wait is
-//! given to the GPU under one lock with what is freed, and what cannot be freed yet is freed with
-//! something later.
+//! The driver waits for all enqueued GPU work before it frees memory. That deadlocks if a stream is waiting for a peer
+//! and the peer is waiting for the freeing thread. Work that may block a stream is therefore enqueued under the same
+//! lock as frees, and a free that is not safe yet is retried by a later call.
 
 #![allow(unsafe_code)]
 
@@ -15,34 +14,32 @@ use std::time::{Duration, Instant};
 
 use cudarc::driver::sys;
 
-/// A stream of the driver's.
 #[derive(PartialEq)]
 struct Handle(sys::CUstream);
 
-// SAFETY: a handle that any thread with the context may ask after.
+// SAFETY: any thread with the context may query a stream handle.
 unsafe impl Send for Handle {}
 
 type Free = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct Held {
-    /// Streams that were given something that may wait, and were not seen idle since.
+    /// Streams with work that may block, and that have not been seen idle since.
     waiting: Vec<Handle>,
     due: Vec<Free>,
-    /// Nothing that may wait is to begin.
+    /// While set, no blocking work may be enqueued.
     closed: bool,
 }
 
 impl Held {
-    /// Whether no stream waits.
     fn is_quiet(&mut self) -> bool {
-        // SAFETY: streams are forgotten before they are destroyed or record. An error says that
-        // the GPU broke down: then nothing waits any more.
+        // SAFETY: streams are forgotten before they are destroyed or captured. An error means that the GPU has failed,
+        // in which case no stream is waiting.
         self.waiting.retain(|stream| unsafe { sys::cuStreamQuery(stream.0) } == sys::CUresult::CUDA_ERROR_NOT_READY);
         self.waiting.is_empty()
     }
 
-    /// Frees what is due, if no stream waits.
+    /// Runs the pending frees, unless a stream may be waiting.
     fn free(&mut self) {
         if self.is_quiet() {
             self.due.drain(..).for_each(|free| free());
@@ -57,16 +54,15 @@ struct Shared {
     has_guests: AtomicBool,
 }
 
-/// What the users of one GPU in this process share, as they share its context.
+/// Shared by all users of one GPU in this process, like the primary context.
 #[derive(Clone)]
 pub struct Quiet(Arc<Shared>);
 
-/// Longest wait for a moment in which no stream waits: others' steps may follow each other without
-/// one. Whoever waits in vain for us then gives us up, and all goes on.
+/// How long [`DeferredFree::exclusive`] waits for all streams to be unblocked; other engines' steps may follow each
+/// other without a gap. If proceeding then stalls a peer, the peer's own timeout breaks the deadlock.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Quiet {
-    /// Of the GPU that the driver knows by this number.
     pub fn of(device: c_int) -> Self {
         static GPUS: Mutex<BTreeMap<c_int, Quiet>> = Mutex::new(BTreeMap::new());
         let mut gpus = GPUS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,17 +73,16 @@ impl Quiet {
         self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A library copies on this GPU from now on, by kernels that wait for a peer's.
+    /// Notes that a library (NCCL) now runs copy kernels on this GPU that wait for a peer's and occupy SMs.
     pub fn take_guests(&self) {
         self.0.has_guests.store(true, Ordering::Relaxed);
     }
 
-    /// Whether one does.
     pub fn has_guests(&self) -> bool {
         self.0.has_guests.load(Ordering::Relaxed)
     }
 
-    /// Gives a stream something that may wait.
+    /// Runs `enqueue`, which adds work to `stream` that may block on a peer.
     pub fn wait<T>(&self, stream: sys::CUstream, give: impl FnOnce() -> T) -> T {
         let mut held = self.held();
         while held.closed {
@@ -99,8 +94,8 @@ impl Quiet {
         give()
     }
 
-    /// Does what may have the driver load something, for which it waits for all streams: while none
-    /// waits for anybody, if there is such a moment soon.
+    /// Runs `act`, which may make the driver load code and wait for all streams, while no stream is blocked. After
+    /// [`IDLE_TIMEOUT`] it runs `act` regardless.
     pub fn alone<T>(&self, act: impl FnOnce() -> T) -> T {
         let until = Instant::now() + PATIENCE;
         let closed = loop {
@@ -123,25 +118,23 @@ impl Quiet {
         done
     }
 
-    /// A stream is not to be asked after any more.
+    /// Stops querying `stream`.
     pub fn forget(&self, stream: sys::CUstream) {
         self.held().waiting.retain(|known| known.0 != stream);
     }
 
-    /// Frees something as soon as no stream waits, now or with something later. The caller's
-    /// thread has the context.
+    /// Runs `free` now if no stream is waiting, otherwise in a later call. The context must be current on this thread.
     pub fn free(&self, free: impl FnOnce() + Send + 'static) {
         let mut held = self.held();
         held.due.push(Box::new(free));
         held.free();
     }
 
-    /// Whether something is still to be freed.
     pub fn is_due(&self) -> bool {
         !self.held().due.is_empty()
     }
 
-    /// Frees what could not be freed before, if it can be now.
+    /// Runs the deferred frees, unless a stream may still be waiting.
     pub fn free_due(&self) {
         let mut held = self.held();
         if !held.due.is_empty() {

@@ -1,5 +1,4 @@
-//! What the driver's refusals mean: which of them are the GPU's end, and what to do
-//! where memory is short.
+//! Classifies CUDA driver errors as fatal or recoverable, and builds out-of-memory messages with advice.
 
 use std::ffi::CStr;
 
@@ -8,7 +7,7 @@ use cudarc::driver::sys::cudaError_enum as Code;
 
 use crate::device::DeviceError;
 
-/// Puts a driver's refusal in the device's terms.
+/// Converts a driver error that occurred while doing `what`.
 pub fn failed(what: &str, error: DriverError) -> DeviceError {
     let text = error.error_string().map_or_else(|_| "unknown".into(), CStr::to_string_lossy);
     refused(what, error.0, &text)
@@ -16,14 +15,13 @@ pub fn failed(what: &str, error: DriverError) -> DeviceError {
 
 fn refused(what: &str, code: Code, text: &str) -> DeviceError {
     if code == Code::CUDA_ERROR_OUT_OF_MEMORY {
-        return DeviceError::OutOfMemory(format!("{what}: the GPU has no room for it; {FOR_STEPS}"));
+        return DeviceError::OutOfMemory(format!("{what}: not enough GPU memory; {FOR_STEPS}"));
     }
     let said = format!("{what}: {text} ({code:?})");
     if ends(code) { DeviceError::Lost(said) } else { DeviceError::System(said) }
 }
 
-/// After these the context is dead: every call fails from then on, and only another
-/// process can use the GPU again.
+/// True for sticky errors: every later call in the context fails, and only a new process can use the GPU again.
 fn ends(code: Code) -> bool {
     use Code as C;
     matches!(
@@ -51,39 +49,37 @@ fn ends(code: Code) -> bool {
     )
 }
 
-const FOR_STEPS: &str = "less --kv-memory, fewer --chunk-tokens or --max-sequences, or the memory of another process \
-                         on this GPU would make some";
-const FOR_WEIGHTS: &str = "a smaller model, another GPU (--device cuda:N), experts in the host's memory \
-                           (--host-experts), or the memory of another process on this GPU would make it fit";
-const FOR_THE_POOL: &str =
-    "less --kv-memory or fewer --kv-tokens would fit, and without either the pool takes what is left";
+const FOR_STEPS: &str = "reduce --kv-memory, --chunk-tokens or --max-sequences, or stop another process \
+                         on this GPU";
+const FOR_WEIGHTS: &str = "use a smaller model, another GPU (--device cuda:N) or experts in host memory \
+                           (--host-experts), or stop another process on this GPU";
+const FOR_THE_POOL: &str = "reduce --kv-memory or --kv-tokens, or omit both to use all free memory";
 
-/// `asked` bytes of the GPU's memory, for `what`, are not to be had; `free` and
-/// total bytes where they are known.
+/// The error for a failed GPU allocation. `free` is (free, total) bytes, if known. The label `what` also selects the
+/// advice, so the labels matched here must stay in sync with the callers.
 pub fn no_room(asked: usize, what: &str, free: Option<(usize, usize)>) -> DeviceError {
-    let free = free.map_or(String::new(), |(free, total)| format!(", {} of {} are free", size(free), size(total)));
+    let free = free.map_or(String::new(), |(free, total)| format!(" ({} of {} free)", size(free), size(total)));
     let advice = match what {
         "weights" | "loading weights" => FOR_WEIGHTS,
         "the KV pool" => FOR_THE_POOL,
         _ => FOR_STEPS,
     };
-    DeviceError::OutOfMemory(format!("{} of the GPU's memory were asked for, for {what}{free}; {advice}", size(asked)))
+    DeviceError::OutOfMemory(format!("cannot allocate {} of GPU memory for {what}{free}; {advice}", size(asked)))
 }
 
-/// The host locks no more memory.
 pub fn no_pinned_room(asked: usize) -> DeviceError {
     DeviceError::OutOfMemory(format!(
-        "{} of page-locked host memory were asked for: the host has no room for them, or lets this process lock no \
-         more (ulimit -l); less --host-kv-memory, fewer --chunk-tokens or --max-sequences would need less",
+        "cannot pin {} of host memory: the host is out of memory, or the process reached its locked-memory \
+         limit (ulimit -l); reduce --host-kv-memory, --chunk-tokens or --max-sequences",
         size(asked)
     ))
 }
 
-/// What the weights and activations left does not make a pool.
+/// The error when weights and activations leave too little memory for a KV pool.
 pub fn no_pool(left: usize, reserve: usize, least: usize) -> DeviceError {
     DeviceError::OutOfMemory(format!(
-        "weights and activations leave {} of the GPU's memory for the KV, beside a reserve of {}; the smallest pool \
-         takes {}; {FOR_WEIGHTS}, and fewer --chunk-tokens or --max-sequences",
+        "weights and activations leave {} of GPU memory for the KV cache after a reserve of {}; the smallest pool \
+         needs {}; {FOR_WEIGHTS}, or reduce --chunk-tokens or --max-sequences",
         size(left),
         size(reserve),
         size(least)
@@ -127,12 +123,12 @@ mod tests {
         let pool = no_room(500 << 30, "the KV pool", free).to_string();
         assert_eq!(
             pool,
-            "out of memory: 500.00 GiB of the GPU's memory were asked for, for the KV pool, 3.0 MiB of 140.40 GiB are \
-             free; less --kv-memory or fewer --kv-tokens would fit, and without either the pool takes what is left"
+            "out of memory: cannot allocate 500.00 GiB of GPU memory for the KV pool (3.0 MiB of 140.40 GiB free); \
+             reduce --kv-memory or --kv-tokens, or omit both to use all free memory"
         );
         let weights = no_room(224 << 20, "weights", free).to_string();
         assert!(weights.contains("224.0 MiB") && weights.contains("a smaller model, another GPU (--device cuda:N)"));
-        assert!(!weights.contains("--kv-memory"), "the pool comes after the weights: {weights}");
+        assert!(!weights.contains("--kv-memory"), "the pool is allocated after the weights: {weights}");
         let activations = no_room(5 << 10, "activations", None).to_string();
         assert!(activations.contains("5.0 KiB") && activations.contains("--chunk-tokens or --max-sequences"));
         let pinned = no_pinned_room(1 << 30).to_string();

@@ -1,4 +1,4 @@
-//! Decode steps that were recorded, each to be replayed as one graph.
+//! The cache of CUDA graphs for decode steps.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +7,36 @@ use crate::device::cuda::driver::{Graph, Stream};
 use crate::device::{DeviceError, Result};
 use crate::kv::rblock::InstanceId;
 
-/// Decode steps of up to so many rows are recorded.
+/// Largest batch size that is captured as a CUDA graph.
 pub const MAX_RECORDED: usize = 512;
-/// Most kinds that are kept: as creditors come and go, some never return.
+/// Maximum cache entries. As creditors come and go, some keys never recur.
 const MAX_KINDS: usize = 256;
 
-/// What tells recorded steps apart.
+/// Steps with equal keys can share a CUDA graph.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind {
-    /// Its rows, as [`padded`] has them.
+    /// The [padded](padded_batch_size) batch size.
     pub rows: usize,
-    /// How positions are shared out where the contexts are short.
+    /// The KV split of the short-context kernel, if the step uses it.
     pub shares: Option<Shares>,
-    /// Who has keys of it.
+    /// The creditors that hold KV of the step.
     pub creditors: Vec<InstanceId>,
 }
 
-/// What is known of a kind.
 enum Known {
-    /// One was run: what is chosen at first use is chosen.
+    /// One such step has run eagerly, so lazy allocation and autotuning are done.
     Warm,
     Graph(Graph),
 }
 
-/// The steps, and which of them is being recorded.
+/// The captured CUDA graphs, and the key of the capture in progress.
 #[derive(Default)]
 pub struct Recorded {
     known: BTreeMap<Kind, Known>,
     recording: Option<Kind>,
 }
 
-/// Rows that a recorded decode step of `rows` rows has.
+/// The batch size of the CUDA graph that runs a decode step of `rows` rows.
 pub fn padded(rows: usize) -> usize {
     match rows {
         0..=8 => rows.next_power_of_two(),
@@ -48,13 +47,12 @@ pub fn padded(rows: usize) -> usize {
 }
 
 impl Recorded {
-    /// None of them is of use any more.
     pub fn clear(&mut self) {
         self.known.clear();
     }
 
-    /// Begins a step: true where it was replayed. Else its kernels are to be called;
-    /// from the second time on they are recorded.
+    /// Begins a step. Returns true if a CUDA graph was replayed. Otherwise the caller launches the kernels: eagerly the
+    /// first time that `key` is seen, and into a capture the second time.
     pub fn begin(&mut self, stream: &Stream, kind: Kind) -> Result<bool> {
         match self.known.get(&kind) {
             Some(Known::Graph(graph)) => {
@@ -67,7 +65,7 @@ impl Recorded {
             }
             None => {
                 if self.known.len() >= MAX_KINDS {
-                    // Their last launch may still run.
+                    // A graph's last launch may still be running.
                     stream.synchronize()?;
                     self.known.clear();
                 }
@@ -77,13 +75,13 @@ impl Recorded {
         Ok(false)
     }
 
-    /// Rows of the step that is being recorded.
+    /// The batch size of the step being captured, if any.
     pub fn rows(&self) -> Option<usize> {
         self.recording.as_ref().map(|kind| kind.rows)
     }
 
-    /// All kernels of the step were called, or one was `refused`: what was recorded is
-    /// given to the GPU, and kept.
+    /// Ends a step. If it was being captured, launches and caches the graph. Returns `failure`, a kernel's error, if
+    /// there is one.
     pub fn end(&mut self, stream: &Stream, refused: Option<DeviceError>) -> Result<()> {
         let Some(kind) = self.recording.take() else { return refused.map_or(Ok(()), Err) };
         let graph = stream.end_capture();

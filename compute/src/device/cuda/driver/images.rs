@@ -1,25 +1,24 @@
-//! The kernels' machine code, embedded when the program is built.
+//! The compiled kernels, embedded at build time.
 
-/// The kernels of one file of `cuda/`.
+/// The kernels of one source file in `cuda/`.
 #[derive(Clone, Copy, Debug)]
 pub struct Image {
-    /// The file's name.
+    /// The source file's name.
     pub name: &'static str,
-    /// A fat binary: code for several kinds of GPU, and PTX for newer ones.
+    /// A fatbin: machine code for several architectures, and PTX for newer ones.
     pub code: &'static [u8],
-    /// What the assembler said of registers, shared memory and spills.
+    /// The ptxas report on registers, shared memory and spills.
     pub report: &'static str,
 }
 
 impl Image {
-    /// Whether the file has a kernel of this name, by what the assembler said: a
-    /// module that is asked for what it lacks answers with an error, which debuggers
-    /// report.
+    /// Looks `kernel` up in the ptxas report. Probing the loaded module instead would cause driver errors, which
+    /// debuggers report.
     pub fn has(&self, kernel: &str) -> bool {
         self.kernels().any(|known| known == kernel)
     }
 
-    /// The kernels of the file: each once for a kind of GPU that it was compiled for.
+    /// The kernel names, each repeated once per compiled architecture.
     pub fn kernels(&self) -> impl Iterator<Item = &'static str> + use<> {
         let entries = self.report.split("Compiling entry function '").skip(1);
         entries.filter_map(|rest| rest.split('\'').next())

@@ -1,4 +1,4 @@
-//! The kernels, loaded, and how each is launched.
+//! Kernel lookup and launch, and TMA tensor maps.
 
 #![allow(unsafe_code)]
 
@@ -12,14 +12,13 @@ use crate::device::cuda::driver::{Context, Function, Launch, Module, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
-/// All kernels of this program, on one GPU.
+/// All embedded kernels, loaded on one GPU.
 pub struct Kernels {
     modules: Vec<Module>,
     element: Element,
 }
 
 impl Kernels {
-    /// Loads them.
     pub fn load(context: &Context, element: Element) -> Result<Self> {
         if IMAGES.is_empty() {
             return Err(DeviceError::Unsupported(format!("CUDA: this program has no CUDA kernels: {WITHOUT_KERNELS}")));
@@ -39,86 +38,86 @@ impl Kernels {
         Ok(Self { modules, element })
     }
 
-    /// A kernel that is the same for all element types, allowed `shared` bytes of
-    /// dynamic shared memory.
+    /// Looks up a kernel by its full name, and allows it `shared` bytes of dynamic shared memory.
     pub fn plain(&self, name: &str, shared: u32) -> Result<Kernel> {
-        let missing = || DeviceError::System(format!("this program has no kernel {name}"));
+        let missing = || DeviceError::System(format!("CUDA kernel {name} is not in this build"));
         let image = IMAGES.iter().position(|image| image.has(name)).ok_or_else(missing)?;
         Ok(Kernel { function: self.modules[image].function(name, shared)?, shared })
     }
 
-    /// A kernel for the device's element type.
+    /// Looks up the instantiation of a kernel for the compute dtype, such as `<name>_bf16`.
     pub fn typed(&self, name: &str, shared: u32) -> Result<Kernel> {
         self.plain(&format!("{name}_{}", self.element.suffix()), shared)
     }
 }
 
-/// A kernel with the shared memory that it is launched with.
+/// A kernel and its dynamic shared memory size.
 #[derive(Clone, Copy)]
 pub struct Kernel {
     function: Function,
     shared: u32,
 }
 
-/// The shape of a launch.
+/// Grid, thread block and cluster dimensions of a launch.
 #[derive(Clone, Copy, Debug)]
 pub struct Grid {
-    /// Blocks.
+    /// Thread blocks per dimension.
     pub blocks: (u32, u32, u32),
-    /// Threads a block.
+    /// Threads per thread block.
     pub threads: u32,
-    /// Blocks of a cluster, along the first dimension.
+    /// Thread blocks per cluster, along x.
     pub cluster: u32,
 }
 
 impl Grid {
-    /// So many blocks of so many threads.
+    /// A one-dimensional grid of at least one thread block, without clusters.
     pub fn new(blocks: usize, threads: u32) -> Self {
         Self { blocks: (blocks.max(1) as u32, 1, 1), threads, cluster: 1 }
     }
 }
 
 impl Kernel {
-    /// The same with other shared memory, of at most what it was allowed.
+    /// Sets the dynamic shared memory size, up to the size allowed at lookup.
     pub fn with_shared(self, shared: u32) -> Self {
-        assert!(shared <= self.shared, "a kernel's shared memory");
+        assert!(shared <= self.shared, "more shared memory than the kernel was allowed");
         Self { shared, ..self }
     }
 
-    /// The same, where others that need all of a multiprocessor's memory run beside it.
+    /// For a kernel that shares SMs with kernels needing nearly all shared memory: see
+    /// [`Function::prefer_max_carveout`].
     pub fn beside_others(self) -> Result<Self> {
         self.function.leave_memory()?;
         Ok(self)
     }
 
-    /// Launches it behind what the stream was given, to run when that has ended.
+    /// Enqueues the kernel, to start after the stream's earlier work has finished.
     ///
     /// # Safety
     ///
-    /// `arguments` is the struct that the kernel takes, and every address in it is
-    /// valid for what the kernel does with it (`cuda/api.h`).
+    /// `arguments` must be the kernel's argument struct, and every address in it must be valid for the kernel's
+    /// accesses (`cuda/api.h`).
     pub unsafe fn launch<T: bytemuck::Pod>(self, stream: &Stream, grid: Grid, arguments: &T) -> Result<()> {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [std::ptr::from_ref(arguments).cast_mut().cast()], false) }
     }
 
-    /// As [`launch`](Self::launch), for a kernel that waits for its predecessor
-    /// itself, so that it may start before that has ended.
+    /// Like [`launch`](Self::launch), with programmatic dependent launch (PDL): the kernel may start before its
+    /// predecessor has finished.
     ///
     /// # Safety
     ///
-    /// As there, and the kernel waits before it touches what others write.
+    /// As for `launch`. The kernel must also wait for its predecessor before it touches data that others write.
     pub unsafe fn overlap<T: bytemuck::Pod>(self, stream: &Stream, grid: Grid, arguments: &T) -> Result<()> {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [std::ptr::from_ref(arguments).cast_mut().cast()], true) }
     }
 
-    /// As [`launch`](Self::launch) (or, where `overlaps`, [`overlap`](Self::overlap)),
-    /// with a tensor map behind the struct.
+    /// Like [`launch`](Self::launch), or [`launch_pdl`](Self::launch_pdl) if `pdl` is set, with a TMA tensor map as the
+    /// second argument.
     ///
     /// # Safety
     ///
-    /// As there, and the map is of memory that is valid likewise.
+    /// As for those functions. The memory that `map` describes must also be valid.
     pub unsafe fn launch_with_map<T: bytemuck::Pod>(
         self,
         stream: &Stream,
@@ -128,21 +127,21 @@ impl Kernel {
         overlaps: bool,
     ) -> Result<()> {
         let arguments = std::ptr::from_ref(arguments).cast_mut().cast();
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [arguments, std::ptr::from_ref(&map.0).cast_mut().cast()], overlaps) }
     }
 
-    /// As [`overlap`](Self::overlap), with a struct that is no plain data for Rust.
+    /// Like [`launch_pdl`](Self::launch_pdl), for an argument struct that is not `Pod`.
     ///
     /// # Safety
     ///
-    /// As there, and `arguments` points to what the kernel takes.
+    /// As for `launch_pdl`; `arguments` must point to the kernel's argument struct.
     pub unsafe fn overlap_raw(self, stream: &Stream, grid: Grid, arguments: *const c_void) -> Result<()> {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [arguments.cast_mut()], true) }
     }
 
-    /// Clusters of so many blocks that the device holds at once.
+    /// Maximum number of clusters of `cluster` thread blocks that can be resident at once.
     pub fn clusters(self, threads: u32, cluster: u32) -> Result<u32> {
         self.function.clusters(threads, self.shared, cluster)
     }
@@ -150,56 +149,51 @@ impl Kernel {
     unsafe fn start(self, stream: &Stream, grid: Grid, arguments: &mut [*mut c_void], overlaps: bool) -> Result<()> {
         let how =
             Launch { grid: grid.blocks, block: grid.threads, shared: self.shared, cluster: grid.cluster, overlaps };
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.function.launch(stream, how, arguments) }
     }
 
-    /// Blocks of so many threads that one multiprocessor holds.
+    /// Maximum resident thread blocks per SM.
     pub fn occupancy(self, threads: u32) -> Result<u32> {
         self.function.occupancy(threads, self.shared)
     }
 }
 
-/// Where the copy engine finds the pieces of a matrix, and how it lays them out
-/// in shared memory.
+/// A TMA descriptor: how to copy tiles of a tensor, and their layout in shared memory.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 pub struct TensorMap(CUtensorMap);
 
-/// How rows of a piece are spread over the banks of shared memory.
+/// The TMA swizzle mode, which spreads a tile's rows over the shared memory banks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Swizzle {
-    /// As they are.
     None,
-    /// Within 64 bytes.
     Bytes64,
-    /// Within 128 bytes.
     Bytes128,
 }
 
-/// A matrix in the device's memory and the piece that is copied at once.
+/// A tensor in GPU memory and the tile (TMA box) that one copy transfers.
 pub struct Tensor<'a> {
-    /// Where it begins; a multiple of 16.
+    /// Must be 16-byte aligned.
     pub address: u64,
-    /// Elements of each dimension, the innermost first.
+    /// Size of each dimension in elements, innermost first.
     pub dims: &'a [u64],
-    /// Bytes from one element to the next of each dimension but the innermost.
+    /// Stride in bytes of each dimension but the innermost.
     pub strides: &'a [u64],
-    /// Elements of a piece.
+    /// Size of the box in elements, per dimension.
     pub piece: &'a [u32],
-    /// See [`Swizzle`].
     pub swizzle: Swizzle,
-    /// Bytes that a miss brings to the second-level cache: 128 or 256.
+    /// L2 promotion size in bytes: 128 or 256.
     pub promotion: u32,
 }
 
 impl TensorMap {
-    /// What the device reads, for kernels that have many.
+    /// The raw descriptor, for kernels that read an array of them from GPU memory.
     pub fn words(self) -> [u64; 16] {
         self.0.opaque
     }
 
-    /// Describes a matrix of the working precision to the copy engine.
+    /// Encodes a descriptor for a tensor of `element` values.
     pub fn new(element: Element, tensor: &Tensor<'_>) -> Result<Self> {
         use cudarc::driver::sys;
         let kind = match element {
@@ -216,10 +210,13 @@ impl TensorMap {
             _ => sys::CUtensorMapL2promotion::CU_TENSOR_MAP_L2_PROMOTION_L2_128B,
         };
         let rank = tensor.dims.len();
-        assert!(tensor.strides.len() + 1 == rank && tensor.piece.len() == rank, "a tensor of one rank");
+        assert!(
+            tensor.strides.len() + 1 == rank && tensor.piece.len() == rank,
+            "dims, strides and box must have matching ranks"
+        );
         let steps = &[1u32; 5][..rank];
-        // SAFETY: all zeros is a valid map, of nothing; the call reads arrays of
-        // `rank` (strides: one fewer) elements and writes the map.
+        // SAFETY: all zeros is a valid value of `CUtensorMap`. The call reads arrays of `rank` elements (strides: one
+        // fewer) and writes the map.
         unsafe {
             let mut map: CUtensorMap = std::mem::zeroed();
             sys::cuTensorMapEncodeTiled(
@@ -237,14 +234,14 @@ impl TensorMap {
                 sys::CUtensorMapFloatOOBfill::CU_TENSOR_MAP_FLOAT_OOB_FILL_NONE,
             )
             .result()
-            .map_err(|e| crate::device::cuda::driver::failed("describing a matrix to the copy engine", e))?;
+            .map_err(|e| crate::device::cuda::driver::failed("encoding a TMA tensor map", e))?;
             Ok(Self(map))
         }
     }
 
-    /// Its bytes, for kernels that read it from memory.
+    /// The descriptor's bytes, for kernels that read it from GPU memory.
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: plain data, without padding, of this size.
+        // SAFETY: `CUtensorMap` is plain data of this size, without padding.
         unsafe { std::slice::from_raw_parts(std::ptr::from_ref(&self.0).cast(), size_of::<CUtensorMap>()) }
     }
 }

@@ -1,4 +1,4 @@
-//! Memory of the GPU, and of the host where the GPU reaches it.
+//! GPU memory, pinned host memory, and copies between them.
 
 #![allow(unsafe_code)]
 
@@ -22,7 +22,7 @@ use crate::kv::pool::DeviceMemory;
 
 const OUT_OF_MEMORY: sys::cudaError_enum = sys::cudaError_enum::CUDA_ERROR_OUT_OF_MEMORY;
 
-/// Bytes of the GPU's memory, or of the host's as if they were. Not cleared.
+/// An uninitialized allocation in GPU memory, or in pinned host memory that the GPU addresses directly.
 pub struct GpuMemory {
     context: Arc<Context>,
     address: u64,
@@ -30,20 +30,19 @@ pub struct GpuMemory {
     place: Place,
 }
 
-/// Where the GPU has weights.
+/// Where an allocation is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// In its own memory.
     Gpu,
-    /// In page-locked memory of the host, which it reads over the bus.
+    /// Pinned host memory, which the GPU reads over the bus.
     Host,
 }
 
 impl GpuMemory {
-    /// Allocates `len` bytes, `what` for people.
+    /// Allocates `len` bytes of GPU memory. `what` labels the allocation in error messages.
     pub fn new(context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
         context.bind()?;
-        // SAFETY: asks for memory, nothing more.
+        // SAFETY: only allocates; the memory is not read.
         let allocate = || unsafe { result::malloc_sync(len.max(1)) };
         let allocated = allocate().or_else(|_| {
             context.quiet().free_due();
@@ -56,7 +55,7 @@ impl GpuMemory {
         Ok(Self { context: context.clone(), address, len, place: Place::Gpu })
     }
 
-    /// The same at either place.
+    /// Like [`new`](Self::new), in GPU or pinned host memory.
     pub fn at(place: Place, context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
         if place == Place::Gpu {
             return Self::new(context, len, what);
@@ -65,106 +64,99 @@ impl GpuMemory {
         Ok(Self { context: context.clone(), address, len, place })
     }
 
-    /// Where it begins, on the device.
+    /// The device address.
     pub fn address(&self) -> u64 {
         self.address
     }
 
-    /// Whether it is the host's.
     pub fn is_on_host(&self) -> bool {
         self.place == Place::Host
     }
 
-    /// Bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Fills it with one byte, behind what the stream was given.
+    /// Enqueues a memset of the whole allocation.
     pub fn fill(&self, stream: &Stream, byte: u8) -> Result<()> {
         self.fill_range(stream, 0..self.len, byte)
     }
 
-    /// The same for some of them.
+    /// Enqueues a memset of `range`.
     pub fn fill_range(&self, stream: &Stream, range: std::ops::Range<usize>, byte: u8) -> Result<()> {
-        assert!(range.end <= self.len, "a range beyond its memory");
-        // SAFETY: the range is of this allocation, as checked.
+        assert!(range.end <= self.len, "memset range exceeds the allocation");
+        // SAFETY: the range is within this allocation, as checked.
         unsafe { result::memset_d8_async(self.address + range.start as u64, byte, range.len(), stream.raw()) }
-            .map_err(|e| failed("filling memory", e))
+            .map_err(|e| failed("filling GPU memory", e))
     }
 
-    /// Copies `from` to `at`, behind what the stream was given. `from` stays as it
-    /// is until the stream has come by: it is pinned memory.
+    /// Enqueues a copy of `from[range]` to offset `at`. `from` must not change until the copy has finished.
     pub fn upload(&self, stream: &Stream, at: usize, from: &Pinned, range: std::ops::Range<usize>) -> Result<()> {
-        assert!(at + range.len() <= self.len, "a copy beyond its target");
-        // SAFETY: both ranges were checked; pinned memory lives as long as its
-        // device, which waits for the stream before it goes.
+        assert!(at + range.len() <= self.len, "copy exceeds the destination");
+        // SAFETY: both ranges were checked. Pinned memory lives as long as its device, which waits for the stream
+        // before it is dropped.
         unsafe { result::memcpy_htod_async(self.address + at as u64, &from.bytes()[range], stream.raw()) }
-            .map_err(|e| failed("a copy to the GPU", e))
+            .map_err(|e| failed("copying to the GPU", e))
     }
 
-    /// Copies from `at` to `to`, behind what the stream was given; the bytes are
-    /// there when the stream has come by.
+    /// Enqueues a copy from offset `at` to `to[range]`. Synchronize with the stream before reading `to`.
     pub fn download(&self, stream: &Stream, at: usize, to: &mut Pinned, range: std::ops::Range<usize>) -> Result<()> {
-        assert!(at + range.len() <= self.len, "a copy beyond its source");
+        assert!(at + range.len() <= self.len, "copy exceeds the source");
         // SAFETY: as in `upload`.
         unsafe { result::memcpy_dtoh_async(&mut to.bytes_mut()[range], self.address + at as u64, stream.raw()) }
-            .map_err(|e| failed("a copy from the GPU", e))
+            .map_err(|e| failed("copying from the GPU", e))
     }
 
-    /// `len` bytes from `at` on as a dmabuf, for another device's driver to map: the
-    /// file is that range and no more. Begin and end lie on the host's pages, as
-    /// the driver demands; an error says what of that does not hold, that this
-    /// driver exports nothing, or why it refused.
+    /// Exports exactly `len` bytes at offset `at` as a dma-buf, for another device's driver to map. Fails if the range
+    /// is not aligned to host pages, if the driver lacks dma-buf support, or if it rejects the export.
     pub fn export(&self, at: usize, len: usize) -> Result<OwnedFd> {
         exportable(self.address, self.len, at, len, rustix::param::page_size())?;
         if !self.context.properties().dma_buf {
             return Err(DeviceError::Unsupported(
-                "CUDA: this driver exports no memory of this GPU as a dmabuf \
-                 (CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED is 0); the open kernel modules and Linux 5.12 do"
+                "CUDA: this driver cannot export GPU memory as a dmabuf \
+                 (CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED is 0); that needs the open kernel modules and Linux 5.12"
                     .into(),
             ));
         }
         self.context.bind()?;
         let mut fd: c_int = -1;
         let kind = sys::CUmemRangeHandleType_enum::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
-        // SAFETY: the range was checked; for this kind of handle an int is written.
+        // SAFETY: the range was checked; for this handle type the driver writes an int.
         unsafe { sys::cuMemGetHandleForAddressRange((&raw mut fd).cast(), self.address + at as u64, len, kind, 0) }
             .result()
-            .map_err(|e| failed(&format!("exporting {len} bytes of the GPU's memory as a dmabuf"), e))?;
+            .map_err(|e| failed(&format!("exporting {len} bytes of GPU memory as a dmabuf"), e))?;
         if fd < 0 {
-            return Err(DeviceError::System("exporting the GPU's memory: the driver gave no file".into()));
+            return Err(DeviceError::System("exporting GPU memory: the driver returned no file descriptor".into()));
         }
-        // SAFETY: a file that the driver opened for us just now.
+        // SAFETY: the driver just opened this descriptor, and we own it.
         Ok(unsafe { OwnedFd::from_raw_fd(fd) })
     }
 
-    /// Copies that the driver would let go on behind the caller's back, and that a
-    /// NIC's accesses could overtake, wait from now on.
+    /// Makes the driver's synchronous copies on this allocation complete before they return, so that NIC accesses
+    /// cannot overtake them.
     fn wait_for_copies(&self) -> Result<()> {
         self.context.bind()?;
         let on: u32 = 1;
         let attribute = sys::CUpointer_attribute::CU_POINTER_ATTRIBUTE_SYNC_MEMOPS;
-        // SAFETY: for this attribute an unsigned int is read; the address is of an
-        // allocation that lives.
+        // SAFETY: for this attribute the driver reads an unsigned int; the address is that of a live allocation.
         unsafe { sys::cuPointerSetAttribute((&raw const on).cast(), attribute, self.address) }
             .result()
-            .map_err(|e| failed("having copies of the GPU's memory wait", e))
+            .map_err(|e| failed("setting CU_POINTER_ATTRIBUTE_SYNC_MEMOPS", e))
     }
 }
 
-/// May `len` bytes from `at` on of `size` bytes at `address` be exported, with
-/// host pages of `page` bytes?
+/// Checks that `len` bytes at offset `at` are within the allocation (`address`, `size`) and aligned to `page`.
 fn exportable(address: u64, size: usize, at: usize, len: usize, page: usize) -> Result<()> {
-    let refuse =
-        |because: String| Err(DeviceError::Unsupported(format!("CUDA: no dmabuf of the GPU's memory: {because}")));
+    let refuse = |because: String| {
+        Err(DeviceError::Unsupported(format!("CUDA: cannot export GPU memory as a dmabuf: {because}")))
+    };
     let begin = address + at as u64;
     if len == 0 || at.checked_add(len).is_none_or(|end| end > size) {
-        return refuse(format!("{len} bytes from {at} on are not within its {size} bytes"));
+        return refuse(format!("{len} bytes at offset {at} are not within the allocation of {size} bytes"));
     }
     if !begin.is_multiple_of(page as u64) || !len.is_multiple_of(page) {
         return refuse(format!(
-            "{len} bytes at address {begin:#x} do not begin and end on a page of the host, {page} bytes"
+            "{len} bytes at address {begin:#x} are not aligned to the host page size of {page} bytes"
         ));
     }
     Ok(())
@@ -175,8 +167,7 @@ impl Drop for GpuMemory {
         let (context, address, place) = (self.context.clone(), self.address, self.place);
         self.context.quiet().free(move || {
             if context.bind().is_ok() {
-                // SAFETY: allocated in `new` or `at`, and whoever dropped it had waited for
-                // what used it.
+                // SAFETY: allocated in `new` or `at`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe {
                     match place {
                         Place::Gpu => result::free_sync(address),
@@ -188,30 +179,30 @@ impl Drop for GpuMemory {
     }
 }
 
-/// The GPU's large pages: what takes whole ones begins at one, while less shares one
-/// with others (seen on an H200) and would begin anywhere in a page of the host.
+/// The GPU's large page size. Allocations of whole large pages are aligned to it, whereas smaller ones share a page
+/// with others (seen on an H200) and need not be aligned to a host page.
 const WHOLE: usize = 2 << 20;
 
-/// Whole pages of the GPU's, so that all of it can be exported.
+/// GPU memory rounded up to whole large pages, so that all of it can be exported as a dma-buf.
 pub struct WholePages {
     memory: GpuMemory,
     len: usize,
 }
 
 impl WholePages {
-    /// Allocates `len` bytes, `what` for people.
+    /// Allocates `len` bytes. `what` labels the allocation in error messages.
     pub fn new(context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
         Ok(Self { memory: GpuMemory::new(context, len.max(1).next_multiple_of(WHOLE), what)?, len })
     }
 
-    /// A part of it as a dmabuf: see [`GpuMemory::export`].
+    /// Exports a range as a dma-buf: see [`GpuMemory::export`].
     pub fn export_part(&self, at: usize, len: usize) -> Result<OwnedFd> {
         self.memory.export(at, len)
     }
 }
 
-// SAFETY: the allocation lives as long as this; it is reached by copies of streams and by
-// kernels only, never lent as bytes.
+// SAFETY: the allocation lives as long as this value. Only stream copies and kernels access it; it is never borrowed as
+// a slice.
 unsafe impl GpuRange for WholePages {
     fn device_address(&self) -> u64 {
         self.memory.address
@@ -235,19 +226,19 @@ unsafe impl GpuRange for WholePages {
         let make = || {
             let (context, stream) = (&self.memory.context, Stream::new(&self.memory.context, true)?);
             context.quiet().take_guests();
-            Ok::<_, DeviceError>(Queue { stream, spare: Arc::new(Self::new(context, 1, "a queue")?) })
+            Ok::<_, DeviceError>(Queue { stream, spare: Arc::new(Self::new(context, 1, "a transport's stream")?) })
         };
         make().map(|queue| Box::new(queue) as Box<dyn GpuQueue>).map_err(|e| e.to_string())
     }
 }
 
-/// A stream for a library that copies by kernels of its own.
+/// A stream for a library that copies with its own kernels (NCCL).
 struct Queue {
     stream: Stream,
     spare: Arc<WholePages>,
 }
 
-// SAFETY: the stream lives as long as this.
+// SAFETY: the stream lives as long as this value.
 unsafe impl GpuQueue for Queue {
     fn handle(&self) -> *mut c_void {
         self.stream.raw().cast()
@@ -266,31 +257,30 @@ unsafe impl GpuQueue for Queue {
     }
 }
 
-/// KV of a pool. Copies to and from it are behind everything given to the
-/// device's stream, and are done when they return.
+/// The GPU memory of a KV pool. Copies to and from it are ordered after all work on the device's stream, and block
+/// until they finish.
 pub struct KvMemory {
     pages: Arc<WholePages>,
-    /// Of the host, where KV is often copied to.
+    /// Pinned host regions that are frequent targets of KV copies.
     reached: Mutex<Vec<Reached>>,
     copies: Copies,
     stream: Arc<Stream>,
 }
 
 impl KvMemory {
-    /// Allocates `len` bytes.
     pub fn new(stream: &Arc<Stream>, kernels: &Kernels, len: usize) -> Result<Self> {
         let pages = Arc::new(WholePages::new(stream.context(), len, "the KV pool")?);
         Ok(Self { pages, reached: Mutex::default(), copies: Copies::new(kernels)?, stream: stream.clone() })
     }
 
-    /// Where `len` bytes from `offset` on are.
+    /// The device address of `offset`, after checking that `len` bytes there are within the pool.
     fn place(&self, offset: usize, len: usize) -> u64 {
-        assert!(offset.checked_add(len).is_some_and(|end| end <= self.pages.len), "a copy beyond the pool");
+        assert!(offset.checked_add(len).is_some_and(|end| end <= self.pages.len), "copy exceeds the KV pool");
         self.pages.memory.address + offset as u64
     }
 
-    /// Copies between parts of the pool and addresses that the GPU reaches; `way` makes of the
-    /// two where to and where from.
+    /// Copies `len` bytes for each (pool offset, device address) in `parts`. `direction` maps the two addresses to
+    /// (destination, source).
     fn copy_near(
         &self,
         parts: &[(usize, u64)],
@@ -328,8 +318,7 @@ impl DeviceMemory for KvMemory {
         let from = self.place(offset, to.len());
         let mut copy = || {
             self.stream.context().bind()?;
-            // SAFETY: the range was checked; `to` is there until the stream has
-            // come by, since that is waited for.
+            // SAFETY: the range was checked, and `to` outlives the copy because the stream is synchronized below.
             unsafe { result::memcpy_dtoh_async(to, from, self.stream.raw()) }
                 .map_err(|e| failed("reading KV from the GPU", e))?;
             self.stream.synchronize()
@@ -340,7 +329,7 @@ impl DeviceMemory for KvMemory {
     fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> std::result::Result<(), String> {
         let reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reached) = reached.iter().find(|reached| std::ptr::eq(&**reached.memory(), to)) {
-            assert!(parts.iter().all(|(_, at)| at + len <= to.len()), "a copy beyond its target");
+            assert!(parts.iter().all(|(_, at)| at + len <= to.len()), "copy exceeds the destination");
             return self
                 .copy_out(&parts.iter().map(|&(from, at)| (from, reached.address(at))).collect::<Vec<_>>(), len);
         }
@@ -381,19 +370,18 @@ impl DeviceMemory for KvMemory {
     }
 }
 
-/// Allocates page-locked memory of the host, at the same address for the GPU.
+/// Allocates pinned (page-locked) host memory, mapped at the same address on the GPU.
 fn lock_host(context: &Arc<Context>, len: usize) -> Result<*mut c_void> {
     context.bind()?;
     let flags = sys::CU_MEMHOSTALLOC_PORTABLE | sys::CU_MEMHOSTALLOC_DEVICEMAP;
-    // SAFETY: asks for memory, nothing more.
+    // SAFETY: only allocates; the memory is not read.
     unsafe { result::malloc_host(len.max(1), flags) }.map_err(|e| match e.0 {
         OUT_OF_MEMORY => no_pinned_room(len),
-        _ => failed(&format!("page-locking {:.1} MiB of host memory", len as f64 / (1 << 20) as f64), e),
+        _ => failed(&format!("pinning {:.1} MiB of host memory", len as f64 / (1 << 20) as f64), e),
     })
 }
 
-/// Memory of the host that the GPU reaches: page-locked, the same address on
-/// both.
+/// Pinned (page-locked) host memory, mapped at the same address on the GPU.
 pub struct Pinned {
     context: Arc<Context>,
     pointer: *mut c_void,
@@ -406,7 +394,7 @@ unsafe impl Send for Pinned {}
 unsafe impl Sync for Pinned {}
 
 impl Pinned {
-    /// Allocates `len` bytes, all 0. Cached, so that the host reads it fast.
+    /// Allocates `len` zeroed bytes. The memory is cached rather than write-combined, so host reads are fast.
     pub fn new(context: &Arc<Context>, len: usize) -> Result<Self> {
         let (pointer, len) = (lock_host(context, len)?, len.max(1));
         // SAFETY: allocated just now, with this length.
@@ -414,20 +402,20 @@ impl Pinned {
         Ok(Self { context: context.clone(), pointer, len })
     }
 
-    /// Where it begins, for the GPU as for the host.
+    /// The address, valid on both host and GPU.
     pub fn address(&self) -> u64 {
         self.pointer as u64
     }
 
-    /// Its bytes. The caller has waited for what writes them.
+    /// The caller must have waited for GPU work that writes the memory.
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: allocated with this length, and initialised.
+        // SAFETY: allocated with this length, and initialized.
         unsafe { std::slice::from_raw_parts(self.pointer.cast(), self.len) }
     }
 
-    /// Its bytes. The caller has waited for copies that use them.
+    /// The caller must have waited for GPU work that uses the memory.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and borrowed alone.
+        // SAFETY: as above, and `&mut self` is exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.pointer.cast(), self.len) }
     }
 }
@@ -437,86 +425,80 @@ impl Drop for Pinned {
         let (context, address) = (self.context.clone(), self.pointer as usize);
         self.context.quiet().free(move || {
             if context.bind().is_ok() {
-                // SAFETY: allocated in `new`, and whoever dropped it had waited for
-                // what used it.
+                // SAFETY: allocated in `new`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe { result::free_host(address as *mut c_void) };
             }
         });
     }
 }
 
-/// Copies `len` bytes from `at` of shared memory to the GPU's address `to`, behind what
-/// the stream was given.
+/// Enqueues a copy of `len` bytes from offset `at` of host memory to the device address `to`.
 pub fn copy_in(stream: &Stream, to: u64, from: &Memory, at: usize, len: usize) -> Result<()> {
-    assert!(at.checked_add(len).is_some_and(|end| end <= from.len()), "a copy beyond its source");
-    // SAFETY: in range; whoever writes there meanwhile tears bytes, as any bit pattern
-    // allows. The memory lives until the caller has waited for the stream.
+    assert!(at.checked_add(len).is_some_and(|end| end <= from.len()), "copy exceeds the source");
+    // SAFETY: in range. A concurrent writer can tear values, but every bit pattern is valid. The caller keeps the
+    // memory alive until it has synchronized the stream.
     unsafe {
         let bytes = std::slice::from_raw_parts(from.as_ptr().add(at), len);
         result::memcpy_htod_async(to, bytes, stream.raw()).map_err(|e| failed("writing KV to the GPU", e))
     }
 }
 
-/// Copies `len` bytes from one address that the GPU reaches to another, behind what the stream
-/// was given; both are of memory that lives until the caller has waited for it.
+/// Enqueues a copy of `len` bytes between two device addresses. The caller keeps both allocations alive until it has
+/// synchronized the stream.
 pub fn copy_within(stream: &Stream, to: u64, from: u64, len: usize) -> Result<()> {
-    // SAFETY: as promised; the driver knows whose memory is where.
+    // SAFETY: the caller keeps both ranges alive; the driver infers each address's device.
     unsafe { result::memcpy_dtod_async(to, from, len, stream.raw()) }
         .map_err(|e| failed("copying KV from GPU to GPU", e))
 }
 
-/// From the GPU to shared memory.
+/// Enqueues a copy of `len` bytes from the device address `from` to offset `at` of host memory.
 pub fn copy_out(stream: &Stream, from: u64, to: &Memory, at: usize, len: usize) -> Result<()> {
-    assert!(at.checked_add(len).is_some_and(|end| end <= to.len()), "a copy beyond its target");
-    // SAFETY: as in `copy_in`; nobody reads there before the caller has waited.
+    assert!(at.checked_add(len).is_some_and(|end| end <= to.len()), "copy exceeds the destination");
+    // SAFETY: as in `copy_in`; the destination is not read before the caller has synchronized the stream.
     unsafe {
         let bytes = std::slice::from_raw_parts_mut(to.as_ptr().add(at), len);
         result::memcpy_dtoh_async(bytes, from, stream.raw()).map_err(|e| failed("reading KV from the GPU", e))
     }
 }
 
-/// Shared memory of the host with its pages locked, so that the GPU reaches it: at the
-/// address at which the host does.
+/// Existing host memory, pinned and registered with CUDA, so that the GPU can access it at its host address.
 pub struct Reached {
     context: Arc<Context>,
     memory: Arc<Memory>,
 }
 
 impl Reached {
-    /// Locks its pages.
     pub fn new(context: &Arc<Context>, memory: &Arc<Memory>) -> Result<Self> {
         context.bind()?;
         let begun = Instant::now();
         let flags = sys::CU_MEMHOSTREGISTER_PORTABLE | sys::CU_MEMHOSTREGISTER_DEVICEMAP;
         let (begin, len) = (memory.as_ptr().cast::<c_void>(), memory.len());
-        // SAFETY: the mapping lives as long as `memory`, which is held until it is
-        // unregistered.
+        // SAFETY: the mapping lives as long as `memory`, which is held until it is unregistered.
         unsafe { sys::cuMemHostRegister_v2(begin, len, flags) }.result().map_err(|e| match e.0 {
             OUT_OF_MEMORY => no_pinned_room(len),
-            _ => failed(&format!("page-locking {:.1} MiB of shared memory", len as f64 / (1 << 20) as f64), e),
+            _ => failed(&format!("pinning {:.1} MiB of shared memory", len as f64 / (1 << 20) as f64), e),
         })?;
-        tracing::debug!(bytes = len, took = ?begun.elapsed(), "pages of the host were locked for a GPU");
+        tracing::debug!(bytes = len, took = ?begun.elapsed(), "pinned host memory for the GPU");
         let reached = Self { context: context.clone(), memory: memory.clone() };
         let mut address = 0;
         // SAFETY: the memory was registered just now; one address is written.
         unsafe { sys::cuMemHostGetDevicePointer_v2(&mut address, begin, 0) }
             .result()
-            .map_err(|e| failed("asking where the GPU finds shared memory", e))?;
+            .map_err(|e| failed("querying the device address of pinned memory", e))?;
         match address == begin as u64 {
             true => Ok(reached),
             false => Err(DeviceError::Unsupported(
-                "CUDA: this GPU finds the host's memory at other addresses than the host".into(),
+                "CUDA: this GPU does not map pinned host memory at its host address".into(),
             )),
         }
     }
 
-    /// Where a byte of it lies, for the GPU as for the host.
+    /// The address of offset `at`, valid on both host and GPU.
     pub fn address(&self, at: usize) -> u64 {
-        assert!(at < self.memory.len(), "a byte beyond its memory");
+        assert!(at < self.memory.len(), "offset is outside the registered memory");
         self.memory.as_ptr() as u64 + at as u64
     }
 
-    /// What it is.
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
@@ -527,8 +509,7 @@ impl Drop for Reached {
         let (context, memory) = (self.context.clone(), self.memory.clone());
         self.context.quiet().free(move || {
             if context.bind().is_ok() {
-                // SAFETY: registered in `new`, and whoever dropped it had waited for what
-                // used it.
+                // SAFETY: registered in `new`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe { sys::cuMemHostUnregister(memory.as_ptr().cast()) };
             }
         });
@@ -545,16 +526,16 @@ mod tests {
         assert!(exportable(at, size, 0, size, 4096).is_ok());
         assert!(exportable(at, size, 64 << 10, 64 << 10, 64 << 10).is_ok());
         let refused = [
-            (at, 0, 0, 4096, "not within its"),
-            (at, size, 4096, 4096, "not within its"),
-            (at, usize::MAX, 4096, 4096, "not within its"),
-            (at, 4096, 512, 4096, "begin and end on a page of the host, 4096 bytes"),
-            (at, 4000, 0, 4096, "4000 bytes at address 0x7f1234400000 do not"),
+            (at, 0, 0, 4096, "not within the allocation"),
+            (at, size, 4096, 4096, "not within the allocation"),
+            (at, usize::MAX, 4096, 4096, "not within the allocation"),
+            (at, 4096, 512, 4096, "not aligned to the host page size of 4096 bytes"),
+            (at, 4000, 0, 4096, "4000 bytes at address 0x7f1234400000 are not"),
             (at + 512, 4096, 0, 4096, "address 0x7f1234400200"),
-            (at, 4096, 4096, 64 << 10, "begin and end on a page of the host, 65536 bytes"),
+            (at, 4096, 4096, 64 << 10, "not aligned to the host page size of 65536 bytes"),
         ];
         for (address, len, offset, page, told) in refused {
-            let error = exportable(address, size, offset, len, page).expect_err("refused").to_string();
+            let error = exportable(address, size, offset, len, page).expect_err("the range is invalid").to_string();
             assert!(error.contains(told), "{error}");
         }
     }

@@ -1,6 +1,5 @@
-//! A thin layer over the CUDA driver: a context, streams, events, graphs. The
-//! library is opened when the first device is asked for, so that the program
-//! runs where there is none.
+//! A thin wrapper of the CUDA driver API: contexts, streams, events, CUDA graphs and kernel launches. The library is
+//! loaded when a GPU is first requested, so the program also runs without it.
 
 #![allow(unsafe_code)]
 
@@ -27,35 +26,32 @@ use crate::device::cuda::driver::deferred_free::Quiet;
 pub use crate::device::cuda::driver::errors::failed;
 use crate::device::{DeviceError, Result};
 
-/// Has the driver take work for a GPU from 32 queues, unless the environment names
-/// another number: it has 8 by default, and a stream that waits for a peer holds up all
-/// that share its queue.
+/// Raises the driver's number of hardware work queues from 8 to 32, unless the environment sets it. A stream that waits
+/// for a peer blocks all streams that share its queue.
 ///
 /// # Safety
 ///
-/// The process has no other thread yet, nor has it used a GPU.
+/// The process must still be single-threaded and must not have used a GPU.
 pub unsafe fn have_queues() {
     const NAME: &str = "CUDA_DEVICE_MAX_CONNECTIONS";
     if std::env::var_os(NAME).is_none() {
-        // SAFETY: nobody else reads or writes the environment, as the caller promises.
+        // SAFETY: no other thread accesses the environment, as the caller guarantees.
         unsafe { std::env::set_var(NAME, "32") };
     }
 }
 
-/// How many GPUs there are; an error says why none can be used.
+/// The number of GPUs, or the reason why none is usable.
 pub fn count() -> Result<usize> {
-    // SAFETY: looks for the library, and opens it where it is.
+    // SAFETY: only tries to load the driver library.
     if !unsafe { sys::is_culib_present() } {
-        return Err(DeviceError::Unsupported(
-            "CUDA: libcuda.so.1, NVIDIA's driver library, is not on this machine".into(),
-        ));
+        return Err(DeviceError::Unsupported("CUDA: libcuda.so.1, NVIDIA's driver library, was not found".into()));
     }
     crate::device::cuda::driver::symbols::driver()?;
-    result::init().map_err(|e| failed("starting the CUDA driver", e))?;
+    result::init().map_err(|e| failed("initializing the CUDA driver", e))?;
     result::device::get_count().map(|n| n as usize).map_err(|e| failed("counting GPUs", e))
 }
 
-/// Where GPU `ordinal` is on the bus, `domain:bus:device.0`; it is not opened.
+/// The PCI address of GPU `ordinal`, as `domain:bus:device.0`. Creates no context.
 pub fn address(ordinal: usize) -> Result<String> {
     pci(device(ordinal)?)
 }
@@ -63,55 +59,52 @@ pub fn address(ordinal: usize) -> Result<String> {
 fn device(ordinal: usize) -> Result<sys::CUdevice> {
     let count = count()?;
     if ordinal >= count {
-        return Err(DeviceError::Unsupported(format!("there is no GPU {ordinal}: there are {count}, from 0 on")));
+        return Err(DeviceError::Unsupported(format!("there is no GPU {ordinal}: found {count}, numbered from 0")));
     }
     result::device::get(ordinal as c_int).map_err(|e| failed("opening the GPU", e))
 }
 
-/// What a GPU is.
+/// A GPU's attributes, as reported by the driver.
 #[derive(Clone, Debug)]
 pub struct Properties {
-    /// As the driver names it.
     pub name: String,
     /// Compute capability, major and minor.
     pub capability: (u32, u32),
-    /// Multiprocessors.
+    /// Number of SMs.
     pub multiprocessors: u32,
-    /// Bytes of memory.
+    /// Total memory in bytes.
     pub memory: usize,
-    /// Bytes of shared memory that a block may have.
+    /// Maximum shared memory per thread block, in bytes.
     pub shared_memory: u32,
-    /// Bytes a second, by the memory's clock and width; 0 where the driver does not
-    /// tell. What can be read is less.
+    /// Theoretical bytes per second, from the memory clock and bus width; 0 if the driver does not report them.
     pub memory_bandwidth: u64,
-    /// Bytes of the second-level cache.
+    /// L2 cache size in bytes.
     pub l2: usize,
-    /// CUDA version of the driver, as 13.0 is 13000.
+    /// The driver's CUDA version; 13.0 is 13000.
     pub driver: u32,
-    /// Its address on the bus, `domain:bus:device.0`.
+    /// PCI address, as `domain:bus:device.0`.
     pub pci: String,
-    /// NUMA node of the host that it hangs at, where known.
+    /// The host NUMA node that the GPU is attached to, if known.
     pub numa: Option<u32>,
-    /// Memory can be exported as a dma-buf, for a NIC to reach.
+    /// Memory can be exported as a dma-buf, for GPUDirect RDMA.
     pub dma_buf: bool,
-    /// Who sees a NIC's writes into its memory without a flush.
     pub nic_writes: NicWrites,
 }
 
-/// Who sees a NIC's writes into a GPU's memory in order, without a flush.
+/// The scope in which GPUDirect RDMA writes to a GPU's memory are ordered without a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NicWrites {
-    /// Nobody, and the host has no means to flush them.
+    /// Not ordered, and the host cannot flush them.
     Unordered,
-    /// Nobody: they are to be flushed (`cuFlushGPUDirectRDMAWrites`).
+    /// Not ordered; the host must flush them (`cuFlushGPUDirectRDMAWrites`).
     Flushed,
-    /// The GPU itself.
+    /// Ordered for the GPU that owns the memory.
     Owner,
-    /// All GPUs.
+    /// Ordered for all GPUs.
     All,
 }
 
-/// A GPU's primary context, retained while this lives.
+/// A GPU's primary context, retained until this value is dropped.
 pub struct Context {
     device: sys::CUdevice,
     context: sys::CUcontext,
@@ -121,7 +114,7 @@ pub struct Context {
 
 // SAFETY: a context is a handle that any thread may make current.
 unsafe impl Send for Context {}
-// SAFETY: as above; the driver locks within.
+// SAFETY: as above; the driver API is thread-safe.
 unsafe impl Sync for Context {}
 
 impl Context {
@@ -129,44 +122,41 @@ impl Context {
     pub fn open(ordinal: usize) -> Result<Arc<Self>> {
         let device = device(ordinal)?;
         let properties = properties(device)?;
-        // SAFETY: the device was just given by the driver.
+        // SAFETY: the driver just returned `device`.
         let context =
-            unsafe { result::primary_ctx::retain(device) }.map_err(|e| failed("making the GPU's context", e))?;
+            unsafe { result::primary_ctx::retain(device) }.map_err(|e| failed("creating the CUDA context", e))?;
         let context = Arc::new(Self { device, context, properties, quiet: Quiet::of(device) });
         context.bind()?;
         Ok(context)
     }
 
-    /// Makes this the calling thread's context. Every thread that uses the GPU
-    /// does so first.
+    /// Makes this context current on the calling thread. Every thread must do so before it uses the GPU.
     pub fn bind(&self) -> Result<()> {
         // SAFETY: the context is retained while `self` lives.
-        unsafe { result::ctx::set_current(self.context) }.map_err(|e| failed("taking the GPU's context", e))
+        unsafe { result::ctx::set_current(self.context) }.map_err(|e| failed("binding the CUDA context", e))
     }
 
-    /// The driver's number for the GPU.
+    /// The driver's `CUdevice` handle.
     pub(crate) fn ordinal(&self) -> c_int {
         self.device
     }
 
-    /// What the GPU is.
     pub fn properties(&self) -> &Properties {
         &self.properties
     }
 
-    /// What is freed while no stream waits for anybody.
     pub fn quiet(&self) -> &Quiet {
         &self.quiet
     }
 
-    /// Bytes of the GPU's memory that are free, of all processes.
+    /// Free GPU memory in bytes, taking all processes into account.
     pub fn free_memory(&self) -> Result<usize> {
         self.bind()?;
         self.quiet.free_due();
-        result::mem_get_info().map(|(free, _)| free).map_err(|e| failed("asking for free memory", e))
+        result::mem_get_info().map(|(free, _)| free).map_err(|e| failed("querying free GPU memory", e))
     }
 
-    /// Waits for everything that was given to the GPU.
+    /// Waits for all work enqueued in this context.
     pub fn synchronize(&self) -> Result<()> {
         self.bind()?;
         result::ctx::synchronize().map_err(|e| failed("waiting for the GPU", e))
@@ -175,17 +165,16 @@ impl Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: retained once, in `open`. Nothing can be done about a refusal.
+        // SAFETY: retained once, in `open`. An error cannot be handled here.
         let _ = unsafe { result::primary_ctx::release(self.device) };
     }
 }
 
-/// One of a device's figures.
 fn attribute(device: sys::CUdevice, which: sys::CUdevice_attribute) -> Result<u32> {
-    // SAFETY: the device was given by the driver.
+    // SAFETY: the driver returned `device`.
     unsafe { result::device::get_attribute(device, which) }
         .map(|value| value.max(0) as u32)
-        .map_err(|e| failed("asking what the GPU is", e))
+        .map_err(|e| failed("querying a GPU attribute", e))
 }
 
 fn pci(device: sys::CUdevice) -> Result<String> {
@@ -201,21 +190,19 @@ fn pci(device: sys::CUdevice) -> Result<String> {
 fn properties(device: sys::CUdevice) -> Result<Properties> {
     use sys::CUdevice_attribute as A;
     let get = |which| attribute(device, which);
-    // SAFETY: the device was given by the driver.
-    let memory = unsafe { result::device::total_mem(device) }.map_err(|e| failed("asking for the GPU's memory", e))?;
+    // SAFETY: the driver returned `device`.
+    let memory = unsafe { result::device::total_mem(device) }.map_err(|e| failed("querying the GPU memory size", e))?;
     let mut driver = 0;
-    // SAFETY: writes one number.
-    unsafe { sys::cuDriverGetVersion(&mut driver) }
-        .result()
-        .map_err(|e| failed("asking for the driver's version", e))?;
-    // SAFETY: the device was given by the driver. Negative: not known.
+    // SAFETY: writes one integer to `driver`.
+    unsafe { sys::cuDriverGetVersion(&mut driver) }.result().map_err(|e| failed("querying the driver version", e))?;
+    // SAFETY: the driver returned `device`. A negative result means unknown.
     let numa = unsafe { result::device::get_attribute(device, A::CU_DEVICE_ATTRIBUTE_HOST_NUMA_ID) };
     let numa = numa.ok().and_then(|node| u32::try_from(node).ok());
-    // kHz, twice a clock; bits.
+    // The clock is in kHz, with two transfers per cycle; the width is in bits.
     let clock = get(A::CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE).unwrap_or(0);
     let width = get(A::CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH).unwrap_or(0);
     Ok(Properties {
-        name: result::device::get_name(device).map_err(|e| failed("asking for the GPU's name", e))?,
+        name: result::device::get_name(device).map_err(|e| failed("querying the GPU name", e))?,
         capability: (
             get(A::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?,
             get(A::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?,
@@ -229,11 +216,11 @@ fn properties(device: sys::CUdevice) -> Result<Properties> {
         pci: pci(device)?,
         numa,
         dma_buf: get(A::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED).unwrap_or(0) != 0,
-        // Numbers of CUGPUDirectRDMAWritesOrdering.
+        // Values of CUGPUDirectRDMAWritesOrdering.
         nic_writes: match get(A::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING) {
             Ok(200..) => NicWrites::All,
             Ok(100..) => NicWrites::Owner,
-            // The first of CUflushGPUDirectRDMAWritesOptions: the host may.
+            // Bit 0 of CUflushGPUDirectRDMAWritesOptions: the host can flush.
             Ok(_) | Err(_) => match get(A::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS) {
                 Ok(options) if options & 1 != 0 => NicWrites::Flushed,
                 Ok(_) | Err(_) => NicWrites::Unordered,
@@ -242,21 +229,21 @@ fn properties(device: sys::CUdevice) -> Result<Properties> {
     })
 }
 
-/// A queue of work on a GPU.
+/// A CUDA stream.
 pub struct Stream {
     context: Arc<Context>,
     stream: sys::CUstream,
-    /// What it is given is recorded.
+    /// The stream is being captured into a CUDA graph.
     records: AtomicBool,
 }
 
 // SAFETY: a stream is a handle that any thread with the context may use.
 unsafe impl Send for Stream {}
-// SAFETY: as above; the driver locks within.
+// SAFETY: as above; the driver API is thread-safe.
 unsafe impl Sync for Stream {}
 
 impl Stream {
-    /// A stream of the highest (`urgent`) or the lowest priority.
+    /// Creates a non-blocking stream of the highest or the lowest priority.
     pub fn new(context: &Arc<Context>, urgent: bool) -> Result<Self> {
         context.bind()?;
         let make = || {
@@ -264,101 +251,98 @@ impl Stream {
             let priority = if urgent { greatest } else { least };
             result::stream::create_with_priority(result::stream::StreamKind::NonBlocking, priority)
         };
-        let stream = make().map_err(|e| failed("making a stream", e))?;
+        let stream = make().map_err(|e| failed("creating a CUDA stream", e))?;
         Ok(Self { context: context.clone(), stream, records: AtomicBool::new(false) })
     }
 
-    /// Whose it is.
     pub fn context(&self) -> &Arc<Context> {
         &self.context
     }
 
-    /// Waits for everything given to it.
+    /// Waits for all enqueued work.
     pub fn synchronize(&self) -> Result<()> {
-        // SAFETY: the stream lives.
-        unsafe { result::stream::synchronize(self.stream) }.map_err(|e| failed("a step on the GPU", e))
+        // SAFETY: the stream is valid.
+        unsafe { result::stream::synchronize(self.stream) }.map_err(|e| failed("running a step on the GPU", e))
     }
 
-    /// Whether everything given to it is done; an error says what went wrong on the GPU.
+    /// True if all enqueued work has finished. Reports asynchronous GPU errors.
     pub fn is_done(&self) -> Result<bool> {
-        // SAFETY: the stream lives.
+        // SAFETY: the stream is valid.
         match unsafe { sys::cuStreamQuery(self.stream) } {
             sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
-            result => result.result().map(|()| true).map_err(|e| failed("a step on the GPU", e)),
+            result => result.result().map(|()| true).map_err(|e| failed("running a step on the GPU", e)),
         }
     }
 
-    /// What it is given from now on waits until `event`, as set last, has come by.
+    /// Makes later work wait for the most recent recording of `event`.
     pub fn wait_for(&self, event: &Event) -> Result<()> {
-        // SAFETY: both live.
+        // SAFETY: both handles are valid.
         unsafe { sys::cuStreamWaitEvent(self.stream, event.event, 0) }
             .result()
             .map_err(|e| failed("waiting for another stream", e))
     }
 
-    /// What it is given from now on waits until the word at `address` is at least
-    /// `value`. No multiprocessor is held for that.
+    /// Makes later work wait until the u32 at `address` is at least `value`. The wait occupies no SM.
     ///
     /// # Safety
     ///
-    /// The word is in memory that this GPU reaches until the stream has come by, and
-    /// somebody raises it.
+    /// The word must stay accessible to this GPU until the stream has passed the wait, and must eventually reach
+    /// `value`.
     pub unsafe fn wait_for_word(&self, address: u64, value: u32) -> Result<()> {
         let least = sys::CUstreamWaitValue_flags::CU_STREAM_WAIT_VALUE_GEQ as u32;
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let given = self.may_wait(|| unsafe { sys::cuStreamWaitValue32_v2(self.stream, address, value, least) });
-        given.result().map_err(|e| failed("having the stream wait for a word", e))
+        given.result().map_err(|e| failed("enqueuing cuStreamWaitValue32", e))
     }
 
-    /// Gives the stream something that may wait for a peer.
+    /// Enqueues work that may block on a peer, and registers the stream with [`DeferredFree`].
     pub fn may_wait<T>(&self, give: impl FnOnce() -> T) -> T {
         if self.records.load(Ordering::Relaxed) { give() } else { self.context.quiet.wait(self.stream, give) }
     }
 
-    /// The word at `address` becomes `value` once all that was given to the stream is
-    /// done and seen by everybody.
+    /// Writes `value` to `address` once all earlier work has finished and is visible system-wide.
     ///
     /// # Safety
     ///
-    /// The word is in memory that this GPU reaches until the stream has come by.
+    /// The word must stay accessible to this GPU until the stream has written it.
     pub unsafe fn write_word(&self, address: u64, value: u32) -> Result<()> {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { sys::cuStreamWriteValue32_v2(self.stream, address, value, 0) }
             .result()
-            .map_err(|e| failed("having the stream write a word", e))
+            .map_err(|e| failed("enqueuing cuStreamWriteValue32", e))
     }
 
-    /// Begins to record what is given to the stream, instead of doing it.
+    /// Begins capturing enqueued work into a CUDA graph instead of running it.
     pub fn begin_capture(&self) -> Result<()> {
-        // Nobody may ask after a stream that records.
+        // A capturing stream must not be queried.
         self.context.quiet.forget(self.stream);
         self.records.store(true, Ordering::Relaxed);
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
-        // SAFETY: the stream lives.
-        unsafe { result::stream::begin_capture(self.stream, mode) }.map_err(|e| failed("recording a step", e))
+        // SAFETY: the stream is valid.
+        unsafe { result::stream::begin_capture(self.stream, mode) }.map_err(|e| failed("capturing a CUDA graph", e))
     }
 
-    /// Ends the recording.
+    /// Ends the capture and instantiates the CUDA graph.
     pub fn end_capture(&self) -> Result<Graph> {
         self.records.store(false, Ordering::Relaxed);
-        // SAFETY: the stream lives; the graph is instantiated, then dropped, once.
+        // SAFETY: the stream is valid; the graph is instantiated and then destroyed exactly once.
         unsafe {
-            let graph = result::stream::end_capture(self.stream).map_err(|e| failed("recording a step", e))?;
+            let graph = result::stream::end_capture(self.stream).map_err(|e| failed("capturing a CUDA graph", e))?;
             if graph.is_null() {
-                return Err(DeviceError::System("recording a step: the recording was broken off".into()));
+                return Err(DeviceError::System("capturing a CUDA graph: the capture was invalidated".into()));
             }
             let made = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
             let _ = result::graph::destroy(graph);
-            made.map(|exec| Graph { exec }).map_err(|e| failed("making a graph of a step", e))
+            made.map(|exec| Graph { exec }).map_err(|e| failed("instantiating a CUDA graph", e))
         }
     }
 
-    /// Gives a recorded step to the GPU.
+    /// Replays a CUDA graph.
     pub fn launch(&self, graph: &Graph) -> Result<()> {
-        // SAFETY: both live, and what the graph touches lives as long as the device.
+        // SAFETY: both handles are valid, and the memory that the graph uses lives as long as the device.
         let launch = || unsafe { result::graph::launch(graph.exec, self.stream) };
-        // It may wait for creditors.
-        self.context.quiet.wait(self.stream, launch).map_err(|e| failed("starting a step", e))
+        // The graph may wait for creditors.
+        self.context.quiet.wait(self.stream, launch).map_err(|e| failed("launching a CUDA graph", e))
     }
 
     /// The driver's handle.
@@ -371,13 +355,13 @@ impl Drop for Stream {
     fn drop(&mut self) {
         self.context.quiet.forget(self.stream);
         if self.context.bind().is_ok() {
-            // SAFETY: made in `new`, not used afterwards.
+            // SAFETY: created in `new` and not used afterwards.
             let _ = unsafe { result::stream::destroy(self.stream) };
         }
     }
 }
 
-/// A recorded step.
+/// An instantiated CUDA graph of one step.
 pub struct Graph {
     exec: sys::CUgraphExec,
 }
@@ -387,71 +371,70 @@ unsafe impl Send for Graph {}
 
 impl Drop for Graph {
     fn drop(&mut self) {
-        // SAFETY: made in `end_capture`, not used afterwards.
+        // SAFETY: created in `end_capture` and not used afterwards.
         let _ = unsafe { result::graph::exec_destroy(self.exec) };
     }
 }
 
-/// A mark in a stream that can be waited for and, where timed, subtracted.
+/// A CUDA event.
 pub struct Event {
     event: sys::CUevent,
 }
 
-// SAFETY: a handle; the driver locks within.
+// SAFETY: a handle; the driver API is thread-safe.
 unsafe impl Send for Event {}
 // SAFETY: as above.
 unsafe impl Sync for Event {}
 
 impl Event {
-    /// A mark that is not set yet.
+    /// Creates an event; [`since`](Self::since) needs `timed` events.
     pub fn new(context: &Context, timed: bool) -> Result<Self> {
         context.bind()?;
         let flags = match timed {
             true => sys::CUevent_flags::CU_EVENT_DEFAULT,
             false => sys::CUevent_flags::CU_EVENT_DISABLE_TIMING,
         };
-        result::event::create(flags).map(|event| Self { event }).map_err(|e| failed("making an event", e))
+        result::event::create(flags).map(|event| Self { event }).map_err(|e| failed("creating a CUDA event", e))
     }
 
-    /// Sets it behind what `stream` was given so far.
+    /// Records the event after the work enqueued on `stream` so far.
     pub fn record(&self, stream: &Stream) -> Result<()> {
-        // SAFETY: both live.
-        unsafe { result::event::record(self.event, stream.stream) }.map_err(|e| failed("setting an event", e))
+        // SAFETY: both handles are valid.
+        unsafe { result::event::record(self.event, stream.stream) }.map_err(|e| failed("recording a CUDA event", e))
     }
 
-    /// Waits until the stream has come by.
+    /// Waits until the event has completed.
     pub fn synchronize(&self) -> Result<()> {
-        // SAFETY: it lives.
-        unsafe { result::event::synchronize(self.event) }.map_err(|e| failed("a step on the GPU", e))
+        // SAFETY: the event is valid.
+        unsafe { result::event::synchronize(self.event) }.map_err(|e| failed("running a step on the GPU", e))
     }
 
-    /// Milliseconds from `earlier` to this; both were timed and have come by.
+    /// Milliseconds from `earlier` to this event. Both must be timed and complete.
     pub fn since(&self, earlier: &Self) -> Result<f32> {
-        // SAFETY: both live.
-        unsafe { result::event::elapsed(earlier.event, self.event) }.map_err(|e| failed("reading a time", e))
+        // SAFETY: both events are valid.
+        unsafe { result::event::elapsed(earlier.event, self.event) }.map_err(|e| failed("timing CUDA events", e))
     }
 }
 
 impl Drop for Event {
     fn drop(&mut self) {
-        // SAFETY: made in `new`, not used afterwards.
+        // SAFETY: created in `new` and not used afterwards.
         let _ = unsafe { result::event::destroy(self.event) };
     }
 }
 
-/// How a kernel is launched.
+/// A kernel launch configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Launch {
-    /// Blocks.
+    /// Thread blocks per dimension.
     pub grid: (u32, u32, u32),
-    /// Threads a block.
+    /// Threads per thread block.
     pub block: u32,
     /// Bytes of dynamic shared memory.
     pub shared: u32,
-    /// Blocks of a cluster, along the first dimension; 1: no clusters.
+    /// Thread blocks per cluster, along x; 1 disables clusters.
     pub cluster: u32,
-    /// The kernel waits for its predecessor itself, so that it may start before
-    /// that has ended (programmatic dependent launch).
+    /// Programmatic dependent launch (PDL): the kernel may start before its predecessor ends, and waits for it itself.
     pub overlaps: bool,
 }
 
@@ -466,7 +449,7 @@ unsafe impl Send for Function {}
 // SAFETY: as above.
 unsafe impl Sync for Function {}
 
-/// Kernels, loaded.
+/// A loaded CUDA module.
 pub struct Module {
     module: sys::CUmodule,
 }
@@ -477,8 +460,8 @@ unsafe impl Send for Module {}
 unsafe impl Sync for Module {}
 
 impl Module {
-    /// Loads an image (a fat binary) with these kernels. All of them now: the driver would load
-    /// each when it is used first, and wait for all that the GPU was given before it does.
+    /// Loads a fatbin and eagerly loads all its `kernels`. The driver's lazy loading would wait for all enqueued GPU
+    /// work at each kernel's first use.
     pub fn load<'a>(
         context: &Context,
         name: &str,
@@ -486,52 +469,52 @@ impl Module {
         kernels: impl Iterator<Item = &'a str>,
     ) -> Result<Self> {
         context.bind()?;
-        // SAFETY: the image is what nvcc wrote, whole; its length is inside it.
+        // SAFETY: `image` is a complete fatbin from nvcc, which encodes its own length.
         let module = unsafe { result::module::load_data(image.as_ptr().cast()) }
             .map(|module| Self { module })
             .map_err(|e| failed(&format!("loading the kernels of {name}"), e))?;
         for kernel in kernels {
             let function = module.function(kernel, 0)?.function;
-            // SAFETY: given just now.
+            // SAFETY: the driver just returned `function`.
             unsafe { sys::cuFuncLoad(function) }.result().map_err(|e| failed(&format!("loading {kernel}"), e))?;
         }
         Ok(module)
     }
 
-    /// A kernel, allowed `shared` bytes of dynamic shared memory.
+    /// Looks up a kernel and allows it `shared` bytes of dynamic shared memory.
     pub fn function(&self, name: &str, shared: u32) -> Result<Function> {
-        let c_name = std::ffi::CString::new(name).expect("a name without zeros");
-        // SAFETY: the module lives.
+        let c_name = std::ffi::CString::new(name).expect("kernel names contain no NUL");
+        // SAFETY: the module is valid.
         let function = unsafe { result::module::get_function(self.module, c_name) }
-            .map_err(|e| failed(&format!("looking for the kernel {name}"), e))?;
+            .map_err(|e| failed(&format!("looking up kernel {name}"), e))?;
         if shared > 48 << 10 {
             let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
-            // SAFETY: the function was just given.
+            // SAFETY: the driver just returned `function`.
             unsafe { result::function::set_function_attribute(function, attribute, shared as i32) }
-                .map_err(|e| failed(&format!("giving {name} {shared} bytes of shared memory"), e))?;
+                .map_err(|e| failed(&format!("allowing kernel {name} {shared} bytes of shared memory"), e))?;
         }
         Ok(Function { function })
     }
 }
 
 impl Function {
-    /// Divides a multiprocessor's memory so that blocks which need nearly all of it find room beside
-    /// this kernel's: that can only be changed while no block is there.
+    /// Requests the maximum shared memory carveout, so that thread blocks that need nearly all shared memory can run on
+    /// an SM alongside this kernel. An SM's carveout changes only while the SM is empty.
     pub fn leave_memory(self) -> Result<()> {
         let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_PREFERRED_SHARED_MEMORY_CARVEOUT;
         // SAFETY: its module lives as long as the context.
         unsafe { result::function::set_function_attribute(self.function, attribute, 100) }
-            .map_err(|e| failed("dividing a multiprocessor's memory", e))
+            .map_err(|e| failed("setting the shared memory carveout", e))
     }
 
-    /// Launches it with the parameters whose addresses are in `arguments`.
+    /// Launches the kernel; `arguments` holds a pointer to each parameter.
     ///
     /// # Safety
     ///
-    /// The arguments are what the kernel takes, and every address in them is
-    /// valid, for what the kernel does with it, until it has run.
+    /// The arguments must match the kernel's parameters, and every address in them must stay valid for the kernel's
+    /// accesses until it has finished.
     pub unsafe fn launch(self, stream: &Stream, how: Launch, arguments: &mut [*mut std::ffi::c_void]) -> Result<()> {
-        // SAFETY: all zeros is a valid attribute (to be ignored).
+        // SAFETY: all zeros is a valid attribute, which the driver ignores.
         let mut attributes: [sys::CUlaunchAttribute; 2] = unsafe { MaybeUninit::zeroed().assume_init() };
         let mut count = 0;
         if how.overlaps {
@@ -558,17 +541,15 @@ impl Function {
             attrs: attributes.as_mut_ptr(),
             numAttrs: count as u32,
         };
-        // SAFETY: the configuration and the arguments live through the call; the
-        // rest is the caller's promise.
+        // SAFETY: the configuration and the arguments outlive the call; the caller guarantees the rest.
         unsafe { sys::cuLaunchKernelEx(&config, self.function, arguments.as_mut_ptr(), std::ptr::null_mut()) }
             .result()
             .map_err(|e| failed("launching a kernel", e))
     }
 
-    /// Clusters of `cluster` blocks, of `block` threads and `shared` bytes, that the
-    /// device holds at once.
+    /// Maximum resident clusters of `cluster` thread blocks, each with `block` threads and `shared` bytes.
     pub fn clusters(self, block: u32, shared: u32, cluster: u32) -> Result<u32> {
-        // SAFETY: all zeros is a valid attribute (to be ignored).
+        // SAFETY: all zeros is a valid attribute, which the driver ignores.
         let mut attribute: sys::CUlaunchAttribute = unsafe { MaybeUninit::zeroed().assume_init() };
         attribute.id = sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_CLUSTER_DIMENSION;
         attribute.value.clusterDim.x = cluster;
@@ -587,18 +568,18 @@ impl Function {
             numAttrs: 1,
         };
         let mut count = 0;
-        // SAFETY: the configuration lives through the call, which writes one number.
+        // SAFETY: the configuration outlives the call, which writes one integer to `count`.
         unsafe { sys::cuOccupancyMaxActiveClusters(&mut count, self.function, &config) }
             .result()
-            .map_err(|e| failed("asking how a kernel fits", e))?;
+            .map_err(|e| failed("querying cluster occupancy", e))?;
         Ok(count.max(0) as u32)
     }
 
-    /// Blocks of `block` threads and `shared` bytes that one multiprocessor holds.
+    /// Maximum resident thread blocks per SM, each with `block` threads and `shared` bytes.
     pub fn occupancy(self, block: u32, shared: u32) -> Result<u32> {
-        // SAFETY: the function lives.
+        // SAFETY: the function is valid.
         unsafe { result::occupancy::max_active_block_per_multiprocessor(self.function, block as i32, shared as usize) }
             .map(|n| n.max(0) as u32)
-            .map_err(|e| failed("asking how a kernel fits", e))
+            .map_err(|e| failed("querying kernel occupancy", e))
     }
 }

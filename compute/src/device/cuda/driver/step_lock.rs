@@ -1,10 +1,9 @@
-//! Engines of one process that share a GPU take turns, a step at a time.
+//! Serializes the steps of engines in one process that share a GPU.
 //!
-//! The blocks of a launch of linear layers wait for each other, so all of them must be
-//! on the GPU at once (`gemm/chain.rs`). Two such launches would each get a part of the
-//! multiprocessors and wait for ever. Other processes' launches never run at the same
-//! time. What runs beside a step must end by itself: a creditor's kernels wait for
-//! nobody, and it is the stream that waits for a peer, or one thread (`cuda/exchange/gates.cu`).
+//! The thread blocks of a GEMV chain launch (`gemm/chain.rs`) wait for each other, so all must be resident at once. Two
+//! concurrent launches would each occupy some SMs and deadlock. Launches of other processes never run concurrently. Any
+//! kernel that runs alongside a step must finish on its own: a creditor's kernels never wait, and waiting for a peer is
+//! done by a stream or a single thread (`cuda/exchange/gates.cu`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
@@ -12,17 +11,17 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use crate::device::Result;
 use crate::device::cuda::driver::{Context, Event, Stream};
 
-/// What the engines of one GPU share.
+/// State shared by the engines of one GPU.
 #[derive(Default)]
 struct Shared {
-    /// The end of the last step that was given to the GPU; `None` while one is being given.
+    /// `None` while an engine holds the lock; otherwise the end event of the last enqueued step, if any.
     last: Mutex<Option<Option<Arc<Event>>>>,
     free: Condvar,
 }
 
 static GPUS: Mutex<BTreeMap<usize, Weak<Shared>>> = Mutex::new(BTreeMap::new());
 
-/// One engine's part in that.
+/// One engine's handle on its GPU's step lock.
 pub struct Turns {
     shared: Arc<Shared>,
     ended: Arc<Event>,
@@ -30,7 +29,6 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// On the GPU of this number.
     pub fn new(context: &Context, ordinal: usize) -> Result<Self> {
         let mut gpus = GPUS.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = gpus.get(&ordinal).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -41,7 +39,7 @@ impl Turns {
         Ok(Self { shared, ended: Arc::new(Event::new(context, false)?), mine: false })
     }
 
-    /// Before a step is given to the GPU: it begins when that of another engine is over.
+    /// Call before enqueuing a step. Takes the lock and makes `stream` wait for another engine's last step.
     pub fn take(&mut self, stream: &Stream) -> Result<()> {
         if self.mine {
             return Ok(());
@@ -60,7 +58,7 @@ impl Turns {
         }
     }
 
-    /// All of the step was given, or none of it will be.
+    /// Call once the step is fully enqueued, or abandoned.
     pub fn give(&mut self, stream: &Stream) -> Result<()> {
         if !std::mem::take(&mut self.mine) {
             return Ok(());

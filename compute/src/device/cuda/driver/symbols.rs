@@ -1,5 +1,5 @@
-//! The functions of NVIDIA's libraries that this program calls, asked for before
-//! the first call: an older library lacks some, and a call would end the process.
+//! Checks that libcuda and cuBLASLt export every function that this program calls. Older versions lack some, and
+//! calling a missing one would abort the process.
 
 #![allow(unsafe_code)]
 
@@ -92,7 +92,7 @@ pub const MATRICES: &[&str] = &[
     "cublasLtMatrixLayoutDestroy",
 ];
 
-/// That the driver's library, which is there, has what this program calls.
+/// Checks the driver library, which must already have been found.
 pub fn driver() -> Result<()> {
     // SAFETY: the library was found before; symbols are looked up by name.
     let library = unsafe { cudarc::driver::sys::culib() };
@@ -102,8 +102,7 @@ pub fn driver() -> Result<()> {
         return Ok(());
     }
     let mut version: c_int = 0;
-    // SAFETY: the driver's own function, in its own form since the first version;
-    // it writes one number.
+    // SAFETY: `cuDriverGetVersion` has had this signature in every driver version; it writes one integer.
     unsafe {
         if let Ok(ask) = library.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(b"cuDriverGetVersion\0") {
             ask(&mut version);
@@ -114,16 +113,16 @@ pub fn driver() -> Result<()> {
 
 fn too_old(missing: &[&str], version: c_int) -> DeviceError {
     let made_for = match version {
-        1.. => format!(", made for CUDA {}.{},", version / 1000, version % 1000 / 10),
+        1.. => format!(" (CUDA {}.{})", version / 1000, version % 1000 / 10),
         _ => String::new(),
     };
     DeviceError::Unsupported(format!(
-        "CUDA: the driver{made_for} is too old: it lacks {}; one for CUDA 13 (580 or newer) has all that is called",
+        "CUDA: the driver{made_for} is too old: it lacks {}; install a driver for CUDA 13 (580 or newer)",
         listed(missing)
     ))
 }
 
-/// The same for the matrix library.
+/// Checks cuBLASLt, which must already have been found.
 pub fn matrices() -> Result<()> {
     // SAFETY: the library was found before; symbols are looked up by name.
     let library = unsafe { cudarc::cublaslt::sys::culib() };
@@ -133,7 +132,7 @@ pub fn matrices() -> Result<()> {
         return Ok(());
     }
     Err(DeviceError::Unsupported(format!(
-        "CUDA: libcublasLt is too old: it lacks {}; that of CUDA 13 has all that is called",
+        "CUDA: libcublasLt is too old: it lacks {}; install the version from CUDA 13",
         listed(&missing)
     )))
 }
@@ -142,7 +141,7 @@ fn missing<'a>(names: &[&'a str], has: impl Fn(&[u8]) -> bool) -> Vec<&'a str> {
     names.iter().copied().filter(|name| !has(format!("{name}\0").as_bytes())).collect()
 }
 
-/// A few of the names.
+/// Formats the first two names and a count of the rest.
 fn listed(names: &[&str]) -> String {
     match names {
         [] => String::new(),
@@ -159,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// cudarc's functions that are called, and what each calls.
+    /// The cudarc wrappers that we use, and the library functions that each calls.
     const BY_WAY_OF: &[(&str, &[&str])] = &[
         ("ctx::set_current", &["cuCtxSetCurrent"]),
         ("ctx::synchronize", &["cuCtxSynchronize"]),
@@ -212,7 +211,7 @@ mod tests {
         ("set_matmul_pref_attribute", &["cublasLtMatmulPreferenceSetAttribute"]),
     ];
 
-    /// The path behind `word`, and what comes after it, wherever the code has it.
+    /// For each occurrence of `word` in `code`: the path that follows it, and the remaining text.
     fn paths<'a>(code: &'a str, word: &str) -> Vec<(&'a str, &'a str)> {
         let part = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
         let found = code.match_indices(word).map(|(at, _)| &code[at + word.len()..]);
@@ -223,8 +222,12 @@ mod tests {
     fn all_that_is_called_is_asked_for() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/device/cuda");
         let mut called = BTreeSet::new();
-        for entry in std::fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
+        let mut unread = vec![folder];
+        while let Some(path) = unread.pop() {
+            if path.is_dir() {
+                unread.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+                continue;
+            }
             if path.ends_with("symbols.rs") {
                 continue;
             }
@@ -234,12 +237,13 @@ mod tests {
             let direct = paths(&code, "sys::").into_iter().filter(|(_, rest)| rest.starts_with('('));
             called.extend(direct.map(|(name, _)| name).filter(|name| name.starts_with("cu")).map(str::to_owned));
             for (path, _) in paths(&code, "result::") {
-                // Types are no functions.
+                // Skip types.
                 if path.starts_with("stream::StreamKind") || path.starts_with(|c: char| c.is_ascii_uppercase()) {
                     continue;
                 }
                 let way = BY_WAY_OF.iter().find(|(way, _)| *way == path);
-                let (_, names) = way.unwrap_or_else(|| panic!("{path}: say here which functions it calls"));
+                let (_, names) = way
+                    .unwrap_or_else(|| panic!("{path}: add this wrapper and the functions that it calls to WRAPPERS"));
                 called.extend(names.iter().map(|name| (*name).to_owned()));
             }
         }
@@ -255,8 +259,8 @@ mod tests {
         assert_eq!(missing, ["cuGraphLaunch", "cuInit"]);
         assert_eq!(
             too_old(&missing, 12_040).to_string(),
-            "unsupported: CUDA: the driver, made for CUDA 12.4, is too old: it lacks cuGraphLaunch and cuInit; one for \
-             CUDA 13 (580 or newer) has all that is called"
+            "unsupported: CUDA: the driver (CUDA 12.4) is too old: it lacks cuGraphLaunch and cuInit; install a \
+             driver for CUDA 13 (580 or newer)"
         );
         assert!(too_old(&DRIVER[..5], 0).to_string().contains("the driver is too old"));
         assert_eq!(listed(&["a"]), "a");

@@ -1,5 +1,5 @@
-//! Many small copies at once. The driver makes one of 64 KiB in 1.3 µs and is asked for it in as
-//! long again, which for a prompt's KV was half as much time as the prompt took.
+//! Many small copies in one kernel launch. With the driver, a 64 KiB copy takes 1.3 µs and as long again to enqueue,
+//! which for a prompt's KV adds up to half the prefill time.
 
 #![allow(unsafe_code)]
 
@@ -9,27 +9,25 @@ use crate::device::cuda::driver::Stream;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::copy_within;
 
-/// Copies of one launch: what fits beside each other among a kernel's arguments.
+/// Copies per launch, limited by the size of a kernel's arguments.
 const AT_ONCE: usize = api::COPIES as usize;
-/// Threads of a block.
+/// Threads per thread block.
 const THREADS: u32 = 256;
-/// Bytes that a block copies.
 const SHARE: usize = 32 << 10;
 
-/// Copies parts between addresses that the GPU reaches.
+/// Copies equally sized ranges between device addresses.
 #[derive(Clone, Copy)]
 pub struct Copies {
     kernel: Kernel,
 }
 
 impl Copies {
-    /// With these kernels.
     pub fn new(kernels: &Kernels) -> Result<Self> {
         Ok(Self { kernel: kernels.plain("copy_parts", 0)? })
     }
 
-    /// Copies `len` bytes for each of `parts`, to the first address from the second, behind what
-    /// the stream was given. All are of memory that lives until the caller has waited for it.
+    /// Enqueues a copy of `len` bytes for each (destination, source) in `parts`. The caller keeps the memory alive
+    /// until it has synchronized the stream.
     pub fn run(self, stream: &Stream, parts: impl IntoIterator<Item = (u64, u64)>, len: usize) -> Result<()> {
         let mut parts = parts.into_iter().peekable();
         while parts.peek().is_some() {
@@ -47,7 +45,7 @@ impl Copies {
                 continue;
             }
             let grid = Grid { blocks: (len.div_ceil(SHARE) as u32, count as u32, 1), ..Grid::new(1, THREADS) };
-            // SAFETY: the caller's promise; the grid has a row of blocks for each part that is set.
+            // SAFETY: the caller keeps the memory alive; the grid has one row of thread blocks per filled entry.
             unsafe { self.kernel.launch(stream, grid, &some)? };
         }
         Ok(())

@@ -1,15 +1,13 @@
-//! A GPU as creditor: MicroAttention of debtors' queries over the rBlocks that lie
-//! in its pool, while the engine on the same GPU is in its own step.
+//! A GPU as creditor: MicroAttention of debtors' queries over the rBlocks in its pool, concurrent with the steps of the
+//! engine on the same GPU.
 //!
-//! Queries are read where they landed, in page-locked memory of the host, and
-//! partials are written to such memory too. A debtor's device that reaches ours needs
-//! nobody in between: all layers of its step are launched at once, each behind a gate
-//! that the debtor opens when the layer's queries are there, and each opens the
-//! debtor's gate when its partials are.
+//! Queries are read from the pinned receive buffer, and partials are written to pinned memory too. A joined lane, whose
+//! debtor's GPU can access our inbox, bypasses the host: all layers of a step are enqueued at once. Each waits at a
+//! gate that the debtor opens when it has written the layer's queries, and opens the debtor's gate after writing the
+//! partials.
 //!
-//! What is launched here never waits on a multiprocessor for anybody else: gates are
-//! waited at by streams. So whoever on this GPU needs all multiprocessors at once gets
-//! them in the end.
+//! Streams wait at the gates, not kernels, so no SM is ever held while waiting for a peer. A kernel that needs all SMs
+//! at once therefore always gets them eventually.
 
 #![allow(unsafe_code)]
 
@@ -36,28 +34,27 @@ use crate::kv::exchange::{Joins, QueryDtype};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId};
 
-/// Looks at the word before the driver is asked whether the GPU is well.
+/// Polls of the completion word between checks for a stream error.
 const LOOKS: u32 = 1 << 14;
-/// Lanes whose streams wait at gates, most: the GPU takes work from 32 queues, and a
-/// stream that waits holds up those that share its queue.
+/// Maximum joined lanes. The GPU has 32 hardware work queues, and a waiting stream blocks the others in its queue.
 const MOST_JOINED: usize = 16;
-/// Layers of a model whose steps are answered ahead, most: all launches of a step have
-/// to find room in the driver's queue, since who waits for room there answers nobody.
+/// Maximum layers for a joined lane. All launches of a step must fit in the driver's launch queue, because a thread
+/// that blocks on a full queue serves no other debtor.
 const MOST_LAYERS: usize = 160;
 
-/// What attends to lent rBlocks on one GPU.
+/// The creditor backend for a KV pool in GPU memory.
 pub struct CudaHolder {
-    // Waits for the GPU before anything is freed: fields go in order.
+    // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: crate::device::cuda::Drain,
     element: Element,
     answers: Answers,
-    /// Memory of lanes, as long as they live.
+    /// The registered host memory of all live lanes.
     reached: Vec<Reached>,
     joined: BTreeMap<u64, Joined>,
-    /// Queries and partials of lanes whose elements are not the GPU's, on their way.
+    /// Staging buffer for queries and partials whose dtype differs from the compute dtype.
     converted: Option<Pinned>,
     inboxes: Arc<Inboxes>,
-    /// Counts the answers that are there.
+    /// The GPU writes `count` here when the partials are ready.
     answered: Pinned,
     count: u32,
     open_gate: Kernel,
@@ -66,7 +63,7 @@ pub struct CudaHolder {
     context: Arc<Context>,
 }
 
-/// A lane whose debtor's device reaches ours.
+/// A lane whose two devices access each other's inboxes directly.
 struct Joined {
     answers: Answers,
     layers: Arc<[LayerAttention]>,
@@ -74,7 +71,7 @@ struct Joined {
 }
 
 impl CudaHolder {
-    /// Beside whoever uses the GPU and its kernels already.
+    /// Shares the context and kernels of an existing device.
     pub(crate) fn new(
         context: &Arc<Context>,
         kernels: &Arc<Kernels>,
@@ -98,10 +95,9 @@ impl CudaHolder {
         })
     }
 
-    /// Waits for the answer that was launched last: by looking, since a thread that
-    /// sleeps for the GPU is woken tens of microseconds late.
+    /// Waits for the last launch by polling, because a thread that sleeps on the GPU wakes tens of microseconds late.
     fn await_answer(&self) -> Result<()> {
-        // SAFETY: page-locked, aligned, and treated as an atomic word by the GPU too.
+        // SAFETY: the word is pinned and aligned, and the GPU also writes it atomically.
         let word = unsafe { AtomicU32::from_ptr(self.answered.address() as *mut u32) };
         loop {
             for _ in 0..LOOKS {
@@ -111,26 +107,28 @@ impl CudaHolder {
                 std::hint::spin_loop();
             }
             if self.answers.stream.is_done()? && word.load(Ordering::Acquire) != self.count {
-                return Err(DeviceError::System("CUDA: an answer was lost on the GPU".into()));
+                return Err(DeviceError::System(
+                    "CUDA: the creditor's stream finished without signaling its partials".into(),
+                ));
             }
             std::thread::yield_now();
         }
     }
 
-    /// The queries as the GPU computes, and room for its partials: where both are.
+    /// Converts the queries to the compute dtype. Returns the staging addresses of the queries and the partials.
     fn convert(&mut self, rows: usize, shape: &AttentionShape, body: &SlotBody<'_>) -> Result<(u64, u64)> {
         let (element, bytes) = (self.element, rows * shape.q_width() * self.element.size());
         let all = 2 * bytes + rows * shape.heads * 4;
         if self.converted.as_ref().is_none_or(|memory| memory.bytes().len() < all) {
             self.converted = Some(Pinned::new(&self.context, all.next_power_of_two())?);
         }
-        let memory = self.converted.as_mut().expect("made above");
+        let memory = self.converted.as_mut().expect("allocated above");
         let to = bytemuck::cast_slice_mut::<u8, u16>(&mut memory.bytes_mut()[..bytes]);
         body.dtype.each(body.queries, |i, value| to[i] = element.narrow(value));
         Ok((memory.address(), memory.address() + bytes as u64))
     }
 
-    /// The partials as the debtor wants them.
+    /// Converts the partials to the debtor's dtype.
     fn convert_back(&self, rows: usize, shape: &AttentionShape, body: &mut SlotBody<'_>) {
         let Some(memory) = &self.converted else { return };
         let bytes = rows * shape.q_width() * self.element.size();
@@ -144,7 +142,7 @@ impl CudaHolder {
 
 impl Drop for CudaHolder {
     fn drop(&mut self) {
-        // Streams that wait for a debtor end now, or nobody could wait for them.
+        // Unblock streams that wait for a debtor, because dropping `_drain` waits for the GPU.
         self.joined.values().for_each(|joined| joined.met.words.lose());
     }
 }
@@ -160,7 +158,7 @@ impl HolderKernel for CudaHolder {
     }
 
     fn release(&mut self, memory: &Arc<Memory>) {
-        // Nothing is under way between two calls.
+        // No GPU work uses this memory between calls.
         self.reached.retain(|reached| !Arc::ptr_eq(reached.memory(), memory));
     }
 
@@ -173,7 +171,7 @@ impl HolderKernel for CudaHolder {
     ) -> Result<()> {
         let shape = &layer.heads;
         let (rows, width) = (step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>(), shape.q_width());
-        assert!(body.queries.len() == rows * width * body.dtype.size(), "queries of the step's rows");
+        assert!(body.queries.len() == rows * width * body.dtype.size(), "query bytes must match the step's rows");
         let own = body.dtype == self.element.query_dtype();
         let (q, o) = match own {
             true => (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64),
@@ -201,13 +199,14 @@ impl HolderKernel for CudaHolder {
         self.answers.take(pool, step)?;
         let (rows, width) = (self.answers.rows(), layer.heads.q_width());
         if !q.is_multiple_of(16) || !o.is_multiple_of(16) {
-            return Err(DeviceError::Unsupported(format!("CUDA: {rows} rows of {width} elements in a mailbox")));
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: mailbox for {rows} rows of {width} elements is not 16-byte aligned"
+            )));
         }
         let lse = o + (rows * width * self.element.size()) as u64;
         self.answers.attend(layer, pool, Ends { q, q_stride: width, o, lse })?;
         self.count = self.count.wrapping_add(1);
-        // SAFETY: the word is page-locked and lives as long as `self`, which waits for
-        // the stream before it goes.
+        // SAFETY: the word is pinned and lives as long as `self`, which waits for the stream before it is dropped.
         unsafe { self.answers.stream.write_word(self.answered.address(), self.count)? };
         self.await_answer()
     }
@@ -238,7 +237,9 @@ impl HolderKernel for CudaHolder {
         let fits =
             geometry.dtype == self.element.query_dtype() && size.layers <= MOST_LAYERS && size.layers == layers.len();
         if self.joined.len() >= MOST_JOINED || !fits {
-            return Err(DeviceError::Unsupported(format!("CUDA: answering {size:?} ahead")));
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: cannot join a lane of {size:?}: too many lanes or layers, or another dtype"
+            )));
         }
         let answers = Answers::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
         self.joined.insert(lane, Joined { answers, layers, met: Met::new(&self.context, ends)? });
@@ -251,7 +252,7 @@ impl HolderKernel for CudaHolder {
             return Err(unknown(lane));
         };
         answers.take(pool, step)?;
-        // Now, since the stream will wait for the debtor.
+        // Preparing synchronizes the stream, so do it before the stream starts waiting for the debtor.
         layers.iter().try_for_each(|layer| answers.fit(layer, pool))?;
         let (geometry, rows) = (met.geometry, answers.rows());
         for (layer, attention) in layers.iter().enumerate() {
@@ -259,7 +260,7 @@ impl HolderKernel for CudaHolder {
             let gate = met.inbox.gate(layer);
             let exchange = geometry.with(attention.heads.head_dim);
             let lse = o + exchange.bytes(rows) as u64;
-            // The debtor opens it again a step later: after the last layer that may be at once.
+            // The debtor reopens our gate in its next step, which after the last layer may be immediately.
             let is_last = layer + 1 == layers.len();
             let told = api::OpenGate {
                 gate: met.theirs.at.gate(layer),
@@ -267,8 +268,8 @@ impl HolderKernel for CudaHolder {
                 closes_first: is_last.into(),
                 reserved: 0,
             };
-            // SAFETY: both sides' gates and mailboxes are held by the lane, and have room
-            // for these rows. The debtor opens the gate, or whoever ends the lane.
+            // SAFETY: the lane keeps both sides' gates and mailboxes alive, and they hold these rows. The gate is
+            // opened by the debtor, or when the lane closes.
             unsafe {
                 answers.stream.wait_for_word(gate, 1)?;
                 answers.attend(attention, pool, Ends { q, q_stride: exchange.width, o, lse })?;
@@ -280,9 +281,9 @@ impl HolderKernel for CudaHolder {
 
     fn part(&mut self, lane: u64) {
         let Some(joined) = self.joined.remove(&lane) else { return };
-        // What it still waits for is let by: its gates are open.
+        // This does not block on the debtor, because the caller has opened the gates.
         if let Err(error) = self.context.bind().and_then(|()| joined.answers.stream.synchronize()) {
-            tracing::warn!(%error, "a lane's stream did not end well");
+            tracing::warn!(%error, "the CUDA stream of a closed lane failed");
         }
     }
 
@@ -333,10 +334,10 @@ pub(crate) fn unknown(lane: u64) -> DeviceError {
     DeviceError::System(format!("CUDA: lane {lane} was not joined"))
 }
 
-/// Where one layer of an rBlock lies on the GPU.
+/// The device address of one layer of an rBlock.
 fn place(pool: &KvPool, layer: usize, block: BlockIndex) -> Result<u64> {
-    assert!(layer < pool.shape().layers as usize && block < pool.blocks(), "an rBlock of the pool");
+    assert!(layer < pool.shape().layers as usize && block < pool.blocks(), "layer or rBlock is outside the pool");
     let base =
-        pool.device_address().ok_or_else(|| DeviceError::Unsupported("CUDA: a pool in the host's memory".into()))?;
+        pool.device_address().ok_or_else(|| DeviceError::Unsupported("CUDA: the KV pool is not on the GPU".into()))?;
     Ok(base + pool.offset(layer, block) as u64)
 }

@@ -1,7 +1,6 @@
-//! The host's memory as a second tier of a GPU's: its cores attend to what lies there
-//! for steps with few queries a key, as in decoding. Where many rows ask for the same
-//! keys, as a prompt's do, a layer's keys go to the GPU once, piece by piece, and are
-//! attended to there. Such rows of the engine on that GPU never leave its memory.
+//! Host memory as a second KV tier behind a GPU. The CPU computes attention when there are few queries per key, as in
+//! decode. With many queries per key, as in prefill, each layer's KV is streamed to the GPU once, in pieces, and
+//! attention runs there. For the engine on the same GPU, such queries and partials stay in GPU memory.
 
 #![allow(unsafe_code)]
 
@@ -25,63 +24,62 @@ use crate::kv::exchange::{Joins, MANY_QUERIES};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
-/// Bytes of the GPU's memory for a piece of a layer's keys: a share of what an engine's
-/// pool leaves free, and the most.
+/// The GPU buffer for one piece of KV takes the free memory divided by this, up to [`MAX_PIECE_BYTES`].
 const SHARE: usize = 4;
 const MOST: usize = 128 << 20;
 
-/// What attends to a host tier, for one transport.
+/// The creditor backend for a host tier; one per transport.
 pub struct TierHolder {
     cpu: Box<dyn HolderKernel>,
-    /// That on the same GPU, in this process.
+    /// The engine in this process that uses the same GPU.
     engine: InstanceId,
     element: Element,
-    /// From the first step on that it is for; an error stays.
+    /// Created on first use. A failure is remembered and not retried.
     gpu: Option<std::result::Result<Gpu, String>>,
-    /// Mailboxes, which the GPU has to reach once it is used.
+    /// Registered with the GPU once it is used.
     mailboxes: Vec<Arc<Memory>>,
     joined: BTreeMap<u64, Met>,
     context: Arc<Context>,
 }
 
-/// The GPU's part.
+/// The state for attention on the GPU.
 struct Gpu {
-    // Waits for the GPU before anything is freed: fields go in order.
+    // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: crate::device::cuda::Drain,
     answers: Answers,
     element: Element,
     merge: Kernel,
     reached: Vec<Reached>,
-    /// The host's pool, page-locked where that can be had.
+    /// The host pool and its registration, if pinning succeeded.
     source: Option<(Arc<Memory>, Option<Reached>)>,
-    /// A piece of one layer, and its shape.
+    /// The GPU pool for one piece of one layer, and the host pool's shape.
     piece: Option<(KvPool, KvShape)>,
-    /// Of the step at hand.
+    /// The current step's id and pieces.
     step: Option<(u64, Vec<Piece>)>,
-    /// Partials of a piece that is not the first, with the words that merging needs.
+    /// Partials of the second and later pieces, before they are merged.
     later: Option<GpuMemory>,
     rows: Option<(GpuMemory, Pinned, usize)>,
     pieces: u64,
     context: Arc<Context>,
 }
 
-/// What of a step's keys is on the GPU at once.
+/// The part of a step's KV that is on the GPU at one time.
 struct Piece {
     id: u64,
     seqs: Vec<AttnSeq>,
     runs: Vec<KvRun>,
-    /// Blocks of the host's pool, each to the block of its number.
+    /// Block `from[i]` of the host pool is copied to block `i` on the GPU.
     from: Vec<BlockIndex>,
 }
 
 impl TierHolder {
-    /// Beside GPU `ordinal`, whose engine computes in `element`; `cpu` are the cores.
+    /// `engine` runs on GPU `ordinal` with compute dtype `element`; `cpu` handles the steps that stay on the host.
     pub fn new(ordinal: usize, engine: InstanceId, element: Element, cpu: Box<dyn HolderKernel>) -> Result<Self> {
         let context = Context::open(ordinal)?;
         Ok(Self { cpu, engine, element, gpu: None, mailboxes: Vec::new(), joined: BTreeMap::new(), context })
     }
 
-    /// Whether a step's keys are better taken to the GPU.
+    /// True if the step has enough queries per key to justify copying its KV to the GPU.
     fn is_for_gpu(&self, step: &HeldStep<'_>, body: &SlotBody<'_>) -> bool {
         let keys = |seq: &AttnSeq| {
             let runs = &step.runs[seq.run as usize..(seq.run + seq.runs) as usize];
@@ -95,12 +93,14 @@ impl TierHolder {
         body.dtype == self.element.query_dtype() && all > 0 && asked >= MANY_QUERIES * all
     }
 
-    /// The GPU's part, made at its first use.
+    /// Initializes the GPU state on first use.
     fn gpu(&mut self) -> std::result::Result<&mut Gpu, String> {
         let Self { context, element, mailboxes, .. } = self;
         let gpu = self.gpu.get_or_insert_with(|| {
             let made = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
-            made.inspect_err(|error| tracing::warn!(error, "prompts over host memory are attended to by the cores"))
+            made.inspect_err(|error| {
+                tracing::warn!(error, "prefill attention over the host tier falls back to the CPU")
+            })
         });
         gpu.as_mut().map_err(|error| error.clone())
     }
@@ -138,7 +138,7 @@ impl HolderKernel for TierHolder {
         self.cpu.micro_attention(layer, pool, step, body)
     }
 
-    // Others may be of a release that does not know of it, and each would take of the GPU's memory.
+    // Other debtors may run a release without this mode, and each would use GPU memory.
     fn joins(&self, debtor: InstanceId) -> Option<Joins> {
         (debtor == self.engine).then_some(Joins::Prompts)
     }
@@ -149,7 +149,10 @@ impl HolderKernel for TierHolder {
 
     fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
         if ends.geometry.dtype != self.element.query_dtype() {
-            return Err(DeviceError::Unsupported(format!("CUDA: queries of {:?} in place", ends.geometry.dtype)));
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: cannot join a lane with {:?} queries",
+                ends.geometry.dtype
+            )));
         }
         self.gpu().map_err(DeviceError::System)?;
         self.joined.insert(lane, Met::new(&self.context, ends)?);
@@ -205,11 +208,11 @@ impl Gpu {
         self.context.bind()?;
         self.reach(pool.memory());
         self.fit(pool.shape())?;
-        let Some((piece, _)) = &self.piece else { unreachable!("made by `fit`") };
+        let Some((piece, _)) = &self.piece else { unreachable!("allocated by `reserve_piece`") };
         if self.step.as_ref().is_none_or(|(id, _)| *id != step.id) {
             self.step = Some((step.id, cut(step, piece.blocks(), &mut self.pieces)));
         }
-        let Some((_, pieces)) = &self.step else { unreachable!("made above") };
+        let Some((_, pieces)) = &self.step else { unreachable!("set above") };
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
         let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
         for (i, part) in pieces.iter().enumerate() {
@@ -224,16 +227,16 @@ impl Gpu {
             let all = bytes + rows * shape.heads * 4;
             if self.later.as_ref().is_none_or(|later| later.len() < all) {
                 self.answers.stream.synchronize()?;
-                self.later = Some(GpuMemory::new(&self.context, all.next_power_of_two(), "partials of a host tier")?);
+                self.later = Some(GpuMemory::new(&self.context, all.next_power_of_two(), "host tier partials")?);
             }
-            let theirs = self.later.as_ref().expect("made above").address();
+            let theirs = self.later.as_ref().expect("allocated above").address();
             let ends = Ends { q, q_stride: width, o: theirs, lse: theirs + bytes as u64 };
             self.answers.attend(&layer, piece, ends)?;
             let list = all_rows(&self.context, &self.answers, &mut self.rows, rows)?;
             let arguments = api::Merge {
                 remote_o: theirs,
                 rows: list,
-                // A word behind the list that nobody waits for.
+                // A dummy gate: the word after the row list, which nothing waits on.
                 gate: list + (rows as u64 + 1) * 4,
                 begun: 0,
                 o,
@@ -242,22 +245,23 @@ impl Gpu {
                 head_dim: shape.head_dim as u32,
             };
             let blocks = (rows * shape.heads).div_ceil(8).min(1024);
-            // SAFETY: both partials are of these rows, in order; the GPU reaches the mailbox.
+            // SAFETY: both partials cover these rows in order, and the GPU can access the mailbox.
             unsafe { self.merge.launch(&self.answers.stream, Grid::new(blocks, 256), &arguments)? };
         }
         self.answers.stream.synchronize()
     }
 
-    /// Locks the pages of the host's pool, for copies at the speed of the bus.
+    /// Pins the host pool, so that copies run at full bus speed.
     fn reach(&mut self, memory: &Arc<Memory>) {
         if self.source.as_ref().is_none_or(|(source, _)| !Arc::ptr_eq(source, memory)) {
             let reached = Reached::new(&self.context, memory);
-            let reached = reached.inspect_err(|error| tracing::warn!(%error, "copies out of the host tier are slower"));
+            let reached =
+                reached.inspect_err(|error| tracing::warn!(%error, "cannot pin the host tier; copies are slower"));
             self.source = Some((memory.clone(), reached.ok()));
         }
     }
 
-    /// Makes room for a piece of a layer.
+    /// Allocates the GPU pool for one piece of one layer.
     fn fit(&mut self, shape: &KvShape) -> Result<()> {
         if self.piece.as_ref().is_some_and(|(_, of)| of == shape) {
             return Ok(());
@@ -273,10 +277,10 @@ impl Gpu {
     }
 }
 
-/// Cuts a step's keys into pieces of so many blocks.
+/// Splits a step's KV into pieces of at most `blocks` blocks, numbered after `last_id`.
 fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
     let mut cut = Vec::new();
-    // Without keys there is an answer too.
+    // A step without KV still needs one piece, to produce its empty partials.
     let none = step.runs.is_empty().then_some(step.runs);
     for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
         let (begin, end) = (first as u32 * blocks, first as u32 * blocks + runs.len() as u32);
@@ -295,11 +299,12 @@ fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
     cut
 }
 
-/// Copies one layer of blocks of the host's pool to the beginning of a piece; blocks that
-/// are neighbours go together.
+/// Copies one layer of the host blocks `from` to the start of `piece`, coalescing consecutive blocks.
 fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
     let bytes = pool.shape().layer_bytes();
-    let to = piece.device_address().ok_or_else(|| DeviceError::System("CUDA: a piece on the host".into()))?;
+    let to = piece
+        .device_address()
+        .ok_or_else(|| DeviceError::System("CUDA: the host tier's staging pool is not on the GPU".into()))?;
     let mut at = 0;
     for run in from.chunk_by(|a, b| a + 1 == *b) {
         let (begin, len) = (pool.offset(layer, run[0]), run.len() * bytes);
@@ -309,7 +314,7 @@ fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockInde
     Ok(())
 }
 
-/// Where the GPU finds the list of all rows, and a word behind it that is 0.
+/// The device address of a row list that names all `rows` rows, followed by a zero word.
 fn all_rows(
     context: &Arc<Context>,
     answers: &Answers,
@@ -319,14 +324,14 @@ fn all_rows(
     if list.as_ref().is_none_or(|(.., of)| *of != rows) {
         answers.stream.synchronize()?;
         let bytes = (rows + 2) * size_of::<u32>();
-        let (device, mut host) = (GpuMemory::new(context, bytes, "a host tier")?, Pinned::new(context, bytes)?);
+        let (device, mut host) = (GpuMemory::new(context, bytes, "the host tier")?, Pinned::new(context, bytes)?);
         let words: &mut [u32] = bytemuck::cast_slice_mut(&mut host.bytes_mut()[..bytes]);
         words[0] = rows as u32;
         words[1..=rows].iter_mut().zip(0..).for_each(|(word, row)| *word = row);
         device.upload(&answers.stream, 0, &host, 0..bytes)?;
         *list = Some((device, host, rows));
     }
-    Ok(list.as_ref().expect("made above").0.address())
+    Ok(list.as_ref().expect("allocated above").0.address())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Inboxes in the GPU's own memory, which GPUs of other processes on this host reach too, over
-//! NVLink where there is one. The driver gives a file for such memory, and takes it back from
-//! whoever has it. Between hosts there are rooms, which the network's adapters reach.
+//! Inboxes in GPU memory that the GPUs of other processes on this host can map, over NVLink if available. They are
+//! shared as file descriptors through the CUDA virtual memory API. Between hosts, lanes use GPUDirect RDMA buffers
+//! instead, which are also allocated here.
 
 #![allow(unsafe_code)]
 
@@ -20,10 +20,10 @@ use crate::kv::exchange::SLOTS;
 
 const FILE: sys::CUmemAllocationHandleType = sys::CUmemAllocationHandleType::CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR;
 
-/// Makes inboxes on one GPU.
+/// Allocates and imports inboxes on one GPU.
 pub struct Inboxes {
     context: Arc<Context>,
-    /// Bytes that they leave free.
+    /// Bytes of GPU memory that allocations must leave free.
     spared: usize,
 }
 
@@ -32,7 +32,7 @@ impl Inboxes {
         Self { context: context.clone(), spared }
     }
 
-    /// What the driver is told of such memory.
+    /// The allocation properties of shareable GPU memory.
     fn kind(&self) -> sys::CUmemAllocationProp {
         sys::CUmemAllocationProp {
             type_: sys::CUmemAllocationType::CU_MEM_ALLOCATION_TYPE_PINNED,
@@ -53,37 +53,36 @@ impl Inboxes {
         sys::CUmemLocation { type_, id: self.context.ordinal() }
     }
 
-    /// Whole pages of the GPU's, of which alone such memory is made.
+    /// Rounds `bytes` up to the allocation granularity.
     fn whole(&self, bytes: usize) -> Result<usize> {
         let (mut page, kind) = (0, self.kind());
         let least = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
-        // SAFETY: writes one number.
+        // SAFETY: writes one integer to `page`.
         unsafe { sys::cuMemGetAllocationGranularity(&mut page, &kind, least) }
             .result()
-            .map_err(|e| failed("asking for the GPU's pages", e))?;
+            .map_err(|e| failed("querying the GPU allocation granularity", e))?;
         Ok(bytes.next_multiple_of(page.max(1)))
     }
 
-    /// Gives memory an address of this process's, for this GPU to read and write at.
+    /// Maps `memory` into this process, with read and write access for this GPU.
     fn map(&self, memory: Allocated, bytes: usize) -> Result<Mapped> {
         let mut address = 0;
-        // SAFETY: asks for addresses, nothing more.
+        // SAFETY: only reserves an address range.
         unsafe { sys::cuMemAddressReserve(&mut address, bytes, 0, 0, 0) }
             .result()
-            .map_err(|e| failed("finding an address for shared memory of a GPU", e))?;
+            .map_err(|e| failed("reserving addresses for an inbox", e))?;
         let range = Range { address, bytes };
-        // SAFETY: the range was reserved just now, and is as long; the driver checks that the
-        // memory is too.
+        // SAFETY: the range was just reserved with this length; the driver checks the allocation's size.
         unsafe { sys::cuMemMap(address, bytes, 0, memory.0, 0) }
             .result()
-            .map_err(|e| failed("mapping shared memory of a GPU", e))?;
+            .map_err(|e| failed("mapping an inbox on the GPU", e))?;
         let mapped = Mapped { address, held: Some((range, memory)), context: self.context.clone() };
         let flags = sys::CUmemAccess_flags::CU_MEM_ACCESS_FLAGS_PROT_READWRITE;
         let access = sys::CUmemAccessDesc { location: self.location(), flags };
-        // SAFETY: of what was mapped just now.
+        // SAFETY: the range was just mapped.
         unsafe { sys::cuMemSetAccess(address, bytes, &access, 1) }
             .result()
-            .map_err(|e| failed("reaching the memory of another GPU", e))?;
+            .map_err(|e| failed("enabling GPU access to an inbox", e))?;
         Ok(mapped)
     }
 }
@@ -94,25 +93,27 @@ impl InboxMaker for Inboxes {
         let bytes = self.whole(size.bytes())?;
         self.spare(bytes, "an inbox")?;
         let (mut handle, kind) = (0, self.kind());
-        // SAFETY: asks for memory, nothing more.
+        // SAFETY: only allocates, and writes `handle`.
         unsafe { sys::cuMemCreate(&mut handle, bytes, &kind, 0) }
             .result()
             .map_err(|e| failed(&format!("allocating {:.1} MiB for an inbox", mib(bytes)), e))?;
         let memory = Allocated(handle);
         let mut file: c_int = -1;
-        // SAFETY: for this kind of handle an int is written.
+        // SAFETY: for this handle type the driver writes an int.
         unsafe { sys::cuMemExportToShareableHandle((&raw mut file).cast(), handle, FILE, 0) }
             .result()
             .map_err(|e| failed("exporting an inbox on the GPU", e))?;
         if file < 0 {
-            return Err(DeviceError::System("exporting an inbox on the GPU: the driver gave no file".into()));
+            return Err(DeviceError::System(
+                "exporting an inbox on the GPU: the driver returned no file descriptor".into(),
+            ));
         }
-        // SAFETY: a file that the driver opened for us just now.
+        // SAFETY: the driver just opened this descriptor, and we own it.
         let file = unsafe { OwnedFd::from_raw_fd(file) };
         let memory = self.map(memory, bytes)?;
         let inbox = Own { stream: Stream::new(&self.context, true)?, gates: size.slots_at(), file, memory };
-        // Tried before anybody relies on it: a stream that waits at a gate, and goes on.
-        // SAFETY: the first gate, which is written before it is waited for.
+        // Probe that a stream can wait at a gate in this memory, before a lane depends on it.
+        // SAFETY: the address is the first gate, which is opened before the wait.
         unsafe {
             inbox.stream.write_word(inbox.address(), 1)?;
             inbox.stream.wait_for_word(inbox.address(), 1)?;
@@ -126,15 +127,14 @@ impl InboxMaker for Inboxes {
         self.context.bind()?;
         let mut handle = 0;
         let number = file.as_raw_fd() as usize as *mut c_void;
-        // SAFETY: for this kind of handle the pointer is the file's number; the driver says
-        // whether it is one of its files.
+        // SAFETY: for this handle type the pointer value is the file descriptor, which the driver validates.
         unsafe { sys::cuMemImportFromShareableHandle(&mut handle, number, FILE) }
             .result()
-            .map_err(|e| failed("opening the inbox of another GPU", e))?;
+            .map_err(|e| failed("importing another GPU's inbox", e))?;
         let memory = self.map(Allocated(handle), self.whole(size.bytes())?)?;
-        // Tried as above: a gate that is closed is closed again.
+        // Probe write access harmlessly, by closing a gate that is already closed.
         let stream = Stream::new(&self.context, true)?;
-        // SAFETY: the first gate; nobody opens it before the peer knows that we use it.
+        // SAFETY: the address is the first gate, which is not opened before we accept the peer's offer.
         unsafe { stream.write_word(memory.address, 0)? };
         stream.synchronize()?;
         Ok(Arc::new(Theirs(memory)))
@@ -158,7 +158,7 @@ impl InboxMaker for Inboxes {
         self.context.bind()?;
         let target = sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
         let owner = sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
-        // SAFETY: takes two numbers, and the thread's context, which was set just now.
+        // SAFETY: takes two enums and uses the thread's context, which was just bound.
         unsafe { sys::cuFlushGPUDirectRDMAWrites(target, owner) }
             .result()
             .map_err(|e| failed("flushing a NIC's writes to the GPU", e))
@@ -166,10 +166,13 @@ impl InboxMaker for Inboxes {
 }
 
 impl Inboxes {
-    /// That there is room for so much more, `what` for people.
+    /// Fails unless `bytes` can be allocated while leaving `keep_free`. `what` labels the allocation in the error.
     fn spare(&self, bytes: usize, what: &str) -> Result<()> {
         if self.context.free_memory()? < self.spared + bytes {
-            return Err(DeviceError::OutOfMemory(format!("{:.1} MiB for {what} on the GPU", mib(bytes))));
+            return Err(DeviceError::OutOfMemory(format!(
+                "cannot allocate {:.1} MiB for {what} on the GPU",
+                mib(bytes)
+            )));
         }
         Ok(())
     }
@@ -179,17 +182,17 @@ fn mib(bytes: usize) -> f64 {
     bytes as f64 / (1 << 20) as f64
 }
 
-/// Memory that was allocated or imported.
+/// A physical allocation, created or imported.
 struct Allocated(sys::CUmemGenericAllocationHandle);
 
 impl Drop for Allocated {
     fn drop(&mut self) {
-        // SAFETY: given by the driver once; where it is mapped it stays until it is not.
+        // SAFETY: each handle is released once; the driver keeps the memory until it is unmapped.
         let _ = unsafe { sys::cuMemRelease(self.0) };
     }
 }
 
-/// Addresses of this process's.
+/// A reserved range of virtual addresses.
 struct Range {
     address: u64,
     bytes: usize,
@@ -202,10 +205,10 @@ impl Drop for Range {
     }
 }
 
-/// Memory at an address.
+/// An allocation mapped at a device address.
 struct Mapped {
     address: u64,
-    /// There until it is dropped.
+    /// `None` only during drop.
     held: Option<(Range, Allocated)>,
     context: Arc<Context>,
 }
@@ -217,18 +220,18 @@ impl Drop for Mapped {
             if let Some((range, _memory)) = &held
                 && context.bind().is_ok()
             {
-                // SAFETY: mapped once; whoever dropped it had waited for what used it.
+                // SAFETY: mapped once; the owner waited for all work that used it before dropping it.
                 let _ = unsafe { sys::cuMemUnmap(range.address, range.bytes) };
             }
         });
     }
 }
 
-/// One of ours.
+/// An inbox that this process allocated.
 struct Own {
-    /// Of its own: others may wait at the gates.
+    /// A dedicated stream, because the others may be blocked at the gates.
     stream: Stream,
-    /// Bytes of them.
+    /// Size of the gate area in bytes.
     gates: usize,
     file: OwnedFd,
     memory: Mapped,
@@ -237,7 +240,7 @@ struct Own {
 impl Own {
     fn fill_gates(&self, byte: u8) -> Result<()> {
         self.stream.context().bind()?;
-        // SAFETY: they are at the beginning of the memory.
+        // SAFETY: the gates are the first `self.gates` bytes of the mapping.
         unsafe { result::memset_d8_async(self.memory.address, byte, self.gates, self.stream.raw()) }
             .map_err(|e| failed("writing to an inbox on the GPU", e))
     }
@@ -253,21 +256,21 @@ impl DeviceInbox for Own {
     }
 
     fn open_gates(&self) {
-        // Any number above 0 opens one.
+        // Filling with 0x01 bytes opens every gate, because any positive value does.
         if let Err(error) = self.fill_gates(1) {
-            tracing::warn!(%error, "a lane's gates on the GPU stay closed");
+            tracing::warn!(%error, "cannot open a lane's gates in GPU memory");
         }
     }
 }
 
 impl Drop for Own {
     fn drop(&mut self) {
-        // Gates may have been opened just now.
+        // A memset from `open_gates` may still be running.
         let _ = self.stream.context().bind().and_then(|()| self.stream.synchronize());
     }
 }
 
-/// One of a peer's.
+/// A peer's inbox, mapped into this process.
 struct Theirs(Mapped);
 
 impl DeviceInbox for Theirs {
@@ -282,7 +285,7 @@ impl DeviceInbox for Theirs {
     fn open_gates(&self) {}
 }
 
-/// Where the GPU finds the slots of an inbox, and its gates.
+/// The device addresses of an inbox's slots and gates.
 #[derive(Clone, Copy, Debug)]
 pub struct Gated {
     slots: u64,
@@ -290,35 +293,34 @@ pub struct Gated {
 }
 
 impl Gated {
-    /// In the host's memory.
+    /// Slots and gates in pinned host memory.
     pub fn on_host(slots: &Reached, words: &Reached) -> Self {
         Self::at(slots.address(0), words)
     }
 
-    /// The slots at an address of the host's that the GPU reaches.
+    /// Slots at the device address `slots`, gates in pinned host memory.
     pub fn at(slots: u64, words: &Reached) -> Self {
         Self { slots, gates: words.address(LaneWords::gate_at(0)) }
     }
 
-    /// In a GPU's.
+    /// Slots and gates in a device-resident inbox.
     pub fn on_device(inbox: &dyn DeviceInbox, size: InboxSize) -> Self {
         Self { slots: inbox.address() + size.slots_at() as u64, gates: inbox.address() }
     }
 
-    /// What a layer's exchange leaves there, behind the slot's header.
+    /// The address of the payload of a layer's slot.
     pub fn slot(&self, geometry: &Geometry, layer: usize) -> u64 {
         self.slots + (geometry.offset((layer % SLOTS) as u8) + HEADER) as u64
     }
 
-    /// The word that says that it is there.
+    /// The address of a layer's gate.
     pub fn gate(&self, layer: usize) -> u64 {
         self.gates + (layer * size_of::<u32>()) as u64
     }
 }
 
-/// A peer's inbox, kept within the GPU's reach.
+/// A peer's inbox, kept accessible to this GPU.
 pub struct Held {
-    /// Where it is.
     pub at: Gated,
     _memory: Memory,
 }
@@ -329,10 +331,9 @@ enum Memory {
 }
 
 impl Held {
-    /// Has it within reach.
     pub fn new(context: &Arc<Context>, inbox: PeerInbox, size: InboxSize) -> Result<Self> {
         if !inbox.fits(size) {
-            return Err(DeviceError::Unsupported("CUDA: a peer's mailboxes are of other sizes".into()));
+            return Err(DeviceError::Unsupported("CUDA: the peer's inbox is too small for this lane".into()));
         }
         Ok(match inbox {
             PeerInbox::Host { slots, words } => {
@@ -346,22 +347,21 @@ impl Held {
     }
 }
 
-/// Both inboxes of a lane, as a creditor's GPU has them.
+/// Both inboxes of a joined lane, as the creditor's GPU addresses them.
 pub struct Met {
-    /// Where queries are put, in the host's memory or the GPU's.
+    /// Receives queries; in host or GPU memory.
     pub inbox: Gated,
-    /// Where the debtor takes partials.
+    /// The debtor's inbox, which receives partials.
     pub theirs: Held,
-    /// Of their slots.
     pub geometry: Geometry,
-    /// Ours; they keep an inbox on the GPU.
+    /// Our words, which also keep the device-resident inbox alive.
     pub words: Arc<LaneWords>,
-    /// What `inbox` is in, if not the GPU's.
+    /// Keeps the host inbox alive and the words registered.
     _host: (Arc<distkv_fabric::Memory>, Reached),
 }
 
 impl Met {
-    /// Has them within reach; the holder reaches our inbox in the host's memory already.
+    /// Maps both inboxes. The holder has already registered our host inbox.
     pub fn new(context: &Arc<Context>, ends: DirectEnds) -> Result<Self> {
         let DirectEnds { geometry, inbox, words, theirs, .. } = ends;
         let size = InboxSize { layers: words.layers(), geometry, ring: 0 };
@@ -378,7 +378,7 @@ impl Met {
         })
     }
 
-    /// Where a layer's queries are, and where its partials go.
+    /// The device addresses of a layer's queries and partials.
     pub fn places(&self, layer: usize) -> (u64, u64) {
         (self.inbox.slot(&self.geometry, layer), self.theirs.at.slot(&self.geometry, layer))
     }

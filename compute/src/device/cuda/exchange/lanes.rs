@@ -1,7 +1,6 @@
-//! Exchanges with creditors as kernels of the step: queries are packed into a
-//! mailbox of the host's, the stream waits at the layer's gate, and what came is
-//! merged. So a step with keys elsewhere is given to the GPU whole, and recorded as
-//! any other; the host only carries messages meanwhile.
+//! The debtor's exchanges with creditors, as kernels of the step: one packs the queries into a mailbox, the stream
+//! waits at the layer's gate, and another merges the partials. A step with remote KV can thus be enqueued whole and
+//! captured as a CUDA graph like any other; meanwhile the host only relays messages.
 
 #![allow(unsafe_code)]
 
@@ -22,31 +21,30 @@ use crate::device::room::RoomSize;
 use crate::device::{AttentionShape, DeviceError, LaneRows, Result};
 use crate::kv::rblock::InstanceId;
 
-/// Threads of a block of either kernel.
+/// Threads per thread block of the send and merge kernels.
 const THREADS: u32 = 256;
 /// Elements that a thread packs at a time.
 const WIDE: usize = 8;
 
-/// A lane as the GPU has it.
+/// The GPU's state for one lane.
 struct Lane {
     port: LanePort,
     outbox: Gated,
-    /// Ours, in the host's memory or the GPU's.
+    /// Our inbox, in host or GPU memory.
     inbox: Gated,
     words: Reached,
     _mailboxes: [Reached; 2],
-    /// u32 `[1 + rows]`: how many rows of the step have keys there, and which.
+    /// u32 `[1 + rows]`: the number of rows with KV on this creditor, then their indices.
     rows: GpuMemory,
     staging: Pinned,
     uploaded: Event,
-    /// What `rows` holds.
+    /// The host's copy of `rows`.
     known: Vec<u32>,
-    /// What `send_queries` counts with.
+    /// Counters of the `send_queries` kernel.
     counts: GpuMemory,
-    /// The creditor's inbox, once its device and ours reach each other's, and where partials come
-    /// from then on.
+    /// Set once the lane is joined: the creditor's inbox, and the inbox that receives partials in peer-mapped steps.
     joined: Option<(Held, Gated)>,
-    /// The step uses these.
+    /// The current step uses `joined`.
     is_near: bool,
 }
 
@@ -55,13 +53,13 @@ impl Lane {
         self.joined.as_ref().filter(|_| self.is_near)
     }
 
-    /// Where the creditor puts partials.
+    /// The inbox that receives partials in the current step.
     fn partials(&self) -> Gated {
         self.near().map_or(self.inbox, |(_, near)| *near)
     }
 }
 
-/// All lanes, and their kernels.
+/// All lanes of a debtor, and their kernels.
 pub struct Lanes {
     context: Arc<Context>,
     element: Element,
@@ -69,16 +67,15 @@ pub struct Lanes {
     merge: Kernel,
     wait: Kernel,
     open: BTreeMap<InstanceId, Lane>,
-    /// Closed ones that the GPU may still be at.
+    /// Closed lanes that the GPU may still be using.
     closed: Vec<Lane>,
-    /// Others have moved.
+    /// Lane addresses have changed since the last [`retire`](Self::retire).
     moved: bool,
-    /// Whether the driver records waits, once that was tried.
+    /// Cached result of [`supports_capture`](Self::supports_capture).
     recorded: Option<bool>,
 }
 
 impl Lanes {
-    /// None yet.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
@@ -93,38 +90,38 @@ impl Lanes {
         })
     }
 
-    /// Whether steps with keys elsewhere can be recorded: drivers differ in whether they
-    /// record that a stream waits for a word. It is tried, on a stream of its own.
+    /// True if steps with remote KV can be captured as CUDA graphs. Not all drivers can capture a stream's wait on a
+    /// word, so this is probed once on a separate stream.
     pub fn can_be_recorded(&mut self) -> Result<bool> {
         if let Some(known) = self.recorded {
             return Ok(known);
         }
         let (stream, word) = (Stream::new(&self.context, false)?, Pinned::new(&self.context, size_of::<u32>())?);
         stream.begin_capture()?;
-        // SAFETY: nothing waits: what is recorded here is never launched.
+        // SAFETY: the captured graph is never launched, so nothing waits or writes.
         let waits =
             unsafe { stream.wait_for_word(word.address(), 1).and_then(|()| stream.write_word(word.address(), 1)) };
         let graph = stream.end_capture();
         let tried = waits.and(graph.map(drop));
         if let Err(error) = &tried {
-            tracing::info!(%error, "steps with keys elsewhere are launched kernel by kernel");
+            tracing::info!(%error, "steps with remote KV run without CUDA graphs");
         }
         self.recorded = Some(tried.is_ok());
         Ok(tried.is_ok())
     }
 
-    /// Takes a lane in.
+    /// Registers a lane's memory with the GPU.
     pub fn open(&mut self, stream: &Stream, creditor: InstanceId, port: LanePort) -> Result<()> {
         let geometry = *port.outbox.geometry();
         if !geometry.width().is_multiple_of(WIDE) || !geometry.head_dim.is_multiple_of(4) {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: queries of {} heads of {} elements to a creditor; in all a multiple of 8, and heads of 4",
+                "CUDA: remote KV with {} heads of dimension {}; the dimension must be a multiple of 4, the total of 8",
                 geometry.heads, geometry.head_dim
             )));
         }
         assert!(
             geometry.dtype == self.element.query_dtype() && port.inbox.geometry() == &geometry,
-            "a lane's mailboxes"
+            "a lane's mailboxes must have equal geometry and the compute dtype"
         );
         let list = (1 + geometry.max_rows) * size_of::<u32>();
         let reach = |memory| Reached::new(&self.context, memory);
@@ -153,7 +150,7 @@ impl Lanes {
         Ok(())
     }
 
-    /// Queries go to the creditor's own inbox from now on, in steps that are near, and its device is told.
+    /// From now on, peer-mapped steps write queries directly to the creditor's inbox and signal its device.
     pub fn join(&mut self, creditor: InstanceId, theirs: PeerInbox) -> Result<()> {
         let Some(lane) = self.open.get_mut(&creditor) else { return Err(unknown(creditor)) };
         let (layers, geometry) = (lane.port.words.layers(), *lane.port.outbox.geometry());
@@ -164,18 +161,18 @@ impl Lanes {
         Ok(())
     }
 
-    /// Lets the GPU by wherever it waits for a creditor.
+    /// Opens the gates of every lane, which unblocks all waits for creditors.
     pub fn lose_all(&self) {
         self.open.values().chain(&self.closed).for_each(|lane| lane.port.words.lose());
     }
 
-    /// Lets a lane go: its gates are open for good, since it is lost or idle.
+    /// Closes a lane that is lost or idle; its gates stay open. [`retire`](Self::retire) frees it.
     pub fn close(&mut self, creditor: InstanceId) {
         self.closed.extend(self.open.remove(&creditor));
     }
 
-    /// Frees what was closed, once the GPU has come by; true where there was any:
-    /// launches that were recorded with it are of no use any more.
+    /// Frees closed lanes after waiting for the GPU. Returns true if a lane was closed or joined since the last call,
+    /// which invalidates all CUDA graphs.
     pub fn retire(&mut self, stream: &Stream) -> Result<bool> {
         if !self.closed.is_empty() {
             stream.synchronize()?;
@@ -185,7 +182,7 @@ impl Lanes {
         Ok(std::mem::take(&mut self.moved))
     }
 
-    /// Tells the GPU which rows of the step have keys where.
+    /// Uploads each lane's row list, if it has changed.
     pub fn begin(&mut self, stream: &Stream, lanes: &[LaneRows<'_>]) -> Result<()> {
         for LaneRows { creditor, rows, near } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else { return Err(unknown(*creditor)) };
@@ -195,7 +192,7 @@ impl Lanes {
             if lane.known.iter().copied().eq(all()) {
                 continue;
             }
-            assert!(count <= lane.port.outbox.geometry().max_rows, "rows of a lane");
+            assert!(count <= lane.port.outbox.geometry().max_rows, "more rows than the lane's mailbox holds");
             lane.known.clear();
             lane.known.extend(all());
             lane.uploaded.synchronize()?;
@@ -207,9 +204,8 @@ impl Lanes {
         Ok(())
     }
 
-    /// Packs the queries of a layer for one creditor; `rows` is the most that the
-    /// launch is for, if it is repeated. Of a step that is `recorded` a creditor's device that has
-    /// joined is told by ours.
+    /// Packs a layer's queries for one creditor. `rows` is an upper bound for every replay of the launch. In a
+    /// peer-mapped step that is being captured, the kernel also opens the creditor's gate.
     pub fn send(
         &self,
         stream: &Stream,
@@ -223,7 +219,10 @@ impl Lanes {
         let lane = self.lane(creditor)?;
         let (geometry, width) = (lane.port.outbox.geometry(), shape.q_width());
         assert!(width <= geometry.width(), "queries wider than a mailbox");
-        assert!(!qkv.is_single() && qkv.cols() >= width && qkv.cols().is_multiple_of(WIDE), "queries");
+        assert!(
+            !qkv.is_single() && qkv.cols() >= width && qkv.cols().is_multiple_of(WIDE),
+            "send_queries: shape or dtype mismatch"
+        );
         let theirs = lane.near().map(|(theirs, _)| theirs.at);
         let arguments = api::SendQueries {
             qkv: qkv.address(),
@@ -238,16 +237,16 @@ impl Lanes {
         };
         let (most, runs) = (2 * self.context.properties().multiprocessors as usize, rows * width / WIDE);
         let grid = match runs {
-            // One block has nobody to wait for.
+            // A single thread block needs no synchronization with others.
             ..=1024 => Grid::new(1, runs.max(1).next_multiple_of(32) as u32),
             _ => Grid::new(runs.div_ceil(THREADS as usize).min(most), THREADS),
         };
-        // SAFETY: the rows are the step's, which the buffer holds; the mailbox has room
-        // for as many as `begin` lets by. The creditor's gates are held by the lane, one a layer.
+        // SAFETY: the listed rows belong to the step, which the buffer holds; `begin` checked that they fit the
+        // mailbox. The lane keeps the creditor's gates alive, one per layer.
         unsafe { self.send.overlap(stream, grid, &arguments) }
     }
 
-    /// Has the stream wait until a layer's partials are there, then merges them.
+    /// Makes the stream wait until a layer's partials have arrived, then merges them.
     pub fn receive(
         &self,
         stream: &Stream,
@@ -260,11 +259,10 @@ impl Lanes {
     ) -> Result<()> {
         let lane = self.lane(creditor)?;
         let gate = lane.partials().gate(layer);
-        // SAFETY: whoever carries the lane's messages opens the gate, also where the
-        // lane is lost; `retire` frees the word.
+        // SAFETY: the gate is opened when the partials arrive or the lane is lost; the word lives until `retire`.
         unsafe {
             if lane.near().is_some() {
-                // Nobody needs all multiprocessors meanwhile: engines of one GPU take turns.
+                // Holding one warp is safe: the step lock keeps kernels that need all SMs from running meanwhile.
                 let awaited = api::AwaitGate { gate };
                 stream.may_wait(|| self.wait.overlap(stream, Grid::new(1, 1), &awaited))?;
             } else {
@@ -273,13 +271,13 @@ impl Lanes {
         }
         self.merge(stream, shape, creditor, layer, rows, o, lse)?;
         if lane.near().is_some() && layer + 1 == lane.port.words.layers() {
-            // SAFETY: the lane's own words.
+            // SAFETY: the address is within the lane's registered words.
             return unsafe { stream.write_word(lane.words.address(LaneWords::passed_at()), 1) };
         }
         Ok(())
     }
 
-    /// Merges what lies in the inbox, without waiting for it.
+    /// Merges the partials in the inbox without waiting at the gate.
     pub fn merge(
         &self,
         stream: &Stream,
@@ -294,8 +292,8 @@ impl Lanes {
         let inbox = lane.partials();
         let geometry = lane.port.inbox.geometry();
         let is_whole = shape.heads == geometry.heads && shape.head_dim <= geometry.head_dim;
-        assert!(!o.is_single() && o.cols() == shape.q_width() && is_whole, "o");
-        assert!(lse.is_single() && lse.cols() == geometry.heads, "lse");
+        assert!(!o.is_single() && o.cols() == shape.q_width() && is_whole, "merge: `o` does not match the lane");
+        assert!(lse.is_single() && lse.cols() == geometry.heads, "merge: `lse` does not match the lane");
         let arguments = api::Merge {
             remote_o: inbox.slot(geometry, layer),
             rows: lane.rows.address(),
@@ -306,11 +304,10 @@ impl Lanes {
             heads: geometry.heads as u32,
             head_dim: shape.head_dim as u32,
         };
-        // As many as there may be at once.
+        // No more thread blocks than can be resident at once.
         let most = 2048 / THREADS as usize * self.context.properties().multiprocessors as usize;
         let blocks = (rows * geometry.heads).div_ceil(THREADS as usize / 32).min(most);
-        // SAFETY: the rows are the step's, which the buffers hold; partials lie in the
-        // mailbox, which has room for them.
+        // SAFETY: the listed rows belong to the step, which the buffers hold, and their partials fit the mailbox.
         unsafe { self.merge.overlap(stream, Grid::new(blocks, THREADS), &arguments) }
     }
 
@@ -320,5 +317,5 @@ impl Lanes {
 }
 
 fn unknown(creditor: InstanceId) -> DeviceError {
-    DeviceError::System(format!("CUDA: a step with keys at {creditor}, to which there is no lane"))
+    DeviceError::System(format!("CUDA: no open lane to creditor {creditor}"))
 }

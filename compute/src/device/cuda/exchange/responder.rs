@@ -1,5 +1,4 @@
-//! MicroAttention of one debtor's queries after another, on a stream of its own beside
-//! the engine's.
+//! Runs MicroAttention for debtors' queries, one step at a time, on a stream separate from the engine's.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,32 +12,32 @@ use crate::device::{HeldStep, LayerAttention, Result};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 
-/// Rows and sequences of a debtor's step that there is room for at first.
+/// Initial capacity in rows and sequences.
 const FIRST_ROWS: usize = 64;
-/// Sequences that there is room for at first, most.
+/// Upper limit on the initial capacity in sequences.
 const MOST_SEQS: usize = 1024;
-/// Pages likewise.
+/// Initial capacity in pages.
 const FIRST_PAGES: usize = 1 << 14;
 
-/// The stream, and what attention keeps between its launches.
+/// A creditor's stream, with its step metadata and attention state.
 pub struct Answers {
     attention: Attention,
     step: StepMemory,
     at: Addresses,
     taken: Taken,
-    /// The step that `step` holds.
+    /// The id of the step whose metadata is on the GPU.
     known: Option<u64>,
-    /// Rows and sequences that there is room for.
+    /// (rows, sequences).
     room: (usize, usize),
     kernels: Arc<Kernels>,
-    /// Of the highest priority: its blocks get the multiprocessors that come free first.
+    /// Has the highest priority, so that its thread blocks get the first SMs that become free.
     pub stream: Arc<Stream>,
     context: Arc<Context>,
 }
 
 impl Answers {
-    /// With room for steps of `rows` rows. Later there is more where it is needed, but the
-    /// driver may free what was there before only once no stream waits for anybody.
+    /// Preallocates for steps of `rows` rows. The buffers grow on demand, but the old ones can be freed only while no
+    /// stream waits for a peer.
     pub fn new(context: &Arc<Context>, kernels: &Arc<Kernels>, element: Element, rows: usize) -> Result<Self> {
         let room = (rows.max(FIRST_ROWS).next_power_of_two(), rows.clamp(FIRST_ROWS, MOST_SEQS).next_power_of_two());
         let step = memory(context, room)?;
@@ -55,17 +54,16 @@ impl Answers {
         })
     }
 
-    /// The GPU's kernels.
     pub fn kernels(&self) -> &Kernels {
         &self.kernels
     }
 
-    /// Rows of the step at hand.
+    /// Rows of the current step.
     pub fn rows(&self) -> usize {
         self.taken.rows
     }
 
-    /// Gives the GPU what is the same in all layers of a step, unless it has it.
+    /// Uploads the metadata common to all layers of `step`, unless it is already on the GPU.
     pub fn take(&mut self, pool: &KvPool, step: &HeldStep<'_>) -> Result<()> {
         if self.known == Some(step.id) {
             return Ok(());
@@ -80,7 +78,7 @@ impl Answers {
         }
         self.step.reserve(step.runs.len(), &self.stream)?;
         let (blocks, tokens) = (pool.blocks(), pool.shape().block_tokens);
-        // The kernels rely on the order of positions; rBlocks come in that of their loans.
+        // The kernels need pages in position order, but rBlocks arrive in loan order.
         let runs = in_order(step);
         self.taken = self.step.upload_queries(&self.stream, step.seqs, &runs, blocks, tokens)?;
         self.at = self.step.addresses(self.taken.rows, self.taken.seqs);
@@ -89,12 +87,12 @@ impl Answers {
         Ok(())
     }
 
-    /// Makes ready for a layer. The first time that waits for the stream.
+    /// Selects the kernels for a layer. The first call for a head shape synchronizes the stream.
     pub fn fit(&mut self, layer: &LayerAttention, pool: &KvPool) -> Result<()> {
         self.attention.fit(&self.kernels, &self.stream, &layer.heads, pool).map(drop)
     }
 
-    /// Attends over one layer of the step's pool, behind what the stream was given.
+    /// Enqueues one layer's attention for the current step.
     pub fn attend(&mut self, layer: &LayerAttention, pool: &KvPool, ends: Ends) -> Result<()> {
         self.fit(layer, pool)?;
         let rows = self.taken.rows;
@@ -102,7 +100,7 @@ impl Answers {
     }
 }
 
-/// The step's rBlocks, each sequence's by their positions.
+/// The step's runs, sorted by position within each sequence.
 fn in_order<'a>(step: &HeldStep<'a>) -> Cow<'a, [KvRun]> {
     let mut runs = Cow::Borrowed(step.runs);
     for seq in step.seqs {

@@ -1,7 +1,6 @@
-//! Linear layers of few rows: a kernel of our own that runs up to four of them
-//! one after another in one launch, each made from the one before, the weights of
-//! the next on their way before the last is done. They are queued here until
-//! something else is to be launched that may read what they write.
+//! The GEMV chain: linear layers for small decode batches on Hopper. One persistent kernel runs up to four dependent
+//! layers per launch, and prefetches each layer's weights while the previous one finishes. Layers are queued here until
+//! another kernel that may read their output is launched.
 
 #![allow(unsafe_code)]
 
@@ -17,62 +16,62 @@ use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
-/// Rows that the kernel exists for.
+/// The batch sizes that the kernel is compiled for.
 const BUCKETS: [usize; 3] = [8, 16, FEW_ROWS];
-/// Times that quantised weights are read for the rows of one product, most.
+/// Maximum passes over quantized weights for one layer, each for [`GEMV_MAX_ROWS`] rows.
 const TURNS: usize = 3;
-/// Products of a launch.
+/// Maximum layers per launch.
 const MOST: usize = 4;
-/// Threads of a block.
+/// Threads per thread block.
 const THREADS: u32 = 352;
-/// Blocks of a cluster, which may share the input features of a product.
+/// Thread blocks per cluster; a cluster may split K.
 const CLUSTER: u32 = 2;
-/// Shared memory of a block: all of a multiprocessor.
+/// Shared memory per thread block: all that an SM has.
 const SHARED: u32 = 232_448;
-/// What is left of it, by bucket: with few rows a block of the attention before or
-/// behind (`cuda/attention/decode_short.cu`) runs beside, with more the ring needs all.
+/// Shared memory left free, per bucket. With few rows, a thread block of the adjacent attention kernel
+/// (`cuda/attention/decode_short.cu`) shares the SM; with more, the pipeline needs all of it.
 const LEFT: [u32; BUCKETS.len()] = [9 << 10, 0, 0];
-/// Clusters that a library's copies may keep from being resident: some come and some leave, for this
-/// engine's sequences and for those of others.
+/// Clusters left unused while a library's copy kernels (NCCL) may occupy SMs: sends and receives, for this engine's
+/// sequences and for other engines'.
 pub(crate) const SPARED: u32 = 4;
-/// Up to so many rows are handed on without a fence: with more, what has to be copied
-/// again costs as much (8 rows on an H200: 3% of a step).
+/// Maximum rows for the fence-free handoff between layers. With more, re-reading costs as much as the fence (8 rows on
+/// an H200: 3% of a step).
 const LOOKED_AT: usize = 2;
-/// Bytes of a launch's weights below which they are handed on behind one all the same:
-/// the memory is idle when it comes, and looking at rows takes longer. (On an H200:
-/// launches of 436 MB are faster without, of 218 MB in FP8 and of 122 MB with.)
+/// Launches with fewer weight bytes than this always use the fence: memory is idle when it executes, and polling the
+/// rows is slower. On an H200, 436 MB is faster without the fence; 218 MB (FP8) and 122 MB are faster with it.
 pub const FENCED_BELOW: u64 = 300_000_000;
-/// Stages of the ring, most.
+/// Maximum pipeline stages.
 const STAGES: u32 = 16;
-/// Bytes of one, most: the ring has three at least. Beside quantised weights the rows may take more of it than they.
+/// Maximum bytes per stage, so that there are at least three. With quantized weights, the activations may be the larger
+/// part of a stage.
 const LARGEST_STAGE: usize = 64 << 10;
-/// Bytes of a brick, the unit of the weights: 128 of 32 features each.
+/// Bytes per brick, the unit in which weights are loaded: 128 bytes of each of 32 output features.
 const BRICK: u32 = 4096;
-/// Bytes of a relay before its halves.
+/// Size of a [`Relay`]'s header in bytes.
 const RELAY_HEAD: usize = 128;
-/// Weights are asked for at this share of what the memory's clock and width give: a
-/// little more than it delivers (0.92 to 0.94, an H200).
+/// Weight loads are paced at this fraction of the theoretical memory bandwidth: slightly above what the memory delivers
+/// (0.92 to 0.94 on an H200).
 pub(crate) const PACE: f64 = 0.955;
 
-/// Kernels, by how weights lie.
+/// Kernel name suffixes, one per weight layout.
 const KINDS: [&str; 8] =
     ["", "_fp8", "_codes4_by32", "_codes4_by16", "_codes8_by32", "_codes8_by16", "_places4_by32", "_places4_by16"];
 
-/// How weights lie.
+/// A matrix's memory layout, as the kernel sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lie {
-    /// In [`KINDS`].
+    /// Index into [`KINDS`].
     kind: usize,
-    /// Elements of `in` that a brick has.
+    /// Input features per brick.
     span: usize,
-    /// Scales and offsets of 128 elements, where they come with the weights.
+    /// Quantization groups per 128 elements; 0 unless scales and offsets are loaded with the weights.
     groups: usize,
-    /// Bytes of a feature.
+    /// Bytes per output feature.
     row: usize,
 }
 
 impl Lie {
-    /// `None`: not as a kernel here takes them.
+    /// Returns `None` if no kernel supports the matrix.
     fn of(weight: &Matrix) -> Option<Self> {
         let ins = weight.ins();
         let Some(codes) = weight.packed() else {
@@ -86,24 +85,24 @@ impl Lie {
         Some(Self { kind, span: 1024 / bits, groups: 128 / by, row: ins.div_ceil(128) * 16 * bits })
     }
 
-    /// Bytes of a brick with all that comes with it.
+    /// Bytes per brick, including its scales and offsets.
     fn brick(&self) -> u32 {
         BRICK + (32 * self.span / 128 * self.groups * 4) as u32
     }
 }
 
-/// How a product is cut up: see `cuda/api.h`.
+/// How a layer is divided among thread blocks: see `Linear` in `cuda/api.h`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cut {
     tile_units: u32,
     depth: u32,
     splits: u32,
-    /// Bytes of weights that the busiest block is given.
+    /// Bytes of weights that the busiest thread block loads.
     share: u32,
     lie: Lie,
 }
 
-/// What the kernel takes: see `cuda/gemm/chain_launch.cuh`.
+/// The kernel's argument struct: see `cuda/gemm/chain_launch.cuh`.
 #[derive(Clone, Copy)]
 #[repr(C, align(128))]
 struct Arguments {
@@ -127,19 +126,19 @@ const _: () = assert!(
 #[derive(Clone, Copy)]
 struct Queued {
     weights: TensorMap,
-    /// Their scales and offsets, where they are quantised.
+    /// The scales and offsets of quantized weights.
     terms: TensorMap,
-    /// Where its input lies, unless it is handed on, and elements of a row there.
+    /// Address and row stride (in elements) of the input, unless it comes through the relay.
     x: u64,
     pitch: u64,
     product: api::Linear,
     cut: Cut,
 }
 
-/// What products of a launch hand rows on through: see `cuda/gemm/chain_relay.cuh`.
+/// The double buffer through which a launch's layers hand activations to each other: see `cuda/gemm/chain_relay.cuh`.
 struct Relay {
     memory: GpuMemory,
-    /// Bytes of each of its halves.
+    /// Bytes per half.
     half: usize,
 }
 
@@ -152,31 +151,30 @@ impl Relay {
     }
 }
 
-/// The queue and its kernels.
+/// The queue of layers for the next launch, and the kernels.
 pub struct Chain {
     context: Arc<Context>,
     element: Element,
-    /// By bucket; for each of the [`KINDS`].
+    /// Indexed by weight layout ([`KINDS`]), then by bucket.
     kernels: Vec<[Kernel; BUCKETS.len()]>,
-    /// Clusters that are resident at once, likewise: the kernel's blocks wait for
+    /// Maximum resident clusters, indexed like `kernels`. Grids must not exceed it, because the thread blocks wait for
     /// each other.
     clusters: [[u32; BUCKETS.len()]; KINDS.len()],
-    /// Bytes a second that weights are asked for; 0: as they come up.
+    /// Rate of weight loads in bytes per second; 0 disables pacing.
     pace: f64,
-    /// By bucket, the last the one in use: recorded launches know those before it.
+    /// Per bucket. The last is in use; earlier ones stay alive because CUDA graphs refer to them.
     relays: [Vec<Relay>; BUCKETS.len()],
     queue: Vec<Queued>,
-    /// The kernel that what is queued is for.
+    /// The weight layout, bucket and rows of the queued layers.
     kind: usize,
     bucket: usize,
-    /// Rows of what is queued.
     rows: usize,
-    /// Bytes of a launch's weights: see [`FENCED_BELOW`].
+    /// See [`FENCED_BELOW`].
     fenced_below: u64,
 }
 
 impl Chain {
-    /// `None` where the GPU is no Hopper.
+    /// Returns `None` unless the GPU is a Hopper.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element, fenced_below: u64) -> Result<Option<Self>> {
         if context.properties().capability != (9, 0) {
             return Ok(None);
@@ -208,12 +206,12 @@ impl Chain {
         }))
     }
 
-    /// Rows that a buffer needs room for, for its `rows` to be taken.
+    /// The capacity that a buffer needs for the kernel to process `rows` rows.
     pub fn room(rows: usize) -> usize {
         BUCKETS.into_iter().find(|&bucket| rows <= bucket).unwrap_or(rows)
     }
 
-    /// Whether a product can be queued.
+    /// True if the layer can be [pushed](Self::push).
     pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
         let outs = if end == End::Swiglu { 32 } else { 4 };
         rows <= FEW_ROWS
@@ -222,14 +220,13 @@ impl Chain {
             && x.rows() >= Self::room(rows)
     }
 
-    /// Queues `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says; with a
-    /// norm, the norm of the sum goes to its buffer, not yet scaled: the sum's
-    /// features are then a multiple of 64.
+    /// Queues a layer. With `next`, also writes a deferred RMSNorm of the residual sum to its buffer; the output
+    /// features must then be a multiple of 64.
     pub fn push(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<()> {
         let Job { counts, x, rows, weight, bias, out, end } = job;
-        let bucket = BUCKETS.iter().position(|&most| rows <= most).expect("few rows, as `takes` said");
+        let bucket = BUCKETS.iter().position(|&most| rows <= most).expect("`supports` checked the row count");
         let follows = self.queue.last().is_some_and(|last| last.feeds(x.address(), weight.ins()));
-        let lie = Lie::of(weight).expect("weights as `takes` said");
+        let lie = Lie::of(weight).expect("`supports` checked the weight layout");
         let kind = lie.kind;
         let alike = (kind, bucket, rows) == (self.kind, self.bucket, self.rows);
         if self.queue.len() == MOST || !alike || !follows {
@@ -238,14 +235,14 @@ impl Chain {
         (self.kind, self.bucket, self.rows) = (kind, bucket, rows);
         let outs = weight.outs() as u64;
         let (most, clusters) = (BUCKETS[bucket], self.clusters());
-        // Who adds to a feature reads what he wrote, not what another block did.
+        // Layers that add to the same output use the same tiling, so that a thread block reads only its own writes.
         let same = self.queue.iter().find(|q| q.product.out == out.address()).map(|q| q.cut);
         let mut cut = Cut::new(weight, most, end, clusters, same);
         if cut.is_none() {
             self.flush(stream)?;
             cut = Cut::new(weight, most, end, clusters, None);
         }
-        let cut = cut.expect("a brick at a time is a cut");
+        let cut = cut.expect("one brick per stage is always a valid tiling");
         let (weights, terms) = maps(self.element, weight, end, &cut)?;
         let total = (outs as usize * lie.row) as f64 / f64::from(BRICK) * f64::from(lie.brick());
         let pace = if self.pace > 0.0 { total / self.pace / f64::from(cut.share) * 1024e12 } else { 0.0 };
@@ -276,7 +273,7 @@ impl Chain {
         Ok(())
     }
 
-    /// Whether [`run_in_turns`](Self::run_in_turns) is faster than widening the weights.
+    /// True if [`run_multi_pass`](Self::run_multi_pass) is faster than dequantizing the whole matrix.
     pub fn takes_in_turns(&self, job: Job<'_>) -> bool {
         let Job { rows, weight, x, out, .. } = job;
         weight.packed().is_some()
@@ -285,8 +282,7 @@ impl Chain {
             && self.takes(Job { rows: FEW_ROWS, ..job })
     }
 
-    /// A product of more rows than the kernel has, by a launch for each so many: the last is for rows that
-    /// are not in use too.
+    /// Runs a layer with one launch per [`GEMV_MAX_ROWS`] rows. The last launch also computes unused rows.
     pub fn run_in_turns(&mut self, stream: &Stream, job: Job<'_>) -> Result<()> {
         let Job { x, rows, out, .. } = job;
         let size = self.element.size();
@@ -300,13 +296,13 @@ impl Chain {
         self.flush(stream)
     }
 
-    /// Clusters that what is queued may count on to be resident at once.
+    /// The number of clusters guaranteed to be resident at once for the queued launch.
     fn clusters(&self) -> u32 {
         let spared = if self.context.quiet().has_guests() { SPARED } else { 0 };
         self.clusters[self.kind][self.bucket].saturating_sub(spared).max(1)
     }
 
-    /// Launches what is queued.
+    /// Launches the queued layers.
     pub fn flush(&mut self, stream: &Stream) -> Result<()> {
         let Some(first) = self.queue.first().copied() else { return Ok(()) };
         let rows = BUCKETS[self.bucket] as u32;
@@ -318,13 +314,13 @@ impl Chain {
             |q: &Queued| rows as usize * (q.product.in_features as usize * size + q.product.in_features as usize / 8);
         let weights = |q: &Queued| q.cut.lie.row as u64 * u64::from(q.product.out_features);
         let fenced = self.rows > LOOKED_AT || self.queue.iter().map(weights).sum::<u64>() < self.fenced_below;
-        // Behind fences the relay only counts.
+        // With fences, only the relay's counters are used.
         let half = if fenced { 0 } else { self.queue.iter().skip(1).map(handed).sum::<usize>() };
         let relays = &mut self.relays[self.bucket];
         if relays.last().is_none_or(|relay| half > relay.half) {
             relays.push(Relay::new(&self.context, stream, half)?);
         }
-        let relay = relays.last().expect("made above");
+        let relay = relays.last().expect("allocated above");
         let x = first.input(self.element, rows, first.x, first.pitch)?;
         let mut arguments = Arguments {
             weights: [first.weights; MOST],
@@ -360,20 +356,20 @@ impl Chain {
         let clusters = self.clusters();
         let grid = Grid { blocks: (clusters * CLUSTER, 1, 1), threads: THREADS, cluster: CLUSTER };
         let kernel = self.kernels[self.kind][self.bucket].with_shared(1024 + stages * stage + sums);
-        // SAFETY: what was queued names buffers with room for the bucket's rows
-        // (`takes`) and matrices of the features given, each made from the one before
-        // (`feeds`); all blocks are resident at once, as `clusters` is what the device
-        // holds; the relay has room.
+        // SAFETY: the queued layers' buffers hold the bucket's rows (`supports`), their matrices have the stated
+        // shapes, and each layer's input is the previous one's output (`feeds`). All thread blocks are resident at
+        // once, because `clusters` is within the occupancy limit. The relay is large enough.
         unsafe { kernel.overlap_raw(stream, grid, (&raw const arguments).cast()) }
     }
 }
 
-/// Where the copy engine finds a stage of weights, and of their scales and offsets, or what nobody reads.
+/// The TMA tensor maps for one stage of weights and of their scales and offsets. The second is an unused placeholder if
+/// the weights are not quantized.
 fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(TensorMap, TensorMap)> {
     let Cut { tile_units, depth, lie, .. } = *cut;
     let (outs, wide, places) = (weight.outs() as u64, lie.row as u64, weight.ins().div_ceil(lie.span) as u64);
     let (dims, strides, piece): (&[u64], &[u64], &[u32]) = match end {
-        // Gate features and the up features that belong to them.
+        // A box holds gate features together with their up features.
         End::Swiglu => {
             (&[64, 16, 2, outs / 32, places], &[wide, outs / 2 * wide, 16 * wide, 128], &[64, 16, 2, tile_units, depth])
         }
@@ -382,7 +378,7 @@ fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(Tenso
     let (address, swizzle, promotion) = (weight.address(), Swizzle::Bytes128, 128);
     let weights = TensorMap::new(element, &Tensor { address, dims, strides, piece, swizzle, promotion })?;
     let Some(codes) = weight.packed() else { return Ok((weights, weights)) };
-    // Of 16 features, and 128 elements, together.
+    // The scales of 16 output features and 128 input features are contiguous.
     let (run, units) = (16 * lie.groups * 4, outs.div_ceil(16));
     let (bytes, chunks) = (run as u64, weight.ins().div_ceil(128) as u64);
     let (elements, deep) = (run as u32 / 2, depth * lie.span as u32 / 128);
@@ -399,8 +395,7 @@ fn maps(element: Element, weight: &Matrix, end: End, cut: &Cut) -> Result<(Tenso
 }
 
 impl Queued {
-    /// Whether the product hands what is at this address, of so many features, to the
-    /// next.
+    /// True if this layer produces the input at address `x`, with `ins` features.
     fn feeds(&self, x: u64, ins: usize) -> bool {
         let p = &self.product;
         match p.end {
@@ -410,7 +405,7 @@ impl Queued {
         }
     }
 
-    /// Its input at an address, a stage at a time.
+    /// The TMA tensor map of this layer's input at `address`, with one box per stage.
     fn input(&self, element: Element, rows: u32, address: u64, pitch: u64) -> Result<TensorMap> {
         let size = element.size() as u64;
         let tensor = Tensor {
@@ -426,15 +421,14 @@ impl Queued {
 }
 
 impl Cut {
-    /// The cut with which the busiest block has done soonest, by what was measured
-    /// on an H200; with `same`, of those with its tiles and splits.
+    /// The tiling with which the busiest thread block finishes first, by a cost model fitted on an H200. With `same`,
+    /// only tilings with the same tile size and split-K are considered.
     fn new(weight: &Matrix, rows: usize, end: End, clusters: u32, same: Option<Self>) -> Option<Self> {
-        /// Bytes a microsecond that a block is given by the memory.
+        /// Bytes per microsecond that one thread block gets from memory.
         const RATE: f64 = 34_000.0;
-        /// What an x is of, as to the time that it takes: it comes from the cache, but
-        /// takes room in the ring.
+        /// Cost of an activation byte relative to a weight byte: it comes from L2, but takes pipeline space.
         const ROWS: f64 = 0.6;
-        /// Microseconds: a stage at least, a tile's end, with a cluster's meeting.
+        /// Microseconds: the minimum per stage, and a tile's epilogue without and with split-K.
         const STAGE: f64 = 0.2;
         const TILE: [f64; 2] = [1.0, 0.7];
         let units = if end == End::Swiglu { weight.outs() / 32 } else { weight.outs().div_ceil(32) };
@@ -447,7 +441,7 @@ impl Cut {
                 if same.is_some_and(|s| (s.tile_units as usize, s.splits as usize) != (tile_units, splits)) {
                     continue;
                 }
-                // Memory is read in order within a place's 128 bytes, times the depth.
+                // Deeper stages read longer contiguous runs (128 bytes times the depth), which is faster.
                 for (depth, slower) in [(1usize, 1.3), (2, 1.17), (4, 1.0), (8, 1.02)] {
                     let stages = places.div_ceil(depth);
                     let room = depth * (tile_units * lie.brick() as usize + rows * span * 2);
@@ -457,7 +451,7 @@ impl Cut {
                     let (stages, passes) = (stages.div_ceil(splits), units.div_ceil(tile_units).div_ceil(blocks));
                     let bytes = (tile_units * depth) as f64 * f64::from(lie.brick());
                     let stage = (bytes * slower + ROWS * (depth * rows * span * 2) as f64) / RATE;
-                    // Half a stage more until the first is there.
+                    // Add half a stage for filling the pipeline.
                     let cost = passes as f64 * (stages as f64 * stage.max(STAGE) + tile_end) + bytes / RATE / 2.0;
                     if best.is_none_or(|(least, _)| cost < least) {
                         let share = (passes * stages * tile_units * depth) as u32 * lie.brick();
@@ -470,13 +464,13 @@ impl Cut {
         best.map(|(_, cut)| cut)
     }
 
-    /// Bytes of shared memory that a stage takes.
+    /// Bytes of shared memory per stage.
     fn stage(&self, rows: u32) -> u32 {
         (self.depth * (self.tile_units * self.lie.brick() + rows * self.lie.span as u32 * 2)).next_multiple_of(1024)
     }
 
-    /// Bytes of shared memory for sums, and at least what is multiplied of a
-    /// stage's last brick without being in the tile.
+    /// Bytes of shared memory for partial sums. At least one brick, because the kernel may read that far past the tile
+    /// in the last stage.
     fn sums(&self, rows: u32) -> u32 {
         (self.depth.min(2) * rows * (self.tile_units * 32 + 4) * 4).max(BRICK)
     }

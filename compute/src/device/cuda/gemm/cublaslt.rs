@@ -1,5 +1,5 @@
-//! Linear layers through cuBLASLt, for steps of many rows: for each shape the
-//! fastest of the algorithms that the library proposes, timed once.
+//! GEMM through cuBLASLt, for steps with many rows. Each shape is autotuned once, by timing the algorithms that the
+//! library's heuristic proposes.
 
 #![allow(unsafe_code)]
 
@@ -15,65 +15,64 @@ use crate::device::cuda::driver::{Context, Event, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
-/// Scratch of a product; what NVIDIA advises for Hopper.
+/// Workspace size in bytes, as NVIDIA recommends for Hopper.
 const WORKSPACE: usize = 32 << 20;
-/// Algorithms tried for a shape.
+/// Algorithms timed per shape.
 const CANDIDATES: usize = 12;
-/// The same where more rows of it are known: such a step is short, and a request waits while the
-/// library loads each algorithm's kernel.
+/// Algorithms timed if the same layer is already tuned for more rows. Such a step is short, and a request waits while
+/// cuBLASLt loads each algorithm's kernel.
 const FEW_CANDIDATES: usize = 3;
-/// Numbers of rows that differ by less than this share of them have one algorithm: steps with
-/// prompts have any number, and a request must not wait for each.
+/// Row counts within about 1/8 of each other share an algorithm: prefill steps can have any row count, and requests
+/// must not wait for each to be tuned.
 const ROWS_SHARE: usize = 8;
-/// Times that each is run: the first does not count.
+/// Runs per algorithm; the first is a warm-up.
 const RUNS: usize = 4;
 
 fn failed(what: &str, error: CublasError) -> DeviceError {
     DeviceError::System(format!("cuBLASLt: {what}: {:?}", error.0))
 }
 
-/// How the scales of FP8 factors lie: numbers of the library's `cublasLtMatmulMatrixScale_t`.
+/// FP8 scale layouts: values of `cublasLtMatmulMatrixScale_t`.
 const OUTER_VEC_32F: i32 = 3;
 const VEC128_32F: i32 = 4;
 const BLK128X128_32F: i32 = 5;
 
-/// What becomes of a product.
+/// How the GEMM result is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Into {
-    /// Stored in the working precision.
+    /// Stored in the compute dtype.
     Working,
-    /// Stored in single precision.
+    /// Stored as f32.
     Single,
-    /// Added to what is there, in single precision.
+    /// Accumulated into f32 output.
     AddSingle,
 }
 
-/// What lies at the addresses of a product's factors.
+/// The element type and scaling of both GEMM inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Factors {
-    /// Elements of the working precision.
+    /// The compute dtype.
     Working,
-    /// FP8 codes without scales.
+    /// FP8 without scales.
     Bare,
-    /// FP8 codes, with a scale for each row of either.
+    /// FP8 with one scale per row of each input.
     Codes,
-    /// FP8 codes, with a scale for each 128 × 128 of the weights, and for 128 elements of a row.
+    /// FP8 with one scale per 128 × 128 block of weights and per 128 elements of an activation row.
     Blocks,
 }
 
-/// Where the scales of FP8 factors are; 0 where there are none.
+/// Device addresses of the FP8 scales; 0 if absent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scales {
-    /// Of the weights: f32 `[outs]`, or `[ceil(outs / 128), ins / 128 rounded up to fours]`.
+    /// Weight scales: f32 `[outs]`, or `[ceil(outs / 128), ins / 128 rounded up to a multiple of 4]`.
     pub w: u64,
-    /// Of the activations: f32 `[rows]`, or `[ins / 128, rows]`.
+    /// Activation scales: f32 `[rows]`, or `[ins / 128, rows]`.
     pub x: u64,
 }
 
-/// `out[rows, outs] (+)= x[rows, ins] · w[outs, ins]ᵀ`, addresses on the device.
+/// `out[rows, outs] (+)= x[rows, ins] · w[outs, ins]ᵀ`, with device addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Product {
-    /// Rows.
     pub rows: usize,
     /// Output features.
     pub outs: usize,
@@ -81,41 +80,37 @@ pub struct Product {
     pub ins: usize,
     /// Weights.
     pub w: u64,
-    /// Activations; rows are `x_stride` elements apart.
+    /// Activations.
     pub x: u64,
-    /// Elements from one row of `x` to the next.
+    /// Row stride of `x` in elements.
     pub x_stride: usize,
-    /// Result; rows are `out_stride` elements apart.
     pub out: u64,
-    /// Elements from one row of `out` to the next.
+    /// Row stride of `out` in elements.
     pub out_stride: usize,
-    /// What becomes of it.
     pub into: Into,
-    /// What it is made from.
     pub factors: Factors,
-    /// With FP8.
+    /// Used only with FP8 operands.
     pub scales: Scales,
 }
 
-/// Whether the library is on this machine.
+/// Checks that a recent enough cuBLASLt is installed.
 pub fn present() -> Result<()> {
-    // SAFETY: looks for the library, and opens it where it is.
+    // SAFETY: only tries to load the library.
     match unsafe { sys::is_culib_present() } {
         true => crate::device::cuda::driver::symbols::matrices(),
         false => Err(DeviceError::Unsupported(
             "CUDA: libcublasLt.so.13 was not found; it comes with the CUDA toolkit, and as nvidia-cublas from PyPI \
-             (name its folder in LD_LIBRARY_PATH)"
+             (add its directory to LD_LIBRARY_PATH)"
                 .into(),
         )),
     }
 }
 
 type Key = (usize, usize, usize, usize, usize, Into, Factors);
-/// Rows as [`alike`] has them, output and input features, what becomes of the result, and what it is
-/// made from.
+/// ([`row_bucket`], output features, input features, output mode, operands).
 type Likes = (usize, usize, usize, Into, Factors);
 
-/// Descriptors of one shape, and the algorithm chosen for it.
+/// The cuBLASLt descriptors of one shape, and its algorithm.
 struct Plan {
     operation: sys::cublasLtMatmulDesc_t,
     w: sys::cublasLtMatrixLayout_t,
@@ -124,8 +119,8 @@ struct Plan {
     algorithm: Option<sys::cublasLtMatmulAlgo_t>,
 }
 
-/// cuBLASLt, with the shapes that it has met. A new one is timed, for which the library loads
-/// kernels. In a recorded step, which may wait for others, all are known.
+/// A cuBLASLt handle and its cache of tuned shapes. Tuning a new shape makes the library load kernels, so every shape
+/// of a CUDA graph, which may wait for peers, must have run before the capture.
 pub struct Blas {
     handle: sys::cublasLtHandle_t,
     context: Arc<Context>,
@@ -133,20 +128,19 @@ pub struct Blas {
     element: Element,
     plans: BTreeMap<Key, Plan>,
     algorithms: BTreeMap<Likes, sys::cublasLtMatmulAlgo_t>,
-    /// Of each shape the last product of the most rows, until [`learn`](Self::learn).
+    /// The latest GEMM with the most rows for each layer shape, collected until [`autotune`](Self::autotune).
     largest: Option<BTreeMap<Key, Product>>,
 }
 
-// SAFETY: handles that one thread at a time uses: `Blas` is borrowed mutably.
+// SAFETY: the handles are used by one thread at a time, because `CublasLt` is not `Sync`.
 unsafe impl Send for Blas {}
 
 impl Blas {
-    /// Opens the library.
     pub fn new(context: &Arc<Context>, element: Element) -> Result<Self> {
         present()?;
         context.bind()?;
-        let workspace = GpuMemory::new(context, WORKSPACE, "the matrix library")?;
-        let handle = result::create_handle().map_err(|e| failed("starting", e))?;
+        let workspace = GpuMemory::new(context, WORKSPACE, "the cuBLASLt workspace")?;
+        let handle = result::create_handle().map_err(|e| failed("creating a handle", e))?;
         Ok(Self {
             handle,
             context: context.clone(),
@@ -158,9 +152,9 @@ impl Blas {
         })
     }
 
-    /// Whether the library multiplies such factors on this GPU.
+    /// True if cuBLASLt has an algorithm for such operands on this GPU.
     pub fn multiplies(&self, factors: Factors) -> bool {
-        // Any addresses do: nothing is computed.
+        // The addresses are arbitrary, because nothing runs.
         let scales = Scales { w: 256, x: 256 };
         let (rows, outs, ins) = (256, 4096, 4096);
         let product = Product {
@@ -180,17 +174,17 @@ impl Blas {
         found.is_ok_and(|found| !found.is_empty())
     }
 
-    /// Computes it behind what the stream was given. A shape that is new is timed first.
+    /// Enqueues a GEMM, after tuning its shape if that is new.
     pub fn run(&mut self, stream: &Stream, product: &Product) -> Result<()> {
         self.plan(stream, product)?;
         self.expect(product);
         let plan = &self.plans[&key(product)];
-        plan.scale(product).map_err(|e| failed("describing a product", e))?;
+        plan.scale(product).map_err(|e| failed("setting FP8 scales", e))?;
         let algorithm = plan.algorithm.as_ref();
         self.matmul(stream, product, plan, algorithm, product.out).map_err(|e| failed(&format!("{product:?}"), e))
     }
 
-    /// Has [`learn`](Self::learn) take it for one that was met.
+    /// Includes this shape in [`autotune`](Self::autotune) without running it.
     pub fn expect(&mut self, product: &Product) {
         if let Some(largest) = &mut self.largest {
             let known = largest.entry(key(&Product { rows: 0, ..*product })).or_insert(*product);
@@ -200,16 +194,16 @@ impl Blas {
         }
     }
 
-    /// Chooses algorithms for fewer rows of the shapes that it has met; `fewer` tells of how many, by the most that were
-    /// computed. The last of those steps was not the first of its kind, so that their memory has grown to its size;
-    /// what is in it may be written over.
+    /// Tunes every shape seen so far for the row counts `smaller_sizes(max_rows)`. This reuses and overwrites the
+    /// buffers of the largest GEMMs, so the last of those steps must have been a repeat, in which no buffer was
+    /// reallocated.
     pub fn learn<I: Iterator<Item = usize>>(&mut self, stream: &Stream, fewer: impl Fn(usize) -> I) {
         for product in self.largest.take().into_iter().flat_map(BTreeMap::into_values) {
             for rows in fewer(product.rows) {
-                assert!(rows <= product.rows, "memory was made for {} rows", product.rows);
+                assert!(rows <= product.rows, "the buffers hold only {} rows", product.rows);
                 if let Err(error) = self.plan(stream, &Product { rows, ..product }) {
-                    // Whoever needs it is told, or has another way.
-                    tracing::info!(rows, %error, "a product is not known yet");
+                    // Not fatal: a step that needs this shape retries, then reports the error or falls back.
+                    tracing::info!(rows, %error, "cannot autotune a cuBLASLt GEMM in advance; retrying at first use");
                 }
             }
         }
@@ -217,7 +211,7 @@ impl Blas {
 
     fn plan(&mut self, stream: &Stream, product: &Product) -> Result<()> {
         if !self.plans.contains_key(&key(product)) {
-            let mut plan = Plan::new(self.element, product).map_err(|e| failed("describing a product", e))?;
+            let mut plan = Plan::new(self.element, product).map_err(|e| failed("creating GEMM descriptors", e))?;
             let likes = (alike(product.rows), product.outs, product.ins, product.into, product.factors);
             plan.algorithm = self.algorithms.get(&likes).copied().filter(|known| self.fits(&plan, known));
             if plan.algorithm.is_none() {
@@ -229,9 +223,9 @@ impl Blas {
         Ok(())
     }
 
-    /// Whether an algorithm computes this shape too.
+    /// True if `algorithm` supports the shape of `plan` within the workspace.
     fn fits(&self, plan: &Plan, algorithm: &sys::cublasLtMatmulAlgo_t) -> bool {
-        // SAFETY: all handles live; the result is plain data, which the library fills.
+        // SAFETY: all handles are valid; the result is plain data, which the library fills.
         unsafe {
             let mut needs: sys::cublasLtMatmulHeuristicResult_t = std::mem::zeroed();
             let Plan { operation, w, x, out, .. } = plan;
@@ -248,20 +242,19 @@ impl Blas {
         if self.plans.keys().any(alike) {
             found.truncate(FEW_CANDIDATES);
         }
-        // A sum must not be added to twice: those of the timing go elsewhere. Other
-        // results are written over by the product itself.
+        // Timing runs must not accumulate into the real output, so they use scratch memory. In the other modes the real
+        // GEMM overwrites their results.
         let elsewhere = match product.into {
             Into::AddSingle => {
-                let memory = GpuMemory::new(&self.context, product.rows * product.out_stride * 4, "timing products")?;
+                let memory = GpuMemory::new(&self.context, product.rows * product.out_stride * 4, "GEMM autotuning")?;
                 memory.fill(stream, 0)?;
                 Some(memory)
             }
             Into::Working | Into::Single => None,
         };
         let out = elsewhere.as_ref().map_or(product.out, GpuMemory::address);
-        // In a step the weights come from memory, not from the cache: it is
-        // emptied before each run.
-        let cache = GpuMemory::new(&self.context, 2 * self.context.properties().l2, "timing products")?;
+        // In a step the weights come from DRAM, so L2 is flushed before each run.
+        let cache = GpuMemory::new(&self.context, 2 * self.context.properties().l2, "GEMM autotuning")?;
         let marks = [Event::new(&self.context, true)?, Event::new(&self.context, true)?];
         let mut best = f32::INFINITY;
         for algorithm in found {
@@ -284,9 +277,9 @@ impl Blas {
             }
         }
         if plan.algorithm.is_none() {
-            return Err(DeviceError::Unsupported(format!("cuBLASLt has no algorithm that runs {product:?}")));
+            return Err(DeviceError::Unsupported(format!("cuBLASLt has no working algorithm for {product:?}")));
         }
-        tracing::debug!(?product, milliseconds = best, "a product's algorithm was chosen");
+        tracing::debug!(?product, milliseconds = best, "autotuned a cuBLASLt GEMM");
         Ok(())
     }
 
@@ -297,8 +290,8 @@ impl Blas {
     fn candidates(&self, plan: &Plan) -> std::result::Result<Vec<sys::cublasLtMatmulAlgo_t>, CublasError> {
         let preference = result::create_matmul_pref()?;
         let bytes = WORKSPACE;
-        // SAFETY: the attribute is a usize, read during the call; all handles live;
-        // the results are plain data of which `count` are written.
+        // SAFETY: the attribute is a usize, read during the call; all handles are valid; the results are plain data, of
+        // which `count` are written.
         unsafe {
             let attribute = sys::cublasLtMatmulPreferenceAttributes_t::CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES;
             result::set_matmul_pref_attribute(preference, attribute, (&raw const bytes).cast(), size_of::<usize>())?;
@@ -333,8 +326,8 @@ impl Blas {
     ) -> std::result::Result<(), CublasError> {
         let (alpha, beta) = (1.0f32, if product.into == Into::AddSingle { 1.0f32 } else { 0.0 });
         let algorithm = algorithm.map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: the descriptors say what lies at the addresses, which the caller
-        // of `run` took from memory that lives as long as the device.
+        // SAFETY: the descriptors match the memory at these addresses, which the caller of `run` took from allocations
+        // that live as long as the device.
         unsafe {
             result::matmul(
                 self.handle,
@@ -360,12 +353,12 @@ impl Blas {
 
 impl Drop for Blas {
     fn drop(&mut self) {
-        // SAFETY: made in `new`; nothing can be done about a refusal.
+        // SAFETY: created in `new`. An error cannot be handled here.
         let _ = unsafe { result::destroy_handle(self.handle) };
     }
 }
 
-/// The most rows that are computed by the same algorithm as `rows` are.
+/// The largest row count that shares an algorithm with `rows`.
 fn alike(rows: usize) -> usize {
     rows.next_multiple_of((rows.next_power_of_two() / (2 * ROWS_SHARE)).max(1))
 }
@@ -375,8 +368,8 @@ fn key(p: &Product) -> Key {
 }
 
 impl Plan {
-    /// The library is column-major: a row-major `[a, b]` is its `b × a`. So the
-    /// result is `outs × rows` = op(W) · X with W, `ins × outs`, transposed.
+    /// cuBLASLt is column-major, so it sees a row-major `[a, b]` as `b × a`. The result is therefore `outs × rows` = Wᵀ
+    /// · X, where W is `ins × outs`.
     fn new(element: Element, p: &Product) -> std::result::Result<Self, CublasError> {
         let working = match element {
             Element::Bf16 => sys::cudaDataType::CUDA_R_16BF,
@@ -418,7 +411,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Names the scales of FP8 factors.
+    /// Sets the scale pointers of FP8 operands.
     fn scale(&self, p: &Product) -> std::result::Result<(), CublasError> {
         use sys::cublasLtMatmulDescAttributes_t as A;
         if matches!(p.factors, Factors::Working | Factors::Bare) {
@@ -444,8 +437,7 @@ impl Plan {
 
 impl Drop for Plan {
     fn drop(&mut self) {
-        // SAFETY: made in `new`, not used afterwards; nothing can be done about a
-        // refusal.
+        // SAFETY: created in `new` and not used afterwards. Errors cannot be handled here.
         unsafe {
             let _ = result::destroy_matmul_desc(self.operation);
             for layout in [self.w, self.x, self.out] {

@@ -1,8 +1,7 @@
-//! Linear layers with FP8 weights, which stay FP8 in the GPU's memory. Kernels of our own
-//! widen them in registers for few rows: on Hopper those of the chain (`gemm/chain.rs`), else
-//! one that is here. Many rows become FP8 too, with scales found at once, and the matrix
-//! library multiplies both; where it cannot, or is not to, a matrix is widened as a whole. What
-//! is made for the library lies in room that all matrices share.
+//! Linear layers whose weights stay FP8 in GPU memory. For few rows, our GEMV kernels dequantize them in registers: the
+//! GEMV chain (`gemm/chain.rs`) on Hopper, otherwise the kernel here. For many rows, the activations are quantized to
+//! FP8 with dynamic scales and cuBLASLt runs an FP8 GEMM; if that is unsupported or disabled, the whole matrix is
+//! dequantized first. Both use one scratch buffer shared by all matrices.
 
 #![allow(unsafe_code)]
 
@@ -21,54 +20,48 @@ use crate::device::cuda::element::Element;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result, fp8};
 
-/// Features of a brick.
+/// Output features per brick, the GEMV kernel's unit of work.
 const BRICK: usize = 16;
-/// Elements of `in` that share a scale where a row has several, and to which `in` is
-/// filled up (`cuda/gemm/fp8.cuh`).
+/// Input features per block scale. Rows are padded to a multiple of it (`cuda/gemm/fp8.cuh`).
 const BLOCK: usize = 128;
-/// Elements that the kernels take at once.
+/// Elements per vectorized access.
 const RUN: usize = 16;
 
-/// Rows of `linear_fp8`, its threads and bytes of shared memory.
+/// Rows, threads and bytes of shared memory of the GEMV kernel `linear_fp8`.
 const FEW: (usize, u32, u32) = (8, 256, 114_688);
-/// Most bricks of a block of it, for each of its kernels.
+/// Maximum bricks per thread block, for each instantiation of the GEMV kernel.
 const FEW_BRICKS: [usize; 2] = [4, 14];
-/// Times that it may run for the rows of one product: each time it reads a byte a weight, and
-/// widening a matrix and multiplying then moves five.
+/// Maximum GEMV passes per layer. Each reads one byte per weight, whereas dequantizing followed by a GEMM moves five.
 const TIMES: usize = 4;
-/// Up to so many sums of a product are scaled by a kernel of ours. With scales the matrix library has tiles of
-/// 128 × 128 alone, too few of them for all multiprocessors.
+/// Up to this many outputs, cuBLASLt runs an unscaled GEMM and our kernel applies the scales. Its scaled GEMM has only
+/// 128 × 128 tiles, too few to fill all SMs.
 const FEW_SUMS: usize = 1 << 20;
 
-/// The kernels, and the room for what the matrix library is given.
+/// The kernels for FP8 weights, and their scratch buffers.
 pub struct Fp8 {
     context: Arc<Context>,
     element: Element,
-    /// By most bricks; with one scale a row and with several. None where the GPU has
-    /// too little shared memory.
+    /// Indexed by [`GEMV_BRICKS`], then by per-row or block scales. `None` if the GPU has too little shared memory.
     few: [[Option<Kernel>; 2]; 2],
     widen: Kernel,
     narrow: Kernel,
     scale: Kernel,
-    /// What that scales.
+    /// The unscaled GEMM output, which `scale` reads.
     sums: Option<GpuMemory>,
-    /// Rows are made FP8 for the matrix library: for weights with a scale a feature, and with
-    /// several.
+    /// Enables FP8 GEMM in cuBLASLt, for weights with per-feature scales and with block scales.
     narrows: [bool; 2],
-    /// Rows of a product, most.
     max_rows: usize,
     scratch: Option<GpuMemory>,
-    /// The chain takes every matrix that was loaded.
+    /// The GEMV chain supports every FP8 matrix loaded so far.
     chained: bool,
-    /// Of each [`Way`].
+    /// Indexed by [`Fp8Path`].
     trials: [Trial; 3],
-    /// Set to 1 by a code that is no number.
+    /// Set to 1 when a NaN weight is loaded.
     flag: GpuMemory,
 }
 
 impl Fp8 {
-    /// Finds the kernels, for products of `max_rows` rows at most. `narrows` says for which
-    /// [`Factors`] the matrix library is to be given FP8: those with a scale a row, and blocks.
+    /// `fp8_activations` enables FP8 GEMM in cuBLASLt, for weights with per-feature scales and with block scales.
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,
@@ -101,50 +94,46 @@ impl Fp8 {
         })
     }
 
-    /// Whether any matrix is FP8.
+    /// True if any FP8 matrix was loaded.
     pub fn used(&self) -> bool {
         self.scratch.is_some()
     }
 
-    /// Whether the chain's kernel takes all matrices that are FP8.
     pub fn is_chained(&self) -> bool {
         self.chained
     }
 
-    /// What came of trying a way to multiply.
     pub fn tried(&mut self, way: Way, trial: Trial) {
         self.trials[way as usize] = trial;
     }
 
-    /// A way failed or was off: from now on the slower one is taken.
+    /// Falls back to a slower path from now on, because `path` failed or gave a wrong result.
     pub fn refused(&mut self, way: Way, error: &DeviceError) {
-        tracing::warn!(?way, %error, "FP8 weights are multiplied in a slower way");
+        tracing::warn!(?way, %error, "a fast FP8 GEMM path failed; falling back to a slower one");
         self.tried(way, Trial::Failed);
     }
 
-    /// What came of trying it.
     pub fn trial(&self, way: Way) -> Trial {
         self.trials[way as usize]
     }
 
-    /// Whether it may be relied on.
     pub fn has_held(&self, way: Way) -> bool {
         self.trial(way) == Trial::Held
     }
 
-    /// How so many rows are made FP8 for a matrix, if they are.
+    /// The cuBLASLt FP8 path for `rows` rows of this layer, if there is one.
     pub fn narrows(&self, rows: usize, weight: &Matrix) -> Option<Way> {
-        // The library wants fours, of rows with block scales too.
+        // cuBLASLt needs dimensions that are multiples of 4; with block scales, that includes the rows.
         let scales = weight.fp8().filter(|_| weight.outs().is_multiple_of(BRICK) && rows.is_multiple_of(4))?;
         let [codes, blocks] = self.narrows;
         match scales.cols {
             1 => codes.then_some(Way::Codes),
-            // Of several the library knows these.
+            // cuBLASLt supports only 128 × 128 blocks.
             _ => (blocks && 1 << scales.shift == BLOCK).then_some(Way::Blocks),
         }
     }
 
-    /// Begins to load a matrix whose parts are all FP8.
+    /// Starts loading a matrix whose parts are all FP8.
     pub fn load(
         &mut self,
         loader: &mut Loader,
@@ -155,7 +144,7 @@ impl Fp8 {
         let ins = parts.first().map_or(0, |p| p.cols);
         let outs = parts.iter().map(|p| p.rows).sum::<usize>();
         if !ins.is_multiple_of(RUN) || ins == 0 {
-            let problem = format!("CUDA: FP8 weights of {ins} input features; a multiple of {RUN}");
+            let problem = format!("CUDA: FP8 weights with {ins} input features; must be a multiple of {RUN}");
             return Err(DeviceError::Unsupported(problem));
         }
         parts.iter().try_for_each(fp8::check_scales)?;
@@ -168,7 +157,7 @@ impl Fp8 {
         }
         self.chained &= ins == pitch && outs.is_multiple_of(4);
         let memory = Arc::new(GpuMemory::new(&self.context, outs.next_multiple_of(BRICK) * pitch, "weights")?);
-        // What fills rows up, and the last brick.
+        // Zero the padding of each row and of the last brick.
         memory.fill(stream, 0)?;
         let kernel = kernels.plain("pack_fp8", 0)?;
         let mut at = 0;
@@ -180,17 +169,17 @@ impl Fp8 {
         Ok(Matrix::new(memory, outs, ins, Layout::Fp8(scales)))
     }
 
-    /// The parts' scales, one after another: one for each feature, or for each [`BLOCK`] of `in` and as
-    /// many features, if all parts' can share them, else fewer. The matrix library wants them so.
+    /// Uploads the parts' scales in cuBLASLt's layout: one per output feature, or one per [`BLOCK`] input features and
+    /// [`BLOCK`] output features. Blocks span fewer output features if the parts' boundaries require it.
     fn load_scales(&self, stream: &Stream, parts: &[RawTensor<'_>], ins: usize, outs: usize) -> Result<Fp8Scales> {
         let mut all = Vec::new();
         let (mut start, mut shift, mut several) = (0usize, BLOCK.trailing_zeros(), false);
         for part in parts {
-            let Some(scales) = part.scales else { unreachable!("checked before") };
+            let Some(scales) = part.scales else { unreachable!("`check_scales` requires scales") };
             let (rows, cols) = scales.block;
             several |= cols < ins;
             if cols < ins && cols != BLOCK {
-                let problem = format!("CUDA: FP8 scales of {cols} input features; {BLOCK}, or all");
+                let problem = format!("CUDA: FP8 scales cover {cols} input features; must be {BLOCK} or a whole row");
                 return Err(DeviceError::Unsupported(problem));
             }
             shift = shift.min(start.trailing_zeros());
@@ -205,7 +194,7 @@ impl Fp8 {
         let mut values: Vec<f32> = Vec::new();
         for feature in (0..outs).step_by(1 << shift) {
             let found = all.iter().rev().find(|(start, _)| *start <= feature);
-            let Some((start, scales)) = found else { unreachable!("the first starts at 0") };
+            let Some((start, scales)) = found else { unreachable!("the first part starts at 0") };
             let row = scales.row(feature - start, ins);
             values.extend((0..cols).map(|block| row[block.min(row.len() - 1)]));
         }
@@ -218,22 +207,22 @@ impl Fp8 {
         Ok(Fp8Scales { memory, shift, cols: cols as u32 })
     }
 
-    /// Bytes of the most rows as codes.
+    /// Size in bytes of `max_rows` rows of FP8 activations.
     fn codes_bytes(&self, pitch: usize) -> usize {
         (self.max_rows * pitch).next_multiple_of(256)
     }
 
-    /// So much room for what the matrix library is given.
+    /// Grows the scratch buffer to at least `bytes`.
     fn reserve(&mut self, bytes: usize) -> Result<()> {
         if self.scratch.as_ref().is_none_or(|s| s.len() < bytes) {
             self.context.synchronize()?;
             self.scratch = None;
-            self.scratch = Some(GpuMemory::new(&self.context, bytes, "FP8 products")?);
+            self.scratch = Some(GpuMemory::new(&self.context, bytes, "FP8 GEMM scratch")?);
         }
         Ok(())
     }
 
-    /// Whether all codes that were loaded are numbers.
+    /// Fails if any loaded FP8 weight is NaN.
     pub fn check(&self, stream: &Stream) -> Result<()> {
         if !self.used() {
             return Ok(());
@@ -243,18 +232,18 @@ impl Fp8 {
         stream.synchronize()?;
         match found.bytes()[..4] {
             [0, 0, 0, 0] => Ok(()),
-            _ => Err(DeviceError::Unsupported("an FP8 weight that is not a number".into())),
+            _ => Err(DeviceError::Unsupported("FP8 weights contain NaN".into())),
         }
     }
 
-    /// The kernel for a matrix, and the bricks of its blocks.
+    /// The GEMV kernel for a matrix, and its bricks per thread block.
     fn kernel(&self, weight: &Matrix, end: End) -> Option<(Kernel, usize)> {
         let bricks = self.bricks(weight, end);
         let i = FEW_BRICKS.iter().position(|most| bricks <= *most)?;
         self.few[i][usize::from(weight.fp8()?.cols > 1)].map(|kernel| (kernel, bricks))
     }
 
-    /// Whether [`run`](Self::run) does a product.
+    /// True if [`run`](Self::run) can run this layer.
     pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
         let outs = if end == End::Swiglu { 2 * BRICK } else { 1 };
         rows <= TIMES * FEW.0
@@ -263,8 +252,7 @@ impl Fp8 {
             && self.kernel(weight, end).is_some()
     }
 
-    /// Bricks of a block of `linear_fp8`: as many as give each multiprocessor one
-    /// block, or two, or more.
+    /// Bricks per thread block of `linear_fp8`, chosen so that the grid fills whole waves of SMs.
     fn bricks(&self, weight: &Matrix, end: End) -> usize {
         let together = if end == End::Swiglu { 2 } else { 1 };
         let all = weight.outs().div_ceil(BRICK * together);
@@ -274,15 +262,15 @@ impl Fp8 {
         all.div_ceil(blocks * waves.max(1)).max(1) * together
     }
 
-    /// `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says.
+    /// GEMV, with one launch per eight rows.
     pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
         let Job { counts, x, rows, weight, bias, out, end } = job;
-        let Some(scales) = weight.fp8() else { unreachable!("as `takes` said") };
-        assert!(x.unscaled.is_none(), "only the chain's kernel scales its input");
+        let Some(scales) = weight.fp8() else { unreachable!("`supports` checked that the weights are FP8") };
+        assert!(x.unscaled.is_none(), "only the GEMV chain can finish a deferred norm");
         let width = job.results();
-        assert!(out.cols() == width, "a product of its size");
+        assert!(out.cols() == width, "output buffer has the wrong width");
         let out_size = if out.is_single() { 4 } else { self.element.size() };
-        let Some((kernel, bricks)) = self.kernel(weight, end) else { unreachable!("as `takes` said") };
+        let Some((kernel, bricks)) = self.kernel(weight, end) else { unreachable!("`supports` found a kernel") };
         for first in (0..rows).step_by(FEW.0) {
             let arguments = api::LinearFp8 {
                 weights: weight.address(),
@@ -301,15 +289,15 @@ impl Fp8 {
                 bricks: bricks as u32,
             };
             let grid = Grid::new(weight.outs().div_ceil(BRICK).div_ceil(bricks), FEW.1);
-            // SAFETY: the matrix is of these features, packed; x and out have `rows`
-            // rows (the caller has checked), of which the kernel takes those in use.
+            // SAFETY: the matrix was packed for this shape; the caller checked that x and out hold `rows` rows, of
+            // which the kernel touches only those in use.
             unsafe { kernel.overlap(stream, grid, &arguments)? };
         }
         Ok(())
     }
 
-    /// Makes rows FP8 for the matrix library to multiply with `weight`, as `product` of the working
-    /// precision says: what it is then. `None` where that is not done.
+    /// Quantizes the activations of `gemm` to FP8 and returns the equivalent FP8 GEMM, or `None` if no validated FP8
+    /// path applies.
     pub fn narrow(&self, stream: &Stream, counts: u64, weight: &Matrix, product: &Product) -> Result<Option<Product>> {
         let (Some(scales), Some(scratch)) = (weight.fp8(), &self.scratch) else { return Ok(None) };
         let way =
@@ -317,7 +305,7 @@ impl Fp8 {
         let Some(way) = way else { return Ok(None) };
         let blocks = way == Way::Blocks;
         let (rows, pitch) = (product.rows, weight.ins().next_multiple_of(BLOCK));
-        assert!(rows <= self.max_rows, "rows of a product");
+        assert!(rows <= self.max_rows, "FP8 GEMM: too many rows");
         let x = Scales { w: scales.memory.address(), x: scratch.address() + self.codes_bytes(pitch) as u64 };
         let arguments = api::NarrowRows {
             x: product.x,
@@ -329,14 +317,14 @@ impl Fp8 {
             all_rows: if blocks { rows as u32 } else { 0 },
             reserved: 0,
         };
-        // SAFETY: x has these rows; room for them and their scales was made with the matrix.
+        // SAFETY: x holds these rows; scratch for them and their scales was reserved when the matrix was loaded.
         unsafe { self.narrow.overlap(stream, Grid::new(rows, 256), &arguments)? };
         let factors = if blocks { Factors::Blocks } else { Factors::Codes };
         let (w, codes) = (weight.address(), scratch.address());
         Ok(Some(Product { ins: pitch, w, x: codes, x_stride: pitch, factors, scales: x, ..*product }))
     }
 
-    /// Has the matrix library compute what [`narrow`](Self::narrow) gave.
+    /// Runs the FP8 GEMM returned by [`quantize_activations`](Self::quantize_activations).
     pub fn multiply(&self, stream: &Stream, blas: &mut Blas, counts: u64, product: &Product) -> Result<()> {
         let Product { rows, outs, out, out_stride, into, factors, scales, .. } = *product;
         let is_few = factors == Factors::Codes && rows * outs <= FEW_SUMS && out_stride.is_multiple_of(4);
@@ -357,20 +345,19 @@ impl Fp8 {
             single: (into != Into::Working).into(),
             adds: (into == Into::AddSingle).into(),
         };
-        // SAFETY: there is room for the sums, as checked; all else is the product's.
+        // SAFETY: the sums fit their buffer, as checked; all other addresses come from `gemm`.
         unsafe { self.scale.overlap(stream, Grid::new((rows * outs).div_ceil(4 * 256), 256), &arguments) }
     }
 
-    /// The address of a matrix in the working precision: its own, or that of the room
-    /// into which it is widened.
+    /// The address of a matrix in the compute dtype. An FP8 matrix is first dequantized into the scratch buffer.
     pub fn wide(&self, stream: &Stream, weight: &Matrix) -> Result<u64> {
         let Some(scales) = weight.fp8() else { return Ok(weight.address()) };
-        let Some(scratch) = &self.scratch else { unreachable!("made when the matrix was loaded") };
+        let Some(scratch) = &self.scratch else { unreachable!("allocated when the matrix was loaded") };
         self.widen_into(stream, weight, scales, scratch, 0)?;
         Ok(scratch.address())
     }
 
-    /// Writes a matrix in the working precision to element `at` of `out`.
+    /// Dequantizes a matrix into `out`, starting at element `at`.
     fn widen_into(
         &self,
         stream: &Stream,
@@ -380,7 +367,7 @@ impl Fp8 {
         at: usize,
     ) -> Result<()> {
         let size = self.element.size();
-        assert!((at + weight.outs() * weight.ins()) * size <= out.len(), "room for a widened matrix");
+        assert!((at + weight.outs() * weight.ins()) * size <= out.len(), "dequantized matrix exceeds its buffer");
         let arguments = api::WidenFp8 {
             weights: weight.address(),
             scales: scales.memory.address(),
@@ -391,12 +378,11 @@ impl Fp8 {
             scale_cols: scales.cols,
         };
         let grid = Grid::new((weight.outs() * weight.ins()).div_ceil(256 * RUN).min(8192), 256);
-        // SAFETY: the matrix is of these features, and `out` has room for it.
+        // SAFETY: the matrix has this shape and fits in `out`, as checked.
         unsafe { self.widen.overlap(stream, grid, &arguments) }
     }
 
-    /// Loads the FP8 part of a matrix that has others too, in the working precision,
-    /// to element `at` of `out`.
+    /// Loads an FP8 part of a mixed-dtype matrix, dequantized, into `out` at element `at`.
     pub fn load_widened(
         &mut self,
         loader: &mut Loader,
@@ -411,13 +397,12 @@ impl Fp8 {
         if let Some(scales) = matrix.fp8() {
             self.widen_into(stream, &matrix, scales, out, at)?;
         }
-        // The matrix goes when this returns.
+        // `matrix` is freed on return.
         stream.synchronize()
     }
 }
 
-/// Whether a part is FP8 as the kernels take it: with scales for fewer elements of a row
-/// (MXFP8) it is widened before it comes here.
+/// True for FP8 that the kernels support. FP8 with finer-grained scales (MXFP8) is dequantized on the host instead.
 pub fn is_fp8(part: &RawTensor<'_>) -> bool {
     part.dtype == DType::F8E4m3 && part.scales.is_none_or(|scales| scales.block.1 >= BLOCK.min(part.cols))
 }

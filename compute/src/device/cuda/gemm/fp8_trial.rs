@@ -1,6 +1,6 @@
-//! Fast ways to multiply FP8 weights are tried before they are relied on: the first product of each is
-//! computed from the widened matrix too. What comes out depends on a library and on instructions of one
-//! GPU, and a wrong answer is worse than a slow one.
+//! Validates each fast FP8 GEMM path at its first use, by comparing its result with a GEMM of the dequantized matrix.
+//! The fast paths depend on the cuBLASLt version and on GPU-specific instructions, and wrong output is worse than slow
+//! output.
 
 use super::linear::Linears;
 use crate::device::cuda::CudaDevice;
@@ -10,43 +10,42 @@ use crate::device::cuda::driver::memory::Pinned;
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
-/// A way to multiply.
+/// A fast FP8 GEMM path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Few rows, by the chain's kernel.
+    /// The GEMV chain, for few rows.
     Chain,
-    /// Rows in FP8, by the matrix library, with a scale an output feature.
+    /// cuBLASLt with FP8 activations and one scale per output feature.
     Codes,
-    /// The same with block scales.
+    /// cuBLASLt with FP8 activations and block scales.
     Blocks,
 }
 
-/// What came of them.
+/// The validation state of a path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trial {
-    /// It was not taken yet.
+    /// Not used yet.
     #[default]
     Due,
-    /// It may be relied on.
     Held,
-    /// It was off, or refused: another is taken.
+    /// The result was wrong or the call failed; a slower path is used instead.
     Failed,
 }
 
-/// Rows that are compared, and how far they may be apart: FP8 is some fortieth off.
+/// Rows compared, and the relative error allowed. FP8 rounding alone causes about 1/40.
 const ROWS: usize = 8;
 const APART: f64 = 0.1;
 
 impl CudaDevice {
-    /// What came of each fast way to multiply FP8 weights.
+    /// The validation state of each fast FP8 path.
     pub fn trials(&mut self) -> [(Way, Trial); 3] {
         [Way::Chain, Way::Codes, Way::Blocks].map(|way| (way, self.linears.fp8().trial(way)))
     }
 }
 
 impl Linears {
-    /// Tries a way, which is relied on meanwhile, with a product that is to be computed: `by` puts
-    /// it into `out`, and then `plainly` does.
+    /// Runs `fast` and then `reference`, both of which write `out`, and disables `path` if the results differ. The
+    /// caller has provisionally marked the path as passed.
     pub(crate) fn try_way(
         &mut self,
         stream: &Stream,
@@ -59,7 +58,7 @@ impl Linears {
         let read = |linears: &mut Self| -> Result<Vec<f32>> {
             linears.flush(stream)?;
             let bytes = count * if out.is_single() { 4 } else { 2 };
-            // The driver may wait for all streams.
+            // Allocating pinned memory may wait for all streams.
             let mut staging = stream.context().quiet().alone(|| Pinned::new(stream.context(), bytes))?;
             out.memory().download(stream, 0, &mut staging, 0..bytes)?;
             stream.synchronize()?;
@@ -70,7 +69,7 @@ impl Linears {
         let want = read(self)?;
         let held = got.and_then(|got| match distance(&got, &want) {
             apart if apart < APART => Ok(()),
-            apart => Err(DeviceError::System(format!("the first product is {apart:.3} off"))),
+            apart => Err(DeviceError::System(format!("the first GEMM has a relative error of {apart:.3}"))),
         });
         if let Err(error) = held {
             self.fp8().refused(way, &error);
@@ -86,7 +85,7 @@ fn values(bytes: &[u8], single: bool, element: Element) -> Vec<f32> {
     }
 }
 
-/// ‖a − b‖ / ‖b‖; infinite where a value is no number.
+/// ‖a − b‖ / ‖b‖; infinite if a value is not finite.
 fn distance(a: &[f32], b: &[f32]) -> f64 {
     let square = |x: f32| f64::from(x) * f64::from(x);
     let difference: f64 = a.iter().zip(b).map(|(a, b)| square(a - b)).sum();

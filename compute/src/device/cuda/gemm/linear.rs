@@ -1,4 +1,4 @@
-//! Linear layers: which kernel of our own takes one, or whether the matrix library does.
+//! Dispatches each linear layer to one of our GEMV or GEMM kernels, or to cuBLASLt.
 
 #![allow(unsafe_code)]
 
@@ -22,39 +22,36 @@ use crate::device::cuda::element::Element;
 use crate::device::experts::Gating;
 use crate::device::{DeviceError, Result};
 
-/// What a sum has done of the norm behind it.
+/// How much of the following RMSNorm a residual add has computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Normed {
-    /// Nothing.
     #[default]
     No,
-    /// All but the division by the root mean square, which the next layer does.
+    /// Everything but the division by the root mean square, which the next layer does.
     Unscaled,
-    /// All.
     Yes,
 }
 
-/// The linear layers of a device.
+/// The kernels and state for a device's linear layers.
 pub struct Linears {
     context: Arc<Context>,
     element: Element,
     blas: Blas,
     chain: Option<Chain>,
     dense: Option<Dense>,
-    /// All goes through `dense`.
+    /// Every layer uses `sm90`.
     batch_invariant: bool,
     fp8: Fp8,
     packed: Packed,
     add: Kernel,
     add_bias: Kernel,
     glu: Kernel,
-    /// What a sum with a bias goes through.
+    /// Holds the cuBLASLt result of a residual add with a bias.
     scratch: Option<GpuMemory>,
     max_rows: usize,
 }
 
 impl Linears {
-    /// For steps of a device made so.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
         let CudaOptions { element, max_rows, fenced_below, math, batch_invariant, .. } = *options;
         let blas = Blas::new(context, element)?;
@@ -76,9 +73,8 @@ impl Linears {
         })
     }
 
-    /// Rows that a product of `rows` rows is computed for: buffers have room for
-    /// as many. Padding costs little; a shape of its own for each number of rows
-    /// would have to be timed anew.
+    /// The row count that a cuBLASLt GEMM of `rows` rows is padded to. Padding is cheap, whereas each distinct row
+    /// count would need autotuning.
     pub fn padded(rows: usize) -> usize {
         let step = match rows {
             0..=FEW_ROWS => return rows.next_power_of_two(),
@@ -89,7 +85,7 @@ impl Linears {
         rows.next_multiple_of(step)
     }
 
-    /// Chooses how steps of fewer rows than the longest so far are multiplied, or somebody would wait for that.
+    /// Autotunes cuBLASLt for the padded row counts below the largest so far, so that no request waits for it.
     pub fn learn(&mut self, stream: &Stream) {
         let few = if self.chain.is_some() { FEW_ROWS } else { 0 };
         self.blas.learn(stream, |rows| {
@@ -99,26 +95,23 @@ impl Linears {
         });
     }
 
-    /// Rows that a buffer has room for: as many as any product of `rows` rows
-    /// touches.
+    /// The capacity that a buffer needs for any kernel to process `rows` rows.
     pub fn room(rows: usize) -> usize {
         Chain::room(Self::padded(rows))
     }
 
-    /// Weights in FP8, and their kernels.
     pub fn fp8(&mut self) -> &mut Fp8 {
         &mut self.fp8
     }
 
-    /// Quantised weights, and their kernels.
     pub fn packed(&mut self) -> &mut Packed {
         &mut self.packed
     }
 
-    /// Has the matrix library put `x · Wᵀ` at an address, or add it to what is there.
+    /// Runs `x · Wᵀ` through cuBLASLt. `output` is (address, row stride, mode).
     fn multiply(&mut self, stream: &Stream, job: Job<'_>, place: (u64, usize, Into)) -> Result<()> {
         let Job { counts, x, weight, .. } = job;
-        assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
+        assert!(x.unscaled.is_none(), "only the GEMV kernels can finish a deferred norm");
         let mut product = product(job, place);
         if let Some(wide) = self.packed.wide(stream, weight)? {
             product.w = wide;
@@ -135,13 +128,13 @@ impl Linears {
         self.blas.run(stream, &product)
     }
 
-    /// The chain, where it takes the product.
+    /// The GEMV chain, if it can run `op`.
     fn chain(&mut self, job: Job<'_>) -> Option<&mut Chain> {
         let relied_on = job.weight.fp8().is_none() || self.fp8.has_held(Way::Chain);
         self.chain.as_mut().filter(|c| relied_on && c.takes(job))
     }
 
-    /// A way that this product would be the first to take.
+    /// The fast FP8 path that `op` would use, if that path has not been validated yet.
     fn untried(&self, job: Job<'_>) -> Option<Way> {
         let Job { x, rows, weight, .. } = job;
         let way = if self.chain.as_ref().is_some_and(|chain| chain.takes(job)) {
@@ -154,25 +147,24 @@ impl Linears {
         way.filter(|way| weight.fp8().is_some() && x.unscaled.is_none() && self.fp8.trial(*way) == Trial::Due)
     }
 
-    /// Type of activations.
     pub(crate) fn element(&self) -> Element {
         self.element
     }
 
-    /// Launches what waits in the chain: before anything else that may read it.
+    /// Launches the layers queued in the GEMV chain. Call it before any other kernel that may read their output.
     pub fn flush(&mut self, stream: &Stream) -> Result<()> {
         self.chain.as_mut().map_or(Ok(()), |chain| chain.flush(stream))
     }
 
-    /// Gives a job to the kernel of our own that takes it; `None` where it is left to the matrix library.
+    /// Runs `op` with one of our kernels; returns `None` if cuBLASLt must run it.
     fn run_own(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Option<Normed>> {
         job.check();
         if self.batch_invariant || self.is_dense(job) {
             self.flush(stream)?;
             return self.run_dense(stream, job, next).map(Some);
         }
-        // A row that is not divided by its root mean square overflows in f16; and
-        // neither other weights' kernels nor what the chain does not take could divide it.
+        // Defer the norm only in bf16, because an unnormalized row overflows f16, and only if the chain supports every
+        // matrix, because the other dense kernels cannot finish the norm.
         let scaled_later = self.element == Element::Bf16
             && (!self.fp8.used() || (self.fp8.is_chained() && self.fp8.has_held(Way::Chain)))
             && self.packed.is_chained()
@@ -195,19 +187,19 @@ impl Linears {
         Ok(Some(Normed::No))
     }
 
-    /// Whether [`Dense`] is the fastest for a job.
+    /// True if [`Sm90Gemm`] is the fastest kernel for `op`.
     fn is_dense(&self, job: Job<'_>) -> bool {
         let in_fp8 = self.fp8.narrows(rows_of_product(job.x, job.rows), job.weight).is_some();
         let in_turns = self.chain.as_ref().is_some_and(|chain| chain.takes_in_turns(job));
         self.dense.is_some() && Dense::is_fastest(&job) && !in_fp8 && !in_turns
     }
 
-    /// By [`Dense`], whatever the weights are.
+    /// Runs `op` with [`Sm90Gemm`], dequantizing the weights first if necessary.
     fn run_dense(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
         let Some(dense) = self.dense.as_mut().filter(|_| Dense::takes(&job)) else {
             let ins = job.weight.ins();
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: --batch-invariant with a layer of {ins} inputs; they must be a multiple of 8"
+                "CUDA: --batch-invariant needs a multiple of 8 input features, but a layer has {ins}"
             )));
         };
         let weights = match self.packed.wide(stream, job.weight)? {
@@ -217,7 +209,7 @@ impl Linears {
         Ok(if dense.run(stream, job, weights, next)? { Normed::Yes } else { Normed::No })
     }
 
-    /// A job whose product is [stored](End::stored_in).
+    /// Runs a layer whose result is [stored](Epilogue::store_for) as it is.
     pub fn plain(&mut self, stream: &Stream, job: Job<'_>) -> Result<()> {
         job.check();
         let Job { counts, rows, weight, bias, out, .. } = job;
@@ -238,14 +230,14 @@ impl Linears {
         }
         self.multiply(stream, job, place)?;
         let Some(bias) = bias else { return Ok(()) };
-        assert!(!out.is_single() && out.cols() == weight.outs(), "rows for a bias");
+        assert!(!out.is_single() && out.cols() == weight.outs(), "bias add: shape or dtype mismatch");
         let arguments =
             api::AddBias { x: out.address(), bias: bias.address(), rows: counts, cols: out.cols() as u32, reserved: 0 };
         // SAFETY: `out` holds `rows` rows of `cols`, as checked.
         unsafe { self.add_bias.overlap(stream, wide(rows, out.cols()), &arguments) }
     }
 
-    /// A job that ends in [a sum](End::Add), with the norm of that where it can be made at once.
+    /// Runs a layer with a [residual add](Epilogue::Add), and fuses the RMSNorm `next` if the kernel can.
     pub fn add(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
         if let Some(normed) = self.run_own(stream, job, next)? {
             return Ok(normed);
@@ -257,7 +249,7 @@ impl Linears {
         };
         let size = Self::padded(self.max_rows) * out.cols() * self.element.size();
         if self.scratch.as_ref().is_none_or(|s| s.len() < size) {
-            self.scratch = Some(GpuMemory::new(&self.context, size, "a sum with a bias")?);
+            self.scratch = Some(GpuMemory::new(&self.context, size, "a residual add with bias")?);
         }
         let scratch = self.scratch.as_ref().map_or(0, GpuMemory::address);
         self.multiply(stream, job, (scratch, out.cols(), Into::Working))?;
@@ -274,12 +266,12 @@ impl Linears {
         Ok(Normed::No)
     }
 
-    /// A job that ends in [SwiGLU](End::Swiglu); `gate_up` is scratch.
+    /// Runs a layer with [SwiGLU](Epilogue::Swiglu); `gate_up` is scratch space.
     pub fn swiglu(&mut self, stream: &Stream, job: Job<'_>, gate_up: &Buffer) -> Result<()> {
         let apart = Job { bias: None, out: gate_up, end: End::Plain, ..job };
         apart.check();
         if job.weight.is_plain() && !self.batch_invariant {
-            // Some numbers of rows are the library's, even where the largest is not.
+            // Some row counts use cuBLASLt even if the largest does not, so autotune this shape too.
             self.blas.expect(&product(apart, (gate_up.address(), gate_up.cols(), Into::Working)));
         }
         if self.run_own(stream, job, None)?.is_some() {
@@ -290,7 +282,7 @@ impl Linears {
         self.activate(stream, job.counts, gate_up, (job.rows, 1), job.bias, Gating::Silu, job.out)
     }
 
-    /// What the gates leave of the features beside them, after the bias; there are `copies` of each row.
+    /// Adds the bias and applies the gated activation. The buffers hold `copies` rows for each row of the step.
     pub fn activate(
         &self,
         stream: &Stream,
@@ -302,7 +294,10 @@ impl Linears {
         out: &Buffer,
     ) -> Result<()> {
         let rows = rows * copies;
-        assert!(gate_up.cols() == 2 * out.cols() && rows <= gate_up.rows() && rows <= out.rows(), "gate and up");
+        assert!(
+            gate_up.cols() == 2 * out.cols() && rows <= gate_up.rows() && rows <= out.rows(),
+            "gated activation: shape mismatch"
+        );
         let arguments = api::Glu {
             gate_up: gate_up.address(),
             bias: bias.map_or(0, Vector::address),
@@ -320,7 +315,7 @@ impl Linears {
 }
 
 impl Gating {
-    /// As kernels know it.
+    /// The `GATING_*` constant of `cuda/api.h`.
     pub(crate) fn number(self) -> u32 {
         match self {
             Self::Silu => api::GATING_SILU,
@@ -330,12 +325,12 @@ impl Gating {
     }
 }
 
-/// Rows that the matrix library computes for so many.
+/// The padded row count that cuBLASLt computes, limited to the capacity of `x`.
 fn rows_of_product(x: &Buffer, rows: usize) -> usize {
     Linears::padded(rows).min(x.rows())
 }
 
-/// A product of matrices of the working precision, to be put at an address.
+/// Describes a layer as a cuBLASLt GEMM in the compute dtype.
 fn product(Job { x, rows, weight, .. }: Job<'_>, (out, out_stride, into): (u64, usize, Into)) -> Product {
     Product {
         rows: rows_of_product(x, rows),
@@ -352,7 +347,6 @@ fn product(Job { x, rows, weight, .. }: Job<'_>, (out, out_stride, into): (u64, 
     }
 }
 
-/// A grid for a kernel that goes over all elements.
 fn wide(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
 }

@@ -1,5 +1,5 @@
-//! Weights on their way to the GPU: raw bytes through page-locked memory, and a
-//! kernel that turns them into the working precision there.
+//! The weight upload pipeline: raw bytes pass through pinned memory to the GPU, where a kernel converts them to the
+//! compute dtype.
 
 #![allow(unsafe_code)]
 
@@ -18,15 +18,15 @@ use crate::device::disk::{How, Reader, Room};
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
-/// Page-locked memory that is read into, and as much of the GPU's.
+/// Size of the pinned staging buffer, and of its counterpart on the GPU.
 const ROOM: usize = 128 << 20;
-/// Bytes that go at once, at most. A few are on the bus or being converted while
-/// the rest of the room is being read.
+/// Maximum bytes per piece. A few pieces are being copied or converted while the rest of the staging buffer is being
+/// filled from disk.
 const PIECE: usize = 16 << 20;
-/// Elements that a block of the kernel converts at a time.
+/// Elements that a thread block of the conversion kernel handles at a time.
 const TILE: usize = 2048;
 
-/// Page-locked memory as a reader takes it.
+/// Pinned memory as the disk reader's destination.
 struct Staging {
     _memory: Pinned,
     pointer: *mut u8,
@@ -36,8 +36,7 @@ struct Staging {
 // SAFETY: it owns its memory.
 unsafe impl Send for Staging {}
 
-// SAFETY: page-locked memory stays where it is, begins on a page, and is nobody
-// else's.
+// SAFETY: the pinned memory never moves, is page-aligned, and is owned exclusively.
 unsafe impl Room for Staging {
     fn pointer(&self) -> *mut u8 {
         self.pointer
@@ -48,54 +47,51 @@ unsafe impl Room for Staging {
     }
 }
 
-/// What becomes of a piece on the GPU.
+/// The kernel launch that converts one piece.
 struct Conversion {
     kernel: Kernel,
-    /// Held until the kernel has been launched, whatever becomes of the weights.
+    /// Kept alive until the launch, even if the matrix is dropped.
     out: Arc<GpuMemory>,
-    /// Elements of `out` before the piece's, each of so many bytes.
+    /// The piece's offset in `out`, in elements of `size` bytes.
     at: usize,
     size: usize,
     elements: usize,
-    /// The piece is FP8, to be packed.
+    /// Set if the piece is FP8, which is packed instead of converted.
     packed: Option<Packed>,
 }
 
-/// What packing FP8 needs.
 #[derive(Clone, Copy)]
 struct Packed {
-    /// Elements of a row.
+    /// Input features.
     ins: usize,
-    /// Where a code that is no number is told.
+    /// Address of the flag that a NaN code sets.
     flag: u64,
 }
 
-/// Brings weights to the GPU, in order: what it was given to [`load`](Self::load)
-/// is read, copied and converted in the background, and there after
-/// [`finish`](Self::finish).
+/// Uploads weights in order. Tensors passed to [`load`](Self::load) are read, copied and converted in the background,
+/// and are ready after [`finish`](Self::finish).
 pub struct Loader {
     reader: Reader<Staging>,
     device: GpuMemory,
-    /// Of the pieces that are being read, oldest first.
+    /// The conversions of the pieces being read, oldest first.
     waiting: VecDeque<Conversion>,
-    /// Set when the GPU has done with a piece: of those that were read.
+    /// One event per launched piece, which completes when the GPU is done with it.
     busy: VecDeque<Event>,
     spare: Vec<Event>,
     began: Instant,
     /// Time spent waiting for reads, and for the GPU.
     waited: (Duration, Duration),
-    /// Types between which something is lost, from and to.
+    /// The first lossy conversion, as (from, to), for the log.
     rounded: Option<(DType, &'static str)>,
 }
 
 impl Loader {
-    /// Allocates its buffers.
     pub fn new(context: &Arc<Context>) -> Result<Self> {
         let mut memory = Pinned::new(context, ROOM)?;
         let pointer = memory.bytes_mut().as_mut_ptr();
         let staging = Staging { _memory: memory, pointer, size: ROOM };
         let reader = Reader::new(staging, How::default())
-            .map_err(|e| DeviceError::System(format!("starting threads that read weights: {e}")))?;
+            .map_err(|e| DeviceError::System(format!("starting the weight reader threads: {e}")))?;
         Ok(Self {
             reader,
             device: GpuMemory::new(context, ROOM, "loading weights")?,
@@ -108,9 +104,8 @@ impl Loader {
         })
     }
 
-    /// Begins to write the elements of `tensor` to `out` at element `at`, as `to`
-    /// (`f32`, `f16` or `bf16`, of `size` bytes), behind what the stream was given.
-    /// An error may be of a tensor before.
+    /// Starts loading `tensor` into `out` at element `at`, converted to `to` (`f32`, `f16` or `bf16`, of `size` bytes).
+    /// An error may concern an earlier tensor.
     pub fn load(
         &mut self,
         stream: &Stream,
@@ -125,15 +120,15 @@ impl Loader {
         let dtype = tensor.dtype;
         if dtype.bytes(tensor.cols).map(|row| row * tensor.rows) != Some(tensor.bytes.len()) || dtype == DType::Int4 {
             return Err(DeviceError::Unsupported(format!(
-                "a tensor [{}, {}] of {dtype} in {} bytes",
+                "{dtype} tensor of shape [{}, {}] in {} bytes",
                 tensor.rows,
                 tensor.cols,
                 tensor.bytes.len()
             )));
         }
-        assert!((at + elements) * size <= out.len(), "a tensor beyond its matrix");
+        assert!((at + elements) * size <= out.len(), "tensor exceeds its matrix");
         self.rounded = self.rounded.or(loses(dtype, to));
-        let from = name(dtype).ok_or_else(|| DeviceError::Unsupported(format!("CUDA: weights of the type {dtype}")))?;
+        let from = name(dtype).ok_or_else(|| DeviceError::Unsupported(format!("CUDA: weights of type {dtype}")))?;
         let kernel = kernels.plain(&format!("convert_{from}_{to}"), 0)?;
         self.send(stream, tensor, |first, elements| Conversion {
             kernel,
@@ -145,9 +140,8 @@ impl Loader {
         })
     }
 
-    /// Begins to pack the codes of an FP8 tensor into `out`, behind the `at` elements
-    /// of the parts before it, with the kernel `pack_fp8`; a code that is no number
-    /// sets the u32 at `flag`. Otherwise as [`load`](Self::load).
+    /// Like [`load`](Self::load), but packs FP8 codes with the kernel `pack_fp8`. `at` counts the elements of the
+    /// earlier parts. A NaN code sets the u32 at `flag`.
     pub fn load_fp8(
         &mut self,
         stream: &Stream,
@@ -159,10 +153,11 @@ impl Loader {
     ) -> Result<()> {
         let elements = tensor.rows * tensor.cols;
         if elements != tensor.bytes.len() || tensor.dtype != DType::F8E4m3 {
-            let problem = format!("FP8 codes [{}, {}] in {} bytes", tensor.rows, tensor.cols, tensor.bytes.len());
+            let problem =
+                format!("FP8 tensor of shape [{}, {}] in {} bytes", tensor.rows, tensor.cols, tensor.bytes.len());
             return Err(DeviceError::Unsupported(problem));
         }
-        assert!(at + elements <= out.len(), "a tensor beyond its matrix");
+        assert!(at + elements <= out.len(), "tensor exceeds its matrix");
         let packed = Some(Packed { ins: tensor.cols, flag });
         self.send(stream, tensor, |first, elements| Conversion {
             kernel,
@@ -174,8 +169,7 @@ impl Loader {
         })
     }
 
-    /// Begins to read a tensor, in pieces; what becomes of one is told by its first
-    /// element and how many it has.
+    /// Starts reading a tensor in pieces. `conversion(first element, element count)` describes each piece's kernel.
     fn send(
         &mut self,
         stream: &Stream,
@@ -183,7 +177,7 @@ impl Loader {
         conversion: impl Fn(usize, usize) -> Conversion,
     ) -> Result<()> {
         let (elements, dtype) = (tensor.rows * tensor.cols, tensor.dtype);
-        // Whole tiles, so that a piece's elements begin as well aligned as the first.
+        // Whole tiles, so that every piece is as well aligned as the first.
         let step = PIECE / dtype.block_bytes() * dtype.block_len() / TILE * TILE;
         for first in (0..elements).step_by(step) {
             let count = step.min(elements - first);
@@ -198,26 +192,26 @@ impl Loader {
         Ok(())
     }
 
-    /// Something is on its way that was not given to the stream yet.
+    /// True if some pieces have not been enqueued on the stream yet.
     pub fn is_busy(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Gives the stream all that is on its way.
+    /// Waits for all pending reads and enqueues their copies and conversions.
     pub fn settle(&mut self, stream: &Stream) -> Result<()> {
         while self.launch(stream, true)? {}
         Ok(())
     }
 
-    /// Waits until all weights are on the GPU, and says how they came.
+    /// Waits until all weights are on the GPU, and logs the throughput.
     pub fn finish(mut self, stream: &Stream) -> Result<()> {
         self.settle(stream)?;
         stream.synchronize()?;
         let seconds = self.began.elapsed().as_secs_f64();
         let (sums, gb) = (self.reader.sums(), |bytes: u64| format!("{:.3} GB", bytes as f64 / 1e9));
         tracing::info!(
-            "weights: {} in {seconds:.3} s, {:.2} GB/s: {} directly from the disk, {} out of the page cache, {} through \
-             it; waited {:.3} s for reads, {:.3} s for the GPU",
+            "weights: {} in {seconds:.3} s, {:.2} GB/s: {} by direct I/O, {} from the page cache, {} by buffered \
+             reads; waited {:.3} s for reads, {:.3} s for the GPU",
             gb(sums.total()),
             sums.total() as f64 / 1e9 / seconds,
             gb(sums.direct),
@@ -227,7 +221,7 @@ impl Loader {
             self.waited.1.as_secs_f64()
         );
         if let Some((from, to)) = self.rounded {
-            tracing::info!("weights of {from} were converted to {to}, as the KV is: --kv-dtype {from} keeps them");
+            tracing::info!("converted {from} weights to {to} to match the KV cache; --kv-dtype {from} avoids this");
         }
         Ok(())
     }
@@ -242,8 +236,8 @@ impl Loader {
         }
     }
 
-    /// Gives the stream the next piece, once it has been read; false where there is
-    /// none, or, without `wait`, where it is not here yet.
+    /// Enqueues the next piece's copy and conversion. Returns false if there is no piece, or if it has not been read
+    /// yet and `wait` is false.
     fn launch(&mut self, stream: &Stream, wait: bool) -> Result<bool> {
         let waiting = Instant::now();
         let piece = self.reader.next(wait).map_err(DeviceError::System)?;
@@ -251,22 +245,21 @@ impl Loader {
             self.waited.0 += waiting.elapsed();
         }
         let Some(piece) = piece else { return Ok(false) };
-        let Some(conversion) = self.waiting.pop_front() else { unreachable!("one for each piece") };
-        // On the GPU it begins where the kernel reads whole words, in the piece's own
-        // part of the memory.
+        let Some(conversion) = self.waiting.pop_front() else { unreachable!("every piece has a conversion") };
+        // Align the device copy for the kernel's word loads; it stays within this piece's part of the buffer.
         let (at, bytes) = (piece.start / 256 * 256, self.reader.bytes(&piece));
         let from = self.device.address() + at as u64;
-        // SAFETY: both ranges are inside their memory, of which the part is this
-        // piece's until its event has come by (`make_room`, `drop`).
-        unsafe { result::memcpy_htod_async(from, bytes, stream.raw()) }.map_err(|e| failed("a copy to the GPU", e))?;
+        // SAFETY: both ranges are in bounds, and belong to this piece until its event has completed (`reclaim_staging`,
+        // `drop`).
+        unsafe { result::memcpy_htod_async(from, bytes, stream.raw()) }
+            .map_err(|e| failed("copying weights to the GPU", e))?;
         let Conversion { kernel, out, at, size, elements, packed } = conversion;
         let grid = Grid::new(elements.div_ceil(TILE).min(1 << 20), 256);
         match packed {
             None => {
                 let out = out.address() + (at * size) as u64;
                 let arguments = api::Convert { bytes: from, out, offset: 0, elements: elements as u64 };
-                // SAFETY: the copy holds the bytes of so many elements, and `out` has
-                // room for them, as checked in `load`.
+                // SAFETY: the copy holds `elements` elements, and they fit in `out`, as checked in `load`.
                 unsafe { kernel.launch(stream, grid, &arguments)? };
             }
             Some(Packed { ins, flag }) => {
@@ -279,8 +272,8 @@ impl Loader {
                     in_features: ins as u32,
                     reserved: 0,
                 };
-                // SAFETY: the copy holds so many codes, and `out` has room for those of
-                // all parts, as checked in `load_fp8`.
+                // SAFETY: the copy holds `elements` codes, and `out` holds the codes of all parts, as checked in
+                // `load_fp8`.
                 unsafe { kernel.launch(stream, grid, &arguments)? };
             }
         }
@@ -293,8 +286,8 @@ impl Loader {
         Ok(true)
     }
 
-    /// Gives the oldest piece's place back, when the GPU has done with it; before
-    /// that, if none is there, reads one to its end.
+    /// Waits until the GPU is done with the oldest piece and frees its staging space. If no piece has been launched,
+    /// waits for one to be read and launches it instead.
     fn make_room(&mut self, stream: &Stream) -> Result<()> {
         if self.busy.is_empty() {
             return self.launch(stream, true).map(drop);
@@ -312,14 +305,13 @@ impl Loader {
 
 impl Drop for Loader {
     fn drop(&mut self) {
-        // The GPU reads from the memory until then. An error was or will be somebody's
-        // who waits for the stream.
+        // The GPU reads the staging buffer until these complete. Errors surface when the stream is synchronized.
         self.busy.iter().for_each(|event| drop(event.synchronize()));
     }
 }
 
-/// A conversion between the types of 16 bits: from f16 to bf16 bits are lost, the
-/// other way what is over 65504 or very small.
+/// Detects conversions between the 16-bit types: f16 to bf16 loses precision, bf16 to f16 loses values above 65504 and
+/// very small ones.
 fn loses(from: DType, to: &str) -> Option<(DType, &'static str)> {
     match (from, to) {
         (DType::F16, "bf16") => Some((from, "bf16")),
@@ -328,7 +320,7 @@ fn loses(from: DType, to: &str) -> Option<(DType, &'static str)> {
     }
 }
 
-/// Weights of a type that no kernel converts, or with scales that none knows, as f32.
+/// Dequantizes to f32 on the CPU if no conversion kernel supports the tensor's dtype or scales.
 pub(crate) fn widened(part: &RawTensor<'_>) -> Option<Vec<u8>> {
     let row_bytes = part.dtype.bytes(part.cols).filter(|row| row * part.rows == part.bytes.len())?;
     if name(part.dtype).is_some() && part.scales.is_none() {
@@ -358,7 +350,7 @@ pub(crate) fn widened(part: &RawTensor<'_>) -> Option<Vec<u8>> {
     Some(all)
 }
 
-/// What kernels call a type that they convert.
+/// The dtype's name in `convert_<from>_<to>`, if such a kernel exists.
 fn name(dtype: DType) -> Option<&'static str> {
     Some(match dtype {
         DType::F32 => "f32",

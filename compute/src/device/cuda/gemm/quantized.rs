@@ -1,7 +1,6 @@
-//! Quantised weights that stay so in the GPU's memory, whatever their type: codes of four
-//! or eight bits with scales and offsets (`cuda/gemm/quantized.cuh`). Few rows go to the chain, or to a
-//! kernel here; for many a matrix is widened as a whole, into room that all matrices share,
-//! for the matrix library.
+//! Weights that stay quantized in GPU memory: every format is repacked as 4-bit or 8-bit codes with scales and offsets
+//! (`cuda/gemm/quantized.cuh`). Small batches use the GEMV chain or the GEMV kernel here. For large batches the whole
+//! matrix is dequantized into a shared scratch buffer, for a regular GEMM.
 
 #![allow(unsafe_code)]
 
@@ -20,24 +19,23 @@ use crate::device::cuda::step::Addresses;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
-/// Features of a block of the kernel for few rows, and its threads.
+/// Output features and threads per thread block of the GEMV kernel.
 const FEW: (usize, u32) = (32, 256);
-/// Most rows that it is given: with more, widening all weights takes less time.
+/// Maximum rows for the GEMV kernel; with more, dequantizing the whole matrix is faster.
 const MOST_ROWS: usize = 16;
-/// Page-locked memory through which weights come.
+/// Size of the pinned staging buffer for loading weights.
 const ROOM: usize = 32 << 20;
 
-/// What the codes of a matrix stand for.
+/// The dequantization parameters of a matrix.
 pub struct Codes {
     /// Scales and offsets.
     pub scales: GpuMemory,
-    /// What these are in.
+    /// Factor on the stored scales and offsets.
     pub unit: f32,
-    /// How the codes are to be read.
     pub form: Form,
 }
 
-/// A form as kernels of a working precision are told.
+/// Describes a quantization format to the kernels for compute dtype `element`.
 pub fn coding(element: Element, form: Form) -> api::Coding {
     let table = form.table.unwrap_or_default();
     let numbers = [0, 1].map(|byte| table.map(|number| element.narrow(number.into()).to_le_bytes()[byte]));
@@ -55,7 +53,7 @@ pub fn coding(element: Element, form: Form) -> api::Coding {
     }
 }
 
-/// The kernels, and the room for a widened matrix.
+/// The kernels for quantized weights, and the scratch buffer for one dequantized matrix.
 pub struct Packed {
     context: Arc<Context>,
     element: Element,
@@ -63,14 +61,13 @@ pub struct Packed {
     widen: Kernel,
     embed: Kernel,
     scratch: Option<GpuMemory>,
-    /// All that is packed are matrices that the chain's kernels take.
+    /// The GEMV chain supports every quantized matrix loaded so far.
     chained: bool,
-    /// Through which weights come, while some do.
+    /// Present while weights are being loaded.
     staging: Option<Pinned>,
 }
 
 impl Packed {
-    /// Finds the kernels.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
@@ -84,28 +81,27 @@ impl Packed {
         })
     }
 
-    /// Whether the chain's kernels take all that is packed.
     pub fn is_chained(&self) -> bool {
         self.chained
     }
 
-    /// Whether a matrix of these parts is packed: all are quantised.
+    /// True if all `parts` are quantized, so that the matrix can stay quantized.
     pub fn takes_in(parts: &[RawTensor<'_>]) -> bool {
         !parts.is_empty() && parts.iter().all(|part| affine::form(part.dtype).is_some())
     }
 
-    /// All weights are there.
+    /// Frees the staging buffer.
     pub fn loaded(&mut self) {
         self.staging = None;
     }
 
-    /// Loads a matrix that may have many rows: it needs room to be widened.
+    /// Loads a matrix, and grows the scratch buffer so that it can be dequantized.
     pub fn load(&mut self, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let bytes = parts.iter().map(|part| part.rows * part.cols).sum::<usize>() * self.element.size();
         if self.scratch.as_ref().is_none_or(|scratch| scratch.len() < bytes) {
             self.context.synchronize()?;
             self.scratch = None;
-            self.scratch = Some(GpuMemory::new(&self.context, bytes, "a widened matrix")?);
+            self.scratch = Some(GpuMemory::new(&self.context, bytes, "a dequantized matrix")?);
         }
         let outs = check(parts)?;
         let Some(host) = pack_matrix(parts) else { return Err(no_number(&parts[0])) };
@@ -116,14 +112,14 @@ impl Packed {
         Ok(Matrix::new(Arc::new(codes), outs, parts[0].cols, layout))
     }
 
-    /// Loads an expert's matrix, which is never widened as a whole.
+    /// Loads an expert's matrix, which is never dequantized as a whole.
     pub fn load_expert(&mut self, place: Place, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let outs = check(parts)?;
         let Some((words, form)) = pack_expert(parts, self.element) else { return Err(no_number(&parts[0])) };
         Ok(Matrix::new(Arc::new(self.bring(place, stream, &words)?), outs, parts[0].cols, Layout::Strips(form)))
     }
 
-    /// Brings words to where they stay.
+    /// Copies repacked weights to a new allocation.
     fn bring(&mut self, place: Place, stream: &Stream, words: &[u32]) -> Result<GpuMemory> {
         let staging = match &mut self.staging {
             Some(staging) => staging,
@@ -139,21 +135,21 @@ impl Packed {
         Ok(memory)
     }
 
-    /// Whether [`run`](Self::run) does a product.
+    /// True if [`run`](Self::run) can run this layer.
     pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
         weight.packed().is_some() && rows <= MOST_ROWS && x.cols().is_multiple_of(4) && end != End::Swiglu
     }
 
-    /// `out (+)= x · Wᵀ (+ bias)` of `rows` rows, as `end` says, which is not SwiGLU.
+    /// GEMV with any epilogue but SwiGLU.
     pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
         let Job { counts, x, weight, bias, out, end, .. } = job;
-        let Some(codes) = weight.packed() else { unreachable!("as `takes` said") };
-        assert!(x.unscaled.is_none() && !x.is_single(), "only the chain's kernel scales its input");
+        let Some(codes) = weight.packed() else { unreachable!("`supports` checked that the weights are quantized") };
+        assert!(x.unscaled.is_none() && !x.is_single(), "input must be fully normalized and in the compute dtype");
         let end = match end {
             End::Plain => api::PACKED_WORKING,
             End::Add => api::PACKED_ADDED,
             End::Logits => api::PACKED_SINGLE,
-            End::Swiglu => unreachable!("its features become activations elsewhere"),
+            End::Swiglu => unreachable!("`supports` excludes SwiGLU"),
         };
         let arguments = api::PackedLinear {
             codes: weight.address(),
@@ -170,16 +166,17 @@ impl Packed {
             coding: coding(self.element, codes.form),
             end,
         };
-        // SAFETY: the matrix is packed for these features; x and out have `rows` rows.
+        // SAFETY: the matrix was repacked for this shape; x and out hold `rows` rows.
         unsafe { self.few.overlap(stream, Grid::new(weight.outs().div_ceil(FEW.0), FEW.1), &arguments) }
     }
 
-    /// Where a packed matrix lies in the working precision from now on, until the next.
+    /// Dequantizes a matrix into the scratch buffer and returns its address, valid until the next call. Returns `None`
+    /// if the matrix is not quantized.
     pub fn wide(&self, stream: &Stream, weight: &Matrix) -> Result<Option<u64>> {
         let Some(codes) = weight.packed() else { return Ok(None) };
-        let Some(scratch) = &self.scratch else { unreachable!("made when the matrix was loaded") };
+        let Some(scratch) = &self.scratch else { unreachable!("allocated when the matrix was loaded") };
         let size = self.element.size();
-        assert!(weight.outs() * weight.ins() * size <= scratch.len(), "room for a widened matrix");
+        assert!(weight.outs() * weight.ins() * size <= scratch.len(), "dequantization scratch is too small");
         let arguments = api::WidenPacked {
             codes: weight.address(),
             scales: codes.scales.address(),
@@ -191,12 +188,12 @@ impl Packed {
             reserved: 0,
         };
         let blocks = (weight.outs() * weight.ins()).div_ceil(4 * 8 * 256);
-        // SAFETY: the matrix is packed for these features, and has its room.
+        // SAFETY: the matrix was repacked for this shape, and fits the scratch buffer.
         unsafe { self.widen.overlap(stream, Grid::new(blocks, 256), &arguments)? };
         Ok(Some(scratch.address()))
     }
 
-    /// `out[r] = table[tokens[r]]` of a packed table; false where it is none.
+    /// `out[r] = table[tokens[r]]`. Returns false if the table is not quantized.
     pub fn embed(
         &self,
         stream: &Stream,
@@ -207,7 +204,10 @@ impl Packed {
         out: &Buffer,
     ) -> Result<bool> {
         let Some(codes) = table.packed() else { return Ok(false) };
-        assert!(out.is_single() && out.cols() == table.ins() && rows <= out.rows(), "an embedding's rows");
+        assert!(
+            out.is_single() && out.cols() == table.ins() && rows <= out.rows(),
+            "embedding: shape or dtype mismatch"
+        );
         let arguments = api::EmbedPacked {
             codes: table.address(),
             scales: codes.scales.address(),
@@ -222,17 +222,17 @@ impl Packed {
             reserved: 0,
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(8 * 256), 256);
-        // SAFETY: sizes were checked; a token outside the table makes NaN.
+        // SAFETY: sizes were checked; a token outside the table yields NaN.
         unsafe { self.embed.overlap(stream, grid, &arguments)? };
         Ok(true)
     }
 }
 
-/// Features of parts that are as long as they say.
+/// Checks each part's byte length against its shape, and returns the total output features.
 fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
     for RawTensor { dtype, rows, cols, bytes, .. } in parts {
         if dtype.bytes(*cols).map(|row| row * rows) != Some(bytes.len()) {
-            let problem = format!("a tensor [{rows}, {cols}] of {dtype} in {} bytes", bytes.len());
+            let problem = format!("{dtype} tensor of shape [{rows}, {cols}] cannot have {} bytes", bytes.len());
             return Err(DeviceError::Unsupported(problem));
         }
     }
@@ -240,5 +240,5 @@ fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
 }
 
 fn no_number(part: &RawTensor<'_>) -> DeviceError {
-    DeviceError::Unsupported(format!("a weight of {} that is not a number", part.dtype))
+    DeviceError::Unsupported(format!("{} weights contain a scale that is NaN or out of range", part.dtype))
 }

@@ -1,4 +1,4 @@
-//! Quantised tensors become what `cuda/gemm/quantized.cuh` and `cuda/moe/quantized.cuh` read, on the host's cores.
+//! Repacks quantized tensors on the CPU into the layouts of `cuda/gemm/quantized.cuh` and `cuda/moe/quantized.cuh`.
 
 use half::f16;
 use rayon::prelude::*;
@@ -7,14 +7,14 @@ use crate::device::cpu::affine::{self, Form, RUN, Terms};
 use crate::device::cuda::element::Element;
 use crate::device::tensor::{DType, RawTensor};
 
-/// Elements of a feature that lie together.
+/// Input features per chunk; rows are padded to whole chunks.
 const CHUNK: usize = 128;
-/// Features whose scales the copy engine brings together.
+/// Output features whose scales TMA loads together.
 pub const FEATURES: usize = 16;
-/// The largest scale or offset, of f16's 65504: what is much smaller keeps its digits.
+/// Scales and offsets are normalized to at most this (f16's limit is 65504), so that small ones keep their precision.
 const LARGEST: f32 = 16384.0;
 
-/// What `cuda/gemm/quantized.cuh` says: codes, and scales with their offsets.
+/// A repacked matrix in host memory, laid out as in `cuda/gemm/quantized.cuh`.
 pub struct Host {
     pub codes: Vec<u32>,
     pub scales: Vec<u32>,
@@ -22,11 +22,10 @@ pub struct Host {
     pub form: Form,
 }
 
-/// How weights are packed.
 #[derive(Clone, Copy)]
 struct Lie {
     form: Form,
-    /// They are an expert's.
+    /// Use the MoE layout.
     expert: bool,
     chunks: usize,
 }
@@ -36,18 +35,18 @@ impl Lie {
         Self { form, expert, chunks: cols.div_ceil(CHUNK) }
     }
 
-    /// Words of a feature's codes.
+    /// Words of codes per output feature.
     fn words(&self) -> usize {
         self.chunks * self.form.bits as usize / 4 * CHUNK / 8
     }
 
-    /// Its scales.
+    /// Quantization groups per output feature.
     fn groups(&self) -> usize {
         self.chunks * CHUNK / self.form.shared
     }
 }
 
-/// Packs the parts of an expert's matrix as one; `None` where a scale is no number, in the working precision.
+/// Packs the parts of an expert's matrix as one; `None` if a scale or offset is not finite in the compute dtype.
 pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, Form)> {
     let (lie, codes, terms) = pack_parts(parts, true)?;
     let (mut words, mut are_numbers) = (Vec::with_capacity(codes.len() + terms.len()), true);
@@ -65,12 +64,12 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
     are_numbers.then_some((words, lie.form))
 }
 
-/// Codes and terms of all features, one behind the other, in a form that all parts fit into.
+/// The codes, scales and offsets of all parts, concatenated, in a format that can represent every part.
 fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Lie, Vec<u32>, Vec<Terms>)> {
     let form = parts.iter().map(|part| affine::form(part.dtype)).reduce(|a, b| Some(common(a?, b?)))??;
     let lie = Lie::new(form, expert, parts[0].cols);
     let outs = parts.iter().map(|part| part.rows).sum::<usize>();
-    // The copy engine brings two chunks of nibbles at once, also where a row's last has no other behind it.
+    // TMA loads two chunks of 4-bit codes at once, even at the end of the last row, so add a chunk of padding.
     let mut codes = vec![0; outs * lie.words() + CHUNK / 8];
     let mut terms = vec![Terms::default(); outs * lie.groups()];
     let mut first = 0;
@@ -83,7 +82,7 @@ fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Lie, Vec<u32>, V
     Some((lie, codes, terms))
 }
 
-/// Packs the parts of any other matrix as one; `None` where a scale is no number.
+/// Packs the parts of a non-expert matrix as one; `None` if a scale or offset is not finite.
 pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
     let (lie, codes, terms) = pack_parts(parts, false)?;
     let (form, outs) = (lie.form, parts.iter().map(|part| part.rows).sum::<usize>());
@@ -99,18 +98,18 @@ pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
     Some(Host { codes, scales, unit, form })
 }
 
-/// A form that both of them fit into.
+/// A format that can represent both `a` and `b`.
 fn common(a: Form, b: Form) -> Form {
     let shared = a.shared.min(b.shared);
     match (a.table, b.table) {
         _ if (a.bits, a.table) == (b.bits, b.table) => Form { shared, ..a },
-        // What codes stand for is a byte, too.
+        // Lookup table entries are bytes, so 8-bit codes can hold them directly.
         _ => Form { bits: 8, shared, table: None },
     }
 }
 
-/// What scales and offsets are divided by, for weights and them to fit into f16: a power of two, so that nothing
-/// is rounded by it.
+/// The divisor of scales and offsets that makes them and the weights fit f16. It is a power of two, so that the
+/// division is exact.
 fn unit(terms: &[Terms], form: Form) -> Option<f32> {
     let most = if form.bits == 4 && form.table.is_none() { 15.0 } else { 255.0 };
     let largest = terms.iter().fold(0.0f32, |largest, t| largest.max(t.scale.abs() * most).max(t.offset.abs()));
@@ -118,7 +117,7 @@ fn unit(terms: &[Terms], form: Form) -> Option<f32> {
     numbers.then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
 }
 
-/// A scale and its offset, as f16.
+/// A scale and its offset as two f16 in one word.
 fn both(terms: &Terms, unit: f32) -> u32 {
     let half = |x: f32| u32::from(f16::from_f32(x / unit).to_bits());
     half(terms.scale) | half(terms.offset) << 16
@@ -149,7 +148,7 @@ fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [
             let (chunk, step) = (run / 4, run % 4);
             for plane in 0..planes {
                 let words = &mut words[(chunk * planes + plane) * (CHUNK / 8)..][..CHUNK / 8];
-                // Four pairs of elements, so far apart.
+                // One word holds four pairs of elements, `stride` apart.
                 let word = |first: usize, apart: usize| {
                     let code = |i: usize| u32::from(codes[first + i] >> (4 * plane) & 15);
                     (0..4)

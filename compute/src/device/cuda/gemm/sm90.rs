@@ -1,4 +1,4 @@
-//! Linear layers of many rows on Hopper, with what follows them: see `cuda/gemm/gemm_sm90.cu`.
+//! Our Hopper GEMM (TMA and wgmma) with fused epilogues and split-K: see `cuda/gemm/gemm_sm90.cu`.
 
 #![allow(unsafe_code)]
 
@@ -15,13 +15,13 @@ use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::options::CudaOptions;
 
-/// Threads of a block.
+/// Threads per thread block.
 const THREADS: u32 = 320;
-/// Elements of a row that a thread of `sum_splits` has, and all its threads.
+/// Row elements per thread of the split-K reduction `sum_splits`, and the widest row that it supports.
 const SUMMED: usize = 8;
 const MOST_SUMMED: usize = 1024 * SUMMED;
 
-/// What the kernel takes.
+/// The kernel's argument struct.
 #[repr(C, align(128))]
 struct Arguments {
     weights: TensorMap,
@@ -29,21 +29,20 @@ struct Arguments {
     product: api::LinearMany,
 }
 
-/// The kernels.
 pub struct Dense {
     element: Element,
-    /// For each of the [`WIDTHS`].
+    /// One per entry of [`WIDTHS`].
     kernels: Vec<Kernel>,
     sum_splits: Kernel,
-    /// That are resident at once.
+    /// Thread blocks that can be resident at once.
     blocks: usize,
-    /// A tile of f32 for each of them; `None`: no sums are split.
+    /// Split-K scratch, one f32 tile per thread block; `None` disables split-K.
     sums: Option<GpuMemory>,
     tilings: Tilings,
 }
 
 impl Dense {
-    /// `None` where the GPU is no Hopper.
+    /// Returns `None` unless the GPU is a Hopper.
     pub fn new(context: &Arc<Context>, all: &Kernels, options: &CudaOptions) -> Result<Option<Self>> {
         if context.properties().capability != (9, 0) {
             return Ok(None);
@@ -62,36 +61,39 @@ impl Dense {
         }))
     }
 
-    /// Whether the copy engine can bring its rows.
+    /// TMA needs rows that are a multiple of 16 bytes.
     pub fn takes(job: &Job<'_>) -> bool {
         job.weight.ins().is_multiple_of(8)
     }
 
-    /// Whether it is done sooner than by the matrix library, or by the kernel for few rows; on an H200.
+    /// True if this kernel beats both cuBLASLt and the GEMV chain, as measured on an H200.
     pub fn is_fastest(job: &Job<'_>) -> bool {
         let Job { x, rows, weight, end, .. } = *job;
         let fastest = match rows {
             0..=16 => false,
             17..=FEW_ROWS => weight.is_plain(),
             33..=128 | 193..=256 => true,
-            // The library has tiles that fit these better.
+            // cuBLASLt has tiles that fit these row counts better.
             129..=192 | 257..=320 | 385..=448 if weight.is_plain() && end != End::Logits => false,
-            // It is as fast, but does not do SwiGLU, and would choose its algorithm for logits while answers wait.
+            // cuBLASLt is as fast, but does not fuse SwiGLU, and would autotune the logits GEMM while requests wait.
             _ => matches!(end, End::Swiglu | End::Logits),
         };
         fastest && Self::takes(job) && job.results().is_multiple_of(8) && x.unscaled.is_none()
     }
 
-    /// Runs a job whose weights lie at `weights` in the working precision; true where that made the norm too.
+    /// Runs `op` with the compute-dtype weights at address `weights`. Returns true if it also computed `next`.
     pub fn run(&mut self, stream: &Stream, job: Job<'_>, weights: u64, next: Next<'_>) -> Result<bool> {
         let Job { counts, x, rows, weight, bias, out, end } = job;
-        assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
+        assert!(x.unscaled.is_none(), "only the GEMV kernels can finish a deferred norm");
         let (ins, features, results) = (weight.ins(), weight.outs(), job.results());
         let ragged = !(results | out.cols()).is_multiple_of(8);
         let sums = self.sums.as_ref().filter(|_| end == End::Add && !ragged && results <= MOST_SUMMED);
         let tiling = self.tilings.of(Shape { rows, ins, features, ragged, may_split: sums.is_some() });
         let sums = sums.filter(|_| tiling.splits > 1);
-        assert!(sums.is_none_or(|sums| tiling.splits * rows * results * 4 <= sums.len()), "room for split sums");
+        assert!(
+            sums.is_none_or(|sums| tiling.splits * rows * results * 4 <= sums.len()),
+            "split-K scratch is too small"
+        );
         let map = |address, lines: usize, piece: usize, halved: bool| {
             let (dims, strides) = (&[ins as u64, lines as u64], &[(ins * self.element.size()) as u64]);
             let (piece, swizzle) = (&[64, piece as u32 >> u32::from(halved)], Swizzle::Bytes128);
@@ -99,7 +101,7 @@ impl Dense {
         };
         let arguments = Arguments {
             weights: map(weights, features, tiling.features(), end == End::Swiglu || tiling.paired)?,
-            // Rows that are not in use come sooner than zeros from outside of a map.
+            // Map all rows of the buffer: loading unused rows is faster than TMA's out-of-bounds zero fill.
             x: map(x.address(), x.rows(), tiling.rows, false)?,
             product: api::LinearMany {
                 bias: bias.map_or(0, Vector::address),
@@ -121,11 +123,14 @@ impl Dense {
         };
         let grid = Grid { cluster: tiling.cluster() as u32, ..Grid::new(tiling.grid(self.blocks), THREADS) };
         let kernel = self.kernels[tiling.width].with_shared(tiling.shared() as u32);
-        // SAFETY: the job was checked, and the maps end where x and the weights do; split sums have room.
+        // SAFETY: `op` was checked, the tensor maps end where x and the weights end, and the split-K sums fit.
         unsafe { kernel.overlap_raw(stream, grid, (&raw const arguments).cast())? };
         let Some(sums) = sums else { return Ok(false) };
         if let Some((norm, normed)) = next {
-            assert!(norm.weight.len() == results && normed.cols() == results && rows <= normed.rows(), "a norm");
+            assert!(
+                norm.weight.len() == results && normed.cols() == results && rows <= normed.rows(),
+                "RMSNorm: shape mismatch"
+            );
         }
         let arguments = api::SumSplits {
             x: out.address(),
@@ -139,7 +144,7 @@ impl Dense {
             eps: next.map_or(0.0, |(norm, _)| norm.eps),
         };
         let grid = Grid::new(rows, results.div_ceil(SUMMED).next_multiple_of(32) as u32);
-        // SAFETY: all have `rows` rows of `results`, as checked.
+        // SAFETY: all buffers hold `rows` rows of `width` elements, as checked.
         unsafe { self.sum_splits.overlap(stream, grid, &arguments)? };
         Ok(next.is_some())
     }

@@ -1,65 +1,65 @@
-//! How a linear layer of many rows is cut into tiles (`cuda/gemm/gemm_sm90.cu`).
+//! Tile selection for the Hopper GEMM (`cuda/gemm/gemm_sm90.cu`).
 //!
-//! Times are estimated and not measured, so that two runs add their sums in the same order.
+//! It uses a cost model rather than autotuning, so that every run has the same summation order.
 
 use std::collections::VecDeque;
 
-/// The kernels: features of a tile, and slices of a stage. The first takes any number of features.
+/// The kernel instantiations: (output features per tile, K slices per stage). Only the first supports ragged shapes.
 pub const WIDTHS: [(usize, usize); 10] =
     [(32, 4), (48, 2), (64, 2), (96, 2), (128, 1), (160, 1), (192, 1), (224, 2), (224, 1), (256, 1)];
-/// Sums of a tile, most.
+/// Maximum outputs per tile.
 pub const LARGEST_TILE: usize = 128 * 256;
-/// Shared memory of a block: all of a multiprocessor.
+/// Shared memory per thread block: all that an SM has.
 pub const SHARED: usize = 232_448;
-/// Input features of a slice, and their bytes.
+/// Input features per K slice, and their size in bytes.
 const SLICE: usize = 64;
 const LINE: usize = 2 * SLICE;
-/// Stages of the ring, most.
+/// Maximum pipeline stages.
 const STAGES: usize = 32;
-/// Rows that go through all weights together: they stay in the L2 cache.
+/// Rows that sweep all the weights together, so that their activations stay in L2.
 const BAND: usize = 2048;
-/// More than any step has kinds of products.
+/// More than the number of distinct GEMM shapes in any step.
 const REMEMBERED: usize = 32;
 
-/// A product.
+/// The shape of a GEMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     pub rows: usize,
     pub ins: usize,
     pub features: usize,
-    /// Results cannot be stored 8 at a time.
+    /// The output cannot be stored in vectors of 8 elements.
     pub ragged: bool,
-    /// Several blocks may share the input features of a tile.
+    /// Split-K is allowed.
     pub may_split: bool,
 }
 
-/// A product, cut up.
+/// How a GEMM is divided among thread blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tiling {
     shape: Shape,
-    /// In [`WIDTHS`].
+    /// Index into [`WIDTHS`].
     pub width: usize,
-    /// Of a tile.
+    /// Rows per tile.
     pub rows: usize,
-    /// Blocks that share a tile's input features.
+    /// The split-K factor.
     pub splits: usize,
-    /// Blocks come in clusters of two, whose tiles have the same weights.
+    /// Thread blocks form clusters of two that share weights through TMA multicast.
     pub paired: bool,
 }
 
-/// The tilings that were chosen last. A choice takes longer than a launch, and all layers of a step need the same.
+/// Recently selected tilings. Selection takes longer than a launch, and every layer of a step has the same shapes.
 pub struct Tilings {
     blocks: usize,
     newest_first: VecDeque<Tiling>,
 }
 
 impl Tilings {
-    /// For a GPU on which so many blocks are resident at once.
+    /// `blocks` is the number of thread blocks that can be resident at once.
     pub fn new(blocks: usize) -> Self {
         Self { blocks, newest_first: VecDeque::with_capacity(REMEMBERED) }
     }
 
-    /// The best for a product.
+    /// The best tiling for `shape`.
     pub fn of(&mut self, shape: Shape) -> Tiling {
         if let Some(known) = self.newest_first.iter().find(|tiling| tiling.shape == shape) {
             return *known;
@@ -71,11 +71,11 @@ impl Tilings {
 }
 
 impl Tiling {
-    /// The one with which so many blocks are done soonest.
+    /// The tiling with the lowest estimated time on `blocks` thread blocks.
     fn best(shape: Shape, blocks: usize) -> Self {
         let widths = 0..if shape.ragged { 1 } else { WIDTHS.len() };
         let splits: &[usize] = if shape.may_split { &[1, 2, 4] } else { &[1] };
-        // Rows are shared evenly between as few tiles as one warpgroup has room for, or two.
+        // Spread the rows evenly over as few tiles as possible, of one warpgroup (64 rows) or two.
         let heights = [(128, false), (128, true), (64, false), (64, true)].map(|(most, paired)| {
             let tiles = shape.rows.div_ceil(most).next_multiple_of(1 + usize::from(paired));
             (shape.rows.div_ceil(tiles).next_multiple_of(8), paired)
@@ -84,10 +84,10 @@ impl Tiling {
         cuts.flat_map(|(width, splits)| heights.map(|(rows, paired)| Self { shape, width, rows, splits, paired }))
             .filter(|tiling| tiling.is_possible(blocks))
             .min_by_key(|tiling| (1e3 * tiling.microseconds(blocks)) as u64)
-            .expect("the narrowest tiles of 64 rows are possible")
+            .expect("the narrowest 64-row tiling is always valid")
     }
 
-    /// A pair has rows for both; each split has something to add up, and room for its sums.
+    /// Both thread blocks of a pair need rows; each split needs at least one stage, and scratch space for its sums.
     fn is_possible(&self, blocks: usize) -> bool {
         let stages = self.shape.ins.div_ceil(SLICE * self.depth());
         (!self.paired || self.shape.rows > 64)
@@ -95,23 +95,23 @@ impl Tiling {
             && (self.splits == 1 || (self.splits <= stages && self.tiles() <= blocks))
     }
 
-    /// A soft maximum of four limits, and the ends of tiles. The rates are fitted to times on an H200.
+    /// Estimated time: a soft maximum of four bottlenecks, plus the epilogues. The rates are fitted on an H200.
     fn microseconds(&self, blocks: usize) -> f64 {
         let [features, rows, stages] = [self.features(), self.rows, self.stages()].map(|count| count as f64);
         let (tiles, passes) = (self.tiles() as f64, self.tiles().div_ceil(blocks) as f64);
         let slices = self.shape.ins.div_ceil(SLICE * self.splits) as f64;
         let tensor_cores = passes * slices * self.rows.div_ceil(64) as f64 * (features + 5.4) / 850.0;
-        // All stages but one are on their way, for a microsecond.
+        // All stages but one are in flight, with a latency of one microsecond.
         let ring = passes * slices / self.depth() as f64 / (stages - 1.0);
         let cache = tiles * slices * (features / self.cluster() as f64 + 0.74 * rows) / 79_000.0;
-        // Short runs of a feature are read more slowly, and so is all by fewer blocks.
+        // Short contiguous reads are slower, and so is leaving SMs idle.
         let slower = (1.0 + 0.062 / self.depth() as f64) * (passes * blocks as f64 / tiles).sqrt().sqrt().sqrt();
         let memory = (self.shape.features * self.shape.ins) as f64 / 2.3e6 * slower;
         let limits: f64 = [tensor_cores, ring, cache, memory].iter().map(|time| time.powi(4)).sum();
         limits.sqrt().sqrt() + passes * rows * features / if self.shape.may_split { 6500.0 } else { 13_000.0 }
     }
 
-    /// Of a tile.
+    /// Output features per tile.
     pub fn features(&self) -> usize {
         WIDTHS[self.width].0
     }
@@ -120,17 +120,17 @@ impl Tiling {
         WIDTHS[self.width].1
     }
 
-    /// Blocks of a cluster.
+    /// Thread blocks per cluster.
     pub fn cluster(&self) -> usize {
         1 + usize::from(self.paired)
     }
 
-    /// Rows of a cluster's tiles.
+    /// Rows per cluster.
     fn height(&self) -> usize {
         self.rows * self.cluster()
     }
 
-    /// All of them, each split by itself.
+    /// Number of tiles, counting each split separately.
     fn tiles(&self) -> usize {
         self.shape.rows.div_ceil(self.height())
             * self.shape.features.div_ceil(self.features())
@@ -138,30 +138,30 @@ impl Tiling {
             * self.cluster()
     }
 
-    /// The fewest of so many blocks that are done as soon as all would be.
+    /// The smallest grid that needs no more waves than `blocks` thread blocks would.
     pub fn grid(&self, blocks: usize) -> usize {
         self.tiles().div_ceil(self.tiles().div_ceil(blocks)).next_multiple_of(self.cluster())
     }
 
-    /// Clusters, one below the other, that go through all weights together.
+    /// Number of clusters along the rows that sweep all the weights together: see [`BAND`].
     pub fn band(&self) -> usize {
         let bands = (self.shape.rows + BAND / 2) / BAND;
         self.shape.rows.div_ceil(self.height() * bands.max(1))
     }
 
-    /// Bytes of a stage, and of what is beside the ring.
+    /// Shared memory in bytes: per stage, and outside the pipeline.
     fn bytes(&self) -> (usize, usize) {
         let lines = self.rows + self.features();
         (self.depth() * lines * LINE, 1024 + self.rows.next_multiple_of(64).saturating_sub(lines) * LINE)
     }
 
-    /// Of the ring.
+    /// Number of pipeline stages.
     pub fn stages(&self) -> usize {
         let (stage, beside) = self.bytes();
         ((SHARED - beside) / stage).min(STAGES)
     }
 
-    /// Bytes of a block's shared memory.
+    /// Bytes of shared memory per thread block.
     pub fn shared(&self) -> usize {
         let (stage, beside) = self.bytes();
         self.stages() * stage + beside
@@ -174,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// Features and rows of a tile, and splits, that an H200 was fastest with.
+    /// The expected (features, rows, splits) are the fastest as measured on an H200.
     #[test]
     fn llama_3_8b_has_the_tiles_that_were_measured() {
         let tile = |rows, (ins, features)| {

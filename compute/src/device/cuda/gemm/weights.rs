@@ -1,4 +1,4 @@
-//! Weights on their way into a device: which form each kind takes there.
+//! Weight loading: selects each matrix's GPU layout (compute dtype, FP8 or quantized).
 
 use std::sync::Arc;
 
@@ -36,9 +36,9 @@ impl CudaDevice {
         self.place(self.experts_at, parts)
     }
 
-    fn place(&mut self, place: Place, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+    fn place(&mut self, placement: Place, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let (element, cols) = (self.options.element, width(parts)?);
-        let (memory, elements) = self.load_parts(parts, element.suffix(), element.size(), place)?;
+        let (memory, elements) = self.load_parts(parts, element.suffix(), element.size(), placement)?;
         let outs = elements / cols.max(1);
         Ok(Matrix::new(memory, outs, cols, Layout::Plain))
     }
@@ -46,13 +46,13 @@ impl CudaDevice {
     /// See [`Device::load_vector`].
     pub(crate) fn vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
         if parts.iter().any(fp8::is_fp8) {
-            return Err(DeviceError::Unsupported("CUDA: a vector in FP8".into()));
+            return Err(DeviceError::Unsupported("CUDA: norm weights or bias in FP8".into()));
         }
         let (memory, elements) = self.load_parts(parts, DType::F32.to_string().as_str(), 4, Place::Gpu)?;
         Ok(Vector::new(memory, elements))
     }
 
-    /// Waits until all weights are there; what loading needed is given back.
+    /// Waits until all weights are on the GPU, and frees the loader's buffers.
     pub fn loaded(&mut self) -> Result<()> {
         self.context.bind()?;
         self.linears.packed().loaded();
@@ -63,8 +63,8 @@ impl CudaDevice {
         self.linears.fp8().check(&self.stream)
     }
 
-    /// Weights come in the background: gives the stream all that is on its way, so
-    /// that what it is given next finds them. For whatever reads weights.
+    /// Weights load in the background. This enqueues all pending uploads, so that later work on the stream sees them.
+    /// Call it before anything that reads weights.
     pub(crate) fn settle(&mut self) -> Result<()> {
         let Some(loader) = self.loader.as_mut().filter(|loader| loader.is_busy()) else { return Ok(()) };
         let settled = loader.settle(&self.stream);
@@ -74,13 +74,13 @@ impl CudaDevice {
         settled
     }
 
-    /// Begins to load a matrix that is all FP8; else as [`load_parts`](Self::load_parts).
+    /// Like [`load_parts`](Self::load_parts), for a matrix that is entirely FP8 and stays so.
     fn load_fp8(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         self.context.bind()?;
         if self.loader.is_none() {
             self.loader = Some(Loader::new(&self.context)?);
         }
-        let Self { loader: Some(loader), kernels, stream, linears, .. } = self else { unreachable!("made above") };
+        let Self { loader: Some(loader), kernels, stream, linears, .. } = self else { unreachable!("created above") };
         let matrix = linears.fp8().load(loader, stream, kernels, parts);
         if matrix.is_err() {
             self.loader = None;
@@ -88,24 +88,24 @@ impl CudaDevice {
         matrix
     }
 
-    /// Begins to load `parts`, one behind the other; elements of all. They are there
-    /// for whatever comes after [`settle`](Self::settle).
+    /// Starts loading `parts`, concatenated and converted to `to`, and returns the memory and the element count. The
+    /// data is valid for work enqueued after [`flush_loads`](Self::flush_loads).
     fn load_parts(
         &mut self,
         parts: &[RawTensor<'_>],
         to: &str,
         size: usize,
-        place: Place,
+        placement: Place,
     ) -> Result<(Arc<GpuMemory>, usize)> {
         self.context.bind()?;
         if self.loader.is_none() {
             self.loader = Some(Loader::new(&self.context)?);
         }
         let Self { loader: Some(loader), kernels, stream, context, linears, .. } = self else {
-            unreachable!("made above")
+            unreachable!("created above")
         };
         let elements = parts.iter().map(|p| p.rows * p.cols).sum::<usize>();
-        let memory = Arc::new(GpuMemory::at(place, context, elements * size, "weights")?);
+        let memory = Arc::new(GpuMemory::at(placement, context, elements * size, "weights")?);
         let mut at = 0;
         parts.iter().filter(|part| !fp8::is_fp8(part)).try_for_each(crate::device::fp8::check)?;
         for part in parts {
@@ -113,13 +113,13 @@ impl CudaDevice {
                 linears.fp8().load_widened(loader, stream, kernels, part, &memory, at)
             } else if let Some(bytes) = load::widened(part) {
                 let part = RawTensor { dtype: DType::F32, bytes: &bytes, stored: None, scales: None, ..*part };
-                // Before the bytes go.
+                // Flush before `bytes` is dropped.
                 loader.load(stream, kernels, &part, to, size, &memory, at).and_then(|()| loader.settle(stream))
             } else {
                 loader.load(stream, kernels, part, to, size, &memory, at)
             };
             if let Err(error) = begun {
-                // What was loaded so far lacks something: nobody may go on with it.
+                // The load is incomplete, so the loader must not be used again.
                 self.loader = None;
                 return Err(error);
             }
@@ -129,11 +129,11 @@ impl CudaDevice {
     }
 }
 
-/// Input features of a matrix, which all its parts must have.
+/// The number of input features, which must be the same in all parts.
 fn width(parts: &[RawTensor<'_>]) -> Result<usize> {
     let cols = parts.first().map_or(0, |part| part.cols);
     match parts.iter().all(|part| part.cols == cols) {
         true => Ok(cols),
-        false => Err(DeviceError::Unsupported("stacked weights of different widths".into())),
+        false => Err(DeviceError::Unsupported("stacked weights differ in their number of input features".into())),
     }
 }

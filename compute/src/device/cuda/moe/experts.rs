@@ -1,5 +1,5 @@
-//! Feed-forwards of experts: which of them a row is given to is decided on the device,
-//! and only the weights of those are read. See `cuda/moe/dispatch.cu`.
+//! MoE layers. Routing runs on the GPU, and only the selected experts' weights are read. An *assignment* is one (row,
+//! expert) pair. See `cuda/moe/dispatch.cu`.
 
 #![allow(unsafe_code)]
 
@@ -22,77 +22,72 @@ use crate::device::cuda::options::CudaOptions;
 use crate::device::experts::{Expert, Experts};
 use crate::device::{DeviceError, Result};
 
-/// Most experts of a layer, and most that a row is given to (`cuda/moe/dispatch.cu`).
+/// Maximum experts per layer and per token (`cuda/moe/dispatch.cu`).
 const MOST: (usize, usize) = (512, 32);
-/// Threads of `place`.
+/// Threads per thread block of the `place` kernel.
 const PLACE_THREADS: u32 = 1024;
-/// Most rows, and experts, of `route_few`.
+/// Maximum rows and experts of the single-block routing kernel `route_few`.
 const ROUTED_AT_ONCE: (usize, usize) = (32, 128);
-/// Rows, and features, of a block of the kernel for many.
+/// Rows and output features per thread block of the grouped GEMM.
 const TILE: usize = 128;
 
-/// Where matrices of a layer's experts lie, for the kernels.
+/// One projection of all experts of a layer, as the kernels address it.
 pub struct Weights {
-    /// `[experts, 2]`: of a matrix and its bias.
+    /// `[experts, 2]`: the addresses of each matrix and its bias.
     pub addresses: GpuMemory,
-    /// What [`Many`] has for them, if they are not quantised.
+    /// TMA tensor maps for [`Sm90GroupedGemm`]; only for unquantized weights in GPU memory.
     pub maps: Option<GpuMemory>,
-    /// From one feature to the next.
+    /// Bytes per output feature.
     pub feature_bytes: usize,
-    /// Where they are quantised.
+    /// The quantization format, if any.
     pub form: Option<Form>,
-    /// The same as kernels are told.
+    /// `form` as the kernels receive it.
     pub coding: api::Coding,
 }
 
-/// A kernel for weights of the working precision, and its like for quantised ones.
+/// A kernel's instantiations for unquantized and for quantized weights.
 pub struct Either(pub [Kernel; 2]);
 
 impl Either {
-    /// Finds both.
     pub fn new(kernels: &Kernels, name: &str, shared: u32) -> Result<Self> {
         Ok(Self([kernels.typed(name, shared)?, kernels.typed(&format!("{name}_packed"), shared)?]))
     }
 
-    /// The one that takes these.
     pub fn of(&self, weights: &Weights) -> Kernel {
         self.0[usize::from(weights.form.is_some())]
     }
 }
 
-/// Those of a layer.
 struct Addresses {
     gate_up: Weights,
     down: Weights,
 }
 
-/// Memory for steps of so many rows through layers of one shape.
+/// Scratch buffers for up to `rows` rows, shared by all layers of one shape.
 struct Room {
     rows: usize,
     experts: usize,
     chosen: usize,
     scores: Buffer,
     weights: GpuMemory,
-    /// `picked`, `source`, `place`, then `first`.
+    /// The routing arrays `picked`, `source`, `place` and `first` (see `cuda/api.h`), concatenated.
     picks: GpuMemory,
     gate_up: Buffer,
     activated: Buffer,
     made: Buffer,
 }
 
-/// What a step has for the experts of a layer.
+/// A step's assignments in one layer, sorted by expert.
 pub struct Picks {
-    /// Address of where the rows of each begin.
+    /// Address of each expert's first index among the sorted assignments.
     pub first: u64,
-    /// Of the layer.
     pub experts: usize,
-    /// Of them, for each row.
+    /// Experts per row.
     pub chosen: usize,
-    /// Of the step.
     pub rows: usize,
 }
 
-/// The kernels and their memory.
+/// The MoE kernels and their buffers.
 pub struct Mixtures {
     context: Arc<Context>,
     element: Element,
@@ -100,19 +95,18 @@ pub struct Mixtures {
     route_few: Kernel,
     place: Kernel,
     few: Few,
-    /// Any number of rows takes the kernels for many.
+    /// Every batch size uses the grouped GEMM.
     batch_invariant: bool,
     linear: Either,
-    /// In its place on Hopper.
+    /// Replaces `linear` on Hopper.
     many: Option<Many>,
     combine: Kernel,
-    /// By the address of the layer's router.
+    /// Keyed by the address of the layer's router.
     layers: BTreeMap<u64, Addresses>,
     room: Option<Room>,
 }
 
 impl Mixtures {
-    /// Loads the kernels.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
         let CudaOptions { element, batch_invariant, .. } = *options;
         Ok(Self {
@@ -131,23 +125,23 @@ impl Mixtures {
         })
     }
 
-    /// Makes ready for steps of up to `rows` rows through `layer`.
+    /// Validates `layer`, uploads its weight addresses, and allocates scratch for up to `rows` rows.
     pub fn reserve(&mut self, stream: &Stream, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         let (experts, chosen) = (layer.experts.len(), layer.routing.chosen);
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
-            return Err(DeviceError::Unsupported("a mixture of no experts".into()));
+            return Err(DeviceError::Unsupported("MoE layer without experts".into()));
         };
         if experts > MOST.0 || chosen > MOST.1 {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: {experts} experts of which {chosen} are chosen; at most {} and {}",
+                "CUDA: {experts} experts with {chosen} per token; the limits are {} and {}",
                 MOST.0, MOST.1
             )));
         }
         if !gate_up.ins().is_multiple_of(8) || !down.ins().is_multiple_of(8) {
-            return Err(DeviceError::Unsupported("CUDA: experts whose widths are no multiples of 8".into()));
+            return Err(DeviceError::Unsupported("CUDA: expert dimensions must be multiples of 8".into()));
         }
         if gate_up.ins().max(down.ins()) > gemv::WIDTH {
-            return Err(DeviceError::Unsupported(format!("CUDA: experts wider than {}", gemv::WIDTH)));
+            return Err(DeviceError::Unsupported(format!("CUDA: expert dimensions must not exceed {}", gemv::WIDTH)));
         }
         let shape = |e: &Expert<Matrix, Vector>| (e.gate_up.outs(), e.gate_up.ins(), e.down.outs(), e.down.ins());
         for expert in &layer.experts {
@@ -156,7 +150,7 @@ impl Mixtures {
             }
             if [&expert.gate_up, &expert.down].iter().any(|matrix| matrix.fp8().is_some() || matrix.packed().is_some())
             {
-                return Err(DeviceError::Unsupported("CUDA: experts that were not loaded as such".into()));
+                return Err(DeviceError::Unsupported("CUDA: expert weights must be loaded with load_expert".into()));
             }
         }
         let gate_ups = self.addresses(stream, layer, |e| (&e.gate_up, e.gate_up_bias.as_ref()))?;
@@ -197,11 +191,11 @@ impl Mixtures {
         let all: Vec<(&Matrix, Option<&Vector>)> = layer.experts.iter().map(part).collect();
         let (form, feature_bytes) = (all[0].0.strips(), all[0].0.feature_bytes());
         if all.iter().any(|(matrix, _)| matrix.strips() != form) {
-            return Err(DeviceError::Unsupported("CUDA: quantised experts of one layer in different types".into()));
+            return Err(DeviceError::Unsupported("CUDA: one layer's experts differ in quantization format".into()));
         }
         let addresses: Vec<u64> =
             all.iter().flat_map(|(matrix, bias)| [matrix.address(), bias.map_or(0, Vector::address)]).collect();
-        // No GPU has tried yet whether the copy engine brings boxes from the host's memory.
+        // TMA loads from host memory are untested on real GPUs, so experts there do not use them.
         let many = self.many.as_ref().filter(|_| form.is_none() && !all.iter().any(|(matrix, _)| matrix.is_on_host()));
         let maps = many.map(|many| many.maps(all.iter().map(|(matrix, _)| *matrix))).transpose()?;
         Ok(Weights {
@@ -222,8 +216,7 @@ impl Mixtures {
         Ok(memory)
     }
 
-    /// `out[r] += ` what its experts make of the first `rows` rows of `x`, each chosen by
-    /// those of `routed`.
+    /// Routes the first `rows` rows by `routed`, and adds the weighted expert outputs for `x` to `out`.
     pub fn run(
         &mut self,
         stream: &Stream,
@@ -235,11 +228,14 @@ impl Mixtures {
         out: &Buffer,
     ) -> Result<()> {
         let (Some(room), Some(addresses)) = (&self.room, self.layers.get(&layer.router.address())) else {
-            return Err(DeviceError::System("a layer of experts that no room was made for".into()));
+            return Err(DeviceError::System("MoE layer was not prepared with reserve_experts".into()));
         };
         let (experts, chosen) = (layer.experts.len(), layer.routing.chosen);
-        assert!(rows <= room.rows && (experts, chosen) == (room.experts, room.chosen), "a mixture's room");
-        assert!(out.is_single(), "a mixture's rows");
+        assert!(
+            rows <= room.rows && (experts, chosen) == (room.experts, room.chosen),
+            "MoE scratch has the wrong shape"
+        );
+        assert!(out.is_single(), "MoE output must be f32");
         let router =
             Job { counts, x: routed, rows, weight: &layer.router, bias: None, out: &room.scores, end: End::Logits };
         linears.plain(stream, router)?;
@@ -275,7 +271,7 @@ impl Mixtures {
         if !self.batch_invariant && self.few.run(stream, &work)? {
             return Ok(());
         }
-        assert!(x.unscaled.is_none(), "only the kernel for few rows scales its input");
+        assert!(x.unscaled.is_none(), "only the GEMV kernels can finish a deferred norm");
         let all = Picks { first, experts, chosen, rows };
         let many = |x, source, weights, gating, out| match &self.many {
             Some(many) => many.run(stream, x, source, &all, weights, gating, out),
@@ -298,16 +294,16 @@ impl Mixtures {
             chosen: chosen as u32,
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048), 256);
-        // SAFETY: as above; `out` holds `rows` rows of the width of `made`.
+        // SAFETY: the scratch holds `rows` rows, as checked; `out` holds `rows` rows as wide as `expert_out`.
         unsafe { self.combine.overlap(stream, grid, &combine) }
     }
 
-    /// Which experts the rows are given to, and where those of each lie.
+    /// Selects each row's experts and sorts the assignments by expert.
     fn choose(&self, stream: &Stream, route: &api::Route, rows: usize) -> Result<()> {
         let experts = route.experts as usize;
         if !self.batch_invariant && rows <= ROUTED_AT_ONCE.0 && experts <= ROUTED_AT_ONCE.1 {
-            // SAFETY: all rooms hold `rows` rows, or as many picks, as checked; `first` has a word for
-            // each expert and one more.
+            // SAFETY: the scratch buffers hold `rows` rows and their assignments, as checked; `first` has `experts + 1`
+            // words.
             return unsafe { self.route_few.overlap(stream, Grid::new(1, PLACE_THREADS), route) };
         }
         let placed = api::PlacePicks {
@@ -326,8 +322,8 @@ impl Mixtures {
         }
     }
 
-    /// Linear layers of the experts, each over the rows that are its own. Rows of `x` are
-    /// told by `source`, or lie as those of `out` do where it is 0.
+    /// Multiplies each expert's matrix with the rows assigned to it. `source` is the address of the gather indices into
+    /// `x`, or 0 if `x` is already sorted like `out`.
     fn multiply(
         &self,
         stream: &Stream,
@@ -352,11 +348,10 @@ impl Mixtures {
             reserved: 0,
             coding: weights.coding,
         };
-        // Each expert may have one that is not full.
+        // Each expert may have one partly filled tile.
         let tiles = rows * chosen / TILE + experts.min(rows * chosen);
         let blocks = (out.cols().div_ceil(TILE) as u32, tiles as u32, 1);
-        // SAFETY: the matrices have these widths, as checked when room was made, and
-        // an expert has at most all rows.
+        // SAFETY: the matrices have these widths, as checked in `reserve`, and no expert has more than `rows` rows.
         unsafe { self.linear.of(weights).overlap(stream, Grid { blocks, threads: 256, cluster: 1 }, &arguments) }
     }
 }

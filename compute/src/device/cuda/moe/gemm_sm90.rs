@@ -1,4 +1,4 @@
-//! Linear layers of experts with many rows, as in prompts, on Hopper, with what their gates leave: see
+//! Hopper's grouped GEMM for MoE layers with many rows, as in prefill, with a fused gated activation: see
 //! `cuda/moe/gemm_sm90.cuh`.
 
 #![allow(unsafe_code)]
@@ -15,23 +15,22 @@ use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::experts::Gating;
 
-/// Places of a tile, and features of its halves.
+/// Rows per tile, and output features per half tile.
 const TILE: usize = 128;
-/// Threads of a block, and bytes of its memory.
+/// Threads and bytes of shared memory per thread block.
 const THREADS: u32 = 384;
 const SHARED: u32 = 197_632;
 
-/// The kernels.
 pub struct Many {
     element: Element,
     blocks: usize,
     kernel: Either,
-    /// Which tile is next, for the blocks; zeros between launches.
+    /// The counter from which thread blocks take their next tile; zero between launches.
     drawn: GpuMemory,
 }
 
 impl Many {
-    /// Loads them, where the GPU has what they need.
+    /// Returns `None` unless the GPU is a Hopper.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, element: Element) -> Result<Option<Self>> {
         if context.properties().capability != (9, 0) {
             return Ok(None);
@@ -46,7 +45,7 @@ impl Many {
         }))
     }
 
-    /// How the copy engine finds tiles of matrices that are not quantised.
+    /// The TMA tensor maps of unquantized expert matrices.
     pub fn maps<'a>(&self, matrices: impl Iterator<Item = &'a Matrix>) -> Result<Vec<[u64; 16]>> {
         let map = |matrix: &Matrix| {
             let tensor = Tensor {
@@ -62,9 +61,9 @@ impl Many {
         matrices.map(map).collect()
     }
 
-    /// What each expert makes of its places, for which rows of `x` are told by `source`, or lie as those of `out` do
-    /// where it is 0; with a gate, what that leaves of the other half of the features. False where the kernels do
-    /// not take it.
+    /// Multiplies each expert's matrix with the rows assigned to it, and applies `gating` if given. `source` is the
+    /// address of the gather indices into `x`, or 0 if `x` is already sorted like `out`. Returns false if the kernel
+    /// does not support the shape or the weights.
     pub fn run(
         &self,
         stream: &Stream,
@@ -99,7 +98,7 @@ impl Many {
         };
         let tiles = (picks.rows * picks.chosen / TILE + picks.experts) * outs.div_ceil(2 * TILE);
         let grid = Grid::new(tiles.min(self.blocks), THREADS);
-        // SAFETY: the matrices have these widths, as checked when room was made, and an expert has at most all rows.
+        // SAFETY: the matrices have these widths, as checked in `reserve`, and no expert has more than all rows.
         unsafe { self.kernel.of(weights).overlap(stream, grid, &arguments)? };
         Ok(true)
     }

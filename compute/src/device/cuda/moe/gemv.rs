@@ -1,4 +1,4 @@
-//! Experts of few rows, where the weights' way from memory is the time: see `cuda/moe/gemv.cuh`.
+//! MoE GEMV for few rows, which is bound by the bandwidth of reading the weights: see `cuda/moe/gemv.cuh`.
 
 #![allow(unsafe_code)]
 
@@ -14,21 +14,21 @@ use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::gemm::chain::{PACE, SPARED};
 use crate::device::experts::Gating;
 
-/// Most elements of a feature.
+/// Maximum input features.
 pub const WIDTH: usize = 1 << 14;
-/// Warps of a block that multiply, and all its threads.
+/// Consumer warps and total threads per thread block.
 const WARPS: usize = api::EXPERTS_FEW_WARPS as usize;
 const THREADS: u32 = 32 * (api::EXPERTS_FEW_WARPS + 1);
-/// What the kernels have of a block's memory beside their slots.
+/// Shared memory in bytes that the kernels need in addition to their pipeline slots.
 const OWN: u32 = 28 << 10;
-/// The same of the kernel that does both halves, and blocks of its clusters.
+/// The same overhead for the fused kernel, and its thread blocks per cluster.
 const BOTH_OWN: u32 = 30 << 10;
 const CLUSTER: u32 = 2;
 
-/// A step's rows, and the layer that they go through.
+/// One MoE layer call.
 pub struct Work<'a> {
     pub x: &'a Buffer,
-    /// What lies between the halves.
+    /// The output of the gated activation, and the input of the down projection.
     pub activated: &'a Buffer,
     pub out: &'a Buffer,
     pub route: &'a api::Route,
@@ -43,75 +43,75 @@ impl Work<'_> {
         self.rows * self.route.chosen as usize
     }
 
-    /// Experts that have rows, at most.
+    /// Upper bound on the experts that have rows.
     fn experts(&self) -> usize {
         self.picks().min(self.route.experts as usize)
     }
 
-    /// Bytes behind the slots of `down`, for what is made of each pick.
+    /// Shared memory after the down projection's slots, for the output of each assignment.
     fn behind(&self, tile: usize) -> usize {
         self.picks() * (4 * tile + 8)
     }
 
-    /// The cut of `down` with which so many blocks, of so many bytes, are through soonest.
+    /// The fastest tiling of the down projection for `blocks` thread blocks with `available` bytes each.
     fn cut_down(&self, room: usize, blocks: usize) -> Cut {
         let turns = |tile: usize| self.out.cols().div_ceil(tile).div_ceil(blocks);
-        // Widening takes as long for few features as for 16.
+        // Dequantizing a small tile takes as long as one of 16 features.
         let cost = |tile| (if self.down.form.is_some() { turns(tile) } else { 0 }, turns(tile) * tile);
         Cut::new(self.down, |tile| room.saturating_sub(self.behind(tile)), self.experts(), cost)
     }
 
-    /// That of the gates, and its items.
+    /// The tiling of the gate/up projection, and its number of work items.
     fn cut_gates(&self, room: usize) -> (Cut, usize) {
         let cut = Cut::new(self.gate_up, |_| room, usize::MAX, |_| ());
         (cut, self.activated.cols().div_ceil(cut.tile / 2) * self.experts())
     }
 }
 
-/// How matrices are cut up.
+/// How expert matrices are divided into work items.
 #[derive(Clone, Copy)]
 struct Cut {
-    /// Features of an item.
+    /// Output features per work item.
     tile: usize,
-    /// Items that are on their way to a block.
+    /// Work items in flight per thread block.
     slots: usize,
-    /// Of all of them.
+    /// Shared memory for all slots.
     bytes: usize,
 }
 
 impl Cut {
-    /// Where a block has `room(tile)` bytes for its `items`: of the least cost, and of the same cost the largest.
+    /// The cheapest tile, and among equals the largest, for a thread block with `items` work items and
+    /// `available(tile)` bytes.
     fn new<C: Ord>(weights: &Weights, room: impl Fn(usize) -> usize, items: usize, cost: impl Fn(usize) -> C) -> Self {
         let fit = |tile: usize| (room(tile) / (tile * weights.feature_bytes)).min(WARPS);
         let tile =
             [16, 12, 8, 4].into_iter().filter(|&tile| fit(tile) >= 3).min_by_key(|&tile| cost(tile)).unwrap_or(2);
-        // All at once, or so that no warp is left over.
+        // Either all items at once, or a slot count that divides the warps evenly.
         let slots =
             (1..=fit(tile).min(items)).rfind(|&slots| slots == items || WARPS.is_multiple_of(slots)).unwrap_or(1);
         Self { tile, slots, bytes: slots * tile * weights.feature_bytes }
     }
 }
 
-/// Both halves for very few rows in one launch.
+/// Routing and both projections in one launch, for very few rows.
 struct Both {
     kernel: Either,
-    /// That are resident at once.
+    /// Maximum resident clusters.
     clusters: u32,
-    /// Where its blocks meet.
+    /// The grid barrier's counter.
     meeting: GpuMemory,
 }
 
-/// The kernels.
+/// The MoE GEMV kernels.
 pub struct Few {
     context: Arc<Context>,
     gate: Either,
     down: Either,
-    /// On Hopper.
+    /// Hopper only.
     both: Option<Both>,
 }
 
 impl Few {
-    /// Finds them.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream) -> Result<Self> {
         let shared = context.properties().shared_memory;
         let both = if context.properties().capability == (9, 0) {
@@ -131,7 +131,7 @@ impl Few {
         })
     }
 
-    /// Adds what their experts make of rows that have chosen them; false where they are too many.
+    /// Adds the expert outputs of rows that are already routed. Returns false if there are too many rows.
     pub fn run(&self, stream: &Stream, work: &Work<'_>) -> Result<bool> {
         if work.rows > api::EXPERTS_FEW_ROWS as usize || work.picks() > api::EXPERTS_FEW_PLACES as usize {
             return Ok(false);
@@ -143,8 +143,8 @@ impl Few {
         let [gate, down] = self.halves(work, [(gates, blocks), (downs, tiles.min(most))]);
         let first = self.gate.of(work.gate_up).with_shared(gates.bytes as u32);
         let second = self.down.of(work.down).with_shared((downs.bytes + work.behind(downs.tile)) as u32);
-        // SAFETY: the matrices have these widths, as checked when room was made, which holds as many
-        // picks; the step's rows are in `x`, and `out` holds as many of the matrices' width.
+        // SAFETY: `reserve` checked the matrices' widths and sized the scratch for these assignments. `x` holds the
+        // step's rows, and `out` as many rows of the output width.
         unsafe {
             first.overlap(stream, Grid::new(blocks, THREADS), &gate)?;
             second.overlap(stream, Grid::new(tiles, THREADS), &down)?;
@@ -152,12 +152,12 @@ impl Few {
         Ok(true)
     }
 
-    /// The same for very few rows, which choose their experts in the same launch; its blocks wait for each other.
+    /// Like [`run`](Self::run), but also routes, in a single launch whose thread blocks wait for each other.
     pub fn route_and_run(&self, stream: &Stream, work: &Work<'_>) -> Result<bool> {
         let takes = work.rows <= api::EXPERTS_FEW_CHOOSERS as usize
             && work.picks() <= api::EXPERTS_FEW_CHOSEN as usize
             && work.route.experts <= api::EXPERTS_FEW_CHOICES
-            && work.activated.cols() <= work.x.cols() // a block with many small tiles of `down` would pause after each
+            && work.activated.cols() <= work.x.cols() // many small `down` tiles would each stall a thread block
             && work.gate_up.form.is_some() == work.down.form.is_some();
         let Some(both) = self.both.as_ref().filter(|_| takes) else { return Ok(false) };
         let spared = if self.context.quiet().has_guests() { SPARED } else { 0 };
@@ -170,13 +170,13 @@ impl Few {
         let halves = self.halves(work, [(gates, blocks), (downs, blocks)]);
         let kernel = both.kernel.of(work.down).with_shared((gates.bytes.max(downs.bytes) + behind) as u32);
         let grid = Grid { blocks: (blocks as u32, 1, 1), threads: THREADS, cluster: CLUSTER };
-        // SAFETY: as above; the kernel takes both structs as one. All blocks are resident at once, as
-        // `clusters` is what the device holds, and steps on one GPU take turns.
+        // SAFETY: as in `run`; the kernel takes both structs as one argument. All thread blocks are resident at once,
+        // because `clusters` is the occupancy limit and the step lock serializes the steps on one GPU.
         unsafe { kernel.overlap_raw(stream, grid, halves.as_ptr().cast())? };
         Ok(true)
     }
 
-    /// What the kernels of both halves are told, each cut up so for so many blocks.
+    /// The kernel arguments of the gate/up and the down projection, from each one's tiling and grid size.
     fn halves(
         &self,
         work: &Work<'_>,

@@ -1,7 +1,8 @@
-//! A step's choices as the kernels read them: parameters of each row, its count of logprobs, then all entries.
+//! Serializes a step's sampling requests for the kernels: per-row parameters, per-row logprob counts, then the
+//! per-token bias and penalty entries.
 //!
-//! This is written anew for every step while the GPU computes its logits, and with a repetition penalty has an entry
-//! for each distinct token of every context. So an entry costs a copy and no more.
+//! This runs in every step while the GPU computes the logits. With a repetition penalty there is one entry per distinct
+//! token of every context, so an entry must cost no more than a copy.
 
 use bytemuck::Zeroable;
 
@@ -11,27 +12,27 @@ use crate::device::cuda::api::{SampleEntry, SampleRow};
 /// No logprobs for this row.
 const NONE: u32 = u32::MAX;
 
-/// Where the counts of logprobs begin.
+/// Offset of the logprob counts.
 pub const fn counts_at(rows: usize) -> usize {
     rows * size_of::<SampleRow>()
 }
 
-/// Where the entries begin.
+/// Offset of the entries.
 pub const fn entries_at(rows: usize) -> usize {
     (counts_at(rows) + rows * 4).next_multiple_of(16)
 }
 
-/// Bytes of the whole.
+/// Total size in bytes.
 pub const fn bytes(rows: usize, entries: usize) -> usize {
     entries_at(rows) + entries * size_of::<SampleEntry>()
 }
 
-/// Bytes that [`write`] needs.
+/// Upper bound on the bytes that [`write`] uses.
 pub fn room(rows: usize, choices: &[Choice<'_>]) -> usize {
     bytes(rows, choices.iter().map(|choice| choice.seen.len() + choice.bias.len()).sum())
 }
 
-/// Writes `choices` from `rows` rows of logits, with at most `top` alternatives each. Says how many bytes it used.
+/// Serializes `requests` for `rows` logit rows, with at most `top` top logprobs each. Returns the bytes used.
 pub fn write(to: &mut [u8], rows: usize, choices: &[Choice<'_>], top: u32) -> usize {
     let (head, entries) = to[..room(rows, choices)].split_at_mut(entries_at(rows));
     let (params, counts) = head.split_at_mut(counts_at(rows));
@@ -45,7 +46,7 @@ pub fn write(to: &mut [u8], rows: usize, choices: &[Choice<'_>], top: u32) -> us
         masks += u32::from(choice.allowed.is_some());
         let own = fold(choice.seen, choice.bias, &mut entries[used..]);
         params[choice.row as usize] = SampleRow {
-            // Exact: a multiple of 2⁻⁵³.
+            // Exact, because the value is a multiple of 2⁻⁵³.
             unit: (choice.unit * (1u64 << 53) as f64) as u64,
             entry: used as u32,
             entries: own as u32,
@@ -64,7 +65,7 @@ pub fn write(to: &mut [u8], rows: usize, choices: &[Choice<'_>], top: u32) -> us
     bytes(rows, used)
 }
 
-/// Writes one entry for each token that was seen or has a bias, and says how many.
+/// Writes one entry per distinct token that was seen or has a bias. Returns the number of entries.
 fn fold(seen: &[(u32, u32)], bias: &[(u32, f32)], to: &mut [SampleEntry]) -> usize {
     let (of_seen, others) = to[..seen.len() + bias.len()].split_at_mut(seen.len());
     for (entry, &(token, generated)) in of_seen.iter_mut().zip(seen) {
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Two entries of one token would be a race in the kernel.
+        /// Two entries for one token would race in the kernel.
         #[test]
         fn a_token_has_one_entry_with_all_of_its_bias(
             seen in btree_map(0u32..24, 0u32..4, 0..12),

@@ -1,4 +1,4 @@
-//! Tokens chosen where the logits lie: only their numbers come to the host.
+//! Sampling on the GPU: only token ids and logprobs reach the host, not the logits.
 
 #![allow(unsafe_code)]
 
@@ -12,18 +12,18 @@ use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Event, Stream};
 use crate::device::{Choice, Chosen, DeviceError, Logprobs, Result};
 
-/// Most alternatives of a row of logprobs.
+/// Maximum top logprobs per row.
 const TOP: usize = 20;
-/// Largest vocabulary of the kernel.
+/// Largest vocabulary that the kernels support.
 const MAX_VOCAB: usize = 1 << 18;
-/// Blocks that share a row.
+/// Thread blocks per row, launched as one cluster.
 const CLUSTER: u32 = 8;
 
-/// Results of a row: token, flag, logprob of the token, `TOP` tokens, `TOP`
-/// logprobs; arrays of rows each.
+/// Result words per row: token, error flag, the token's logprob, `TOP` tokens and `TOP` logprobs. Each of these five is
+/// stored as an array over all rows.
 const WORDS: usize = 3 + 2 * TOP;
 
-/// The kernels and their memory.
+/// The sampling kernels and their buffers.
 pub struct Chooser {
     context: Arc<Context>,
     argmax: Kernel,
@@ -33,22 +33,22 @@ pub struct Chooser {
     max_rows: usize,
     vocab: usize,
     clusters: bool,
-    /// Parameters of the rows, counts of logprobs, entries: on the device and on
-    /// their way there. All in one: the GPU waits for each copy, however short.
+    /// Device and pinned staging buffers for the [`params`]. One buffer holds them all, because every copy stalls the
+    /// GPU, however small it is.
     parameters: (GpuMemory, Pinned),
-    /// What rows under a grammar may choose: on the device and on its way there.
+    /// Device and pinned staging buffers for the token masks of structured output.
     masks: Option<(GpuMemory, Pinned)>,
-    /// In the host's memory, where the kernels write them: a copy takes longer.
+    /// The kernels write results directly to pinned memory, which is faster than a copy.
     results: Pinned,
-    /// Weights of rows that do not fit shared memory.
+    /// Scratch space for token probabilities, if a row does not fit in shared memory.
     weights: Option<GpuMemory>,
-    /// Rows that a token was asked for, and how many alternatives.
+    /// Row and number of top logprobs of each request in flight.
     asked: Vec<(u32, Option<u32>)>,
-    /// The results are there.
+    /// Recorded after the last kernel.
     done: Event,
 }
 
-/// Choices that lie ready on the host.
+/// Describes the requests that [`GpuSampler::stage`] has written to the staging buffers.
 pub struct Staged {
     rows: usize,
     greedy: bool,
@@ -62,7 +62,7 @@ impl Chooser {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, max_rows: usize, vocab: usize) -> Result<Self> {
         if vocab > MAX_VOCAB {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: choosing from a vocabulary of {vocab}; the kernel takes {MAX_VOCAB}"
+                "CUDA: vocabulary of {vocab} tokens; the sampling kernel supports at most {MAX_VOCAB}"
             )));
         }
         let properties = context.properties();
@@ -71,7 +71,7 @@ impl Chooser {
         let fits = clusters && shared + (8 << 10) <= properties.shared_memory as usize;
         let weights = match fits {
             true => None,
-            false => Some(GpuMemory::new(context, max_rows * vocab.next_multiple_of(4) * 4, "choosing tokens")?),
+            false => Some(GpuMemory::new(context, max_rows * vocab.next_multiple_of(4) * 4, "sampling")?),
         };
         let bytes = params::bytes(max_rows, max_rows * 64);
         Ok(Self {
@@ -83,7 +83,7 @@ impl Chooser {
             max_rows,
             vocab,
             clusters,
-            parameters: (GpuMemory::new(context, bytes, "choosing tokens")?, Pinned::new(context, bytes)?),
+            parameters: (GpuMemory::new(context, bytes, "sampling")?, Pinned::new(context, bytes)?),
             masks: None,
             results: Pinned::new(context, max_rows * WORDS * 4)?,
             weights,
@@ -92,21 +92,21 @@ impl Chooser {
         })
     }
 
-    /// Rows and vocabulary that it was made for.
+    /// True if the sampler was allocated for at least `rows` rows of this vocabulary.
     pub fn fits(&self, rows: usize, vocab: usize) -> bool {
         rows <= self.max_rows && vocab == self.vocab
     }
 
-    /// Does the host's part of `choices` from `rows` rows of logits; [`run`](Self::run) comes next.
+    /// Writes `requests` for `rows` logit rows to the staging buffers. Call [`run`](Self::run) next.
     pub fn stage(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<Staged> {
-        assert!(choices.iter().all(|c| (c.row as usize) < rows), "a choice outside the logits");
+        assert!(choices.iter().all(|c| (c.row as usize) < rows), "sampling request for a row without logits");
         let plain =
             |c: &Choice<'_>| c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none();
         let greedy = choices.iter().all(plain);
         let logprobs = choices.iter().any(|c| c.logprobs.is_some());
         let mut staged = Staged { rows, greedy, logprobs, parameter_bytes: 0, mask_bytes: 0 };
         if !greedy || logprobs {
-            // What was uploaded for the last choice has been used.
+            // Wait until the previous upload no longer reads the staging buffers.
             self.done.synchronize()?;
             staged.parameter_bytes = self.stage_parameters(rows, choices)?;
             staged.mask_bytes = self.stage_masks(choices.iter().filter_map(|choice| choice.allowed))?;
@@ -116,9 +116,8 @@ impl Chooser {
         Ok(staged)
     }
 
-    /// See [`Device::choose`](crate::device::Device::choose). `counts` is the
-    /// address of the number of rows in use, and `next` where the next step looks for the
-    /// tokens.
+    /// See [`Device::sample`](crate::device::Device::sample). `counts` is the address of the number of rows in use;
+    /// `next` receives the tokens for the next step's embedding.
     pub fn run(
         &mut self,
         stream: &Stream,
@@ -131,9 +130,9 @@ impl Chooser {
         let vocab = self.vocab;
         assert!(
             logits.is_single() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
-            "logits"
+            "logits do not match the sampler's shape"
         );
-        assert!(rows * size_of::<u32>() <= next.len(), "tokens for the next step");
+        assert!(rows * size_of::<u32>() <= next.len(), "buffer for sampled tokens is too small");
         for (memory, bytes) in [(self.masks.as_mut(), mask_bytes), (Some(&mut self.parameters), parameter_bytes)] {
             if let Some((device, host)) = memory.filter(|_| bytes > 0) {
                 device.upload(stream, 0, host, 0..bytes)?;
@@ -157,8 +156,7 @@ impl Chooser {
                 stride: vocab as u32,
             };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
-            // SAFETY: the logits hold `rows` rows and the results have room for
-            // them, as checked.
+            // SAFETY: the logits and the results hold `rows` rows, as checked.
             unsafe { self.argmax.overlap(stream, grid, &arguments)? };
         } else {
             let arguments = api::Sample {
@@ -177,8 +175,8 @@ impl Chooser {
             let (kernel, cluster) = self.sample.map_or((self.sample_global, 1), |kernel| (kernel, CLUSTER));
             let threads = if rows < 32 { 1024 } else { 512 };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
-            // SAFETY: as above; parameters and entries were uploaded for `rows`
-            // rows, and the kernel passes over tokens outside the vocabulary.
+            // SAFETY: as above; parameters and entries were uploaded for `rows` rows, and the kernel skips tokens
+            // outside the vocabulary.
             unsafe { kernel.overlap(stream, grid, &arguments)? };
         }
         if logprobs {
@@ -205,8 +203,7 @@ impl Chooser {
         let needed = params::room(rows, choices);
         if needed > self.parameters.0.len() {
             let bytes = needed.next_power_of_two();
-            self.parameters =
-                (GpuMemory::new(&self.context, bytes, "choosing tokens")?, Pinned::new(&self.context, bytes)?);
+            self.parameters = (GpuMemory::new(&self.context, bytes, "sampling")?, Pinned::new(&self.context, bytes)?);
         }
         Ok(params::write(self.parameters.1.bytes_mut(), rows, choices, TOP.min(self.vocab) as u32))
     }
@@ -219,10 +216,9 @@ impl Chooser {
         }
         if self.masks.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
             let room = bytes.next_power_of_two();
-            self.masks =
-                Some((GpuMemory::new(&self.context, room, "choosing tokens")?, Pinned::new(&self.context, room)?));
+            self.masks = Some((GpuMemory::new(&self.context, room, "sampling")?, Pinned::new(&self.context, room)?));
         }
-        let Some((_, host)) = &mut self.masks else { unreachable!("made above") };
+        let Some((_, host)) = &mut self.masks else { unreachable!("allocated above") };
         for (mask, to) in masks.zip(host.bytes_mut().chunks_exact_mut(words * 4)) {
             let given: &[u8] = bytemuck::cast_slice(&mask[..mask.len().min(words)]);
             to[..given.len()].copy_from_slice(given);
@@ -231,7 +227,7 @@ impl Chooser {
         Ok(bytes)
     }
 
-    /// Waits for what the kernels write, and adds it to `chosen`.
+    /// Waits for the kernels and appends their results to `out`.
     pub fn read(&mut self, chosen: &mut Vec<Chosen>) -> Result<()> {
         self.done.synchronize()?;
         let words: &[u32] = bytemuck::cast_slice(self.results.bytes());
