@@ -279,7 +279,7 @@ impl Blas {
         if plan.algorithm.is_none() {
             return Err(DeviceError::Unsupported(format!("cuBLASLt has no working algorithm for {product:?}")));
         }
-        tracing::debug!(?product, milliseconds = best, "autotuned a cuBLASLt GEMM");
+        tracing::debug!(gemm = ?product, milliseconds = best, "autotuned a cuBLASLt GEMM");
         Ok(())
     }
 
