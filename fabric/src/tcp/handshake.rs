@@ -76,7 +76,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn greeting_is_parsed_in_chunks_of_any_size(hello in prop::collection::vec(any::<u8>(), 0..200), cut in 1usize..40) {
+        fn greeting_is_parsed_in_any_chunks(hello in prop::collection::vec(any::<u8>(), 0..200), cut in 1usize..40) {
             let mut bytes = greeting(&hello);
             bytes.extend(b"first frame");
             let (mut reader, mut at, mut got) = (Reader::default(), 0, None);
