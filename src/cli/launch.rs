@@ -118,7 +118,7 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
                         let code = code(status);
                         if code != 0 && failed.is_none() {
                             failed = Some(code);
-                            say(format_args!("a rank on {} exited with code {code}; stopping the rest", agents[at].host));
+                            say(format_args!("a rank on {} exited with {code}; stopping the rest", agents[at].host));
                             tell(&mut agents, SignalKind::terminate());
                             last_moment = Some(tokio::time::Instant::now() + GRACE);
                         }

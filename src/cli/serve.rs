@@ -50,7 +50,7 @@ pub struct Args {
     #[arg(long, env = "DISTKV_KV_TOKENS", conflicts_with = "kv_memory", help_heading = "Memory")]
     kv_tokens: Option<usize>,
     /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model].
-    #[arg(long, env = "DISTKV_LEND", value_parser = share, help_heading = "Memory")]
+    #[arg(long, env = "DISTKV_LEND", value_parser = fraction, help_heading = "Memory")]
     lend: Option<f64>,
     /// CPU threads that compute attention over lent KV cache [default: 1; for --host-kv-memory, half of --threads].
     #[arg(long, env = "DISTKV_CREDITOR_THREADS", value_parser = clap::value_parser!(u16).range(1..=1024))]
@@ -88,7 +88,7 @@ enum Placing {
     Local,
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn fraction(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|v| (0.0..=1.0).contains(v)).ok_or_else(|| format!("`{text}` is not a number from 0 to 1"))
 }
 

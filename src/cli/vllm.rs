@@ -27,7 +27,7 @@ enum Dtype {
 #[derive(Clone, Debug, clap::Args)]
 pub struct VllmOptions {
     /// Fraction of GPU memory to use, from 0 to 1; the KV cache gets what the model leaves of it.
-    #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = share, display_order = 10)]
+    #[arg(long, env = "DISTKV_GPU_MEMORY_UTILIZATION", value_parser = fraction, display_order = 10)]
     #[arg(conflicts_with_all = ["kv_memory", "kv_tokens"])]
     gpu_memory_utilization: Option<f64>,
     /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
@@ -39,7 +39,7 @@ pub struct VllmOptions {
     tensor_parallel_size: u32,
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn fraction(text: &str) -> Result<f64, String> {
     let share = text.parse().ok().filter(|share| *share > 0.0 && *share <= 1.0);
     share.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
 }

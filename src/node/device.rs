@@ -127,10 +127,10 @@ pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeErro
 const LEAST_BLOCKS: usize = 4;
 
 fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
-    let (block, least) = (shape.block_bytes(), LEAST_BLOCKS * shape.block_bytes());
+    let (block, minimum) = (shape.block_bytes(), LEAST_BLOCKS * shape.block_bytes());
     match u32::try_from(bytes / block) {
         Ok(blocks) if blocks as usize >= LEAST_BLOCKS => Ok(blocks),
-        Ok(blocks) => Err(NodeError::Memory { given: bytes, blocks: blocks as usize, block, least }),
+        Ok(blocks) => Err(NodeError::Memory { given: bytes, blocks: blocks as usize, block, minimum }),
         Err(_) => Ok(u32::MAX),
     }
 }
@@ -189,9 +189,9 @@ impl EngineDevice for CudaDevice {
             None => {
                 // The device already keeps its reserve free, so count that toward `spare`.
                 let spared = spare.saturating_sub(self.reserve());
-                let (left, least) = (self.room(shape.dtype)?, LEAST_BLOCKS * shape.block_bytes());
-                if left < least {
-                    return Err(self.no_pool(left, least).into());
+                let (left, minimum) = (self.room(shape.dtype)?, LEAST_BLOCKS * shape.block_bytes());
+                if left < minimum {
+                    return Err(self.no_pool(left, minimum).into());
                 }
                 left.saturating_sub(spared)
             }

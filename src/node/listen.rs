@@ -19,15 +19,15 @@ pub(super) fn listen(
 ) -> Result<(TcpTransport, UdpSocket), NodeError> {
     let first = address.port();
     let tries = if first == 0 { TRIES } else { ports.max(1) };
-    let mut refused = String::new();
+    let mut cause = String::new();
     for port in (0..tries).map_while(|n| first.checked_add(if first == 0 { 0 } else { n })) {
         match listen_at(SocketAddr::new(address.ip(), port), security) {
             Ok(sockets) => return Ok(sockets),
-            Err(error) if refused.is_empty() => refused = error,
+            Err(error) if cause.is_empty() => cause = error,
             Err(_) => {}
         }
     }
-    Err(NodeError::Listen { address, ports: tries, refused })
+    Err(NodeError::Listen { address, ports: tries, cause })
 }
 
 fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, UdpSocket), String> {
@@ -54,8 +54,8 @@ mod tests {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let taken = std::net::TcpListener::bind(any).unwrap();
         let address = taken.local_addr().unwrap();
-        let refused = listen(address, 1, &Security::Insecure).err().unwrap().to_string();
-        assert!(refused.contains(&address.to_string()) && refused.contains("in use"), "{refused}");
+        let cause = listen(address, 1, &Security::Insecure).err().unwrap().to_string();
+        assert!(cause.contains(&address.to_string()) && cause.contains("in use"), "{cause}");
         let (control, gossip) = listen(address, 64, &Security::Insecure).unwrap();
         let own = gossip.local_addr().unwrap();
         assert!(own.port() > address.port() && control.address().0.ends_with(&own.to_string()));

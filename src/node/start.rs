@@ -170,7 +170,7 @@ pub enum NodeError {
     Model(#[from] LoadError),
     /// The control plane could not bind a port.
     #[error(
-        "cannot listen on {address}{}: {refused}; the port must be free for both TCP and UDP (--fabric-listen)",
+        "cannot listen on {address}{}: {cause}; the port must be free for both TCP and UDP (--fabric-listen)",
         match ports { 1 => String::new(), _ => format!(" or the {} ports after it", ports - 1) }
     )]
     Listen {
@@ -178,7 +178,7 @@ pub enum NodeError {
         /// Number of ports tried.
         ports: u16,
         /// The error from the first port.
-        refused: String,
+        cause: String,
     },
     /// A malformed join address.
     #[error("{0}: not an address of the form tcp://ip:port")]
@@ -189,14 +189,14 @@ pub enum NodeError {
     #[error("starting a thread: {0}")]
     Thread(#[from] std::io::Error),
     /// The KV cache memory is too small.
-    #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {least} bytes are required")]
+    #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {minimum} bytes are required")]
     Memory {
         given: usize,
         blocks: usize,
         /// Bytes per block.
         block: usize,
         /// Minimum usable size, in bytes.
-        least: usize,
+        minimum: usize,
     },
 }
 
