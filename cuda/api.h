@@ -1,50 +1,49 @@
-// What the kernels are told: one struct a kernel, passed by value. The build
-// script reads this file and writes the same structs in Rust, so it holds only
-// structs of the types below, one field a line, each with its shape beside it.
+// Kernel arguments: one struct per kernel, passed by value. compute/build.rs generates the same structs in Rust, so
+// this file may contain only `constexpr uint32_t` constants and structs of scalars, pointers, arrays and earlier
+// structs, with one field per line and its shape in a trailing comment.
 //
-// A pointer is an address in the device's memory. `T` is the device's element
-// type, bfloat16 or IEEE half; a kernel exists once for each, named
-// `<kernel>_bf16` and `<kernel>_f16`. Shapes are row-major.
+// Pointers are device addresses. `T` is the element type, bf16 or f16; each kernel has an entry point for both,
+// `<kernel>_bf16` and `<kernel>_f16`. Shapes are row-major. A row is one token of a step. A "block" of the pool is a KV
+// block (rBlock); CUDA blocks are called thread blocks.
 #pragma once
 #include <stdint.h>
 
 namespace distkv {
 
-// Counts of a step that change between two replays of one graph.
+// Per-step counts, which change between replays of a CUDA graph.
 struct Step {
-    uint32_t rows;     // rows in use; those behind are padding
-    uint32_t seqs;     // sequences in use
-    uint32_t logits;   // rows of logits in use
+    uint32_t rows;     // active rows; the rest are padding
+    uint32_t seqs;     // active sequences
+    uint32_t logits;   // active rows of logits
     uint32_t reserved; // 0
 };
 
-// One row's place in its sequence, and where its K and V go.
+// A row's position in its sequence, and where its K and V are stored.
 struct Slot {
     uint32_t position; // in the sequence
-    uint32_t block;    // of the pool
-    uint32_t offset;   // token inside the block
+    uint32_t block;    // KV block in the pool
+    uint32_t offset;   // token index within the KV block
 };
 
 // Consecutive rows of one sequence and the pages that they attend to.
 struct Seq {
     uint32_t row;      // first row
-    uint32_t rows;     // rows; their positions are consecutive
-    uint32_t position; // of the first row
-    uint32_t page;     // first of its pages
-    uint32_t pages;    // may be 0: the partial is then (0, -inf)
+    uint32_t rows;     // row count; their positions are consecutive
+    uint32_t position; // position of the first row
+    uint32_t page;     // index of its first page
+    uint32_t pages;    // page count; if 0, the partial is (0, -inf)
 };
 
-// Consecutive tokens of one sequence in one block of the pool.
+// A page table entry: consecutive tokens of one sequence in one KV block.
 struct Page {
-    uint32_t block;    // of the pool
-    uint32_t position; // of the block's first token; pages of a sequence come in order, perhaps with gaps between
+    uint32_t block;    // KV block in the pool
+    uint32_t position; // of the first token; a sequence's pages are sorted by position and may have gaps
     uint32_t tokens;   // filled, 1 ..= block_tokens
 };
 
 // --- Prefill attention ---
 
-// Kernel `prefill_plan`: the work list of the prefill attention kernels, for
-// all layers of a step that share a window.
+// Kernel `prefill_plan`: builds the work list of prefill attention, for all layers of a step that share a window.
 struct PrefillPlan {
     const Step *step;      // [1]
     const Seq *seqs;       // [step.seqs]
@@ -53,176 +52,174 @@ struct PrefillPlan {
     uint32_t capacity;     // tiles: at least max_rows * group / tile_rows + max_seqs
     uint32_t group;        // heads / kv_heads
     uint32_t kv_heads;     // key/value heads
-    uint32_t head_dim;     // elements a head
-    uint32_t block_tokens; // tokens a block
-    uint32_t window;       // a row sees its last `window` positions; 0: all before it
-    uint32_t tile_rows;    // packed rows a tile of the attention kernel that takes the plan
-    uint32_t tile_keys;    // keys a tile of that kernel
-    uint32_t all;          // 1: no sequence is decoded, however few rows it has
+    uint32_t head_dim;     // elements per head
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t window;       // sliding window, including the row's own position; 0: none
+    uint32_t tile_rows;    // packed rows per query tile of the attention kernel
+    uint32_t tile_keys;    // keys per key tile of the attention kernel
+    uint32_t all;          // 1: include the sequences that would otherwise go to decode attention
     uint32_t reserved;     // 0
 };
 
-// Kernels `attention_prefill_d<head_dim>_<T>` and, with a tensor map behind it,
-// `attention_prefill_sm90_d<head_dim>_<T>`: the sequences that are not decoded.
+// Kernels `attention_prefill_d<head_dim>_<T>` and `attention_prefill_sm90_d<head_dim>_<T>` (which takes a tensor map as
+// its second argument): prefill attention for the sequences in the plan.
 struct Prefill {
-    const void *q;         // T [rows, q_stride]: heads * head_dim query elements first in each row
+    const void *q;         // T [rows, q_stride]; each row starts with heads * head_dim query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
     void *o;               // T [rows, heads * head_dim]
     float *lse;            // [rows, heads]
     const Seq *seqs;       // [step.seqs]
     const Page *pages;     // all pages of the sequences
-    uint32_t *plan;        // by `prefill_plan` for the same window, tile_rows and tile_keys
-    uint32_t q_stride;     // elements from one row of q to the next; (heads + 2 kv_heads) * head_dim of a fused row
+    uint32_t *plan;        // built by `prefill_plan` with the same window, tile_rows and tile_keys
+    uint32_t q_stride;     // row stride of q in elements; (heads + 2 kv_heads) * head_dim for fused QKV
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
-    uint32_t block_tokens; // tokens a block, a multiple of 16
-    uint32_t window;       // a row sees its last `window` positions; 0: all before it
-    float scale;           // on the scores, > 0
-    uint32_t gathered;     // sm_90: pages lie one after another from this one on; NOT_GATHERED: by their block
-    uint32_t spread;       // blocks of these heads that one of the pool has room for
+    uint32_t block_tokens; // tokens per KV block, a multiple of 16
+    uint32_t window;       // sliding window, including the row's own position; 0: none
+    float scale;           // softmax scale, > 0
+    uint32_t gathered;     // sm_90: `kv` holds contiguous pages starting with this one; or NOT_GATHERED
+    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
 };
-constexpr uint32_t NOT_GATHERED = 0xffffffff; // pages lie where their blocks do
+constexpr uint32_t NOT_GATHERED = 0xffffffff; // pages are addressed by their KV block
 
-// Kernel `widen_pages_<T>`: e4m3 keys and values of sequences that are prefilled.
+// Kernel `widen_pages_<T>`: dequantizes the E4M3 KV of the prefilling sequences into contiguous pages of T.
 struct WidenPages {
     const void *kv;          // e4m3, the layer's pool
     void *out;               // T [pages, 2, kv_heads, block_tokens, head_dim]
     const Seq *seqs;         // [gridDim.y]
     const Page *pages;       // all pages of the sequences
-    uint32_t first;          // page that goes to the beginning of `out`
-    uint32_t group;          // query heads a KV head
-    uint32_t block_elements; // of a block's layer, a multiple of 16
-    uint32_t spread;         // such blocks that one of the pool has room for
+    uint32_t first;          // the page that is written at the start of `out`
+    uint32_t group;          // query heads per KV head
+    uint32_t block_elements; // elements per KV block and layer, a multiple of 16
+    uint32_t spread;         // KV block size of the pool, in blocks of this layer's shape
 };
 
-// Kernel `read_sweep`: reads, and writes one number if their sum is
-// `impossible`.
+// Kernel `read_sweep`: the memory bandwidth probe. Writes to `sink` only if a thread's checksum is `impossible`.
 struct ReadSweep {
     const void *from;    // 16-byte pieces
     uint32_t *sink;      // [1]
-    uint64_t pieces;     // of 16 bytes
-    uint32_t impossible; // a sum that is not expected
+    uint64_t pieces;     // number of 16-byte pieces
+    uint32_t impossible; // a checksum that is not expected to occur
     uint32_t reserved;   // 0
 };
 
-// Kernel `attention_plain_<T>`: MicroAttention of all sequences of a step, for heads of
-// any width up to 256.
+// Kernel `attention_plain_<T>`: untiled MicroAttention of all sequences of a step, for any head_dim up to 256.
 struct AttentionPlain {
-    const void *qkv;       // T [rows, q_stride]: heads * head_dim query elements first in each row
+    const void *qkv;       // T [rows, q_stride]; each row starts with heads * head_dim query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
     void *o;               // T [rows, heads * head_dim]
     float *lse;            // [rows, heads]
     const Step *step;      // [1]
     const Seq *seqs;       // [step.seqs]
     const Page *pages;     // all pages of the sequences
-    uint32_t q_stride;     // elements from one row of q to the next
+    uint32_t q_stride;     // row stride of q in elements
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
-    uint32_t head_dim;     // elements a head
-    uint32_t block_tokens; // tokens a block
-    uint32_t window;       // a row sees its last `window` positions; 0: all before it
-    float scale;           // on the scores
-    uint32_t spread;       // blocks of these heads that one of the pool has room for
+    uint32_t head_dim;     // elements per head
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t window;       // sliding window, including the row's own position; 0: none
+    float scale;           // softmax scale
+    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
 };
 
-// Kernels `attention_wide_decode_<T>`, `attention_wide_prefill_<T>` and, behind the first
-// where there are several shares, `attention_wide_join_<T>`: the same for heads of 512.
+// Kernels `attention_wide_decode_<T>` and `attention_wide_prefill_<T>`: MicroAttention for head_dim 512. If `shares` >
+// 1, `attention_wide_join_<T>` follows the decode kernel and merges the parts.
 struct AttentionWide {
-    const void *qkv;       // T [rows, q_stride]: heads * 512 query elements first in each row
+    const void *qkv;       // T [rows, q_stride]; each row starts with heads * 512 query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
     void *o;               // T [rows, heads * 512]
     float *lse;            // [rows, heads]
-    float *parts;          // [seqs, kv_heads, shares, 16 * 514], where there are several
+    float *parts;          // [seqs, kv_heads, shares, 16 * 514]; used if shares > 1
     const Step *step;      // [1]
     const Seq *seqs;       // [step.seqs]
     const Page *pages;     // all pages of the sequences
-    uint32_t q_stride;     // elements from one row of q to the next
+    uint32_t q_stride;     // row stride of q in elements
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
-    uint32_t block_tokens; // tokens a block
-    uint32_t window;       // a row sees its last `window` positions; 0: all before it
-    float scale;           // on the scores, > 0
-    uint32_t spread;       // blocks of these heads that one of the pool has room for
-    uint32_t shares;       // into which the keys of a sequence that decodes are cut; 0: all are prefilled
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t window;       // sliding window, including the row's own position; 0: none
+    float scale;           // softmax scale, > 0
+    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
+    uint32_t shares;       // KV splits per decoding sequence; 0: all sequences go to the prefill kernel
 };
 
-// Rows of the step. `rows` of a kernel below is the count of rows in use in the
-// device's memory: a field of its Step, which no kernel writes. Rows behind are
-// not touched.
+// --- Row-wise kernels ---
+//
+// `rows` points to the number of active rows: a field of the `Step` in device memory, which no kernel writes. Padding
+// rows are not touched.
 
-constexpr uint32_t CHOSEN = 0x80000000; // set in a token that stands for one chosen last
+constexpr uint32_t CHOSEN = 0x80000000; // marks a token as an index into the previous step's sampled tokens
 
-// Kernel `embed_<T>`: out[r] = table[tokens[r]]; a row of NaN for a token that
-// the table lacks.
+// Kernel `embed_<T>`: out[r] = table[tokens[r]]. An out-of-range token gives a row of NaN.
 struct Embed {
     const void *table;      // T [vocab, cols]
-    const uint32_t *tokens; // [rows]: a token, or CHOSEN with an index into `chosen`
-    const uint32_t *chosen; // what `argmax` or `sample` chose last
+    const uint32_t *tokens; // [rows]: a token, or SAMPLED_TOKEN plus an index into `chosen`
+    const uint32_t *chosen; // the previous output of `argmax` or `sample`
     float *out;             // [rows, cols]
-    const uint32_t *rows;   // rows in use
+    const uint32_t *rows;   // active rows
     uint32_t cols;
     uint32_t vocab;
 };
 
-// Quantised weights: see gemm/quantized.cuh. `codes` and `scales` are of features that all have
-// the same type in the file.
+// Quantized weights; gemm/quantized.cuh has the layout of `codes` and `scales`. One launch covers features that share a
+// format.
 
-constexpr uint32_t PACKED_WORKING = 0; // stored in T
-constexpr uint32_t PACKED_ADDED = 1;   // added to what is there, in f32
-constexpr uint32_t PACKED_SINGLE = 2;  // stored in f32
+constexpr uint32_t PACKED_WORKING = 0; // epilogue: store as T
+constexpr uint32_t PACKED_ADDED = 1;   // epilogue: add to the f32 output
+constexpr uint32_t PACKED_SINGLE = 2;  // epilogue: store as f32
 
-constexpr uint32_t PACKED_NIBBLES = 0; // codes of 4 bits
-constexpr uint32_t PACKED_BYTES = 1;   // codes of 8 bits
-constexpr uint32_t PACKED_TABLE = 2;   // codes of 4 bits that stand for bytes of a table
+constexpr uint32_t PACKED_NIBBLES = 0; // 4-bit codes
+constexpr uint32_t PACKED_BYTES = 1;   // 8-bit codes
+constexpr uint32_t PACKED_TABLE = 2;   // 4-bit indices into a lookup table
 
-// How the codes of quantised weights are to be read.
+// The format of quantized weights.
 struct Coding {
-    uint32_t form;       // PACKED_NIBBLES and so on
-    uint32_t halves;     // 1: 16 elements share a scale, not 32
-    uint32_t floats;     // 1: the table has 2 * value + 16 of E2M1
+    uint32_t form;       // QUANT_INT4, QUANT_INT8 or QUANT_LUT4
+    uint32_t halves;     // 1: quantization groups of 16 elements; 0: of 32
+    uint32_t floats;     // 1: the table holds 2 * value + 16 for the E2M1 (FP4) values
     uint32_t reserved;   // 0
-    uint32_t table[4];   // 16 bytes, where codes stand for them
-    uint32_t numbers[8]; // the same in T: their lower bytes, then their upper ones
+    uint32_t table[4];   // the lookup table as 16 bytes
+    uint32_t numbers[8]; // the lookup table as T: 16 low bytes, then 16 high bytes
 };
 
-// Kernel `packed_few_<T>`: out = x . W^T + bias, for few rows.
+// Kernel `packed_few_<T>`: GEMV with quantized weights, out = x . W^T + bias.
 struct PackedLinear {
     const uint32_t *codes;
     const uint32_t *scales;
     const void *x;         // T [rows, x_stride]
     const float *bias;     // [out_features], or null
     void *out;             // [rows, out_stride]
-    const uint32_t *rows;  // rows in use
-    float unit;            // on scales and offsets
-    uint32_t in_features;  // a multiple of 4, as x_stride is
+    const uint32_t *rows;  // active rows
+    float unit;            // factor on scales and offsets
+    uint32_t in_features;  // a multiple of 4, as is x_stride
     uint32_t out_features;
-    uint32_t x_stride;     // elements from one row to the next
-    uint32_t out_stride;   // likewise
+    uint32_t x_stride;     // row stride in elements
+    uint32_t out_stride;   // row stride in elements
     Coding coding;
-    uint32_t end;          // what becomes of the sums
+    uint32_t end;          // QUANT_OUT_STORE, QUANT_OUT_ADD_F32 or QUANT_OUT_STORE_F32
 };
 
-// Kernel `widen_packed_<T>`: the weights in T.
+// Kernel `widen_packed_<T>`: dequantizes a weight matrix to T.
 struct WidenPacked {
     const uint32_t *codes;
     const uint32_t *scales;
     void *out;             // T [out_features, in_features]
-    float unit;            // on scales and offsets
+    float unit;            // factor on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
     Coding coding;
     uint32_t reserved;     // 0
 };
 
-// Kernel `embed_packed`: as `embed`, with a quantised table of `out_features` tokens.
+// Kernel `embed_packed`: `embed` with a quantized table of `out_features` tokens.
 struct EmbedPacked {
     const uint32_t *codes;
     const uint32_t *scales;
-    const uint32_t *tokens; // as Embed's
-    const uint32_t *chosen; // likewise
+    const uint32_t *tokens; // as in Embed
+    const uint32_t *chosen; // as in Embed
     float *out;             // [rows, in_features]
-    const uint32_t *rows;   // rows in use
-    float unit;             // on scales and offsets
+    const uint32_t *rows;   // active rows
+    float unit;             // factor on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
     Coding coding;
@@ -234,14 +231,13 @@ struct Gather {
     const float *x;        // [any, cols]
     const uint32_t *index; // [rows]
     float *out;            // [rows, cols]
-    const uint32_t *rows;  // rows of out in use
+    const uint32_t *rows;  // active rows of out
     uint32_t cols;
     uint32_t reserved;     // 0
 };
 
-// Kernel `rms_norm_<T>`: x[r] += delta[r] + bias where delta is given, then
-// out[r] = x[r] / sqrt(mean(x[r]^2) + eps) * weight. With an index, out[i] is
-// of row index[i] of x and of delta, and x stays as it is.
+// Kernel `rms_norm_<T>`: x[r] += delta[r] + bias if delta is given, then out[r] = x[r] / sqrt(mean(x[r]^2) + eps) *
+// weight. With an index, out[i] is computed from row index[i] of x and delta, and x is not modified.
 struct RmsNorm {
     float *x;              // [rows, cols], the residual stream
     const void *delta;     // T [rows, cols]; or null
@@ -249,77 +245,78 @@ struct RmsNorm {
     const float *weight;   // [cols]
     void *out;             // T [rows, cols]
     const uint32_t *index; // [rows]; or null
-    const uint32_t *rows;  // rows of out in use
+    const uint32_t *rows;  // active rows of out
     uint32_t cols;
     float eps;
 };
 
-// Kernels `add_normed_<T>` and, of f32, `add_normed_single`: out[r] += x[r] /
-// sqrt(mean(x[r]^2) + eps) * weight, for each part of a row alone.
+// Kernels `add_normed_<T>` and `add_normed_single` (f32 input): out[r] += x[r] / sqrt(mean(x[r]^2) + eps) * weight.
+// Each part of a row is normalized separately.
 struct AddNormed {
     const void *x;        // T [rows, parts, cols]
     const float *weight;  // [cols]
     float *out;           // [rows, parts, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     float eps;
-    uint32_t parts;       // of a row
+    uint32_t parts;       // per row
     uint32_t reserved;    // 0
 };
 
-// Kernel `narrow_<T>`: out[r] = x[r].
+// Kernel `narrow_<T>`: converts f32 rows to T.
 struct Narrow {
     const float *x;       // [rows, cols]
     void *out;            // T [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t reserved;    // 0
 };
 
-// Kernel `gate_by_<T>`: out[r] = gelu(gate[r]) * up[r], by tanh.
+// Kernel `gate_by_<T>`: out[r] = gelu(gate[r]) * up[r], with the tanh approximation.
 struct GateBy {
     const void *gate;     // T [rows, cols]
-    const float *up;      // [rows, stride], of which `cols` elements
+    const float *up;      // [rows, stride]; the first `cols` elements are used
     void *out;            // T [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t stride;
 };
 
-// Kernel `scale`: x[r] *= factor; 0 where that is 0.
+// Kernel `scale`: x[r] *= factor. A factor of 0 clears x, even if it holds NaN.
 struct Scale {
     float *x;             // [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     float factor;
 };
 
-// Kernel `cap`: x[r] = limit * tanh(x[r] / limit).
+// Kernel `cap`: logit soft-capping, x[r] = limit * tanh(x[r] / limit).
 struct Cap {
     float *x;             // [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     float limit;
 };
 
-// Kernel `grow_<T>`: x[r] *= 1 + by * ln(1 + position / every), the quotient a whole number.
+// Kernel `grow_<T>`: position-dependent query scaling (Llama 4 style), x[r] *= 1 + by * ln(1 + floor(position /
+// every)).
 struct Grow {
-    void *x;              // T [rows, stride], of which `cols` elements
+    void *x;              // T [rows, stride]; the first `cols` elements are used
     const Slot *slots;    // [rows]
-    const uint32_t *rows; // rows in use
-    uint32_t stride;      // elements from one row to the next
+    const uint32_t *rows; // active rows
+    uint32_t stride;      // row stride in elements
     uint32_t cols;
     uint32_t every;
     float by;
 };
 
-// Kernel `sink_<T>`: o[r] as if each head had seen one key more, of score sinks[head] and
-// value 0.
+// Kernel `sink_<T>`: attention sinks. Rescales o[r] as if each head had one more key, with score sinks[head] and value
+// 0.
 struct Sink {
     void *o;              // T [rows, heads * head_dim]
     const float *lse;     // [rows, heads], over all keys
     const float *sinks;   // [heads]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t heads;
     uint32_t head_dim;
 };
@@ -329,7 +326,7 @@ struct Add {
     float *x;             // [rows, cols]
     const void *delta;    // T [rows, cols]
     const float *bias;    // [cols]; or null
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t reserved;    // 0
 };
@@ -338,121 +335,123 @@ struct Add {
 struct AddBias {
     void *x;              // T [rows, cols]
     const float *bias;    // [cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t reserved;    // 0
 };
 
-// How a gate opens for its up feature: `Gating` of compute/src/device/experts.rs.
+// Gated activations; mirrors `Gating` in compute/src/device/experts.rs.
 constexpr uint32_t GATING_SILU = 0;    // silu(gate) * up
-constexpr uint32_t GATING_GELU = 1;    // gelu(gate) * up, by tanh
-constexpr uint32_t GATING_CLAMPED = 2; // gate * logistic(1.702 * gate) * (up + 1), gate at most 7 and up within 7 of 0
+constexpr uint32_t GATING_GELU = 1;    // gelu(gate) * up, with the tanh approximation
+constexpr uint32_t GATING_CLAMPED = 2; // gate * sigmoid(1.702 * gate) * (up + 1), with gate <= 7 and |up| <= 7
 
-// Kernel `glu_<T>`: out[r] = what gate[r] leaves of up[r], after the bias.
+// Kernel `glu_<T>`: adds the bias, then out[r] = activation(gate[r]) * up[r].
 struct Glu {
     const void *gate_up;  // T [rows, 2 * cols]: gate, then up, in each row
     const float *bias;    // [2 * cols]; or null
     void *out;            // T [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t gating;      // GATING_...
-    uint32_t copies;      // of each row of the step
+    uint32_t copies;      // rows of gate_up per row of the step
     uint32_t reserved;    // 0
 };
 
-// --- Mixtures of experts ---
+// --- Mixture of experts (MoE) ---
 //
-// A row's choices are its picks, [rows, chosen]. The picks of one expert lie together, in
-// the order of the rows: a pick's place is its row in what is computed for the experts.
+// Each row is routed to `chosen` (top-k) experts. A *pick* is one such (row, expert) pair, indexed as [rows, chosen].
+// Picks are sorted by expert, then by row. A pick's index in that order is its *sorted row* (`place` in the code): its
+// row in the experts' inputs and outputs.
 
-// Kernel `route`: the experts of each row with the highest scores, the first of equal ones,
-// and their weights. `route_few`, for up to 32 rows and 128 experts, also does what `place` does.
+// Kernel `route`: selects each row's top-k experts (ties go to the lower index) and computes their routing weights.
+// `route_few`, for up to 32 rows and 128 experts, also does the work of `place`.
 struct Route {
     const float *scores;     // [rows, experts]
-    const float *bias;       // [experts], of the scores; or null
-    const float *correction; // [experts], added to what experts are chosen by; or null
-    const float *scales;     // [experts], on the weights; or null
-    uint32_t *picked;        // [rows, chosen], ascending
-    uint32_t *first;         // for `route_few`: see PlacePicks
-    uint32_t *source;        // likewise
-    uint32_t *place;         // likewise
+    const float *bias;       // [experts], added to the scores; or null
+    const float *correction; // [experts], added for the selection only; or null
+    const float *scales;     // [experts], factors on the routing weights; or null
+    uint32_t *picked;        // [rows, chosen] expert indices, ascending in each row
+    uint32_t *first;         // `route_few` only; see MoePermute
+    uint32_t *source;        // `route_few` only
+    uint32_t *place;         // `route_few` only
     float *weights;          // [rows, chosen]
-    const uint32_t *rows;    // rows in use
+    const uint32_t *rows;    // active rows
     uint32_t experts;        // at most 512
-    uint32_t chosen;         // at most experts and 32
-    uint32_t logistic;       // 1: a score becomes a weight by the logistic function; 0: by softmax over all
-    uint32_t normalised;     // 1: weights are divided by the sum of those chosen
-    float scale;             // on the weights
+    uint32_t chosen;         // top-k: at most `experts` and at most 32
+    uint32_t logistic;       // 1: weights are the sigmoid of the scores; 0: their softmax over all experts
+    uint32_t normalised;     // 1: the selected weights are renormalized to sum to 1
+    float scale;             // factor on the routing weights
     uint32_t reserved;       // 0
 };
 
-// Kernel `place`: where the picks lie.
+// Kernel `place`: sorts the picks by expert.
 struct PlacePicks {
     const uint32_t *picked; // [rows, chosen]
-    uint32_t *first;        // [experts + 1], each expert's first place; then how many there are
-    uint32_t *source;       // [rows * chosen], by place: its pick
-    uint32_t *place;        // [rows * chosen], by pick
-    const uint32_t *rows;   // rows in use
+    uint32_t *first;        // [experts + 1]: each expert's first sorted row, then the total
+    uint32_t *source;       // [rows * chosen]: sorted row to pick
+    uint32_t *place;        // [rows * chosen]: pick to sorted row
+    const uint32_t *rows;   // active rows
     uint32_t experts;       // gridDim.x
     uint32_t chosen;
 };
 
-// Kernel `experts_linear_<T>`: a linear layer of each expert for the places that are its own.
+// Kernel `experts_linear_<T>`: grouped GEMM, which applies each expert's linear layer to its sorted rows.
 struct ExpertsLinear {
     const void *x;           // T [rows, in_features]
-    const uint32_t *source;  // a place's row of x is source[place] / chosen; null: the place itself
-    const uint64_t *weights; // [experts, 2] addresses: T [out_features, in_features]; f32 [out_features], or 0
-    void *out;               // T [places, out_features]
+    const uint32_t *source;  // sorted row i reads x[source[i] / chosen]; null: x[i]
+    const uint64_t *weights; // [experts, 2] addresses: T [out_features, in_features]; f32 bias or 0
+    void *out;               // T [sorted rows, out_features]
     const uint32_t *first;   // [experts + 1]
     uint32_t in_features;    // a multiple of 8
     uint32_t out_features;
     uint32_t chosen;
     uint32_t experts;
-    uint32_t feature_bytes;  // of the weights
+    uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
+    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-// Kernel `experts_many_<T>`, on Hopper: the same, and what the gates leave of it.
+// Kernel `experts_many_<T>`: the grouped GEMM on Hopper, optionally fused with the gated activation.
 struct ExpertsMany {
     const void *x;           // T [rows, in_features]
-    const uint32_t *source;  // a place's row of x is source[place] / chosen; null: the place itself
-    const void *maps;        // [experts] tensor maps of T [out_features, in_features]: boxes (64, 128), 128-byte swizzle; null if quantised
-    const uint64_t *weights; // as of `experts_linear`
-    void *out;               // T [places, out_features], or half of them
+    const uint32_t *source;  // sorted row i reads x[source[i] / chosen]; null: x[i]
+    const void *maps;        // [experts] tensor maps of the weights: box (64, 128), 128-byte swizzle; null if quantized
+    const uint64_t *weights; // as in MoeGemm
+    void *out;               // T [sorted rows, out_features], or out_features / 2 if gated
     const uint32_t *first;   // [experts + 1]
-    uint32_t *drawn;         // [2], zeros at first
+    uint32_t *drawn;         // [2] for the tile scheduler; 0 between launches
     uint32_t in_features;    // a multiple of 8
-    uint32_t out_features;   // a multiple of 8, with gates of 16
+    uint32_t out_features;   // a multiple of 8; of 16 if gated
     uint32_t chosen;
     uint32_t experts;        // at most 512
-    uint32_t gated;          // 1: the first half of the features are gates of the others
-    uint32_t gating;         // GATING_SILU and so on
-    uint32_t feature_bytes;  // of the weights
+    uint32_t gated;          // 1: the first half of the features are gates, the second half up features
+    uint32_t gating;         // GATING_...
+    uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
+    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-constexpr uint32_t EXPERTS_FEW_PLACES = 1024; // most places of the kernels for few rows
-constexpr uint32_t EXPERTS_FEW_ROWS = 128;    // most rows
-constexpr uint32_t EXPERTS_FEW_WARPS = 12;    // that multiply, in a block
-constexpr uint32_t EXPERTS_FEW_CHOICES = 128; // most experts of which blocks choose by themselves
-constexpr uint32_t EXPERTS_FEW_CHOOSERS = 8;  // for so many rows at most,
-constexpr uint32_t EXPERTS_FEW_CHOSEN = 64;   // and so many picks
+constexpr uint32_t EXPERTS_FEW_PLACES = 1024; // most picks per launch of the MoE GEMV
+constexpr uint32_t EXPERTS_FEW_ROWS = 128;    // most rows per launch
+constexpr uint32_t EXPERTS_FEW_WARPS = 12;    // consumer warps per thread block
+constexpr uint32_t EXPERTS_FEW_CHOICES = 128; // limit of the fused kernel `experts_both`: experts
+constexpr uint32_t EXPERTS_FEW_CHOOSERS = 8;  // limit of the fused kernel: rows
+constexpr uint32_t EXPERTS_FEW_CHOSEN = 64;   // limit of the fused kernel: picks
 
-// Kernels `experts_gate_<T>`: what the gates of each expert leave of the features beside them, for the
-// places that are its own; and `experts_down_<T>`: out[r] += the sum of what its experts make of it.
+// MoE GEMV. Kernel `experts_gate_<T>`: gate/up projection and activation for each sorted row. Kernel
+// `experts_down_<T>`: down projection, out[r] += the weighted sum over the row's experts. `experts_both_<T>` takes one
+// of these structs for each and also does the routing.
 struct ExpertsFew {
-    const void *x;           // T [rows, in_features], or [places, in_features]
-    const float *squares;    // [rows, in_features / 32]: x is still to be divided by the root mean square; or null
-    const uint32_t *places;  // [places] the pick of each; of `experts_down` [rows, chosen] the place of each pick
-    const uint64_t *weights; // [experts, 2] addresses: T [out_features, in_features]; f32 [out_features], or 0
-    void *out;               // T [places, out_features / 2], or f32 [rows, out_features]
-    const float *shares;     // [rows, chosen] weights in the sum; null for `experts_gate`
+    const void *x;           // T [rows, in_features]; down: [sorted rows, in_features]
+    const float *squares;    // [rows, in_features / 32] sums of squares, to divide x by its rms; or null
+    const uint32_t *places;  // gate: sorted row to pick; down: pick to sorted row
+    const uint64_t *weights; // [experts, 2] addresses: T [out_features, in_features]; f32 bias or 0
+    void *out;               // gate: T [sorted rows, out_features / 2]; down: f32 [rows, out_features]
+    const float *shares;     // down: [rows, chosen] routing weights; gate: null
     const uint32_t *first;   // [experts + 1]
-    const uint32_t *rows;    // rows in use
-    uint32_t *meeting;       // [1], 0 at first; of `experts_both` alone, as is what follows
-    const float *scores;     // as in Route, and so on: `places`, `shares` and `first` are not read
+    const uint32_t *rows;    // active rows
+    uint32_t *meeting;       // [1], initially 0; this and the next four fields are for `experts_both` only
+    const float *scores;     // as in Route, like the next three; `places`, `shares` and `first` are then unused
     const float *bias;
     const float *correction;
     const float *scales;
@@ -460,220 +459,211 @@ struct ExpertsFew {
     uint32_t out_features;
     uint32_t chosen;
     uint32_t experts;
-    uint32_t gating;         // GATING_SILU and so on
-    uint32_t tile;           // features of an item, even and at most 16: of `experts_gate` half of them gates
-    uint32_t slots;          // items that are on their way to a block: at most EXPERTS_FEW_WARPS
-    uint32_t pace;           // picoseconds for each KiB that a block asks for
-    float eps;               // of the mean square
+    uint32_t gating;         // GATING_...
+    uint32_t tile;           // features per item, even and at most 16; gate: half of them are gates
+    uint32_t slots;          // items in flight per thread block, at most MOE_GEMV_WARPS
+    uint32_t pace;           // picoseconds per KiB that a thread block loads
+    float eps;               // of the RMS norm
     uint32_t logistic;
     uint32_t normalised;
     float scale;
-    uint32_t feature_bytes;  // of the weights
+    uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // of `<kernel>_packed_<T>`, whose weights are quantised (moe/quantized.cuh)
+    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-// Kernel `combine_<T>`: out[r] += the sum of what its experts made of it, weighted.
+// Kernel `combine_<T>`: out[r] += the weighted sum of the outputs of the row's experts.
 struct Combine {
-    const void *made;      // T [places, cols]
+    const void *made;      // T [sorted rows, cols]
     const float *weights;  // [rows, chosen]
     const uint32_t *place; // [rows, chosen]
     float *out;            // [rows, cols]
-    const uint32_t *rows;  // rows in use
+    const uint32_t *rows;  // active rows
     uint32_t cols;
     uint32_t chosen;
 };
 
-// Kernel `rope_table`: cos and sin of a step's positions, once for all layers.
+// Kernel `rope_table`: the RoPE cos and sin of a step's positions, computed once for all layers.
 struct RopeTable {
     const float *inv_freq; // [pairs]
     float *table;          // [rows, pairs, 2 (cos, sin)]
     const Slot *slots;     // [rows]
-    const uint32_t *rows;  // rows in use
+    const uint32_t *rows;  // active rows
     uint32_t pairs;
     float magnitude;       // factor on cos and sin
 };
 
-// Kernel `rope_append_<T>`: on fused QKV rows, the bias, the RMS norm of each
-// query and key head, the rotary embedding; then queries in place, keys and
-// values into the pool (their places in qkv stay as they are).
+// Kernel `rope_append_<T>`: applies the bias, the per-head RMS norm and RoPE to fused QKV rows. Queries are updated in
+// place. Keys and values are written to the pool, and stay unchanged in qkv.
 struct RopeAppend {
     void *qkv;             // T [rows, (heads + 2 kv_heads) * head_dim]
-    void *pool;            // T, or e4m3 where `fp8`: the layer's pool
-    const float *table;    // by `rope_table`
+    void *pool;            // the layer's pool: T, or e4m3 if `fp8`
+    const float *table;    // output of `rope_table`
     const float *bias;     // [(heads + 2 kv_heads) * head_dim]; or null
-    const float *q_norm;   // [head_dim]; or null, as the others then are
+    const float *q_norm;   // [head_dim]; null disables all three norms
     const float *k_norm;   // [head_dim]
     const float *v_norm;   // [head_dim]; or null
     const Slot *slots;     // [rows]
-    const uint32_t *rows;  // rows in use
+    const uint32_t *rows;  // active rows
     uint32_t heads;        // query heads
     uint32_t kv_heads;     // key/value heads
     uint32_t head_dim;     // even, at most 256; or a multiple of 16, at most 512
-    uint32_t block_tokens; // tokens a block
-    uint32_t pairs;        // that are rotated, at most head_dim / 2: the first 2 * pairs elements
-    uint32_t interleaved;  // pairs are 1: (2i, 2i+1), 0: (i, i + pairs)
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t pairs;        // rotary pairs, at most head_dim / 2; they cover the first 2 * pairs elements
+    uint32_t interleaved;  // 1: pairs are (2i, 2i + 1); 0: (i, i + pairs)
     float eps;             // of the norms
     uint32_t fp8;          // 1: the pool's elements are e4m3
-    uint32_t spread;       // blocks of these heads that one of the pool has room for
+    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
     uint32_t reserved;     // 0
 };
 
-// Kernels `convert_<from>_<to>`: a tensor's bytes in one of the formats of
-// compute/src/device/tensor.rs into elements of f32, f16 or bf16, nearest even. For
-// formats in blocks, `offset` and `elements` are multiples of their length.
+// Kernels `convert_<from>_<to>`: converts a tensor from a format of compute/src/device/tensor.rs to f32, f16 or bf16,
+// rounding to nearest even. For block formats, `offset` and `elements` are multiples of the block length.
 struct Convert {
-    const void *bytes; // of any alignment
+    const void *bytes; // any alignment
     void *out;         // [elements]
-    uint64_t offset;   // elements of the source before the first to convert
+    uint64_t offset;   // source elements to skip
     uint64_t elements;
 };
 
-// Choosing tokens. Rows are those of logits in use.
+// --- Sampling: `rows` counts the active rows of logits ---
 
-// Kernel `argmax`: the likeliest token, of equals the first. A row with a value
-// that is infinite or not a number gets flag 1 and token 0.
+// Kernel `argmax`: greedy sampling; ties go to the lowest token. A row with a non-finite logit gets flag 1 and token 0.
 struct Argmax {
     const float *logits;  // [rows, stride]
     uint32_t *tokens;     // [rows], for the host
-    uint32_t *chosen;     // [rows], the same for the next step
+    uint32_t *chosen;     // [rows], a device copy for the next step's `embed`
     uint32_t *flags;      // [rows]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t vocab;       // at most stride
-    uint32_t stride;      // elements from one row to the next
+    uint32_t stride;      // row stride in elements
 };
 
-// --- Linear layers of few rows ---
+// --- Dense GEMMs ---
 
-// One product of the kernels `linear_m<rows>_<T>` (rows = 8, 16 or 32), and
-// `linear_m<rows>_fp8_<T>` where weights are FP8 (gemm/fp8.cuh), which run up to four of
-// them one after another; gemm/chain_launch.cuh says how they are passed.
-//   y[r] = scale[r] * (x[r] . W^T) + bias; scale[r] = 1 / rms of the row that x
-//   is made from where `x_squares` is given (x is then that row times the
-//   norm's weight), else 1.
-//   end 0: out T [rows, out] = y
-//   end 1: out T [rows, out / 2] = silu(y[..out / 2]) * y[out / 2..]
-//   end 2: out f32 [rows, out] += y; where `next` is given, also
-//          next = T(out * next_norm) and squares = sums of out^2
-//   end 3: out f32 [rows, out] = y
-// Only rows in use are written.
+// One GEMM of a chain. The kernels `linear_m<M>_<T>` (M = 8, 16 or 32 rows) and their FP8 and quantized variants run up
+// to four in a launch; see gemm/chain_launch.cuh. Only active rows are written.
+//   y[r] = scale[r] * (x[r] . W^T) + bias
+// With `x_squares`, x is a row times the RMS norm's weight and scale[r] is 1 / rms of that row; else scale[r] = 1.
+//   epilogue 0: out T [rows, out] = y
+//   epilogue 1: out T [rows, out / 2] = silu(y[..out / 2]) * y[out / 2..]
+//   epilogue 2: out f32 [rows, out] += y; with `next`, also next = T(out * next_norm), squares = sums of out^2
+//   epilogue 3: out f32 [rows, out] = y
 struct Linear {
     const float *x_squares;  // [rows, in / 32] sums of squares of 32 elements each, or null
     const float *bias;       // [out] or null
     void *out;               // see above
     void *next;              // T [rows, out] or null
     const float *next_norm;  // [out], with `next`
-    float *squares;          // [rows, out / 32], with `next`, where out is a multiple of 64
-    const uint32_t *rows;    // [1] rows in use
-    uint32_t in_features;    // a multiple of 64, with FP8 weights of 128
-    uint32_t out_features;   // a multiple of 4 (of 32 with end 1)
+    float *squares;          // [rows, out / 32], with `next`; out must then be a multiple of 64
+    const uint32_t *rows;    // [1] active rows
+    uint32_t in_features;    // a multiple of 64; of 128 with FP8 weights
+    uint32_t out_features;   // a multiple of 4; of 32 with epilogue 1
     uint32_t end;            // see above
-    uint32_t tile_units;     // units of 32 features that a block takes at once, 1 ..= 8
-    uint32_t depth;          // times 64 elements of `in` a stage: 1, 2, 4 or 8; tile_units * depth <= 8
-    uint32_t splits;         // blocks that share `in`: 1, or the cluster; at most in / (64 depth), rounded up
+    uint32_t tile_units;     // units of 32 features per tile, 1 ..= 8
+    uint32_t depth;          // K-tiles per stage: 1, 2, 4 or 8; tile_units * depth <= 8
+    uint32_t splits;         // split-K factor: 1 or the cluster size; at most the number of stages in K
     float eps;               // of the norm, with `x_squares`
-    uint32_t pace;           // picoseconds from one KiB of weights that a block asks for to the next, at least
-    const float *scales;     // of FP8 weights: see there
-    uint32_t scale_shift;    // see there
-    uint32_t scale_cols;     // see there
-    float unit;              // of quantised weights: on scales and offsets
-    uint32_t numbers[8];     // as in Coding
+    uint32_t pace;           // minimum picoseconds per KiB of weights that a thread block loads
+    const float *scales;     // FP8 weights only; see "FP8 weights" below
+    uint32_t scale_shift;    // FP8 weights only
+    uint32_t scale_cols;     // FP8 weights only
+    float unit;              // quantized weights only: factor on scales and offsets
+    uint32_t numbers[8];     // as in QuantFormat
     uint32_t reserved;       // 0
 };
 
-// What the products of one launch have in common.
+// Launch-wide arguments of a GEMM chain.
 struct LinearChain {
-    uint32_t *relay; // of this kernel alone: 128 bytes, zeros at first, and two halves of 0xff (gemm/chain_relay.cuh)
-    uint32_t count;  // products, 1 ..= 4, each but the first of what the one before it makes
-    uint32_t stages; // of the ring
-    uint32_t stage;  // bytes of one: the most that one of the products needs
-    uint32_t half;   // bytes of a half of the relay
-    uint32_t fenced; // 1: rows are handed on in `out` and `next`, behind a fence; 0: through the relay
+    uint32_t *relay; // private to this kernel: a zeroed 128-byte header, two halves of 0xff (gemm/chain_relay.cuh)
+    uint32_t count;  // GEMMs, 1 ..= 4; each but the first reads the previous one's output
+    uint32_t stages; // pipeline depth
+    uint32_t stage;  // bytes per stage: the maximum over the GEMMs
+    uint32_t half;   // bytes per half of the relay
+    uint32_t fenced; // 1: rows are passed in `out` and `next`, with a fence; 0: through the relay
     uint32_t reserved; // 0
 };
 
-// Kernels `linear_many_n<features of a tile>_d<slices of a stage>_<T>`, behind two tensor maps (gemm/gemm_sm90.cu):
-// y[r] = x[r] . W^T + bias.
-//   end 0: out T [rows, results] = y
-//   end 1: out T [rows, results] = silu(y[..results]) * y[results..]
-//   end 2: out f32 [rows, results] += y
-//   end 3: out f32 [splits, most_rows, results] = y, whose sums over `in` are split
-// Only rows in use are written. Results and stride are multiples of 8, but with tiles of 32 features.
+// Kernels `linear_many_n<N>_d<DEPTH>_<T>`: the Hopper GEMM (gemm/gemm_sm90.cu), y[r] = x[r] . W^T + bias. Two tensor
+// maps precede this struct.
+//   epilogue 0: out T [rows, results] = y
+//   epilogue 1: out T [rows, results] = silu(y[..results]) * y[results..]
+//   epilogue 2: out f32 [rows, results] += y
+//   epilogue 3: out f32 [splits, most_rows, results] = the split-K partial sums of y
+// Only active rows are written. `results` and `stride` must be multiples of 8 unless N = 32.
 struct LinearMany {
     const float *bias;    // [features]; or null
     void *out;            // see above
-    const uint32_t *rows; // rows in use
-    uint32_t most_rows;   // that are multiplied
+    const uint32_t *rows; // active rows
+    uint32_t most_rows;   // rows computed, including padding
     uint32_t in_features;
-    uint32_t results;     // of a row
-    uint32_t stride;      // elements from one row of out to the next
+    uint32_t results;     // output columns
+    uint32_t stride;      // row stride of out in elements
     uint32_t end;
     uint32_t tile_rows;   // a multiple of 8, up to 128
-    uint32_t splits;      // more than 1 with end 3 alone
-    uint32_t paired;      // 1: in clusters of two blocks, whose tiles have the same weights
-    uint32_t stages;      // of the ring, 2 ..= 32
-    uint32_t band;        // tiles of rows (or pairs of them) that go through all weights together
-    uint32_t widened;     // 1: the kernel before this one writes the weights
+    uint32_t splits;      // split-K factor; above 1 only with epilogue 3
+    uint32_t paired;      // 1: clusters of two thread blocks that multicast their weights
+    uint32_t stages;      // pipeline depth, 2 ..= 32
+    uint32_t band;        // rasterization: row tiles (or pairs of them) that traverse the weights together
+    uint32_t widened;     // 1: the previous kernel writes (dequantizes) the weights
     uint32_t reserved;    // 0
 };
 
-// Kernel `sum_splits_<T>`: x[r] += sums[0, r] + sums[1, r] + ..., then, where weights are given,
-// out[r] = x[r] / sqrt(mean(x[r]^2) + eps) * weight.
+// Kernel `sum_splits_<T>`: split-K reduction, x[r] += sums[0, r] + sums[1, r] + ...; then, if `weight` is given, out[r]
+// = x[r] / sqrt(mean(x[r]^2) + eps) * weight.
 struct SumSplits {
     float *x;             // [rows, cols], the residual stream
     const float *sums;    // [splits, most_rows, cols]
     const float *weight;  // [cols]; or null
     void *out;            // T [rows, cols]
-    const uint32_t *rows; // rows in use
+    const uint32_t *rows; // active rows
     uint32_t most_rows;
-    uint32_t cols;        // a multiple of 4, at most 8 for each thread
+    uint32_t cols;        // a multiple of 4; at most 8 per thread
     uint32_t splits;      // up to 4
     float eps;
 };
 
 // --- FP8 weights ---
 
-// How scales of FP8 weights lie: f32 [ceil(out / 2^scale_shift), scale_cols]. A
-// scale is that of 2^scale_shift features and, with more than one column, of 128
-// elements of `in`, else of all.
+// Scales of FP8 weights are f32 [ceil(out / 2^scale_shift), scale_cols]. A scale covers 2^scale_shift output features,
+// and either all of K (one column) or 128 elements of K (block scales).
 
-// Kernels `linear_fp8_b<most bricks>_<T>` (4 or 14; one column of scales) and
-// `linear_fp8_blocks_b<most bricks>_<T>`, for up to 8 rows: y[r] = x[r] . (W * scales)^T + bias.
-//   end 0: out T [rows, out] = y
-//   end 1: out T [rows, out / 2] = silu(y[..out / 2]) * y[out / 2..]
-//   end 2: out f32 [rows, out] += y
-//   end 3: out f32 [rows, out] = y
-// With end 1 out / 2 is a multiple of 16. Only rows in use are written.
+// Kernels `linear_fp8_b<max bricks>_<T>` (4 or 14; one column of scales) and `linear_fp8_blocks_b<max bricks>_<T>`:
+// GEMV for up to 8 rows, y[r] = x[r] . (W * scales)^T + bias.
+//   epilogue 0: out T [rows, out] = y
+//   epilogue 1: out T [rows, out / 2] = silu(y[..out / 2]) * y[out / 2..]
+//   epilogue 2: out f32 [rows, out] += y
+//   epilogue 3: out f32 [rows, out] = y
+// With epilogue 1, out / 2 must be a multiple of 16. Only active rows are written.
 struct LinearFp8 {
     const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
     const float *scales;    // see above
     const void *x;          // T [rows, x_stride], 16-byte aligned
     const float *bias;      // [out] or null
     void *out;              // see above
-    const uint32_t *rows;   // [1] rows of the step in use
-    uint32_t first;         // row of the step that x and out begin with
-    uint32_t x_stride;      // elements from one row of x to the next, a multiple of 8
+    const uint32_t *rows;   // [1] active rows of the step
+    uint32_t first;         // the step's row at which x and out start
+    uint32_t x_stride;      // row stride of x in elements, a multiple of 8
     uint32_t in_features;   // a multiple of 16
     uint32_t out_features;
     uint32_t scale_shift;   // see above
     uint32_t scale_cols;    // 1, or at least ceil(in / 128)
     uint32_t end;           // see above
-    uint32_t bricks;        // of 16 features that a block takes
+    uint32_t bricks;        // groups of 16 features per thread block
 };
 
-// Kernel `pack_fp8`: a part of a matrix as it lies in a file. What fills rows up is not
-// written.
+// Kernel `pack_fp8`: repacks part of a matrix from file order. Does not write the rows' padding.
 struct PackFp8 {
     const void *codes;      // e4m3 [elements], 16-byte aligned
     void *weights;          // [out, in] (gemm/fp8.cuh), 16-byte aligned
-    uint32_t *flag;         // [1] set to 1 by a code that is not a number
-    uint64_t first;         // of the matrix's elements, row by row; a multiple of 16
+    uint32_t *flag;         // [1] set to 1 if a code is NaN
+    uint64_t first;         // row-major index of the first element; a multiple of 16
     uint64_t elements;      // a multiple of 16
     uint32_t in_features;   // a multiple of 16
     uint32_t reserved;      // 0
 };
 
-// Kernel `widen_fp8_<T>`: out = T(W * scales).
+// Kernel `widen_fp8_<T>`: dequantizes FP8 weights, out = T(W * scales).
 struct WidenFp8 {
     const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
     const float *scales;    // see above
@@ -684,130 +674,128 @@ struct WidenFp8 {
     uint32_t scale_cols;    // 1, or at least ceil(in / 128)
 };
 
-// Kernel `narrow_rows_<T>`: x = codes * scales, with a scale for each row, whose largest
-// element becomes 448; or one for each 128 elements of it.
+// Kernel `narrow_rows_<T>`: quantizes activations to FP8, so that x = codes * scales. There is one scale per row or per
+// 128 elements, which maps the largest magnitude to 448.
 struct NarrowRows {
     const void *x;          // T [rows, x_stride], 16-byte aligned
-    void *codes;            // e4m3 [rows, in] as weights lie (gemm/fp8.cuh), 16-byte aligned
+    void *codes;            // e4m3 [rows, in] in the weights' layout (gemm/fp8.cuh), 16-byte aligned
     float *scales;          // [rows], or [ceil(in / 128), all_rows]
-    const uint32_t *rows;   // [1] rows in use
-    uint32_t x_stride;      // elements from one row of x to the next, a multiple of 8
+    const uint32_t *rows;   // [1] active rows
+    uint32_t x_stride;      // row stride of x in elements, a multiple of 8
     uint32_t in_features;   // a multiple of 16
-    uint32_t all_rows;      // 0: a scale for each row
+    uint32_t all_rows;      // row count of the block scales' layout; 0: one scale per row
     uint32_t reserved;      // 0
 };
 
-// Kernel `scale_sums_<T>`: out (+)= sums of products of FP8 codes, times the scales of both.
+// Kernel `scale_sums_<T>`: epilogue of an unscaled FP8 GEMM, out (+)= sums * row_scales * feature_scales.
 struct ScaleSums {
     const float *sums;      // [rows, out]
     const float *of_rows;   // [rows]
     const float *of_outs;   // [out], 16-byte aligned
     void *out;              // T or f32 [rows, out_stride], 16-byte aligned
-    const uint32_t *rows;   // [1] rows in use
+    const uint32_t *rows;   // [1] active rows
     uint32_t out_features;  // a multiple of 4, as is the stride
     uint32_t out_stride;
     uint32_t single;        // 1: out is f32
-    uint32_t adds;          // 1: and is added to
+    uint32_t adds;          // 1: adds to the f32 out
 };
 
-// ---- Decode attention ----
-// attention/decode_plan.cu, once a step (and distinct window); attention/decode.cu and
-// attention/decode_merge.cu, once a layer. See attention/decode.cuh for `box_rows` and
-// `together`. With `grid` the blocks of the attention kernel, what lies between them takes
-//   items    48 * (grid + max_seqs * kv_heads / together) bytes
+// --- Decode attention ---
+// attention/decode_plan.cu runs once per step and window size; attention/decode.cu and attention/decode_merge.cu once
+// per layer. attention/decode.cuh defines unit, box and cell. With `grid` thread blocks, the workspace is
+//   items    48 * (grid + max_seqs * kv_heads / heads_per_box) bytes
 //   spans    16 * (max_seqs + 1) bytes
 //   cuts     20 * (grid + 1) bytes
-//   parts    4 * 2 * grid * together * 16 * (head_dim + 2) bytes
+//   parts    4 * 2 * grid * heads_per_box * 16 * (head_dim + 2) bytes
 
-constexpr uint32_t DECODE_SLOTS = 16;        // most slots of a block's ring
-constexpr uint32_t DECODE_NONE = 0xffffffff; // no further item
+constexpr uint32_t DECODE_SLOTS = 16;        // most slots in a thread block's ring
+constexpr uint32_t DECODE_NONE = 0xffffffff; // ends a list of items
 
-// A range of cells of one sequence and `together` kv heads, for one block. A
-// cell is what a box holds: box_rows / together tokens. Cell c of the item is the
-// (c % n)th of page c / n, with n = block_tokens * together / box_rows.
+// A work item of one thread block: a range of cells of one sequence and `heads_per_box` KV heads. Cell c is cell c % n
+// of page c / n, with n = block_tokens * heads_per_box / box_rows.
 struct DecodeItem {
     uint32_t row;      // first query row
-    uint32_t columns;  // query rows * (heads / kv_heads), at most 16; 0: the block has nothing to do
+    uint32_t columns;  // query rows * (heads / kv_heads), at most 16; 0: the thread block has no work
     uint32_t position; // of the first query row
-    uint32_t head;     // first kv head
-    uint32_t page;     // that cell 0 lies in
+    uint32_t head;     // first KV head
+    uint32_t page;     // the page that contains cell 0
     uint32_t begin;    // first cell
-    uint32_t end;      // behind the last; may be `begin`
-    uint32_t parts;    // blocks that share this sequence and these heads
-    uint32_t first;    // of these blocks; they are consecutive
-    uint32_t next;     // item of this block, or DECODE_NONE
+    uint32_t end;      // one past the last cell; may equal `begin`
+    uint32_t parts;    // thread blocks that share this sequence and these heads
+    uint32_t first;    // the first of those thread blocks; they are consecutive
+    uint32_t next;     // this thread block's next item, or DECODE_NONE
     uint32_t reserved0;
     uint32_t reserved1;
 };
 
-// What the planner notes of a sequence.
+// The planner's scratch entry for a sequence: its visible cells.
 struct DecodeSpan {
-    uint32_t before; // units of the sequences before it, for `together` kv heads
-    uint32_t page;   // first page that a query sees
-    uint32_t begin;  // first cell there
-    uint32_t end;    // behind the last cell, from the same page
+    uint32_t before; // units of the preceding sequences, per group of KV heads
+    uint32_t page;   // first page visible to a query
+    uint32_t begin;  // first visible cell, counted from that page
+    uint32_t end;    // one past the last visible cell
 };
 
-// A sequence and `together` kv heads that several blocks share.
+// A sequence and group of KV heads that is split over several thread blocks.
 struct DecodeCut {
-    uint32_t row;     // first query row; of cuts[0]: how many follow
-    uint32_t columns; // as in the items
-    uint32_t head;    // first kv head
-    uint32_t first;   // block
-    uint32_t parts;   // blocks
+    uint32_t row;     // first query row; in cuts[0], the number of entries that follow
+    uint32_t columns; // as in DecodeItem
+    uint32_t head;    // first KV head
+    uint32_t first;   // first thread block
+    uint32_t parts;   // thread blocks
 };
 
-// Turns the sequences of a step that are decoded (see `is_decode`) into items.
+// Kernel `decode_plan`: divides a step's decoding sequences (see `is_decode`) into work items.
 struct DecodePlan {
     const Step *step;
     const Seq *seqs;       // [step.seqs]
-    const Page *pages;
-    void *items;           // DecodeItem [grid + max_seqs * kv_heads / together]
+    const Page *pages; // all pages of the sequences
+    void *items;           // DecodeItem [grid + max_seqs * kv_heads / heads_per_box]
     void *spans;           // DecodeSpan [max_seqs + 1]
-    void *cuts;            // DecodeCut [grid + 1]
+    void *cuts;            // DecodeSplit [grid + 1]
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t head_dim;
     uint32_t block_tokens; // a multiple of 16
     uint32_t window;       // 0: none
-    uint32_t box_rows;     // rows of a box, see attention/decode.cuh
-    uint32_t together;     // kv heads that a block takes at once
-    uint32_t grid;         // blocks of the attention kernel
-    uint32_t least;        // units that a block is given at least
+    uint32_t box_rows;     // pool rows per box; see attention/decode.cuh
+    uint32_t together;     // KV heads that a thread block processes at once
+    uint32_t grid;         // thread blocks of the attention kernel
+    uint32_t least;        // minimum units per thread block
     uint32_t reserved;
 };
 
-// Kernels `attention_decode_d<head_dim>_<T>` and, where no item has more than 8
-// columns, `attention_decode_narrow_d<head_dim>_<T>`: MicroAttention of these
-// items over one layer, (o, lse), or parts of it. Cells that end before an
-// item's position are read while the kernel before this one may still run.
+// Kernels `attention_decode_d<head_dim>_<T>` and, if no item has more than 8 columns,
+// `attention_decode_narrow_d<head_dim>_<T>`: one layer's MicroAttention for the planned items. Writes (o, lse), or
+// `parts` for split sequences. Cells that end before an item's position are read while the previous kernel may still
+// run.
 struct Decode {
-    const void *qkv;         // T [rows, q_stride]: heads * head_dim query elements first in each row
-    const void *kv;          // T [blocks, 2, kv_heads, block_tokens, head_dim], the layer's (sm_80)
+    const void *qkv;         // T [rows, q_stride]; each row starts with heads * head_dim query elements
+    const void *kv;          // the layer's pool, T [blocks, 2, kv_heads, block_tokens, head_dim] (sm_80)
     const void *kv_map;      // tensor map of the pool, 64-byte aligned (sm_90)
     void *o;                 // T [rows, heads * head_dim]
     float *lse;              // [rows, heads]
     const Page *pages;
     const DecodeItem *items; // as planned
-    float *parts;            // [grid, 2, together, 16 * (head_dim + 2)]
-    uint32_t map_row;        // row of the map at which the layer begins
+    float *parts;            // [grid, 2, heads_per_box, 16 * (head_dim + 2)]
+    uint32_t map_row;        // tensor map row at which the layer starts
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t block_tokens;   // a multiple of 16
     uint32_t window;         // 0: none; as planned
     uint32_t box_rows;       // as planned
     uint32_t together;       // as planned
-    uint32_t slots;          // of the ring: 2 ..= DECODE_SLOTS
+    uint32_t slots;          // ring size, 2 ..= DECODE_SLOTS
     float scale;
-    uint32_t q_stride;       // elements from one row of qkv to the next
-    uint32_t spread;         // blocks of these heads that one of the pool has room for
-    uint32_t beside;         // 1: the kernel before began when all else was done, and is of other rows
+    uint32_t q_stride;       // row stride of qkv in elements
+    uint32_t spread;         // KV block size of the pool, in blocks of this layer's shape
+    uint32_t beside;         // 1: the previous kernel handles other rows and has waited for the inputs
 };
 
-// Joins the parts of shared sequences into (o, lse).
+// Kernel `decode_join_<T>`: merges the parts of split sequences into (o, lse).
 struct DecodeJoin {
     const DecodeCut *cuts; // as planned
-    float *parts;          // as `Decode` left them
+    float *parts;          // written by the decode kernel
     void *o;               // T [rows, heads * head_dim]
     float *lse;            // [rows, heads]
     uint32_t heads;
@@ -816,145 +804,139 @@ struct DecodeJoin {
     uint32_t together;     // as planned
 };
 
-// `decode_short_d<head_dim>_g<g>_<T>`: `rope_append` and attention of rows that are a
-// sequence each and attend to few positions; see attention/decode_short.cu. Positions that no
-// page holds are left out; the row's own is attended to and need not be in a page.
+// Kernel `decode_short_d<head_dim>_g<g>_<T>`: fused `rope_append` and attention for one-row sequences with short
+// contexts (attention/decode_short.cu). Positions without a page are skipped. The row's own position is always attended
+// to and needs no page.
 struct DecodeShort {
-    const void *qkv;       // T [rows, (heads + 2 kv_heads) * head_dim], as the linear layer left it
+    const void *qkv;       // T [rows, (heads + 2 kv_heads) * head_dim], the QKV projection's output
     void *pool;            // T: the layer's pool
-    const float *table;    // by `rope_table`
-    const float *q_norm;   // [head_dim]; or null, as k_norm then is
+    const float *table;    // output of `rope_table`
+    const float *q_norm;   // [head_dim]; null if and only if k_norm is null
     const float *k_norm;   // [head_dim]
     const Slot *slots;     // [rows]
-    const Seq *seqs;       // [rows], a row each
-    const Page *pages;     // of all sequences
+    const Seq *seqs;       // [rows], one row per sequence
+    const Page *pages;     // all pages of the sequences
     const Step *step;
     void *o;               // T [rows, heads * head_dim]
     float *lse;            // [rows, heads]
-    uint32_t heads;        // query heads: at most g a kv head
+    uint32_t heads;        // query heads: at most g per KV head
     uint32_t kv_heads;     // key/value heads
-    uint32_t block_tokens; // tokens a block
+    uint32_t block_tokens; // tokens per KV block
     uint32_t pairs;        // as in RopeAppend
-    uint32_t interleaved;  // likewise
-    uint32_t window;       // positions that a row sees, its own among them; 0: all
+    uint32_t interleaved;  // as in RopeAppend
+    uint32_t window;       // sliding window, including the row's own position; 0: none
     float eps;             // of the norms
-    float scale;           // of scores
-    uint32_t tokens;       // positions that a block has room for
+    float scale;           // softmax scale
+    uint32_t tokens;       // capacity of a thread block, in positions
     uint32_t reserved;
 };
 
 // --- Exchanges with a creditor ---
 
-// A lane's mailboxes may lie in the host's memory or in another GPU's. `rows` names
-// the rows of a step that have keys with the creditor: [0] is how many, the others
-// follow. It stays where it is, so that a recorded step reads it anew.
+// A lane's mailboxes are in host memory or in a peer GPU's. `rows` lists the step's rows that have KV on the creditor:
+// the count, then the indices. Its address is fixed, so every replay of a CUDA graph reads the current list.
+// exchange/gates.cu defines gates.
 
-// Kernel `send_queries_<T>`: packs these rows' queries into a mailbox. Once all of
-// them are there, `sent` gets the number of launches so far, which `counts[1]` holds.
+// Kernel `send_queries_<T>`: packs the listed rows' queries into a mailbox, then sets `sent` to the number of launches
+// so far, which is kept in `counts[1]`.
 struct SendQueries {
-    const void *qkv;       // T [rows, q_stride]: width query elements first in each row
+    const void *qkv;       // T [rows, q_stride]; each row starts with `width` query elements
     const uint32_t *rows;  // [1 + count], see above
     void *out;             // T [count, width], 16-byte aligned
     uint32_t *sent;        // [1]
-    uint32_t *counts;      // [2], of this lane alone; [0] is 0 between launches
-    uint32_t *gate;        // [1] becomes 1 with `sent`: a peer's stream waits there; or null
-    uint32_t *left;        // [1] when that was, by the GPU's clock in nanoseconds; or null
-    uint32_t q_stride;     // elements from one row of qkv to the next, a multiple of 8
+    uint32_t *counts;      // [2], private to this lane; [0] is 0 between launches
+    uint32_t *gate;        // [1] a peer's gate, opened together with `sent`; or null
+    uint32_t *left;        // [1] receives the send time in GPU nanoseconds; or null
+    uint32_t q_stride;     // row stride of qkv in elements, a multiple of 8
     uint32_t width;        // heads * head_dim, a multiple of 8
 };
 
-// Kernel `merge_<T>`: merges the partials that lie in a mailbox into (o, lse), in
-// place; see attention/partial.cuh. Its stream has waited for `gate` before, which is closed again
-// here.
+// Kernel `merge_<T>`: merges the partials in a mailbox into (o, lse) in place (attention/partial.cuh). The stream must
+// have waited on `gate`, which this kernel closes again.
 struct Merge {
     const void *remote_o;    // T [count, heads * head_dim], 16-byte aligned
-    const uint32_t *rows;    // [1 + count] of o and lse, each at most once; see above
+    const uint32_t *rows;    // [1 + count] rows of o and lse, each at most once; see above
     uint32_t *gate;          // [1]
-    uint32_t *begun;         // [1] when it began, by the GPU's clock in nanoseconds; or null
+    uint32_t *begun;         // [1] receives the start time in GPU nanoseconds; or null
     void *o;                 // T [rows, heads * head_dim]
     float *lse;              // [rows, heads]
     uint32_t heads;
     uint32_t head_dim;       // a multiple of 4
 };
 
-// Parts that one launch of `copy_parts` copies at most.
-constexpr uint32_t COPIES = 128; // what fits among a kernel's arguments
+constexpr uint32_t COPIES = 128; // most buffers per launch of `copy_parts`; limited by the argument size
 
-// Kernel `copy_parts`: copies as many parts as its grid has rows.
+// Kernel `copy_parts`: copies gridDim.y buffers.
 struct CopyParts {
     void *to[COPIES];         // 16-byte aligned
-    const void *from[COPIES]; // likewise
-    uint64_t bytes;           // of each, a multiple of 16
+    const void *from[COPIES]; // 16-byte aligned
+    uint64_t bytes;           // per buffer, a multiple of 16
 };
 
-// Kernel `open_gate`: all that its stream was given before has happened, and whoever
-// waits at `gate` goes on.
+// Kernel `open_gate`: opens `gate` once all earlier work of the stream is complete.
 struct OpenGate {
-    uint32_t *gate;        // [1] becomes 1
-    uint32_t *passed;      // [1] becomes 0: where this stream has waited
-    uint32_t closes_first; // 1: before the other opens; 0: maybe after
+    uint32_t *gate;        // [1] set to 1
+    uint32_t *passed;      // [1] set to 0: the gate on which this stream has waited
+    uint32_t closes_first; // 1: `passed` is closed before `gate` opens; 0: possibly after
     uint32_t reserved;     // 0
 };
 
-// Kernel `await_gate`: ends when the gate is open.
+// Kernel `await_gate`: returns when the gate is open.
 struct AwaitGate {
     const uint32_t *gate;   // 0: closed
 };
 
-// What is added to and taken from one logit of a row before the choice; a row's
-// entries name distinct tokens of the vocabulary.
+// Bias and penalty inputs for one logit. A row's entries must name distinct, in-range tokens.
 struct SampleEntry {
     uint32_t token;
-    uint32_t generated; // times that the row's request has generated it
-    uint32_t seen;      // 1: generated, or in a prompt that counts; else 0
-    float bias;         // added first
+    uint32_t generated; // how often the request has generated this token
+    uint32_t seen;      // 1: subject to the repetition penalty (generated, or in a prompt that counts)
+    float bias;         // added before the penalties
 };
 
-// How to choose one row's token: the fields of SamplingParams.
+// One row's sampling parameters; mirrors `SamplingParams`.
 struct SampleRow {
-    uint64_t unit;       // the draw is at unit / 2^53; below 2^53
-    uint32_t entry;      // first of its entries
+    uint64_t unit;       // the uniform random number is unit / 2^53; below 2^53
+    uint32_t entry;      // index of the row's first SampleEntry
     uint32_t entries;    // may be 0
-    float temperature;   // below 1e-5: the likeliest token
-    float top_p;         // 1: all
-    float min_p;         // 0: all
-    uint32_t top_k;      // 0: all
-    float repetition;    // of penalties; 1: none
+    float temperature;   // below 1e-5: greedy
+    float top_p;         // 1: disabled
+    float min_p;         // 0: disabled
+    uint32_t top_k;      // 0: disabled
+    float repetition;    // repetition penalty; 1: disabled
     float presence;
     float frequency;
-    uint32_t mask;       // number of the row's mask, from 1 on; 0: all may be chosen
+    uint32_t mask;       // index of the row's token mask, starting at 1; 0: no mask
 };
 
-// Kernels `sample` and, where a row does not fit a cluster's shared memory,
-// `sample_global`: a token a row as src/model/sampler chooses it. A row with a
-// value that is infinite or not a number gets flag 1 and token 0.
+// Kernels `sample` and, if a row does not fit in a cluster's shared memory, `sample_global`: samples one token per row,
+// exactly as src/model/sampler does. A row with a non-finite logit gets flag 1 and token 0.
 struct Sample {
-    const float *logits;        // [rows, stride]; they stay as they are
-    float *weights;             // room for sample_global, [rows, (vocab + 3) / 4 * 4]; or null
+    const float *logits;        // [rows, stride]; not modified
+    float *weights;             // scratch for `sample_global`, [rows, (vocab + 3) / 4 * 4]; or null
     const SampleRow *params;    // [rows]
-    const SampleEntry *entries; // of all rows
-    const uint32_t *masks;      // [masks, (vocab + 31) / 32], a bit for each token that may be chosen
+    const SampleEntry *entries; // the entries of all rows
+    const uint32_t *masks;      // [masks, (vocab + 31) / 32], one bit per allowed token
     uint32_t *tokens;           // [rows], for the host
-    uint32_t *chosen;           // [rows], the same for the next step
+    uint32_t *chosen;           // [rows], a device copy for the next step's `embed`
     uint32_t *flags;            // [rows]
-    const uint32_t *rows;       // rows in use
+    const uint32_t *rows;       // active rows
     uint32_t vocab;             // at most stride and 2^18
-    uint32_t stride;            // elements from one row to the next
+    uint32_t stride;            // row stride in elements
 };
 
-// Kernel `logprobs`: the log-probability of a token a row and of the likeliest
-// ones, likeliest first, of equals the smaller token; NaN where the row is not
-// finite.
+// Kernel `logprobs`: the log-probability of one given token per row and of the most likely tokens, in descending order
+// with ties by lower token id. NaN for a row with a non-finite logit.
 struct Logprobs {
     const float *logits;    // [rows, stride]
     const uint32_t *tokens; // [rows], below vocab
-    const uint32_t *counts; // [rows], how many of the likeliest, at most 20 and vocab; ~0: none, not of the token either
-    float *chosen;          // [rows]
+    const uint32_t *counts; // [rows] top tokens to report, at most 20 and vocab; ~0: skip the row
+    float *chosen;          // [rows], log-probability of `tokens`
     uint32_t *top_tokens;   // [rows, 20]
     float *top;             // [rows, 20]
-    const uint32_t *rows;   // rows in use
+    const uint32_t *rows;   // active rows
     uint32_t vocab;         // at most stride
-    uint32_t stride;        // elements from one row to the next
+    uint32_t stride;        // row stride in elements
 };
 
 } // namespace distkv

@@ -1,12 +1,11 @@
-// Rows by their number: of the embedding table by token, of the residual stream
-// by what needs logits.
+// Row gathers: the embedding lookup, and selecting the rows of the residual stream that need logits.
 #include "driver/rows.cuh"
 
 namespace distkv {
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void embed_runs(const Embed &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void embed_vec(const Embed &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
         if (token & CHOSEN) {
             token = p.chosen[token & ~CHOSEN];
@@ -15,11 +14,11 @@ __device__ __forceinline__ void embed_runs(const Embed &p) {
         if (token < p.vocab) {
             load(static_cast<const T *>(p.table) + uint64_t(token) * p.cols + c, x);
         } else {
-            // No row of the table. NaN goes through the step to the sampler,
-            // which refuses it; a read outside the table would end the process.
+            // Out-of-range token. NaN propagates to the sampler, which flags the row; an out-of-bounds read would kill
+            // the process.
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
-                x[i] = NAN;
+                    x[i] = NAN;
             }
         }
         store(p.out + uint64_t(row) * p.cols + c, x);
@@ -28,16 +27,16 @@ __device__ __forceinline__ void embed_runs(const Embed &p) {
 
 template <class T>
 __device__ __forceinline__ void embed(const Embed &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.table) && is_aligned(p.out)) {
-        embed_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && is_aligned(p.table) && is_aligned(p.out)) {
+        embed_vec<VEC, T>(p);
     } else {
-        embed_runs<1, T>(p);
+        embed_vec<1, T>(p);
     }
 }
 
 template <uint32_t W>
-__device__ __forceinline__ void gather_runs(const Gather &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void gather_vec(const Gather &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         float x[W];
         load(p.x + uint64_t(p.index[row]) * p.cols + c, x);
         store(p.out + uint64_t(row) * p.cols + c, x);
@@ -51,8 +50,8 @@ DISTKV_KERNELS(embed, Embed, 256)
 
 extern "C" __global__ void __launch_bounds__(256) gather(const __grid_constant__ distkv::Gather p) {
     if (p.cols % 4 == 0 && distkv::is_aligned(p.x) && distkv::is_aligned(p.out)) {
-        distkv::gather_runs<4>(p);
+        distkv::gather_vec<4>(p);
     } else {
-        distkv::gather_runs<1>(p);
+        distkv::gather_vec<1>(p);
     }
 }

@@ -1,12 +1,12 @@
-// The gated activation between the two halves of a feed-forward layer.
+// Gated activations (SwiGLU, GeGLU) between the two projections of a feed-forward layer.
 #include "gemm/activation.cuh"
 #include "driver/rows.cuh"
 
 namespace distkv {
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void glu_runs(const Glu &p, uint32_t gating) {
-    each_run<W>(begin_kernel(p.rows) * p.copies, p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void glu_vec(const Glu &p, uint32_t gating) {
+    for_each_vec<W>(begin_kernel(p.rows) * p.copies, p.cols, [&](uint32_t row, uint32_t c) {
         const T *gate = static_cast<const T *>(p.gate_up) + uint64_t(row) * 2 * p.cols + c;
         float g[W], u[W];
         load(gate, g);
@@ -17,8 +17,8 @@ __device__ __forceinline__ void glu_runs(const Glu &p, uint32_t gating) {
             load(p.bias + p.cols + c, up_bias);
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
-                g[i] += gate_bias[i];
-                u[i] += up_bias[i];
+                    g[i] += gate_bias[i];
+                    u[i] += up_bias[i];
             }
         }
 #pragma unroll
@@ -31,17 +31,17 @@ __device__ __forceinline__ void glu_runs(const Glu &p, uint32_t gating) {
 
 template <class T>
 __device__ __forceinline__ void glu(const Glu &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out)) {
-        // Where the compiler knows the gate, the elements of a run do not wait for each other.
-        p.gating == GATING_SILU ? glu_runs<WIDE, T>(p, GATING_SILU) : glu_runs<WIDE, T>(p, p.gating);
+    if (p.cols % VEC == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out)) {
+        // With a compile-time activation, the elements of a vector are computed without branches between them.
+        p.gating == GATING_SILU ? glu_vec<VEC, T>(p, GATING_SILU) : glu_vec<VEC, T>(p, p.gating);
     } else {
-        glu_runs<1, T>(p, p.gating);
+        glu_vec<1, T>(p, p.gating);
     }
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void gate_by_runs(const GateBy &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void gate_by_vec(const GateBy &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         const uint64_t at = uint64_t(row) * p.cols + c;
         float g[W], u[W];
         load(static_cast<const T *>(p.gate) + at, g);
@@ -56,11 +56,11 @@ __device__ __forceinline__ void gate_by_runs(const GateBy &p) {
 
 template <class T>
 __device__ __forceinline__ void gate_by(const GateBy &p) {
-    const bool wide = p.cols % WIDE == 0 && p.stride % WIDE == 0;
-    if (wide && is_aligned(p.gate) && is_aligned(p.up) && is_aligned(p.out)) {
-        gate_by_runs<WIDE, T>(p);
+    const bool vectorized = p.cols % VEC == 0 && p.stride % VEC == 0;
+    if (vectorized && is_aligned(p.gate) && is_aligned(p.up) && is_aligned(p.out)) {
+        gate_by_vec<VEC, T>(p);
     } else {
-        gate_by_runs<1, T>(p);
+        gate_by_vec<1, T>(p);
     }
 }
 

@@ -1,15 +1,14 @@
-// RMS norm, and what is added before it: a projection's output and its bias
-// into the residual stream.
+// RMS norm with a fused residual add, and small elementwise kernels: add, bias, scale, soft cap, downcast, query
+// scaling and attention sinks.
 #include "driver/rows.cuh"
 
 namespace distkv {
 
-// Runs of WIDE elements that a thread keeps in registers between the sum and
-// the scaling: a row of up to 32 elements a thread is read once.
-constexpr uint32_t HELD = 4;
+// Vectors that a thread keeps in registers between the reduction and the scaling, so that rows of up to 32 elements per
+// thread are read once.
+constexpr uint32_t CACHED_VECS = 4;
 
-// x, or x + delta (+ bias), at `c` of the row at `at`; the sum is written back
-// unless the stream ends here.
+// Loads x, or x + delta (+ bias), at column `c` of the row at offset `at`.
 template <uint32_t W, class T>
 __device__ __forceinline__ void read_added(const RmsNorm &p, uint64_t at, uint32_t c, float (&x)[W]) {
     load(p.x + at + c, x);
@@ -46,25 +45,25 @@ __device__ __forceinline__ void write_scaled(const RmsNorm &p, uint64_t row, uin
     store(static_cast<T *>(p.out) + row * p.cols + c, x);
 }
 
-// Rows whose elements fit N runs a thread. With one run the weights are under
-// way before the kernel has to wait: at decode they come from far.
+// For rows of up to N vectors per thread. With N == 1 the norm weights are loaded before `begin_kernel`, because during
+// decode they miss the cache.
 template <uint32_t N, class T>
-__device__ __forceinline__ void rms_norm_held(const RmsNorm &p, bool keep) {
-    const uint32_t cols = p.cols, first = threadIdx.x * WIDE, stride = blockDim.x * WIDE;
-    float w[WIDE] = {};
+__device__ __forceinline__ void rms_norm_cached(const RmsNorm &p, bool keep) {
+    const uint32_t cols = p.cols, first = threadIdx.x * VEC, stride = blockDim.x * VEC;
+    float w[VEC] = {};
     if (N == 1 && first < cols) {
         load(p.weight + first, w);
     }
     const uint32_t rows = begin_kernel(p.rows);
     for (uint32_t row = blockIdx.x; row < rows; row += gridDim.x) {
         const uint64_t at = uint64_t(p.index != nullptr ? p.index[row] : row) * cols;
-        float x[N][WIDE];
+        float x[N][VEC];
         float sum = 0.0f;
 #pragma unroll
         for (uint32_t j = 0; j < N; j++) {
             const uint32_t c = first + j * stride;
             if (c < cols) {
-                read_added<WIDE, T>(p, at, c, x[j]);
+                read_added<VEC, T>(p, at, c, x[j]);
                 if (keep) {
                     store(p.x + at + c, x[j]);
                 }
@@ -79,13 +78,13 @@ __device__ __forceinline__ void rms_norm_held(const RmsNorm &p, bool keep) {
                 if (N > 1) {
                     load(p.weight + c, w);
                 }
-                write_scaled<WIDE, T>(p, row, c, factor, w, x[j]);
+                write_scaled<VEC, T>(p, row, c, factor, w, x[j]);
             }
         }
     }
 }
 
-// Rows of any size and alignment, read twice.
+// For rows of any size and alignment; reads each row twice.
 template <class T>
 __device__ __forceinline__ void rms_norm_any(const RmsNorm &p, bool keep) {
     const uint32_t rows = begin_kernel(p.rows), cols = p.cols;
@@ -111,23 +110,23 @@ __device__ __forceinline__ void rms_norm_any(const RmsNorm &p, bool keep) {
 
 template <class T>
 __device__ __forceinline__ void rms_norm(const RmsNorm &p) {
-    const uint32_t cols = p.cols, stride = blockDim.x * WIDE;
-    const bool wide = cols % WIDE == 0 && is_aligned(p.x) && is_aligned(p.delta) && is_aligned(p.bias) &&
+    const uint32_t cols = p.cols, stride = blockDim.x * VEC;
+    const bool vectorized = cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.delta) && is_aligned(p.bias) &&
                       is_aligned(p.weight) && is_aligned(p.out);
-    // Rows that are picked by an index end the stream: it has no reader left.
+    // With an index this is the final norm: nothing reads the residual stream afterwards, so it is not written back.
     const bool keep = p.delta != nullptr && p.index == nullptr;
-    if (wide && cols <= stride) {
-        rms_norm_held<1, T>(p, keep);
-    } else if (wide && cols <= HELD * stride) {
-        rms_norm_held<HELD, T>(p, keep);
+    if (vectorized && cols <= stride) {
+        rms_norm_cached<1, T>(p, keep);
+    } else if (vectorized && cols <= CACHED_VECS * stride) {
+        rms_norm_cached<CACHED_VECS, T>(p, keep);
     } else {
         rms_norm_any<T>(p, keep);
     }
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void add_runs(const Add &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void add_vec(const Add &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         const uint64_t at = uint64_t(row) * p.cols + c;
         float x[W], d[W], b[W] = {};
         load(p.x + at, x);
@@ -145,16 +144,16 @@ __device__ __forceinline__ void add_runs(const Add &p) {
 
 template <class T>
 __device__ __forceinline__ void add(const Add &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.x) && is_aligned(p.delta) && is_aligned(p.bias)) {
-        add_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.delta) && is_aligned(p.bias)) {
+        add_vec<VEC, T>(p);
     } else {
-        add_runs<1, T>(p);
+        add_vec<1, T>(p);
     }
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void add_bias_runs(const AddBias &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void add_bias_vec(const AddBias &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         T *at = static_cast<T *>(p.x) + uint64_t(row) * p.cols + c;
         float x[W], b[W];
         load(at, x);
@@ -169,15 +168,15 @@ __device__ __forceinline__ void add_bias_runs(const AddBias &p) {
 
 template <class T>
 __device__ __forceinline__ void add_bias(const AddBias &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.x) && is_aligned(p.bias)) {
-        add_bias_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.bias)) {
+        add_bias_vec<VEC, T>(p);
     } else {
-        add_bias_runs<1, T>(p);
+        add_bias_vec<1, T>(p);
     }
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void add_normed_runs(const AddNormed &p) {
+__device__ __forceinline__ void add_normed_vec(const AddNormed &p) {
     const uint32_t rows = begin_kernel(p.rows) * p.parts, cols = p.cols;
     for (uint32_t row = blockIdx.x; row < rows; row += gridDim.x) {
         const uint64_t at = uint64_t(row) * cols;
@@ -204,16 +203,16 @@ __device__ __forceinline__ void add_normed_runs(const AddNormed &p) {
 
 template <class T>
 __device__ __forceinline__ void add_normed(const AddNormed &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.x) && is_aligned(p.weight) && is_aligned(p.out)) {
-        add_normed_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.weight) && is_aligned(p.out)) {
+        add_normed_vec<VEC, T>(p);
     } else {
-        add_normed_runs<1, T>(p);
+        add_normed_vec<1, T>(p);
     }
 }
 
 template <uint32_t W>
-__device__ __forceinline__ void scale_runs(const Scale &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void scale_vec(const Scale &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         float x[W];
         load(p.x + uint64_t(row) * p.cols + c, x);
 #pragma unroll
@@ -225,15 +224,15 @@ __device__ __forceinline__ void scale_runs(const Scale &p) {
 }
 
 __device__ __forceinline__ void cap(const Cap &p) {
-    each_run<1>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+    for_each_vec<1>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         float *at = p.x + uint64_t(row) * p.cols + c;
         *at = p.limit * tanhf(*at / p.limit);
     });
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void narrow_runs(const Narrow &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+__device__ __forceinline__ void downcast_vec(const Narrow &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         const uint64_t at = uint64_t(row) * p.cols + c;
         float x[W];
         load(p.x + at, x);
@@ -243,21 +242,21 @@ __device__ __forceinline__ void narrow_runs(const Narrow &p) {
 
 template <class T>
 __device__ __forceinline__ void narrow(const Narrow &p) {
-    if (p.cols % WIDE == 0 && is_aligned(p.x) && is_aligned(p.out)) {
-        narrow_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.out)) {
+        downcast_vec<VEC, T>(p);
     } else {
-        narrow_runs<1, T>(p);
+        downcast_vec<1, T>(p);
     }
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void grow_runs(const Grow &p) {
-    each_run<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
-        const uint32_t turns = p.slots[row].position / p.every;
-        if (turns == 0) {
+__device__ __forceinline__ void scale_queries_vec(const Grow &p) {
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+        const uint32_t periods = p.slots[row].position / p.every;
+        if (periods == 0) {
             return;
         }
-        const float factor = 1.0f + p.by * logf(1.0f + float(turns));
+        const float factor = 1.0f + p.by * logf(1.0f + float(periods));
         T *at = static_cast<T *>(p.x) + uint64_t(row) * p.stride + c;
         float x[W];
         load(at, x);
@@ -271,19 +270,19 @@ __device__ __forceinline__ void grow_runs(const Grow &p) {
 
 template <class T>
 __device__ __forceinline__ void grow(const Grow &p) {
-    if (p.cols % WIDE == 0 && p.stride % WIDE == 0 && is_aligned(p.x)) {
-        grow_runs<WIDE, T>(p);
+    if (p.cols % VEC == 0 && p.stride % VEC == 0 && is_aligned(p.x)) {
+        scale_queries_vec<VEC, T>(p);
     } else {
-        grow_runs<1, T>(p);
+        scale_queries_vec<1, T>(p);
     }
 }
 
 template <class T>
 __device__ __forceinline__ void sink(const Sink &p) {
     const uint32_t width = p.heads * p.head_dim;
-    each_run<1>(begin_kernel(p.rows), width, [&](uint32_t row, uint32_t c) {
+    for_each_vec<1>(begin_kernel(p.rows), width, [&](uint32_t row, uint32_t c) {
         const uint32_t head = c / p.head_dim;
-        // Where no key was seen the exponential is infinite, and the sink takes all.
+        // Without visible keys the exponential is infinite, and the sink gets all the weight.
         const float share = 1.0f / (1.0f + expf(p.sinks[head] - p.lse[uint64_t(row) * p.heads + head]));
         T *at = static_cast<T *>(p.o) + uint64_t(row) * width + c;
         float x[1];
@@ -295,7 +294,7 @@ __device__ __forceinline__ void sink(const Sink &p) {
 
 } // namespace distkv
 
-// A block a row (or several rows, one after another).
+// Any grid; one thread block per row at a time.
 DISTKV_KERNELS(rms_norm, RmsNorm, 1024)
 DISTKV_KERNELS(add_normed, AddNormed, 1024)
 extern "C" __global__ void __launch_bounds__(1024) add_normed_single(const __grid_constant__ distkv::AddNormed p) {
@@ -310,8 +309,8 @@ DISTKV_KERNELS(grow, Grow, 256)
 extern "C" __global__ void __launch_bounds__(256) cap(const __grid_constant__ distkv::Cap p) { distkv::cap(p); }
 extern "C" __global__ void __launch_bounds__(256) scale(const __grid_constant__ distkv::Scale p) {
     if (p.cols % 4 == 0 && distkv::is_aligned(p.x)) {
-        distkv::scale_runs<4>(p);
+        distkv::scale_vec<4>(p);
     } else {
-        distkv::scale_runs<1>(p);
+        distkv::scale_vec<1>(p);
     }
 }

@@ -1,9 +1,9 @@
-//! What the assembler said of the CUDA kernels that are embedded: none spills
-//! registers to memory on Hopper, for which they are made, and none much elsewhere.
+//! Checks the ptxas reports of the embedded CUDA kernels: no register spills on Hopper, the main target, and only small
+//! ones on other architectures.
 
 use distkv::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
 
-/// One kernel of one architecture in a report.
+/// The ptxas statistics of one kernel for one architecture.
 struct Kernel<'a> {
     name: &'a str,
     arch: &'a str,
@@ -25,10 +25,10 @@ fn kernels(report: &str) -> Vec<Kernel<'_>> {
             let mut words = rest.split('\'');
             name = Some((words.next().unwrap_or_default(), words.nth(1).unwrap_or_default()));
         } else if line.contains("bytes stack frame") {
-            stack = number(line, " bytes stack frame").expect("a number");
-            spills = number(line, " bytes spill stores").expect("a number");
+            stack = number(line, " bytes stack frame").expect("ptxas reports the stack size");
+            spills = number(line, " bytes spill stores").expect("ptxas reports the spill size");
         } else if line.contains("Used ") && line.contains(" registers") {
-            let registers = number(line, " registers").expect("a number");
+            let registers = number(line, " registers").expect("ptxas reports the register count");
             if let Some((name, arch)) = name.take() {
                 found.push(Kernel { name, arch, stack, spills, registers });
             }
@@ -37,21 +37,21 @@ fn kernels(report: &str) -> Vec<Kernel<'_>> {
     found
 }
 
-/// Bytes that a kernel may spill where it is not at home.
+/// Bytes that a kernel may spill on architectures other than Hopper.
 const ELSEWHERE: u32 = 128;
 
 #[test]
 fn no_kernel_spills() {
-    assert!(!IMAGES.is_empty(), "there are no kernels to look at: {WITHOUT_KERNELS}");
+    assert!(!IMAGES.is_empty(), "this build has no CUDA kernels: {WITHOUT_KERNELS}");
     let mut count = 0;
     for image in IMAGES {
         let found = kernels(image.report);
-        assert!(!found.is_empty(), "{}: no report in {:?}", image.name, image.report);
+        assert!(!found.is_empty(), "{}: no kernel in the ptxas report {:?}", image.name, image.report);
         for kernel in found {
             let Kernel { name, arch, stack, spills, registers } = kernel;
             let most = if arch == "sm_90a" { 0 } else { ELSEWHERE };
             assert!(spills <= most, "{name} for {arch} spills {spills} bytes");
-            assert!(stack <= most, "{name} for {arch} keeps {stack} bytes on a stack");
+            assert!(stack <= most, "{name} for {arch} uses {stack} bytes of stack");
             assert!(registers <= 255, "{name} for {arch}: {registers} registers");
             count += 1;
         }

@@ -1,24 +1,23 @@
-//! Kernels of the GPU with their threads run by the CPU (`cuda_on_cpu/`): one by threads,
-//! addresses and alignments checked, others by fibers in an order drawn from a seed.
+//! Runs the CUDA kernels on the CPU (`cuda_on_cpu/`): one on OS threads under the sanitizers, the others on an emulator
+//! that schedules fibers in a seeded random order.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// What stands between two marks, which are left.
+/// The text between two markers, without them.
 fn between<'a>(text: &'a str, from: &str, to: &str) -> &'a str {
-    let begin = text.find(from).unwrap_or_else(|| panic!("{from:?} is gone")) + from.len();
-    let end = text[begin..].find(to).unwrap_or_else(|| panic!("{to:?} is gone"));
+    let begin = text.find(from).unwrap_or_else(|| panic!("marker {from:?} not found")) + from.len();
+    let end = text[begin..].find(to).unwrap_or_else(|| panic!("marker {to:?} not found"));
     &text[begin..begin + end]
 }
 
 fn replace(text: &str, from: &str, to: &str) -> String {
-    assert_eq!(text.matches(from).count(), 1, "{from:?}");
+    assert_eq!(text.matches(from).count(), 1, "the kernel source must contain {from:?} exactly once");
     text.replacen(from, to, 1)
 }
 
-/// The kernel as a C++ compiler takes it: without headers, entry points and what
-/// only a GPU's assembler knows.
+/// Adapts `decode_short.cu` to a host compiler: strips its includes and entry points, and redirects shared memory.
 fn kernel(source: &str) -> String {
     let text: String = source.lines().filter(|line| !line.starts_with("#include")).map(|l| format!("{l}\n")).collect();
     let text = replace(
@@ -31,11 +30,11 @@ fn kernel(source: &str) -> String {
         "extern __shared__ __align__(16) float dynamic[];",
         "float *const dynamic = static_cast<float *>(dynamic_memory());",
     );
-    text[..text.find("#define SHORT(").expect("entry points")].to_owned()
+    text[..text.find("#define SHORT(").expect("the kernel has entry points")].to_owned()
 }
 
-/// Compiles a program of `cuda_on_cpu/` beside what is in the folder, and runs so many
-/// cases, others with `DISTKV_CASES`.
+/// Compiles the test program `name` against the files in `folder` and runs `cases` seeds. `DISTKV_CASES` overrides the
+/// count.
 fn holds(name: &str, folder: &Path, options: &[&str], cases: &str) {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cuda_on_cpu");
     let program = folder.join(name);
@@ -78,10 +77,10 @@ fn attention_to_short_contexts_is_attention() {
         .concat();
     write(folder.path(), "structs.inc", format!("namespace distkv {{\n{structs}}}\n"));
     write(folder.path(), "kernel.inc", kernel(&read("cuda/attention/decode_short.cu")));
-    holds("short", folder.path(), &["-fsanitize=address,undefined"], "3");
+    holds("decode_short", folder.path(), &["-fsanitize=address,undefined"], "3");
 }
 
-/// Kernels' files as they are, beside headers in whose place another stands.
+/// Copies the kernel sources `files` unchanged, and replaces each header in `stubs` with an include of `emulator`.
 fn copy(folder: &Path, files: &[&str], told: &[&str], by: &str) {
     for name in files {
         write(folder, name, read(&format!("cuda/{name}")));
@@ -91,17 +90,17 @@ fn copy(folder: &Path, files: &[&str], told: &[&str], by: &str) {
     }
 }
 
-/// What a program of fibers is compiled with, and more. They jump from stack to stack,
-/// which fortified jumps take for an error.
+/// Compiler options for the fiber emulator, followed by `more`. Fibers `longjmp` between stacks, which
+/// `_FORTIFY_SOURCE` would reject.
 fn fibers<'a>(more: &[&'a str]) -> Vec<&'a str> {
     [&["-O2", "-U_FORTIFY_SOURCE", "-fsanitize=undefined", "-include", "gpu.h"], more].concat()
 }
 
-/// Where a block's shared memory begins.
+/// Start of a thread block's dynamic shared memory in the emulator.
 const DYNAMIC: &str = "gpu::my_block().shared.data() + gpu::SHARED_BASE;";
+/// The comment in a kernel file that precedes its entry points.
+const ENTRY_POINTS: &str = "// Entry points.";
 
-/// As they are but for the headers that say how a GPU is told, in whose place `gpu.h`
-/// stands.
 #[test]
 fn linear_layers_wait_for_what_they_read() {
     let folder = tempfile::tempdir().unwrap();
@@ -129,11 +128,10 @@ fn linear_layers_wait_for_what_they_read() {
         "cuda.h",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &files, &told, "matrix.h");
-    holds("linear", folder.path(), &fibers(&[]), "24");
+    copy(folder.path(), &files, &told, "warp.h");
+    holds("chain", folder.path(), &fibers(&[]), "24");
 }
 
-/// Likewise, for many rows.
 #[test]
 fn a_row_among_many_is_the_same_in_any_tile() {
     let folder = tempfile::tempdir().unwrap();
@@ -149,12 +147,11 @@ fn a_row_among_many_is_the_same_in_any_tile() {
     copy(folder.path(), &["driver/quad.cuh", "gemm/activation.cuh", "gemm/split_k.cu", "api.h"], &told, "whole.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
-    write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define MANY(", &memory));
+    write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define GEMM(", &memory));
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    holds("dense", folder.path(), &fibers(&whole), "24");
+    holds("gemm_sm90", folder.path(), &fibers(&whole), "24");
 }
 
-/// Likewise, for experts of many rows.
 #[test]
 fn experts_of_many_rows_multiply_their_own() {
     let folder = tempfile::tempdir().unwrap();
@@ -185,17 +182,16 @@ fn experts_of_many_rows_multiply_their_own() {
     );
     let memory = [
         ("extern __shared__ __align__(1024) uint8_t memory[];", &*format!("uint8_t *const memory = {DYNAMIC}")),
-        ("__shared__ many::Work work;", "many::Work &work = gpu::own<many::Work>([] {});"),
+        ("__shared__ moe_gemm::Work work;", "moe_gemm::Work &work = gpu::own<moe_gemm::Work>([] {});"),
     ];
     for name in ["moe/gemm_sm90.cu", "moe/gemm_sm90_quantized.cu"] {
-        let kernel = body(&format!("cuda/{name}"), "// As ", &memory);
+        let kernel = body(&format!("cuda/{name}"), ENTRY_POINTS, &memory);
         write(folder.path(), name, kernel);
     }
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    holds("many", folder.path(), &fibers(&whole), "20");
+    holds("moe_gemm", folder.path(), &fibers(&whole), "20");
 }
 
-/// Likewise, for experts of few rows.
 #[test]
 fn experts_of_a_row_are_those_it_chooses() {
     let folder = tempfile::tempdir().unwrap();
@@ -229,39 +225,38 @@ fn experts_of_a_row_are_those_it_chooses() {
                 "extern __shared__ __align__(128) uint8_t memory[];",
                 &format!("uint8_t *const memory = {DYNAMIC}"),
             )
-            .replace("__shared__ List list;", "List &list = gpu::own<List>([] {});")
-            .replace("__shared__ Downs downs;", "Downs &downs = gpu::own<Downs>([] {});");
-        write(folder.path(), name, &kernel[..kernel.find("// Any grid").expect("entry points")]);
+            .replace("__shared__ WorkList list;", "WorkList &list = gpu::own<WorkList>([] {});")
+            .replace("__shared__ DownList downs;", "DownList &downs = gpu::own<DownList>([] {});");
+        write(folder.path(), name, &kernel[..kernel.find(ENTRY_POINTS).expect("the kernel has entry points")]);
     }
-    holds("experts", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "32");
+    holds("moe_gemv", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "32");
 }
 
-/// A kernel's text up to its entry points, with its memory where a block's is.
+/// A kernel's source up to `until`, with the shared-memory declarations in `memory` replaced.
 fn body(path: &str, until: &str, memory: &[(&str, &str)]) -> String {
     let mut text = read(path);
     for (declared, here) in memory {
         text = replace(&text, declared, here);
     }
-    text[..text.find(until).expect("entry points")].to_owned()
+    text[..text.find(until).expect("the kernel has entry points")].to_owned()
 }
 
-/// A kernel that is run a block at a time.
+/// Makes shared memory static, for a kernel that runs one thread block at a time.
 fn in_turn(text: &str) -> String {
     text.replace("    __shared__ ", "    static ")
 }
 
-/// The same, but for entry points and where a block's shared memory is; on Hopper, and
-/// on GPUs before it.
+/// Runs both the Hopper (TMA) and the sm_80 (cp.async) code paths.
 #[test]
 fn decode_attention_is_attention() {
     let folder = tempfile::tempdir().unwrap();
     let files = ["attention/decode.cuh", "attention/paged_kv.cuh", "attention/partial.cuh", "api.h"];
     let told =
         ["driver/barrier.cuh", "driver/tma.cuh", "driver/mma.cuh", "driver/e4m3.cuh", "cuda.h", "cuda_runtime.h"];
-    copy(folder.path(), &files, &told, "matrix.h");
+    copy(folder.path(), &files, &told, "warp.h");
     let here = format!("uint8_t *const dynamic = {DYNAMIC}");
     let shared = [("extern __shared__ __align__(1024) uint8_t dynamic[];", &*here)];
-    let decode = body("cuda/attention/decode.cu", "// The narrow ones leave", &shared);
+    let decode = body("cuda/attention/decode.cu", ENTRY_POINTS, &shared);
     let join = in_turn(&body("cuda/attention/decode_merge.cu", "extern \"C\"", &[]));
     let plan = in_turn(&read("cuda/attention/decode_plan.cu"));
     for (name, text) in
@@ -274,7 +269,7 @@ fn decode_attention_is_attention() {
     }
 }
 
-/// Likewise, by both kernels.
+/// Runs both the Hopper and the sm_80 kernel.
 #[test]
 fn prefill_attention_is_attention() {
     let folder = tempfile::tempdir().unwrap();
@@ -296,7 +291,7 @@ fn prefill_attention_is_attention() {
         "cuda.h",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &files, &told, "matrix.h");
+    copy(folder.path(), &files, &told, "warp.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let hopper = [
         ("extern __shared__ uint8_t memory[];", &*here),
@@ -314,12 +309,12 @@ fn prefill_attention_is_attention() {
             "__shared__ Lookup<KEYS> lookup;",
             "Lookup<KEYS> &lookup = *(Lookup<KEYS> *)(memory + ROWS * S::STRIDE * 2 + 4 * KEYS * S::PITCH);",
         ),
-        ("__shared__ uint32_t drawn;", "uint32_t &drawn = *(uint32_t *)(&lookup + 1);"),
+        ("__shared__ uint32_t claimed;", "uint32_t &claimed = *(uint32_t *)(&lookup + 1);"),
     ];
     let entries = "#ifdef __CUDA_ARCH_FEAT_SM90_ALL\n#define BODY";
     let hopper = body("cuda/attention/prefill_sm90.cu", entries, &hopper) + "}\n";
     let any = body("cuda/attention/prefill.cu", "#define PREFILL(", &any) + "}\n";
-    // Both call their threads so.
+    // The planner and the attention kernel both define THREADS.
     let plan = in_turn(&read("cuda/attention/prefill_plan.cu")).replace("THREADS", "PLAN_THREADS");
     for (name, text) in
         [("attention/prefill_sm90.cu", hopper), ("attention/prefill.cu", any), ("attention/prefill_plan.cu", plan)]
@@ -330,7 +325,6 @@ fn prefill_attention_is_attention() {
     holds("prefill", folder.path(), &fibers(&[]), "12");
 }
 
-/// Likewise.
 #[test]
 fn queries_leave_whole_and_partials_are_merged() {
     let folder = tempfile::tempdir().unwrap();

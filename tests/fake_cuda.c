@@ -1,19 +1,17 @@
-// A CUDA driver and a matrix library without a GPU: memory is the host's. By themselves
-// they compute nothing, and of the kernels only those run that others wait for
-// (fake_streams.h): for tests of what happens around them. `scripts/software-gpu` links
-// them with the kernels, which then run on the CPU (cuda_on_cpu/whole.h).
+// Fake CUDA driver and cuBLASLt, backed by host memory. On their own they compute nothing and emulate only the kernels
+// that other threads wait for (fake_streams.h), which suffices to test the host code. `scripts/software-gpu` links them
+// with the real kernels, which then run on the CPU (cuda_on_cpu/whole.h).
 //
 //   cc -shared -fPIC -DDRIVER fake_cuda.c -o libcuda.so.1
 //   cc -shared -fPIC -DMATRICES fake_cuda.c -o libcublasLt.so.13
 //
-// -DcuGraphLaunch=gone (of any function) makes a library that lacks it.
-// FAKE_CUDA_LOADED=FILE in the environment: bf16 weights are appended to it, in the
-// order in which they are converted.
-// FAKE_CUDA_APART=1 in the environment: no GPU reaches the memory of another process's.
-// FAKE_CUDA_FLUSHED=1 in the environment: what adapters write has to be flushed.
-// FAKE_CUDA_TRACE=1 in the environment: every kernel that is launched is said on standard error.
-// FAKE_CUDA_BREAKS=N in the environment: the N-th launch of a kernel is an illegal
-// access, and everything after it fails.
+// -DcuGraphLaunch=gone (or any other function) builds a library without that symbol. Environment variables:
+//   FAKE_CUDA_LOADED=FILE  append bf16 weights to FILE in the order in which they are converted
+//   FAKE_CUDA_APART=1      deny peer access to the GPU memory of other processes
+//   FAKE_CUDA_FLUSHED=1    report that GPUDirect RDMA writes need a flush
+//   FAKE_CUDA_TRACE=1      log every kernel launch to standard error
+//   FAKE_CUDA_BREAKS=N     make the Nth launch an illegal memory access, after which every call fails
+//   FAKE_CUDA_MIB=N        GPU memory size (default 1024)
 #define _GNU_SOURCE
 #include <math.h>
 #include <sched.h>
@@ -31,10 +29,9 @@
 #define CAPABILITY 90
 #endif
 
-// Does something when the stream has come that far; `bytes` of arguments, at most 256.
-// Only the driver that computes has it.
+// Enqueues a host callback on a stream, with at most 256 bytes of arguments. Weak, because the driver may be absent.
 int software_call(void *stream, void (*what)(const void *), const void *arguments, size_t bytes) __attribute__((weak));
-// Waits for all that is under way.
+// Waits until all streams are idle.
 int software_settle(void) __attribute__((weak));
 
 #ifdef DRIVER
@@ -42,12 +39,11 @@ int software_settle(void) __attribute__((weak));
 #include "fake_streams.h"
 
 enum { INVALID_VALUE = 1, OUT_OF_MEMORY = 2, NO_PEER_ACCESS = 217, NOT_READY = 600, ILLEGAL_ADDRESS = 700, ALREADY_REGISTERED = 712 };
-enum { CLUSTER_DIMENSION = 4, F16 = 6, BF16 = 9 }; // of launches' attributes and tensor maps' elements
+enum { CLUSTER_DIMENSION = 4, F16 = 6, BF16 = 9 }; // a launch attribute; tensor map element types
 
 static long launches;
 static size_t used;
 
-// FAKE_CUDA_MIB: how much memory there is.
 static size_t total_memory(void) {
     const char *mib = getenv("FAKE_CUDA_MIB");
     return (size_t)(mib ? atol(mib) : 1024) << 20;
@@ -71,14 +67,14 @@ int cuDeviceGetName(char *name, int len, int device) { snprintf(name, len, "Fake
 int cuDeviceTotalMem_v2(size_t *bytes, int device) { *bytes = total_memory(); return 0; }
 int cuDeviceGetAttribute(int *value, int attribute, int device) {
     switch (attribute) {
-    case 16: *value = 4; break;           // multiprocessors
-    case 38: *value = 1 << 20; break;     // bytes of the second-level cache
+    case 16: *value = 4; break;       // SM count
+    case 38: *value = 1 << 20; break; // L2 cache size
     case 75: *value = CAPABILITY / 10; break;
     case 76: *value = CAPABILITY % 10; break;
-    case 97: *value = 227 << 10; break;   // bytes of shared memory
-    case 117: *value = 1; break;          // the host may flush an adapter's writes
-    case 118: *value = getenv("FAKE_CUDA_FLUSHED") ? 0 : 100; break; // who sees them without
-    case 124: *value = 1; break;          // dmabufs
+    case 97: *value = 227 << 10; break;                              // shared memory per thread block
+    case 117: *value = 1; break;                                     // cuFlushGPUDirectRDMAWrites is supported
+    case 118: *value = getenv("FAKE_CUDA_FLUSHED") ? 0 : 100; break; // GPUDirect RDMA write ordering
+    case 124: *value = 1; break;                                     // dmabuf is supported
     default: *value = 0;
     }
     return 0;
@@ -96,30 +92,28 @@ int cuGetErrorString(int error, const char **text) {
     return 0;
 }
 
-// Before every allocation are its size and where it was taken from. What takes whole pages
-// of the GPU's begins at a page of the host's.
+// Each allocation is preceded by its size and its calloc pointer. Allocations of 2 MiB or more are page-aligned.
 int cuMemAlloc_v2(uint64_t *address, size_t bytes) {
     if (broken) return ILLEGAL_ADDRESS;
     if (used + bytes > total_memory()) return OUT_OF_MEMORY;
     const size_t align = bytes < 2 << 20 ? 256 : 4096;
-    char *taken = calloc(1, bytes + 2 * align);
-    if (!taken) return OUT_OF_MEMORY;
-    char *memory = (char *)(((uintptr_t)taken / align + 2) * align);
+    char *allocation = calloc(1, bytes + 2 * align);
+    if (!allocation) return OUT_OF_MEMORY;
+    char *memory = (char *)(((uintptr_t)allocation / align + 2) * align);
     ((size_t *)memory)[-1] = bytes;
-    ((char **)memory)[-2] = taken;
+    ((char **)memory)[-2] = allocation;
     __atomic_add_fetch(&used, bytes, __ATOMIC_RELAXED);
     *address = (uint64_t)memory;
     return 0;
 }
 int cuMemFree_v2(uint64_t address) {
-    settle();
+    sync_all();
     __atomic_sub_fetch(&used, ((size_t *)address)[-1], __ATOMIC_RELAXED);
     free(((char **)address)[-2]);
     return status();
 }
 
-// Memory that processes share is a file; a handle is its number, and 1 more where it was
-// opened by another.
+// Shareable memory is a memfd. Its handle is twice the file descriptor, plus 1 if it was imported.
 static size_t bytes_of(uint64_t handle) {
     struct stat file;
     return fstat(handle / 2, &file) ? 0 : file.st_size;
@@ -154,7 +148,7 @@ int cuMemMap(uint64_t address, size_t bytes, size_t offset, uint64_t handle, uns
 }
 int cuMemSetAccess(uint64_t address, size_t bytes, const void *access, size_t count) { return 0; }
 int cuMemUnmap(uint64_t address, size_t bytes) {
-    settle();
+    sync_all();
     mmap((void *)address, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
     return 0;
 }
@@ -163,11 +157,11 @@ int cuMemGetInfo_v2(size_t *left, size_t *total) {
     *total = total_memory();
     return status();
 }
-// A file that says where the memory is: the software HCA in this process understands it.
+// The fake dmabuf is a file that holds the address range, which the software HCA in this process reads.
 int cuMemGetHandleForAddressRange(void *handle, uint64_t address, size_t bytes, int kind, unsigned long long flags) {
-    const struct { char is[8]; uint64_t address, bytes; } said = {"gpu-mem", address, bytes};
+    const struct { char is[8]; uint64_t address, bytes; } header = {"gpu-mem", address, bytes};
     const int file = memfd_create("gpu-dmabuf", MFD_CLOEXEC);
-    if (file < 0 || write(file, &said, sizeof said) != sizeof said) return OUT_OF_MEMORY;
+    if (file < 0 || write(file, &header, sizeof header) != sizeof header) return OUT_OF_MEMORY;
     *(int *)handle = file;
     return 0;
 }
@@ -178,27 +172,27 @@ int cuMemHostAlloc(void **memory, size_t bytes, unsigned flags) {
     return *memory ? 0 : OUT_OF_MEMORY;
 }
 int cuMemFreeHost(void *memory) {
-    settle();
+    sync_all();
     free(memory);
     return 0;
 }
-// Twice is too often, and waited for as memory that is freed.
+// As with the real driver, registering twice fails, and unregistering synchronizes like a free.
 static void *registered[1 << 14];
 int cuMemHostRegister_v2(void *memory, size_t bytes, unsigned flags) {
-    void **room = NULL;
+    void **free_slot = NULL;
     int result = status();
     pthread_mutex_lock(&lock);
     for (void **known = registered; known < registered + (1 << 14); known++) {
         if (*known == memory) result = ALREADY_REGISTERED;
-        if (!*known && !room) room = known;
+        if (!*known && !free_slot) free_slot = known;
     }
-    if (!result && !room) result = OUT_OF_MEMORY;
-    if (!result) *room = memory;
+    if (!result && !free_slot) result = OUT_OF_MEMORY;
+    if (!result) *free_slot = memory;
     pthread_mutex_unlock(&lock);
     return result;
 }
 int cuMemHostUnregister(void *memory) {
-    settle();
+    sync_all();
     pthread_mutex_lock(&lock);
     for (void **known = registered; known < registered + (1 << 14); known++)
         if (*known == memory) *known = NULL;
@@ -211,7 +205,7 @@ int cuMemHostGetDevicePointer_v2(uint64_t *address, void *memory, unsigned flags
 }
 
 static int later(void *stream, struct op op) {
-    if (!broken) give(stream, &op);
+    if (!broken) enqueue(stream, &op);
     return status();
 }
 int cuMemcpyHtoDAsync_v2(uint64_t to, const void *from, size_t bytes, void *stream) {
@@ -257,19 +251,19 @@ int cuStreamWriteValue32_v2(void *stream, uint64_t address, uint32_t value, unsi
     return later(stream, (struct op){WRITE_WORD, (void *)address, NULL, value});
 }
 int cuStreamBeginCapture_v2(void *stream, int mode) {
-    ((struct stream *)stream)->recording = calloc(1, sizeof(struct list));
+    ((struct stream *)stream)->capture = calloc(1, sizeof(struct list));
     return status();
 }
 int cuStreamEndCapture(void *stream, void **graph) {
-    *graph = ((struct stream *)stream)->recording;
-    ((struct stream *)stream)->recording = NULL;
+    *graph = ((struct stream *)stream)->capture;
+    ((struct stream *)stream)->capture = NULL;
     return status();
 }
 int cuGraphInstantiateWithFlags(void **exec, void *graph, unsigned long long flags) { *exec = graph; return 0; }
 int cuGraphDestroy(void *graph) { return 0; }
 int cuGraphExecDestroy(void *exec) { return 0; }
 int cuGraphLaunch(void *exec, void *stream) {
-    for (const struct op *op = ((struct list *)exec)->first; op && !broken; op = op->next) give(stream, op);
+    for (const struct op *op = ((struct list *)exec)->first; op && !broken; op = op->next) enqueue(stream, op);
     return broken ? ILLEGAL_ADDRESS : launch();
 }
 int cuEventCreate(void **event, unsigned flags) { *event = calloc(1, sizeof(struct event)); return 0; }
@@ -278,20 +272,19 @@ int cuEventRecord(void *event, void *stream) { return later(stream, (struct op){
 int cuEventSynchronize(void *to) {
     struct event *event = to;
     pthread_mutex_lock(&lock);
-    while (!broken && event->come_by < event->recorded) pthread_cond_wait(&changed, &lock);
+    while (!broken && event->completed < event->recorded) pthread_cond_wait(&changed, &lock);
     pthread_mutex_unlock(&lock);
     return status();
 }
 int cuEventElapsedTime_v2(float *milliseconds, void *from, void *to) {
     const struct event *first = from, *last = to;
-    // What takes no time here does elsewhere.
+    // Never 0: on a real GPU everything takes time.
     *milliseconds = last->at - first->at > 1e-3 ? last->at - first->at : 1e-3;
     return status();
 }
 
 int cuModuleLoadData(void **module, const void *image) { *module = HANDLE; return 0; }
-// A function is its name.
-// Kernels are loaded when they are used first, unless they were before.
+// A function handle points to the kernel's name. Kernels are loaded lazily, which synchronizes the device.
 struct function { struct function *next; char is_loaded, name[]; };
 int cuModuleGetFunction(void **function, void *module, const char *name) {
     static struct function *known;
@@ -308,14 +301,14 @@ int cuModuleGetFunction(void **function, void *module, const char *name) {
 }
 int cuFuncLoad(void *function) {
     struct function *known = (void *)((char *)function - offsetof(struct function, name));
-    if (!known->is_loaded) settle(), known->is_loaded = 1;
+    if (!known->is_loaded) sync_all(), known->is_loaded = 1;
     return 0;
 }
-int software_settle(void) { settle(); return 0; }
+int software_settle(void) { sync_all(); return 0; }
 static const struct software_kernel *computing(const char *name) {
     const struct software_kernel *kernel = software_kernels;
     while (kernel && strcmp(kernel->name, name)) kernel = kernel->next;
-    if (software_kernels && !kernel) fprintf(stderr, "the GPU in software has no kernel %s\n", name), abort();
+    if (software_kernels && !kernel) fprintf(stderr, "the software GPU has no kernel %s\n", name), abort();
     return kernel;
 }
 int cuFuncSetAttribute(void *function, int attribute, int value) { return 0; }
@@ -328,7 +321,7 @@ int cuTensorMapEncodeTiled(void *map, int type, unsigned rank, void *address, co
                            const uint64_t *strides, const uint32_t *box, const uint32_t *steps, int interleave, int swizzle, int l2, int fill) {
     const int swizzles[] = {2, -1, 1, 0};
     struct software_map *made = map;
-    // What the manual allows.
+    // The constraints that the CUDA documentation lists.
     int wrong = (uintptr_t)address % 16 != 0 || rank < 1 || rank > 5 || swizzles[swizzle] < 0 || (type != F16 && type != BF16);
     memset(made, 0, sizeof *made);
     for (unsigned d = 0; d < rank && !wrong; d++) {
@@ -368,7 +361,7 @@ int cuLaunchKernelEx(const void *config, void *function, void **arguments, void 
     else if (!strcmp(function, "await_gate")) memcpy(op.arguments, arguments[0], 8);
     if (getenv("FAKE_CUDA_TRACE"))
         fprintf(stderr, "%s: %u x %u x %u blocks of %u\n", (char *)function, op.grid.blocks[0], op.grid.blocks[1], op.grid.blocks[2], op.grid.threads);
-    give(how->stream, &op);
+    enqueue(how->stream, &op);
     return launch();
 }
 int software_call(void *stream, void (*what)(const void *), const void *arguments, size_t bytes) {
@@ -383,18 +376,18 @@ int software_call(void *stream, void (*what)(const void *), const void *argument
 #include <immintrin.h>
 #endif
 struct layout {
-    int type; // as cudaDataType has it
+    int type; // a cudaDataType
     uint64_t rows, cols;
-    int64_t stride; // from one column to the next
+    int64_t stride; // leading dimension
 };
 
-// How the scales of FP8 factors lie, by the library's numbers, and where.
+// Scale mode (cuBLASLt's enum values) and scale pointer of each FP8 operand.
 struct operation { int modes[2]; const float *scales[2]; };
 enum { TENSOR = 0, OUTER = 3, RUNS = 4, BLOCKS = 5 };
 enum { E4M3 = 28, NOT_SUPPORTED = 15 };
 
-// D = alpha * A' * B + beta * C, column by column, A being turned.
-struct product {
+// D = alpha * A^T * B + beta * C, column-major.
+struct gemm {
     struct layout a, b, d;
     struct operation operation;
     const void *from[3];
@@ -402,7 +395,7 @@ struct product {
     float alpha, beta;
 };
 
-static float codes[256]; // of E4M3
+static float codes[256]; // E4M3 decoding table
 __attribute__((constructor)) static void know_codes(void) {
     for (int code = 0; code < 256; code++) {
         const int exponent = code >> 3 & 15;
@@ -413,7 +406,7 @@ __attribute__((constructor)) static void know_codes(void) {
 static float number(const void *from, int type, size_t at) {
     if (type == 0) return ((const float *)from)[at];
 #ifdef __F16C__
-    if (type == 2) return _cvtsh_ss(((const uint16_t *)from)[at]); // the compiler's own is a call
+    if (type == 2) return _cvtsh_ss(((const uint16_t *)from)[at]); // the _Float16 conversion would be a library call
 #else
     if (type == 2) return ((const _Float16 *)from)[at];
 #endif
@@ -423,7 +416,7 @@ static float number(const void *from, int type, size_t at) {
     memcpy(&x, &bits, 4);
     return x;
 }
-// Of element `k` of column `i` of a factor with so many columns.
+// The scale of element `k` in column `i` of operand `factor`.
 static float scale(const struct operation *operation, int factor, const struct layout *of, size_t i, size_t k) {
     if (of->type != E4M3) return 1;
     const float *scales = operation->scales[factor];
@@ -441,19 +434,19 @@ static void put(void *to, int type, size_t at, float x) {
     else if (type == 2) ((_Float16 *)to)[at] = x;
     else ((uint16_t *)to)[at] = x != x ? 0x7fff : (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
 }
-// A column of a factor as numbers.
-static void widen(float *to, const struct product *p, int factor, const struct layout *of, size_t i) {
+// Converts column `i` of an operand to scaled f32.
+static void upcast(float *to, const struct gemm *p, int factor, const struct layout *of, size_t i) {
     for (size_t k = 0; k < of->rows; k++)
         to[k] = number(p->from[factor], of->type, i * of->stride + k) * scale(&p->operation, factor, of, i, k);
 }
 static void multiply(const void *arguments) {
-    struct product p;
+    struct gemm p;
     memcpy(&p, arguments, sizeof p);
     const size_t depth = p.a.rows;
     float *row = malloc((p.b.cols + 1) * depth * sizeof *row), *columns = row + depth;
-    for (size_t j = 0; j < p.b.cols; j++) widen(columns + j * depth, &p, 1, &p.b, j);
+    for (size_t j = 0; j < p.b.cols; j++) upcast(columns + j * depth, &p, 1, &p.b, j);
     for (size_t i = 0; i < p.a.cols; i++) {
-        widen(row, &p, 0, &p.a, i);
+        upcast(row, &p, 0, &p.a, i);
         for (size_t j = 0; j < p.b.cols; j++) {
             const float *column = columns + j * depth;
             float sums[16] = {0}, sum = 0;
@@ -492,7 +485,7 @@ int cublasLtMatrixLayoutSetAttribute(void *layout, int attribute, const void *va
 int cublasLtMatmulPreferenceCreate(void **preference) { *preference = HANDLE; return 0; }
 int cublasLtMatmulPreferenceDestroy(void *preference) { return 0; }
 int cublasLtMatmulPreferenceSetAttribute(void *preference, int attribute, const void *value, size_t size) { return 0; }
-// What the library's manual asks of FP8: factors of the same kind, scales that go together, and all of it aligned.
+// cuBLASLt's documented FP8 requirements: equal operand types, compatible scale modes, and alignment.
 static int supported(const struct operation *operation, const struct layout *a, const struct layout *b) {
     if (a->type != E4M3 && b->type != E4M3) return 1;
     const int *modes = operation->modes;
@@ -516,11 +509,11 @@ int cublasLtMatmul(void *handle, const struct operation *operation, const float 
                    struct layout *d_layout, const void *algorithm, void *workspace, size_t size, void *stream) {
     if (!supported(operation, a_layout, b_layout)) return NOT_SUPPORTED;
     if (!software_call) return 0;
-    // The library loads its kernels when it needs them first: here, when the sizes are new.
+    // cuBLASLt loads kernels lazily, which synchronizes the device. Emulated for every new shape.
     static uint64_t known[1 << 16];
     const uint64_t key = (d_layout->rows * 1000003 + d_layout->cols) * 1000003 + a_layout->rows;
     if (__atomic_exchange_n(&known[key % (1 << 16)], key, __ATOMIC_RELAXED) != key) software_settle();
-    const struct product product = {*a_layout, *b_layout, *d_layout, *operation, {a, b, c}, d, *alpha, *beta};
-    return software_call(stream, multiply, &product, sizeof product);
+    const struct gemm gemm = {*a_layout, *b_layout, *d_layout, *operation, {a, b, c}, d, *alpha, *beta};
+    return software_call(stream, multiply, &gemm, sizeof gemm);
 }
 #endif

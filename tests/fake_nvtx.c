@@ -1,6 +1,5 @@
-// An NVTX library that counts: at the process's end it writes to the file that
-// FAKE_NVTX names each range's name with how often it began, and `open` with how
-// many did not end.
+// Fake NVTX library. At exit it writes to the file named by FAKE_NVTX how often each range was pushed, and as `open`
+// how many ranges were never popped.
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -23,7 +22,7 @@ int nvtxRangePushA(const char *name) {
 
 int nvtxRangePop(void) { return __atomic_add_fetch(&ended, 1, __ATOMIC_RELAXED); }
 
-__attribute__((destructor)) static void tell(void) {
+__attribute__((destructor)) static void write_counts(void) {
     const char *path = getenv("FAKE_NVTX");
     FILE *file = path ? fopen(path, "w") : NULL;
     if (!file) {

@@ -1,5 +1,5 @@
-// Streams of the fake driver: what one is given happens later, in order, on a thread
-// of its own, as on a GPU. A graph is what was given to a stream meanwhile.
+// Streams of the fake CUDA driver. Each runs its operations asynchronously and in order on its own thread. A CUDA graph
+// is the list of operations enqueued during a capture.
 #include <pthread.h>
 #include <time.h>
 
@@ -12,19 +12,19 @@ static double milliseconds(void) {
 enum kind { COPY, FILL, KERNEL, CALL, WAIT_WORD, WRITE_WORD, RECORD, WAIT_EVENT };
 
 struct event {
-    unsigned recorded, come_by; // how often
-    double at; // when it was come by last, milliseconds
+    unsigned recorded, completed; // counts
+    double at;                    // time of the last completion, in milliseconds
 };
 
 struct op {
     enum kind kind;
     void *to;
-    const void *from; // or the kernel's name, or what is called
+    const void *from; // or the kernel's name, or the callback
     size_t bytes;     // or a value
     struct event *event;
-    const struct software_kernel *kernel; // where it computes
+    const struct software_kernel *kernel; // null unless the kernels are linked in
     struct software_grid grid;
-    unsigned char arguments[2560]; // a kernel's, or the first bytes of them
+    unsigned char arguments[2560]; // the kernel's or the callback's, possibly truncated
     struct op *next;
 };
 
@@ -34,7 +34,7 @@ struct list {
 
 struct stream {
     struct list todo;
-    struct list *recording;
+    struct list *capture;
     int busy;
     struct stream *next;
 };
@@ -42,7 +42,7 @@ struct stream {
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t changed = PTHREAD_COND_INITIALIZER;
 static struct stream *streams;
-// After an illegal access: what is left is passed over.
+// Set by an illegal memory access; all remaining operations are skipped.
 static volatile int broken;
 
 static void append(struct list *list, const struct op *op) {
@@ -52,18 +52,17 @@ static void append(struct list *list, const struct op *op) {
     *list->end = copy, list->end = &copy->next;
 }
 
-// Where there are kernels in software, one of them runs at a time. Else those that
-// others wait for do what cuda/api.h says, weights are written to the file of
-// FAKE_CUDA_LOADED, and the rest compute nothing.
 static void wait_for(const uint32_t *word, uint32_t value) {
-    // Who is waited for needs a core.
-    for (int looks = 0; (int32_t)(__atomic_load_n(word, __ATOMIC_ACQUIRE) - value) < 0 && !broken; looks++)
-        looks < 100 ? sched_yield() : usleep(50);
+    // Yields, because the writer needs a CPU core.
+    for (int polls = 0; (int32_t)(__atomic_load_n(word, __ATOMIC_ACQUIRE) - value) < 0 && !broken; polls++)
+        polls < 100 ? sched_yield() : usleep(50);
 }
 
+// With the kernels linked in, runs one at a time. Otherwise emulates only the kernels that other threads wait for (see
+// cuda/api.h) and FAKE_CUDA_LOADED; the rest do nothing.
 static void run_kernel(const struct op *op) {
     static pthread_mutex_t computing = PTHREAD_MUTEX_INITIALIZER;
-    if (!strcmp(op->from, "await_gate")) { // beside others
+    if (!strcmp(op->from, "await_gate")) { // without the lock, so that other kernels can run
         const uint32_t *gate;
         memcpy(&gate, op->arguments, sizeof gate);
         wait_for(gate, 1);
@@ -118,7 +117,7 @@ static void run(const struct op *op) {
     case WAIT_WORD: wait_for(op->to, (uint32_t)op->bytes); break;
     case WRITE_WORD: __atomic_store_n((uint32_t *)op->to, (uint32_t)op->bytes, __ATOMIC_RELEASE); break;
     case RECORD:
-    case WAIT_EVENT: break; // below
+    case WAIT_EVENT: break; // handled in `work`
     }
 }
 
@@ -134,29 +133,29 @@ static void *work(void *argument) {
             continue;
         }
         if (op->kind == WAIT_EVENT)
-            while (op->event->come_by < op->bytes) pthread_cond_wait(&changed, &lock);
+            while (op->event->completed < op->bytes) pthread_cond_wait(&changed, &lock);
         pthread_mutex_unlock(&lock);
         if (!broken) run(op);
         pthread_mutex_lock(&lock);
-        if (op->kind == RECORD) op->event->at = milliseconds(), op->event->come_by++, pthread_cond_broadcast(&changed);
+        if (op->kind == RECORD) op->event->at = milliseconds(), op->event->completed++, pthread_cond_broadcast(&changed);
         if (!(stream->todo.first = op->next)) stream->todo.end = &stream->todo.first;
         free(op);
     }
 }
 
-static void give(struct stream *stream, const struct op *op) {
+static void enqueue(struct stream *stream, const struct op *op) {
     pthread_mutex_lock(&lock);
     struct op counted = *op;
     if (op->kind == RECORD) op->event->recorded++;
     if (op->kind == WAIT_EVENT) counted.bytes = op->event->recorded;
-    append(stream->recording ? stream->recording : &stream->todo, &counted);
-    if (!stream->recording) stream->busy = 1, pthread_cond_broadcast(&changed);
+    append(stream->capture ? stream->capture : &stream->todo, &counted);
+    if (!stream->capture) stream->busy = 1, pthread_cond_broadcast(&changed);
     pthread_mutex_unlock(&lock);
 }
 
-// What memory is freed behind, and a kernel loaded: all that is under way, also what waits for
-// somebody else. So does NVIDIA's driver (seen with 580 on an H200).
-static void settle(void) {
+// Waits for all streams, including ones that are blocked on a gate. Called before freeing memory and loading a kernel,
+// as NVIDIA's driver does (observed with version 580 on an H200).
+static void sync_all(void) {
     pthread_mutex_lock(&lock);
     for (struct stream *stream = streams; stream; stream = stream->next)
         while (stream->busy) pthread_cond_wait(&changed, &lock);

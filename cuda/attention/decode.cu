@@ -1,22 +1,19 @@
-// Paged MicroAttention of sequences with few query rows: one pass over the keys
-// and values at the speed of the memory.
+// Paged decode attention (MicroAttention of sequences with few query rows): one pass over the KV cache at memory
+// bandwidth. attention/decode.cuh defines unit, box and cell.
 //
-// A persistent block walks the items that attention/decode_plan.cu gave it, unit by unit.
-// One warp brings a unit's K and V into a ring of slots in shared memory, in
-// boxes of up to all its rows: memory is fastest where what is asked for
-// together lies together, so a box spans the kv heads of a page that fit. Each
-// other warp takes 16 rows of every unit, always of the same kv head, with a
-// softmax of its own; warps of one kv head join at the end of an item. Parts of
-// a sequence that several blocks share go to `parts`, for attention/decode_merge.cu.
+// A persistent thread block processes the work items that attention/decode_plan.cu assigned to it, unit by unit. A
+// producer warp loads each unit's K and V into a ring of shared-memory slots (TMA on Hopper, else cp.async). Large
+// contiguous reads are fastest, so a box spans as many KV heads of a page as fit. Each consumer warp takes 16 rows of
+// every unit, always of the same KV head, and runs its own online softmax; the warps of a KV head merge at the end of
+// an item. A sequence that is split over several thread blocks (split-KV) writes its parts to `parts`, for
+// attention/decode_merge.cu.
 //
-// The products are transposed so that 8 columns of queries suffice for the
-// usual group: S^T = K Q^T with 16 keys as the M of m16n8k16, then
-// O^T += V^T P^T with 16 of head_dim as M. A column is (query row, head of the
-// group).
+// The matmuls are transposed, so that 8 query columns cover a typical GQA group: S^T = K Q^T with 16 keys as the M of
+// m16n8k16, then O^T += V^T P^T with 16 elements of head_dim as M. A column is a (query row, head of the group) pair.
 //
-// Keys and values are T, as queries are, or E4M3, which is widened in registers.
-// Of 16 elements of head_dim, lane l of four then holds numbers 4 l .. 4 l + 3 of a
-// key (queries are read to match), and rows 8 apart of O^T are neighbours.
+// Keys and values are T, like the queries, or E4M3, which is upcast in registers. With E4M3, lane l of a quad holds
+// elements 4 l .. 4 l + 3 of every 16 of a key (queries are loaded to match), and rows of O^T that are 8 apart are
+// adjacent elements.
 #include "driver/tma.cuh"
 #include "attention/decode.cuh"
 #include "driver/e4m3.cuh"
@@ -24,60 +21,58 @@
 namespace distkv {
 namespace {
 
-constexpr uint32_t COLUMNS = 8; // of one matrix instruction
-// Scores may exceed the maximum that weights are taken against by this much (in
-// base 2) before it is moved: weights stay below 2^8, far from f16's range.
-constexpr float SLACK = 8.0f;
+constexpr uint32_t COLUMNS = 8; // the N of one MMA
+// Lazy rescaling: the running maximum is updated only when a score exceeds it by this much (in base 2). Softmax weights
+// then stay below 2^8, well within f16's range.
+constexpr float RESCALE_THRESHOLD = 8.0f;
 
-// Until the step's queries, keys and values are there.
+// Waits until the step's queries, keys and values have been written.
 __device__ __forceinline__ void wait_for_rows(const Decode &p) {
     if (!p.beside)
-        wait_for_previous();
+        pdl_wait();
 }
 
-// Who waits for this kernel must have waited for the one before too. One block sees to that: the
-// others leave their multiprocessors to those that have not begun.
-__device__ __forceinline__ void end_behind_previous() {
+// This kernel's completion must imply the previous kernel's. One thread block waits to ensure that; the others exit and
+// free their SMs for thread blocks that have not started.
+__device__ __forceinline__ void pdl_wait_before_exit() {
     if (blockIdx.x + 1 == gridDim.x)
-        wait_for_previous();
+        pdl_wait();
 }
 
-// What a head_dim and the element of keys and values make of a block.
+// Thread block configuration for KV element type K and head_dim D.
 template <class K, uint32_t D> struct Shape {
     static constexpr bool FP8 = sizeof(K) == 1;
-    static constexpr uint32_t WARPS = decode_rows(D) / 16; // that compute
+    static constexpr uint32_t WARPS = decode_rows(D) / 16; // consumer warps
     static constexpr uint32_t THREADS = WARPS * 32 + 32;
     static constexpr uint32_t ROW = D * sizeof(K);
     static constexpr uint32_t SLOT = decode_rows(D) * ROW; // bytes of a unit's K or V
-    // Rows lie in shared memory in groups of 8, in each slices of WIDTH bytes, in
-    // each the rows' WIDTH bytes one after another, their 16-byte chunks
-    // swizzled as the tensor map does it, so that ldmatrix meets no bank twice
-    // (twice where a row is an odd multiple of 32 bytes, unswizzled). Slices are
-    // that short a stretch so that memory is read in order, nearly.
+    // Shared-memory layout: groups of 8 rows; within a group, slices of WIDTH bytes of each row. The 16-byte chunks of
+    // a slice are swizzled as in the tensor map, so ldmatrix has no bank conflicts (two-way conflicts if a row is an
+    // odd multiple of 32 bytes, which is not swizzled). Slices are short so that global memory is read almost
+    // sequentially.
     static constexpr uint32_t WIDTH = ROW % 128 == 0 ? 128 : ROW % 64 == 0 ? 64 : ROW;
-    static constexpr uint32_t CHUNKS = WIDTH / 16; // of a row in a slice
-    // Floats of a column of O in `Shared`: padded, so that the warp's stores of
-    // a tile of O^T meet no bank twice.
+    static constexpr uint32_t CHUNKS = WIDTH / 16; // per row of a slice
+    // Floats per column of O in `Shared`, padded so that storing a tile of O^T has no bank conflicts.
     static constexpr uint32_t PITCH = D + 4;
 
-    // Bytes from a slot's start to a 16-byte chunk of a row.
+    // Byte offset in a slot of a row's 16-byte chunk.
     static __device__ __forceinline__ uint32_t at(uint32_t row, uint32_t chunk) {
         const uint32_t swizzle = WIDTH == 128 ? row % 8 : WIDTH == 64 ? row / 2 % 4 : 0;
         return row / 8 * (8 * ROW) + chunk / CHUNKS * (8 * WIDTH) + row % 8 * WIDTH + ((chunk % CHUNKS) ^ swizzle) * 16;
     }
 };
 
-// What else a block keeps in shared memory, behind the ring.
+// Shared memory that follows the ring.
 template <class K, uint32_t D> struct Shared {
     float o[Shape<K, D>::WARPS][COLUMNS][Shape<K, D>::PITCH];
     float2 state[Shape<K, D>::WARPS][COLUMNS]; // maximum, sum
     uint64_t full[DECODE_SLOTS];
     uint64_t empty[DECODE_SLOTS];
-    uint2 cell[DECODE_SLOTS][Shape<K, D>::WARPS]; // of the unit's boxes: position of the first token, tokens to see
+    uint2 cell[DECODE_SLOTS][Shape<K, D>::WARPS]; // per box of the unit: first position, visible tokens
 };
 
-// A slot of the ring, and the turn that it is in.
-struct Place {
+// A ring slot and the parity of its mbarrier phase.
+struct PipelineState {
     uint32_t slot, parity;
 
     __device__ __forceinline__ void advance(uint32_t slots) {
@@ -88,99 +83,99 @@ struct Place {
 
 __device__ __forceinline__ DecodeItem load_item(const DecodeItem *from) {
     DecodeItem item;
-    static_assert(sizeof(DecodeItem) == 48, "three loads");
+    static_assert(sizeof(DecodeItem) == 48, "an item is three 16-byte loads");
     const uint4 *words = reinterpret_cast<const uint4 *>(from);
     uint4 *to = reinterpret_cast<uint4 *>(&item);
     to[0] = words[0], to[1] = words[1], to[2] = words[2];
     return item;
 }
 
-// ---- The warp that brings units ----
+// ---- Producer warp ----
 
-// A cell, as its lane found it.
-struct Found {
-    uint32_t row;      // of its K in the pool, in rows of head_dim
-    uint32_t position; // of its first token
-    uint32_t tokens;   // that some query may see; 0: it is not brought
+// The location of a cell, looked up by one lane.
+struct Cell {
+    uint32_t row;      // first K row in the pool, in rows of head_dim
+    uint32_t position; // position of its first token
+    uint32_t tokens;   // tokens visible to some query; 0: the cell is not loaded
 };
 
-__device__ __forceinline__ Found find(const Decode &p, const DecodeItem &item, uint32_t cell) {
-    Found found = {0, 0, 0};
+__device__ __forceinline__ Cell find_cell(const Decode &p, const DecodeItem &item, uint32_t cell) {
+    Cell info = {0, 0, 0};
     if (cell >= item.end)
-        return found;
+        return info;
     const uint32_t size = p.box_rows / p.together, cells = p.block_tokens / size;
     const Page *page = p.pages + item.page + cell / cells;
     const uint32_t offset = cell % cells * size;
-    found.row = (page->block * p.spread * 2 * p.kv_heads + item.head) * p.block_tokens + offset;
-    found.position = page->position + offset;
-    const uint32_t filled = page->tokens, last_own = item.position + item.columns / (p.heads / p.kv_heads) - 1;
+    info.row = (page->block * p.spread * 2 * p.kv_heads + item.head) * p.block_tokens + offset;
+    info.position = page->position + offset;
+    const uint32_t filled = page->tokens, last_query = item.position + item.columns / (p.heads / p.kv_heads) - 1;
     uint32_t tokens = filled > offset ? min(filled - offset, size) : 0;
-    if (found.position > last_own)
+    if (info.position > last_query)
         tokens = 0;
-    if (p.window && tokens && uint64_t(found.position) + tokens - 1 + p.window <= item.position)
+    if (p.window && tokens && uint64_t(info.position) + tokens - 1 + p.window <= item.position)
         tokens = 0;
-    found.tokens = tokens;
-    return found;
+    info.tokens = tokens;
+    return info;
 }
 
-// One box of the pool, from this row.
+// Loads one box, starting at pool row `row`.
 template <class K, uint32_t D>
-__device__ __forceinline__ void bring_box(const Decode &p, uint32_t to, uint32_t row, uint32_t barrier) {
+__device__ __forceinline__ void load_box(const Decode &p, uint32_t to, uint32_t row, uint32_t barrier) {
 #if __CUDA_ARCH__ >= 900
-    copy_box_4(to, p.kv_map, (p.map_row + row) / 8, barrier);
+    tma_load_4d(to, p.kv_map, (p.map_row + row) / 8, barrier);
 #else
     constexpr uint32_t CHUNKS = Shape<K, D>::ROW / 16;
     const uint8_t *from = static_cast<const uint8_t *>(p.kv) + uint64_t(row) * Shape<K, D>::ROW;
     for (uint32_t i = threadIdx.x % 32; i < p.box_rows * CHUNKS; i += 32)
-        copy_16(to + Shape<K, D>::at(i / CHUNKS, i % CHUNKS), from + i * 16);
+        cp_async_16(to + Shape<K, D>::at(i / CHUNKS, i % CHUNKS), from + i * 16);
 #endif
 }
 
 template <class K, uint32_t D>
-__device__ __forceinline__ void bring(const Decode &p, const DecodeItem &first, Shared<K, D> &shared, uint32_t ring) {
+__device__ __forceinline__ void produce(const Decode &p, const DecodeItem &first, Shared<K, D> &shared, uint32_t ring) {
     const uint32_t lane = threadIdx.x % 32, cells = decode_rows(D) / p.box_rows, box_bytes = p.box_rows * Shape<K, D>::ROW;
     const uint32_t full = shared_address(shared.full), empty = shared_address(shared.empty);
-    Place at = {0, 0};
-    // What comes next is asked for while there is still something to bring.
+    PipelineState at = {0, 0};
+    // The next item and the next cells are looked up while the current ones are being loaded.
     DecodeItem item = first, after = first;
-    Found next = find(p, item, item.begin + lane);
+    Cell next = find_cell(p, item, item.begin + lane);
     bool waited = false;
     for (;;) {
         if (item.next != DECODE_NONE)
             after = load_item(p.items + item.next);
         uint32_t base = item.begin;
         do {
-            const Found found = next;
-            next = base + 32 < item.end ? find(p, item, base + 32 + lane) : find(p, after, after.begin + lane);
+            const Cell info = next;
+            next = base + 32 < item.end ? find_cell(p, item, base + 32 + lane) : find_cell(p, after, after.begin + lane);
             const uint32_t count = base < item.end ? min(item.end - base, 32u) : 0;
             for (uint32_t i = 0; i < count; i += cells) {
-                const bool in_unit = lane - i < cells, brought = in_unit && found.tokens;
-                const uint32_t boxes = __ballot_sync(~0u, brought);
-                if (!waited && __any_sync(~0u, brought && found.position + found.tokens > item.position)) {
+                const bool in_unit = lane - i < cells, loaded = in_unit && info.tokens;
+                const uint32_t boxes = __ballot_sync(~0u, loaded);
+                if (!waited && __any_sync(~0u, loaded && info.position + info.tokens > item.position)) {
                     wait_for_rows(p);
                     waited = true;
                 }
                 for (uint32_t value = 0; value < 2; value++) {
-                    barrier_wait(empty + at.slot * 8, at.parity ^ 1);
+                    mbarrier_wait(empty + at.slot * 8, at.parity ^ 1);
                     const uint32_t slot = ring + at.slot * Shape<K, D>::SLOT, barrier = full + at.slot * 8;
-                    const uint32_t row = found.row + value * p.kv_heads * p.block_tokens;
+                    const uint32_t row = info.row + value * p.kv_heads * p.block_tokens;
                     if (in_unit)
-                        shared.cell[at.slot][lane - i] = make_uint2(found.position, found.tokens);
+                        shared.cell[at.slot][lane - i] = make_uint2(info.position, info.tokens);
 #if __CUDA_ARCH__ >= 900
                     __syncwarp();
                     if (lane == 0)
-                        barrier_arrive_expect(barrier, __popc(boxes) * box_bytes);
-                    if (brought)
-                        bring_box<K, D>(p, slot + (lane - i) * box_bytes, row, barrier);
+                        mbarrier_expect_tx(barrier, __popc(boxes) * box_bytes);
+                    if (loaded)
+                        load_box<K, D>(p, slot + (lane - i) * box_bytes, row, barrier);
 #else
                     for (uint32_t left = boxes; left; left &= left - 1) {
                         const uint32_t holder = __ffs(left) - 1;
-                        bring_box<K, D>(p, slot + (holder - i) * box_bytes, __shfl_sync(~0u, row, holder), barrier);
+                        load_box<K, D>(p, slot + (holder - i) * box_bytes, __shfl_sync(~0u, row, holder), barrier);
                     }
-                    barrier_arrive_copies(barrier);
+                    mbarrier_arrive_cp_async(barrier);
                     __syncwarp();
                     if (lane == 0)
-                        barrier_arrive(barrier);
+                        mbarrier_arrive(barrier);
 #endif
                     at.advance(p.slots);
                 }
@@ -193,15 +188,15 @@ __device__ __forceinline__ void bring(const Decode &p, const DecodeItem &first, 
     }
 }
 
-// ---- The warps that compute ----
+// ---- Consumer warps ----
 
-// The rows of a unit that a warp takes.
-template <uint32_t D> struct Share {
-    uint32_t cell;    // of the unit
-    uint32_t kv_head; // from the item's first
-    uint32_t token;   // of the first row in the cell
+// The 16 rows of each unit that one warp consumes.
+template <uint32_t D> struct WarpSlice {
+    uint32_t cell;    // index in the unit
+    uint32_t kv_head; // relative to the item's first KV head
+    uint32_t token;   // offset in the cell of the first row
 
-    __device__ __forceinline__ Share(const Decode &p, uint32_t warp) {
+    __device__ __forceinline__ WarpSlice(const Decode &p, uint32_t warp) {
         const uint32_t size = p.box_rows / p.together;
         cell = warp * 16 / p.box_rows;
         kv_head = warp * 16 % p.box_rows / size;
@@ -209,14 +204,14 @@ template <uint32_t D> struct Share {
     }
 };
 
-// Joins the states in `shared` of the warps that share this kv head, of columns
-// `first ..`: one column at a time, the `step`th from `begin` on.
+// Merges the softmax states in `shared` of the warps that share `kv_head`, for the 8 columns starting at `first`. The
+// calling warp handles columns begin, begin + step, and so on.
 template <class T, class K, uint32_t D>
-__device__ __forceinline__ void join(const Decode &p, const DecodeItem &item, const Shared<K, D> &shared, uint32_t first,
-                                     uint32_t kv_head, uint32_t begin, uint32_t step) {
-    // In each cell, `size` consecutive warps have this head: powers of two all.
+__device__ __forceinline__ void merge_warps(const Decode &p, const DecodeItem &item, const Shared<K, D> &shared, uint32_t first,
+                                            uint32_t kv_head, uint32_t begin, uint32_t step) {
+    // In each cell, `size` consecutive warps have this head. All these counts are powers of two.
     const uint32_t columns = min(item.columns - first, COLUMNS), cell = p.box_rows / 16, shift = __ffs(p.together) - 1;
-    const uint32_t size = cell >> shift, sharers = Shape<K, D>::WARPS >> shift;
+    const uint32_t size = cell >> shift, splits = Shape<K, D>::WARPS >> shift;
     float *part = part_of(p.parts, blockIdx.x, blockIdx.x == item.first, p.together, kv_head, D);
 #pragma unroll 2
     for (uint32_t column = begin; column < columns; column += step) {
@@ -228,7 +223,7 @@ __device__ __forceinline__ void join(const Decode &p, const DecodeItem &item, co
             uint32_t w = kv_head * size;
             float4 o = *reinterpret_cast<const float4 *>(&shared.o[w][column][element]);
             float2 state = shared.state[w][column];
-            for (uint32_t i = 1; i < sharers; i++) {
+            for (uint32_t i = 1; i < splits; i++) {
                 w = (kv_head + (i >> (__ffs(size) - 1) << shift)) * size + (i & (size - 1));
                 add_part(o, state.x, state.y, *reinterpret_cast<const float4 *>(&shared.o[w][column][element]),
                          shared.state[w][column]);
@@ -245,26 +240,26 @@ __device__ __forceinline__ void join(const Decode &p, const DecodeItem &item, co
     }
 }
 
-// One warp's share of an item: NT times 8 columns over its units, then its
-// states into `shared`, joined with those of its kv head.
+// One warp's part of an item: attends with NT * 8 columns over all units, then stores its softmax state in `shared` and
+// merges it with the other warps of its KV head.
 template <class T, class K, uint32_t D, uint32_t NT>
-__device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, Shared<K, D> &shared, uint32_t ring, Place &at) {
+__device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, Shared<K, D> &shared, uint32_t ring, PipelineState &at) {
     constexpr uint32_t STEPS = D / 16, WARPS = Shape<K, D>::WARPS;
     constexpr bool FP8 = Shape<K, D>::FP8;
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32;
     const uint32_t quad = lane / 4, pair = lane % 4 * 2;
     const uint32_t group = p.heads / p.kv_heads, cells = decode_rows(D) / p.box_rows;
     const uint32_t full = shared_address(shared.full), empty = shared_address(shared.empty);
-    const Share<D> share(p, warp);
+    const WarpSlice<D> slice(p, warp);
 
     uint32_t q[STEPS][NT][2];
-    uint32_t own[NT][2]; // position of the query in column pair, pair + 1
+    uint32_t query_position[NT][2]; // query positions of columns `pair` and `pair + 1`
 #pragma unroll
     for (uint32_t n = 0; n < NT; n++) {
         const uint32_t column = n * COLUMNS + quad;
         const T *from = static_cast<const T *>(p.qkv) +
                         uint64_t(item.row + column / group) * p.q_stride +
-                        ((item.head + share.kv_head) * group + column % group) * D + (FP8 ? 2 * pair : pair);
+                        ((item.head + slice.kv_head) * group + column % group) * D + (FP8 ? 2 * pair : pair);
 #pragma unroll
         for (uint32_t step = 0; step < STEPS; step++)
 #pragma unroll
@@ -273,9 +268,9 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                     column < item.columns ? *reinterpret_cast<const uint32_t *>(from + step * 16 + half * (FP8 ? 2 : 8)) : 0;
 #pragma unroll
         for (uint32_t i = 0; i < 2; i++)
-            own[n][i] = item.position + min(n * COLUMNS + pair + i, item.columns - 1) / group;
+            query_position[n][i] = item.position + min(n * COLUMNS + pair + i, item.columns - 1) / group;
     }
-    const uint32_t last_own = item.position + item.columns / group - 1;
+    const uint32_t last_query = item.position + item.columns / group - 1;
     const float scale = p.scale * LOG2_E;
 
     float o[STEPS][NT][4] = {};
@@ -284,42 +279,41 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
     for (uint32_t n = 0; n < NT; n++)
         max[n][0] = max[n][1] = NO_SCORE, sum[n][0] = sum[n][1] = 0;
 
-    // Lanes' places for ldmatrix: for K, matrices (tokens 0-7, 8-15) x (low,
-    // high chunk); for V, (low, high chunk) x (tokens 0-7, 8-15).
+    // Each lane's ldmatrix address. For K the matrices are (tokens 0-7, 8-15) x (low, high chunk); for V, (low, high
+    // chunk) x (tokens 0-7, 8-15).
     const uint32_t key_row = warp * 16 + lane % 16, key_chunk = lane / 16;
     const uint32_t value_row = warp * 16 + lane % 8 + lane / 16 * 8, value_chunk = lane / 8 % 2;
 
     for (uint32_t unit = item.begin; unit < item.end; unit += cells) {
-        barrier_wait(full + at.slot * 8, at.parity);
-        const uint2 what = shared.cell[at.slot][share.cell];
-        const uint32_t first = what.x + share.token;
-        const uint32_t tokens = what.y > share.token ? min(what.y - share.token, 16u) : 0;
+        mbarrier_wait(full + at.slot * 8, at.parity);
+        const uint2 cell_info = shared.cell[at.slot][slice.cell];
+        const uint32_t first = cell_info.x + slice.token;
+        const uint32_t tokens = cell_info.y > slice.token ? min(cell_info.y - slice.token, 16u) : 0;
         uint32_t weights[NT][2];
         if (tokens) {
             const uint32_t keys = ring + at.slot * Shape<K, D>::SLOT;
-            // Two sums, so that half as many products wait for each other; the widest
-            // heads have no registers for them.
+            // Two accumulators halve the MMA dependency chain. The largest head_dim lacks the registers and uses one.
             float s[NT][2][4] = {};
-            uint32_t two[4]; // steps of E4M3
+            uint32_t two[4]; // E4M3: raw bytes of two steps
 #pragma unroll
             for (uint32_t step = 0; step < STEPS; step++) {
                 uint32_t k[4];
                 if constexpr (FP8) {
                     if (step % 2 == 0)
-                        load_matrices(two, keys + Shape<K, D>::at(key_row, min(step + key_chunk, STEPS - 1)));
-                    const uint32_t low = two[step % 2 * 2], high = two[step % 2 * 2 + 1]; // tokens
-                    k[0] = widen_two<T, 0, 1>(low), k[1] = widen_two<T, 0, 1>(high);
-                    k[2] = widen_two<T, 2, 3>(low), k[3] = widen_two<T, 2, 3>(high);
+                        ldmatrix_x4(two, keys + Shape<K, D>::at(key_row, min(step + key_chunk, STEPS - 1)));
+                    const uint32_t low = two[step % 2 * 2], high = two[step % 2 * 2 + 1]; // tokens 0-7, 8-15
+                    k[0] = upcast_pair<T, 0, 1>(low), k[1] = upcast_pair<T, 0, 1>(high);
+                    k[2] = upcast_pair<T, 2, 3>(low), k[3] = upcast_pair<T, 2, 3>(high);
                 } else {
-                    load_matrices(k, keys + Shape<K, D>::at(key_row, step * 2 + key_chunk));
+                    ldmatrix_x4(k, keys + Shape<K, D>::at(key_row, step * 2 + key_chunk));
                 }
 #pragma unroll
                 for (uint32_t n = 0; n < NT; n++)
-                    multiply<T>(s[n][D <= 128 ? step % 2 : 0], k, q[step][n][0], q[step][n][1]);
+                    mma<T>(s[n][D <= 128 ? step % 2 : 0], k, q[step][n][0], q[step][n][1]);
             }
             const bool masked =
-                tokens < 16 || first + 15 > item.position || (p.window && uint64_t(first) + p.window <= last_own);
-            float over = -INFINITY;
+                tokens < 16 || first + 15 > item.position || (p.window && uint64_t(first) + p.window <= last_query);
+            float excess = -INFINITY;
 #pragma unroll
             for (uint32_t n = 0; n < NT; n++)
 #pragma unroll
@@ -328,11 +322,12 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                     if (masked) {
                         const uint32_t token = quad + i / 2 * 8, position = first + token;
                         if constexpr (D <= 128) {
-                            const bool seen = token < tokens && position <= own[n][i % 2] &&
-                                              (p.window == 0 || own[n][i % 2] - position < p.window);
+                            const bool seen = token < tokens && position <= query_position[n][i % 2] &&
+                                              (p.window == 0 || query_position[n][i % 2] - position < p.window);
                             score = seen ? score : -INFINITY;
                         } else {
-                            // The widest heads have no registers for `own`, which is seldom asked for.
+                            // The largest head_dim has no registers for `query_position`; masking is rare, so recompute
+                            // it.
                             const uint32_t query =
                                 item.position + min(n * COLUMNS + pair + i % 2, item.columns - 1) / group;
                             const bool seen =
@@ -341,19 +336,19 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                         }
                     }
                     s[n][0][i] = score;
-                    over = fmaxf(over, score - max[n][i % 2]);
+                    excess = fmaxf(excess, score - max[n][i % 2]);
                 }
-            if (__any_sync(~0u, over > SLACK)) {
+            if (__any_sync(~0u, excess > RESCALE_THRESHOLD)) {
 #pragma unroll
                 for (uint32_t n = 0; n < NT; n++)
 #pragma unroll
                     for (uint32_t i = 0; i < 2; i++) {
-                        float most = fmaxf(max[n][i], fmaxf(s[n][0][i], s[n][0][i + 2]));
+                        float new_max = fmaxf(max[n][i], fmaxf(s[n][0][i], s[n][0][i + 2]));
 #pragma unroll
                         for (uint32_t mask = 4; mask < 32; mask *= 2)
-                            most = fmaxf(most, __shfl_xor_sync(~0u, most, mask));
-                        const float factor = fast_exp2(max[n][i] - most);
-                        max[n][i] = most;
+                            new_max = fmaxf(new_max, __shfl_xor_sync(~0u, new_max, mask));
+                        const float factor = fast_exp2(max[n][i] - new_max);
+                        max[n][i] = new_max;
                         sum[n][i] *= factor;
 #pragma unroll
                         for (uint32_t step = 0; step < STEPS; step++)
@@ -374,14 +369,13 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
         }
         __syncwarp();
         if (lane == 0)
-            barrier_arrive(empty + at.slot * 8);
+            mbarrier_arrive(empty + at.slot * 8);
         at.advance(p.slots);
 
-        barrier_wait(full + at.slot * 8, at.parity);
+        mbarrier_wait(full + at.slot * 8, at.parity);
         if (tokens) {
             const uint32_t values = ring + at.slot * Shape<K, D>::SLOT;
-            // A slot behind the last token may hold NaN, which a weight of 0
-            // would not silence.
+            // Rows past the last token may hold NaN, which a weight of 0 would not cancel.
             uint32_t keep[2] = {~0u, ~0u};
             if (tokens < 16)
 #pragma unroll
@@ -389,32 +383,32 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                     const uint32_t token = half * 8 + pair;
                     keep[half] = (token < tokens ? 0xffffu : 0) | (token + 1 < tokens ? 0xffff0000u : 0);
                 }
-            uint32_t two[4]; // steps of E4M3
+            uint32_t two[4]; // E4M3: raw bytes of two steps
 #pragma unroll
             for (uint32_t step = 0; step < STEPS; step++) {
                 uint32_t v[4];
                 if constexpr (FP8) {
                     if (step % 2 == 0)
-                        load_matrices_transposed(two, values + Shape<K, D>::at(value_row, min(step + value_chunk, STEPS - 1)));
-                    const uint32_t low = two[step % 2], high = two[step % 2 + 2]; // tokens
-                    v[0] = widen_two<T, 0, 2>(low), v[1] = widen_two<T, 1, 3>(low);
-                    v[2] = widen_two<T, 0, 2>(high), v[3] = widen_two<T, 1, 3>(high);
+                        ldmatrix_x4_trans(two, values + Shape<K, D>::at(value_row, min(step + value_chunk, STEPS - 1)));
+                    const uint32_t low = two[step % 2], high = two[step % 2 + 2]; // tokens 0-7, 8-15
+                    v[0] = upcast_pair<T, 0, 2>(low), v[1] = upcast_pair<T, 1, 3>(low);
+                    v[2] = upcast_pair<T, 0, 2>(high), v[3] = upcast_pair<T, 1, 3>(high);
                 } else {
-                    load_matrices_transposed(v, values + Shape<K, D>::at(value_row, step * 2 + value_chunk));
+                    ldmatrix_x4_trans(v, values + Shape<K, D>::at(value_row, step * 2 + value_chunk));
                 }
                 v[0] &= keep[0], v[1] &= keep[0], v[2] &= keep[1], v[3] &= keep[1];
 #pragma unroll
                 for (uint32_t n = 0; n < NT; n++)
-                    multiply<T>(o[step][n], v, weights[n][0], weights[n][1]);
+                    mma<T>(o[step][n], v, weights[n][0], weights[n][1]);
             }
         }
         __syncwarp();
         if (lane == 0)
-            barrier_arrive(empty + at.slot * 8);
+            mbarrier_arrive(empty + at.slot * 8);
         at.advance(p.slots);
     }
 
-    const bool alone = p.together == WARPS; // with its kv head
+    const bool alone = p.together == WARPS; // no other warp has this KV head
 #pragma unroll
     for (uint32_t n = 0; n < NT; n++) {
 #pragma unroll
@@ -432,52 +426,52 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
         }
         if (alone) {
             __syncwarp();
-            join<T, K, D>(p, item, shared, n * COLUMNS, share.kv_head, 0, 1);
+            merge_warps<T, K, D>(p, item, shared, n * COLUMNS, slice.kv_head, 0, 1);
             __syncwarp();
         } else {
             sync_threads(WARPS * 32);
             const uint32_t shift = __ffs(p.together) - 1;
-            join<T, K, D>(p, item, shared, n * COLUMNS, warp & (p.together - 1), warp >> shift, WARPS >> shift);
+            merge_warps<T, K, D>(p, item, shared, n * COLUMNS, warp & (p.together - 1), warp >> shift, WARPS >> shift);
             sync_threads(WARPS * 32);
         }
     }
 }
 
-// NT: eights of columns that an item may have.
+// An item has at most NT * 8 columns.
 template <class T, class K, uint32_t D, uint32_t NT> __device__ __forceinline__ void decode(const Decode &p) {
-    // The swizzle counts from addresses that are multiples of 1024.
+    // The swizzle requires 1024-byte alignment.
     extern __shared__ __align__(1024) uint8_t dynamic[];
     Shared<K, D> &shared = *reinterpret_cast<Shared<K, D> *>(dynamic + p.slots * Shape<K, D>::SLOT);
     const uint32_t ring = shared_address(dynamic), warp = threadIdx.x / 32;
-    // The plan is older than the kernel before this one: no need to wait.
+    // The plan was written before the previous kernel, so it can be read before `pdl_wait`.
     const DecodeItem first = load_item(p.items + blockIdx.x);
 #if __CUDA_ARCH__ >= 900
     if (threadIdx.x == Shape<K, D>::WARPS * 32)
-        prefetch_map(p.kv_map);
+        prefetch_tensor_map(p.kv_map);
 #endif
     if (threadIdx.x < p.slots) {
-        // A lane's 16-byte copies arrive by themselves.
+        // Without TMA, each of the 32 producer lanes also arrives once for its cp.async copies.
 #if __CUDA_ARCH__ >= 900
-        barrier_init(shared_address(shared.full + threadIdx.x), 1);
+        mbarrier_init(shared_address(shared.full + threadIdx.x), 1);
 #else
-        barrier_init(shared_address(shared.full + threadIdx.x), 33);
+        mbarrier_init(shared_address(shared.full + threadIdx.x), 33);
 #endif
-        barrier_init(shared_address(shared.empty + threadIdx.x), Shape<K, D>::WARPS);
-        barrier_init_done();
+        mbarrier_init(shared_address(shared.empty + threadIdx.x), Shape<K, D>::WARPS);
+        mbarrier_init_fence();
     }
     __syncthreads();
-    launch_next();
+    pdl_launch_dependents();
     if (first.columns == 0) {
-        wait_for_rows(p), end_behind_previous();
+        wait_for_rows(p), pdl_wait_before_exit();
         return;
     }
     if (warp == Shape<K, D>::WARPS) {
-        bring<K, D>(p, first, shared, ring);
-        end_behind_previous();
+        produce<K, D>(p, first, shared, ring);
+        pdl_wait_before_exit();
         return;
     }
     wait_for_rows(p);
-    Place at = {0, 0};
+    PipelineState at = {0, 0};
     for (DecodeItem item = first;; item = load_item(p.items + item.next)) {
         if (NT == 1 || item.columns <= COLUMNS)
             attend<T, K, D, 1>(p, item, shared, ring, at);
@@ -491,10 +485,10 @@ template <class T, class K, uint32_t D, uint32_t NT> __device__ __forceinline__ 
 } // namespace
 } // namespace distkv
 
-// The narrow ones leave so many registers that a block of attention/decode_merge.cu stands
-// by on the same multiprocessor, and takes none of the time in which a block of
-// the next kernel could begin to bring its units: the compiler is told of more
-// threads than there are.
+// Entry points.
+// The launch bounds of the `narrow` kernels (at most 8 columns) exceed their thread count to cap register use. A thread
+// block of attention/decode_merge.cu can then wait on the same SM, and does not delay the first loads of the kernel
+// after it.
 #define DECODE(NAME, T, K, D)                                                                                          \
     extern "C" __global__ void __launch_bounds__(distkv::Shape<K, D>::THREADS, 1)                                      \
         attention_decode_d##D##_##NAME(const __grid_constant__ distkv::Decode p) {                                     \

@@ -1,15 +1,12 @@
-// What the kernels of decode attention share: the shape of their work, and how
-// parts of a sequence lie in memory.
+// Shared by the decode attention kernels: work decomposition, and the layout of split-KV parts.
 //
-// A *unit* is the rows of head_dim that a block takes at once, of K and of V. It
-// comes in *boxes* of consecutive rows of the pool, the larger the better. A box
-// spans `together` kv heads of a page where their runs are short, or it is a
-// part of one head's run: with R = decode_rows(head_dim), and b = block_tokens,
-//   R % b == 0:  together = the largest of 1, 2, 4, 8 that divides kv_heads and
-//                is at most R / b;  box_rows = together * b
-//   otherwise:   together = 1;  box_rows = the largest power of two that
-//                divides b and is at most R
-// What a box holds of one head is a *cell*: box_rows / together tokens.
+// A *unit* is the K rows and V rows (head_dim elements each) that a thread block processes per iteration. It is loaded
+// in *boxes* of consecutive pool rows, as large as possible. A box spans `heads_per_box` KV heads of a page if pages
+// are short, and otherwise part of one head's tokens. With R = decode_rows(head_dim) and b = block_tokens:
+//   R % b == 0:  heads_per_box = the largest of 1, 2, 4, 8 that divides kv_heads and is at most R / b;
+//                box_rows = heads_per_box * b
+//   otherwise:   heads_per_box = 1; box_rows = the largest power of two that divides b and is at most R
+// A *cell* is one head's tokens in a box: box_rows / heads_per_box tokens.
 #pragma once
 #include "api.h"
 #include "driver/barrier.cuh"
@@ -19,12 +16,12 @@
 
 namespace distkv {
 
-// Rows of head_dim in a unit of K (or of V): 16 a warp.
+// K rows (and V rows) per unit: 16 per consumer warp.
 __host__ __device__ constexpr uint32_t decode_rows(uint32_t head_dim) { return head_dim <= 128 ? 128 : 64; }
 
 // ---- Parts and results ----
 
-// Four elements of o, and lse with the first of them, of one column.
+// Normalizes and stores four elements of a column's o. The caller with element 0 also stores the lse.
 template <class T>
 __device__ __forceinline__ void finish(void *o_out, float *lse, uint64_t head, uint32_t d, uint32_t element, float4 o, float max,
                                        float sum) {
@@ -35,23 +32,23 @@ __device__ __forceinline__ void finish(void *o_out, float *lse, uint64_t head, u
         lse[head] = natural_lse(max, sum);
 }
 
-// Adds a part (o, maximum and sum) to another.
+// Online softmax merge of the unnormalized part (other, state) into (o, max, sum).
 __device__ __forceinline__ void add_part(float4 &o, float &max, float &sum, float4 other, float2 state) {
-    const float most = fmaxf(max, state.x), a = fast_exp2(max - most), b = fast_exp2(state.x - most);
-    max = most, sum = sum * a + state.y * b;
+    const float new_max = fmaxf(max, state.x), a = fast_exp2(max - new_max), b = fast_exp2(state.x - new_max);
+    max = new_max, sum = sum * a + state.y * b;
     o.x = o.x * a + other.x * b, o.y = o.y * a + other.y * b;
     o.z = o.z * a + other.z * b, o.w = o.w * a + other.w * b;
 }
 
-// Where a column's (o, lse) is, in heads of head_dim.
+// Index of a column in `lse`, and in `o` in units of head_dim.
 __device__ __forceinline__ uint64_t head_of(uint32_t row, uint32_t kv_head, uint32_t column, uint32_t heads, uint32_t kv_heads) {
     const uint32_t group = heads / kv_heads;
     return uint64_t(row + column / group) * heads + kv_head * group + column % group;
 }
 
-// A block's two places in `parts`, here for one of its kv heads: for the item
-// that begins a sequence which goes on in the next block, and for one that
-// continues. In a part, the columns' states (maximum, sum) lie behind all o.
+// Address in `parts` for one KV head of a thread block. Each thread block has two entries: one for an item that begins
+// a split sequence, and one for an item that continues one. A part stores o for all columns, then their states (max,
+// sum).
 __device__ __forceinline__ float *part_of(float *parts, uint32_t block, bool begins, uint32_t together, uint32_t kv_head,
                                           uint32_t d) {
     return parts + ((uint64_t(block) * 2 + begins) * together + kv_head) * (DECODE_TILE * (d + 2));

@@ -1,10 +1,8 @@
-// What the blocks of attention/decode.cu do in a step: the units of all decoded
-// sequences and lots of kv heads, laid end to end, cut into as many equal
-// ranges as there are blocks. A block's range is a chain of items, one a
-// (sequence, lot) that it touches; where a cut falls inside one, its parts are
-// joined later.
+// Load balancing (stream-K style) for attention/decode.cu. The units of all decoding sequences and KV head groups are
+// concatenated and divided into equal ranges, one per thread block. A range becomes a linked list of items, one per
+// (sequence, head group) that it touches. A sequence that crosses a range boundary is merged afterwards.
 //
-// Launch: one block of 1024 threads.
+// Launch: one thread block of 1024 threads.
 #include "attention/decode.cuh"
 
 namespace distkv {
@@ -12,16 +10,15 @@ namespace {
 
 constexpr uint32_t THREADS = 1024;
 
-// The first of `count` pages for which `is` holds, `count` where none: `is`
-// holds for all pages behind one for which it does. By a whole warp.
-template <class F> __device__ __forceinline__ uint32_t first_page(uint32_t count, F is) {
+// Warp-wide 32-ary search: returns the first of `count` pages that satisfies the monotonic `pred`, or `count`.
+template <class F> __device__ __forceinline__ uint32_t first_page(uint32_t count, F pred) {
     const uint32_t lane = threadIdx.x % 32;
-    uint32_t low = 0, high = count; // it is in low ..= high
+    uint32_t low = 0, high = count; // the result is in low ..= high
     while (low < high) {
         const uint32_t step = (high - low + 31) / 32;
-        const uint32_t at = low + lane * step + step - 1; // the last page of the lane's stretch
-        const uint32_t found = __ballot_sync(~0u, at >= high || is(at));
-        // The stretches before the first hit hold none; that hit bounds it.
+        const uint32_t at = low + lane * step + step - 1; // the last page of this lane's interval
+        const uint32_t found = __ballot_sync(~0u, at >= high || pred(at));
+        // The result is in the first interval whose last page matches.
         const uint32_t hit = found ? __ffs(found) - 1 : 32;
         const uint32_t base = low;
         low = min(base + hit * step, high);
@@ -30,27 +27,27 @@ template <class F> __device__ __forceinline__ uint32_t first_page(uint32_t count
     return low;
 }
 
-// The cells that some query of the sequence sees, one warp.
+// Finds the range of cells visible to some query of the sequence. Called by a whole warp.
 __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &seq) {
     const Page *pages = p.pages + seq.page;
-    const uint32_t last_own = seq.position + seq.rows - 1;
-    const auto behind = [&](uint32_t i) { return pages[i].position > last_own; };
+    const uint32_t last_query = seq.position + seq.rows - 1;
+    const auto is_after = [&](uint32_t i) { return pages[i].position > last_query; };
     const auto inside = [&](uint32_t i) {
         return uint64_t(pages[i].position) + pages[i].tokens - 1 + p.window > seq.position;
     };
-    // Most often nothing lies behind the queries, and nothing is outside.
+    // Usually no page starts after the queries and none is outside the window, so neither search runs.
     uint32_t end = seq.pages;
-    if (end && behind(end - 1))
-        end = first_page(end, behind);
+    if (end && is_after(end - 1))
+        end = first_page(end, is_after);
     uint32_t begin = 0;
     if (p.window && end && !inside(0))
         begin = first_page(end, inside);
     DecodeSpan span = {0, seq.page + begin, 0, 0};
     if (begin < end) {
-        const uint32_t seen = min(pages[end - 1].tokens, last_own - pages[end - 1].position + 1);
+        const uint32_t seen = min(pages[end - 1].tokens, last_query - pages[end - 1].position + 1);
         const uint32_t size = p.box_rows / p.together; // tokens of a cell
         span.end = (end - begin - 1) * (p.block_tokens / size) + (seen + size - 1) / size;
-        // The window's first key in the first page.
+        // Skip the cells of the first page that precede the sliding window.
         const uint64_t outside = p.window ? uint64_t(seq.position) + 1 : 0;
         const uint64_t from = uint64_t(pages[begin].position) + p.window;
         if (outside > from)
@@ -59,30 +56,30 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
     return span;
 }
 
-// Units of a span. A sequence without keys still has its (0, -inf) to be written.
+// Units in a span. At least 1: a sequence without keys must still write its partial (0, -inf).
 __device__ __forceinline__ uint32_t cost(const DecodeSpan &span, uint32_t cells) {
     return max((span.end - span.begin + cells - 1) / cells, 1u);
 }
 
-struct Cut {
+struct Partition {
     const DecodePlan &p;
     const DecodeSpan *spans;
     uint32_t seqs;
-    uint64_t total;  // units of all sequences and kv heads
-    uint64_t blocks; // that have some
-    uint32_t lots;   // of kv heads, that blocks take together
-    uint32_t cells;  // of a unit
-    uint32_t *cuts;  // found so far
+    uint64_t total;       // units of all sequences and head groups
+    uint64_t blocks;      // thread blocks that get work
+    uint32_t head_groups; // groups of `heads_per_box` KV heads
+    uint32_t cells;       // per unit
+    uint32_t *cuts;       // counts the split sequences
 
     __device__ __forceinline__ uint32_t begin_of(uint64_t block) const { return uint32_t(block * total / blocks); }
     __device__ __forceinline__ uint32_t block_of(uint64_t unit) const { return uint32_t(((unit + 1) * blocks - 1) / total); }
 
-    // The sequence that a unit lies in: the last one that does not begin behind it.
+    // Binary search for the sequence that contains `unit`.
     __device__ __forceinline__ uint32_t seq_of(uint32_t unit) const {
         uint32_t low = 0, high = seqs;
         while (high - low > 1) {
             const uint32_t middle = (low + high) / 2;
-            if (uint64_t(spans[middle].before) * lots <= unit)
+            if (uint64_t(spans[middle].before) * head_groups <= unit)
                 low = middle;
             else
                 high = middle;
@@ -90,14 +87,14 @@ struct Cut {
         return low;
     }
 
-    // Writes the item that begins at this unit, of a block's range.
+    // Writes items[at]: the item of thread block `block` that starts at `unit`.
     __device__ __forceinline__ void write(uint32_t at, uint32_t unit, uint32_t block) const {
         const uint32_t s = seq_of(unit);
         const Seq seq = p.seqs[s];
         const DecodeSpan span = spans[s];
         const uint32_t length = cost(span, cells);
-        const uint32_t head = (unit - span.before * lots) / length;
-        const uint32_t start = span.before * lots + head * length, stop = min(start + length, begin_of(block + 1));
+        const uint32_t head = (unit - span.before * head_groups) / length;
+        const uint32_t start = span.before * head_groups + head * length, stop = min(start + length, begin_of(block + 1));
         DecodeItem item = {};
         item.row = seq.row;
         item.columns = seq.rows * (p.heads / p.kv_heads);
@@ -110,7 +107,7 @@ struct Cut {
         item.parts = block_of(start + length - 1) - item.first + 1;
         item.next = DECODE_NONE;
         if (stop < begin_of(block + 1))
-            item.next = p.grid + (head + 1 < lots ? s * lots + head + 1 : seq_of(stop) * lots);
+            item.next = p.grid + (head + 1 < head_groups ? s * head_groups + head + 1 : seq_of(stop) * head_groups);
         const uint4 *from = reinterpret_cast<const uint4 *>(&item);
         uint4 *to = reinterpret_cast<uint4 *>(static_cast<DecodeItem *>(p.items) + at);
         to[0] = from[0], to[1] = from[1], to[2] = from[2];
@@ -120,17 +117,17 @@ struct Cut {
     }
 };
 
-// The sum of `value` over the threads before this one; `sum` is that of all.
-__device__ __forceinline__ uint32_t sum_before(uint32_t value, uint32_t *warps, uint32_t &sum) {
+// Exclusive prefix sum of `value` over the thread block; `sum` receives the total.
+__device__ __forceinline__ uint32_t block_exclusive_scan(uint32_t value, uint32_t *warps, uint32_t &sum) {
     const uint32_t lane = threadIdx.x % 32, warp = threadIdx.x / 32;
-    uint32_t through = value;
+    uint32_t inclusive = value;
 #pragma unroll
     for (uint32_t step = 1; step < 32; step *= 2) {
-        const uint32_t other = __shfl_up_sync(~0u, through, step);
-        through += lane >= step ? other : 0;
+        const uint32_t other = __shfl_up_sync(~0u, inclusive, step);
+        inclusive += lane >= step ? other : 0;
     }
     if (lane == 31)
-        warps[warp] = through;
+        warps[warp] = inclusive;
     __syncthreads();
     uint32_t before = 0;
     sum = 0;
@@ -139,7 +136,7 @@ __device__ __forceinline__ uint32_t sum_before(uint32_t value, uint32_t *warps, 
         sum += warps[w];
     }
     __syncthreads();
-    return before + through - value;
+    return before + inclusive - value;
 }
 
 } // namespace
@@ -154,7 +151,7 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
         cuts = 0;
     DecodeSpan *spans = static_cast<DecodeSpan *>(p.spans);
     DecodeItem *items = static_cast<DecodeItem *>(p.items);
-    const uint32_t seqs = p.step->seqs, group = p.heads / p.kv_heads, lots = p.kv_heads / p.together;
+    const uint32_t seqs = p.step->seqs, group = p.heads / p.kv_heads, head_groups = p.kv_heads / p.together;
 
     for (uint32_t s = threadIdx.x / 32; s < seqs; s += THREADS / 32) {
         const Seq seq = p.seqs[s];
@@ -174,7 +171,7 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
             const Seq seq = p.seqs[s];
             length = is_decode(seq, group) && seq.rows ? cost(spans[s], cells) : 0;
         }
-        const uint32_t at = before + sum_before(length, warps, sum);
+        const uint32_t at = before + block_exclusive_scan(length, warps, sum);
         if (s < seqs)
             spans[s].before = at;
         before += sum;
@@ -183,22 +180,22 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
         spans[seqs].before = before;
     __syncthreads();
 
-    Cut cut = {p, spans, seqs, uint64_t(before) * lots, 0, lots, cells, &cuts};
-    cut.blocks = min(uint64_t(p.grid), (cut.total + p.least - 1) / p.least);
+    Partition partition = {p, spans, seqs, uint64_t(before) * head_groups, 0, head_groups, cells, &cuts};
+    partition.blocks = min(uint64_t(p.grid), (partition.total + p.least - 1) / p.least);
     for (uint32_t block = threadIdx.x; block < p.grid; block += THREADS) {
-        if (block < cut.blocks)
-            cut.write(block, cut.begin_of(block), block);
+        if (block < partition.blocks)
+            partition.write(block, partition.begin_of(block), block);
         else
-            items[block] = {}; // no columns
+            items[block] = {}; // columns = 0: no work
     }
-    // The others begin where a (sequence, kv head) does, inside a block's range.
-    for (uint32_t i = threadIdx.x; i < seqs * lots; i += THREADS) {
-        const uint32_t s = i / lots, length = spans[s + 1].before - spans[s].before;
-        const uint32_t unit = spans[s].before * lots + i % lots * length;
+    // The remaining items start where a (sequence, head group) starts inside a thread block's range.
+    for (uint32_t i = threadIdx.x; i < seqs * head_groups; i += THREADS) {
+        const uint32_t s = i / head_groups, length = spans[s + 1].before - spans[s].before;
+        const uint32_t unit = spans[s].before * head_groups + i % head_groups * length;
         if (length) {
-            const uint32_t block = cut.block_of(unit);
-            if (cut.begin_of(block) != unit)
-                cut.write(p.grid + i, unit, block);
+            const uint32_t block = partition.block_of(unit);
+            if (partition.begin_of(block) != unit)
+                partition.write(p.grid + i, unit, block);
         }
     }
     __syncthreads();

@@ -1,6 +1,6 @@
-// A layer's FP8 keys and values of the sequences that are prefilled, as T and in
-// the order of their pages: Hopper's matrix unit takes them from shared memory as
-// they are. Each is read once here, and many times by the products.
+// Dequantizes one layer's FP8 KV of the prefilling sequences into a scratch buffer of T, in page order. wgmma reads K
+// and V directly from shared memory, so the Hopper prefill kernel cannot upcast them in registers. Each element is
+// converted once here and read many times there.
 #include "driver/e4m3.cuh"
 #include "attention/paged_kv.cuh"
 #include "driver/rows.cuh"
@@ -21,10 +21,10 @@ __device__ __forceinline__ void widen_pages(const WidenPages &p) {
         for (uint32_t i = threadIdx.x * 16; i < p.block_elements; i += blockDim.x * 16) {
             const uint4 x = *reinterpret_cast<const uint4 *>(from + i);
             uint4 *out = reinterpret_cast<uint4 *>(to + i);
-            out[0] = make_uint4(widen_two<T, 0, 1>(x.x), widen_two<T, 2, 3>(x.x), widen_two<T, 0, 1>(x.y),
-                                widen_two<T, 2, 3>(x.y));
-            out[1] = make_uint4(widen_two<T, 0, 1>(x.z), widen_two<T, 2, 3>(x.z), widen_two<T, 0, 1>(x.w),
-                                widen_two<T, 2, 3>(x.w));
+            out[0] = make_uint4(upcast_pair<T, 0, 1>(x.x), upcast_pair<T, 2, 3>(x.x), upcast_pair<T, 0, 1>(x.y),
+                                upcast_pair<T, 2, 3>(x.y));
+            out[1] = make_uint4(upcast_pair<T, 0, 1>(x.z), upcast_pair<T, 2, 3>(x.z), upcast_pair<T, 0, 1>(x.w),
+                                upcast_pair<T, 2, 3>(x.w));
         }
     }
 }

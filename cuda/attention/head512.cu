@@ -1,11 +1,10 @@
-// MicroAttention for heads of 512 elements, in which few layers of a model attend to the
-// whole context (Gemma 4). A block takes a tile of packed rows (see attention/prefill_plan.cuh) of
-// one KV head over tiles of 32 keys. All eight warps multiply: each has some rows and 16
-// keys of the scores, then 64 columns of the output. While one of keys and values is
-// multiplied, the other is on its way.
+// MicroAttention for head_dim 512 (the global attention layers of Gemma 4). A thread block takes a tile of packed rows
+// (attention/prefill_plan.cuh) of one KV head and iterates over tiles of 32 keys. For Q K^T a warp computes 16 rows by
+// 16 keys; for P V each of the eight warps computes 64 output columns. Loading V overlaps Q K^T, and loading the next K
+// overlaps P V.
 //
-// Sequences of few rows are decoded: their keys are cut into shares, a block each, whose
-// parts attention_wide_join adds in order. So results are the same to the bit.
+// Decode uses split-KV: the keys are divided into `shares`, one thread block each. attention_wide_join merges the parts
+// in a fixed order, so results are bit-reproducible.
 #include "driver/e4m3.cuh"
 #include "driver/mma.cuh"
 #include "attention/paged_kv.cuh"
@@ -18,41 +17,41 @@ constexpr uint32_t WIDE_D = 512;
 constexpr uint32_t WIDE_WARPS = 8;
 constexpr uint32_t WIDE_THREADS = WIDE_WARPS * 32;
 constexpr uint32_t WIDE_KEYS = 32;
-constexpr uint32_t WIDE_UNITS = WIDE_D / 8; // of 16 bytes, in a row
-// Odd numbers of 16 bytes: the 8 rows of a matrix lie in different banks.
+constexpr uint32_t WIDE_UNITS = WIDE_D / 8; // 16-byte units per row
+// Pitches are odd multiples of 16 bytes, so ldmatrix has no bank conflicts.
 constexpr uint32_t WIDE_PITCH = (WIDE_UNITS | 1) * 16;
 constexpr uint32_t WEIGHT_PITCH = (WIDE_KEYS / 8 | 1) * 16;
 constexpr uint32_t NO_KEY = 0xffffffff;
-// A part of a share: 16 columns, then a maximum and a sum for each.
+// Floats per split-KV part: o of 16 packed rows, then a maximum and a sum for each.
 constexpr uint32_t PART_FLOATS = DECODE_TILE * (WIDE_D + 2);
 
-// What a block has in shared memory beside its tiles.
+// Static shared memory; the tiles are in dynamic shared memory.
 template <uint32_t ROWS> struct WideState {
-    float top[2][ROWS];    // the largest score of each half of a tile's keys
-    float sum[2][ROWS];    // at the end
-    float factor[ROWS];    // on what was summed before this tile
-    uint32_t row[2][WIDE_KEYS];      // of the pool, in heads of one token; NO_KEY: none
+    float top[2][ROWS];         // largest score in each half of the key tile
+    float sum[2][ROWS];         // softmax sums, written after the last tile
+    float factor[ROWS];         // rescales the accumulators for this tile
+    uint32_t row[2][WIDE_KEYS]; // each key's row in the pool, or NO_KEY
     uint32_t position[2][WIDE_KEYS];
 };
 
-// The rows of one sequence and KV head that a block has, and its tiles of keys.
+// A thread block's work: packed rows of one sequence and KV head, and a range of key tiles.
 struct WideWork {
     Seq seq;
     uint32_t packed, packed_rows, kv_head, group;
     uint32_t begin, end;
 };
 
-__device__ __forceinline__ float of_four(float x, float (*f)(float, float)) {
+__device__ __forceinline__ float quad_reduce(float x, float (*f)(float, float)) {
     x = f(x, __shfl_xor_sync(0xffffffff, x, 1));
     return f(x, __shfl_xor_sync(0xffffffff, x, 2));
 }
 __device__ __forceinline__ float add(float x, float y) { return x + y; }
 __device__ __forceinline__ float larger(float x, float y) { return fmaxf(x, y); }
 
-// Leaves, for each packed row m of the tile, its 64 columns of a warp with `leave(m, max,
-// sum, column, pair)`, unnormalised; the maximum is in units of ln 2.
+// Runs the online softmax, then calls `emit(m, max, sum, column, pair)` with two unnormalized output columns of packed
+// row m at a time. `max` is a base-2 score.
 template <class T, class K, uint32_t TILES, class F>
-__device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWork &work, F leave) {
+__device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWork &work, F emit) {
     constexpr uint32_t ROWS = TILES * 16;
     extern __shared__ __align__(16) uint8_t memory[];
     __shared__ WideState<ROWS> state;
@@ -78,28 +77,28 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
             state.position[t % 2][thread] = position;
         }
     };
-    // Keys of a tile, or its values, whose heads lie `behind` those of the keys.
-    const auto load = [&](uint32_t t, uint32_t to, uint32_t behind) {
-        constexpr uint32_t AT_ONCE = sizeof(K) == 1 ? 16 : 8; // elements
-        constexpr uint32_t UNITS = WIDE_D / AT_ONCE;
+    // Loads a tile's keys (`row_offset` = 0) or values (`row_offset` = pool rows from a key to its value).
+    const auto load = [&](uint32_t t, uint32_t to, uint32_t row_offset) {
+        constexpr uint32_t UNIT_ELEMENTS = sizeof(K) == 1 ? 16 : 8; // elements
+        constexpr uint32_t UNITS = WIDE_D / UNIT_ELEMENTS;
 #pragma unroll 4
         for (uint32_t i = thread; i < WIDE_KEYS * UNITS; i += WIDE_THREADS) {
             const uint32_t key = i / UNITS, unit = i % UNITS, row = state.row[t % 2][key];
             const bool use = t < work.end && row != NO_KEY;
-            const K *from = kv + (use ? (uint64_t(row) + behind) * WIDE_D + unit * AT_ONCE : 0);
-            const uint32_t at = key * WIDE_PITCH + unit * (AT_ONCE * 2);
+            const K *from = kv + (use ? (uint64_t(row) + row_offset) * WIDE_D + unit * UNIT_ELEMENTS : 0);
+            const uint32_t at = key * WIDE_PITCH + unit * (UNIT_ELEMENTS * 2);
             if constexpr (sizeof(K) == 1) {
                 const uint4 x = use ? *reinterpret_cast<const uint4 *>(from) : make_uint4(0, 0, 0, 0);
                 uint4 *out = reinterpret_cast<uint4 *>(memory + (to - queries) + at);
-                out[0] = make_uint4(widen_two<T, 0, 1>(x.x), widen_two<T, 2, 3>(x.x), widen_two<T, 0, 1>(x.y),
-                                    widen_two<T, 2, 3>(x.y));
-                out[1] = make_uint4(widen_two<T, 0, 1>(x.z), widen_two<T, 2, 3>(x.z), widen_two<T, 0, 1>(x.w),
-                                    widen_two<T, 2, 3>(x.w));
+                out[0] = make_uint4(upcast_pair<T, 0, 1>(x.x), upcast_pair<T, 2, 3>(x.x), upcast_pair<T, 0, 1>(x.y),
+                                    upcast_pair<T, 2, 3>(x.y));
+                out[1] = make_uint4(upcast_pair<T, 0, 1>(x.z), upcast_pair<T, 2, 3>(x.z), upcast_pair<T, 0, 1>(x.w),
+                                    upcast_pair<T, 2, 3>(x.w));
             } else {
-                copy_16_if(use, to + at, from);
+                cp_async_16_zfill(use, to + at, from);
             }
         }
-        copies_commit();
+        cp_async_commit();
     };
     const uint32_t to_values = p.kv_heads * p.block_tokens;
 
@@ -108,26 +107,26 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
         const bool use = m < work.packed_rows;
         const uint32_t head = work.kv_head * work.group + m % work.group;
         const uint64_t from = use ? uint64_t(seq.row + m / work.group) * p.q_stride + head * WIDE_D + unit * 8 : 0;
-        copy_16_if(use, queries + row * WIDE_PITCH + unit * 16, static_cast<const T *>(p.qkv) + from);
+        cp_async_16_zfill(use, queries + row * WIDE_PITCH + unit * 16, static_cast<const T *>(p.qkv) + from);
     }
     look_up(work.begin);
     __syncthreads();
     load(work.begin, keys, 0);
     load(work.begin, values, to_values);
 
-    // Of the scores a warp has 16 rows, of which a thread has two, and half of the keys.
+    // For Q K^T a warp takes 16 rows (two per thread) and half of the tile's keys.
     const bool scores = warp < TILES * 2;
     const uint32_t tile = warp / 2, half = warp % 2;
     const uint32_t m0 = scores ? tile * 16 + lane / 4 : 0, m1 = scores ? m0 + 8 : 0;
-    const uint32_t own0 = seq.position + (work.packed + m0) / work.group;
-    const uint32_t own1 = seq.position + (work.packed + m1) / work.group;
-    const auto sees = [&](uint32_t own, uint32_t key) { return key <= own && (p.window == 0 || own - key < p.window); };
+    const uint32_t query0 = seq.position + (work.packed + m0) / work.group;
+    const uint32_t query1 = seq.position + (work.packed + m1) / work.group;
+    const auto sees = [&](uint32_t query, uint32_t key) { return key <= query && (p.window == 0 || query - key < p.window); };
     float max0 = NO_SCORE, max1 = NO_SCORE, sum0 = 0.0f, sum1 = 0.0f;
     float acc[TILES][8][4] = {};
 
     for (uint32_t t = work.begin; t < work.end; t++) {
-        copies_wait<1>();
-        __syncthreads(); // the keys are there
+        cp_async_wait<1>();
+        __syncthreads(); // the keys have arrived
         look_up(t + 1);
         float s[2][4] = {};
         if (scores) {
@@ -136,10 +135,10 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
 #pragma unroll 8
             for (uint32_t d = 0; d < WIDE_D / 16; d++) {
                 uint32_t a[4], b[4];
-                load_matrices(a, a_at + d * 32);
-                load_matrices(b, k_at + d * 32);
-                multiply<T>(s[0], a, b[0], b[1]);
-                multiply<T>(s[1], a, b[2], b[3]);
+                ldmatrix_x4(a, a_at + d * 32);
+                ldmatrix_x4(b, k_at + d * 32);
+                mma<T>(s[0], a, b[0], b[1]);
+                mma<T>(s[1], a, b[2], b[3]);
             }
             float top0 = NO_SCORE, top1 = NO_SCORE;
 #pragma unroll
@@ -147,17 +146,17 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
 #pragma unroll
                 for (uint32_t i = 0; i < 2; i++) {
                     const uint32_t key = state.position[t % 2][half * 16 + n * 8 + lane % 4 * 2 + i];
-                    s[n][i] = sees(own0, key) ? s[n][i] * scale : -INFINITY;
-                    s[n][i + 2] = sees(own1, key) ? s[n][i + 2] * scale : -INFINITY;
+                    s[n][i] = sees(query0, key) ? s[n][i] * scale : -INFINITY;
+                    s[n][i + 2] = sees(query1, key) ? s[n][i + 2] * scale : -INFINITY;
                     top0 = fmaxf(top0, s[n][i]), top1 = fmaxf(top1, s[n][i + 2]);
                 }
             }
-            top0 = of_four(top0, larger), top1 = of_four(top1, larger);
+            top0 = quad_reduce(top0, larger), top1 = quad_reduce(top1, larger);
             if (lane % 4 == 0) {
                 state.top[half][m0] = top0, state.top[half][m1] = top1;
             }
         }
-        __syncthreads(); // the scores are done with the keys
+        __syncthreads(); // the key buffer is free
         load(t + 1, keys, 0);
         if (scores) {
             const float new0 = fmaxf(max0, fmaxf(state.top[0][m0], state.top[1][m0]));
@@ -179,8 +178,8 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
                 to[m1 * (WEIGHT_PITCH / 4) + n * 4] = pack<T>(s[n][2], s[n][3]);
             }
         }
-        copies_wait<1>();
-        __syncthreads(); // the values and their weights are there
+        cp_async_wait<1>();
+        __syncthreads(); // the values and the softmax weights are ready
 #pragma unroll
         for (uint32_t m = 0; m < TILES; m++) {
             const float factor0 = state.factor[m * 16 + lane / 4], factor1 = state.factor[m * 16 + lane / 4 + 8];
@@ -195,29 +194,29 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
             uint32_t a[TILES][4];
 #pragma unroll
             for (uint32_t m = 0; m < TILES; m++) {
-                load_matrices(a[m], weights + (m * 16 + lane % 16) * WEIGHT_PITCH + (k * 2 + lane / 16) * 16);
+                ldmatrix_x4(a[m], weights + (m * 16 + lane % 16) * WEIGHT_PITCH + (k * 2 + lane / 16) * 16);
             }
             const uint32_t v_at = values + (k * 16 + lane % 16) * WIDE_PITCH + warp * 128 + lane / 16 * 16;
 #pragma unroll
             for (uint32_t n = 0; n < 4; n++) {
                 uint32_t b[4];
-                load_matrices_transposed(b, v_at + n * 32);
+                ldmatrix_x4_trans(b, v_at + n * 32);
 #pragma unroll
                 for (uint32_t m = 0; m < TILES; m++) {
-                    multiply<T>(acc[m][2 * n], a[m], b[0], b[1]);
-                    multiply<T>(acc[m][2 * n + 1], a[m], b[2], b[3]);
+                    mma<T>(acc[m][2 * n], a[m], b[0], b[1]);
+                    mma<T>(acc[m][2 * n + 1], a[m], b[2], b[3]);
                 }
             }
         }
-        __syncthreads(); // done with the values
+        __syncthreads(); // the value buffer is free
         load(t + 1, values, to_values);
     }
-    copies_landed();
+    cp_async_wait_all();
     if (scores) {
-        sum0 = of_four(sum0, add), sum1 = of_four(sum1, add);
+        sum0 = quad_reduce(sum0, add), sum1 = quad_reduce(sum1, add);
         if (lane % 4 == 0) {
             state.sum[half][m0] = sum0, state.sum[half][m1] = sum1;
-            // Both halves know the same.
+            // Both halves hold the same maximum.
             state.top[half][m0] = max0, state.top[half][m1] = max1;
         }
     }
@@ -232,14 +231,14 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
 #pragma unroll
                 for (uint32_t n = 0; n < 8; n++) {
                     const float pair[2] = {acc[m][n][2 * i], acc[m][n][2 * i + 1]};
-                    leave(work.packed + row, max, sum, warp * 64 + n * 8 + lane % 4 * 2, pair);
+                    emit(work.packed + row, max, sum, warp * 64 + n * 8 + lane % 4 * 2, pair);
                 }
             }
         }
     }
 }
 
-// Two columns of a packed row, and its lse.
+// Normalizes and stores two columns of a packed row, and its lse.
 template <class T>
 __device__ __forceinline__ void finish_wide(const AttentionWide &p, const WideWork &work, uint32_t m, float max, float sum,
                                             uint32_t column, const float (&pair)[2]) {
@@ -252,7 +251,7 @@ __device__ __forceinline__ void finish_wide(const AttentionWide &p, const WideWo
     }
 }
 
-// Shares along x, KV heads along y, sequences along z.
+// Grid: KV splits along x, KV heads along y, sequences along z.
 template <class T, class K> __device__ __forceinline__ void decode_wide(const AttentionWide &p) {
     if (blockIdx.z >= p.step->seqs) {
         return;
@@ -276,7 +275,7 @@ template <class T, class K> __device__ __forceinline__ void decode_wide(const At
     });
 }
 
-// Tiles of 64 rows along x, at most; KV heads along y.
+// Grid: an upper bound on the 64-row tiles along x, KV heads along y.
 template <class T, class K> __device__ __forceinline__ void prefill_wide(const AttentionWide &p) {
     WideWork work = {{}, 0, 0, blockIdx.y, p.heads / p.kv_heads, 0, 0};
     uint32_t before = 0, index = 0;
@@ -293,7 +292,7 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
         return;
     }
     work.packed = (blockIdx.x - before) * 64;
-    // Pages are in order: no more of them begin before the last row.
+    // Pages are sorted, so no more than this many start at or before the last row's position.
     const uint32_t last = work.seq.position + (min(work.packed + 64, work.packed_rows) - 1) / work.group;
     const uint32_t pages = min(work.seq.pages, last / p.block_tokens + 1);
     work.end = (pages * p.block_tokens + WIDE_KEYS - 1) / WIDE_KEYS;
@@ -302,8 +301,8 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
     });
 }
 
-// KV heads along x, sequences along y.
-template <class T> __device__ __forceinline__ void join_wide(const AttentionWide &p) {
+// Grid: KV heads along x, sequences along y.
+template <class T> __device__ __forceinline__ void merge_wide(const AttentionWide &p) {
     if (blockIdx.y >= p.step->seqs) {
         return;
     }
@@ -346,8 +345,8 @@ WIDE(f16, __half, __half)
 WIDE(fp8_bf16, __nv_bfloat16, distkv::E4m3)
 
 extern "C" __global__ void __launch_bounds__(256) attention_wide_join_bf16(const __grid_constant__ distkv::AttentionWide p) {
-    distkv::join_wide<__nv_bfloat16>(p);
+    distkv::merge_wide<__nv_bfloat16>(p);
 }
 extern "C" __global__ void __launch_bounds__(256) attention_wide_join_f16(const __grid_constant__ distkv::AttentionWide p) {
-    distkv::join_wide<__half>(p);
+    distkv::merge_wide<__half>(p);
 }

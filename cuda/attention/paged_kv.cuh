@@ -1,21 +1,19 @@
-// Where keys and values lie: a layer's pool is [blocks, 2 (k, v), kv_heads,
-// block_tokens, head_dim] of T, so one head's keys of one block are one
-// contiguous run of block_tokens * head_dim elements.
+// Paged KV cache layout. A layer's pool is [blocks, 2 (K, V), kv_heads, block_tokens, head_dim], so the keys of one
+// head in one KV block are contiguous.
 #pragma once
 #include "api.h"
 
 namespace distkv {
 
-// Query heads and rows that one tile of the decode kernel takes: the M of its
-// matrix instruction. A sequence whose rows * group fit is decoded, any other
-// is prefilled; both kernels ask here.
+// Most (row, query head) pairs per KV head that the decode kernel handles. A sequence with rows * group up to this goes
+// to decode attention, any other to prefill attention; both kernels use `is_decode`.
 constexpr uint32_t DECODE_TILE = 16;
 
 __host__ __device__ __forceinline__ bool is_decode(const Seq &seq, uint32_t group) {
     return seq.rows * group <= DECODE_TILE;
 }
 
-// Elements from a layer's base to the keys (values) of a head in a block.
+// Offset in elements, within a layer's pool, of one head's keys or values in a KV block.
 __host__ __device__ __forceinline__ uint64_t
 kv_offset(uint32_t block, bool value, uint32_t head, uint32_t kv_heads, uint32_t block_tokens, uint32_t head_dim) {
     return ((uint64_t(block) * 2 + (value ? 1 : 0)) * kv_heads + head) * block_tokens * head_dim;

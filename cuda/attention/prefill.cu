@@ -1,7 +1,6 @@
-// Paged prefill attention on mma.sync (sm_80 and later), every head_dim and
-// page size. Four warps take a tile of 64 packed rows (see attention/prefill_plan.cuh)
-// over tiles of keys that cp.async gathers two deep, with the online softmax in
-// registers. Blocks draw (tile, kv head) pairs until none is left.
+// Paged prefill attention with mma.sync (sm_80 and later), in the style of FlashAttention-2. Four warps take a tile of
+// 64 packed rows (attention/prefill_plan.cuh) and iterate over key tiles, double-buffered with cp.async, with the
+// online softmax in registers. Persistent thread blocks claim (tile, KV head) work items until none is left.
 #include "driver/e4m3.cuh"
 #include "driver/mma.cuh"
 #include "attention/prefill_plan.cuh"
@@ -14,20 +13,19 @@ namespace {
 constexpr uint32_t WARPS = 4;
 constexpr uint32_t THREADS = WARPS * 32;
 constexpr uint32_t ROWS = WARPS * 16;
-constexpr uint32_t NOWHERE = 0xffffffff;
+constexpr uint32_t INVALID = 0xffffffff;
 
-// A block needs ROWS * STRIDE * 2 + 4 KEYS * PITCH bytes of dynamic shared memory:
-// the queries, and two tiles of keys and of values. K: their element.
+// Dynamic shared memory: ROWS * STRIDE * 2 + 4 * KEYS * PITCH bytes, for the queries and two tiles each of keys and
+// values. K: element type of the KV cache.
 template <class K, uint32_t D> struct Shape {
     static constexpr bool FP8 = sizeof(K) == 1;
     static constexpr uint32_t KEYS = D <= 128 ? 64 : 32;
-    // One 16-byte unit more than a row holds, where that makes an odd number of
-    // them: the 8 rows of a matrix that ldmatrix reads lie in different banks.
+    // Rows are padded to an odd number of 16-byte units, so ldmatrix has no bank conflicts.
     static constexpr uint32_t STRIDE = D + 8;
     static constexpr uint32_t UNITS = D / 8;
     static constexpr uint32_t KV_UNITS = D * sizeof(K) / 16;
-    static constexpr uint32_t PITCH = (KV_UNITS | 1) * 16; // bytes from a key to the next
-    static_assert(D % 16 == 0 && (STRIDE / 8) % 2 == 1, "head_dim is a multiple of 16");
+    static constexpr uint32_t PITCH = (KV_UNITS | 1) * 16; // bytes per key row
+    static_assert(D % 16 == 0 && (STRIDE / 8) % 2 == 1, "head_dim must be a multiple of 16");
 };
 
 __device__ __forceinline__ float quad_max(float x) {
@@ -40,24 +38,22 @@ __device__ __forceinline__ float quad_sum(float x) {
     return x + __shfl_xor_sync(0xffffffff, x, 2);
 }
 
-// Where the keys of a tile lie. Three of them go round: one is being computed
-// on, one loaded, one looked up.
+// Page table lookups for key tiles, triple-buffered: one tile is being computed, one loaded and one looked up.
 template <uint32_t KEYS> struct Lookup {
-    uint32_t row[3][KEYS];      // row of the pool that holds the key, NOWHERE behind the page's tokens
-    uint32_t position[3][KEYS]; // of the key, NOWHERE where there is none
-    uint32_t masked[3][2];      // by warp: whether some row does not see some key
+    uint32_t row[3][KEYS];      // the key's row in the pool; INVALID past the page's tokens
+    uint32_t position[3][KEYS]; // the key's position, or INVALID
+    uint32_t masked[3][2];      // per warp: whether any of its keys needs masking
 };
 
-// With e4m3 a word of four takes part as 16 of head_dim go by in another order:
-// lane l of four has numbers 4 l .. 4 l + 3 where 16-bit elements have it 2 l, 2 l +
-// 1, 2 l + 8, 2 l + 9. Queries lie in shared memory in that order, and outputs come
-// in it: even ones from one product, odd ones from the next.
+// With E4M3, every 16 elements of head_dim are permuted: lane l of a quad holds elements 4 l .. 4 l + 3 instead of 2 l,
+// 2 l + 1, 2 l + 8, 2 l + 9. Queries are stored in shared memory in the matching order. Even output elements then come
+// from one MMA and odd ones from the next.
 template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(const Prefill &p) {
     using S = Shape<K, D>;
     constexpr uint32_t KEYS = S::KEYS;
     extern __shared__ __align__(16) uint8_t memory[];
     __shared__ Lookup<KEYS> lookup;
-    __shared__ uint32_t drawn;
+    __shared__ uint32_t claimed;
 
     const uint32_t thread = threadIdx.x;
     const uint32_t warp = thread / 32;
@@ -73,20 +69,20 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
     const float scale = p.scale * LOG2_E;
     PrefillHeader *header = plan_header(p.plan);
     const PrefillTile *tiles = plan_tiles(p.plan);
-    const uint32_t pairs = header->tiles * p.kv_heads;
+    const uint32_t items = header->tiles * p.kv_heads;
 
     while (true) {
-        __syncthreads(); // all have read the last draw, and the last pair's shared memory
+        __syncthreads(); // all threads are done with `claimed` and the previous item's shared memory
         if (thread == 0) {
-            drawn = atomicAdd(&header->next, 1);
+            claimed = atomicAdd(&header->next, 1);
         }
         __syncthreads();
-        const uint32_t pair = drawn;
-        if (pair >= pairs) {
+        const uint32_t item = claimed;
+        if (item >= items) {
             break;
         }
         uint32_t index, kv_head;
-        plan_pair(*header, pair, p.kv_heads, index, kv_head);
+        plan_work_item(*header, item, p.kv_heads, index, kv_head);
         const PrefillTile tile = tiles[index];
         const Seq seq = p.seqs[tile.seq];
         const Page *pages = p.pages + seq.page;
@@ -105,8 +101,8 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
             const uint32_t slot = t * KEYS + thread;
             const uint32_t index = slot / p.block_tokens;
             const uint32_t offset = slot % p.block_tokens;
-            uint32_t row = NOWHERE;
-            uint32_t position = NOWHERE;
+            uint32_t row = INVALID;
+            uint32_t position = INVALID;
             if (index < seq.pages) {
                 const Page page = pages[index];
                 if (offset < page.tokens) {
@@ -116,7 +112,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
             }
             lookup.row[t % 3][thread] = row;
             lookup.position[t % 3][thread] = position;
-            const bool masked = row == NOWHERE || !sees(first, position) || !sees(last, position);
+            const bool masked = row == INVALID || !sees(first, position) || !sees(last, position);
             const bool any = __any_sync(0xffffffff, masked);
             if (lane == 0) {
                 lookup.masked[t % 3][warp] = any;
@@ -133,14 +129,14 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
                         break;
                     }
                     const uint32_t row = lookup.row[t % 3][key];
-                    const bool use = row != NOWHERE;
+                    const bool use = row != INVALID;
                     const K *from = kv + (use ? uint64_t(row) * D + unit * (16 / sizeof(K)) : 0);
                     const uint32_t at = to + key * S::PITCH + unit * 16;
-                    copy_16_if(use, at, from);
-                    copy_16_if(use, at + TILE_BYTES, from + (use ? uint64_t(p.kv_heads) * p.block_tokens * D : 0));
+                    cp_async_16_zfill(use, at, from);
+                    cp_async_16_zfill(use, at + TILE_BYTES, from + (use ? uint64_t(p.kv_heads) * p.block_tokens * D : 0));
                 }
             }
-            copies_commit();
+            cp_async_commit();
         };
 
         for (uint32_t i = thread; i < ROWS * S::UNITS; i += THREADS) {
@@ -157,7 +153,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
                 words[0] = eight.x, words[4] = eight.y;
                 words[1] = eight.z, words[5] = eight.w;
             } else {
-                copy_16_if(use, to, q + from);
+                cp_async_16_zfill(use, to, q + from);
             }
         }
         look_up(tile.begin);
@@ -165,7 +161,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
         load(tile.begin);
         look_up(tile.begin + 1);
 
-        // This thread's two rows are lane / 4 and that + 8 of the warp's 16.
+        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16.
         const uint32_t m0 = packed + warp * 16 + lane / 4;
         const uint32_t row0 = seq.position + m0 / group;
         const uint32_t row1 = seq.position + (m0 + 8) / group;
@@ -173,7 +169,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
         float max0 = NO_SCORE, max1 = NO_SCORE, sum0 = 0.0f, sum1 = 0.0f;
 
         for (uint32_t t = tile.begin; t < tile.end; ++t) {
-            copies_landed();
+            cp_async_wait_all();
             __syncthreads();
             load(t + 1);
             look_up(t + 2);
@@ -186,24 +182,24 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
 #pragma unroll
             for (uint32_t d = 0; d < D / 16; ++d) {
                 uint32_t a[4];
-                load_matrices(a, a_at + d * 32);
+                ldmatrix_x4(a, a_at + d * 32);
                 if constexpr (S::FP8) {
 #pragma unroll
                     for (uint32_t n = 0; n < KEYS / 32; ++n) {
                         uint32_t b[4];
-                        load_matrices(b, k_at + n * 32 * S::PITCH + d * 16);
+                        ldmatrix_x4(b, k_at + n * 32 * S::PITCH + d * 16);
 #pragma unroll
                         for (uint32_t i = 0; i < 4; ++i) {
-                            multiply<T>(s[4 * n + i], a, widen_two<T, 0, 1>(b[i]), widen_two<T, 2, 3>(b[i]));
+                            mma<T>(s[4 * n + i], a, upcast_pair<T, 0, 1>(b[i]), upcast_pair<T, 2, 3>(b[i]));
                         }
                     }
                 } else {
 #pragma unroll
                     for (uint32_t n = 0; n < KEYS / 16; ++n) {
                         uint32_t b[4];
-                        load_matrices(b, k_at + n * 16 * S::PITCH + d * 32);
-                        multiply<T>(s[2 * n], a, b[0], b[1]);
-                        multiply<T>(s[2 * n + 1], a, b[2], b[3]);
+                        ldmatrix_x4(b, k_at + n * 16 * S::PITCH + d * 32);
+                        mma<T>(s[2 * n], a, b[0], b[1]);
+                        mma<T>(s[2 * n + 1], a, b[2], b[3]);
                     }
                 }
             }
@@ -252,7 +248,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
                 acc[n][3] *= factor1;
             }
 
-            // Weights of keys 16 n .. 16 n + 15, as the matrix unit takes them.
+            // Packs the softmax weights of keys 16 n .. 16 n + 15 as an A fragment.
             const auto weights = [&](uint32_t n, uint32_t (&a)[4]) {
                 a[0] = pack<T>(s[2 * n][0], s[2 * n][1]);
                 a[1] = pack<T>(s[2 * n][2], s[2 * n][3]);
@@ -269,12 +265,12 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
 #pragma unroll
                     for (uint32_t d = 0; d < D / 16; ++d) {
                         uint32_t b[4];
-                        load_matrices_transposed(b, v_at + n * 32 * S::PITCH + d * 16);
+                        ldmatrix_x4_trans(b, v_at + n * 32 * S::PITCH + d * 16);
 #pragma unroll
                         for (uint32_t i = 0; i < 2; ++i) {
                             const uint32_t low = b[2 * i], high = b[2 * i + 1];
-                            multiply<T>(acc[2 * d], a[i], widen_two<T, 0, 2>(low), widen_two<T, 0, 2>(high));
-                            multiply<T>(acc[2 * d + 1], a[i], widen_two<T, 1, 3>(low), widen_two<T, 1, 3>(high));
+                            mma<T>(acc[2 * d], a[i], upcast_pair<T, 0, 2>(low), upcast_pair<T, 0, 2>(high));
+                            mma<T>(acc[2 * d + 1], a[i], upcast_pair<T, 1, 3>(low), upcast_pair<T, 1, 3>(high));
                         }
                     }
                 }
@@ -287,14 +283,14 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
 #pragma unroll
                     for (uint32_t d = 0; d < D / 16; ++d) {
                         uint32_t b[4];
-                        load_matrices_transposed(b, v_at + n * 16 * S::PITCH + d * 32);
-                        multiply<T>(acc[2 * d], a, b[0], b[1]);
-                        multiply<T>(acc[2 * d + 1], a, b[2], b[3]);
+                        ldmatrix_x4_trans(b, v_at + n * 16 * S::PITCH + d * 32);
+                        mma<T>(acc[2 * d], a, b[0], b[1]);
+                        mma<T>(acc[2 * d + 1], a, b[2], b[3]);
                     }
                 }
             }
         }
-        copies_landed();
+        cp_async_wait_all();
 
         sum0 = quad_sum(sum0);
         sum1 = quad_sum(sum1);
@@ -327,7 +323,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
         store(m0 + 8, sum1, max1, 2);
     }
     if (thread == 0) {
-        plan_leave(header);
+        plan_finish(header);
     }
 }
 

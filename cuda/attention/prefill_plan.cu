@@ -1,5 +1,4 @@
-// Plans a step's prefill attention (see attention/prefill_plan.cuh): one block, once a
-// step and sliding window.
+// Builds the prefill attention plan (attention/prefill_plan.cuh). One thread block, once per step and window size.
 #include "attention/prefill_plan.cuh"
 
 namespace distkv {
@@ -7,30 +6,27 @@ namespace {
 
 constexpr uint32_t THREADS = 1024;
 constexpr uint32_t BUCKETS = 1024;
-// Keys and values of the heads taken together should stay in L2 while the
-// tiles of one sequence pass over them; the caches of the GPUs we know hold 40
-// to 60 MB, of which the rest serves queries and results.
+// The KV of a section of heads should stay in L2 while a sequence's tiles pass over it. Supported GPUs have 40 to 60 MB
+// of L2; the remainder is left for queries and outputs.
 constexpr uint64_t SECTION_BYTES = 32u << 20;
 
-// First page of the sequence for which `behind` holds; pages are in order, so
-// it holds for all those after it as well. `guess` is where it would be if all
-// pages were full and none missing, which is most often so: one look then
-// replaces a dozen dependent ones.
+// Binary search for the first page that satisfies the monotonic `pred`. `guess` is the result if all pages are full and
+// none is missing. That is the common case, and one probe then replaces a dozen dependent loads.
 template <class F>
-__device__ uint32_t first_page(const Page *pages, uint32_t count, uint32_t guess, F behind) {
+__device__ uint32_t first_page(const Page *pages, uint32_t count, uint32_t guess, F pred) {
     uint32_t low = 0;
     uint32_t high = count;
     if (count > 0) {
         guess = min(guess, count - 1);
-        const bool here = behind(pages[guess]);
-        const bool before = guess > 0 && behind(pages[guess - 1]);
+        const bool here = pred(pages[guess]);
+        const bool before = guess > 0 && pred(pages[guess - 1]);
         low = here ? 0 : guess + 1;
         high = before ? guess - 1 : here ? guess : count;
         low = here && !before ? guess : low;
     }
     while (low < high) {
         const uint32_t middle = (low + high) / 2;
-        if (behind(pages[middle])) {
+        if (pred(pages[middle])) {
             high = middle;
         } else {
             low = middle + 1;
@@ -39,7 +35,7 @@ __device__ uint32_t first_page(const Page *pages, uint32_t count, uint32_t guess
     return low;
 }
 
-// The tiles of keys that packed rows [tile * tile_rows, + tile_rows) see.
+// Finds the range of key tiles visible to the `tile_rows` packed rows of `tile`.
 __device__ PrefillTile plan_tile(const PrefillPlan &p, uint32_t index, uint32_t tile) {
     const Seq seq = p.seqs[index];
     const Page *pages = p.pages + seq.page;
@@ -48,7 +44,7 @@ __device__ PrefillTile plan_tile(const PrefillPlan &p, uint32_t index, uint32_t 
     const uint32_t first = seq.position + first_row;
     const uint32_t last = seq.position + last_row;
 
-    // Pages up to the one that would hold a position, were all full.
+    // Index of the page that would hold `position` if all pages were full.
     const uint32_t start = seq.pages > 0 ? pages[0].position : 0;
     const auto full_pages = [&](uint32_t position) {
         return position < start ? 0 : (position - start) / p.block_tokens;
@@ -79,7 +75,7 @@ __device__ PrefillTile plan_tile(const PrefillPlan &p, uint32_t index, uint32_t 
     return out;
 }
 
-// Exclusive prefix sum over the block; `total` gets the sum.
+// Exclusive prefix sum over the thread block; `total` receives the sum.
 __device__ uint32_t block_prefix(uint32_t value, uint32_t &total) {
     __shared__ uint32_t warps[THREADS / 32];
     const uint32_t lane = threadIdx.x % 32;
@@ -123,17 +119,16 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
     }
     __syncthreads();
 
-    // A wave of sequences at a time: each thread's sequence gets its place, then
-    // the wave's tiles are dealt to all threads.
+    // THREADS sequences per wave: a scan gives each sequence its first tile, then all threads share the wave's tiles.
     __shared__ uint32_t starts[THREADS];
     uint32_t tiles = 0;
-    uint32_t long_one = 1;
-    uint32_t far_one = 1;
+    uint32_t max_length = 1;
+    uint32_t max_end = 1;
     for (uint32_t wave = 0; wave < seqs; wave += THREADS) {
-        const uint32_t mine = wave + threadIdx.x;
+        const uint32_t seq_index = wave + threadIdx.x;
         uint32_t count = 0;
-        if (mine < seqs && (p.all || !is_decode(p.seqs[mine], p.group))) {
-            count = (p.seqs[mine].rows * p.group + p.tile_rows - 1) / p.tile_rows;
+        if (seq_index < seqs && (p.all || !is_decode(p.seqs[seq_index], p.group))) {
+            count = (p.seqs[seq_index].rows * p.group + p.tile_rows - 1) / p.tile_rows;
         }
         uint32_t total;
         starts[threadIdx.x] = block_prefix(count, total);
@@ -142,8 +137,8 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
             __trap(); // the workspace was sized for fewer rows or sequences
         }
         for (uint32_t i = threadIdx.x; i < total; i += THREADS) {
-            // The last sequence that starts at or before i; those without tiles
-            // start where the next one does, so they are never the last.
+            // Find the last sequence that starts at or before tile i. A sequence without tiles starts where the next
+            // one does, so it is never selected.
             uint32_t low = 0;
             uint32_t high = THREADS;
             while (high - low > 1) {
@@ -156,21 +151,21 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
             }
             const PrefillTile tile = plan_tile(p, wave + low, i - starts[low]);
             scratch[tiles + i] = tile;
-            long_one = max(long_one, tile.end - tile.begin);
-            far_one = max(far_one, tile.end);
+            max_length = max(max_length, tile.end - tile.begin);
+            max_end = max(max_end, tile.end);
         }
         tiles += total;
         __syncthreads();
     }
-    long_one = __reduce_max_sync(0xffffffff, long_one);
-    far_one = __reduce_max_sync(0xffffffff, far_one);
+    max_length = __reduce_max_sync(0xffffffff, max_length);
+    max_end = __reduce_max_sync(0xffffffff, max_end);
     if (threadIdx.x % 32 == 0) {
-        atomicMax(&longest, long_one);
-        atomicMax(&furthest, far_one);
+        atomicMax(&longest, max_length);
+        atomicMax(&furthest, max_end);
     }
     __syncthreads();
 
-    // Counting sort by length, long ones first.
+    // Counting sort by key range, longest first.
     const auto bucket = [&](const PrefillTile &tile) {
         return (BUCKETS - 1) - uint32_t(uint64_t(tile.end - tile.begin) * (BUCKETS - 1) / longest);
     };

@@ -1,17 +1,12 @@
-// Paged prefill attention on Hopper: wgmma, the bulk tensor copy, and a block
-// that stays on its multiprocessor and draws (tile, kv head) pairs until none
-// is left (see attention/prefill_plan.cuh).
+// Paged prefill attention on Hopper, with wgmma and TMA. Persistent thread blocks claim (tile, KV head) work items
+// until none is left (attention/prefill_plan.cuh).
 //
-// One warpgroup feeds (attention/prefill_producer.cuh), two or three compute, 64 packed rows
-// each.
-// Pairs follow each other without a gap, the next one's data coming in under the
-// last one's work.
+// One producer warpgroup (attention/prefill_producer.cuh) feeds two or three consumer warpgroups of 64 packed rows
+// each. The next item's loads overlap the current item's computation.
 //
-// A computing warpgroup starts the scores of a tile, then the product of the
-// last tile's weights with its values, and works on the softmax of the former
-// while the tensor cores finish the latter; the warpgroups take turns to
-// start, so that one's softmax falls under another's products
-// (FlashAttention-3, sections 3.1 and 3.2).
+// A consumer issues Q K^T for a tile and P V for the previous tile, then runs the online softmax of the former while
+// the tensor cores finish the latter. The warpgroups issue in turn (ping-pong), so one's softmax overlaps another's
+// matmuls (FlashAttention-3, sections 3.1 and 3.2).
 #include "driver/mma.cuh"
 #include "attention/prefill_producer.cuh"
 #include "driver/quad.cuh"
@@ -25,51 +20,50 @@ namespace {
 
 #ifdef __CUDA_ARCH_FEAT_SM90_ALL
 
-// A row's maximum is taken over only when it grew by more than this (in base
-// 2): the weights stay below 2^8, which both types hold, and the accumulators
-// are rarely scaled.
-constexpr float LAZY = 8.0f;
+// Lazy rescaling: a row's running maximum is updated only when it grows by more than this (in base 2). Softmax weights
+// stay below 2^8, which both element types hold, and the accumulators are rarely rescaled.
+constexpr float RESCALE_THRESHOLD = 8.0f;
 
 template <bool VALUE> struct Masked {
     static constexpr bool value = VALUE;
 };
 
-// A computing warpgroup.
+// Main loop of a consumer warpgroup.
 template <class T, uint32_t D>
 __device__ __forceinline__ void
-compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t keys_at, uint32_t values_at) {
+consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t keys_at, uint32_t values_at) {
     using S = Shape<D>;
-    constexpr uint32_t KEYS = S::KEYS, COMPUTING = S::COMPUTING;
-    const uint32_t me = threadIdx.x / 128 - 1;
+    constexpr uint32_t KEYS = S::KEYS, CONSUMERS = S::CONSUMERS;
+    const uint32_t warpgroup = threadIdx.x / 128 - 1;
     const uint32_t lane = threadIdx.x % 32;
     const uint32_t quad = lane % 4;
     const uint32_t group = p.heads / p.kv_heads;
     const float scale = p.scale * LOG2_E;
     T *o = static_cast<T *>(p.o);
 
-    Turn<2> pair_turn;
-    Turn<S::QUERIES> query_turn;
-    Turn<S::STAGES> key_turn, value_turn;
+    PipelineState<2> item_state;
+    PipelineState<S::QUERIES> query_state;
+    PipelineState<S::STAGES> key_state, value_state;
     const auto release = [&](uint64_t *empty) {
         __syncwarp();
         if (lane == 0) {
-            barrier_arrive(shared_address(empty));
+            mbarrier_arrive(shared_address(empty));
         }
     };
-    // Who is to start products next is told on named barrier 1 + me.
-    const auto wait_turn = [&] { named_wait(1 + me, 256); };
-    const auto pass_turn = [&] { named_arrive(1 + (me + 1) % COMPUTING, 256); };
-    if (me == COMPUTING - 1) {
+    // Ping-pong scheduling: a warpgroup waits for its turn to issue wgmmas on named barrier 1 + warpgroup.
+    const auto wait_turn = [&] { named_sync(1 + warpgroup, 256); };
+    const auto pass_turn = [&] { named_arrive(1 + (warpgroup + 1) % CONSUMERS, 256); };
+    if (warpgroup == CONSUMERS - 1) {
         pass_turn();
     }
 
-    Pair pair;
-    while (take_pair<D>(control, pair_turn, pair)) {
-        const uint32_t tiles = pair.end - pair.begin;
-        // This thread's rows are lane / 4 of its warp's 16 and 8 further.
-        const uint32_t m0 = pair.packed + (threadIdx.x / 32 - 4) * 16 + lane / 4;
-        const uint32_t position0 = pair.seq.position + m0 / group;
-        const uint32_t position1 = pair.seq.position + (m0 + 8) / group;
+    WorkItem item;
+    while (take_item<D>(control, item_state, item)) {
+        const uint32_t tiles = item.end - item.begin;
+        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16.
+        const uint32_t m0 = item.packed + (threadIdx.x / 32 - 4) * 16 + lane / 4;
+        const uint32_t position0 = item.seq.position + m0 / group;
+        const uint32_t position1 = item.seq.position + (m0 + 8) / group;
 
         float acc[D / 2];
         float s[KEYS / 2];
@@ -77,50 +71,50 @@ compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
         float max0 = NO_SCORE, max1 = NO_SCORE, sum0 = 0.0f, sum1 = 0.0f;
         float factor0 = 1.0f, factor1 = 1.0f;
 
-        const uint32_t q_at = queries_at + query_turn.slot * S::QUERY_BYTES + me * 64 * 128;
-        uint32_t query[S::HELD ? D / 4 : 1];
-        const auto hold_queries = [&] {
+        const uint32_t q_at = queries_at + query_state.slot * S::QUERY_BYTES + warpgroup * 64 * 128;
+        uint32_t query[S::Q_IN_REGISTERS ? D / 4 : 1];
+        const auto load_queries = [&] {
             const uint32_t row = threadIdx.x / 32 % 4 * 16 + lane % 16;
 #pragma unroll
             for (uint32_t d = 0; d < D / 16; ++d) {
                 const uint32_t unit = d % 4 * 2 + lane / 16;
-                load_matrices(&query[4 * d], q_at + d / 4 * S::ROWS * 128 + row * 128 + (unit ^ row % 8) * 16);
+                ldmatrix_x4(&query[4 * d], q_at + d / 4 * S::ROWS * 128 + row * 128 + (unit ^ row % 8) * 16);
             }
         };
-        const auto start_scores = [&] {
-            const uint32_t k_at = keys_at + key_turn.slot * S::KEY_BYTES;
-            pin(s);
+        const auto issue_qk = [&] {
+            const uint32_t k_at = keys_at + key_state.slot * S::KEY_BYTES;
+            fence_operand(s);
             wgmma_fence();
 #pragma unroll
             for (uint32_t d = 0; d < D / 16; ++d) {
-                const uint64_t k = operand(k_at + d / 4 * S::COLUMN + d % 4 * 32, 16, S::EIGHT);
-                if constexpr (S::HELD) {
+                const uint64_t k = smem_descriptor(k_at + d / 4 * S::COLUMN + d % 4 * 32, 16, S::GROUP_STRIDE);
+                if constexpr (S::Q_IN_REGISTERS) {
                     Wgmma<T, KEYS>::template rs<false>(s, &query[4 * d], k, d > 0);
                 } else {
-                    Wgmma<T, KEYS>::ss(s, operand(q_at + d / 4 * S::ROWS * 128 + d % 4 * 32, 16, 1024), k, d > 0);
+                    Wgmma<T, KEYS>::ss(s, smem_descriptor(q_at + d / 4 * S::ROWS * 128 + d % 4 * 32, 16, 1024), k, d > 0);
                 }
             }
             wgmma_commit();
         };
-        const auto start_values = [&](bool add) {
-            const uint32_t v_at = values_at + value_turn.slot * S::KEY_BYTES;
-            pin(acc);
-            pin(weights);
+        const auto issue_pv = [&](bool add) {
+            const uint32_t v_at = values_at + value_state.slot * S::KEY_BYTES;
+            fence_operand(acc);
+            fence_operand(weights);
             wgmma_fence();
 #pragma unroll
             for (uint32_t k = 0; k < KEYS / 16; ++k) {
                 Wgmma<T, D>::template rs<true>(acc, &weights[4 * k],
-                                               operand(v_at + k * 2 * S::EIGHT, S::COLUMN, S::EIGHT), add || k > 0);
+                                               smem_descriptor(v_at + k * 2 * S::GROUP_STRIDE, S::COLUMN, S::GROUP_STRIDE), add || k > 0);
             }
             wgmma_commit();
         };
-        const auto hide = [&] {
-            const Mask mask = control.mask[key_turn.slot];
+        const auto apply_mask = [&] {
+            const Mask mask = control.mask[key_state.slot];
             if (mask.kind == Mask::RUN) {
                 const auto bounds = [&](uint32_t position, int32_t &low, int32_t &high) {
-                    const int32_t own = int32_t(position - mask.position);
-                    high = min(own + 1, int32_t(mask.keys)) - int32_t(quad * 2);
-                    low = (p.window > 0 ? own - int32_t(p.window) + 1 : 0) - int32_t(quad * 2);
+                    const int32_t query_position = int32_t(position - mask.position);
+                    high = min(query_position + 1, int32_t(mask.keys)) - int32_t(quad * 2);
+                    low = (p.window > 0 ? query_position - int32_t(p.window) + 1 : 0) - int32_t(quad * 2);
                 };
                 int32_t low0, high0, low1, high1;
                 bounds(position0, low0, high0);
@@ -134,15 +128,15 @@ compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
             } else if (mask.kind == Mask::LIST) {
 #pragma unroll
                 for (uint32_t i = 0; i < KEYS / 2; ++i) {
-                    const uint32_t key = control.positions[key_turn.slot][i / 4 * 8 + quad * 2 + i % 2];
-                    const uint32_t own = i % 4 < 2 ? position0 : position1;
-                    const bool sees = key <= own && (p.window == 0 || own - key < p.window);
+                    const uint32_t key = control.positions[key_state.slot][i / 4 * 8 + quad * 2 + i % 2];
+                    const uint32_t query_position = i % 4 < 2 ? position0 : position1;
+                    const bool sees = key <= query_position && (p.window == 0 || query_position - key < p.window);
                     s[i] = sees ? s[i] : -INFINITY;
                 }
             }
         };
-        // Scores to weights, with a new maximum only where it grew much.
-        const auto soften = [&] {
+        // Turns scores into softmax weights, rescaling lazily.
+        const auto online_softmax = [&] {
             float top0 = s[0], top1 = s[2];
 #pragma unroll
             for (uint32_t i = 0; i < KEYS / 2; i += 4) {
@@ -155,11 +149,11 @@ compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
             top1 = fmaxf(top1, __shfl_xor_sync(0xffffffff, top1, 2));
             factor0 = 1.0f;
             factor1 = 1.0f;
-            if ((top0 - max0) * scale > LAZY) {
+            if ((top0 - max0) * scale > RESCALE_THRESHOLD) {
                 factor0 = fast_exp2((max0 - top0) * scale);
                 max0 = top0;
             }
-            if ((top1 - max1) * scale > LAZY) {
+            if ((top1 - max1) * scale > RESCALE_THRESHOLD) {
                 factor1 = fast_exp2((max1 - top1) * scale);
                 max1 = top1;
             }
@@ -195,98 +189,95 @@ compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
             }
         };
 
-        // What the products after those of tile t - 1 take: the keys of tile t,
-        // or behind the last tile its values.
-        const auto await = [&](uint32_t t, const Turn<S::STAGES> &values) {
+        // Waits for the next operand: the keys of tile t, or after the last tile, that tile's values.
+        const auto await = [&](uint32_t t, const PipelineState<S::STAGES> &values) {
             const bool more = t < tiles && !(sum0 + sum1 < 0.0f);
-            barrier_wait(shared_address(more ? &control.key_full[key_turn.slot] : &control.value_full[values.slot]),
-                         more ? key_turn.parity : values.parity);
+            mbarrier_wait(shared_address(more ? &control.key_full[key_state.slot] : &control.value_full[values.slot]),
+                          more ? key_state.parity : values.parity);
         };
-        // The scores of a tile and the values of the one before. Two versions,
-        // for a branch while products are under way makes the compiler wait for
-        // them there.
+        // Q K^T of tile t and P V of tile t - 1. Instantiated with and without masking, because a branch while wgmmas
+        // are in flight makes the compiler wait for them.
         const auto step = [&](auto masked, uint32_t t) {
             wait_turn();
-            start_scores();
-            barrier_wait(shared_address(&control.value_full[value_turn.slot]), value_turn.parity);
-            start_values(t > 1);
+            issue_qk();
+            mbarrier_wait(shared_address(&control.value_full[value_state.slot]), value_state.parity);
+            issue_pv(t > 1);
             pass_turn();
             wgmma_wait<1>();
-            pin(s);
+            fence_operand(s);
             if constexpr (masked.value) {
-                hide();
+                apply_mask();
             }
-            release(&control.key_empty[key_turn.slot]);
-            key_turn.next();
-            soften();
-            // The assembler moves the wait for the products up in its basic
-            // block, above the softmax that is to run under them. The loop of
-            // this other wait ends the block, and that it asks for the sums,
-            // which are never negative, keeps the softmax in front of it.
-            pin(s);
-            Turn<S::STAGES> next_values = value_turn;
+            release(&control.key_empty[key_state.slot]);
+            key_state.next();
+            online_softmax();
+            // ptxas would hoist `wgmma_wait` within its basic block, above the softmax that should overlap the wgmmas.
+            // The loop in `await` ends the basic block, and its dummy dependency on the sums (which are never negative)
+            // keeps the softmax before it.
+            fence_operand(s);
+            PipelineState<S::STAGES> next_values = value_state;
             next_values.next();
             await(t + 1, next_values);
             wgmma_wait<0>();
-            pin(acc);
-            pin(weights);
-            release(&control.value_empty[value_turn.slot]);
-            value_turn.next();
+            fence_operand(acc);
+            fence_operand(weights);
+            release(&control.value_empty[value_state.slot]);
+            value_state.next();
             pack_weights();
             scale_acc();
         };
 
-        barrier_wait(shared_address(&control.query_full[query_turn.slot]), query_turn.parity);
-        if constexpr (S::HELD) {
-            hold_queries();
-            pin(query);
-            release(&control.query_empty[query_turn.slot]);
+        mbarrier_wait(shared_address(&control.query_full[query_state.slot]), query_state.parity);
+        if constexpr (S::Q_IN_REGISTERS) {
+            load_queries();
+            fence_operand(query);
+            release(&control.query_empty[query_state.slot]);
         }
         if (tiles == 0) {
 #pragma unroll
             for (uint32_t i = 0; i < D / 2; ++i) {
                 acc[i] = 0.0f;
             }
-            if constexpr (!S::HELD) {
-                release(&control.query_empty[query_turn.slot]);
+            if constexpr (!S::Q_IN_REGISTERS) {
+                release(&control.query_empty[query_state.slot]);
             }
         } else {
-            barrier_wait(shared_address(&control.key_full[key_turn.slot]), key_turn.parity);
-            start_scores();
+            mbarrier_wait(shared_address(&control.key_full[key_state.slot]), key_state.parity);
+            issue_qk();
             wgmma_wait<0>();
-            pin(s);
-            hide();
-            release(&control.key_empty[key_turn.slot]);
-            key_turn.next();
-            soften();
+            fence_operand(s);
+            apply_mask();
+            release(&control.key_empty[key_state.slot]);
+            key_state.next();
+            online_softmax();
             pack_weights();
-            await(1, value_turn);
+            await(1, value_state);
             for (uint32_t t = 1; t < tiles; ++t) {
-                if (control.mask[key_turn.slot].kind == Mask::NONE) {
+                if (control.mask[key_state.slot].kind == Mask::NONE) {
                     step(Masked<false>(), t);
                 } else {
                     step(Masked<true>(), t);
                 }
             }
-            if constexpr (!S::HELD) {
-                release(&control.query_empty[query_turn.slot]);
+            if constexpr (!S::Q_IN_REGISTERS) {
+                release(&control.query_empty[query_state.slot]);
             }
-            start_values(tiles > 1);
+            issue_pv(tiles > 1);
             wgmma_wait<0>();
-            pin(acc);
-            pin(weights);
-            release(&control.value_empty[value_turn.slot]);
-            value_turn.next();
+            fence_operand(acc);
+            fence_operand(weights);
+            release(&control.value_empty[value_state.slot]);
+            value_state.next();
         }
-        query_turn.next();
+        query_state.next();
 
         sum0 += __shfl_xor_sync(0xffffffff, sum0, 1);
         sum1 += __shfl_xor_sync(0xffffffff, sum1, 1);
         sum0 += __shfl_xor_sync(0xffffffff, sum0, 2);
         sum1 += __shfl_xor_sync(0xffffffff, sum1, 2);
         const auto store = [&](uint32_t m, float sum, float max, uint32_t second) {
-            const bool use = m < pair.seq.rows * group;
-            const uint64_t head = uint64_t(pair.seq.row + m / group) * p.heads + pair.head * group + m % group;
+            const bool use = m < item.seq.rows * group;
+            const uint64_t head = uint64_t(item.seq.row + m / group) * p.heads + item.head * group + m % group;
             const float factor = sum > 0.0f ? 1.0f / sum : 0.0f;
             const auto packed = [&](uint32_t n) {
                 return pack<T>(acc[4 * n + second] * factor, acc[4 * n + second + 1] * factor);
@@ -296,7 +287,7 @@ compute(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
 #pragma unroll
             for (uint32_t n = 0; n + 4 <= D / 8; n += 4) {
                 uint32_t w[4] = {packed(n), packed(n + 1), packed(n + 2), packed(n + 3)};
-                gather_runs(w, quad);
+                quad_transpose(w, quad);
                 if (use) {
                     *reinterpret_cast<uint4 *>(to + (n + quad) * 8) = make_uint4(w[0], w[1], w[2], w[3]);
                 }
@@ -320,49 +311,49 @@ template <class T, uint32_t D> __device__ __forceinline__ void prefill(const Pre
     using S = Shape<D>;
     extern __shared__ uint8_t memory[];
     __shared__ Control<D> control;
-    // The swizzle counts from multiples of 1024 bytes.
+    // The swizzle requires 1024-byte alignment.
     const uint32_t queries_at = (shared_address(memory) + 1023) & ~1023u;
     const uint32_t keys_at = queries_at + S::QUERIES * S::QUERY_BYTES;
     const uint32_t values_at = keys_at + S::STAGES * S::KEY_BYTES;
 
     if (threadIdx.x == 0) {
         const auto init = [](uint64_t *barrier, uint32_t arrivals) {
-            barrier_init(shared_address(barrier), arrivals);
+            mbarrier_init(shared_address(barrier), arrivals);
         };
         for (uint32_t i = 0; i < S::STAGES; ++i) {
             init(&control.key_full[i], 1);
             init(&control.value_full[i], 1);
-            init(&control.key_empty[i], S::COMPUTING * 4);
-            init(&control.value_empty[i], S::COMPUTING * 4);
+            init(&control.key_empty[i], S::CONSUMERS * 4);
+            init(&control.value_empty[i], S::CONSUMERS * 4);
         }
         for (uint32_t i = 0; i < S::QUERIES; ++i) {
             init(&control.query_full[i], 64);
-            init(&control.query_empty[i], S::COMPUTING * 4);
+            init(&control.query_empty[i], S::CONSUMERS * 4);
         }
         for (uint32_t i = 0; i < 2; ++i) {
-            init(&control.pair_full[i], 1);
-            init(&control.pair_empty[i], S::COMPUTING * 4 + 3);
+            init(&control.item_full[i], 1);
+            init(&control.item_empty[i], S::CONSUMERS * 4 + 3);
         }
         init(&control.patch, 1);
-        barrier_init_done();
-        prefetch_map(map);
+        mbarrier_init_fence();
+        prefetch_tensor_map(map);
     }
     __syncthreads();
-    wait_for_previous();
-    launch_next(); // decode attention takes the multiprocessors that this leaves
+    pdl_wait();
+    pdl_launch_dependents(); // decode attention runs on the SMs that this kernel leaves free
 
     if (threadIdx.x < 128) {
-        registers_less<56>();
+        setmaxnreg_dec<56>();
         if (threadIdx.x < 32) {
-            feed_keys<D>(p, map, control, keys_at);
+            produce_keys<D>(p, map, control, keys_at);
         } else if (threadIdx.x < 64) {
-            feed_values<D>(p, map, control, values_at);
+            produce_values<D>(p, map, control, values_at);
         } else {
-            feed_queries<T, D>(p, control, queries_at);
+            produce_queries<T, D>(p, control, queries_at);
         }
     } else {
-        registers_more<S::REGISTERS>();
-        compute<T, D>(p, control, queries_at, keys_at, values_at);
+        setmaxnreg_inc<S::REGISTERS>();
+        consume<T, D>(p, control, queries_at, keys_at, values_at);
     }
 }
 
@@ -373,10 +364,10 @@ template <class T, uint32_t D> __device__ __forceinline__ void prefill(const Pre
 #ifdef __CUDA_ARCH_FEAT_SM90_ALL
 #define BODY(T, D) prefill<T, D>(p, &map)
 #else
-#define BODY(T, D) __trap() // built for sm_90a alone
+#define BODY(T, D) __trap() // requires sm_90a
 #endif
 #define PREFILL(T, NAME, D)                                                                                            \
-    extern "C" __global__ void __launch_bounds__(Shape<D>::THREADS, 1)                                                   \
+    extern "C" __global__ void __launch_bounds__(Shape<D>::THREADS, 1)                                                 \
         attention_prefill_sm90_d##D##_##NAME(const __grid_constant__ Prefill p,                                        \
                                              const __grid_constant__ CUtensorMap map) {                                \
         BODY(T, D);                                                                                                    \

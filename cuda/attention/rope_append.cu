@@ -1,5 +1,4 @@
-// Rotary embedding of a step's queries and keys, and keys and values into the
-// pool.
+// RoPE (rotary position embedding) of a step's queries and keys, fused with the append to the KV cache.
 #include "driver/barrier.cuh"
 #include "driver/e4m3.cuh"
 #include "attention/paged_kv.cuh"
@@ -12,15 +11,15 @@ __device__ __forceinline__ E4m3 from_float<E4m3>(float x) {
     return to_e4m3(x);
 }
 
-// cos and sin of an angle of any size, to about an ulp: the multiple of pi/2 is
-// taken off in f64, whose error is then far below that of the f32 remainder.
+// sincos of an arbitrarily large angle, to about one ulp. The range reduction by pi/2 is done in f64, so its error is
+// far below the precision of the f32 remainder.
 __device__ __forceinline__ void sincos_any(float angle, float *sin, float *cos) {
     constexpr double TWO_OVER_PI = 0.6366197723675814;
     constexpr double HALF_PI = 1.5707963267948966, HALF_PI_REST = 6.123233995736766e-17;
     const double quarter = rint(double(angle) * TWO_OVER_PI);
     const double rest = fma(-quarter, HALF_PI_REST, fma(-quarter, HALF_PI, double(angle)));
     const float small = float(rest);
-    // Spares the code, and the stack, of a reduction that is done already.
+    // Lets the compiler drop sincosf's own range reduction, which needs code and stack.
     __builtin_assume(fabsf(small) < 1.0f);
     float s, c;
     sincosf(small, &s, &c);
@@ -31,8 +30,8 @@ __device__ __forceinline__ void sincos_any(float angle, float *sin, float *cos) 
 }
 
 __device__ __forceinline__ void rope_table(const RopeTable &p) {
-    each_run<1>(begin_kernel(p.rows), p.pairs, [&](uint32_t row, uint32_t pair) {
-        // The angle in f32, as the models were trained.
+    for_each_vec<1>(begin_kernel(p.rows), p.pairs, [&](uint32_t row, uint32_t pair) {
+        // The angle is computed in f32, as in training.
         const float angle = float(p.slots[row].position) * p.inv_freq[pair];
         float sin, cos;
         sincos_any(angle, &sin, &cos);
@@ -41,11 +40,10 @@ __device__ __forceinline__ void rope_table(const RopeTable &p) {
     });
 }
 
-// W neighbouring pairs of a head: where their elements lie (two runs of W), and
-// how far to turn them.
+// W adjacent rotary pairs of a head: the offsets of their two W-element vectors, and their rotations.
 template <uint32_t W>
 struct Pairs {
-    uint32_t a, b; // elements of the head
+    uint32_t a, b; // element offsets in the head
     float cos[W], sin[W];
     bool rotates;
 
@@ -72,24 +70,24 @@ struct Pairs {
         if (interleaved) {
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
-                turn(x[2 * i], x[2 * i + 1], i);
+                rotate_pair(x[2 * i], x[2 * i + 1], i);
             }
         } else {
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
-                turn(x[i], x[i + W], i);
+                rotate_pair(x[i], x[i + W], i);
             }
         }
     }
 
-    __device__ __forceinline__ void turn(float &x, float &y, uint32_t i) const {
+    __device__ __forceinline__ void rotate_pair(float &x, float &y, uint32_t i) const {
         const float u = x * cos[i] - y * sin[i];
         y = x * sin[i] + y * cos[i];
         x = u;
     }
 };
 
-// Both runs of W elements at `from`.
+// Loads both W-element vectors of `at`.
 template <uint32_t W, class T>
 __device__ __forceinline__ void load_pairs(const T *from, const Pairs<W> &at, float (&x)[2 * W]) {
     float a[W], b[W];
@@ -102,18 +100,18 @@ __device__ __forceinline__ void load_pairs(const T *from, const Pairs<W> &at, fl
     }
 }
 
-// A head is worked on by `lanes` lanes, each with N times W pairs; they keep
-// their pairs from head to head. Blocks along y share a row's heads.
+// `lanes` lanes process a head, each N * W pairs, and reuse their cos and sin for every head. Thread blocks along y
+// share a row's heads.
 template <uint32_t W, uint32_t N, class T>
 __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t lanes) {
-    // Attention, which comes next, may bring keys of earlier steps meanwhile; no kernel
-    // writes a Step.
-    launch_next();
-    const uint32_t rows = count_of(p.rows), d = p.head_dim;
+    // Lets the attention kernel start loading keys of earlier steps. No kernel writes the `Step`, so the row count can
+    // be read before `pdl_wait`.
+    pdl_launch_dependents();
+    const uint32_t rows = load_count(p.rows), d = p.head_dim;
     const uint32_t keys = p.heads, values = keys + p.kv_heads;
     const uint32_t all = values + p.kv_heads, width = all * d;
     const uint32_t lane = threadIdx.x % lanes, groups = blockDim.x / lanes;
-    wait_for_previous();
+    pdl_wait();
     for (uint32_t row = blockIdx.x; row < rows; row += gridDim.x) {
         const Slot slot = p.slots[row];
         T *qkv = static_cast<T *>(p.qkv) + uint64_t(row) * width;
@@ -127,7 +125,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                 at[n].find(p, row, pair);
             }
         }
-        // All lanes of a warp go round together: the sums below are a warp's.
+        // The loop condition is warp-uniform, because the norm below uses shuffles.
         for (uint32_t first = blockIdx.y * groups; first < all; first += gridDim.y * groups) {
             const uint32_t head = first + threadIdx.x / lanes;
             float x[N][2 * W];
@@ -151,7 +149,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                 }
             }
             if (p.q_norm != nullptr) {
-                const float factor = rsqrtf(lanes_sum(sum, lanes) / float(d) + p.eps);
+                const float factor = rsqrtf(warp_reduce_sum(sum, lanes) / float(d) + p.eps);
                 const float *weight = head < keys ? p.q_norm : head < values ? p.k_norm : p.v_norm;
 #pragma unroll
                 for (uint32_t n = 0; n < N; n++) {
@@ -169,13 +167,13 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                 continue;
             }
             T *to = qkv + head * d;
-            uint64_t place = 0;
+            uint64_t pool_offset = 0;
             if (head >= keys) {
                 const bool value = head >= values;
                 const uint32_t kv_head = head - (value ? values : keys);
-                place = uint64_t(slot.offset) * d +
+                pool_offset = uint64_t(slot.offset) * d +
                         kv_offset(slot.block * p.spread, value, kv_head, p.kv_heads, p.block_tokens, d);
-                to = static_cast<T *>(p.pool) + place;
+                to = static_cast<T *>(p.pool) + pool_offset;
             }
 #pragma unroll
             for (uint32_t n = 0; n < N; n++) {
@@ -190,8 +188,8 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                         b[i] = x[n][i + W];
                     }
                     if (p.fp8 != 0 && head >= keys) {
-                        store(static_cast<E4m3 *>(p.pool) + place + at[n].a, a);
-                        store(static_cast<E4m3 *>(p.pool) + place + at[n].b, b);
+                        store(static_cast<E4m3 *>(p.pool) + pool_offset + at[n].a, a);
+                        store(static_cast<E4m3 *>(p.pool) + pool_offset + at[n].b, b);
                     } else {
                         store(to + at[n].a, a);
                         store(to + at[n].b, b);
@@ -204,13 +202,13 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
 
 template <class T>
 __device__ __forceinline__ void rope_append(const RopeAppend &p) {
-    const bool wide = p.head_dim % (2 * WIDE) == 0 && p.pairs % WIDE == 0 && is_aligned(p.qkv) && is_aligned(p.pool) &&
+    const bool wide = p.head_dim % (2 * VEC) == 0 && p.pairs % VEC == 0 && is_aligned(p.qkv) && is_aligned(p.pool) &&
                       is_aligned(p.table) && is_aligned(p.bias) && is_aligned(p.q_norm) && is_aligned(p.k_norm) &&
                       is_aligned(p.v_norm);
     if (wide) {
-        // 16 elements a lane: the power of two that covers the head.
-        const uint32_t need = p.head_dim / (2 * WIDE);
-        rope_append_heads<WIDE, 1, T>(p, need <= 1 ? 1 : 1u << (32 - __clz(need - 1)));
+        // 16 elements per lane, with the lane count rounded up to a power of two.
+        const uint32_t need = p.head_dim / (2 * VEC);
+        rope_append_heads<VEC, 1, T>(p, need <= 1 ? 1 : 1u << (32 - __clz(need - 1)));
     } else {
         rope_append_heads<1, 4, T>(p, 32);
     }

@@ -1,8 +1,7 @@
-// Blocks that work on one row together: a cluster, which reads one another's
-// shared memory. On devices without clusters a cluster is one block.
+// Thread block clusters and distributed shared memory (DSMEM). Before Hopper a cluster is a single thread block.
 //
-// A block must not read another's memory before a cluster_sync, nor end while
-// another may still read its own.
+// A thread block must not read a peer's shared memory before a `cluster_sync`, nor exit while a peer may still read its
+// own.
 #pragma once
 #include "driver/shared_memory.cuh"
 
@@ -28,21 +27,20 @@ __device__ __forceinline__ uint32_t cluster_blocks() {
 #endif
 }
 
-// The same where the compiler may read them again instead of keeping them.
-__device__ __forceinline__ uint32_t cluster_rank_again() {
+// Non-volatile variants, which the compiler may rematerialize instead of keeping the value in a register.
+__device__ __forceinline__ uint32_t cluster_rank_remat() {
     uint32_t rank;
     asm("mov.u32 %0, %%cluster_ctarank;" : "=r"(rank));
     return rank;
 }
 
-__device__ __forceinline__ uint32_t cluster_blocks_again() {
+__device__ __forceinline__ uint32_t cluster_blocks_remat() {
     uint32_t blocks;
     asm("mov.u32 %0, %%cluster_nctarank;" : "=r"(blocks));
     return blocks;
 }
 
-// A barrier of all threads of the cluster, after which each sees what the
-// others wrote to shared memory before it.
+// Cluster-wide barrier. Shared-memory writes made before it are visible to all thread blocks after it.
 __device__ __forceinline__ void cluster_sync() {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
     asm volatile("barrier.cluster.arrive.aligned;\n\tbarrier.cluster.wait.aligned;" ::: "memory");
@@ -51,8 +49,7 @@ __device__ __forceinline__ void cluster_sync() {
 #endif
 }
 
-// The two halves of a barrier that publishes nothing: this block has come so far, and
-// all have.
+// The arrive and wait halves of a relaxed cluster barrier, which publishes no writes.
 __device__ __forceinline__ void cluster_arrive() {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
     asm volatile("barrier.cluster.arrive.relaxed.aligned;" ::: "memory");
@@ -65,7 +62,7 @@ __device__ __forceinline__ void cluster_wait() {
 #endif
 }
 
-// The place in the shared memory of block `rank` that is `at` in this block's.
+// Maps the local shared-memory address `at` to the same offset in cluster block `rank`.
 __device__ __forceinline__ uint32_t peer_address(uint32_t at, uint32_t rank) {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
     uint32_t peer;
@@ -76,17 +73,17 @@ __device__ __forceinline__ uint32_t peer_address(uint32_t at, uint32_t rank) {
 #endif
 }
 
-// As `store_shared_if`, to a peer's memory; who waits at its barrier for the bytes
-// sees it.
-__device__ __forceinline__ void store_peer_if(bool so, uint32_t peer, float a, float b, uint32_t second, uint32_t peer_barrier) {
+// `store_shared_if` into a peer's shared memory (st.async). The 4 bytes count toward `peer_barrier`, and are visible to
+// the threads that wait on it.
+__device__ __forceinline__ void store_peer_if(bool pred, uint32_t peer, float a, float b, uint32_t second, uint32_t peer_barrier) {
     asm volatile("{\n\t.reg .pred so, second;\n\t.reg .f32 value;\n\tsetp.ne.b32 so, %4, 0;\n\tsetp.ne.b32 second, %5, 0;\n\t"
                  "selp.f32 value, %2, %1, second;\n\t"
                  "@so st.async.shared::cluster.mbarrier::complete_tx::bytes.b32 [%0], value, [%3];\n\t}" ::"r"(peer),
-                 "f"(a), "f"(b), "r"(peer_barrier), "r"(uint32_t(so)), "r"(second)
+                 "f"(a), "f"(b), "r"(peer_barrier), "r"(uint32_t(pred)), "r"(second)
                  : "memory");
 }
 
-// Writes to block `rank`'s memory what would lie at `to` in this one's.
+// Stores `v` in cluster block `rank`, at the offset that `to` has in local shared memory.
 __device__ __forceinline__ void store_peer(float4 *to, uint32_t rank, float4 v) {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
     asm volatile("st.shared::cluster.v4.f32 [%0], {%1, %2, %3, %4};" ::"r"(peer_address(shared_address(to), rank)), "f"(v.x),
@@ -106,7 +103,7 @@ __device__ __forceinline__ void store_peer(float2 *to, uint32_t rank, float2 v) 
 #endif
 }
 
-// `at`, an address in this block's shared memory, read in block `rank`'s.
+// Loads from cluster block `rank`, at the offset that `at` has in local shared memory.
 __device__ __forceinline__ uint64_t read_peer(const uint64_t *at, uint32_t rank) {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
     uint64_t value;

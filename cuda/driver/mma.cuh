@@ -1,5 +1,4 @@
-// What a warp does with 16-bit elements: pairs of them in a register, matrices
-// of 8 x 8 between shared memory and registers, and products.
+// Warp-level tensor core primitives for 16-bit types (sm_80): cp.async, ldmatrix, movmatrix and mma.sync.
 #pragma once
 #include <cuda_bf16.h>
 #include <cuda_fp16.h>
@@ -24,36 +23,33 @@ __device__ __forceinline__ float fast_exp2(float x) {
     return y;
 }
 
-__device__ __forceinline__ void copy_16(uint32_t to, const void *from) {
+__device__ __forceinline__ void cp_async_16(uint32_t to, const void *from) {
     asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" ::"r"(to), "l"(from) : "memory");
 }
 
-// 16 bytes, or zeros where `use` is false: then `from` is not read.
-__device__ __forceinline__ void copy_16_if(bool use, uint32_t to, const void *from) {
+// Copies 16 bytes, or writes zeros without reading `from` if `use` is false.
+__device__ __forceinline__ void cp_async_16_zfill(bool use, uint32_t to, const void *from) {
     asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" ::"r"(to), "l"(from), "r"(use ? 16 : 0) : "memory");
 }
 
-// Ends a group of this thread's copies.
-__device__ __forceinline__ void copies_commit() { asm volatile("cp.async.commit_group;" ::: "memory"); }
+__device__ __forceinline__ void cp_async_commit() { asm volatile("cp.async.commit_group;" ::: "memory"); }
 
-// Until at most `LEFT` groups have not landed.
-template <uint32_t LEFT> __device__ __forceinline__ void copies_wait() {
-    asm volatile("cp.async.wait_group %0;" ::"n"(LEFT) : "memory");
+// Waits until at most `PENDING` committed groups of this thread are in flight.
+template <uint32_t PENDING> __device__ __forceinline__ void cp_async_wait() {
+    asm volatile("cp.async.wait_group %0;" ::"n"(PENDING) : "memory");
 }
 
-// Until all of this thread's copies have landed.
-__device__ __forceinline__ void copies_landed() { asm volatile("cp.async.wait_all;" ::: "memory"); }
+__device__ __forceinline__ void cp_async_wait_all() { asm volatile("cp.async.wait_all;" ::: "memory"); }
 
-// Four matrices to four registers; lane l gives the address of row l % 8 of
-// matrix l / 8.
-__device__ __forceinline__ void load_matrices(uint32_t *to, uint32_t at) {
+// Loads four 8x8 matrices into four registers. Lane l supplies the address of row l % 8 of matrix l / 8.
+__device__ __forceinline__ void ldmatrix_x4(uint32_t *to, uint32_t at) {
     asm volatile("ldmatrix.sync.aligned.m8n8.x4.shared.b16 {%0, %1, %2, %3}, [%4];"
                  : "=r"(to[0]), "=r"(to[1]), "=r"(to[2]), "=r"(to[3])
                  : "r"(at)
                  : "memory");
 }
 
-__device__ __forceinline__ void load_matrices_transposed(uint32_t *to, uint32_t at) {
+__device__ __forceinline__ void ldmatrix_x4_trans(uint32_t *to, uint32_t at) {
     asm volatile("ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16 {%0, %1, %2, %3}, [%4];"
                  : "=r"(to[0]), "=r"(to[1]), "=r"(to[2]), "=r"(to[3])
                  : "r"(at)
@@ -68,7 +64,7 @@ __device__ __forceinline__ uint32_t transpose(uint32_t matrix) {
 
 // c [16, 8] += a [16, 16] . b [16, 8].
 template <class T>
-__device__ __forceinline__ void multiply(float (&c)[4], const uint32_t (&a)[4], uint32_t b0, uint32_t b1) {
+__device__ __forceinline__ void mma(float (&c)[4], const uint32_t (&a)[4], uint32_t b0, uint32_t b1) {
 #define DISTKV_MMA(type)                                                                                               \
     asm volatile("mma.sync.aligned.m16n8k16.row.col.f32." type "." type ".f32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, " \
                  "{%0,%1,%2,%3};"                                                                                      \

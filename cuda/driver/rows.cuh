@@ -1,5 +1,4 @@
-// What the kernels that work row by row share: element types, wide loads and
-// stores, sums over a block, and how a kernel begins.
+// Helpers for row-wise kernels: type conversions, vectorized loads and stores, reductions and the kernel prologue.
 #pragma once
 #include <cuda_bf16.h>
 #include <cuda_fp16.h>
@@ -10,28 +9,27 @@
 
 namespace distkv {
 
-// Elements that go through a thread at once: 16 bytes of T.
-constexpr uint32_t WIDE = 8;
+// Elements per vectorized access: 16 bytes of T.
+constexpr uint32_t VEC = 8;
 
-// Waits for the kernels before this one and lets the next be brought up
-// meanwhile (it waits here in turn). Every kernel calls this before it touches
-// memory that a kernel writes; without programmatic launch it does nothing.
+// Kernel prologue for programmatic dependent launch: waits for the preceding kernels, then lets the next one launch (it
+// waits in its own prologue). Must be called before touching memory that another kernel writes.
 __device__ __forceinline__ void begin_kernel() {
-    wait_for_previous();
-    launch_next();
+    pdl_wait();
+    pdl_launch_dependents();
 }
 
-// A count of a Step. No kernel writes one, so it may be on its way while this kernel still waits. It comes through
-// the multiprocessor's own cache: at the L2 cache all warps of the grid would queue for one word.
-__device__ __forceinline__ uint32_t count_of(const uint32_t *rows) {
+// Loads a count from the `Step`. No kernel writes a `Step`, so the load may be issued before `pdl_wait`. It goes
+// through the L1 cache, because at L2 all warps of the grid would queue for the same word.
+__device__ __forceinline__ uint32_t load_count(const uint32_t *rows) {
     uint32_t count;
     asm volatile("ld.global.ca.u32 %0, [%1];" : "=r"(count) : "l"(rows) : "memory");
     return count;
 }
 
-// Begins likewise; the count of rows in use.
+// `begin_kernel` that also returns the number of active rows.
 __device__ __forceinline__ uint32_t begin_kernel(const uint32_t *rows) {
-    const uint32_t count = count_of(rows);
+    const uint32_t count = load_count(rows);
     begin_kernel();
     return count;
 }
@@ -56,79 +54,78 @@ __device__ __forceinline__ __half from_float<__half>(float x) {
     return __float2half_rn(x);
 }
 
-// Whether wide accesses may be used from here on. Null is aligned: it is not read.
+// Whether `p` allows 16-byte accesses. Null counts as aligned, because it is never read.
 __device__ __forceinline__ bool is_aligned(const void *p) { return (reinterpret_cast<uint64_t>(p) & 15) == 0; }
 
-// N consecutive elements, moved 16 bytes at a time where they fill that much;
-// the address is then a multiple of 16.
+// N consecutive elements, accessed 16 bytes at a time (or all at once if smaller). Must be aligned to that size.
 template <class T, uint32_t N>
-struct alignas(sizeof(T) * N < 16 ? sizeof(T) * N : 16) Run {
+struct alignas(sizeof(T) * N < 16 ? sizeof(T) * N : 16) Vec {
     T item[N];
 };
 
 template <uint32_t N, class T>
 __device__ __forceinline__ void load(const T *from, float (&to)[N]) {
-    const Run<T, N> run = *reinterpret_cast<const Run<T, N> *>(from);
+    const Vec<T, N> vec = *reinterpret_cast<const Vec<T, N> *>(from);
 #pragma unroll
     for (uint32_t i = 0; i < N; i++) {
-        to[i] = to_float(run.item[i]);
+        to[i] = to_float(vec.item[i]);
     }
 }
 
 template <uint32_t N, class T>
 __device__ __forceinline__ void store(T *to, const float (&from)[N]) {
-    Run<T, N> run;
+    Vec<T, N> vec;
 #pragma unroll
     for (uint32_t i = 0; i < N; i++) {
-        run.item[i] = from_float<T>(from[i]);
+        vec.item[i] = from_float<T>(from[i]);
     }
-    *reinterpret_cast<Run<T, N> *>(to) = run;
+    *reinterpret_cast<Vec<T, N> *>(to) = vec;
 }
 
-// Brings 128 bytes to the L2 cache.
-__device__ __forceinline__ void fetch_line(const void *at) { asm volatile("prefetch.global.L2 [%0];" ::"l"(at) : "memory"); }
+// Prefetches a 128-byte line into the L2 cache.
+__device__ __forceinline__ void prefetch_l2(const void *at) { asm volatile("prefetch.global.L2 [%0];" ::"l"(at) : "memory"); }
 
-// Sum over groups of `lanes` consecutive lanes (a power of two); all 32 call.
-__device__ __forceinline__ float lanes_sum(float x, uint32_t lanes = 32) {
+// Sums over groups of `lanes` consecutive lanes (a power of two). All 32 lanes must call it.
+__device__ __forceinline__ float warp_reduce_sum(float x, uint32_t lanes = 32) {
     for (uint32_t step = lanes / 2; step > 0; step /= 2) {
         x += __shfl_xor_sync(0xffffffff, x, step);
     }
     return x;
 }
 
-// Sum over the block, which has whole warps; all threads call and all get it.
+// Sums over the thread block, which must consist of whole warps. All threads must call it, and all get the sum.
 __device__ __forceinline__ float block_sum(float x) {
     __shared__ float parts[32];
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    x = lanes_sum(x);
-    // The parts of the call before may still be being read.
+    x = warp_reduce_sum(x);
+    // The previous call may still be reading `parts`.
     __syncthreads();
     if (lane == 0) {
         parts[warp] = x;
     }
     __syncthreads();
-    return lanes_sum(lane < blockDim.x / 32 ? parts[lane] : 0.0f);
+    return warp_reduce_sum(lane < blockDim.x / 32 ? parts[lane] : 0.0f);
 }
 
-// The places of a [rows, cols] matrix in runs of W elements, dealt out to all
-// threads of the grid in turn. W divides cols; rows * cols / W is below 2^32.
+// Grid-stride loop over a [rows, cols] matrix in vectors of W elements; calls f(row, col). W must divide cols, and
+// rows * cols / W must be below 2^32.
 template <uint32_t W, class F>
-__device__ __forceinline__ void each_run(uint32_t rows, uint32_t cols, F f) {
-    const uint32_t runs = cols / W, total = rows * runs;
+__device__ __forceinline__ void for_each_vec(uint32_t rows, uint32_t cols, F f) {
+    const uint32_t vecs = cols / W, total = rows * vecs;
     for (uint32_t i = blockIdx.x * blockDim.x + threadIdx.x; i < total; i += gridDim.x * blockDim.x) {
-        const uint32_t row = i / runs;
-        f(row, (i - row * runs) * W);
+        const uint32_t row = i / vecs;
+        f(row, (i - row * vecs) * W);
     }
 }
 
 } // namespace distkv
 
-// The two entry points of a kernel of T, from a template over T that takes the
-// same struct, and its launch bounds.
-#define DISTKV_KERNELS(name, Struct, ...)                                                                             \
-    extern "C" __global__ void __launch_bounds__(__VA_ARGS__) name##_bf16(const __grid_constant__ distkv::Struct p) { \
-        distkv::name<__nv_bfloat16>(p);                                                                               \
-    }                                                                                                                 \
-    extern "C" __global__ void __launch_bounds__(__VA_ARGS__) name##_f16(const __grid_constant__ distkv::Struct p) {  \
-        distkv::name<__half>(p);                                                                                      \
+// Defines the entry points `name_bf16` and `name_f16` for the function template `name<T>(Struct)`. The remaining
+// arguments are the launch bounds.
+#define DISTKV_KERNELS(name, Struct, ...)                                                                              \
+    extern "C" __global__ void __launch_bounds__(__VA_ARGS__) name##_bf16(const __grid_constant__ distkv::Struct p) {  \
+        distkv::name<__nv_bfloat16>(p);                                                                                \
+    }                                                                                                                  \
+    extern "C" __global__ void __launch_bounds__(__VA_ARGS__) name##_f16(const __grid_constant__ distkv::Struct p) {   \
+        distkv::name<__half>(p);                                                                                       \
     }

@@ -1,4 +1,4 @@
-// Shared memory by its address in the shared window.
+// Shared-memory loads and stores by 32-bit address in the shared window.
 #pragma once
 #include <cuda_runtime.h>
 #include <stdint.h>
@@ -30,13 +30,13 @@ __device__ __forceinline__ void shared_zero_4(uint32_t at) {
     asm volatile("st.shared.v4.b32 [%0], {%1, %1, %1, %1};" ::"r"(at), "r"(0) : "memory");
 }
 
-// Writes, if `so`, one of two values (`second` 0 or 1). Choice and condition are in
-// here, as sums of the matrix unit that the compiler moves about hold products up.
-__device__ __forceinline__ void store_shared_if(bool so, uint32_t to, float a, float b, uint32_t second) {
+// If `pred`, stores `b` (`second` = 1) or `a` (0). The select and the predicate are inside the asm, because wgmma is
+// serialized if the compiler moves accumulator registers around.
+__device__ __forceinline__ void store_shared_if(bool pred, uint32_t to, float a, float b, uint32_t second) {
     asm volatile("{\n\t.reg .pred so, second;\n\t.reg .f32 value;\n\tsetp.ne.b32 so, %3, 0;\n\tsetp.ne.b32 second, %4, 0;\n\t"
                  "selp.f32 value, %2, %1, second;\n\t"
                  "@so st.shared.b32 [%0], value;\n\t}" ::"r"(to),
-                 "f"(a), "f"(b), "r"(uint32_t(so)), "r"(second)
+                 "f"(a), "f"(b), "r"(uint32_t(pred)), "r"(second)
                  : "memory");
 }
 

@@ -1,5 +1,4 @@
-// wgmma, the matrix instruction of four warps, with operands in shared memory, and how
-// those are described. sm_90a only.
+// wgmma, Hopper's warpgroup-wide tensor core instruction, and its shared-memory descriptors. sm_90a only.
 #pragma once
 #include <cuda_bf16.h>
 #include <cuda_fp16.h>
@@ -7,53 +6,50 @@
 
 namespace distkv {
 
-template <uint32_t N> __device__ __forceinline__ void registers_less() {
+template <uint32_t N> __device__ __forceinline__ void setmaxnreg_dec() {
     asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(N));
 }
 
-template <uint32_t N> __device__ __forceinline__ void registers_more() {
+template <uint32_t N> __device__ __forceinline__ void setmaxnreg_inc() {
     asm volatile("setmaxnreg.inc.sync.aligned.u32 %0;" ::"n"(N));
 }
 
-// Before the first product, and where registers of sums were touched between.
+// Required before the first wgmma, and whenever other instructions have accessed the accumulator registers.
 __device__ __forceinline__ void wgmma_fence() { asm volatile("wgmma.fence.sync.aligned;" ::: "memory"); }
 
 __device__ __forceinline__ void wgmma_commit() { asm volatile("wgmma.commit_group.sync.aligned;" ::: "memory"); }
 
-// Waits until at most `LEFT` committed groups are unfinished.
-template <uint32_t LEFT> __device__ __forceinline__ void wgmma_wait() {
-    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(LEFT) : "memory");
+// Waits until at most `PENDING` committed groups are unfinished.
+template <uint32_t PENDING> __device__ __forceinline__ void wgmma_wait() {
+    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(PENDING) : "memory");
 }
 
-// Accumulators belong to the tensor cores between a product and its wait. The
-// compiler does not know that: this keeps its reads and writes on our side.
-template <uint32_t N> __device__ __forceinline__ void pin(float (&r)[N]) {
+// The tensor cores own the operand registers from a wgmma until its wait. The compiler does not know that; this fence
+// keeps it from moving accesses to `r` across this point.
+template <uint32_t N> __device__ __forceinline__ void fence_operand(float (&r)[N]) {
 #pragma unroll
     for (uint32_t i = 0; i < N; ++i) {
         asm volatile("" : "+f"(r[i])::"memory");
     }
 }
 
-template <uint32_t N> __device__ __forceinline__ void pin(uint32_t (&r)[N]) {
+template <uint32_t N> __device__ __forceinline__ void fence_operand(uint32_t (&r)[N]) {
 #pragma unroll
     for (uint32_t i = 0; i < N; ++i) {
         asm volatile("" : "+r"(r[i])::"memory");
     }
 }
 
-// Descriptor of an operand in shared memory with the 128-byte swizzle: columns
-// of 64 elements, of which 8 rows (1024 bytes, aligned so) are a repeating
-// pattern. `column`: bytes from one column to the next, where N runs along the
-// rows of memory (values), without meaning where K does (queries, keys);
-// `eight`: bytes from 8 rows to the next 8.
-__device__ __forceinline__ uint64_t operand(uint32_t address, uint32_t column, uint32_t eight) {
-    return uint64_t((address & 0x3ffff) >> 4) | uint64_t(column >> 4) << 16 | uint64_t(eight >> 4) << 32 |
+// Descriptor of a shared-memory operand with 128-byte swizzle, stored as columns of 64 elements whose pattern repeats
+// every 8 rows (1024 bytes, aligned to 1024). `leading_bytes`: distance between columns for an N-major operand
+// (values); ignored for a K-major one (queries, keys). `stride_bytes`: distance between groups of 8 rows.
+__device__ __forceinline__ uint64_t smem_descriptor(uint32_t address, uint32_t leading_bytes, uint32_t stride_bytes) {
+    return uint64_t((address & 0x3ffff) >> 4) | uint64_t(leading_bytes >> 4) << 16 | uint64_t(stride_bytes >> 4) << 32 |
            uint64_t(1) << 62;
 }
 
-// D[64, N] (+)= A[64, 16] B[16, N] of one warpgroup. `ss`: A and B in shared
-// memory, both with K along the rows of memory. `rs`: A in registers, B with N
-// along the rows of memory if TURNED, else K.
+// D[64, N] (+)= A[64, 16] B[16, N] for one warpgroup. `ss`: A and B are in shared memory, both K-major. `rs`: A is in
+// registers; B is N-major if TRANSPOSED, else K-major.
 template <class T, uint32_t N> struct Wgmma;
 
 #define F4(c, i) "+f"(c[i]), "+f"(c[i + 1]), "+f"(c[i + 2]), "+f"(c[i + 3])
@@ -79,20 +75,20 @@ template <class T, uint32_t N> struct Wgmma;
 #define R128 R120 ",%120,%121,%122,%123,%124,%125,%126,%127"
 #define WGMMA(T, TYPE, N, REGS, I0, I1, I2, I3, I4, I5, I6, ...)                                                       \
     template <> struct Wgmma<T, N> {                                                                                   \
-        static __device__ __forceinline__ void ss(float (&c)[N / 2], uint64_t a, uint64_t b, uint32_t add) {           \
+        static __device__ __forceinline__ void ss(float (&c)[N / 2], uint64_t a, uint64_t b, uint32_t accumulate) {    \
             asm volatile("{\n.reg .pred p;\nsetp.ne.b32 p, %" #I2 ", 0;\n"                                             \
                          "wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." TYPE "." TYPE " {" REGS "}, "               \
                          "%" #I0 ", %" #I1 ", p, 1, 1, 0, 0;\n}"                                                       \
                          : __VA_ARGS__                                                                                 \
-                         : "l"(a), "l"(b), "r"(add));                                                                  \
+                         : "l"(a), "l"(b), "r"(accumulate));                                                           \
         }                                                                                                              \
-        template <bool TURNED>                                                                                         \
-        static __device__ __forceinline__ void rs(float (&c)[N / 2], const uint32_t *a, uint64_t b, uint32_t add) {    \
+        template <bool TRANSPOSED>                                                                                     \
+        static __device__ __forceinline__ void rs(float (&c)[N / 2], const uint32_t *a, uint64_t b, uint32_t accumulate) { \
             asm volatile("{\n.reg .pred p;\nsetp.ne.b32 p, %" #I5 ", 0;\n"                                             \
                          "wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." TYPE "." TYPE " {" REGS "}, "               \
                          "{%" #I0 ", %" #I1 ", %" #I2 ", %" #I3 "}, %" #I4 ", p, 1, 1, %" #I6 ";\n}"                   \
                          : __VA_ARGS__                                                                                 \
-                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b), "r"(add), "n"(TURNED ? 1 : 0));         \
+                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b), "r"(accumulate), "n"(TRANSPOSED ? 1 : 0)); \
         }                                                                                                              \
     };
 #define WGMMA_BOTH(N, REGS, I0, I1, I2, I3, I4, I5, I6, ...)                                                           \

@@ -1,32 +1,31 @@
-// Gates: words at which what comes behind in a stream waits for somebody else.
+// Gates. A gate is a word in memory on which a stream waits until another stream, a peer GPU or the host sets it.
 //
-// A stream can wait for a word, and write one, by itself, but each takes some 2 us longer on an
-// H200 than a warp that looks, or stores.
+// Stream memory operations can also wait on and write a word, but on an H200 each takes about 2 us longer than a warp
+// that polls or stores.
 //
-// Launch: one thread, right behind what comes before.
+// Launch: one thread, with programmatic dependent launch.
 #include "driver/rows.cuh"
 
-// Opens the gate at which another stream waits for what this one was given before.
+// Opens the gate once all earlier work of this stream is complete.
 extern "C" __global__ void __launch_bounds__(32) open_gate(const __grid_constant__ distkv::OpenGate p) {
     distkv::begin_kernel();
     if (p.closes_first) {
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
-    // What the kernels before have stored is seen by whoever sees the gate open.
+    // Release: a reader that sees the gate open also sees the stores of the preceding kernels.
     __nv_atomic_store_n(p.gate, 1u, __NV_ATOMIC_RELEASE, __NV_THREAD_SCOPE_SYSTEM);
     if (!p.closes_first) {
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
 }
 
-// Until a gate is open. Whoever launches this sees to it that somebody opens it, and that nobody
-// who does so needs the little that one warp holds. While the blocks that merge stood by here, an
-// exchange of 32 rows took 60 us longer on an H200: the creditor's attention, on the same GPU, found
-// hardly a multiprocessor.
+// Spins until the gate is open. The caller must ensure that it will be opened, by work that does not need this warp's
+// resources. The wait is a kernel of its own because spinning in the merge kernel starved a creditor's attention on the
+// same GPU of SMs: an exchange of 32 rows took 60 us longer on an H200.
 extern "C" __global__ void __launch_bounds__(32) await_gate(const __grid_constant__ distkv::AwaitGate p) {
-    distkv::wait_for_previous();
-    distkv::wait_for_others(p.gate);
-    distkv::launch_next();
-    // What was stored before it was opened is seen behind this kernel. A fence would take longer.
+    distkv::pdl_wait();
+    distkv::spin_on_gate(p.gate);
+    distkv::pdl_launch_dependents();
+    // Acquire: later kernels see the stores made before the gate opened. Cheaper than a fence.
     __nv_atomic_load_n(const_cast<uint32_t *>(p.gate), __NV_ATOMIC_ACQUIRE, __NV_THREAD_SCOPE_SYSTEM);
 }

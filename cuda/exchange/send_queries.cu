@@ -1,6 +1,6 @@
-// Packs the queries of some rows into a creditor's mailbox, and says so.
+// Packs the queries of selected rows into the mailbox for a creditor, then signals that they are ready.
 //
-// Launch: any grid of blocks of up to 1024 threads. One block is through soonest.
+// Launch: any grid, up to 1024 threads per block. A single thread block has the lowest latency.
 #include "driver/rows.cuh"
 
 namespace distkv {
@@ -8,22 +8,22 @@ namespace {
 
 template <class T>
 __device__ __forceinline__ void send_queries(const SendQueries &p) {
-    // No kernel writes the list, so it is on its way while this one waits.
+    // No kernel writes the row list, so it can be loaded before `begin_kernel`.
     const uint32_t count = p.rows[0], first = count > 0 ? p.rows[1] : 0;
     begin_kernel();
     const uint32_t launches = threadIdx.x == 0 ? p.counts[1] + 1 : 0;
     const T *const qkv = static_cast<const T *>(p.qkv);
-    each_run<WIDE>(count, p.width, [&](uint32_t row, uint32_t col) {
-        const Run<T, WIDE> *const from =
-            reinterpret_cast<const Run<T, WIDE> *>(qkv + uint64_t(row == 0 ? first : p.rows[1 + row]) * p.q_stride + col);
-        *reinterpret_cast<Run<T, WIDE> *>(static_cast<T *>(p.out) + uint64_t(row) * p.width + col) = *from;
+    for_each_vec<VEC>(count, p.width, [&](uint32_t row, uint32_t col) {
+        const Vec<T, VEC> *const from =
+            reinterpret_cast<const Vec<T, VEC> *>(qkv + uint64_t(row == 0 ? first : p.rows[1 + row]) * p.q_stride + col);
+        *reinterpret_cast<Vec<T, VEC> *>(static_cast<T *>(p.out) + uint64_t(row) * p.width + col) = *from;
     });
     __syncthreads();
     if (threadIdx.x != 0) {
         return;
     }
-    // The last block to come by speaks for all. What it has seen of the others' stores, its fence makes
-    // visible to the whole system with its own.
+    // The last thread block to finish signals for all. Its system-scope fence also publishes the other thread blocks'
+    // stores, which it has observed through the counter.
     if (gridDim.x > 1) {
         __threadfence();
         if (atomicAdd(&p.counts[0], 1) + 1 != gridDim.x) {

@@ -1,5 +1,5 @@
-// Linear layers of few rows, with weights of 16 bits or in FP8. Quantised ones have files of their own, which are
-// compiled beside this one: each takes a minute.
+// Entry points of the GEMM chain for 16-bit and FP8 weights. The quantized formats are in separate files so that they
+// compile in parallel: each file takes a minute.
 #include "gemm/chain.cuh"
 
 DISTKV_LINEAR_ROWS(__nv_bfloat16, __nv_bfloat16, bf16)

@@ -1,24 +1,21 @@
-// Linear layers of few rows: the weights, which are read once, set the time, so
-// everything serves to keep them coming.
+// GEMM chain: a persistent, warp-specialized Hopper kernel for the linear layers of a decode step (up to 32 rows). It
+// is bound by reading the weights once, so the design keeps that stream running. K is `in_features`.
 //
-// The unit of the weights is a brick, 32 features x 64 elements of `in` (128 where they
-// are FP8), 4 KiB in shared memory as the copy engine leaves it. (With SwiGLU, 16 gate features
-// and the 16 up features that belong to them.) A block takes a tile of
-// `tile_units` bricks abreast and walks along `in`; a stage of its ring holds the
-// tile's bricks at `depth` consecutive places of `in`, and the same places of the
-// rows of x, each one copy. One thread asks for bricks, one for x, and two groups
-// of four warps multiply, 64 features at a time: where depth is 1 each group takes
-// every other 64 features, else each takes every other place, with sums of its own.
+// Tiling. A *brick* is 4 KiB of weights in shared memory, in TMA's layout: one *unit* of 32 output features by one
+// *K-tile* of 64 elements (128 for 8-bit weights, 256 for 4-bit). With SwiGLU a unit is 16 gate features and their 16
+// up features. A thread block takes a *tile* of `tile_units` units and iterates over K. A pipeline *stage* holds
+// `depth` consecutive K-tiles of the weights and of the activations x, one TMA load each.
 //
-// The blocks of a cluster share a tile and split `in`: each sends the other what
-// it has of the rows that are the other's to finish. Sums are always added in the
-// same order: results do not depend on timing.
+// Roles. One producer thread loads weights, another loads x, and two consumer warpgroups run wgmma on 64 features at a
+// time. With depth 1 the warpgroups alternate over groups of 64 features; otherwise they alternate over K-tiles, with
+// separate accumulators.
 //
-// A launch runs several products, each made from the one before, whose rows are
-// handed on as gemm/chain_relay.cuh has it. Weights depend on nothing: the ring takes in
-// the next product's while this one is finished and x is handed on, so that memory
-// idles little; likewise before the first product, while the kernel before is still
-// running.
+// Split-K. The two thread blocks of a cluster share a tile and split K. Each sends the other its partial sums for the
+// rows whose epilogue the other runs. Sums are added in a fixed order, so results do not depend on timing.
+//
+// Chaining. One launch runs several GEMMs, each on the output of the previous one (gemm/chain_relay.cuh). Weights have
+// no dependencies, so the pipeline prefetches the next GEMM's weights during the epilogue and the handoff of x, and the
+// first GEMM's while the previous kernel is still running.
 #pragma once
 #if defined(__CUDA_ARCH_FEAT_SM90_ALL) || !defined(__CUDA_ARCH__)
 #include "driver/cluster.cuh"
@@ -29,142 +26,140 @@
 
 namespace distkv {
 
-// Barriers by number: 1 is `sync_threads`.
-constexpr uint32_t MADE = 2, SCALES = 3;
-constexpr uint32_t LINEAR_THREADS = 32 * (CONSUMERS + 3); // and warps for weights, x, scales
+// Named barriers; `sync_threads` uses number 1.
+constexpr uint32_t INIT_BARRIER = 2, SCALES_BARRIER = 3;
+constexpr uint32_t LINEAR_THREADS = 32 * (CONSUMERS + 3); // plus one warp each for weights, x and RMS scales
 
-// Rows of a product that are in use, and have been made.
+// Rows of GEMM `n` that are active and that the previous GEMM has produced.
 template <uint32_t M>
 __device__ __forceinline__ uint32_t rows_of(const LinearArgs &a, uint32_t n) {
-    const uint32_t rows = min(*a.product[n].rows, M);
-    return n == 0 ? rows : min(rows, *a.product[n - 1].rows);
+    const uint32_t rows = min(*a.gemm[n].rows, M);
+    return n == 0 ? rows : min(rows, *a.gemm[n - 1].rows);
 }
 
-// ---- The thread that brings weights ----
+// ---- Weight producer (one thread) ----
 
-// A stage is one box: what lies outside of the matrix is zeros, and counts. If all
-// were asked for as there is room, blocks in crowded parts of the chip would be
-// served less than others, and everybody waits for the last; and whatever else
-// goes to memory would queue behind the weights. So each block asks at the pace of
-// its fair share.
+// A stage is one TMA box; out-of-bounds elements are zeros and count toward its bytes. Each thread block paces its
+// loads to its fair share of the memory bandwidth. Without pacing, thread blocks in congested parts of the chip fall
+// behind and the whole grid waits for the slowest, and all other memory traffic queues behind the weights.
 //
-// While the ring is full, as sums or x are waited for, one stage more goes as far as
-// the L2 cache, by which a step takes a hundredth less. (With several it does not: the
-// memory is idle while they are taken from there. Nor with small ones.)
-constexpr uint32_t LATE = 320;  // nanoseconds that room is waited for beyond a stage's turn
-constexpr uint32_t SMALL = 400; // nanoseconds from one stage to the next
+// While the pipeline is full (waiting for sums or for x), one more stage is prefetched into L2, which shortens a step
+// by 1%. Prefetching several stages gains nothing, because DRAM idles while they are read from L2; nor does prefetching
+// small stages.
+constexpr uint32_t PREFETCH_DELAY_NS = 320;     // prefetch once a stage is this overdue
+constexpr uint32_t MIN_PREFETCH_PAUSE_NS = 400; // no prefetch for stages that are due more often
 
-template <class W, uint32_t M> __device__ __forceinline__ void bring_weights(const LinearArgs &a, const Place &at) {
+template <class W, uint32_t M> __device__ __forceinline__ void produce_weights(const LinearArgs &a, const BlockContext &ctx) {
     const uint32_t stages = a.chain.stages;
-    Cursor c{0, 1};
+    PipelineState c{0, 1};
     uint32_t due = nanoseconds();
     for (uint32_t i = 0; i < a.chain.count; i++) {
-        const Linear &p = a.product[i];
-        const uint32_t bytes = p.tile_units * p.depth * BRICK + terms_bytes<W>(p), pause = bytes / 1024 * p.pace / 1000;
+        const Linear &p = a.gemm[i];
+        const uint32_t bytes = p.tile_units * p.depth * BRICK + qparams_bytes<W>(p), pause = bytes / 1024 * p.pace / 1000;
         const bool gated = p.end == SWIGLU;
         const CUtensorMap *map = &a.weights[i];
-        each_stage(p, Share(p, at), [&](uint32_t place, uint32_t unit) {
-            const uint32_t room = at.empty + c.slot * 8;
-            bool asked = false;
-            while (pause > SMALL && !asked && !barrier_try(room, c.parity, LATE / 4)) {
+        for_each_stage(p, TileSchedule(p, ctx), [&](uint32_t k_tile, uint32_t unit) {
+            const uint32_t empty_barrier = ctx.empty + c.slot * 8;
+            bool prefetched = false;
+            while (pause > MIN_PREFETCH_PAUSE_NS && !prefetched && !mbarrier_try_wait(empty_barrier, c.parity, PREFETCH_DELAY_NS / 4)) {
                 const uint32_t now = nanoseconds();
-                if (int32_t(now - due) > int32_t(LATE)) {
+                if (int32_t(now - due) > int32_t(PREFETCH_DELAY_NS)) {
                     if (gated) {
-                        fetch_box_5(map, unit, place);
+                        tma_prefetch_5d(map, unit, k_tile);
                     } else {
-                        fetch_box_3(map, unit * UNIT, place);
+                        tma_prefetch_3d(map, unit * UNIT, k_tile);
                     }
                     due = now + pause;
-                    asked = true;
+                    prefetched = true;
                 }
             }
-            barrier_wait(room, c.parity);
-            if (!asked) {
+            mbarrier_wait(empty_barrier, c.parity);
+            if (!prefetched) {
                 uint32_t now = nanoseconds();
                 while (int32_t(due - now) > 0) {
                     now = nanoseconds();
                 }
                 due = now + pause;
             }
-            const uint32_t barrier = at.full + c.slot * 8, to = at.ring + c.slot * at.stage;
-            barrier_arrive_expect(barrier, bytes);
+            const uint32_t barrier = ctx.full + c.slot * 8, to = ctx.ring + c.slot * ctx.stage;
+            mbarrier_expect_tx(barrier, bytes);
             if (gated) {
-                copy_box_5(to, map, unit, place, barrier);
+                tma_load_5d(to, map, unit, k_tile, barrier);
             } else {
-                copy_box_3(to, map, unit * UNIT, place, barrier);
+                tma_load_3d(to, map, unit * UNIT, k_tile, barrier);
             }
-            if constexpr (Lies<W>::GROUPS > 0) {
-                const CUtensorMap *terms = &a.terms[i];
+            if constexpr (WeightLayout<W>::GROUPS > 0) {
+                const CUtensorMap *qparams = &a.qparams[i];
                 if (gated) {
-                    copy_box_5(to + terms_at<W, M>(p), terms, unit, place * Lies<W>::CHUNKS, barrier);
+                    tma_load_5d(to + qparams_offset<W, M>(p), qparams, unit, k_tile * WeightLayout<W>::CHUNKS, barrier);
                 } else {
-                    copy_box_3(to + terms_at<W, M>(p), terms, unit * 2, place * Lies<W>::CHUNKS, barrier);
+                    tma_load_3d(to + qparams_offset<W, M>(p), qparams, unit * 2, k_tile * WeightLayout<W>::CHUNKS, barrier);
                 }
             }
             c.advance(stages);
         });
     }
-    launch_next();
+    pdl_launch_dependents();
 }
 
-// ---- The warp that brings x ----
+// ---- Activation producer (one warp) ----
 
 template <uint32_t M>
-__device__ __forceinline__ void bring_rows(const LinearArgs &a, const Place &at, uint32_t lane) {
-    const uint32_t turn = relay_turn(a.chain), stages = a.chain.stages;
+__device__ __forceinline__ void produce_rows(const LinearArgs &a, const BlockContext &ctx, uint32_t lane) {
+    const uint32_t half_index = relay_half_index(a.chain), stages = a.chain.stages;
     const RelayStart start(a.chain);
     __syncwarp();
-    named_arrive(MADE, (CONSUMERS + 2) * 32); // the counts were read: this block may count
-    Cursor c{0, 1};
+    named_arrive(INIT_BARRIER, (CONSUMERS + 2) * 32); // the relay counters have been read; this block may advance them
+    PipelineState c{0, 1};
     for (uint32_t n = 0; n < a.chain.count; n++) {
-        const Linear &p = a.product[n];
-        const CUtensorMap *map = n == 0 ? &a.x : &a.handed[turn][n - 1];
-        const Share share(p, at);
-        uint32_t until = 0; // places that the turns before the last make; 0: of all it is known that they are there
-        if (n > 0 && share.first < share.tiles) {
-            const Share before(a.product[n - 1], at);
-            until = before.early(a.product[n - 1]) / at.span;
+        const Linear &p = a.gemm[n];
+        const CUtensorMap *map = n == 0 ? &a.x : &a.relayed[half_index][n - 1];
+        const TileSchedule sched(p, ctx);
+        uint32_t until = 0; // K-tiles produced before the last wave; 0: all of x is known to be ready
+        if (n > 0 && sched.first < sched.tiles) {
+            const TileSchedule before(a.gemm[n - 1], ctx);
+            until = before.early(a.gemm[n - 1]) / ctx.span;
             relay_wait(a.chain, start, 2 * n - (until > 0 ? 2 : 1));
         }
         if (lane == 0) {
-            each_stage(p, share, [&](uint32_t place, uint32_t) {
-                if (until > 0 && place + p.depth > until) {
+            for_each_stage(p, sched, [&](uint32_t k_tile, uint32_t) {
+                if (until > 0 && k_tile + p.depth > until) {
                     relay_wait(a.chain, start, 2 * n - 1);
                     until = 0;
                 }
-                barrier_wait(at.empty + c.slot * 8, c.parity);
-                ask_rows<M>(p, at, map, c.slot, place, at.fed + c.slot * 8);
+                mbarrier_wait(ctx.empty + c.slot * 8, c.parity);
+                load_rows<M>(p, ctx, map, c.slot, k_tile, ctx.x_full + c.slot * 8);
                 c.advance(stages);
             });
         }
     }
 }
 
-// ---- The warp that finds scales ----
+// ---- RMS scales (one warp) ----
 
-// 1 / rms of the rows that x is made from, from sums of squares of 32 elements
-// each, for the warps that multiply: beside them, and in time for their first tile.
+// Computes 1 / rms of each input row from its sums of squares (one per 32 elements). Runs concurrently with the
+// consumers' mainloop, and is needed by the epilogue of their first tile.
 template <uint32_t M>
-__device__ __forceinline__ void find_scales(const LinearArgs &a, const Place &at, uint32_t lane) {
-    constexpr uint32_t AT_ONCE = 8;
-    const uint32_t turn = relay_turn(a.chain);
+__device__ __forceinline__ void compute_rms_scales(const LinearArgs &a, const BlockContext &ctx, uint32_t lane) {
+    constexpr uint32_t UNROLL = 8;
+    const uint32_t half_index = relay_half_index(a.chain);
     const RelayStart start(a.chain);
     __syncwarp();
-    named_arrive(MADE, (CONSUMERS + 2) * 32);
-    const uint8_t *half = relay_half(a.chain, turn);
+    named_arrive(INIT_BARRIER, (CONSUMERS + 2) * 32);
+    const uint8_t *half = relay_half(a.chain, half_index);
     for (uint32_t n = 0; n < a.chain.count; n++) {
-        const Linear &p = a.product[n];
-        const bool handed = n > 0 && !a.chain.fenced;
+        const Linear &p = a.gemm[n];
+        const bool relayed = n > 0 && !a.chain.fenced;
         const float *squares = p.x_squares;
-        if (n == 1 && handed) {
-            relay_clear<M>(a, turn, lane);
+        if (n == 1 && relayed) {
+            relay_clear<M>(a, half_index, lane);
         }
-        if (handed) {
+        if (relayed) {
             squares = reinterpret_cast<const float *>(half + M * p.in_features * 2);
             half += relay_bytes<M>(p);
         }
-        const Share share(p, at);
-        if (p.x_squares == nullptr || share.first >= share.tiles) {
+        const TileSchedule sched(p, ctx);
+        if (p.x_squares == nullptr || sched.first >= sched.tiles) {
             continue;
         }
         if (n > 0 && a.chain.fenced) {
@@ -172,50 +167,50 @@ __device__ __forceinline__ void find_scales(const LinearArgs &a, const Place &at
         }
         const uint32_t rows = rows_of<M>(a, n), parts = p.in_features / UNIT;
         const float part = __fdividef(1.0f, float(p.in_features));
-        for (uint32_t row = 0; row < rows; row += AT_ONCE) {
-            float sum[AT_ONCE] = {};
-            for (uint32_t base = lane * 2; base < parts; base += 64) { // parts are even
-                float2 two[AT_ONCE] = {};
+        for (uint32_t row = 0; row < rows; row += UNROLL) {
+            float sum[UNROLL] = {};
+            for (uint32_t base = lane * 2; base < parts; base += 64) { // `parts` is even
+                float2 two[UNROLL] = {};
 #pragma unroll
-                for (uint32_t r = 0; r < AT_ONCE; r++) {
+                for (uint32_t r = 0; r < UNROLL; r++) {
                     if (row + r < rows) {
-                        two[r] = load_words(squares + (row + r) * parts + base);
+                        two[r] = load_relaxed_2(squares + (row + r) * parts + base);
                     }
                 }
 #pragma unroll
-                for (uint32_t r = 0; r < AT_ONCE; r++) {
-                    while (handed && is_absent(two[r])) {
-                        two[r] = load_words(squares + (row + r) * parts + base);
+                for (uint32_t r = 0; r < UNROLL; r++) {
+                    while (relayed && is_absent(two[r])) {
+                        two[r] = load_relaxed_2(squares + (row + r) * parts + base);
                     }
                     sum[r] += two[r].x + two[r].y;
                 }
             }
 #pragma unroll
-            for (uint32_t r = 0; r < AT_ONCE; r++) {
-                sum[r] = lanes_sum(sum[r]);
+            for (uint32_t r = 0; r < UNROLL; r++) {
+                sum[r] = warp_reduce_sum(sum[r]);
                 if (lane == 0 && row + r < rows) {
-                    shared_floats(at.scales)[row + r] = rsqrtf(sum[r] * part + p.eps);
+                    shared_floats(ctx.scales)[row + r] = rsqrtf(sum[r] * part + p.eps);
                 }
             }
         }
-        named_wait(SCALES, (CONSUMERS + 1) * 32); // and not on to the next before they are taken
+        named_sync(SCALES_BARRIER, (CONSUMERS + 1) * 32); // hands the scales to the consumers before the next GEMM
     }
 }
 
-// ---- The warps that multiply ----
+// ---- Consumer warps ----
 
-// A group's sums of a tile, to who finishes them: with splits, of even rows the
-// first block of the cluster, of odd rows the second.
+// Stores a warpgroup's accumulators in the shared memory of the thread block that runs their epilogue. With split-K,
+// even rows go to cluster rank 0 and odd rows to rank 1.
 template <uint32_t M>
-__device__ __forceinline__ void store_sums(const float (&sums)[2][M / 2], const Linear &p, const Place &at, uint32_t rows,
+__device__ __forceinline__ void store_sums(const float (&sums)[2][M / 2], const Linear &p, const BlockContext &ctx, uint32_t rows,
                                            uint32_t group, uint32_t warp, uint32_t lane) {
     const bool deep = p.depth > 1, shared = p.splits > 1;
-    const uint32_t pitch = (p.tile_units * UNIT + 4) * 4, feature = warp % 4 * 16 + lane / 4, rank = shared ? at.rank : 0;
+    const uint32_t pitch = (p.tile_units * UNIT + 4) * 4, feature = warp % 4 * 16 + lane / 4, rank = shared ? ctx.rank : 0;
     const uint32_t source = deep ? rank * 2 + group : rank, first = deep ? 0 : group * 64;
-    const uint32_t here = at.sums + source * (M / p.splits) * pitch + (shared ? 1 : 2) * (lane % 4) * pitch + (first + feature) * 4;
-    const uint32_t there = peer_address(here, at.rank ^ 1), barrier = peer_address(at.summed, at.rank ^ 1);
-    const uint32_t to_next = deep ? 256 : 512; // bytes from one of its pairs to the next
-    // Rows of a lane's values: two that follow each other, then 8 on.
+    const uint32_t local = ctx.sums + source * (M / p.splits) * pitch + (shared ? 1 : 2) * (lane % 4) * pitch + (first + feature) * 4;
+    const uint32_t remote = peer_address(local, ctx.rank ^ 1), barrier = peer_address(ctx.sums_full, ctx.rank ^ 1);
+    const uint32_t to_next = deep ? 256 : 512; // bytes between this warpgroup's brick pairs
+    // A lane's accumulators cover two consecutive rows in every group of 8.
     const uint32_t even = lane % 4 * 2;
 #pragma unroll
     for (uint32_t j = 0; j < 2; j++) {
@@ -225,110 +220,110 @@ __device__ __forceinline__ void store_sums(const float (&sums)[2][M / 2], const 
             const uint32_t row = v / 4 * 8 + even, offset = j * to_next + v / 2 % 2 * 32;
             if (shared) {
                 const uint32_t to = v / 4 * 4 * pitch + offset;
-                store_shared_if(inside && row + rank < rows, here + to, sums[j][v], sums[j][v + 1], rank);
-                store_peer_if(inside && row + 1 - rank < rows, there + to, sums[j][v + 1], sums[j][v], rank, barrier);
+                store_shared_if(inside && row + rank < rows, local + to, sums[j][v], sums[j][v + 1], rank);
+                store_peer_if(inside && row + 1 - rank < rows, remote + to, sums[j][v + 1], sums[j][v], rank, barrier);
             } else {
                 const uint32_t to = v / 4 * 8 * pitch + offset;
-                store_shared_if(inside && row < rows, here + to, sums[j][v], sums[j][v], 0);
-                store_shared_if(inside && row + 1 < rows, here + to + pitch, sums[j][v + 1], sums[j][v + 1], 0);
+                store_shared_if(inside && row < rows, local + to, sums[j][v], sums[j][v], 0);
+                store_shared_if(inside && row + 1 < rows, local + to + pitch, sums[j][v + 1], sums[j][v + 1], 0);
             }
         }
     }
 }
 
-// The other block of the cluster may send sums: this one has read those before. Its
-// barriers take turns, as it may be behind by one.
-__device__ __forceinline__ void give(const Place &at, uint32_t thread, uint32_t &gives) {
+// Tells the peer thread block that this one has read the previous partial sums, so the peer may send new ones. Two
+// mbarriers alternate, because the peer may be one release behind.
+__device__ __forceinline__ void release_sums(const BlockContext &ctx, uint32_t thread, uint32_t &releases) {
     if (thread == 0) {
-        barrier_arrive_at(at.taken + gives % 2 * 8, at.rank ^ 1);
+        mbarrier_arrive_remote(ctx.sums_empty + releases % 2 * 8, ctx.rank ^ 1);
     }
-    gives++;
+    releases++;
 }
 
 template <class T, class W, uint32_t M>
-__device__ __forceinline__ void consume(const LinearArgs &a, const Place &at, uint32_t thread) {
+__device__ __forceinline__ void consume(const LinearArgs &a, const BlockContext &ctx, uint32_t thread) {
     const uint32_t lane = thread % 32, warp = __shfl_sync(0xffffffff, thread / 32, 0), group = warp / 4;
-    const uint32_t turn = relay_turn(a.chain), stages = a.chain.stages;
-    uint8_t *half = relay_half(a.chain, turn);
-    Looked looked{nullptr, 0, 0, 0};
-    uint32_t meetings = 0, gives = 0, takes = 0; // of the cluster
-    Cursor c{0, 0};
-    named_wait(MADE, (CONSUMERS + 2) * 32); // this block's other warps have read the counts: it may count
+    const uint32_t half_index = relay_half_index(a.chain), stages = a.chain.stages;
+    uint8_t *half = relay_half(a.chain, half_index);
+    RelayCheck check{nullptr, 0, 0, 0};
+    uint32_t exchanges = 0, releases = 0, acquires = 0; // split-K handshakes with the peer
+    PipelineState c{0, 0};
+    named_sync(INIT_BARRIER, (CONSUMERS + 2) * 32); // the other warps have read the relay counters
     for (uint32_t n = 0; n < a.chain.count; n++) {
-        const Linear &p = a.product[n];
-        const Share share(p, at);
+        const Linear &p = a.gemm[n];
+        const TileSchedule sched(p, ctx);
         const uint32_t rows = rows_of<M>(a, n);
-        const Quad mine(p, at, warp, lane);
+        const EpilogueMap lanes(p, ctx, warp, lane);
         const bool scaled = p.x_squares != nullptr, shared = p.splits > 1;
-        Handed handed{nullptr, nullptr};
+        RelayOutput relayed{nullptr, nullptr};
         if (n + 1 < a.chain.count && !a.chain.fenced) {
-            const Linear &next = a.product[n + 1];
-            handed = {half, reinterpret_cast<float *>(half + M * next.in_features * 2)};
+            const Linear &next = a.gemm[n + 1];
+            relayed = {half, reinterpret_cast<float *>(half + M * next.in_features * 2)};
             half += relay_bytes<M>(next);
         }
-        if (shared && n > 0 && share.first < share.tiles) { // all have read the sums of the product before
-            give(at, thread, gives);
+        if (shared && n > 0 && sched.first < sched.tiles) { // all consumers have read the previous GEMM's sums
+            release_sums(ctx, thread, releases);
         }
         if (n > 0 && !a.chain.fenced) {
-            looked.map = &a.handed[turn][n - 1], looked.rows = rows;
-            looked.left = (share.end - share.begin + p.depth - 1) / p.depth + stages;
+            check.map = &a.relayed[half_index][n - 1], check.rows = rows;
+            check.left = (sched.end - sched.begin + p.depth - 1) / p.depth + stages;
         }
-        const Lot lot(p, at, M, group);
+        const Descriptors desc(p, ctx, M, group);
         const uint32_t pairs = p.tile_units > (p.depth == 1 ? 4 : 2) ? 2 : 1; // depth is 1, 2, 4 or 8
-        for (uint32_t tile = share.first; tile < share.tiles; tile += share.step) {
+        for (uint32_t tile = sched.first; tile < sched.tiles; tile += sched.step) {
             const uint32_t unit = tile * p.tile_units;
-            const uint32_t feature = feature_of(p, unit, mine.quad);
-            const Added asked(p, mine.row, feature, mine.row < rows && is_output(p, share, mine.quad, feature));
-            // What the other block will send. With one row that is nothing, and who waits for it
-            // must have done so before it is said of the next tile.
+            const uint32_t feature = feature_of(p, unit, lanes.quad);
+            const EpilogueInputs prefetched(p, lanes.row, feature, lanes.row < rows && is_output(p, sched, lanes.quad, feature));
+            // Announces the bytes that the peer will send. With one row that can be 0, which completes the phase at
+            // once, so all threads must have waited for one tile's sums before the next tile's are announced.
             const auto expect_sums = [&] {
                 if (shared && thread == 0) {
-                    barrier_arrive_expect(at.summed, (rows + 1 - at.rank) / 2 * p.tile_units * UNIT * 4 * (p.depth > 1 ? 2 : 1));
+                    mbarrier_expect_tx(ctx.sums_full, (rows + 1 - ctx.rank) / 2 * p.tile_units * UNIT * 4 * (p.depth > 1 ? 2 : 1));
                 }
             };
-            if (tile == share.first) {
+            if (tile == sched.first) {
                 expect_sums();
             }
             float sums[2][M / 2] = {};
             if (p.depth == 8) {
-                multiply<T, W, M, 1, 4>(sums, p, share, lot, at, c, stages, looked, thread, unit);
+                mainloop<T, W, M, 1, 4>(sums, p, sched, desc, ctx, c, stages, check, thread, unit);
             } else if (pairs == 2) {
-                multiply<T, W, M, 2, 1>(sums, p, share, lot, at, c, stages, looked, thread, unit);
+                mainloop<T, W, M, 2, 1>(sums, p, sched, desc, ctx, c, stages, check, thread, unit);
             } else if (p.depth == 4) {
-                multiply<T, W, M, 1, 2>(sums, p, share, lot, at, c, stages, looked, thread, unit);
+                mainloop<T, W, M, 1, 2>(sums, p, sched, desc, ctx, c, stages, check, thread, unit);
             } else {
-                multiply<T, W, M, 1, 1>(sums, p, share, lot, at, c, stages, looked, thread, unit);
+                mainloop<T, W, M, 1, 1>(sums, p, sched, desc, ctx, c, stages, check, thread, unit);
             }
-            if (tile != share.first) {
-                sync_threads(CONSUMERS * 32); // nobody reads the sums of the tile before any more
+            if (tile != sched.first) {
+                sync_threads(CONSUMERS * 32); // the previous tile's sums are no longer being read
                 expect_sums();
                 if (shared) {
-                    give(at, thread, gives);
+                    release_sums(ctx, thread, releases);
                 }
             }
-            if (shared && (n > 0 || tile != share.first)) {
-                barrier_wait(at.taken + takes % 2 * 8, takes / 2 % 2);
-                takes++;
+            if (shared && (n > 0 || tile != sched.first)) {
+                mbarrier_wait(ctx.sums_empty + acquires % 2 * 8, acquires / 2 % 2);
+                acquires++;
             }
-            store_sums<M>(sums, p, at, rows, group, warp, lane);
-            if (scaled && tile == share.first) {
-                named_wait(SCALES, (CONSUMERS + 1) * 32);
+            store_sums<M>(sums, p, ctx, rows, group, warp, lane);
+            if (scaled && tile == sched.first) {
+                named_sync(SCALES_BARRIER, (CONSUMERS + 1) * 32);
             } else {
                 sync_threads(CONSUMERS * 32);
             }
             if (shared) {
-                barrier_wait_cluster(at.summed, meetings++ & 1);
+                mbarrier_wait_cluster(ctx.sums_full, exchanges++ & 1);
             }
             if (p.end == ADD) {
-                finish<T, M, ADD>(p, share, at, unit, rows, mine, asked, handed);
+                run_epilogue<T, M, ADD>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
             } else if (p.end == SWIGLU) {
-                finish<T, M, SWIGLU>(p, share, at, unit, rows, mine, asked, handed);
+                run_epilogue<T, M, SWIGLU>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
             } else if (p.end == PLAIN) {
-                finish<T, M, PLAIN>(p, share, at, unit, rows, mine, asked, handed);
+                run_epilogue<T, M, PLAIN>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
             } else {
-                finish<T, M, LOGITS>(p, share, at, unit, rows, mine, asked, handed);
+                run_epilogue<T, M, LOGITS>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
             }
-            if (tile + 2 * share.step == share.first + share.turns * share.step && n + 1 < a.chain.count) {
+            if (tile + 2 * sched.step == sched.first + sched.waves * sched.step && n + 1 < a.chain.count) {
                 sync_threads(CONSUMERS * 32);
                 if (thread == 0) {
                     relay_stored(a.chain, 2 * n);
@@ -344,94 +339,94 @@ __device__ __forceinline__ void consume(const LinearArgs &a, const Place &at, ui
     }
 }
 
-// Weights are W: T, codes in FP8 (gemm/fp8.cuh), or quantised.
+// W is the weight type: T, uint8_t for FP8 (gemm/fp8.cuh), or a `Quantized` format.
 template <class T, class W, uint32_t M>
 __device__ __forceinline__ void linear(const LinearArgs &a) {
     extern __shared__ __align__(1024) uint8_t shared[];
     const uint32_t base = shared_address(shared), warp = threadIdx.x / 32;
-    Place at;
-    at.full = base;
-    at.empty = base + MAX_STAGES * 8;
-    at.fed = base + MAX_STAGES * 16;
-    at.again = base + MAX_STAGES * 24;
-    at.summed = at.again + 8;
-    at.taken = at.summed + 8;
-    at.scales = at.taken + 16;
-    at.ring = base + HEAD;
-    at.stage = a.chain.stage;
-    at.sums = at.ring + a.chain.stages * at.stage;
-    at.rank = cluster_rank_again();
-    at.blocks = cluster_blocks_again();
-    at.span = Lies<W>::SPAN;
+    BlockContext ctx;
+    ctx.full = base;
+    ctx.empty = base + MAX_STAGES * 8;
+    ctx.x_full = base + MAX_STAGES * 16;
+    ctx.reload = base + MAX_STAGES * 24;
+    ctx.sums_full = ctx.reload + 8;
+    ctx.sums_empty = ctx.sums_full + 8;
+    ctx.scales = ctx.sums_empty + 16;
+    ctx.ring = base + HEADER_BYTES;
+    ctx.stage = a.chain.stage;
+    ctx.sums = ctx.ring + a.chain.stages * ctx.stage;
+    ctx.rank = cluster_rank_remat();
+    ctx.blocks = cluster_blocks_remat();
+    ctx.span = WeightLayout<W>::SPAN;
 
     if (warp == CONSUMERS + 1 && threadIdx.x % 32 < a.chain.count) {
-        prefetch_map(&a.weights[threadIdx.x % 32]);
-        if (Lies<W>::GROUPS > 0) {
-            prefetch_map(&a.terms[threadIdx.x % 32]);
+        prefetch_tensor_map(&a.weights[threadIdx.x % 32]);
+        if (WeightLayout<W>::GROUPS > 0) {
+            prefetch_tensor_map(&a.qparams[threadIdx.x % 32]);
         }
         if (threadIdx.x % 32 == 0) {
-            prefetch_map(&a.x);
+            prefetch_tensor_map(&a.x);
         } else {
-            prefetch_map(&a.handed[0][threadIdx.x % 32 - 1]);
-            prefetch_map(&a.handed[1][threadIdx.x % 32 - 1]);
+            prefetch_tensor_map(&a.relayed[0][threadIdx.x % 32 - 1]);
+            prefetch_tensor_map(&a.relayed[1][threadIdx.x % 32 - 1]);
         }
     }
     if (warp == CONSUMERS) {
         if (threadIdx.x % 32 == 0) {
             for (uint32_t s = 0; s < a.chain.stages; s++) {
-                barrier_init(at.full + s * 8, 1);
-                barrier_init(at.fed + s * 8, 1);
-                barrier_init(at.empty + s * 8, CONSUMERS);
+                mbarrier_init(ctx.full + s * 8, 1);
+                mbarrier_init(ctx.x_full + s * 8, 1);
+                mbarrier_init(ctx.empty + s * 8, CONSUMERS);
             }
-            barrier_init(at.again, 1);
-            barrier_init(at.summed, 1);
-            barrier_init(at.taken, 1);
-            barrier_init(at.taken + 8, 1);
-            barrier_init_done();
+            mbarrier_init(ctx.reload, 1);
+            mbarrier_init(ctx.sums_full, 1);
+            mbarrier_init(ctx.sums_empty, 1);
+            mbarrier_init(ctx.sums_empty + 8, 1);
+            mbarrier_init_fence();
         }
         __syncwarp();
-        named_arrive(MADE, LINEAR_THREADS);
+        named_arrive(INIT_BARRIER, LINEAR_THREADS);
     } else {
-        named_wait(MADE, LINEAR_THREADS);
+        named_sync(INIT_BARRIER, LINEAR_THREADS);
     }
-    if (at.blocks > 1) {
-        cluster_arrive(); // peers must not arrive at barriers that are not there yet
+    if (ctx.blocks > 1) {
+        cluster_arrive(); // the peer must not arrive at uninitialized mbarriers
     }
     if (warp == CONSUMERS) {
         if (threadIdx.x % 32 == 0) {
-            bring_weights<W, M>(a, at);
+            produce_weights<W, M>(a, ctx);
         }
         __syncwarp();
-        if (at.blocks > 1) {
+        if (ctx.blocks > 1) {
             cluster_wait();
         }
     } else {
-        if (at.blocks > 1) {
+        if (ctx.blocks > 1) {
             cluster_wait();
         }
-        wait_for_previous();
+        pdl_wait();
         if (warp < CONSUMERS) {
-            consume<T, W, M>(a, at, threadIdx.x);
+            consume<T, W, M>(a, ctx, threadIdx.x);
         } else if (warp == CONSUMERS + 2) {
-            find_scales<M>(a, at, threadIdx.x % 32);
+            compute_rms_scales<M>(a, ctx, threadIdx.x % 32);
         } else {
-            bring_rows<M>(a, at, threadIdx.x % 32);
+            produce_rows<M>(a, ctx, threadIdx.x % 32);
         }
         __syncwarp();
     }
-    if (at.blocks > 1) {
-        cluster_arrive(); // peers may still send to this block
+    if (ctx.blocks > 1) {
+        cluster_arrive(); // the peer may still write to this thread block
         cluster_wait();
     } else {
         __syncthreads();
     }
     if (a.chain.count > 1 && !a.chain.fenced && threadIdx.x == 0) {
-        relay_come(a.chain, RELAY_LAUNCHES);
+        relay_arrive(a.chain, RELAY_LAUNCHES);
     }
 }
 
-// Threads that the compiler is told of, more than there are: a block of the kernel before
-// or behind this one has registers beside it. With more than 8 rows there is none.
+// Launch bound, deliberately above the real thread count: it caps register use, so that a thread block of the previous
+// or next kernel fits on the same SM. FP8 with more than 8 rows needs those registers itself.
 template <class W> constexpr uint32_t linear_threads_for(uint32_t rows) { return sizeof(W) == 1 && rows > 8 ? 384 : 512; }
 
 } // namespace distkv
@@ -450,7 +445,7 @@ template <class W> constexpr uint32_t linear_threads_for(uint32_t rows) { return
     DISTKV_LINEAR(8, T, W, name)                                                                                       \
     DISTKV_LINEAR(16, T, W, name)                                                                                      \
     DISTKV_LINEAR(32, T, W, name)
-// Of weights that are not of the working precision.
+// Entry points for a weight type other than T.
 #define DISTKV_LINEAR_CODES(W, name)                                                                                   \
     DISTKV_LINEAR_ROWS(__nv_bfloat16, W, name##_bf16)                                                                  \
     DISTKV_LINEAR_ROWS(__half, W, name##_f16)

@@ -1,5 +1,5 @@
-// What becomes of a tile's sums in the linear kernels: scaled, with a bias, then
-// stored, activated, or added to the residual stream.
+// Epilogue of the GEMM chain: applies the RMS scale and the bias, then stores, applies SwiGLU, or adds to the residual
+// stream.
 #pragma once
 #include "gemm/chain_relay.cuh"
 #include "gemm/chain_tile.cuh"
@@ -25,15 +25,15 @@ __device__ __forceinline__ void store_4(void *to, uint64_t at, float4 y) {
     store(static_cast<T *>(to) + at, v);
 }
 
-// Where a product of the same launch looks for what it is made from, or null.
-struct Handed {
-    void *x;        // T [rows of the kernel, in]
-    float *squares; // [rows of the kernel, in / 32]
+// The relay buffers from which the next GEMM of the launch reads its input; null if the relay is not used.
+struct RelayOutput {
+    void *x;        // T [M, in_features]
+    float *squares; // [M, in_features / 32]
 };
 
 template <class T>
-__device__ __forceinline__ void hand_4(const Handed &to, uint64_t at, float4 y) {
-    Run<T, 4> run;
+__device__ __forceinline__ void relay_4(const RelayOutput &to, uint64_t at, float4 y) {
+    Vec<T, 4> run;
     run.item[0] = from_float<T>(y.x), run.item[1] = from_float<T>(y.y);
     run.item[2] = from_float<T>(y.z), run.item[3] = from_float<T>(y.w);
     relay_store(static_cast<T *>(to.x) + at, *reinterpret_cast<const uint2 *>(&run));
@@ -45,33 +45,32 @@ __device__ __forceinline__ float *shared_floats(uint32_t at) {
 
 __device__ __forceinline__ float silu_times(float gate, float up) { return __fdividef(gate, 1.0f + __expf(-gate)) * up; }
 
-// Quads of a row in a tile.
+// Quads (groups of four output features) per row of a tile.
 __device__ __forceinline__ uint32_t quads_of(const Linear &p) { return p.tile_units * (p.end == SWIGLU ? UNIT / 8 : UNIT / 4); }
 
-// First feature of a quad of the tile that begins with this unit.
+// First feature of `quad` in the tile that starts at `unit`.
 __device__ __forceinline__ uint32_t feature_of(const Linear &p, uint32_t unit, uint32_t quad) {
     return unit * (p.end == SWIGLU ? UNIT / 2 : UNIT) + quad * 4;
 }
 
-__device__ __forceinline__ bool is_output(const Linear &p, const Share &share, uint32_t quad, uint32_t feature) {
-    return quad < quads_of(p) && feature < (p.end == SWIGLU ? share.units * (UNIT / 2) : p.out_features);
+__device__ __forceinline__ bool is_output(const Linear &p, const TileSchedule &sched, uint32_t quad, uint32_t feature) {
+    return quad < quads_of(p) && feature < (p.end == SWIGLU ? sched.units * (UNIT / 2) : p.out_features);
 }
 
-// Who finishes what of a tile: with splits, each block every other row; a warp
-// some rows at once, four features of one a lane. All is known before the sums
-// are, and asked for: what is on the way once they are there is waited for by the
-// whole grid.
-struct Quad {
-    uint32_t row;     // of the first pass
-    uint32_t step;    // rows from one pass to the next
-    uint32_t quad;    // of the row in the tile
-    uint32_t width;   // lanes a row; a row of more quads takes further turns
-    uint32_t first;   // the warp's first row: it goes on while that is one
+// Maps a tile's outputs to lanes. With split-K each thread block takes every other row. A warp handles several rows at
+// once, and a lane one quad of one row. The map is known before the mainloop, so the epilogue's inputs can be
+// prefetched: any load issued after the mainloop would delay the whole grid.
+struct EpilogueMap {
+    uint32_t row;   // in the first pass
+    uint32_t step;  // rows between passes
+    uint32_t quad;  // index within the tile's row
+    uint32_t width; // lanes per row; rows with more quads take several iterations
+    uint32_t first; // the warp's first row, which decides when its loop ends
 
-    __device__ __forceinline__ Quad(const Linear &p, const Place &at, uint32_t warp, uint32_t lane) {
+    __device__ __forceinline__ EpilogueMap(const Linear &p, const BlockContext &ctx, uint32_t warp, uint32_t lane) {
         const uint32_t quads = quads_of(p);
         const uint32_t bits = quads <= 8 ? 3 : quads <= 16 ? 4 : 5;
-        const uint32_t rank = p.splits == 1 ? 0 : at.rank;
+        const uint32_t rank = p.splits == 1 ? 0 : ctx.rank;
         width = 1 << bits;
         quad = lane & (width - 1);
         first = (warp << (5 - bits)) * p.splits + rank;
@@ -80,14 +79,14 @@ struct Quad {
     }
 };
 
-// What is added to four outputs.
-struct Added {
-    float4 bias, bias_up; // or 0
-    float4 stream;        // end 2: the output so far
-    float4 norm;          // of what comes next
+// The epilogue's global-memory inputs for one quad.
+struct EpilogueInputs {
+    float4 bias, bias_up; // zeros without a bias
+    float4 residual;      // ADD: the current value of the residual stream
+    float4 norm;          // weight of the next RMS norm
 
-    __device__ __forceinline__ Added(const Linear &p, uint32_t row, uint32_t feature, bool used) {
-        bias = bias_up = stream = norm = {0.0f, 0.0f, 0.0f, 0.0f};
+    __device__ __forceinline__ EpilogueInputs(const Linear &p, uint32_t row, uint32_t feature, bool used) {
+        bias = bias_up = residual = norm = {0.0f, 0.0f, 0.0f, 0.0f};
         if (!used) {
             return;
         }
@@ -98,7 +97,7 @@ struct Added {
             }
         }
         if (p.end == ADD) {
-            stream = load_4(static_cast<const float *>(p.out) + uint64_t(row) * p.out_features + feature);
+            residual = load_4(static_cast<const float *>(p.out) + uint64_t(row) * p.out_features + feature);
             if (p.next != nullptr) {
                 norm = load_4(p.next_norm + feature);
             }
@@ -106,8 +105,7 @@ struct Added {
     }
 };
 
-// Four features of a row: the sums of all groups of all blocks, always in the
-// same order.
+// Reduces one quad over the partial sums of all warpgroups and thread blocks, in a fixed order.
 __device__ __forceinline__ float4 total(uint32_t from, uint32_t sources, uint32_t source) {
     float4 y = load_4(shared_floats(from));
 #pragma unroll 1
@@ -117,46 +115,45 @@ __device__ __forceinline__ float4 total(uint32_t from, uint32_t sources, uint32_
     return y;
 }
 
-// This block's share of a tile's outputs: what is added to each lane's first quad
-// was asked for.
+// Runs the epilogue for this thread block's rows of a tile. `prefetched` holds the inputs of each lane's first quad.
 template <class T, uint32_t M, uint32_t END>
-__device__ __forceinline__ void finish(const Linear &p, const Share &share, const Place &at, uint32_t unit, uint32_t rows,
-                                       const Quad &mine, const Added &asked, const Handed &handed) {
+__device__ __forceinline__ void run_epilogue(const Linear &p, const TileSchedule &sched, const BlockContext &ctx, uint32_t unit, uint32_t rows,
+                                             const EpilogueMap &lanes, const EpilogueInputs &prefetched, const RelayOutput &relayed) {
     const uint32_t pitch = (p.tile_units * UNIT + 4) * 4, source = M / p.splits * pitch;
     const uint32_t sources = p.depth > 1 ? 2 * p.splits : p.splits, quads = quads_of(p);
     const uint32_t outs = END == SWIGLU ? p.out_features / 2 : p.out_features;
-    const bool feeds = END == ADD && p.next != nullptr, scaled = p.x_squares != nullptr;
-    uint32_t row = mine.row;
+    const bool has_next = END == ADD && p.next != nullptr, scaled = p.x_squares != nullptr;
+    uint32_t row = lanes.row;
 #pragma unroll 1
-    for (uint32_t first = mine.first; first < rows; first += mine.step, row += mine.step) {
+    for (uint32_t first = lanes.first; first < rows; first += lanes.step, row += lanes.step) {
 #pragma unroll 1
-        for (uint32_t base = 0; base < quads; base += mine.width) {
-            const uint32_t quad = mine.quad + base, feature = feature_of(p, unit, quad);
-            const bool used = row < rows && is_output(p, share, quad, feature);
-            const Added add = first == mine.first && base == 0 ? asked : Added(p, row, feature, used);
+        for (uint32_t base = 0; base < quads; base += lanes.width) {
+            const uint32_t quad = lanes.quad + base, feature = feature_of(p, unit, quad);
+            const bool used = row < rows && is_output(p, sched, quad, feature);
+            const EpilogueInputs add = first == lanes.first && base == 0 ? prefetched : EpilogueInputs(p, row, feature, used);
             float squares = 0.0f;
             if (used) {
-                const float s = scaled ? shared_floats(at.scales)[row] : 1.0f;
+                const float s = scaled ? shared_floats(ctx.scales)[row] : 1.0f;
                 const float4 scale{s, s, s, s};
-                const uint32_t from = at.sums + (row / p.splits) * pitch;
+                const uint32_t from = ctx.sums + (row / p.splits) * pitch;
                 const uint64_t to = uint64_t(row) * outs + feature;
                 if (END == SWIGLU) {
                     const uint32_t local = from + (quad / 4 * UNIT + quad % 4 * 4) * 4;
                     const float4 g = total(local, sources, source) * scale + add.bias;
                     const float4 u = total(local + 64, sources, source) * scale + add.bias_up;
                     const float4 y{silu_times(g.x, u.x), silu_times(g.y, u.y), silu_times(g.z, u.z), silu_times(g.w, u.w)};
-                    if (handed.x != nullptr) {
-                        hand_4<T>(handed, to, y);
+                    if (relayed.x != nullptr) {
+                        relay_4<T>(relayed, to, y);
                     }
                     store_4<T>(p.out, to, y);
                 } else {
                     float4 y = total(from + quad * 16, sources, source) * scale + add.bias;
                     if (END == ADD) {
-                        y = y + add.stream;
+                        y = y + add.residual;
                     }
-                    if (feeds) {
-                        if (handed.x != nullptr) {
-                            hand_4<T>(handed, to, y * add.norm);
+                    if (has_next) {
+                        if (relayed.x != nullptr) {
+                            relay_4<T>(relayed, to, y * add.norm);
                         }
                         store_4<T>(p.next, to, y * add.norm);
                         squares = sum_of(y * y);
@@ -168,12 +165,12 @@ __device__ __forceinline__ void finish(const Linear &p, const Share &share, cons
                     }
                 }
             }
-            if (feeds) {
-                squares = lanes_sum(squares, UNIT / 4);
+            if (has_next) {
+                squares = warp_reduce_sum(squares, UNIT / 4);
                 if (used && quad % (UNIT / 4) == 0) {
-                    const uint32_t part = row * share.units + feature / UNIT;
-                    if (handed.squares != nullptr) {
-                        relay_store(handed.squares + part, squares);
+                    const uint32_t part = row * sched.units + feature / UNIT;
+                    if (relayed.squares != nullptr) {
+                        relay_store(relayed.squares + part, squares);
                     }
                     p.squares[part] = squares;
                 }

@@ -1,5 +1,5 @@
-// Linear layers of few rows whose weights are codes of 4 bits, by the elements that share a scale.
+// Entry points of the GEMM chain for 4-bit weights, with quantization groups of 32 and 16.
 #include "gemm/chain.cuh"
 
-DISTKV_LINEAR_CODES(distkv::Codes4By32, codes4_by32)
-DISTKV_LINEAR_CODES(distkv::Codes4By16, codes4_by16)
+DISTKV_LINEAR_CODES(distkv::Int4By32, codes4_by32)
+DISTKV_LINEAR_CODES(distkv::Int4By16, codes4_by16)

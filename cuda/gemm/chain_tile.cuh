@@ -1,99 +1,98 @@
-// Where a block of the linear kernels stands: its shared memory, and its share of a
-// product. gemm/chain.cuh says what a brick, a tile and a stage are.
+// Shared-memory layout and tile scheduling of the GEMM chain. gemm/chain.cuh defines brick, tile and stage.
 #pragma once
 #include "api.h"
 
 namespace distkv {
 
-constexpr uint32_t CONSUMERS = 8; // warps that multiply
-constexpr uint32_t UNIT = 32;                // features a brick
+constexpr uint32_t CONSUMERS = 8;            // consumer warps
+constexpr uint32_t UNIT = 32;                // output features per brick
 constexpr uint32_t DEPTH = 64;               // elements of x in 128 bytes
 constexpr uint32_t BRICK = UNIT * DEPTH * 2; // bytes
 constexpr uint32_t MAX_STAGES = 16;
-constexpr uint32_t HEAD = 1024; // bytes of shared memory before the ring: barriers and scales
+constexpr uint32_t HEADER_BYTES = 1024; // shared memory before the stages: mbarriers and RMS scales
 
-// How weights lie: as T, or as bytes in FP8 (gemm/fp8.cuh).
-template <class W> struct Lies {
-    static constexpr uint32_t SPAN = 128 / sizeof(W); // elements of `in` a brick
+// Layout of weights of type T, or uint8_t for FP8 (gemm/fp8.cuh).
+template <class W> struct WeightLayout {
+    static constexpr uint32_t SPAN = 128 / sizeof(W); // elements per K-tile
     static constexpr uint32_t GROUPS = 0;
     static constexpr uint32_t CHUNKS = 0;
 };
-// Quantised (gemm/quantized.cuh): codes of one nibble or two, scale and offset for 128 / GROUPS_ elements each, and
-// whether codes are places in a table.
-template <uint32_t PLANES_, uint32_t GROUPS_, bool TABLE_ = false> struct Codes {
+// A quantized format (gemm/quantized.cuh): PLANES_ nibbles per code, one scale and offset per 128 / GROUPS_ elements,
+// and whether codes index a lookup table.
+template <uint32_t PLANES_, uint32_t GROUPS_, bool TABLE_ = false> struct Quantized {
     static constexpr uint32_t PLANES = PLANES_;
     static constexpr bool TABLE = TABLE_;
 };
-template <uint32_t PLANES, uint32_t GROUPS_, bool TABLE> struct Lies<Codes<PLANES, GROUPS_, TABLE>> {
+template <uint32_t PLANES, uint32_t GROUPS_, bool TABLE> struct WeightLayout<Quantized<PLANES, GROUPS_, TABLE>> {
     static constexpr uint32_t SPAN = 256 / PLANES;
-    static constexpr uint32_t GROUPS = GROUPS_;     // of 128 elements
+    static constexpr uint32_t GROUPS = GROUPS_;     // quantization groups per 128 elements
     static constexpr uint32_t CHUNKS = SPAN / 128;
 };
-using Codes4By32 = Codes<1, 4>;
-using Codes4By16 = Codes<1, 8>;
-using Codes8By32 = Codes<2, 4>;
-using Codes8By16 = Codes<2, 8>;
-using Places4By32 = Codes<1, 4, true>;
-using Places4By16 = Codes<1, 8, true>;
+using Int4By32 = Quantized<1, 4>;
+using Int4By16 = Quantized<1, 8>;
+using Int8By32 = Quantized<2, 4>;
+using Int8By16 = Quantized<2, 8>;
+using Lut4By32 = Quantized<1, 4, true>;
+using Lut4By16 = Quantized<1, 8, true>;
 
-enum End : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
+enum Epilogue : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
 
-// The block's shared memory, and its place in the grid.
-struct Place {
-    uint32_t full;    // barriers: a stage's weights are there
-    uint32_t fed;     // barriers: its rows of x are
-    uint32_t empty;   // barriers: a stage was read
-    uint32_t again;   // barrier: rows of x that were not there have been brought again
-    uint32_t summed;  // barrier: what the other block of the cluster had for this one is there
-    uint32_t taken;   // two barriers in turn: the other block has read what this one sent
-    uint32_t scales;  // [M] f32
-    uint32_t ring;    // the first stage
-    uint32_t stage;   // bytes a stage
-    uint32_t sums;    // [source][rows that this block finishes][pitch] f32: see `store_sums`
-    uint32_t rank;    // in the cluster
-    uint32_t blocks;  // of the cluster
-    uint32_t span;    // elements of `in` a brick
+// The thread block's shared-memory addresses and its position in the cluster.
+struct BlockContext {
+    uint32_t full;       // mbarrier per stage: the weights have arrived
+    uint32_t x_full;     // mbarrier per stage: the rows of x have arrived
+    uint32_t empty;      // mbarrier per stage: the consumers have released it
+    uint32_t reload;     // mbarrier: a reload of incomplete rows has arrived
+    uint32_t sums_full;  // mbarrier: the peer's partial sums have arrived
+    uint32_t sums_empty; // two alternating mbarriers: the peer has read this block's partial sums
+    uint32_t scales;     // [M] f32
+    uint32_t ring;       // the first stage
+    uint32_t stage;      // bytes per stage
+    uint32_t sums;       // f32 [source][rows of this block's epilogue][pitch]; see `store_sums`
+    uint32_t rank;       // in the cluster
+    uint32_t blocks;     // cluster size
+    uint32_t span;       // elements per K-tile
 };
 
-// A block's share of a product.
-struct Share {
-    uint32_t units;      // of the matrix
-    uint32_t tiles;      // of the matrix
-    uint32_t first;      // tile,
-    uint32_t step;       // and from one to the next
-    uint32_t turns;      // tiles of the block with most
-    uint32_t begin, end; // places of `in`, whole stages but for the last of the matrix
-    uint32_t places;     // of the matrix
+// The tiles and the K range of one GEMM that a thread block computes.
+struct TileSchedule {
+    uint32_t units;      // in the whole matrix
+    uint32_t tiles;      // in the whole matrix
+    uint32_t first;      // this thread block's first tile
+    uint32_t step;       // stride between its tiles
+    uint32_t waves;      // most tiles of any thread block
+    uint32_t begin, end; // K-tile range; whole stages except at the end of K
+    uint32_t k_tiles;    // in the whole matrix
 
-    __device__ __forceinline__ Share(const Linear &p, const Place &at) {
-        const bool whole = p.splits == 1;
-        const uint32_t rank = whole ? 0 : at.rank, together = whole ? 1 : at.blocks;
-        places = (p.in_features + at.span - 1) / at.span;
-        const uint32_t stages = (places + p.depth - 1) / p.depth;
+    __device__ __forceinline__ TileSchedule(const Linear &p, const BlockContext &ctx) {
+        const bool unsplit = p.splits == 1;
+        const uint32_t rank = unsplit ? 0 : ctx.rank, split_blocks = unsplit ? 1 : ctx.blocks;
+        k_tiles = (p.in_features + ctx.span - 1) / ctx.span;
+        const uint32_t stages = (k_tiles + p.depth - 1) / p.depth;
         units = p.end == SWIGLU ? p.out_features / UNIT : (p.out_features + UNIT - 1) / UNIT;
         tiles = (units + p.tile_units - 1) / p.tile_units;
-        first = blockIdx.x / together;
-        step = gridDim.x / together;
-        turns = (tiles + step - 1) / step;
-        begin = stages * rank / together * p.depth;
-        end = min(stages * (rank + 1) / together * p.depth, places);
+        first = blockIdx.x / split_blocks;
+        step = gridDim.x / split_blocks;
+        waves = (tiles + step - 1) / step;
+        begin = stages * rank / split_blocks * p.depth;
+        end = min(stages * (rank + 1) / split_blocks * p.depth, k_tiles);
     }
 
-    // Outputs of all turns but the last.
+    // Output features produced by all waves but the last.
     __device__ __forceinline__ uint32_t early(const Linear &p) const {
-        return (turns - 1) * step * p.tile_units * (p.end == SWIGLU ? UNIT / 2 : UNIT);
+        return (waves - 1) * step * p.tile_units * (p.end == SWIGLU ? UNIT / 2 : UNIT);
     }
 };
 
-// Scales and offsets of a stage: bytes, and where they lie in it.
-template <class W> __device__ __forceinline__ uint32_t terms_bytes(const Linear &p) {
-    return p.tile_units * UNIT * p.depth * Lies<W>::CHUNKS * Lies<W>::GROUPS * 4;
+// Size of a stage's scales and offsets, and (below) their offset in the stage.
+template <class W> __device__ __forceinline__ uint32_t qparams_bytes(const Linear &p) {
+    return p.tile_units * UNIT * p.depth * WeightLayout<W>::CHUNKS * WeightLayout<W>::GROUPS * 4;
 }
-template <class W, uint32_t M> __device__ __forceinline__ uint32_t terms_at(const Linear &p) {
-    return p.depth * (p.tile_units * BRICK + M * Lies<W>::SPAN * 2);
+template <class W, uint32_t M> __device__ __forceinline__ uint32_t qparams_offset(const Linear &p) {
+    return p.depth * (p.tile_units * BRICK + M * WeightLayout<W>::SPAN * 2);
 }
 
-// The feature in a row of a tile that begins with this unit.
+// The output feature of weight row `row` in the tile that starts at `unit`.
 __device__ __forceinline__ uint32_t row_feature(const Linear &p, uint32_t unit, uint32_t row) {
     unit += row / UNIT, row %= UNIT;
     if (p.end != SWIGLU) {
@@ -102,8 +101,8 @@ __device__ __forceinline__ uint32_t row_feature(const Linear &p, uint32_t unit, 
     return unit * (UNIT / 2) + row % (UNIT / 2) + (row < UNIT / 2 ? 0 : p.out_features / 2);
 }
 
-// A stage and the parity of its phase.
-struct Cursor {
+// A pipeline slot and the parity of its mbarrier phase.
+struct PipelineState {
     uint32_t slot, parity;
     __device__ __forceinline__ void advance(uint32_t stages) {
         if (++slot == stages) {
@@ -113,12 +112,12 @@ struct Cursor {
     }
 };
 
-// The stages of a product in order: what(place, unit).
+// Calls f(k_tile, unit) for each of this thread block's stages of a GEMM, in order.
 template <class F>
-__device__ __forceinline__ void each_stage(const Linear &p, const Share &share, F what) {
-    for (uint32_t tile = share.first; tile < share.tiles; tile += share.step) {
-        for (uint32_t place = share.begin; place < share.end; place += p.depth) {
-            what(place, tile * p.tile_units);
+__device__ __forceinline__ void for_each_stage(const Linear &p, const TileSchedule &sched, F f) {
+    for (uint32_t tile = sched.first; tile < sched.tiles; tile += sched.step) {
+        for (uint32_t k_tile = sched.begin; k_tile < sched.end; k_tile += p.depth) {
+            f(k_tile, tile * p.tile_units);
         }
     }
 }

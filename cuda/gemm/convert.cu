@@ -1,5 +1,5 @@
-// Weights as they lie in a file into the device's element type. The formats are
-// read as compute/src/device/cpu/quant.rs reads them, with the same roundings.
+// Converts or dequantizes weights from their file format at load time. Rounds exactly as
+// compute/src/device/cpu/quant.rs does.
 //
 // Kernels `convert_<from>_<to>`: from f32, f16, bf16, q8_0, q4_0, q4_1, q4_k,
 // q6_k; to f32, f16, bf16.
@@ -7,15 +7,15 @@
 
 namespace distkv {
 
-// Elements that a block converts at a time: whole blocks of every format.
+// Elements per thread block and iteration; a multiple of every format's block length.
 constexpr uint32_t TILE = 2048;
-constexpr uint32_t CONVERT_THREADS = TILE / WIDE;
+constexpr uint32_t CONVERT_THREADS = TILE / VEC;
 
-// A tile's bytes in shared memory, which begin anywhere in its first word.
+// Unaligned access to a tile's raw bytes in shared memory.
 struct Bytes {
     const uint32_t *words;
 
-    // Four bytes, one byte, a half at any place.
+    // Read a word, a byte or an f16 at any byte offset.
     __device__ __forceinline__ uint32_t four(uint32_t at) const {
         const uint32_t word = at / 4, shift = at % 4 * 8;
         return __funnelshift_r(words[word], words[word + 1], shift);
@@ -31,9 +31,8 @@ __device__ __forceinline__ uint32_t byte_of(uint32_t low, uint32_t high, uint32_
     return (i < 4 ? low : high) >> (i % 4 * 8) & 255;
 }
 
-// A format: blocks of LENGTH elements in BYTES bytes; `read` gives the eight
-// elements from `first` (a multiple of 8) on of the block at `at`. No product
-// is fused with a sum, as on the CPU.
+// Source formats: blocks of LENGTH elements in BYTES bytes. `read` dequantizes the eight elements starting at `first`
+// (a multiple of 8) of the block at byte `at`. As on the CPU, no multiply-add is fused.
 struct F32 {
     using Element = float;
     static constexpr uint32_t LENGTH = 1, BYTES = 4;
@@ -54,33 +53,33 @@ struct Bf16 {
 
 struct Q8_0 {
     static constexpr uint32_t LENGTH = 32, BYTES = 34;
-    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
         const float d = b.half_at(at);
         const uint32_t low = b.four(at + 2 + first), high = b.four(at + 2 + first + 4);
 #pragma unroll
-        for (uint32_t i = 0; i < WIDE; i++) {
+        for (uint32_t i = 0; i < VEC; i++) {
             x[i] = d * float(int8_t(byte_of(low, high, i)));
         }
     }
 };
 
-// Eight 4-bit codes of a block of 32: the low nibbles of 16 bytes are its first
-// half, the high ones its second.
-__device__ __forceinline__ void nibbles(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+// Reads eight 4-bit codes of a block of 32. The low nibbles of its 16 bytes are the first half, the high nibbles the
+// second.
+__device__ __forceinline__ void nibbles(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
     const uint32_t low = b.four(at + first % 16), high = b.four(at + first % 16 + 4), shift = first / 16 * 4;
 #pragma unroll
-    for (uint32_t i = 0; i < WIDE; i++) {
+    for (uint32_t i = 0; i < VEC; i++) {
         x[i] = float(byte_of(low, high, i) >> shift & 15);
     }
 }
 
 struct Q4_0 {
     static constexpr uint32_t LENGTH = 32, BYTES = 18;
-    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
         const float d = b.half_at(at);
         nibbles(b, at + 2, first, x);
 #pragma unroll
-        for (uint32_t i = 0; i < WIDE; i++) {
+        for (uint32_t i = 0; i < VEC; i++) {
             x[i] = d * (x[i] - 8.0f);
         }
     }
@@ -88,11 +87,11 @@ struct Q4_0 {
 
 struct Q4_1 {
     static constexpr uint32_t LENGTH = 32, BYTES = 20;
-    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
         const float d = b.half_at(at), m = b.half_at(at + 2);
         nibbles(b, at + 4, first, x);
 #pragma unroll
-        for (uint32_t i = 0; i < WIDE; i++) {
+        for (uint32_t i = 0; i < VEC; i++) {
             x[i] = __fadd_rn(__fmul_rn(d, x[i]), m);
         }
     }
@@ -100,9 +99,9 @@ struct Q4_1 {
 
 struct Q4K {
     static constexpr uint32_t LENGTH = 256, BYTES = 144;
-    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
         const uint32_t j = first / 32, s = at + 4;
-        // 6-bit scale and minimum of sub-block j, out of 12 bytes.
+        // The 6-bit scale and minimum of sub-block j, packed in 12 bytes.
         uint32_t scale, min;
         if (j < 4) {
             scale = b.byte(s + j) & 63;
@@ -115,7 +114,7 @@ struct Q4K {
         const uint32_t codes = at + 16 + j / 2 * 32 + first % 32, shift = j % 2 * 4;
         const uint32_t low = b.four(codes), high = b.four(codes + 4);
 #pragma unroll
-        for (uint32_t i = 0; i < WIDE; i++) {
+        for (uint32_t i = 0; i < VEC; i++) {
             x[i] = __fsub_rn(__fmul_rn(d, float(byte_of(low, high, i) >> shift & 15)), m);
         }
     }
@@ -123,22 +122,22 @@ struct Q4K {
 
 struct Q6K {
     static constexpr uint32_t LENGTH = 256, BYTES = 210;
-    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[WIDE]) {
+    static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
         // Halves of 128; in each, four runs of 32 share 64 low and 32 high bytes.
         const uint32_t half = first / 128, run = first / 32 % 4, l = first % 32;
         const uint32_t lows = at + half * 64 + run % 2 * 32 + l, highs = at + 128 + half * 32 + l;
         const uint32_t a = b.four(lows), c = b.four(lows + 4), e = b.four(highs), f = b.four(highs + 4);
         const float d = b.half_at(at + 208) * float(int8_t(b.byte(at + 192 + first / 16)));
 #pragma unroll
-        for (uint32_t i = 0; i < WIDE; i++) {
+        for (uint32_t i = 0; i < VEC; i++) {
             const uint32_t low = byte_of(a, c, i) >> (run / 2 * 4) & 15, high = byte_of(e, f, i) >> (2 * run) & 3;
             x[i] = d * (float(low | high << 4) - 32.0f);
         }
     }
 };
 
-// Bytes `begin` to `end` of device memory into `words`, 16 at a time where whole
-// ones lie inside; returns where the first byte is in them.
+// Copies global bytes [begin, end) into `words`, with 16-byte loads where those stay in range. Returns the byte offset
+// of `begin` in `words`.
 __device__ __forceinline__ uint32_t stage(const uint8_t *begin, const uint8_t *end, uint4 *words) {
     const uint32_t skew = uint32_t(reinterpret_cast<uint64_t>(begin) & 15);
     const uint8_t *base = begin - skew;
@@ -160,32 +159,32 @@ __device__ __forceinline__ uint32_t stage(const uint8_t *begin, const uint8_t *e
 template <class From, class To>
 __device__ __forceinline__ void convert(const Convert &p) {
     constexpr uint32_t SOURCE = TILE / From::LENGTH * From::BYTES;
-    // Two words of slack: an unaligned read takes the word behind.
+    // Two spare uint4: the tile may start unaligned, and an unaligned read touches the following word.
     __shared__ uint4 words[SOURCE / 16 + 2];
     begin_kernel();
     const uint8_t *source = static_cast<const uint8_t *>(p.bytes) + p.offset / From::LENGTH * From::BYTES;
     To *out = static_cast<To *>(p.out);
     const bool wide = is_aligned(out);
-    // Plain elements of whole words need no sorting of bytes.
+    // Aligned, unquantized input needs no staging in shared memory.
     const bool direct = From::LENGTH == 1 && is_aligned(source);
     for (uint64_t tile = uint64_t(blockIdx.x) * TILE; tile < p.elements; tile += uint64_t(gridDim.x) * TILE) {
         const uint32_t count = uint32_t(p.elements - tile < TILE ? p.elements - tile : TILE);
-        const uint32_t first = threadIdx.x * WIDE, live = first < count ? min(count - first, WIDE) : 0;
+        const uint32_t first = threadIdx.x * VEC, live = first < count ? min(count - first, VEC) : 0;
         const uint8_t *begin = source + tile / From::LENGTH * From::BYTES;
-        float x[WIDE];
+        float x[VEC];
         if (direct && count == TILE) {
             if constexpr (From::LENGTH == 1) {
                 load(reinterpret_cast<const typename From::Element *>(begin) + first, x);
             }
         } else {
-            // The tile before may still be being read.
+            // The previous tile may still be being read.
             __syncthreads();
             const uint32_t skew = stage(begin, begin + count / From::LENGTH * From::BYTES, words);
             __syncthreads();
             const Bytes bytes{reinterpret_cast<const uint32_t *>(words)};
             if constexpr (From::LENGTH == 1) {
 #pragma unroll
-                for (uint32_t i = 0; i < WIDE; i++) {
+                for (uint32_t i = 0; i < VEC; i++) {
                     x[i] = i < live ? From::one(bytes, skew + (first + i) * From::BYTES) : 0.0f;
                 }
             } else if (live > 0) {
@@ -193,11 +192,11 @@ __device__ __forceinline__ void convert(const Convert &p) {
             }
         }
         To *to = out + tile + first;
-        if (wide && live == WIDE) {
+        if (wide && live == VEC) {
             store(to, x);
         } else {
 #pragma unroll
-            for (uint32_t i = 0; i < WIDE; i++) {
+            for (uint32_t i = 0; i < VEC; i++) {
                 if (i < live) {
                     to[i] = from_float<To>(x[i]);
                 }
@@ -208,7 +207,7 @@ __device__ __forceinline__ void convert(const Convert &p) {
 
 } // namespace distkv
 
-// Any grid; blocks of exactly CONVERT_THREADS.
+// Any grid; exactly CONVERT_THREADS threads per block.
 #define DISTKV_CONVERT(from, From, to, To)                                                                             \
     extern "C" __global__ void __launch_bounds__(distkv::CONVERT_THREADS)                                              \
         convert_##from##_##to(const __grid_constant__ distkv::Convert p) {                                             \

@@ -1,24 +1,24 @@
-// FP8 weights on their way into the GPU's memory, a matrix of them widened for the matrix
-// library, and rows of x made FP8 for it.
+// FP8 conversions: repacking weights at load time, and for cuBLASLt dequantizing weights, quantizing activations and
+// scaling the results.
 #include "gemm/fp8.cuh"
 #include "driver/rows.cuh"
 
 namespace distkv {
 
-// The words of a step (fp8_words), where they lie.
+// Stores the four words of one MMA step (see `fp8_words`) in a repacked row.
 __device__ __forceinline__ void store_step(void *row, uint32_t element, uint4 words) {
     uint32_t *const to = reinterpret_cast<uint32_t *>(static_cast<uint8_t *>(row) + fp8_step(element));
     to[0] = words.x, to[8] = words.y, to[16] = words.z, to[24] = words.w;
 }
 
-// Runs of 16 codes of a row, as they lie in a file.
+// Repacks codes from file order, 16 at a time.
 __device__ __forceinline__ void pack_fp8(const PackFp8 &p) {
     begin_kernel();
     const uint64_t stride = uint64_t(gridDim.x) * blockDim.x;
     for (uint64_t i = uint64_t(blockIdx.x) * blockDim.x + threadIdx.x; i < p.elements / 16; i += stride) {
         const uint64_t at = p.first + i * 16, feature = at / p.in_features;
         const uint4 codes = static_cast<const uint4 *>(p.codes)[i];
-        // A byte of ones but for the sign is no number.
+        // Detects NaN codes: all bits but the sign are set.
         const auto carry = [](uint32_t word) { return (word & 0x7f7f7f7f) + 0x01010101; };
         if ((carry(codes.x) | carry(codes.y) | carry(codes.z) | carry(codes.w)) & 0x80808080) {
             *p.flag = 1;
@@ -28,7 +28,7 @@ __device__ __forceinline__ void pack_fp8(const PackFp8 &p) {
     }
 }
 
-// Each element in T, row by row: code times scale in f32, rounded.
+// Writes a row-major matrix of T. Code times scale is computed in f32, then rounded.
 template <class T>
 __device__ __forceinline__ void widen_fp8(const WidenFp8 &p) {
     begin_kernel();
@@ -54,25 +54,26 @@ __device__ __forceinline__ void widen_fp8(const WidenFp8 &p) {
     }
 }
 
-constexpr float FP8_MOST = 448;
+constexpr float FP8_MAX = 448;
 
-__device__ __forceinline__ float block_most(float x) {
+__device__ __forceinline__ float block_max_float(float x) {
     __shared__ float parts[32];
-    const auto most = [](float x) {
+    const auto amax = [](float x) {
         for (uint32_t step = 16; step > 0; step /= 2) {
             x = fmaxf(x, __shfl_xor_sync(0xffffffff, x, step));
         }
         return x;
     };
-    x = most(x);
+    x = amax(x);
     if (threadIdx.x % 32 == 0) {
         parts[threadIdx.x / 32] = x;
     }
     __syncthreads();
-    return most(threadIdx.x % 32 < blockDim.x / 32 ? parts[threadIdx.x % 32] : 0.0f);
+    return amax(threadIdx.x % 32 < blockDim.x / 32 ? parts[threadIdx.x % 32] : 0.0f);
 }
 
-// A block a row. A thread has 16 elements at a time; eight have 128, with a scale of their own.
+// Dynamic FP8 quantization of activations, one thread block per row. A thread handles 16 elements at a time; with block
+// scales, eight threads share the scale of 128 elements.
 template <class T>
 __device__ __forceinline__ void narrow_rows(const NarrowRows &p) {
     const uint32_t rows = begin_kernel(p.rows), row = blockIdx.x, steps = fp8_pitch(p.in_features) / 16;
@@ -81,47 +82,47 @@ __device__ __forceinline__ void narrow_rows(const NarrowRows &p) {
     }
     const T *const from = static_cast<const T *>(p.x) + uint64_t(row) * p.x_stride;
     uint8_t *const to = static_cast<uint8_t *>(p.codes) + uint64_t(row) * fp8_pitch(p.in_features);
-    // Elements of a step, zeros where there are none, and the size of the largest.
-    const auto take = [&](uint32_t step, float (&x)[2][8]) {
-        const bool there = step * 16 < p.in_features;
-        float most = 0.0f;
+    // Loads 16 elements (zeros past the end of the row) and returns their largest magnitude.
+    const auto load_step = [&](uint32_t step, float (&x)[2][8]) {
+        const bool valid = step * 16 < p.in_features;
+        float amax = 0.0f;
 #pragma unroll
         for (uint32_t half = 0; half < 2; half++) {
-            load(from + (there ? step * 16 : 0) + half * 8, x[half]);
+            load(from + (valid ? step * 16 : 0) + half * 8, x[half]);
 #pragma unroll
             for (uint32_t i = 0; i < 8; i++) {
-                x[half][i] = there ? x[half][i] : 0.0f;
-                most = fmaxf(most, fabsf(x[half][i]));
+                x[half][i] = valid ? x[half][i] : 0.0f;
+                amax = fmaxf(amax, fabsf(x[half][i]));
             }
         }
-        return most;
+        return amax;
     };
-    float x[2][8], most = 0.0f;
+    float x[2][8], amax = 0.0f;
     if (p.all_rows == 0) {
         for (uint32_t step = threadIdx.x; step < steps; step += blockDim.x) {
-            most = fmaxf(most, take(step, x));
+            amax = fmaxf(amax, load_step(step, x));
         }
-        most = block_most(most);
+        amax = block_max_float(amax);
         if (threadIdx.x == 0) {
-            p.scales[row] = most / FP8_MOST;
+            p.scales[row] = amax / FP8_MAX;
         }
     }
-    // The threads of a warp go on together; steps are a multiple of eight.
+    // The loop condition is warp-uniform because of the shuffles; `steps` is a multiple of eight.
     for (uint32_t step = threadIdx.x; step - threadIdx.x % 32 < steps; step += blockDim.x) {
-        const float own = take(step, x);
+        const float local_amax = load_step(step, x);
         if (p.all_rows != 0) {
-            most = own;
+            amax = local_amax;
             for (uint32_t other = 4; other > 0; other /= 2) {
-                most = fmaxf(most, __shfl_xor_sync(0xffffffff, most, other));
+                amax = fmaxf(amax, __shfl_xor_sync(0xffffffff, amax, other));
             }
             if (step % 8 == 0 && step < steps) {
-                p.scales[uint64_t(step / 8) * p.all_rows + row] = most / FP8_MOST;
+                p.scales[uint64_t(step / 8) * p.all_rows + row] = amax / FP8_MAX;
             }
         }
         if (step >= steps) {
             return;
         }
-        const float factor = most > 0.0f ? FP8_MOST / most : 0.0f;
+        const float factor = amax > 0.0f ? FP8_MAX / amax : 0.0f;
         uint32_t words[4] = {};
 #pragma unroll
         for (uint32_t i = 0; i < 16; i++) {
@@ -133,7 +134,7 @@ __device__ __forceinline__ void narrow_rows(const NarrowRows &p) {
 
 template <class T>
 __device__ __forceinline__ void scale_sums(const ScaleSums &p) {
-    each_run<4>(begin_kernel(p.rows), p.out_features, [&](uint32_t row, uint32_t c) {
+    for_each_vec<4>(begin_kernel(p.rows), p.out_features, [&](uint32_t row, uint32_t c) {
         const uint64_t to = uint64_t(row) * p.out_stride + c;
         float sums[4], scales[4], y[4] = {};
         load(p.sums + uint64_t(row) * p.out_features + c, sums);
@@ -157,5 +158,5 @@ extern "C" __global__ void __launch_bounds__(256) pack_fp8(const __grid_constant
 }
 DISTKV_KERNELS(widen_fp8, WidenFp8, 256)
 DISTKV_KERNELS(scale_sums, ScaleSums, 256)
-// A block for each row.
+// One thread block per row.
 DISTKV_KERNELS(narrow_rows, NarrowRows, 256)

@@ -1,42 +1,43 @@
-// Codes of quantised weights (gemm/quantized.cuh) become numbers of the working precision, two at a time.
+// Dequantizes weight codes (gemm/quantized.cuh) to T in registers, two at a time.
 #pragma once
 #include "driver/half2.cuh"
 #include "gemm/quantized.cuh"
 
 namespace distkv {
 
-// Scale and offset of some elements, each twice; they come as two of `Stored`.
-template <class T, class Stored = __half> struct Line {
+// Applies a quantization group's scale and offset, which arrive as a pair of `Stored` and are broadcast to both halves.
+template <class T, class Stored = __half> struct Dequantizer {
     static constexpr bool HALF = __is_same(T, __half);
-    // A number so large that its last bit is 1: an OR with a nibble adds that.
+    // LARGE has a unit in the last place of 1, so OR-ing in a nibble adds the nibble's value.
     static constexpr uint32_t LARGE = HALF ? 0x64006400 : 0x43004300, SIXTEENS = HALF ? 0x4c004c00 : 0x41804180;
     uint32_t scale, offset;
 
-    __device__ __forceinline__ explicit Line(uint32_t both) {
+    __device__ __forceinline__ explicit Dequantizer(uint32_t both) {
         if constexpr (!__is_same(T, Stored)) {
-            const Terms terms(both);
-            both = pack<T>(terms.scale, terms.offset);
+            const QuantParams qparams(both);
+            both = pack<T>(qparams.scale, qparams.offset);
         }
-        scale = low_twice<T>(both), offset = high_twice<T>(both);
+        scale = broadcast_low<T>(both), offset = broadcast_high<T>(both);
     }
-    __device__ __forceinline__ uint32_t of(uint32_t numbers) const { return times_plus<T>(numbers, scale, offset); }
-    // What a nibble of each half stands for; codes of two nibbles have the upper ones in the second word.
+    __device__ __forceinline__ uint32_t of(uint32_t numbers) const { return fma2<T>(numbers, scale, offset); }
+    // Dequantizes the nibble at bit `shift` of each half. 8-bit codes have their high nibbles in the second word.
     __device__ __forceinline__ uint32_t at(const uint32_t (&codes)[1], uint32_t shift) const { return of(number(codes[0] >> shift)); }
     __device__ __forceinline__ uint32_t at(const uint32_t (&codes)[2], uint32_t shift) const {
-        // The upper ones first: what is rounded is then no larger than the weight, or than 16 of its steps.
-        const uint32_t upper = times_plus<T>(number(codes[1] >> shift), times<T>(scale, SIXTEENS), offset);
-        return times_plus<T>(number(codes[0] >> shift), scale, upper);
+        // High nibbles first: the rounded intermediate is then no larger than the weight, or than 16 quantization
+        // steps.
+        const uint32_t upper = fma2<T>(number(codes[1] >> shift), mul2<T>(scale, SIXTEENS), offset);
+        return fma2<T>(number(codes[0] >> shift), scale, upper);
     }
-    static __device__ __forceinline__ uint32_t number(uint32_t code) { return minus<T>(masked_or(code, 0x000f000f, LARGE), LARGE); }
+    static __device__ __forceinline__ uint32_t number(uint32_t code) { return sub2<T>(masked_or(code, 0x000f000f, LARGE), LARGE); }
 };
 
-// What nibbles stand for that are places in a table: 16 numbers of T, their lower bytes and their upper ones.
-struct Table {
+// Lookup table for 4-bit codes: 16 values of T, split into their low and high bytes.
+struct Lut {
     uint32_t low[4], high[4];
 
-    __device__ __forceinline__ explicit Table(const uint32_t (&n)[8]) : low{n[0], n[1], n[2], n[3]}, high{n[4], n[5], n[6], n[7]} {}
+    __device__ __forceinline__ explicit Lut(const uint32_t (&n)[8]) : low{n[0], n[1], n[2], n[3]}, high{n[4], n[5], n[6], n[7]} {}
 
-    // Those of the two lowest nibbles of each half: of the lowest, and of those beside them.
+    // Looks up the two lowest nibbles of each half: x is the pair for bits 0..3, y the pair for bits 4..7.
     __device__ __forceinline__ uint2 at(uint32_t codes) const {
         const uint32_t four = __byte_perm(codes, 0, 0x4420), index = four & 0x7777, upper = (four & 0x8888) >> 1 | 0x3210;
         const uint32_t lows = __byte_perm(__byte_perm(low[0], low[1], index), __byte_perm(low[2], low[3], index), upper);

@@ -1,15 +1,12 @@
-// Linear layers of up to eight rows with FP8 weights, where gemm/chain.cu does not run them:
-// before Hopper, and with widths that are no multiple of 128. Weights stay FP8 in memory and
-// are widened in registers.
+// GEMV for FP8 weights and up to eight rows, where the GEMM chain does not apply: before Hopper, and when K is not a
+// multiple of 128. Weights stay FP8 in memory and are upcast in registers.
 //
-// A block takes all of `in` for a few bricks of 16 features, so that no two blocks have to
-// meet, and half a multiprocessor, so that the next kernel's blocks find room for
-// their first weights while this one's end.
+// A thread block computes a few *bricks* of 16 output features over all of K, so thread blocks never synchronize. It
+// occupies half an SM, so the next kernel's thread blocks can start loading weights while this one finishes.
 //
-// Its warps take blocks of 128 elements of `in` in turn. A warp's x of such a block
-// lies in registers and serves all of the bricks. Where these are few, the next
-// block's is on its way; where they are many, registers are short, and waiting for
-// it once in so many bricks is little.
+// The warps take 128-element blocks of K round-robin. A warp holds x for its K block in registers and uses it for all
+// bricks. With few bricks it prefetches x for the next K block; with many, registers are scarce and the wait is
+// amortized.
 #include "gemm/fp8.cuh"
 #include "driver/mma.cuh"
 #include "driver/rows.cuh"
@@ -18,32 +15,31 @@ namespace distkv {
 
 namespace fp8 {
 
-enum End : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
+enum Epilogue : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
 
 constexpr uint32_t WARPS = 8, THREADS = 32 * WARPS, ROWS = 8;
 constexpr uint32_t STAGES = 7;
-constexpr uint32_t STAGE = 16 * FP8_BLOCK; // bytes: 16 features, 128 elements of `in`
+constexpr uint32_t STAGE = 16 * FP8_BLOCK; // bytes: 16 features by 128 elements of K
 constexpr uint32_t SHARED = STAGES * WARPS * STAGE;
 
-// A lane's x in 128 elements of row l / 4: two words in each of eight steps (gemm/fp8.cuh).
+// Lane l's fragment of 128 elements of row l / 4 of x: two words for each of eight MMA steps (gemm/fp8.cuh).
 struct Row {
     uint32_t word[8][2];
-    __device__ __forceinline__ void fetch(const void *row, uint32_t at, uint32_t lane, uint32_t in_features, bool there) {
+    __device__ __forceinline__ void fetch(const void *row, uint32_t at, uint32_t lane, uint32_t in_features, bool valid) {
 #pragma unroll
         for (uint32_t step = 0; step < 8; step++) {
             const uint32_t element = at + step * 16 + lane % 4 * 2;
             const uint32_t *const from = reinterpret_cast<const uint32_t *>(static_cast<const uint16_t *>(row) + element);
-            const bool is = there && element < in_features; // of a step all, or none
-            word[step][0] = is ? from[0] : 0;
-            word[step][1] = is ? from[4] : 0;
+            const bool in_range = valid && element < in_features; // a step is entirely in or out of range
+            word[step][0] = in_range ? from[0] : 0;
+            word[step][1] = in_range ? from[4] : 0;
         }
     }
 };
 
 __device__ __forceinline__ float silu_times(float gate, float up) { return gate / (1.0f + __expf(-gate)) * up; }
 
-// Four sums of a row from `feature` on: scaled, unless they were with their blocks, and
-// with the bias.
+// Applies the scale (unless block scales were applied in the mainloop) and the bias to four features of a row.
 template <bool BLOCKS>
 __device__ __forceinline__ void finish_sums(const LinearFp8 &p, float (&y)[4], uint32_t feature) {
 #pragma unroll
@@ -58,7 +54,7 @@ __device__ __forceinline__ void finish_sums(const LinearFp8 &p, float (&y)[4], u
     }
 }
 
-// Those of four that are below `width`.
+// Stores the features of `y` that are below `width`.
 template <class O>
 __device__ __forceinline__ void put(O *out, const float (&y)[4], uint32_t row, uint32_t feature, uint32_t width) {
     O *to = out + uint64_t(row) * width + feature;
@@ -74,7 +70,7 @@ __device__ __forceinline__ void put(O *out, const float (&y)[4], uint32_t row, u
     }
 }
 
-// All ends but SwiGLU.
+// Every epilogue except SwiGLU.
 template <class T>
 __device__ __forceinline__ void store_sums(const LinearFp8 &p, float (&y)[4], uint32_t row, uint32_t feature) {
     if (p.end == PLAIN) {
@@ -93,36 +89,35 @@ __device__ __forceinline__ void store_sums(const LinearFp8 &p, float (&y)[4], ui
 
 } // namespace fp8
 
-// BRICKS: the most bricks of features a block.
+// BRICKS: most bricks per thread block. BLOCKS: the weights have block scales.
 template <class T, uint32_t BRICKS, bool BLOCKS>
 __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
     using namespace fp8;
     constexpr bool AHEAD = BRICKS <= 4;
-    static_assert(WARPS * ROWS * (BRICKS * 16 + 4) * 4 <= SHARED, "sums take the ring's place");
+    static_assert(WARPS * ROWS * (BRICKS * 16 + 4) * 4 <= SHARED, "the partial sums reuse the pipeline's memory");
     extern __shared__ __align__(16) uint8_t shared[];
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, bricks = p.bricks;
     const uint64_t pitch = fp8_pitch(p.in_features);
     const uint32_t blocks = uint32_t(pitch) / FP8_BLOCK;
     const uint32_t all_bricks = (p.out_features + 15) / 16;
     const uint32_t ring = shared_address(shared), slots = ring + warp * STAGES * STAGE + lane * 16;
-    // The matrix's brick that is the block's `u`th: with SwiGLU one of gate, then the
-    // one of up that goes with it. What is beyond the matrix is not stored: any will
-    // do.
+    // Matrix index of the thread block's brick `u`. With SwiGLU, gate bricks alternate with their up bricks. Bricks
+    // beyond the matrix are clamped; their results are not stored.
     const auto brick = [&](uint32_t u) {
         const uint32_t first = blockIdx.x * bricks;
         return min(p.end == SWIGLU ? (first + u) / 2 + u % 2 * (all_bricks / 2) : first + u, all_bricks - 1);
     };
-    // The next stage to bring: block and brick, and the slot.
+    // The next stage to load.
     uint32_t ahead_block = warp, ahead_brick = 0, ahead_slot = 0;
-    const auto bring = [&] {
+    const auto load_stage = [&] {
         if (ahead_block < blocks) {
-            // What this lane itself will want: of features l / 4 and 8 further, 32 codes each.
+            // Each lane loads its own fragment: 32 codes each of features l / 4 and l / 4 + 8.
             const uint8_t *const from = static_cast<const uint8_t *>(p.weights) +
                                         uint64_t(brick(ahead_brick) * 16 + lane / 4) * pitch + ahead_block * FP8_BLOCK +
                                         lane % 4 * 32;
 #pragma unroll
             for (uint32_t i = 0; i < 4; i++) {
-                copy_16(slots + ahead_slot * STAGE + i * 512, from + i % 2 * 8 * pitch + i / 2 * 16);
+                cp_async_16(slots + ahead_slot * STAGE + i * 512, from + i % 2 * 8 * pitch + i / 2 * 16);
             }
         }
         if (++ahead_brick == bricks) {
@@ -130,13 +125,13 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
             ahead_block += WARPS;
         }
         ahead_slot = ahead_slot + 1 == STAGES ? 0 : ahead_slot + 1;
-        copies_commit();
+        cp_async_commit();
     };
 #pragma unroll 1
     for (uint32_t i = 0; i + 1 < STAGES; i++) {
-        bring();
+        load_stage();
     }
-    // With block scales: of features l / 4 and l / 4 + 8 of a brick, a stage ahead.
+    // Block scales of features l / 4 and l / 4 + 8 of a brick, loaded one stage ahead.
     float scale[2] = {1.0f, 1.0f};
     const auto scales = [&](uint32_t block, uint32_t u) {
         const uint32_t feature = brick(u) * 16 + lane / 4;
@@ -149,20 +144,20 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
     if (BLOCKS) {
         scales(warp, 0);
     }
-    const uint32_t used = count_of(p.rows);
+    const uint32_t used = load_count(p.rows);
     const uint32_t rows = used > p.first ? min(used - p.first, ROWS) : 0;
-    wait_for_previous();
-    launch_next();
+    pdl_wait();
+    pdl_launch_dependents();
 
     const T *row = static_cast<const T *>(p.x) + uint64_t(lane / 4) * p.x_stride;
-    const bool there = lane / 4 < rows;
+    const bool valid = lane / 4 < rows;
     float sums[BRICKS][4] = {};
     Row x, next;
-    x.fetch(row, warp * FP8_BLOCK, lane, p.in_features, there);
+    x.fetch(row, warp * FP8_BLOCK, lane, p.in_features, valid);
     uint32_t slot = 0;
     for (uint32_t block = warp; block < blocks; block += WARPS) {
         if (AHEAD) {
-            next.fetch(row, (block + WARPS) * FP8_BLOCK, lane, p.in_features, there);
+            next.fetch(row, (block + WARPS) * FP8_BLOCK, lane, p.in_features, valid);
         }
 #pragma unroll
         for (uint32_t u = 0; u < BRICKS; u++) {
@@ -175,7 +170,7 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
                 const bool last = u + 1 == bricks;
                 scales(last ? block + WARPS : block, last ? 0 : u + 1);
             }
-            copies_wait<STAGES - 2>();
+            cp_async_wait<STAGES - 2>();
             const uint32_t from = slots + slot * STAGE;
 #pragma unroll
             for (uint32_t half = 0; half < 2; half++) {
@@ -184,13 +179,13 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
 #pragma unroll
                 for (uint32_t j = 0; j < 4; j++) {
                     uint32_t a[4];
-                    widen_word<T>(left[j], a[0], a[2]);
-                    widen_word<T>(right[j], a[1], a[3]);
-                    multiply<T>(part[half], a, x.word[half * 4 + j][0], x.word[half * 4 + j][1]);
+                    upcast_word<T>(left[j], a[0], a[2]);
+                    upcast_word<T>(right[j], a[1], a[3]);
+                    mma<T>(part[half], a, x.word[half * 4 + j][0], x.word[half * 4 + j][1]);
                 }
             }
             slot = slot + 1 == STAGES ? 0 : slot + 1;
-            bring();
+            load_stage();
 #pragma unroll
             for (uint32_t v = 0; v < 4; v++) {
                 const float sum = part[0][v] + part[1][v];
@@ -200,11 +195,11 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
         if (AHEAD) {
             x = next;
         } else {
-            x.fetch(row, (block + WARPS) * FP8_BLOCK, lane, p.in_features, there);
+            x.fetch(row, (block + WARPS) * FP8_BLOCK, lane, p.in_features, valid);
         }
     }
-    copies_wait<0>();
-    __syncthreads(); // the ring is read
+    cp_async_wait<0>();
+    __syncthreads(); // all warps are done with the pipeline's memory
     const uint32_t row_pitch = bricks * 16 + 4;
     float *to = reinterpret_cast<float *>(shared) + warp * ROWS * row_pitch + lane / 4;
 #pragma unroll
@@ -253,9 +248,8 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
 
 } // namespace distkv
 
-// Blocks of THREADS threads, one for each `bricks` bricks of features (an even
-// number with end 1), at most as many as the kernel's name says. SHARED bytes of
-// dynamic shared memory.
+// Grid: one thread block of THREADS threads per `bricks` bricks. `bricks` is at most the number in the kernel's name,
+// and even with SwiGLU. SHARED bytes of dynamic shared memory.
 #define DISTKV_FP8(B, T, name, blocks, BLOCKS)                                                                         \
     extern "C" __global__ void __launch_bounds__(distkv::fp8::THREADS, 2)                                              \
         linear_fp8##blocks##_b##B##_##name(const __grid_constant__ distkv::LinearFp8 p) {                              \

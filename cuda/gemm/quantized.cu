@@ -1,43 +1,41 @@
-// Linear layers with quantised weights (gemm/quantized.cuh says how they lie).
+// GEMV, dequantization and embedding lookup for quantized weights (layout: gemm/quantized.cuh).
 //
-// `packed_few`: the weights' way from memory is the time. A nibble becomes a number of the
-// working precision by an OR with the exponent of one that is as large as its mantissa is
-// long, which adds a constant to all of them; the matrix unit multiplies these, and ones.
-// Scale, offset and that constant are applied to the sums of the elements that share them.
-// Four warps share the chunks of a feature.
+// `packed_few` is the GEMV. It turns a nibble into a T by OR-ing it into the mantissa of a constant whose unit in the
+// last place is 1, which adds that constant to every code. The tensor cores multiply x by these values and by ones;
+// scale, offset and the constant are then applied to each quantization group's sums. Four warps split K.
 #include "driver/mma.cuh"
 #include "gemm/quantized.cuh"
 
 namespace distkv {
 
-constexpr uint32_t PACKED_FEATURES = 32, PACKED_SPLITS = 4, PACKED_ROWS = 32;
+constexpr uint32_t GEMV_FEATURES = 32, GEMV_SPLITS = 4, GEMV_ROWS = 32;
 
-using PackedSums = float[PACKED_SPLITS][PACKED_ROWS][PACKED_FEATURES + 1];
+using SplitSums = float[GEMV_SPLITS][GEMV_ROWS][GEMV_FEATURES + 1];
 
-// The elements of x that a lane multiplies of the 16 from `k` on (gemm/quantized.cuh), zeros where there are none.
-template <class T> __device__ __forceinline__ uint2 four(const T *row, uint32_t k, uint32_t lane, uint32_t in) {
+// A lane's B fragment for the 16 elements starting at `k` (gemm/quantized.cuh); zeros out of range.
+template <class T> __device__ __forceinline__ uint2 load_x_fragment(const T *row, uint32_t k, uint32_t lane, uint32_t in) {
     const auto two = [&](uint32_t at) { return row != nullptr && at < in ? *reinterpret_cast<const uint32_t *>(row + at) : 0; };
     return {two(k + lane * 2), two(k + lane * 2 + 8)};
 }
 
-// What a warp reads of a chunk: this lane's part of two features.
-template <uint32_t PLANES, uint32_t GROUPS> struct PackedChunk {
+// A lane's codes and scales for one chunk of two features.
+template <uint32_t PLANES, uint32_t GROUPS> struct QuantChunk {
     uint32_t words[2][PLANES][4], scales[2][GROUPS];
 
-    // `pitch`: from one chunk's scales to the next.
+    // `pitch`: stride between the scales of consecutive chunks.
     __device__ __forceinline__ void read(const uint4 *const (&codes)[2], const uint4 *const (&scales)[2], uint32_t pitch, uint32_t chunk,
                                          uint32_t chunks) {
 #pragma unroll
         for (uint32_t i = 0; i < 2; i++) {
-            const bool is = codes[i] != nullptr && chunk < chunks;
+            const bool valid = codes[i] != nullptr && chunk < chunks;
 #pragma unroll
             for (uint32_t plane = 0; plane < PLANES; plane++) {
-                const uint4 v = is ? codes[i][(chunk * PLANES + plane) * 4] : uint4{0, 0, 0, 0};
+                const uint4 v = valid ? codes[i][(chunk * PLANES + plane) * 4] : uint4{0, 0, 0, 0};
                 words[i][plane][0] = v.x, words[i][plane][1] = v.y, words[i][plane][2] = v.z, words[i][plane][3] = v.w;
             }
 #pragma unroll
             for (uint32_t g = 0; g < GROUPS; g += 4) {
-                const uint4 v = is ? scales[i][uint64_t(chunk) * pitch + g / 4] : uint4{0, 0, 0, 0};
+                const uint4 v = valid ? scales[i][uint64_t(chunk) * pitch + g / 4] : uint4{0, 0, 0, 0};
                 this->scales[i][g] = v.x, this->scales[i][g + 1] = v.y;
                 this->scales[i][g + 2] = v.z, this->scales[i][g + 3] = v.w;
             }
@@ -45,7 +43,7 @@ template <uint32_t PLANES, uint32_t GROUPS> struct PackedChunk {
     }
 };
 
-// What 4 nibbles stand for, a byte each.
+// Maps four nibbles to their table entries, one byte each.
 __device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t nibbles) {
     const uint32_t index = nibbles & 0x7777, upper = (nibbles & 0x8888) >> 1;
     return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
@@ -61,41 +59,41 @@ template <class T> __device__ __forceinline__ void put(const PackedLinear &p, ui
     }
 }
 
-// Multiplies the rows with the weights of a block's PACKED_FEATURES features.
+// Multiplies all rows by the thread block's GEMV_FEATURES features.
 template <class T, uint32_t FORM, uint32_t GROUPS>
-__device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows, PackedSums &sums) {
+__device__ __forceinline__ void gemv_rows(const PackedLinear &p, uint32_t rows, SplitSums &sums) {
     constexpr bool HALF = __is_same(T, __half);
     constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
-    // Nibbles of what codes stand for, and of the codes.
+    // NIBBLES: per decoded value. PLANES: nibbles per stored code.
     constexpr uint32_t NIBBLES = FORM == PACKED_NIBBLES ? 1 : 2, PLANES = FORM == PACKED_BYTES ? 2 : 1;
-    constexpr float ADDED = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
-    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % PACKED_SPLITS;
-    const uint32_t tile = warp / PACKED_SPLITS * 16, block = blockIdx.x * PACKED_FEATURES, in = p.in_features;
-    const uint32_t chunks = (in + PACKED_CHUNK - 1) / PACKED_CHUNK;
+    constexpr float MAGIC_BIAS = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % GEMV_SPLITS;
+    const uint32_t tile = warp / GEMV_SPLITS * 16, block = blockIdx.x * GEMV_FEATURES, in = p.in_features;
+    const uint32_t chunks = (in + QUANT_CHUNK - 1) / QUANT_CHUNK;
     const uint32_t one[4] = {ONES, ONES, ONES, ONES};
     const uint4 *codes[2], *scales[2];
 #pragma unroll
     for (uint32_t i = 0; i < 2; i++) {
         const uint32_t feature = block + tile + lane / 4 + 8 * i;
         const uint64_t at = uint64_t(feature) * chunks;
-        const bool is = feature < p.out_features;
-        codes[i] = is ? reinterpret_cast<const uint4 *>(p.codes) + at * PLANES * 4 + quad : nullptr;
-        scales[i] = is ? reinterpret_cast<const uint4 *>(p.scales) + feature * GROUPS / 4 : nullptr;
+        const bool valid = feature < p.out_features;
+        codes[i] = valid ? reinterpret_cast<const uint4 *>(p.codes) + at * PLANES * 4 + quad : nullptr;
+        scales[i] = valid ? reinterpret_cast<const uint4 *>(p.scales) + feature * GROUPS / 4 : nullptr;
     }
-    const uint32_t pitch = terms_pitch(p.out_features) * GROUPS / 4;
-    for (uint32_t row = 0; row < rows; row += PACKED_ROWS) {
-        const uint32_t count = min(rows - row, PACKED_ROWS);
-        const T *x[PACKED_ROWS / 8];
+    const uint32_t pitch = qparams_pitch(p.out_features) * GROUPS / 4;
+    for (uint32_t row = 0; row < rows; row += GEMV_ROWS) {
+        const uint32_t count = min(rows - row, GEMV_ROWS);
+        const T *x[GEMV_ROWS / 8];
 #pragma unroll
-        for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+        for (uint32_t t = 0; t < GEMV_ROWS / 8; t++) {
             const uint32_t at = t * 8 + lane / 4;
             x[t] = at < count ? static_cast<const T *>(p.x) + uint64_t(row + at) * p.x_stride : nullptr;
         }
-        float sum[PACKED_ROWS / 8][4] = {};
-        PackedChunk<PLANES, GROUPS> now, next;
+        float sum[GEMV_ROWS / 8][4] = {};
+        QuantChunk<PLANES, GROUPS> now, next;
         now.read(codes, scales, pitch, split, chunks);
-        for (uint32_t chunk = split; chunk < chunks; chunk += PACKED_SPLITS) {
-            next.read(codes, scales, pitch, chunk + PACKED_SPLITS, chunks);
+        for (uint32_t chunk = split; chunk < chunks; chunk += GEMV_SPLITS) {
+            next.read(codes, scales, pitch, chunk + GEMV_SPLITS, chunks);
 #pragma unroll
             for (uint32_t step = 0; step < 4; step++) {
                 uint32_t bytes[2][2] = {};
@@ -121,25 +119,25 @@ __device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows
                         a[nibble][i % 4] = (two & 0x000f000f) | EXPONENT;
                     }
                     const uint32_t group = GROUPS == 8 ? step * 2 + half : step;
-                    const Terms left(now.scales[0][group]), right(now.scales[1][group]);
-                    const float less[2] = {left.offset - ADDED * left.scale, right.offset - ADDED * right.scale};
+                    const QuantParams left(now.scales[0][group]), right(now.scales[1][group]);
+                    const float offsets[2] = {left.offset - MAGIC_BIAS * left.scale, right.offset - MAGIC_BIAS * right.scale};
 #pragma unroll
-                    for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+                    for (uint32_t t = 0; t < GEMV_ROWS / 8; t++) {
                         if (t * 8 < count) {
-                            const uint2 v = four(x[t], chunk * PACKED_CHUNK + step * 32 + half * 16, quad, in);
+                            const uint2 v = load_x_fragment(x[t], chunk * QUANT_CHUNK + step * 32 + half * 16, quad, in);
                             float c[4] = {}, all[4] = {};
                             if (NIBBLES == 2) {
-                                multiply<T>(c, a[NIBBLES - 1], v.x, v.y);
+                                mma<T>(c, a[NIBBLES - 1], v.x, v.y);
 #pragma unroll
                                 for (uint32_t i = 0; i < 4; i++) {
                                     c[i] *= 16.0f;
                                 }
                             }
-                            multiply<T>(c, a[0], v.x, v.y);
-                            multiply<T>(all, one, v.x, v.y);
+                            mma<T>(c, a[0], v.x, v.y);
+                            mma<T>(all, one, v.x, v.y);
 #pragma unroll
                             for (uint32_t i = 0; i < 4; i++) {
-                                sum[t][i] += (i < 2 ? left.scale : right.scale) * c[i] + less[i / 2] * all[i];
+                                sum[t][i] += (i < 2 ? left.scale : right.scale) * c[i] + offsets[i / 2] * all[i];
                             }
                         }
                     }
@@ -147,21 +145,21 @@ __device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows
             }
             now = next;
         }
-        __syncthreads(); // the sums of the rows before are read
+        __syncthreads(); // the previous rows' sums have been read
 #pragma unroll
-        for (uint32_t t = 0; t < PACKED_ROWS / 8; t++) {
+        for (uint32_t t = 0; t < GEMV_ROWS / 8; t++) {
 #pragma unroll
             for (uint32_t i = 0; i < 4; i++) {
                 sums[split][t * 8 + quad * 2 + i % 2][tile + lane / 4 + i / 2 * 8] = sum[t][i];
             }
         }
         __syncthreads();
-        for (uint32_t i = threadIdx.x; i < count * PACKED_FEATURES; i += blockDim.x) {
-            const uint32_t at = i / PACKED_FEATURES, feature = i % PACKED_FEATURES;
+        for (uint32_t i = threadIdx.x; i < count * GEMV_FEATURES; i += blockDim.x) {
+            const uint32_t at = i / GEMV_FEATURES, feature = i % GEMV_FEATURES;
             if (block + feature < p.out_features) {
                 float all = 0.0f;
 #pragma unroll
-                for (uint32_t s = 0; s < PACKED_SPLITS; s++) {
+                for (uint32_t s = 0; s < GEMV_SPLITS; s++) {
                     all += sums[s][at][feature];
                 }
                 put<T>(p, row + at, block + feature, all * p.unit + (p.bias != nullptr ? p.bias[block + feature] : 0.0f));
@@ -171,40 +169,41 @@ __device__ __forceinline__ void packed_rows(const PackedLinear &p, uint32_t rows
 }
 
 template <class T> __device__ __forceinline__ void packed_few(const PackedLinear &p) {
-    __shared__ PackedSums sums;
+    __shared__ SplitSums sums;
     const uint32_t rows = begin_kernel(p.rows);
     const bool halves = p.coding.halves != 0;
     if (p.coding.form == PACKED_NIBBLES) {
-        halves ? packed_rows<T, PACKED_NIBBLES, 8>(p, rows, sums) : packed_rows<T, PACKED_NIBBLES, 4>(p, rows, sums);
+        halves ? gemv_rows<T, PACKED_NIBBLES, 8>(p, rows, sums) : gemv_rows<T, PACKED_NIBBLES, 4>(p, rows, sums);
     } else if (p.coding.form == PACKED_BYTES) {
-        halves ? packed_rows<T, PACKED_BYTES, 8>(p, rows, sums) : packed_rows<T, PACKED_BYTES, 4>(p, rows, sums);
+        halves ? gemv_rows<T, PACKED_BYTES, 8>(p, rows, sums) : gemv_rows<T, PACKED_BYTES, 4>(p, rows, sums);
     } else {
-        halves ? packed_rows<T, PACKED_TABLE, 8>(p, rows, sums) : packed_rows<T, PACKED_TABLE, 4>(p, rows, sums);
+        halves ? gemv_rows<T, PACKED_TABLE, 8>(p, rows, sums) : gemv_rows<T, PACKED_TABLE, 4>(p, rows, sums);
     }
 }
 
-// The 8 elements of a feature from a multiple of 8 on: a word of each lane has two of them.
-struct Eight {
+// Eight consecutive elements of a feature, starting at a multiple of 8. Each of four lane words holds two of them.
+struct QuantVec {
     uint32_t words[2][4], both;
 
     template <class P> __device__ __forceinline__ void read(const P &p, uint32_t feature, uint32_t element) {
-        const uint32_t chunks = (p.in_features + PACKED_CHUNK - 1) / PACKED_CHUNK, chunk = element / PACKED_CHUNK;
+        const uint32_t chunks = (p.in_features + QUANT_CHUNK - 1) / QUANT_CHUNK, chunk = element / QUANT_CHUNK;
         const uint32_t planes = p.coding.form == PACKED_BYTES ? 2 : 1, halves = p.coding.halves;
-        both = p.scales[((chunk * terms_pitch(p.out_features) + feature) * 4 << halves) + (element % PACKED_CHUNK << halves) / 32];
-        const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PACKED_WORDS) + element / 32 % 4;
+        both = p.scales[((chunk * qparams_pitch(p.out_features) + feature) * 4 << halves) + (element % QUANT_CHUNK << halves) / 32];
+        const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PLANE_WORDS) + element / 32 % 4;
 #pragma unroll
         for (uint32_t lane = 0; lane < 4; lane++) {
-            words[0][lane] = from[lane * 4], words[1][lane] = planes == 2 ? from[PACKED_WORDS + lane * 4] : 0;
+            words[0][lane] = from[lane * 4], words[1][lane] = planes == 2 ? from[PLANE_WORDS + lane * 4] : 0;
         }
     }
 
-    template <class P> __device__ __forceinline__ void widen(const P &p, uint32_t element, float (&to)[WIDE]) const {
-        // 2^23, whose last bit is 1: converting an integer takes eight times as long as subtracting.
+    template <class P> __device__ __forceinline__ void dequantize(const P &p, uint32_t element, float (&to)[VEC]) const {
+        // 2^23, whose unit in the last place is 1. Subtracting it is eight times faster than an int-to-float
+        // conversion.
         constexpr uint32_t LARGE = 0x4b000000;
-        const Terms terms(both);
-        const float scale = terms.scale * p.unit, offset = terms.offset * p.unit;
+        const QuantParams qparams(both);
+        const float scale = qparams.scale * p.unit, offset = qparams.offset * p.unit;
         const uint32_t pair = element / 8 % 4;
-        // The codes of four elements, a byte each.
+        // Extracts the codes of four elements, one per byte.
         const auto nibbles = [&](uint32_t plane, uint32_t lane) {
             return __byte_perm(words[plane][lane], words[plane][lane + 1], pair < 2 ? 0x6420 : 0x7531) >> pair % 2 * 4 & 0x0f0f0f0f;
         };
@@ -224,21 +223,21 @@ struct Eight {
     }
 };
 
-// All of a matrix in T, row by row, for the matrix library.
+// Dequantizes a whole matrix to row-major T, for the 16-bit GEMMs.
 template <class T> __device__ __forceinline__ void widen_packed(const WidenPacked &p) {
-    constexpr uint32_t OWN = 4; // features whose codes are on their way together
+    constexpr uint32_t UNROLL = 4; // features whose loads are in flight together
     begin_kernel();
-    each_run<WIDE>((p.out_features + OWN - 1) / OWN, p.in_features, [&](uint32_t some, uint32_t element) {
-        const auto feature = [&](uint32_t i) { return min(some * OWN + i, p.out_features - 1); };
-        Eight eights[OWN];
+    for_each_vec<VEC>((p.out_features + UNROLL - 1) / UNROLL, p.in_features, [&](uint32_t batch, uint32_t element) {
+        const auto feature = [&](uint32_t i) { return min(batch * UNROLL + i, p.out_features - 1); };
+        QuantVec vecs[UNROLL];
 #pragma unroll
-        for (uint32_t i = 0; i < OWN; i++) {
-            eights[i].read(p, feature(i), element);
+        for (uint32_t i = 0; i < UNROLL; i++) {
+            vecs[i].read(p, feature(i), element);
         }
 #pragma unroll
-        for (uint32_t i = 0; i < OWN; i++) {
-            float x[WIDE];
-            eights[i].widen(p, element, x);
+        for (uint32_t i = 0; i < UNROLL; i++) {
+            float x[VEC];
+            vecs[i].dequantize(p, element, x);
             store(static_cast<T *>(p.out) + uint64_t(feature(i)) * p.in_features + element, x);
         }
     });
@@ -246,24 +245,24 @@ template <class T> __device__ __forceinline__ void widen_packed(const WidenPacke
 
 } // namespace distkv
 
-// 32 features a block.
-DISTKV_KERNELS(packed_few, PackedLinear, 32 * distkv::PACKED_FEATURES / 16 * distkv::PACKED_SPLITS, 1)
+// One thread block per 32 features.
+DISTKV_KERNELS(packed_few, PackedLinear, 32 * distkv::GEMV_FEATURES / 16 * distkv::GEMV_SPLITS, 1)
 // Any grid.
 DISTKV_KERNELS(widen_packed, WidenPacked, 256)
 
-// As `embed`. Any grid.
+// `embed` for a quantized table. Any grid.
 extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedPacked p) {
     using namespace distkv;
-    each_run<WIDE>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
+    for_each_vec<VEC>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
         if (token & CHOSEN) {
             token = p.chosen[token & ~CHOSEN];
         }
-        float x[WIDE] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
+        float x[VEC] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
         if (token < p.out_features) {
-            Eight eight;
-            eight.read(p, token, c);
-            eight.widen(p, c, x);
+            QuantVec vec;
+            vec.read(p, token, c);
+            vec.dequantize(p, c, x);
         }
         store(p.out + uint64_t(row) * p.in_features + c, x);
     });

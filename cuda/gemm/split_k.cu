@@ -1,14 +1,14 @@
-// Behind a linear layer whose sums were split (gemm/gemm_sm90.cu): adds them to the residual stream, in their
-// order, and norms that. A block a row.
+// Split-K reduction for gemm/gemm_sm90.cu: adds the partial sums to the residual stream in a fixed order, then applies
+// RMS norm. One thread block per row.
 #include "driver/rows.cuh"
 
 namespace distkv {
 
-constexpr uint32_t MOST_SPLITS = 4, QUADS = 2; // runs of four elements that a thread has
+constexpr uint32_t MAX_SPLITS = 4, QUADS = 2; // QUADS: four-element vectors per thread
 
 template <class T> __device__ __forceinline__ void sum_splits(const SumSplits &p) {
-    launch_next(); // the next layer's weights come meanwhile
-    const uint32_t row = blockIdx.x, rows = count_of(p.rows);
+    pdl_launch_dependents(); // lets the next GEMM start loading its weights
+    const uint32_t row = blockIdx.x, rows = load_count(p.rows);
     const uint64_t at = uint64_t(row) * p.cols, split = uint64_t(p.most_rows) * p.cols;
     const auto column = [](uint32_t quad) { return (threadIdx.x + quad * blockDim.x) * 4; };
     float x[QUADS][4], w[QUADS][4] = {}, squares = 0.0f;
@@ -18,18 +18,18 @@ template <class T> __device__ __forceinline__ void sum_splits(const SumSplits &p
             load(p.weight + column(quad), w[quad]);
         }
     }
-    wait_for_previous();
+    pdl_wait();
     if (row >= rows) {
         return;
     }
-    // All is asked for before any is needed.
-    float sums[QUADS][MOST_SPLITS][4] = {};
+    // Issue all loads before using any.
+    float sums[QUADS][MAX_SPLITS][4] = {};
 #pragma unroll
     for (uint32_t quad = 0; quad < QUADS; quad++) {
         const uint64_t from = at + min(column(quad), p.cols - 4);
         load(p.x + from, x[quad]);
 #pragma unroll
-        for (uint32_t s = 0; s < MOST_SPLITS; s++) {
+        for (uint32_t s = 0; s < MAX_SPLITS; s++) {
             if (s < p.splits) {
                 load(p.sums + s * split + from, sums[quad][s]);
             }

@@ -1,7 +1,6 @@
-// Linear layers of experts with many rows, as in a prompt: each multiplies those that are its
-// own, 128 rows by 128 features a block, through shared memory. Blocks that follow each other are
-// of one expert, so its weights come from memory once. How many there are only the device knows:
-// the last ones may find nothing to do.
+// MoE grouped GEMM with mma.sync and cp.async, for many rows (prefill). A thread block computes 128 sorted rows by 128
+// features of one expert. Consecutive thread blocks share an expert, so its weights are read from DRAM once. Only the
+// device knows the tile count, so trailing thread blocks may have no work.
 #include "moe/assignment.cuh"
 #include "driver/mma.cuh"
 #include "driver/rows.cuh"
@@ -19,25 +18,25 @@ __device__ __forceinline__ const float *bias_of(const ExpertsLinear &p, uint32_t
     return reinterpret_cast<const float *>(p.weights[2 * expert + 1]);
 }
 
-constexpr uint32_t ROWS = 128; // rows, and features, of a block
+constexpr uint32_t ROWS = 128; // rows, and features, per thread block
 constexpr uint32_t THREADS = 256;
 constexpr uint32_t STEP = 32;
 constexpr uint32_t STAGES = 4;
 constexpr uint32_t HALF = ROWS * STEP * 2, STAGE = 2 * HALF; // bytes
-constexpr uint32_t PIECES = STEP / 8;                        // of 16 bytes, of a row
-constexpr uint32_t OWN = ROWS * PIECES / THREADS;            // pieces of either half that a thread brings
+constexpr uint32_t PIECES = STEP / 8;                        // 16-byte pieces per row
+constexpr uint32_t THREAD_PIECES = ROWS * PIECES / THREADS;  // per thread and operand
 
-// Where a piece of a row lies, so that eight rows of a matrix meet no bank twice.
+// Swizzled offset of a row's 16-byte piece, which avoids ldmatrix bank conflicts.
 __device__ __forceinline__ uint32_t piece_at(uint32_t row, uint32_t piece) {
     return row * (STEP * 2) + (piece ^ row / 2 % 4) * 16;
 }
 
-// The products of a block's rows and features, a stage at a time; then `done(row, feature, a, b)` with two
-// features that follow each other.
-template <class T> struct Products {
+// A thread block's accumulators. `add` consumes one stage; `for_each` calls `done(row, feature, a, b)` for each pair of
+// adjacent features.
+template <class T> struct Accumulator {
     float c[4][4][4] = {};
 
-    // A warp has 64 rows by 32 features.
+    // A warp computes 64 rows by 32 features.
     __device__ __forceinline__ void add(uint32_t x, uint32_t w) {
         const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, rows = warp / 4 * 64, features = warp % 4 * 32;
 #pragma unroll
@@ -45,22 +44,22 @@ template <class T> struct Products {
             uint32_t a[4][4], b[2][4];
 #pragma unroll
             for (uint32_t m = 0; m < 4; m++) {
-                load_matrices(a[m], x + piece_at(rows + m * 16 + lane % 16, half * 2 + lane / 16));
+                ldmatrix_x4(a[m], x + piece_at(rows + m * 16 + lane % 16, half * 2 + lane / 16));
             }
 #pragma unroll
             for (uint32_t n = 0; n < 2; n++) {
-                load_matrices(b[n], w + piece_at(features + n * 16 + lane / 16 * 8 + lane % 8, half * 2 + lane / 8 % 2));
+                ldmatrix_x4(b[n], w + piece_at(features + n * 16 + lane / 16 * 8 + lane % 8, half * 2 + lane / 8 % 2));
             }
 #pragma unroll
             for (uint32_t m = 0; m < 4; m++) {
 #pragma unroll
                 for (uint32_t n = 0; n < 4; n++) {
-                    multiply<T>(c[m][n], a[m], b[n / 2][n % 2 * 2], b[n / 2][n % 2 * 2 + 1]);
+                    mma<T>(c[m][n], a[m], b[n / 2][n % 2 * 2], b[n / 2][n % 2 * 2 + 1]);
                 }
             }
         }
     }
-    template <class Done> __device__ __forceinline__ void give(Done done) {
+    template <class Done> __device__ __forceinline__ void for_each(Done done) {
         const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32;
 #pragma unroll
         for (uint32_t m = 0; m < 4; m++) {
@@ -74,10 +73,10 @@ template <class T> struct Products {
     }
 };
 
-// `S`: the Strip of quantised weights, which a thread for each feature widens into the stages; else T.
+// S: T, or the `Strip` type of quantized weights, which one thread per feature dequantizes into the stage.
 template <class T, class S = T> __device__ __forceinline__ void experts_linear(const ExpertsLinear &p) {
-    constexpr bool PACKED = !__is_same(S, T);
-    static_assert(STEP == STRIP, "a strip a stage");
+    constexpr bool QUANTIZED = !__is_same(S, T);
+    static_assert(STEP == STRIP, "a stage must hold one strip per feature");
     extern __shared__ __align__(1024) uint8_t memory[];
     begin_kernel();
     const Tile tile = tile_of(p.first, p.experts, ROWS, blockIdx.y);
@@ -88,18 +87,18 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
     const uint32_t ring = shared_address(memory), block = blockIdx.x * ROWS;
     const uint32_t row = threadIdx.x / PIECES, piece = threadIdx.x % PIECES;
     const T *weights = reinterpret_cast<const T *>(p.weights[2 * expert]);
-    // A thread brings a piece of some rows of either.
-    const T *from[2][OWN];
+    // Each thread loads one piece of several rows of x and of the weights.
+    const T *from[2][THREAD_PIECES];
 #pragma unroll
-    for (uint32_t i = 0; i < OWN; i++) {
-        const uint32_t at = row + i * (ROWS / OWN);
+    for (uint32_t i = 0; i < THREAD_PIECES; i++) {
+        const uint32_t at = row + i * (ROWS / THREAD_PIECES);
         from[0][i] = begin + at < end ? row_of<T>(p, begin + at) : nullptr;
         from[1][i] = block + at < p.out_features ? weights + uint64_t(block + at) * in : nullptr;
     }
     const uint32_t steps = (in + STEP - 1) / STEP;
-    [[maybe_unused]] S strip; // of the next stage
+    [[maybe_unused]] S strip; // prefetched for the next stage
     const auto read = [&]([[maybe_unused]] uint32_t step) {
-        if constexpr (PACKED) {
+        if constexpr (QUANTIZED) {
             const uint32_t feature = min(block + threadIdx.x, p.out_features - 1);
             if (threadIdx.x < ROWS && step < steps) {
                 strip.read(p.coding, reinterpret_cast<const uint8_t *>(weights) + feature * p.feature_bytes, step / 4, step % 4);
@@ -107,40 +106,40 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
         }
     };
     read(0);
-    const auto bring = [&](uint32_t step) {
+    const auto load_stage = [&](uint32_t step) {
         const uint32_t k = step * STEP + piece * 8, to = ring + step % STAGES * STAGE;
         if (step < steps) {
 #pragma unroll
-            for (uint32_t i = 0; i < (PACKED ? OWN : 2 * OWN); i++) {
-                const T *its = from[i / OWN][i % OWN];
-                const bool is = its != nullptr && k < in;
-                copy_16_if(is, to + i / OWN * HALF + piece_at(row + i % OWN * (ROWS / OWN), piece), is ? its + k : weights);
+            for (uint32_t i = 0; i < (QUANTIZED ? THREAD_PIECES : 2 * THREAD_PIECES); i++) {
+                const T *src = from[i / THREAD_PIECES][i % THREAD_PIECES];
+                const bool valid = src != nullptr && k < in;
+                cp_async_16_zfill(valid, to + i / THREAD_PIECES * HALF + piece_at(row + i % THREAD_PIECES * (ROWS / THREAD_PIECES), piece), valid ? src + k : weights);
             }
-            if constexpr (PACKED) {
+            if constexpr (QUANTIZED) {
 #pragma unroll
                 for (uint32_t word = 0; word < PIECES && threadIdx.x < ROWS; word++) {
-                    shared_store_4(to + HALF + piece_at(threadIdx.x, word), strip.widen(p.coding, word));
+                    shared_store_4(to + HALF + piece_at(threadIdx.x, word), strip.dequantize(p.coding, word));
                 }
             }
             read(step + 1);
         }
-        copies_commit();
+        cp_async_commit();
     };
     for (uint32_t step = 0; step + 1 < STAGES; step++) {
-        bring(step);
+        load_stage(step);
     }
-    Products<T> products;
+    Accumulator<T> acc;
     for (uint32_t step = 0; step < steps; step++) {
-        copies_wait<STAGES - 2>();
-        __syncthreads(); // all see the stage, and nobody reads the one before any more
-        bring(step + STAGES - 1);
+        cp_async_wait<STAGES - 2>();
+        __syncthreads(); // this stage is visible and the previous one is free
+        load_stage(step + STAGES - 1);
         const uint32_t x = ring + step % STAGES * STAGE;
-        products.add(x, x + HALF);
+        acc.add(x, x + HALF);
     }
     const float *bias = bias_of(p, expert);
-    products.give([&](uint32_t row, uint32_t own, float a, float b) {
-        const uint32_t place = begin + row, feature = block + own;
-        if (place < end && feature < p.out_features) { // which are even
+    acc.for_each([&](uint32_t row, uint32_t column, float a, float b) {
+        const uint32_t place = begin + row, feature = block + column;
+        if (place < end && feature < p.out_features) { // out_features is even
             a += bias != nullptr ? bias[feature] : 0.0f, b += bias != nullptr ? bias[feature + 1] : 0.0f;
             T *const out = static_cast<T *>(p.out) + uint64_t(place) * p.out_features + feature;
             *reinterpret_cast<uint32_t *>(out) = pack<T>(a, b);
@@ -154,7 +153,7 @@ template <class T> __device__ __forceinline__ void experts_linear_packed(const E
 
 } // namespace distkv
 
-// 128 features a block along x; along y as many tiles of 128 places as there may be. 65536 bytes of
-// dynamic shared memory.
+// Grid: one thread block per 128 features along x, an upper bound on the 128-row tiles along y. 65536 bytes of dynamic
+// shared memory.
 DISTKV_KERNELS(experts_linear, ExpertsLinear, distkv::THREADS, 2)
 DISTKV_KERNELS(experts_linear_packed, ExpertsLinear, distkv::THREADS, 1)

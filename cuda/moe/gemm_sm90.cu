@@ -1,71 +1,71 @@
-// Experts with many rows (moe/gemm_sm90.cuh) whose weights are of the working precision: the copy engine
-// brings them.
+// Hopper MoE grouped GEMM (moe/gemm_sm90.cuh) for 16-bit weights, which are loaded by TMA.
 #include "moe/gemm_sm90.cuh"
 
 namespace distkv {
 
 #ifdef __CUDA_ARCH_FEAT_SM90_ALL
 
-namespace many {
+namespace moe_gemm {
 
-// By one thread, which does not wait for where the rows are.
-struct Weights {
+// One thread issues the weight loads, independently of the row index lookups.
+struct WeightProducer {
     static constexpr uint32_t THREAD = 64;
     const ExpertsMany &p;
     const CUtensorMap *map = nullptr;
-    uint32_t first = 0; // feature
+    uint32_t first = 0; // first feature of the tile
 
     __device__ __forceinline__ void begin(const Tile &tile, const Tile &next) {
         const CUtensorMap *const maps = static_cast<const CUtensorMap *>(p.maps);
         map = maps + tile.expert, first = tile.first;
         if (threadIdx.x == THREAD) {
-            prefetch_map(maps + next.expert);
+            prefetch_tensor_map(maps + next.expert);
         }
     }
-    __device__ __forceinline__ void bring(uint32_t in, uint32_t to, uint32_t barrier) const {
+    __device__ __forceinline__ void produce(uint32_t in, uint32_t to, uint32_t barrier) const {
         if (threadIdx.x == THREAD) {
-            barrier_arrive_expect(barrier, 2 * HALF_BYTES);
-            copy_box_2_kept(to + ROWS_BYTES, map, in, first, barrier);
-            copy_box_2_kept(to + ROWS_BYTES + HALF_BYTES, map, in, first + second_half(p), barrier);
+            mbarrier_expect_tx(barrier, 2 * HALF_BYTES);
+            tma_load_2d_cached(to + ROWS_BYTES, map, in, first, barrier);
+            tma_load_2d_cached(to + ROWS_BYTES + HALF_BYTES, map, in, first + second_half(p), barrier);
         }
     }
     __device__ __forceinline__ void arrive(uint32_t barrier) const {
         if (threadIdx.x == THREAD) {
-            barrier_arrive(barrier);
+            mbarrier_arrive(barrier);
         }
     }
 };
 
-struct Copied {
-    static constexpr uint32_t DRAWS = Weights::THREAD, BRING = 96, ARRIVALS = 65, R_BRING = 72, R_MULTIPLY = 216;
+struct TmaRoles {
+    static constexpr uint32_t SCHEDULER_THREAD = WeightProducer::THREAD, PRODUCER_THREADS = 96, ARRIVALS = 65, PRODUCER_REGISTERS = 72, CONSUMER_REGISTERS = 216;
     const ExpertsMany &p;
 
-    template <class F> __device__ __forceinline__ void bring(F f) const {
+    template <class F> __device__ __forceinline__ void produce(F f) const {
         if (threadIdx.x < 64) {
-            f(Rows<64>(p));
-        } else if (threadIdx.x < BRING) {
-            f(Weights{p});
+            f(RowProducer<64>(p));
+        } else if (threadIdx.x < PRODUCER_THREADS) {
+            f(WeightProducer{p});
         }
     }
 };
 
-} // namespace many
+} // namespace moe_gemm
 
 template <class T> __device__ __forceinline__ void experts_many(const ExpertsMany &p) {
     extern __shared__ __align__(1024) uint8_t memory[];
-    __shared__ many::Work work;
-    many::run<T>(p, many::Copied{p}, memory, work);
+    __shared__ moe_gemm::Work work;
+    moe_gemm::run<T>(p, moe_gemm::TmaRoles{p}, memory, work);
 }
 
 #else
 
 template <class T> __device__ __forceinline__ void experts_many(const ExpertsMany &) {
-    __trap(); // built for sm_90a alone
+    __trap(); // requires sm_90a
 }
 
 #endif
 
 } // namespace distkv
 
-// As many blocks as are resident at once, or fewer. 197632 bytes of dynamic shared memory.
+// Entry points.
+// Grid: at most as many thread blocks as can be co-resident. 197632 bytes of dynamic shared memory.
 DISTKV_KERNELS(experts_many, ExpertsMany, 384, 1)

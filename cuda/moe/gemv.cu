@@ -1,19 +1,19 @@
-// Experts of few rows (moe/gemv.cuh), a kernel for each half of their feed-forward.
+// MoE GEMV (moe/gemv.cuh) as two kernels: the gate/up projection and the down projection.
 #include "moe/gemv.cuh"
 
 namespace distkv {
 
-template <class T, bool PACKED = false> __device__ __forceinline__ void experts_gate(const ExpertsFew &p) {
-    using namespace few;
+template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_gate(const ExpertsFew &p) {
+    using namespace moe_gemv;
     extern __shared__ __align__(128) uint8_t memory[];
-    __shared__ List list;
+    __shared__ WorkList list;
     const Slots slots(item_bytes(p), memory, list.barriers);
-    slots.make(p);
-    const bool brings = threadIdx.x / 32 == WARPS;
-    const uint32_t rows = count_of(p.rows);
+    slots.init_barriers(p);
+    const bool is_producer = threadIdx.x / 32 == WARPS;
+    const uint32_t rows = load_count(p.rows);
     begin_kernel();
-    if (brings) {
-        make_list<GROUP<PACKED>>(p, list);
+    if (is_producer) {
+        make_list<GROUP<QUANTIZED>>(p, list);
     } else {
         for (uint32_t place = threadIdx.x; place < rows * p.chosen; place += WARPS * 32) {
             list.rows[place] = uint16_t(p.places[place] / p.chosen);
@@ -22,24 +22,24 @@ template <class T, bool PACKED = false> __device__ __forceinline__ void experts_
     }
     __syncthreads();
     const Items items = gate_items(p, list);
-    if (brings) {
-        Bringer(p).bring(p, items, slots, 2, p.out_features / 2, [](uint32_t) {});
+    if (is_producer) {
+        Producer(p).produce(p, items, slots, 2, p.out_features / 2, [](uint32_t) {});
         return;
     }
-    Member<PACKED> member(p);
-    open_gates<T, GROUP<PACKED>>(p, list, items, slots, member);
+    Consumer<QUANTIZED> consumer(p);
+    gate_up_pass<T, GROUP<QUANTIZED>>(p, list, items, slots, consumer);
 }
 
-template <class T, bool PACKED = false> __device__ __forceinline__ void experts_down(const ExpertsFew &p) {
-    using namespace few;
+template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_down(const ExpertsFew &p) {
+    using namespace moe_gemv;
     extern __shared__ __align__(128) uint8_t memory[];
-    __shared__ List list;
+    __shared__ WorkList list;
     const Slots slots(item_bytes(p), memory, list.barriers);
-    slots.make(p);
-    const Sums sums(p, count_of(p.rows) * p.chosen, memory + p.slots * slots.size);
-    launch_next();
+    slots.init_barriers(p);
+    const Sums sums(p, load_count(p.rows) * p.chosen, memory + p.slots * slots.size);
+    pdl_launch_dependents();
     if (threadIdx.x / 32 == WARPS) {
-        make_list<GROUP<PACKED>>(p, list);
+        make_list<GROUP<QUANTIZED>>(p, list);
     } else {
         for (uint32_t pick = threadIdx.x; pick < sums.picks; pick += WARPS * 32) {
             sums.places[pick] = __ldcg(p.places + pick), sums.shares[pick] = __ldcg(p.shares + pick);
@@ -48,12 +48,12 @@ template <class T, bool PACKED = false> __device__ __forceinline__ void experts_
     __syncthreads();
     const Items items = down_items(p, list.parts, list.count, blockIdx.x);
     if (threadIdx.x / 32 == WARPS) {
-        Bringer(p).bring(p, items, slots, 1, p.out_features, [](uint32_t) {});
+        Producer(p).produce(p, items, slots, 1, p.out_features, [](uint32_t) {});
         return;
     }
-    wait_for_previous();
-    Member<PACKED, 12> member(p);
-    sum_up<T, GROUP<PACKED>>(p, list, items, slots, member, sums);
+    pdl_wait();
+    Consumer<QUANTIZED, 12> consumer(p);
+    down_pass<T, GROUP<QUANTIZED>>(p, list, items, slots, consumer, sums);
 }
 
 template <class T> __device__ __forceinline__ void experts_gate_packed(const ExpertsFew &p) { experts_gate<T, true>(p); }
@@ -61,9 +61,10 @@ template <class T> __device__ __forceinline__ void experts_down_packed(const Exp
 
 } // namespace distkv
 
+// Entry points.
 // Any grid.
-DISTKV_KERNELS(experts_gate, ExpertsFew, distkv::few::THREADS, 1)
-DISTKV_KERNELS(experts_gate_packed, ExpertsFew, distkv::few::THREADS, 1)
-// A block for each `tile` features.
-DISTKV_KERNELS(experts_down, ExpertsFew, distkv::few::THREADS, 1)
-DISTKV_KERNELS(experts_down_packed, ExpertsFew, distkv::few::THREADS, 1)
+DISTKV_KERNELS(experts_gate, ExpertsFew, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_gate_packed, ExpertsFew, distkv::moe_gemv::THREADS, 1)
+// One thread block per `tile` features.
+DISTKV_KERNELS(experts_down, ExpertsFew, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_down_packed, ExpertsFew, distkv::moe_gemv::THREADS, 1)

@@ -1,17 +1,14 @@
-// Feed-forwards of experts for few rows: an expert has a row or two, and the weights' way from
-// memory is the time.
+// MoE GEMV for few rows (decode): an expert gets only a row or two, so reading the weights dominates.
 //
-// So a block has one stream of weights from its beginning to its end, which one warp keeps going.
-// It goes through the experts that have rows, a tile of up to 16 features of each at a time. These
-// are whole and follow each other in memory, as the copy engine is slow with short runs. The other
-// warps are teams, each with a slot for such an item, which waits for no other team. A team's warps
-// go through `in` side by side, and ask for x of their next item while its weights are on their way.
-// Which element of `in` goes where in the matrix unit does not matter, as the rows of x are read
-// alike. Quantised weights (moe/quantized.cuh) come the same way, and are widened in registers.
+// One producer warp per thread block streams weights from start to finish. It visits the experts that have rows, one
+// *item* at a time: up to 16 whole, contiguous features, because TMA is slow on short runs. The consumer warps form
+// independent *teams*, each with one shared-memory slot for an item. A team's warps split K, and load x for their next
+// item while its weights are in flight. The order of K within an MMA does not matter, because x is read in the same
+// order. Quantized weights (moe/quantized.cuh) are loaded the same way and dequantized in registers.
 //
-// `gate`: half of a tile are gates, the other half what belongs to them: a lane has both. `down`:
-// a block has the same features of all experts, and adds up what they make of a row; its weights
-// are on their way while `gate` is still at work.
+// In the gate/up pass, half of an item's features are gates and half the matching up features, so a lane has both. In
+// the down pass, a thread block computes the same features for all experts and sums them per row; its weights are
+// loaded while the gate/up pass is still running.
 #pragma once
 #include "driver/tma.cuh"
 #include "gemm/activation.cuh"
@@ -21,62 +18,62 @@
 
 namespace distkv {
 
-namespace few {
+namespace moe_gemv {
 
-constexpr uint32_t WARPS = EXPERTS_FEW_WARPS; // that multiply; one more brings weights
+constexpr uint32_t WARPS = EXPERTS_FEW_WARPS; // consumers; one more warp is the producer
 constexpr uint32_t THREADS = 32 * (WARPS + 1);
-constexpr uint32_t CHUNK = 32; // elements of `in` that are multiplied at once
-template <bool PACKED> constexpr uint32_t GROUP = PACKED ? 16 : 32; // rows of an expert that are multiplied together
-constexpr uint32_t PLACES = EXPERTS_FEW_PLACES, EXPERTS = 512, ALL = 0xffffffff;
+constexpr uint32_t CHUNK = 32; // elements of K per warp and iteration
+template <bool QUANTIZED> constexpr uint32_t GROUP = QUANTIZED ? 16 : 32; // most rows per pass over the weights
+constexpr uint32_t MAX_PICKS = EXPERTS_FEW_PLACES, EXPERTS = 512, ALL = 0xffffffff;
 
-// Rows of an expert, up to GROUP of them.
-struct Part {
+// Up to GROUP rows of one expert.
+struct RowGroup {
     uint64_t weights;
     const float *bias;
-    uint32_t begin, count; // places
+    uint32_t begin, count; // range of sorted rows
 };
 
-// What the blocks of a launch go through.
-constexpr uint32_t PARTS = EXPERTS + (PLACES - EXPERTS) / GROUP<true>;
-struct List {
-    Part parts[PARTS];
+// Upper bound on the row groups of a launch.
+constexpr uint32_t PARTS = EXPERTS + (MAX_PICKS - EXPERTS) / GROUP<true>;
+struct WorkList {
+    RowGroup parts[PARTS];
     uint32_t count;
-    uint16_t rows[PLACES];          // by place, of `gate`
-    float scales[EXPERTS_FEW_ROWS]; // of x, of `gate`
+    uint16_t rows[MAX_PICKS];       // gate/up pass: the row of x for each sorted row
+    float scales[EXPERTS_FEW_ROWS]; // gate/up pass: 1 / rms of each row of x
     uint64_t barriers[2][WARPS];
-    float sums[2][WARPS][2][8][8]; // of a tile's halves: by feature, then row
+    float sums[2][WARPS][2][8][8]; // [buffer][warp][half of the item][feature][row]
 };
 
-// By one warp, of parts of up to MOST rows. What it is made of is older than the kernel before this one, but newer
-// than what the multiprocessor may still have of the last layer's.
-template <uint32_t MOST> __device__ __forceinline__ void make_list(const ExpertsFew &p, List &list) {
-    constexpr uint32_t AT_ONCE = 4; // of a lane's that are on their way together
+// Builds the list of row groups, with one warp. `first` was written before the previous kernel, but L1 may still hold
+// the previous layer's values, so it is read from L2.
+template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const ExpertsFew &p, WorkList &list) {
+    constexpr uint32_t UNROLL = 4; // loads in flight per lane
     const uint32_t lane = threadIdx.x % 32;
     uint32_t parts = 0;
-    for (uint32_t base = 0; base < p.experts; base += 32 * AT_ONCE) {
-        uint32_t begin[AT_ONCE], end[AT_ONCE];
-        uint64_t weights[AT_ONCE], bias[AT_ONCE];
+    for (uint32_t base = 0; base < p.experts; base += 32 * UNROLL) {
+        uint32_t begin[UNROLL], end[UNROLL];
+        uint64_t weights[UNROLL], bias[UNROLL];
 #pragma unroll
-        for (uint32_t i = 0; i < AT_ONCE; i++) {
+        for (uint32_t i = 0; i < UNROLL; i++) {
             const uint32_t expert = base + i * 32 + lane;
-            const bool there = expert < p.experts;
-            begin[i] = there ? __ldcg(p.first + expert) : 0, end[i] = there ? __ldcg(p.first + expert + 1) : 0;
-            weights[i] = there ? p.weights[2 * expert] : 0, bias[i] = there ? p.weights[2 * expert + 1] : 0;
+            const bool valid = expert < p.experts;
+            begin[i] = valid ? __ldcg(p.first + expert) : 0, end[i] = valid ? __ldcg(p.first + expert + 1) : 0;
+            weights[i] = valid ? p.weights[2 * expert] : 0, bias[i] = valid ? p.weights[2 * expert + 1] : 0;
         }
 #pragma unroll
-        for (uint32_t i = 0; i < AT_ONCE; i++) {
-            const uint32_t own = (end[i] - begin[i] + MOST - 1) / MOST;
-            uint32_t with = own; // those of the lanes before
+        for (uint32_t i = 0; i < UNROLL; i++) {
+            const uint32_t groups = (end[i] - begin[i] + MAX_ROWS - 1) / MAX_ROWS;
+            uint32_t inclusive = groups; // prefix sum over the lanes
             for (uint32_t step = 1; step < 32; step *= 2) {
-                const uint32_t other = __shfl_up_sync(ALL, with, step);
-                with += lane >= step ? other : 0;
+                const uint32_t other = __shfl_up_sync(ALL, inclusive, step);
+                inclusive += lane >= step ? other : 0;
             }
-            for (uint32_t n = 0; n < own; n++) {
-                const uint32_t first = begin[i] + n * MOST;
-                list.parts[parts + with - own + n] = {weights[i], reinterpret_cast<const float *>(bias[i]), first,
-                                                      min(end[i] - first, MOST)};
+            for (uint32_t n = 0; n < groups; n++) {
+                const uint32_t first = begin[i] + n * MAX_ROWS;
+                list.parts[parts + inclusive - groups + n] = {weights[i], reinterpret_cast<const float *>(bias[i]), first,
+                                                              min(end[i] - first, MAX_ROWS)};
             }
-            parts += __shfl_sync(ALL, with, 31);
+            parts += __shfl_sync(ALL, inclusive, 31);
         }
     }
     if (lane == 0) {
@@ -84,70 +81,70 @@ template <uint32_t MOST> __device__ __forceinline__ void make_list(const Experts
     }
 }
 
-// The slots of a block.
+// The shared-memory slots of a thread block, one per team.
 struct Slots {
-    uint32_t full, empty;  // addresses of barriers, one a slot
-    uint32_t memory, size; // bytes of one
+    uint32_t full, empty;  // addresses of the mbarriers, one of each per slot
+    uint32_t memory, size; // base address; bytes per slot
 
     __device__ __forceinline__ Slots(uint32_t size, const void *memory, const uint64_t (&barriers)[2][WARPS])
         : full(shared_address(barriers[0])), empty(shared_address(barriers[1])), memory(shared_address(memory)), size(size) {}
 
-    __device__ __forceinline__ void make(const ExpertsFew &p) const {
+    __device__ __forceinline__ void init_barriers(const ExpertsFew &p) const {
         if (threadIdx.x < p.slots) {
 #if __CUDA_ARCH__ >= 900
-            barrier_init(full + threadIdx.x * 8, 1);
+            mbarrier_init(full + threadIdx.x * 8, 1);
 #else
-            barrier_init(full + threadIdx.x * 8, 32); // a lane's copies arrive by themselves
+            mbarrier_init(full + threadIdx.x * 8, 32); // each lane arrives for its own copies
 #endif
-            barrier_init(empty + threadIdx.x * 8, WARPS / p.slots);
-            barrier_init_done();
+            mbarrier_init(empty + threadIdx.x * 8, WARPS / p.slots);
+            mbarrier_init_fence();
         }
     }
 };
 
 __device__ __forceinline__ uint32_t item_bytes(const ExpertsFew &p) { return p.tile * p.feature_bytes; }
 
-// A block's items: `tiles` of the features of each of `parts`, of which it has every `step`th.
+// A thread block's items: every `step`th (row group, feature tile) pair, with `tiles` tiles per group.
 struct Items {
-    const Part *parts;
+    const RowGroup *parts;
     uint32_t first, end, step, tiles;
 };
 
-// Of an item from feature `first` on.
+// Address of the weights of `item`, starting at feature `first`.
 __device__ __forceinline__ const uint8_t *item_at(const ExpertsFew &p, const Items &items, uint32_t item, uint32_t first) {
     return reinterpret_cast<const uint8_t *>(items.parts[item / items.tiles].weights) + uint64_t(first) * p.feature_bytes;
 }
 
-// The warp that brings weights, an item in `runs`, of which the second begins `features` behind the first; so
-// many there are for each. It asks at the pace of its fair share, as gemm/chain.cu does, but is one item ahead.
-struct Bringer {
-    uint32_t used = 0; // of each slot, whether it was used an odd number of times
+// The producer warp. Loads an item as `runs` contiguous runs (two for gate and up), which are `features` features
+// apart. Like gemm/chain.cuh it paces its loads to its share of the bandwidth, but it may run one item ahead.
+struct Producer {
+    uint32_t used = 0; // mbarrier parity, one bit per slot
     uint32_t due;
 
-    __device__ __forceinline__ explicit Bringer(const ExpertsFew &p) : due(nanoseconds() - pause(p)) {}
+    __device__ __forceinline__ explicit Producer(const ExpertsFew &p) : due(nanoseconds() - pause(p)) {}
     static __device__ __forceinline__ uint32_t pause(const ExpertsFew &p) { return item_bytes(p) / 1024 * p.pace / 1000; }
     __device__ __forceinline__ void await_empty(const Slots &slots, uint32_t slot) const {
-        barrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
+        mbarrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
     }
-    // `make_room(slot)`: until nothing else lies there.
+    // `wait_slot_free(slot)` must block until the slot's memory is not used for anything else.
     template <class F>
-    __device__ __forceinline__ void bring(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
-                                          F make_room);
+    __device__ __forceinline__ void produce(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
+                                            F wait_slot_free);
 };
 
 template <class F>
-__device__ __forceinline__ void Bringer::bring(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs,
-                                               uint32_t features, F make_room) {
-    const uint32_t lane = threadIdx.x % 32, own = p.tile / runs, row = p.feature_bytes;
-    const uint32_t pause = Bringer::pause(p);
+__device__ __forceinline__ void Producer::produce(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs,
+                                                  uint32_t features, F wait_slot_free) {
+    const uint32_t lane = threadIdx.x % 32, run_features = p.tile / runs, row = p.feature_bytes;
+    const uint32_t pause = Producer::pause(p);
     uint32_t slot = 0;
     for (uint32_t item = items.first; item < items.end; item += items.step) {
-        const uint32_t first = item % items.tiles * own, bytes = min(own, features - first) * row;
+        const uint32_t first = item % items.tiles * run_features, bytes = min(run_features, features - first) * row;
         const uint32_t full = slots.full + slot * 8, to = slots.memory + slot * slots.size;
         const uint8_t *const from = item_at(p, items, item, first), *const other = from + uint64_t(features) * row;
-        make_room(slot);
+        wait_slot_free(slot);
         await_empty(slots, slot);
-        __syncwarp(); // before it is full and empty again: who had not looked yet would wait for ever
+        __syncwarp(); // a lane that missed this phase before the slot was refilled and released would hang
         used ^= 1u << slot;
         uint32_t now = nanoseconds();
         while (int32_t(due - now) > 0) {
@@ -156,133 +153,133 @@ __device__ __forceinline__ void Bringer::bring(const ExpertsFew &p, const Items 
         due = now - due > pause ? now : due + pause;
 #if __CUDA_ARCH__ >= 900
         if (lane == 0) {
-            barrier_arrive_expect(full, runs * bytes);
-            copy_run(to, from, bytes, full);
+            mbarrier_expect_tx(full, runs * bytes);
+            tma_load_bulk(to, from, bytes, full);
             if (runs == 2) {
-                copy_run(to + own * row, other, bytes, full);
+                tma_load_bulk(to + run_features * row, other, bytes, full);
             }
         }
 #else
         for (uint32_t at = lane * 16; at < bytes; at += 512) {
-            copy_16(to + at, from + at);
+            cp_async_16(to + at, from + at);
             if (runs == 2) {
-                copy_16(to + own * row + at, other + at);
+                cp_async_16(to + run_features * row + at, other + at);
             }
         }
-        barrier_arrive_copies(full);
+        mbarrier_arrive_cp_async(full);
 #endif
         slot = slot + 1 == p.slots ? 0 : slot + 1;
     }
 }
 
-// N times 8 rows.
+// Compile-time row count, in groups of 8.
 template <uint32_t COUNT> struct Rows {
     static constexpr uint32_t N = COUNT;
 };
 
-// A warp of a team, and x of what it multiplies next: AT_ONCE chunks of N times 8 rows, HELD in all; of 32 rows
-// there are no registers for as many. Warps that are left over have a slot that is not there.
-template <bool PACKED_, uint32_t HELD = 16> struct Member {
-    static constexpr bool PACKED = PACKED_;
-    static constexpr uint32_t RUN = PACKED ? STRIP / 8 : 1; // chunks in which a lane's elements follow each other
-    template <uint32_t N> static constexpr uint32_t AT_ONCE = N == 4 ? HELD / 4 - 1 : PACKED ? (N == 1 ? 12 : 4) : HELD / N;
-    uint32_t team, own, slot; // its warps, which of them this is, and their slot
-    uint32_t parity = 0;      // of what that will hold next
-    uint4 x[HELD];
+// A consumer warp and its prefetched x: UNROLL chunks of N * 8 rows, at most X_CHUNKS in all (fewer with 32 rows, for
+// lack of registers). Warps that belong to no team get an out-of-range slot.
+template <bool QUANTIZED_, uint32_t X_CHUNKS = 16> struct Consumer {
+    static constexpr bool QUANTIZED = QUANTIZED_;
+    static constexpr uint32_t RUN = QUANTIZED ? STRIP / 8 : 1; // chunks over which a lane's elements are contiguous
+    template <uint32_t N> static constexpr uint32_t UNROLL = N == 4 ? X_CHUNKS / 4 - 1 : QUANTIZED ? (N == 1 ? 12 : 4) : X_CHUNKS / N;
+    uint32_t team, rank, slot; // team size, index in the team, the team's slot
+    uint32_t parity = 0;       // of the slot's next full phase
+    uint4 x[X_CHUNKS];
 
-    __device__ __forceinline__ explicit Member(const ExpertsFew &p)
-        : team(WARPS / p.slots), own(threadIdx.x / 32 % team), slot(threadIdx.x / 32 / team) {}
+    __device__ __forceinline__ explicit Consumer(const ExpertsFew &p)
+        : team(WARPS / p.slots), rank(threadIdx.x / 32 % team), slot(threadIdx.x / 32 / team) {}
 
-    // The place in `in` of this lane's elements of a run of chunks.
-    __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + own * RUN) * CHUNK + threadIdx.x % 4 * 8 * RUN; }
-    // For places and rows that are not there the last ones are read, and come to nothing: a branch for each
-    // would have reads wait for each other.
+    // K offset of this lane's elements in the run that starts at `chunk`.
+    __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + rank * RUN) * CHUNK + threadIdx.x % 4 * 8 * RUN; }
+    // Out-of-range K offsets and rows are clamped and their results discarded: a branch per load would serialize the
+    // loads.
     static __device__ __forceinline__ uint32_t inside(const ExpertsFew &p, uint32_t at) { return min(at, p.in_features - 8 * RUN); }
 
-    // Chunks `begin` to `end` of those from `chunk` on. `row_of(place)`: where x of it lies.
+    // Loads chunks `begin` to `end` of x, relative to `chunk`. `row_of(place)` returns the address of a sorted row.
     template <uint32_t N, class RowOf>
-    __device__ __forceinline__ void ask(const ExpertsFew &p, const Part &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
-                                        uint32_t end = AT_ONCE<N>) {
+    __device__ __forceinline__ void load_x(const ExpertsFew &p, const RowGroup &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
+                                           uint32_t end = UNROLL<N>) {
 #pragma unroll
         for (uint32_t t = 0; t < N; t++) {
             const uint16_t *const from = row_of(part.begin + min(t * 8 + threadIdx.x % 32 / 4, part.count - 1));
 #pragma unroll
             for (uint32_t i = begin; i < end; i++) {
-                x[t * AT_ONCE<N> + i] = reinterpret_cast<const uint4 *>(from + inside(p, at(chunk + i / RUN * RUN)))[i % RUN];
+                x[t * UNROLL<N> + i] = reinterpret_cast<const uint4 *>(from + inside(p, at(chunk + i / RUN * RUN)))[i % RUN];
             }
         }
     }
 };
 
-// `MOST`: rows of a part, 8 or GROUP.
-template <uint32_t MOST, class F> __device__ __forceinline__ void by_rows(uint32_t count, F f) {
-    if constexpr (MOST > 8) {
-        if (count <= MOST / 2) {
-            return by_rows<MOST / 2>(count, f);
+// Calls f with the smallest `Rows` that covers `count`. MAX_ROWS is 8 or GROUP.
+template <uint32_t MAX_ROWS, class F> __device__ __forceinline__ void dispatch_rows(uint32_t count, F f) {
+    if constexpr (MAX_ROWS > 8) {
+        if (count <= MAX_ROWS / 2) {
+            return dispatch_rows<MAX_ROWS / 2>(count, f);
         }
     }
-    f(Rows<MOST / 8>());
+    f(Rows<MAX_ROWS / 8>());
 }
 
-// A team's item, times N times 8 rows: c[t][0] and [1] of feature lane / 4 of the first half, the others
-// of the second.
+// Multiplies a team's item by N * 8 rows. c[t][0..2] belong to feature lane / 4 of the item's first half, and
+// c[t][2..4] to the same feature of its second half.
 template <class T, uint32_t N, uint32_t C, class M, class RowOf>
-__device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew &p, const Part &part, const Slots &slots,
-                                              M &member, RowOf row_of) {
-    constexpr uint32_t AT_ONCE = M::template AT_ONCE<N>;
+__device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew &p, const RowGroup &part, const Slots &slots,
+                                              M &consumer, RowOf row_of) {
+    constexpr uint32_t UNROLL = M::template UNROLL<N>;
     const uint32_t lane = threadIdx.x % 32, in = p.in_features, half = p.tile / 2;
-    const uint32_t weights = slots.memory + member.slot * slots.size + min(lane / 4, half - 1) * p.feature_bytes;
-    float other[4] = {}; // of 8 rows: else there is enough to do while a product is on its way
-    // 8 elements of both features, and the ith chunk of x that is held.
-    const auto add = [&](uint32_t i, uint4 a, uint4 b, bool is) {
+    const uint32_t weights = slots.memory + consumer.slot * slots.size + min(lane / 4, half - 1) * p.feature_bytes;
+    float other[4] = {}; // second accumulator for N == 1, to hide MMA latency
+    // Accumulates 8 elements of both features against prefetched chunk i of x.
+    const auto add = [&](uint32_t i, uint4 a, uint4 b, bool in_range) {
         const uint32_t left[4] = {a.x, b.x, a.y, b.y}, right[4] = {a.z, b.z, a.w, b.w};
 #pragma unroll
         for (uint32_t t = 0; t < N; t++) {
-            const uint4 x = is ? member.x[t * AT_ONCE + i] : uint4{0, 0, 0, 0};
-            multiply<T>(c[t], left, x.x, x.y);
-            multiply<T>(N == 1 ? other : c[t], right, x.z, x.w);
+            const uint4 x = in_range ? consumer.x[t * UNROLL + i] : uint4{0, 0, 0, 0};
+            mma<T>(c[t], left, x.x, x.y);
+            mma<T>(N == 1 ? other : c[t], right, x.z, x.w);
         }
     };
-    barrier_wait(slots.full + member.slot * 8, member.parity);
-    if constexpr (M::PACKED) {
+    mbarrier_wait(slots.full + consumer.slot * 8, consumer.parity);
+    if constexpr (M::QUANTIZED) {
         const uint8_t *const feature = static_cast<const uint8_t *>(__cvta_shared_to_generic(weights));
         with_strip<T>(p.coding, [&](auto strip) {
-            for (uint32_t chunk = 0; chunk * member.team * CHUNK < in; chunk += AT_ONCE) {
+            for (uint32_t chunk = 0; chunk * consumer.team * CHUNK < in; chunk += UNROLL) {
 #pragma unroll
-                for (uint32_t i = 0; i < AT_ONCE; i += M::RUN) {
-                    const uint32_t its = (chunk + i) / M::RUN * member.team + member.own;
-                    if (its * PACKED_CHUNK < in) {
+                for (uint32_t i = 0; i < UNROLL; i += M::RUN) {
+                    const uint32_t quant_chunk = (chunk + i) / M::RUN * consumer.team + consumer.rank;
+                    if (quant_chunk * QUANT_CHUNK < in) {
                         decltype(strip) a, b;
-                        a.read(p.coding, feature, its, lane % 4), b.read(p.coding, feature + half * p.feature_bytes, its, lane % 4);
+                        a.read(p.coding, feature, quant_chunk, lane % 4), b.read(p.coding, feature + half * p.feature_bytes, quant_chunk, lane % 4);
 #pragma unroll
                         for (uint32_t word = 0; word < M::RUN; word++) {
-                            add(i + word, a.widen(p.coding, word), b.widen(p.coding, word), true);
+                            add(i + word, a.dequantize(p.coding, word), b.dequantize(p.coding, word), true);
                         }
-                        if ((chunk + AT_ONCE + i) * member.team * CHUNK < in) {
-                            member.template ask<N>(p, part, chunk + AT_ONCE, row_of, i, i + M::RUN);
+                        if ((chunk + UNROLL + i) * consumer.team * CHUNK < in) {
+                            consumer.template load_x<N>(p, part, chunk + UNROLL, row_of, i, i + M::RUN);
                         }
                     }
                 }
             }
         });
     } else {
-        for (uint32_t chunk = 0; chunk * member.team * CHUNK < in; chunk += AT_ONCE) {
+        for (uint32_t chunk = 0; chunk * consumer.team * CHUNK < in; chunk += UNROLL) {
             if (chunk > 0) {
-                member.template ask<N>(p, part, chunk, row_of);
+                consumer.template load_x<N>(p, part, chunk, row_of);
             }
 #pragma unroll
-            for (uint32_t i = 0; i < AT_ONCE; i++) {
-                if (i % 4 == 0 && (chunk + i) * member.team * CHUNK >= in) {
+            for (uint32_t i = 0; i < UNROLL; i++) {
+                if (i % 4 == 0 && (chunk + i) * consumer.team * CHUNK >= in) {
                     break;
                 }
-                const uint32_t at = member.at(chunk + i), from = weights + M::inside(p, at) * 2;
+                const uint32_t at = consumer.at(chunk + i), from = weights + M::inside(p, at) * 2;
                 add(i, shared_load_4(from), shared_load_4(from + half * p.feature_bytes), at < in);
             }
         }
     }
     __syncwarp();
     if (lane == 0) {
-        barrier_arrive(slots.empty + member.slot * 8);
+        mbarrier_arrive(slots.empty + consumer.slot * 8);
     }
 #pragma unroll
     for (uint32_t i = 0; i < 4; i++) {
@@ -290,77 +287,77 @@ __device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew
     }
 }
 
-// The warps that multiply take a block's items in turn. `row_of(place)`: as above; `done(part, tile, place,
-// feature, a, b)`: what came of a feature of each half.
-template <class T, uint32_t MOST, class M, class RowOf, class Done>
-__device__ __forceinline__ void go_through(const ExpertsFew &p, List &list, const Items &items, const Slots &slots, M &member,
-                                           RowOf row_of, Done done) {
-    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, first = member.slot * member.team, step = p.slots * items.step;
-    uint32_t turn = 0;
-    const auto ask = [&](uint32_t item) {
+// Consumer loop: the teams take the thread block's items round-robin. Calls `done(part, tile, place, feature, a, b)`
+// with the results for one feature of each half of an item.
+template <class T, uint32_t MAX_ROWS, class M, class RowOf, class Done>
+__device__ __forceinline__ void consume(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
+                                        RowOf row_of, Done done) {
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, first = consumer.slot * consumer.team, step = p.slots * items.step;
+    uint32_t buffer = 0;
+    const auto load_x = [&](uint32_t item) {
         if (item < items.end) {
-            const Part part = items.parts[item / items.tiles];
-            by_rows<MOST>(part.count, [&](auto rows) { member.template ask<decltype(rows)::N>(p, part, 0, row_of); });
+            const RowGroup part = items.parts[item / items.tiles];
+            dispatch_rows<MAX_ROWS>(part.count, [&](auto rows) { consumer.template load_x<decltype(rows)::N>(p, part, 0, row_of); });
         }
     };
-    uint32_t item = member.slot < p.slots ? items.first + member.slot * items.step : items.end;
-    ask(item);
+    uint32_t item = consumer.slot < p.slots ? items.first + consumer.slot * items.step : items.end;
+    load_x(item);
     for (; item < items.end; item += step) {
-        const Part part = items.parts[item / items.tiles];
-        float c[MOST / 8][4] = {};
-        by_rows<MOST>(part.count, [&](auto rows) { multiply_item<T, decltype(rows)::N>(c, p, part, slots, member, row_of); });
+        const RowGroup part = items.parts[item / items.tiles];
+        float c[MAX_ROWS / 8][4] = {};
+        dispatch_rows<MAX_ROWS>(part.count, [&](auto rows) { multiply_item<T, decltype(rows)::N>(c, p, part, slots, consumer, row_of); });
 #pragma unroll
-        for (uint32_t t = 0; t < MOST / 8; t++) {
+        for (uint32_t t = 0; t < MAX_ROWS / 8; t++) {
             if (t * 8 < part.count) {
 #pragma unroll
                 for (uint32_t i = 0; i < 4; i++) {
-                    list.sums[turn][warp][i / 2][lane / 4][lane % 4 * 2 + i % 2] = c[t][i];
+                    list.sums[buffer][warp][i / 2][lane / 4][lane % 4 * 2 + i % 2] = c[t][i];
                 }
-                named_wait(1 + member.slot, member.team * 32);
-                for (uint32_t i = member.own * 32 + lane; i < 64; i += member.team * 32) {
+                named_sync(1 + consumer.slot, consumer.team * 32);
+                for (uint32_t i = consumer.rank * 32 + lane; i < 64; i += consumer.team * 32) {
                     const uint32_t feature = i % 8, row = i / 8;
                     if (t * 8 + row < part.count && feature < p.tile / 2) {
                         float sums[2] = {};
-                        for (uint32_t w = first; w < first + member.team; w++) {
-                            sums[0] += list.sums[turn][w][0][feature][row], sums[1] += list.sums[turn][w][1][feature][row];
+                        for (uint32_t w = first; w < first + consumer.team; w++) {
+                            sums[0] += list.sums[buffer][w][0][feature][row], sums[1] += list.sums[buffer][w][1][feature][row];
                         }
                         done(part, item % items.tiles, part.begin + t * 8 + row, feature, sums[0], sums[1]);
                     }
                 }
-                turn ^= 1; // who writes there next has waited for all that read it
+                buffer ^= 1; // the next writer of this buffer has synchronized with all its readers
             }
         }
-        ask(item + step);
-        member.parity ^= 1;
+        load_x(item + step);
+        consumer.parity ^= 1;
     }
 }
 
-// What the sums of each row's features are still to be multiplied by.
-__device__ __forceinline__ void scale_rows(const ExpertsFew &p, List &list, uint32_t rows) {
+// Computes each row's 1 / rms, which is applied after the matmul.
+__device__ __forceinline__ void scale_rows(const ExpertsFew &p, WorkList &list, uint32_t rows) {
     for (uint32_t row = threadIdx.x / 32; row < rows; row += WARPS) {
         float sum = 0.0f;
         for (uint32_t i = threadIdx.x % 32; p.squares != nullptr && i < p.in_features / 32; i += 32) {
             sum += p.squares[row * (p.in_features / 32) + i];
         }
-        sum = lanes_sum(sum);
+        sum = warp_reduce_sum(sum);
         list.scales[row] = p.squares != nullptr ? rsqrtf(sum / float(p.in_features) + p.eps) : 1.0f;
     }
 }
 
-__device__ __forceinline__ Items gate_items(const ExpertsFew &p, const List &list) {
+__device__ __forceinline__ Items gate_items(const ExpertsFew &p, const WorkList &list) {
     const uint32_t half = p.tile / 2, tiles = (p.out_features / 2 + half - 1) / half;
     return {list.parts, blockIdx.x, list.count * tiles, gridDim.x, tiles};
 }
 
-template <class T, uint32_t MOST, class M>
-__device__ __forceinline__ void open_gates(const ExpertsFew &p, List &list, const Items &items, const Slots &slots, M &member) {
+template <class T, uint32_t MAX_ROWS, class M>
+__device__ __forceinline__ void gate_up_pass(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer) {
     const uint32_t outs = p.out_features / 2, half = p.tile / 2;
     const auto row_of = [&](uint32_t place) {
         return static_cast<const uint16_t *>(p.x) + uint64_t(list.rows[place]) * p.in_features;
     };
-    go_through<T, MOST>(p, list, items, slots, member, row_of,
-                  [&](const Part &part, uint32_t tile, uint32_t place, uint32_t own, float gate, float up) {
-                      const uint32_t out = tile * half + own;
+    consume<T, MAX_ROWS>(p, list, items, slots, consumer, row_of,
+                  [&](const RowGroup &part, uint32_t tile, uint32_t place, uint32_t feature, float gate, float up) {
+                      const uint32_t out = tile * half + feature;
                       if (out < outs) {
                           const float scale = list.scales[list.rows[place]];
                           gate = gate * scale + (part.bias != nullptr ? part.bias[out] : 0.0f);
@@ -370,50 +367,50 @@ __device__ __forceinline__ void open_gates(const ExpertsFew &p, List &list, cons
                   });
 }
 
-// What a block has behind its slots: what became of each place, and for each pick its place and its share.
+// Scratch of the down pass, after the slots: the outputs per sorted row, and each pick's sorted row and routing weight.
 struct Sums {
     uint32_t picks;
-    float *made;
+    float *outputs;
     uint32_t *places;
     float *shares;
 
-    __device__ __forceinline__ Sums(const ExpertsFew &p, uint32_t picks, uint8_t *behind)
-        : picks(picks), made(reinterpret_cast<float *>(behind)), places(reinterpret_cast<uint32_t *>(made + picks * p.tile)),
+    __device__ __forceinline__ Sums(const ExpertsFew &p, uint32_t picks, uint8_t *scratch)
+        : picks(picks), outputs(reinterpret_cast<float *>(scratch)), places(reinterpret_cast<uint32_t *>(outputs + picks * p.tile)),
           shares(reinterpret_cast<float *>(places + picks)) {}
 };
 
-__device__ __forceinline__ Items down_items(const ExpertsFew &p, const Part *parts, uint32_t count, uint32_t tile) {
+__device__ __forceinline__ Items down_items(const ExpertsFew &p, const RowGroup *parts, uint32_t count, uint32_t tile) {
     const uint32_t tiles = (p.out_features + p.tile - 1) / p.tile;
     return {parts, tile, count * tiles, tiles, tiles};
 }
 
-// A tile of the features, of all experts.
-template <class T, uint32_t MOST, class M>
-__device__ __forceinline__ void sum_up(const ExpertsFew &p, List &list, const Items &items, const Slots &slots, M &member,
-                                       const Sums &sums) {
+// Down projection of one feature tile for all experts, then the weighted sum into the residual stream.
+template <class T, uint32_t MAX_ROWS, class M>
+__device__ __forceinline__ void down_pass(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
+                                          const Sums &sums) {
     const uint32_t half = p.tile / 2, first = items.first * p.tile;
     const auto row_of = [&](uint32_t place) { return static_cast<const uint16_t *>(p.x) + uint64_t(place) * p.in_features; };
-    go_through<T, MOST>(p, list, items, slots, member, row_of,
-                  [&](const Part &part, uint32_t, uint32_t place, uint32_t own, float a, float b) {
-                      const uint32_t out = first + own;
+    consume<T, MAX_ROWS>(p, list, items, slots, consumer, row_of,
+                  [&](const RowGroup &part, uint32_t, uint32_t place, uint32_t feature, float a, float b) {
+                      const uint32_t out = first + feature;
                       a += part.bias != nullptr && out < p.out_features ? part.bias[out] : 0.0f;
                       b += part.bias != nullptr && out + half < p.out_features ? part.bias[out + half] : 0.0f;
-                      sums.made[place * p.tile + own] = a, sums.made[place * p.tile + own + half] = b;
+                      sums.outputs[place * p.tile + feature] = a, sums.outputs[place * p.tile + feature + half] = b;
                   });
-    named_wait(WARPS + 1, WARPS * 32);
+    named_sync(WARPS + 1, WARPS * 32);
     for (uint32_t i = threadIdx.x; i < sums.picks / p.chosen * p.tile; i += WARPS * 32) {
         const uint32_t row = i / p.tile, at = i % p.tile;
         if (first + at < p.out_features) {
             float *const out = static_cast<float *>(p.out) + uint64_t(row) * p.out_features + first + at;
             float sum = 0.0f;
             for (uint32_t pick = row * p.chosen; pick < (row + 1) * p.chosen; pick++) {
-                sum += sums.shares[pick] * sums.made[sums.places[pick] * p.tile + at];
+                sum += sums.shares[pick] * sums.outputs[sums.places[pick] * p.tile + at];
             }
-            atomicAdd(out, sum); // nobody else adds to it, but so nobody waits for what is there
+            atomicAdd(out, sum); // no contention; the atomic avoids waiting for a load
         }
     }
 }
 
-} // namespace few
+} // namespace moe_gemv
 
 } // namespace distkv

@@ -1,24 +1,25 @@
-// How a row chooses its experts.
+// MoE top-k routing.
 #pragma once
 #include "driver/rows.cuh"
 
 namespace distkv {
 
-// By a warp, as a Route or an ExpertsFew says: lane l has the scores of experts l, l + 32 and so on, HELD of them at
-// most. A lane then has the row's nth: `found(n, expert, weight)`, ascending by expert.
+// Selects a row's experts with one warp. P is `Route` or `MoeGemv`. Lane l holds the scores of experts l, l + 32, and
+// so on, at most HELD. Each selected expert is reported by one lane as `found(n, expert, weight)`, where n is its rank
+// by expert index.
 template <uint32_t HELD, class P, class Found>
-__device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found found) {
-    const uint32_t lane = threadIdx.x % 32, all = ~0u;
-    // By what they are weighted, and by what they are chosen.
-    float score[HELD], merit[HELD];
+__device__ __forceinline__ void select_experts(const P &p, uint32_t row, Found found) {
+    const uint32_t lane = threadIdx.x % 32, ones = ~0u;
+    // `score` gives the routing weight; `rank_score` decides the selection.
+    float score[HELD], rank_score[HELD];
     float largest = -INFINITY;
-    // All is asked for before any of it is looked at.
+    // Issue all loads before using any.
     float bias[HELD];
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
         const uint32_t expert = min(i * 32 + lane, p.experts - 1);
         score[i] = p.scores[uint64_t(row) * p.experts + expert];
-        bias[i] = p.bias != nullptr ? p.bias[expert] : 0.0f, merit[i] = p.correction != nullptr ? p.correction[expert] : 0.0f;
+        bias[i] = p.bias != nullptr ? p.bias[expert] : 0.0f, rank_score[i] = p.correction != nullptr ? p.correction[expert] : 0.0f;
     }
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
@@ -33,11 +34,11 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
     }
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
-        merit[i] += score[i];
+        rank_score[i] += score[i];
     }
 #pragma unroll
     for (uint32_t step = 16; step > 0; step /= 2) {
-        largest = fmaxf(largest, __shfl_xor_sync(all, largest, step));
+        largest = fmaxf(largest, __shfl_xor_sync(ones, largest, step));
     }
     float sum = 0.0f;
     if (p.logistic == 0) {
@@ -47,17 +48,17 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
             sum += score[i];
         }
     }
-    sum = p.logistic != 0 ? 1.0f : lanes_sum(sum);
+    sum = p.logistic != 0 ? 1.0f : warp_reduce_sum(sum);
 
-    // What is chosen by, as numbers in the same order. What is not a number is the worst, but there: the
-    // row shows it by its weight.
+    // Map `rank_score` to integers with the same order. NaN ranks last but remains selectable, and then propagates
+    // through the routing weight.
     uint32_t order[HELD];
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
-        const uint32_t bits = __float_as_uint(merit[i] == merit[i] ? merit[i] + 0.0f : -INFINITY);
-        order[i] = i * 32 + lane < p.experts ? bits ^ (bits >> 31 != 0 ? all : 0x80000000) : 0;
+        const uint32_t bits = __float_as_uint(rank_score[i] == rank_score[i] ? rank_score[i] + 0.0f : -INFINITY);
+        order[i] = i * 32 + lane < p.experts ? bits ^ (bits >> 31 != 0 ? ones : 0x80000000) : 0;
     }
-    uint32_t picked = 0; // the pick of this lane's number
+    uint32_t picked = 0; // lane n holds the nth selected expert
 #pragma unroll 1
     for (uint32_t n = 0; n < p.chosen; n++) {
         uint32_t best = 0;
@@ -65,12 +66,12 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
         for (uint32_t i = 0; i < HELD; i++) {
             best = max(best, order[i]);
         }
-        uint32_t expert = all;
+        uint32_t expert = ones;
 #pragma unroll
         for (uint32_t i = HELD; i-- > 0;) {
             expert = order[i] == best ? i * 32 + lane : expert;
         }
-        expert = __reduce_min_sync(all, best == __reduce_max_sync(all, best) ? expert : all);
+        expert = __reduce_min_sync(ones, best == __reduce_max_sync(ones, best) ? expert : ones);
 #pragma unroll
         for (uint32_t i = 0; i < HELD; i++) {
             order[i] = i * 32 + lane == expert ? 0 : order[i];
@@ -78,16 +79,16 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
         picked = n == lane ? expert : picked;
     }
     float weight = 0.0f;
-    uint32_t before = 0; // picks of experts that come first
+    uint32_t before = 0; // selected experts with a lower index
 #pragma unroll
     for (uint32_t i = 0; i < HELD; i++) {
-        const float its = __shfl_sync(all, score[i], picked % 32);
-        const uint32_t taken = __ballot_sync(all, order[i] == 0);
-        weight = lane < p.chosen && picked / 32 == i ? its : weight;
+        const float value = __shfl_sync(ones, score[i], picked % 32);
+        const uint32_t taken = __ballot_sync(ones, order[i] == 0);
+        weight = lane < p.chosen && picked / 32 == i ? value : weight;
         before += __popc(i < picked / 32 ? taken : i == picked / 32 ? taken & ((1u << picked % 32) - 1) : 0);
     }
     if (p.normalised != 0) {
-        sum = lanes_sum(weight);
+        sum = warp_reduce_sum(weight);
     }
     if (lane < p.chosen) {
         const float scale = p.scales != nullptr ? p.scale * p.scales[picked] : p.scale;
@@ -95,20 +96,20 @@ __device__ __forceinline__ void choose_experts(const P &p, uint32_t row, Found f
     }
 }
 
-// Where the picks of up to 32 rows lie, whose choosers (a bit a row) of up to EXPERTS experts are known: those
-// of one expert together, in the order of the rows. `firsts` [EXPERTS + 1]: where each expert's begin. By a warp.
-template <uint32_t EXPERTS> __device__ __forceinline__ void order_picks(const uint32_t *choosers, uint32_t *firsts) {
+// Computes each expert's first sorted row, `firsts` [EXPERTS + 1], from the bitmasks of the up to 32 rows routed to it.
+// Called by one warp.
+template <uint32_t EXPERTS> __device__ __forceinline__ void expert_offsets(const uint32_t *row_masks, uint32_t *firsts) {
     const uint32_t lane = threadIdx.x % 32;
     uint32_t before = 0;
     for (uint32_t base = 0; base < EXPERTS; base += 32) {
-        const uint32_t own = __popc(choosers[base + lane]);
-        uint32_t with = own;
+        const uint32_t count = __popc(row_masks[base + lane]);
+        uint32_t inclusive = count;
         for (uint32_t step = 1; step < 32; step *= 2) {
-            const uint32_t other = __shfl_up_sync(0xffffffff, with, step);
-            with += lane >= step ? other : 0;
+            const uint32_t other = __shfl_up_sync(0xffffffff, inclusive, step);
+            inclusive += lane >= step ? other : 0;
         }
-        firsts[base + lane] = before + with - own;
-        before += __shfl_sync(0xffffffff, with, 31);
+        firsts[base + lane] = before + inclusive - count;
+        before += __shfl_sync(0xffffffff, inclusive, 31);
     }
     if (lane == 0) {
         firsts[EXPERTS] = before;

@@ -1,11 +1,11 @@
-// The likeliest token of each row of logits, where nothing else is asked for.
+// Greedy sampling: the argmax of each row of logits.
 #include "driver/cluster.cuh"
 #include "driver/rows.cuh"
 #include "sampling/token_key.cuh"
 
 namespace distkv {
 
-// `at` counts from the row's start.
+// `begin` and `end` are token indices.
 template <uint32_t W>
 __device__ __forceinline__ void scan(const float *logits, uint32_t begin, uint32_t end, Best &best) {
 #pragma unroll 4
@@ -21,17 +21,16 @@ __device__ __forceinline__ void scan(const float *logits, uint32_t begin, uint32
 
 } // namespace distkv
 
-// A cluster along x a row; rows along y, perhaps several one after another.
+// Grid: one cluster per row along x; rows are strided over y.
 extern "C" __global__ void __launch_bounds__(1024) argmax(const __grid_constant__ distkv::Argmax p) {
     using namespace distkv;
     __shared__ uint64_t found[2];
     const uint32_t rows = begin_kernel(p.rows), rank = cluster_rank(), blocks = cluster_blocks();
-    uint32_t turn = 0;
-    for (uint32_t row = blockIdx.y; row < rows; row += gridDim.y, turn ^= 1) {
+    uint32_t phase = 0;
+    for (uint32_t row = blockIdx.y; row < rows; row += gridDim.y, phase ^= 1) {
         const float *logits = p.logits + uint64_t(row) * p.stride;
         const bool wide = is_aligned(logits);
-        // Whole runs of four for each block; what is left of the last run is
-        // the last block's.
+        // Each thread block takes whole vectors of four logits; the last one also takes the remainder.
         const uint32_t share = ((p.vocab + blocks - 1) / blocks + 3) / 4 * 4;
         const uint32_t begin = min(rank * share, p.vocab), end = min(begin + share, p.vocab);
         Best best;
@@ -44,13 +43,13 @@ extern "C" __global__ void __launch_bounds__(1024) argmax(const __grid_constant_
         }
         const uint64_t key = block_max(best.key());
         if (threadIdx.x == 0) {
-            found[turn] = key;
+            found[phase] = key;
         }
         cluster_sync();
         if (rank == 0 && threadIdx.x < 32) {
             uint64_t key = 0;
             for (uint32_t peer = threadIdx.x; peer < blocks; peer += 32) {
-                const uint64_t other = read_peer(&found[turn], peer);
+                const uint64_t other = read_peer(&found[phase], peer);
                 key = other > key ? other : key;
             }
             key = warp_max(key);

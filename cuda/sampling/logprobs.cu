@@ -1,5 +1,4 @@
-// Log-probabilities of the distribution before temperature and truncation: of
-// the chosen token and of the likeliest ones.
+// Log-probabilities of the sampled token and of the most likely tokens, before temperature and truncation.
 #include "driver/cluster.cuh"
 #include "driver/rows.cuh"
 #include "sampling/token_key.cuh"
@@ -7,15 +6,15 @@
 
 namespace distkv {
 
-// Most alternatives a row may ask for.
+// Upper limit of `top_logprobs`.
 constexpr uint32_t MAX_TOP = 20;
-constexpr uint32_t NOT_ASKED = ~0u;
-constexpr uint32_t MAX_BLOCKS = 16; // a cluster
+constexpr uint32_t NOT_REQUESTED = ~0u;
+constexpr uint32_t MAX_BLOCKS = 16; // per cluster
 
-// A thread's share of a row's logits, the same whenever it is walked.
+// A thread block's slice of a row of logits. `each` always gives a thread the same tokens.
 struct Share {
     const float *logits;
-    uint32_t begin, whole, end; // runs of four up to `whole`
+    uint32_t begin, whole, end; // vectorized up to `whole`
 
     __device__ __forceinline__ Share(const float *logits, uint32_t vocab, uint32_t rank, uint32_t blocks)
         : logits(logits) {
@@ -42,13 +41,13 @@ struct Share {
     }
 };
 
-// Block 0 of the cluster: the `count` largest of what the blocks have found, in
-// order, each thread one key. All its threads call.
-__device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint32_t count, double normaliser,
-                                          const uint64_t *own, uint32_t blocks) {
+// Merges the thread blocks' top lists into the row's top `count`; each thread ranks one key. Called by all threads of
+// cluster rank 0.
+__device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint32_t count, double normalizer,
+                                          const uint64_t *local_top, uint32_t blocks) {
     __shared__ uint64_t all[MAX_BLOCKS * MAX_TOP];
     for (uint32_t i = threadIdx.x; i < blocks * count; i += blockDim.x) {
-        all[i] = read_peer(own + i % count, i / count);
+        all[i] = read_peer(local_top + i % count, i / count);
     }
     __syncthreads();
     for (uint32_t i = threadIdx.x; i < blocks * count; i += blockDim.x) {
@@ -57,10 +56,10 @@ __device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint3
         for (uint32_t j = 0; j < blocks * count; j++) {
             before += all[j] > key ? 1 : 0;
         }
-        // A block with fewer tokens ends its list with zeros.
+        // A thread block with fewer tokens pads its list with zeros.
         if (key != 0 && before < count) {
             p.top_tokens[row * MAX_TOP + before] = key_token(key);
-            p.top[row * MAX_TOP + before] = float(double(key_logit(key)) - normaliser);
+            p.top[row * MAX_TOP + before] = float(double(key_logit(key)) - normalizer);
         }
     }
 }
@@ -100,8 +99,7 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
     if (threadIdx.x == 0) {
         mass = sum;
     }
-    // The block's own largest, one after another: only the thread that held the
-    // last one looks for its next.
+    // Extract this thread block's top keys one at a time. Only the thread that held the last one rescans its tokens.
     for (uint32_t i = 0; i < count; i++) {
         const uint64_t next = block_max(candidate);
         if (threadIdx.x == 0) {
@@ -120,27 +118,26 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     sum = warp_sum(lane < blocks ? read_peer(&mass, lane) : 0);
-    const double normaliser = double(max) + log(double(sum) / double(MASS_OF_ONE));
+    const double normalizer = double(max) + log(double(sum) / double(MASS_OF_ONE));
     if (threadIdx.x == 0) {
         const uint32_t token = p.tokens[row];
-        p.chosen[row] = token < p.vocab ? float(double(share.logits[token]) - normaliser) : NAN;
+        p.chosen[row] = token < p.vocab ? float(double(share.logits[token]) - normalizer) : NAN;
     }
     if (count > 0) {
-        merge_top(p, row, count, normaliser, top, blocks);
+        merge_top(p, row, count, normalizer, top, blocks);
     }
 }
 
 } // namespace distkv
 
-// A cluster of up to MAX_BLOCKS along x a row; rows along y, perhaps several one
-// after another.
+// Grid: one cluster of up to MAX_BLOCKS per row along x; rows are strided over y.
 extern "C" __global__ void __launch_bounds__(1024) logprobs(const __grid_constant__ distkv::Logprobs p) {
     using namespace distkv;
     const uint32_t rows = begin_kernel(p.rows), rank = cluster_rank(), blocks = cluster_blocks();
     for (uint32_t row = blockIdx.y; row < rows; row += gridDim.y) {
-        if (p.counts[row] != NOT_ASKED) {
+        if (p.counts[row] != NOT_REQUESTED) {
             logprobs_row(p, row, rank, blocks);
-            // No block goes on, or ends, while another reads what it found.
+            // No thread block may continue or exit while a peer reads its shared memory.
             cluster_sync();
         }
     }

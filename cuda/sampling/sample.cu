@@ -1,12 +1,10 @@
-// A token a row: bias, penalties, temperature, min_p, top_k, top_p, a draw. What
-// is chosen, and in which order ties and sums are taken, is what
-// src/model/sampler does; this file says how it is found without a sort.
+// Sort-free sampling of one token per row: logit bias, penalties, temperature, min_p, top_k, top_p, then the draw. The
+// result, including tie-breaking and summation order, matches src/model/sampler.
 //
-// Every truncation keeps a prefix of the tokens in one order: heavier first, of
-// equals the smaller token. So each is the same question, "where in that order
-// do count or mass reach this much", answered digit by digit over the bits of
-// the weights, by histograms. A small set is drawn from in that order too (once
-// more the same question); a large one in the order of the vocabulary.
+// Every truncation keeps a prefix of the tokens in *weight order*: higher weight first, ties by lower token id. So each
+// reduces to finding where the cumulative count or probability mass reaches a threshold, which is a radix select over
+// the bits of the weights. A small candidate set is also sampled in weight order (another radix select); a large one in
+// vocabulary order.
 #include "driver/cluster.cuh"
 #include "driver/rows.cuh"
 #include "sampling/token_key.cuh"
@@ -14,22 +12,21 @@
 
 namespace distkv {
 
-// Below this a temperature is greedy.
+// Temperatures below this mean greedy sampling.
 constexpr float GREEDY_BELOW = 1e-5f;
-// A nucleus of at most this many tokens is drawn from in the order of weights.
+// A nucleus of at most this many tokens is sampled in weight order.
 constexpr uint64_t SORTED_NUCLEUS = 512;
-// Digits of a key, highest first: its exponent and two bits more, then sevens.
+// Radix digits of a weight key, most significant first: the exponent and two more bits, then 7 bits at a time.
 constexpr uint32_t BINS = 256, FIRST_SHIFT = 21, DIGIT_BITS = 7, DIGITS = 1 << DIGIT_BITS;
 constexpr uint32_t NO_TOKEN = ~0u;
-// A logit that is not to be chosen: lower than any that is only held back, and finite
-// whatever penalties make of it.
-constexpr float NEVER = -1.0e36f;
+// Logit of a token that the mask forbids: below any logit that is merely biased down, yet finite after penalties.
+constexpr float MASKED_LOGIT = -1.0e36f;
 
 struct Histogram {
     uint64_t mass[BINS];
     uint32_t count[BINS];
 
-    // All threads.
+    // Called by all threads.
     __device__ __forceinline__ void clear() {
         for (uint32_t i = threadIdx.x; i < BINS; i += blockDim.x) {
             mass[i] = 0;
@@ -37,7 +34,7 @@ struct Histogram {
         }
     }
 
-    // A 64-bit sum in two words: 32 bits is what shared memory adds by itself.
+    // The 64-bit sum uses two 32-bit atomics, because shared memory has no native 64-bit add.
     __device__ __forceinline__ void add(uint32_t bin, uint64_t more) {
         uint32_t *words = reinterpret_cast<uint32_t *>(&mass[bin]);
         const uint32_t low = uint32_t(more), before = atomicAdd(words, low);
@@ -49,13 +46,13 @@ struct Histogram {
     }
 };
 
-// A place in the order of weights: the `ties` tokens with key >> shift == prefix,
-// all of one weight. Before them come `count` tokens of `mass`.
-struct Place {
+// A position in weight order: the `ties` tokens with key >> shift == prefix, which all have the same weight. They are
+// preceded by `count` tokens with a total of `mass`.
+struct Cutoff {
     uint64_t mass, tie_mass;
     uint32_t count, prefix, shift, ties;
 
-    // Ties until the mass from the top reaches `need`, which it does among them.
+    // Number of tied tokens needed for the cumulative mass to reach `need`, which must fall within them.
     __device__ __forceinline__ uint64_t ties_to(uint64_t need) const {
         return (need - mass + tie_mass - 1) / tie_mass;
     }
@@ -63,49 +60,47 @@ struct Place {
 };
 
 struct Shared {
-    // What the cluster's blocks read of each other is there twice: between the
-    // reading of one and its next use lies the exchange of the other.
+    // Read by peer thread blocks, so double-buffered: a cluster barrier separates reading a buffer from reusing it.
     Histogram digit[2];
     uint64_t key[2], sum[2];
     uint32_t token[2];
-    // The whole row by first digit, in each block.
+    // The whole row's histogram of first digits and its totals, replicated in each thread block.
     Histogram first;
     uint64_t mass;
     uint32_t count;
-    // The block's own.
+    // Private to the thread block.
     uint64_t warp_mass[32];
     uint32_t warp_count[32];
-    Place place;
+    Cutoff cutoff;
 };
 
-// A block's slice of one row, and what all the cluster's blocks do with theirs
-// together: every member is called by all threads of the cluster.
+// A thread block's slice of one row. The methods are collective: all threads of the cluster must call them.
 struct Slice {
     float *item;    // logits, then weights
     uint32_t begin; // its first token
     uint32_t count;
     uint32_t rank, blocks;
-    uint32_t turn;
+    uint32_t phase;
     Shared &shared;
 
-    // Makes what was written for this turn readable to all; returns the turn.
+    // Publishes the current buffers to the cluster and switches buffers. Returns the index of the published ones.
     __device__ __forceinline__ uint32_t exchange() {
-        const uint32_t now = turn;
+        const uint32_t now = phase;
         cluster_sync();
-        turn ^= 1;
+        phase ^= 1;
         return now;
     }
 
     __device__ __forceinline__ uint64_t largest(uint64_t key) {
         key = block_max(key);
         if (threadIdx.x == 0) {
-            shared.key[turn] = key;
+            shared.key[phase] = key;
         }
         const uint32_t now = exchange(), lane = threadIdx.x % 32;
         return warp_max(lane < blocks ? read_peer(&shared.key[now], lane) : 0);
     }
 
-    // `allowed`: a bit a token, or null.
+    // `allowed`: one bit per token, or null.
     template <uint32_t W>
     __device__ __forceinline__ void copy(const float *logits, const uint32_t *allowed, uint32_t from, uint32_t to, Best &best) {
 #pragma unroll 4
@@ -117,7 +112,7 @@ struct Slice {
                 for (uint32_t j = 0; j < W; j++) {
                     const uint32_t token = begin + i + j;
                     best.poison += x[j] * 0.0f;
-                    x[j] = allowed[token / 32] >> token % 32 & 1 ? x[j] : NEVER;
+                    x[j] = allowed[token / 32] >> token % 32 & 1 ? x[j] : MASKED_LOGIT;
                 }
             }
             store(item + i, x);
@@ -128,8 +123,8 @@ struct Slice {
         }
     }
 
-    // Copies the slice of a row's logits; applies the row's mask and entries to the copy.
-    // The key of the slice's largest.
+    // Copies this slice of the row's logits and applies the mask, biases and penalties. Returns the key of the largest
+    // logit that this thread saw.
     __device__ __forceinline__ uint64_t take(const Sample &p, uint32_t r, const SampleRow &row) {
         const float *logits = p.logits + uint64_t(r) * p.stride;
         const uint32_t *allowed = row.mask != 0 ? p.masks + uint64_t(row.mask - 1) * ((p.vocab + 31) / 32) : nullptr;
@@ -156,7 +151,7 @@ struct Slice {
             }
         }
         __syncthreads();
-        // A row that was not finite stays so, whatever was added to it.
+        // A row with a non-finite logit stays flagged, whatever was added to it.
         Best changed;
         changed.poison = best.poison;
         for (uint32_t i = threadIdx.x; i < count; i += blockDim.x) {
@@ -165,10 +160,10 @@ struct Slice {
         return changed.key();
     }
 
-    // Logits to weights; with `counted` also the row's histogram by first digit.
-    __device__ __forceinline__ void weigh(float max, const SampleRow &row, bool counted) {
+    // Turns logits into weights and applies min_p. With `counted`, also builds the histogram of first digits.
+    __device__ __forceinline__ void compute_weights(float max, const SampleRow &row, bool counted) {
         const float scale = __fdiv_rn(1.0f, row.temperature);
-        shared.digit[turn].clear();
+        shared.digit[phase].clear();
         __syncthreads();
         for (uint32_t i = threadIdx.x * 4; i < count; i += blockDim.x * 4) {
             float x[4];
@@ -176,10 +171,10 @@ struct Slice {
 #pragma unroll
             for (uint32_t j = 0; j < 4; j++) {
                 x[j] = weight_exp(__fmul_rn(__fsub_rn(x[j], max), scale));
-                // The slice ends with zeros up to a whole run.
+                // Pad the slice with zeros to a whole vector.
                 x[j] = x[j] < row.min_p || i + j >= count ? 0.0f : x[j];
                 if (counted && has_mass(x[j])) {
-                    shared.digit[turn].add(weight_key(x[j]) >> FIRST_SHIFT, mass_of(x[j]));
+                    shared.digit[phase].add(weight_key(x[j]) >> FIRST_SHIFT, mass_of(x[j]));
                 }
             }
             store(item + i, x);
@@ -191,12 +186,12 @@ struct Slice {
         uint64_t mass;
         uint32_t tokens;
         gather(BINS, exchange(), mass, tokens);
-        // A thread reads back only what it has written, but for the sums.
+        // Except for the totals, each thread reads back only the bin that it wrote.
         if (threadIdx.x < BINS) {
             shared.first.mass[threadIdx.x] = mass;
             shared.first.count[threadIdx.x] = tokens;
         }
-        before(BINS, mass, tokens);
+        exclusive_scan(BINS, mass, tokens);
         if (threadIdx.x == BINS - 1) {
             shared.mass = mass + shared.first.mass[BINS - 1];
             shared.count = tokens + shared.first.count[BINS - 1];
@@ -204,8 +199,7 @@ struct Slice {
         __syncthreads();
     }
 
-    // The cluster's sum of this thread's bin, which is the threadIdx.x-th from
-    // the highest.
+    // Sums this thread's bin over the cluster. Thread 0 has the highest bin.
     __device__ __forceinline__ void gather(uint32_t bins, uint32_t now, uint64_t &mass, uint32_t &tokens) const {
         mass = 0;
         tokens = 0;
@@ -218,8 +212,8 @@ struct Slice {
         }
     }
 
-    // From bins, one a thread, to the sum of those of the threads before.
-    __device__ __forceinline__ void before(uint32_t bins, uint64_t &mass, uint32_t &tokens) {
+    // Exclusive prefix sum of `mass` and `tokens` over the bins, one per thread.
+    __device__ __forceinline__ void exclusive_scan(uint32_t bins, uint64_t &mass, uint32_t &tokens) {
         const uint32_t warp = threadIdx.x / 32;
         if (threadIdx.x < bins) {
             const uint64_t mass_to = warp_prefix(mass);
@@ -240,88 +234,87 @@ struct Slice {
         }
     }
 
-    // Narrows `place` to the bin in which count or mass reach `need`, given the
-    // bins inside it, one a thread, the highest first.
+    // Refines `cutoff` by one digit, to the bin in which the count or mass reaches `need`. Each thread passes one bin,
+    // highest first.
     __device__ __forceinline__ void narrow(uint32_t bins, uint64_t mass, uint32_t tokens, bool by_count, uint64_t need,
-                                           uint32_t digit_bits, Place &place) {
+                                           uint32_t digit_bits, Cutoff &cutoff) {
         const uint64_t bin_mass = mass;
         const uint32_t bin_tokens = tokens;
-        before(bins, mass, tokens);
-        mass += place.mass;
-        tokens += place.count;
+        exclusive_scan(bins, mass, tokens);
+        mass += cutoff.mass;
+        tokens += cutoff.count;
         const uint64_t from = by_count ? tokens : mass, size = by_count ? bin_tokens : bin_mass;
         if (threadIdx.x < bins && from < need && need <= from + size) {
             const uint32_t digit = bins - 1 - threadIdx.x;
-            const uint32_t prefix = place.prefix << digit_bits | digit;
-            shared.place = {mass, bin_mass, tokens, prefix, place.shift - digit_bits, bin_tokens};
+            const uint32_t prefix = cutoff.prefix << digit_bits | digit;
+            shared.cutoff = {mass, bin_mass, tokens, prefix, cutoff.shift - digit_bits, bin_tokens};
         }
         __syncthreads();
-        place = shared.place;
+        cutoff = shared.cutoff;
     }
 
-    // Where count or mass, from the heaviest token on, reach `need`, which is
-    // from 1 to what the row has.
-    __device__ __forceinline__ Place seek(bool by_count, uint64_t need) {
+    // Radix select: finds where the cumulative count or mass, in weight order, reaches `need` (from 1 to the row's
+    // total).
+    __device__ __forceinline__ Cutoff seek(bool by_count, uint64_t need) {
         uint64_t mass = 0;
         uint32_t tokens = 0;
         if (threadIdx.x < BINS) {
             mass = shared.first.mass[threadIdx.x];
             tokens = shared.first.count[threadIdx.x];
         }
-        Place place{0, 0, 0, 0, FIRST_SHIFT + 8, 0};
-        narrow(BINS, mass, tokens, by_count, need, 8, place);
-        while (place.shift > 0 && place.ties > 1) {
-            const uint32_t shift = place.shift - DIGIT_BITS;
-            shared.digit[turn].clear();
+        Cutoff cutoff{0, 0, 0, 0, FIRST_SHIFT + 8, 0};
+        narrow(BINS, mass, tokens, by_count, need, 8, cutoff);
+        while (cutoff.shift > 0 && cutoff.ties > 1) {
+            const uint32_t shift = cutoff.shift - DIGIT_BITS;
+            shared.digit[phase].clear();
             __syncthreads();
             for (uint32_t i = threadIdx.x * 4; i < count; i += blockDim.x * 4) {
                 float x[4];
                 load(item + i, x);
 #pragma unroll
                 for (uint32_t j = 0; j < 4; j++) {
-                    if (has_mass(x[j]) && weight_key(x[j]) >> place.shift == place.prefix) {
-                        shared.digit[turn].add(weight_key(x[j]) >> shift & (DIGITS - 1), mass_of(x[j]));
+                    if (has_mass(x[j]) && weight_key(x[j]) >> cutoff.shift == cutoff.prefix) {
+                        shared.digit[phase].add(weight_key(x[j]) >> shift & (DIGITS - 1), mass_of(x[j]));
                     }
                 }
             }
             gather(DIGITS, exchange(), mass, tokens);
-            narrow(DIGITS, mass, tokens, by_count, need, DIGIT_BITS, place);
+            narrow(DIGITS, mass, tokens, by_count, need, DIGIT_BITS, cutoff);
         }
-        place.tie_mass /= place.ties;
-        return place;
+        cutoff.tie_mass /= cutoff.ties;
+        return cutoff;
     }
 
-    // The first token, in the order of the vocabulary, at which the sum of
-    // `measure(weight, token)` reaches `need(sum over all)`: `found(token)` is
-    // called by one thread of the cluster.
+    // Finds the first token in vocabulary order at which the cumulative `measure(weight, token)` reaches
+    // `need_of(total)`. One thread of the cluster calls `found(token)`.
     template <class M, class N, class F>
     __device__ __forceinline__ void find(M measure, N need_of, F found) {
         const uint32_t warps = blockDim.x / 32, warp = threadIdx.x / 32, lane = threadIdx.x % 32;
         const uint32_t segment = ((count + warps - 1) / warps + 31) / 32 * 32;
         const uint32_t from = min(warp * segment, count), to = min(from + segment, count);
-        uint64_t mine = 0;
+        uint64_t warp_total = 0;
         for (uint32_t i = from + lane; i < to; i += 32) {
-            mine += measure(item[i], begin + i);
+            warp_total += measure(item[i], begin + i);
         }
-        mine = warp_sum(mine);
+        warp_total = warp_sum(warp_total);
         if (lane == 0) {
-            shared.warp_mass[warp] = mine;
+            shared.warp_mass[warp] = warp_total;
         }
         __syncthreads();
         const uint64_t other = lane < warps ? shared.warp_mass[lane] : 0;
         uint64_t sum = warp_sum(other), left = warp_sum(lane < warp ? other : 0);
         if (threadIdx.x == 0) {
-            shared.sum[turn] = sum;
+            shared.sum[phase] = sum;
         }
         const uint32_t now = exchange();
         const uint64_t peer = lane < blocks ? read_peer(&shared.sum[now], lane) : 0;
         sum = warp_sum(peer);
         left += warp_sum(lane < rank ? peer : 0);
         const uint64_t need = need_of(sum);
-        if (left >= need || need > left + mine) {
+        if (left >= need || need > left + warp_total) {
             return;
         }
-        // One warp of the cluster walks through its segment.
+        // Only the warp whose segment contains the token gets here.
         for (uint32_t i = from; i < to; i += 32) {
             const uint64_t here = i + lane < to ? measure(item[i + lane], begin + i + lane) : 0;
             const uint64_t reached = left + warp_prefix(here);
@@ -336,26 +329,25 @@ struct Slice {
         }
     }
 
-    // The tie-th token of those at `place`, from 1 on.
+    // Finds tied token number `tie` (counting from 1) at `cutoff`.
     template <class F>
-    __device__ __forceinline__ void find_tie(const Place &place, uint64_t tie, F found) {
+    __device__ __forceinline__ void find_tie(const Cutoff &cutoff, uint64_t tie, F found) {
         const auto ties = [&](float x, uint32_t) -> uint64_t {
-            return has_mass(x) && weight_key(x) >> place.shift == place.prefix ? 1 : 0;
+            return has_mass(x) && weight_key(x) >> cutoff.shift == cutoff.prefix ? 1 : 0;
         };
         find(ties, [=](uint64_t) { return tie; }, found);
     }
 
-    // Draws in the order of the vocabulary among the tokens before `place` and
-    // the first `taken` at it.
+    // Samples in vocabulary order from the tokens before `cutoff` and its first `taken` ties.
     template <class F>
-    __device__ __forceinline__ void draw_before(const Place &place, uint64_t taken, uint64_t need, F found) {
+    __device__ __forceinline__ void sample_before(const Cutoff &cutoff, uint64_t taken, uint64_t need, F found) {
         uint32_t last = NO_TOKEN;
-        if (taken < place.ties) {
-            const uint32_t now = turn ^ 1;
+        if (taken < cutoff.ties) {
+            const uint32_t now = phase ^ 1;
             if (threadIdx.x == 0) {
                 shared.token[now] = NO_TOKEN;
             }
-            find_tie(place, taken, [&](uint32_t token) { shared.token[now] = token; });
+            find_tie(cutoff, taken, [&](uint32_t token) { shared.token[now] = token; });
             exchange();
             for (uint32_t peer = 0; peer < blocks; peer++) {
                 last = min(last, read_peer(&shared.token[now], peer));
@@ -365,23 +357,23 @@ struct Slice {
             if (!has_mass(x)) {
                 return 0;
             }
-            const uint32_t prefix = weight_key(x) >> place.shift;
-            return prefix > place.prefix || (prefix == place.prefix && token <= last) ? mass_of(x) : 0;
+            const uint32_t prefix = weight_key(x) >> cutoff.shift;
+            return prefix > cutoff.prefix || (prefix == cutoff.prefix && token <= last) ? mass_of(x) : 0;
         };
         find(kept, [=](uint64_t) { return need; }, found);
     }
 
-    // Draws among the kept tokens; after `weigh` with its histogram.
+    // Applies top_k and top_p, then samples. Requires the histogram from `compute_weights`.
     template <class F>
-    __device__ __forceinline__ void draw_truncated(const SampleRow &row, F found) {
+    __device__ __forceinline__ void sample_truncated(const SampleRow &row, F found) {
         uint64_t kept = shared.mass;
         bool by_weight = row.top_k > 0;
-        // Tokens without mass are never drawn: k of them or fewer is all.
+        // Tokens with zero mass are never sampled, so top_k has no effect unless more than k tokens have mass.
         if (by_weight && row.top_k < shared.count) {
-            const Place place = seek(true, row.top_k);
-            kept = place.mass_with(row.top_k - place.count);
+            const Cutoff cutoff = seek(true, row.top_k);
+            kept = cutoff.mass_with(row.top_k - cutoff.count);
         }
-        Place end;
+        Cutoff end;
         uint64_t taken = 0;
         if (row.top_p < 1.0f) {
             const uint64_t need = uint64_t(ceil(double(kept) * double(row.top_p)));
@@ -390,19 +382,19 @@ struct Slice {
             kept = end.mass_with(taken);
             by_weight = by_weight || end.count + taken <= SORTED_NUCLEUS;
         }
-        const uint64_t need = part_of(kept, row.unit) + 1;
+        const uint64_t need = scale_by_uniform(kept, row.unit) + 1;
         if (by_weight) {
-            const Place place = seek(false, need);
-            find_tie(place, place.ties_to(need), found);
+            const Cutoff cutoff = seek(false, need);
+            find_tie(cutoff, cutoff.ties_to(need), found);
         } else {
-            draw_before(end, taken, need, found);
+            sample_before(end, taken, need, found);
         }
     }
 };
 
-// `room` is in shared memory, or the row's in p.weights is used.
+// The weights are stored in `buffer` (shared memory) if SHARED, else in the row's part of p.weights.
 template <bool SHARED>
-__device__ __forceinline__ void sample(const Sample &p, float *room) {
+__device__ __forceinline__ void sample(const Sample &p, float *buffer) {
     __shared__ Shared shared;
     const uint32_t rows = begin_kernel(p.rows), rank = cluster_rank(), blocks = cluster_blocks();
     const uint32_t share = ((p.vocab + blocks - 1) / blocks + 3) / 4 * 4;
@@ -410,8 +402,8 @@ __device__ __forceinline__ void sample(const Sample &p, float *room) {
     Slice slice{nullptr, begin, count, rank, blocks, 0, shared};
     for (uint32_t r = blockIdx.y; r < rows; r += gridDim.y) {
         const SampleRow row = p.params[r];
-        slice.item = SHARED ? room : p.weights + uint64_t(r) * ((p.vocab + 3) / 4 * 4);
-        // The row before may still be being read.
+        slice.item = SHARED ? buffer : p.weights + uint64_t(r) * ((p.vocab + 3) / 4 * 4);
+        // The previous row may still be being read.
         __syncthreads();
         const uint64_t key = slice.largest(slice.take(p, r, row));
         if (rank == 0 && threadIdx.x == 0) {
@@ -425,12 +417,12 @@ __device__ __forceinline__ void sample(const Sample &p, float *room) {
         }
         const auto found = [&](uint32_t token) { p.tokens[r] = p.chosen[r] = token; };
         const bool truncated = row.top_k > 0 || row.top_p < 1.0f;
-        slice.weigh(key_logit(key), row, truncated);
+        slice.compute_weights(key_logit(key), row, truncated);
         if (truncated) {
-            slice.draw_truncated(row, found);
+            slice.sample_truncated(row, found);
         } else {
             const auto mass = [](float x, uint32_t) { return mass_of(x); };
-            slice.find(mass, [&](uint64_t sum) { return part_of(sum, row.unit) + 1; }, found);
+            slice.find(mass, [&](uint64_t sum) { return scale_by_uniform(sum, row.unit) + 1; }, found);
         }
     }
     cluster_sync();
@@ -438,15 +430,14 @@ __device__ __forceinline__ void sample(const Sample &p, float *room) {
 
 } // namespace distkv
 
-// A cluster along x a row; rows along y, perhaps several one after another.
-// Shared memory for a block's share of a row: ((vocab / blocks, rounded up) + 3)
-// / 4 * 16 bytes.
+// Grid: one cluster per row along x; rows are strided over y. Dynamic shared memory for a thread block's slice:
+// (ceil(vocab / blocks) + 3) / 4 * 16 bytes.
 extern "C" __global__ void __launch_bounds__(1024) sample(const __grid_constant__ distkv::Sample p) {
-    extern __shared__ float4 room[];
-    distkv::sample<true>(p, reinterpret_cast<float *>(room));
+    extern __shared__ float4 buffer[];
+    distkv::sample<true>(p, reinterpret_cast<float *>(buffer));
 }
 
-// The same with the weights in global memory: one block a row, any device.
+// Fallback with the weights in global memory: one thread block per row, on any GPU.
 extern "C" __global__ void __launch_bounds__(1024) sample_global(const __grid_constant__ distkv::Sample p) {
     distkv::sample<false>(p, nullptr);
 }

@@ -1,18 +1,17 @@
-// A logit and its token in one integer, whose order is theirs: the larger logit
-// first, of equals the smaller token.
+// Packs a logit and its token id into one integer key. A larger key has the larger logit or, on a tie, the lower id.
 #pragma once
 #include <cuda_runtime.h>
 #include <stdint.h>
 
 namespace distkv {
 
-// What the sampler says of a row, bit by bit.
-constexpr uint32_t FLAG_NOT_FINITE = 1; // a logit is infinite or not a number
+// Bits of a row's `flags` output.
+constexpr uint32_t FLAG_NOT_FINITE = 1; // a logit is infinite or NaN
 
-// Above every key: the row holds a value that is not finite.
+// Larger than every key; marks a row with a non-finite logit.
 constexpr uint64_t NOT_FINITE = ~uint64_t(0);
 
-// Unsigned order of the result is the order of finite x; -0 and 0 are equal.
+// Maps finite floats to unsigned integers with the same order. -0 and 0 are equal.
 __device__ __forceinline__ uint32_t ordered(float x) {
     const uint32_t bits = __float_as_uint(x + 0.0f);
     return bits & 0x80000000 ? ~bits : bits | 0x80000000;
@@ -26,12 +25,12 @@ __device__ __forceinline__ uint64_t token_key(float logit, uint32_t token) {
     return uint64_t(ordered(logit)) << 32 | uint32_t(~token);
 }
 
-// 0, the token of a row of `NOT_FINITE`, is at least a token.
+// `NOT_FINITE` maps to token 0, which is a valid id.
 __device__ __forceinline__ uint32_t key_token(uint64_t key) { return ~uint32_t(key); }
 
 __device__ __forceinline__ float key_logit(uint64_t key) { return from_ordered(uint32_t(key >> 32)); }
 
-// The largest of the logits that a thread has seen, in the order of tokens.
+// A thread's running argmax. Tokens must be visited in ascending order, so that the lowest id wins a tie.
 struct Best {
     float logit = -INFINITY;
     uint32_t token = 0;
@@ -45,7 +44,7 @@ struct Best {
         }
     }
 
-    // 0 where nothing was seen.
+    // Returns 0 if the thread saw no logit.
     __device__ __forceinline__ uint64_t key() const {
         if (poison != poison) {
             return NOT_FINITE;
@@ -63,7 +62,7 @@ __device__ __forceinline__ uint64_t warp_max(uint64_t key) {
     return key;
 }
 
-// Largest of the block's keys; all threads call and all get it.
+// Maximum over the thread block. All threads must call it, and all get the result.
 __device__ __forceinline__ uint64_t block_max(uint64_t key) {
     __shared__ uint64_t parts[32];
     key = warp_max(key);

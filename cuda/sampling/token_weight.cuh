@@ -1,8 +1,7 @@
-// The weight of a token in a draw, as an f32 and in fixed point.
+// A token's sampling weight (unnormalized probability) as an f32, and its *mass*: the weight in fixed point.
 //
-// The f32 arithmetic is that of src/model/sampler/choose.rs, operation by
-// operation, so both devices see the same weights, floors and ties. Sums are of
-// integers, so they do not depend on the order that threads come in.
+// The f32 arithmetic matches src/model/sampler operation by operation, so the CPU and the GPU get the same weights,
+// thresholds and ties. Masses are integers, so their sums do not depend on thread order.
 #pragma once
 #include <cuda_runtime.h>
 #include <stdint.h>
@@ -28,18 +27,18 @@ __device__ __forceinline__ float weight_exp(float x) {
     return x > -87.0f ? __fmul_rn(e, scale) : 0.0f;
 }
 
-// Weights are at most 1, a row has at most 2^18 of them: a row's sum stays below
-// 2^62, and what 2^-44 cuts off is below 1e-8 of it.
+// 2^44. Weights are at most 1 and a row has at most 2^18, so its total mass is at most 2^62, and truncation loses about
+// 1e-8 of it at most.
 constexpr float MASS_OF_ONE = 17592186044416.0f;
 __device__ __forceinline__ uint64_t mass_of(float weight) { return __float2ull_rz(weight * MASS_OF_ONE); }
 
-// Weights that have a mass, numbered in their order.
-constexpr uint32_t LEAST_BITS = (127 - 44) << 23;
-__device__ __forceinline__ bool has_mass(float weight) { return __float_as_uint(weight) >= LEAST_BITS; }
-__device__ __forceinline__ uint32_t weight_key(float weight) { return __float_as_uint(weight) - LEAST_BITS; }
+// The smallest weight with a nonzero mass. `weight_key` numbers the weights from there in ascending order.
+constexpr uint32_t MIN_WEIGHT_BITS = (127 - 44) << 23;
+__device__ __forceinline__ bool has_mass(float weight) { return __float_as_uint(weight) >= MIN_WEIGHT_BITS; }
+__device__ __forceinline__ uint32_t weight_key(float weight) { return __float_as_uint(weight) - MIN_WEIGHT_BITS; }
 
-// Whole part of total * unit / 2^53.
-__device__ __forceinline__ uint64_t part_of(uint64_t total, uint64_t unit) {
+// floor(total * unit / 2^53).
+__device__ __forceinline__ uint64_t scale_by_uniform(uint64_t total, uint64_t unit) {
     return __umul64hi(total, unit) << 11 | (total * unit) >> 53;
 }
 
@@ -51,7 +50,7 @@ __device__ __forceinline__ uint64_t warp_sum(uint64_t x) {
     return x;
 }
 
-// Sum of this lane's and all lower lanes' values.
+// Inclusive prefix sum over the warp.
 template <class I>
 __device__ __forceinline__ I warp_prefix(I x) {
 #pragma unroll

@@ -1,6 +1,5 @@
-// Sequences whose keys and values lie in a pool, and plain attention to them, for the
-// tests of attention's kernels. cuda/api.h, to_float and from_float, E4m3 and kv_offset
-// are there before.
+// Random paged sequences and a reference attention, for the attention kernel tests. Include it after cuda/api.h and the
+// definitions of to_float, from_float, E4m3 and kv_offset.
 #pragma once
 #include <cmath>
 #include <cstdio>
@@ -13,9 +12,9 @@ namespace distkv {
 
 struct Sequences {
     uint32_t d, kv_heads, group, tokens, window, pairs, blocks = 0;
-    uint32_t spread = 1; // blocks of these heads that one of the pool has room for
+    uint32_t spread = 1; // as in cuda/api.h
     bool interleaved, normed, fp8 = false;
-    // The rows' own keys and values are not in the pool, and nothing of a row is turned.
+    // True: the kernel applies norm and RoPE and appends the rows' KV. False: that KV is already in the pool.
     bool own = true;
     std::vector<Slot> slots;
     std::vector<Seq> seqs;
@@ -29,7 +28,7 @@ struct Sequences {
     const float *norm_of_q() const { return normed ? q_norm.data() : nullptr; }
     const float *norm_of_k() const { return normed ? k_norm.data() : nullptr; }
 
-    // A sequence of so many rows, the first at `position`.
+    // Adds a sequence of `count` rows, the first at `position`.
     void add(uint32_t position, uint32_t count = 1) {
         const uint32_t first = pages.size(), row = rows(), end = position + count;
         const bool sparse = one_in(3);
@@ -46,7 +45,7 @@ struct Sequences {
         seqs.push_back({row, count, position, first, uint32_t(pages.size()) - first});
     }
 
-    // Numbers for all that there is; NaN where no token lies.
+    // Fills all inputs with random values, and the pool's unused slots with NaN.
     void fill() {
         pool.assign(size_t(blocks) * spread * 2 * kv_heads * tokens * d * (fp8 ? 1 : 2), 0xff);
         for (const Page &page : pages)
@@ -56,9 +55,9 @@ struct Sequences {
         if (own)
             clear_own(pool);
         qkv.resize(rows() * (group + 2) * kv_heads * d);
-        const float loud = !own && one_in(3) ? 40 : 1; // few weights count, and the maximum moves by much
+        const float magnitude = !own && one_in(3) ? 40 : 1; // 40: a peaked softmax with large jumps of the maximum
         for (Element &x : qkv)
-            x = from_float<Element>(noise() * loud);
+            x = from_float<Element>(noise() * magnitude);
         for (std::vector<float> *some : {&table, &q_norm, &k_norm}) {
             some->resize(some == &table ? rows() * pairs * 2 : d);
             for (float &x : *some)
@@ -66,7 +65,7 @@ struct Sequences {
         }
     }
 
-    // As if the rows' own keys and values had not come yet.
+    // Overwrites the rows' own KV with NaN, as before the append.
     void clear_own(std::vector<uint8_t> &pool) const {
         for (const Slot &slot : slots)
             for (uint32_t i = 0; i < 2 * kv_heads; i++)
@@ -92,7 +91,7 @@ struct Sequences {
             memcpy(&pool[at * 2], &rounded, 2);
     }
 
-    // A head of a row, rounded.
+    // One head of a QKV row, after norm, RoPE and rounding if `own`.
     std::vector<double> head(uint32_t row, uint32_t index) const {
         const bool key = index >= heads() && index < heads() + kv_heads, value = index >= heads() + kv_heads;
         const float *norm = value ? nullptr : key ? norm_of_k() : norm_of_q();
@@ -117,7 +116,7 @@ struct Sequences {
         return x;
     }
 
-    // The pool with the rows' own keys and values.
+    // The expected pool after the append.
     std::vector<uint8_t> filled() const {
         std::vector<uint8_t> all = pool;
         for (uint32_t i = 0; own && i < rows() * 2 * kv_heads; i++) {
@@ -129,22 +128,21 @@ struct Sequences {
         return all;
     }
 
-    // Whether `got` is the pool as it should be afterwards; a number may be rounded the
-    // other way.
+    // Checks `got` against `filled()`, allowing for rounding differences.
     bool is_filled(const std::vector<uint8_t> &got) const {
         const std::vector<uint8_t> want = filled();
         for (size_t i = 0; i < pool.size() / (fp8 ? 1 : 2); i++) {
             const float a = get(got, i), b = get(want, i);
             if (!(fabsf(a - b) <= 0.01f * fabsf(b) + 1e-5f || (a != a && b != b)))
-                return fail("an element of the pool", a, b);
+                return fail("pool element", a, b);
         }
         return true;
     }
 
-    // Whether this is attention; `worst` becomes the distance of o, if that is more. Of
-    // sequences with `rows_at_least` rows times heads of a group, if not of all.
-    bool attends(const std::vector<Element> &o, const std::vector<float> &lse, float scale, double &worst,
-                 uint32_t rows_at_least = 0) const {
+    // Checks (o, lse) against the reference, and raises `worst` to the relative error of o. Skips sequences with rows *
+    // group < `rows_at_least`.
+    bool matches_reference(const std::vector<Element> &o, const std::vector<float> &lse, float scale, double &worst,
+                           uint32_t rows_at_least = 0) const {
         const std::vector<uint8_t> all = filled();
         double apart = 0, length = 0;
         for (const Seq &seq : seqs)
@@ -178,7 +176,7 @@ struct Sequences {
             }
         const double error = length == 0 ? 0 : sqrt(apart / length);
         worst = max(worst, error);
-        return error < 1e-2 || fail("the distance of o", error, 0);
+        return error < 1e-2 || fail("relative error of o", error, 0);
     }
 };
 

@@ -1,4 +1,4 @@
-// Random cases.
+// Random inputs and the main loop of the seeded tests.
 #pragma once
 #include <cstdio>
 #include <cstdlib>
@@ -9,8 +9,8 @@
 
 using Element = __nv_bfloat16;
 
-static std::mt19937 choices;
-static uint32_t pick(uint32_t from, uint32_t below) { return from + choices() % (below - from); }
+static std::mt19937 case_rng;
+static uint32_t pick(uint32_t from, uint32_t below) { return from + case_rng() % (below - from); }
 static bool one_in(uint32_t n) { return pick(0, n) == 0; }
 static float noise() { return float(pick(0, 20001)) / 10000.0f - 1.0f; }
 
@@ -22,21 +22,21 @@ static std::vector<Element> elements(size_t count, float scale) {
 }
 
 static bool fail(const char *what, double got, double want) {
-    printf("%s is %g, not %g\n", what, got, want);
+    printf("%s: got %g, expected %g\n", what, got, want);
     return false;
 }
 
-// CASES [SEED] on the command line: so many cases from that seed on.
+// Command line: CASES [SEED]. Runs CASES consecutive seeds, starting at SEED.
 static int run_cases(int count, char **words, bool (*check)(uint32_t seed, double &worst)) {
     const uint32_t cases = atoi(words[1]), first = count > 2 ? atoi(words[2]) : 1;
     double worst = 0;
     for (uint32_t seed = first; seed < first + cases; seed++) {
-        choices.seed(seed);
+        case_rng.seed(seed);
         if (!check(seed, worst)) {
-            printf("seed %u\n", seed);
+            printf("failed with seed %u\n", seed);
             return 1;
         }
     }
-    printf("%u cases, o within %.1e\n", cases, worst);
+    printf("%u cases passed, largest error %.1e\n", cases, worst);
     return 0;
 }

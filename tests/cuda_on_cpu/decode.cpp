@@ -1,8 +1,8 @@
-// Decode attention (cuda/attention/decode_plan.cu, attention/decode.cu, attention/decode_merge.cu) on a GPU
-// of fibers (gpu.h) beside plain attention: random sequences, windows, pools and rings.
+// Decode attention (cuda/attention/decode{_plan,,_merge}.cu) on the emulator (gpu.h), compared with the reference for
+// random sequences, windows, pools and ring sizes.
 //
 //     decode CASES [SEED]
-#include "matrix.h"
+#include "warp.h"
 
 #include "attention/decode.cu"
 #include "attention/decode_merge.cu"
@@ -22,7 +22,7 @@ struct Case : Sequences {
         narrow = one_in(2), group = pick(1, narrow ? 9 : 17), window = one_in(3) ? pick(1, 200) : 0;
         own = false, normed = false, interleaved = false, pairs = d / 2, spread = one_in(3) ? 2 : 1;
         grid = pick(1, 6), slots_of_ring = pick(2, 6);
-        const bool shared = one_in(4); // many parts of one sequence, which are joined otherwise than few
+        const bool shared = one_in(4); // one sequence in many parts, for `merge_slices`
         if (shared) {
             grid = pick(8, 70), kv_heads = 1, group = pick(1, 5), window = 0;
             add(pick(500, 4000), 1);
@@ -32,7 +32,7 @@ struct Case : Sequences {
             add(one_in(8) ? 0 : pick(0, one_in(3) ? 600 : 150), count);
         }
         fill();
-        // As compute/src/device/cuda/attention/tiles.rs has it.
+        // Box shape, chosen like compute/src/device/cuda/attention/tiles.rs does.
         together = 1, box_rows = tokens % 64 == 0 ? 64 : tokens % 32 == 0 ? 32 : 16;
         if (64 % tokens == 0) {
             for (together = 8; kv_heads % together != 0 || together > 64 / tokens;)
@@ -50,7 +50,7 @@ static CUtensorMap map_of(const Case &c, const std::vector<uint8_t> &pool) {
     return map;
 }
 
-// What kernels are given; outlives their fibers.
+// Kernel arguments; static so that they outlive the fibers.
 static DecodePlan plan;
 static Decode decode_arguments;
 static DecodeJoin join_arguments;
@@ -63,7 +63,7 @@ template <class K, uint32_t D> void run(const Case &c, uint64_t seed) {
 
 static bool check(uint32_t seed, double &worst) {
     const Case c;
-    printf("seed %u: %u heads, %u of kv, of %u, %s, blocks of %u, window %u, %u blocks, %u slots:", seed, c.heads(), c.kv_heads, c.d,
+    printf("seed %u: %u heads, %u KV heads, dim %u, %s, page size %u, window %u, grid %u, %u slots:", seed, c.heads(), c.kv_heads, c.d,
            c.fp8 ? "fp8" : "bf16", c.tokens, c.window, c.grid, c.slots_of_ring);
     for (const Seq &seq : c.seqs)
         printf(" %u at %u", seq.rows, seq.position);
@@ -89,7 +89,7 @@ static bool check(uint32_t seed, double &worst) {
                         c.kv_heads, c.tokens, c.window, c.box_rows, c.together, c.slots_of_ring, scale,
                         (c.heads() + 2 * c.kv_heads) * c.d, c.spread, seed % 3 == 0};
     gpu::previous = [&] { qkv = c.qkv, pool = c.pool; };
-    if (decode_arguments.beside) // the kernel before is of other rows
+    if (decode_arguments.beside) // the previous kernel handles other rows
         gpu::previous();
     if (c.fp8)
         c.d == 64 ? run<E4m3, 64>(c, seed * 3 + 1) : run<E4m3, 128>(c, seed * 3 + 1);
@@ -97,15 +97,15 @@ static bool check(uint32_t seed, double &worst) {
         c.d == 64 ? run<Element, 64>(c, seed * 3 + 1) : run<Element, 128>(c, seed * 3 + 1);
 
     join_arguments = {cuts.data(), parts.data(), o.data(), lse.data(), c.heads(), c.kv_heads, c.d, c.together};
-    const std::vector<float> made = parts;
-    gpu::previous = [&] { parts = made; };
-    // Blocks after each other: what they share among their threads stands in one place.
+    const std::vector<float> decoded = parts;
+    gpu::previous = [&] { parts = decoded; };
+    // One thread block at a time, because shared memory is a static variable in this build.
     const uint32_t blocks = pick(1, one_in(3) ? 60 : 7);
     for (uint32_t block = 0; block < blocks; block++) {
         std::fill(parts.begin(), parts.end(), NAN);
-        gpu::launch(seed * 3 + 2, 1, JOIN_WARPS * 32, [] { join_cuts<Element>(join_arguments); }, block, blocks);
+        gpu::launch(seed * 3 + 2, 1, MERGE_WARPS * 32, [] { merge_splits<Element>(join_arguments); }, block, blocks);
     }
-    return c.is_filled(pool) && c.attends(o, lse, scale, worst);
+    return c.is_filled(pool) && c.matches_reference(o, lse, scale, worst);
 }
 
 int main(int count, char **words) {

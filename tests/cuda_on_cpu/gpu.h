@@ -1,11 +1,9 @@
-// A GPU whose threads are fibers of one thread of the CPU: what kernels and their headers
-// take from the language. With told.h it stands in the place of headers that tell a GPU how;
-// matrix.h stands in that of driver/mma.cuh and driver/e4m3.cuh.
+// A GPU emulator that runs CUDA threads as fibers on one CPU thread. This file has the scheduler and the CUDA
+// built-ins; primitives.h and warp.h replace the PTX wrappers of cuda/driver/.
 //
-// Which thread goes on is drawn from a seed, blocks and warps of a sudden faster or
-// slower than others; copies, sums sent to another block and words stored without a
-// fence happen at a moment that is drawn, whatever came before. What waits for ever
-// ends the program. The same seed gives the same run.
+// A seeded scheduler picks the next thread at random, and changes the speeds of thread blocks and warps abruptly.
+// Asynchronous copies, DSMEM stores and relaxed stores complete at random times, in any order. A deadlock fails the
+// test. The same seed gives the same run.
 #pragma once
 #include <sched.h>
 #include <setjmp.h>
@@ -25,7 +23,7 @@
 #include "language.h"
 #include "software.h"
 
-// ---- The language ----
+// ---- CUDA keywords and types ----
 
 #define __global__
 #define __launch_bounds__(...)
@@ -44,9 +42,9 @@ struct Index {
 static Index threadIdx, blockIdx, gridDim, blockDim;
 
 struct alignas(128) CUtensorMap : software_map {};
-static_assert(sizeof(CUtensorMap) == 128, "as on a GPU");
+static_assert(sizeof(CUtensorMap) == 128, "must match the real CUtensorMap");
 
-// Strides in elements, from the second dimension on.
+// Builds a tensor map. `strides` are in elements and start with the second dimension.
 static CUtensorMap matrix(const void *base, std::vector<uint32_t> dims, std::vector<uint64_t> strides, std::vector<uint32_t> box) {
     CUtensorMap map{{base}};
     map.rank = dims.size();
@@ -61,73 +59,73 @@ namespace gpu {
 
 constexpr uint32_t SHARED_BASE = 1024, SHARED_BYTES = 232448, BLOCK_SHIFT = 24, BARRIERS = 128;
 constexpr size_t STACK = 48 << 10;
-constexpr uint64_t MOST_STEPS = 40'000'000;
+constexpr uint64_t MAX_STEPS = 40'000'000;
 
-using Waiting = std::vector<uint32_t>; // fibers
+using WaitList = std::vector<uint32_t>; // fiber indices
 
 struct Fiber {
     ucontext_t begin;
-    jmp_buf at; // since it began: unlike a context, nothing is asked of the system
+    jmp_buf at; // used once started: unlike a context switch, it needs no system call
     bool began = false;
     std::unique_ptr<char[]> stack;
     uint32_t block, thread;
-    uint32_t left; // the cluster's phase in which it arrived
-    uint32_t turn;   // of what it shows other lanes
-    uint32_t copies; // of its own that have not landed
-    uint64_t next_launched = 0; // the last launch in which it let the next one begin
-    std::vector<uint32_t> flying; // of those, by group
-    Waiting landing;
-    std::vector<std::function<void()>> multiplications;
-    std::vector<std::vector<std::function<void()>>> groups; // of multiplications
+    uint32_t left;                   // the cluster barrier's phase at this fiber's arrival
+    uint32_t turn;                   // which buffer `warp_gather` used last
+    uint32_t copies;                 // cp.async copies in flight
+    uint64_t next_launched = 0;      // the last launch in which it called `pdl_launch_dependents`
+    std::vector<uint32_t> in_flight; // copies in flight per commit group
+    WaitList landing;
+    std::vector<std::function<void()>> mmas;
+    std::vector<std::vector<std::function<void()>>> groups; // committed wgmma groups
 };
 
-// A barrier in shared memory.
+// An mbarrier.
 struct Barrier {
     uint32_t count = 0, pending = 0, phase = 0;
     int64_t bytes = 0;
-    Waiting waiting;
+    WaitList waiting;
 };
 
-// One of a block, of a warp or of a cluster.
-struct Meeting {
-    uint32_t come = 0, phase = 0;
+// A thread barrier of a warp, a thread block or a cluster.
+struct SyncPoint {
+    uint32_t arrived = 0, phase = 0;
     bool any = false, result = false;
-    Waiting waiting;
+    WaitList waiting;
 };
 
 struct Block {
     std::vector<uint8_t> shared;
-    std::vector<uint8_t> made; // by its place: a barrier's number, from 1 on
+    std::vector<uint8_t> barrier_numbers; // per 8 bytes of shared memory: 1 + index of its mbarrier, or 0
     Barrier barriers[BARRIERS];
-    uint32_t made_count = 0;
-    Meeting named[16];
-    std::vector<Meeting> warps;
+    uint32_t barrier_count = 0;
+    SyncPoint named[16];
+    std::vector<SyncPoint> warps;
     std::vector<uint64_t> lanes;
-    std::vector<uint64_t> shown[2]; // by lanes, in turn
-    Waiting ready;
-    uint32_t speed = 1, slow = 0; // beside other blocks; the warp that is slow
+    std::vector<uint64_t> warp_gather[2]; // values exchanged by lanes, double-buffered
+    WaitList ready;
+    uint32_t speed = 1, slow = 0; // scheduling weight; the warp that is delayed
 };
 
-static std::mt19937_64 source;
+static std::mt19937_64 rng;
 static std::vector<Fiber> fibers;
 static std::vector<Block> blocks;
-static std::vector<Meeting> clusters;
+static std::vector<SyncPoint> clusters;
 using Events = std::vector<std::function<void()>>;
-static Events pending, crumbs, stores; // what happens by itself: boxes, copies of threads, words
-static uint32_t cluster = 2; // blocks of one
-static bool in_order;        // nothing is drawn: whole models are to run, and soon
-static uint32_t lateness = 1; // of copies, up to six; more than one where nobody spins
+static Events pending, async_copies, stores; // asynchronous events: TMA and DSMEM, cp.async, relaxed stores
+static uint32_t cluster = 2;                 // thread blocks per cluster
+static bool in_order;                        // no random scheduling, which is fast enough to run whole models
+static uint32_t lateness = 1;                // delay range of copies, up to 6; above 1 only for kernels that never spin
 static jmp_buf scheduler;
-static uint32_t here, clock_now, ended;
+static uint32_t current, clock_now, ended;
 static uint64_t launches;
-static uint32_t own_bytes, dynamic_bytes; // of a block's memory: what its kernel names, and what it is launched with
+static uint32_t own_bytes, dynamic_bytes; // static and dynamic shared memory of the running kernel
 static std::function<void()> kernel;
-// What the kernel before writes, which is there only when that one is over.
+// The previous kernel's writes, which are applied only when that kernel finishes.
 static std::function<void()> previous;
-static bool over;
-static Waiting before;
+static bool previous_done;
+static WaitList pdl_waiters;
 
-static uint32_t draw(uint32_t below) { return source() % below; }
+static uint32_t draw(uint32_t below) { return rng() % below; }
 
 [[noreturn]] static void fail(const char *why) {
     printf("%s\n", why);
@@ -135,7 +133,7 @@ static uint32_t draw(uint32_t below) { return source() % below; }
     _Exit(1);
 }
 
-static Fiber &me() { return fibers[here]; }
+static Fiber &me() { return fibers[current]; }
 static Block &my_block() { return blocks[me().block]; }
 
 static void switch_away() {
@@ -143,20 +141,20 @@ static void switch_away() {
         _longjmp(scheduler, 1);
 }
 static void yield() {
-    my_block().ready.push_back(here);
+    my_block().ready.push_back(current);
     switch_away();
 }
-static void wake(Waiting &waiting) {
+static void wake(WaitList &waiting) {
     for (uint32_t fiber : waiting)
         blocks[fibers[fiber].block].ready.push_back(fiber);
     waiting.clear();
 }
-static void wait(Waiting &waiting) {
-    waiting.push_back(here);
+static void wait(WaitList &waiting) {
+    waiting.push_back(current);
     switch_away();
 }
 
-// A fiber has one stack for all its kernels: beginning one anew asks the system twice.
+// A fiber is reused across launches, because starting one costs two system calls.
 static void run_fiber() {
     for (;;) {
         kernel();
@@ -165,8 +163,8 @@ static void run_fiber() {
     }
 }
 
-// Until it waits, or lets others go on.
-static void __attribute__((noinline)) go_on(Fiber &fiber) {
+// Runs a fiber until it blocks or yields.
+static void __attribute__((noinline)) resume(Fiber &fiber) {
     if (_setjmp(scheduler) != 0)
         return;
     if (fiber.began)
@@ -175,43 +173,43 @@ static void __attribute__((noinline)) go_on(Fiber &fiber) {
     setcontext(&fiber.begin);
 }
 
-static void happen(Events &events) {
+static void run_random_event(Events &events) {
     std::swap(events[draw(events.size())], events.back());
     const auto what = std::move(events.back());
     events.pop_back();
     what();
 }
 
-// Lets every thread that can go on do so once, and before them all happen that does so by itself: among several
-// blocks some ask again and again for what others have yet to do. Whether there was anyone.
+// Completes all pending events, then resumes every ready fiber once, so that a spinning thread block cannot starve the
+// others. Returns whether any fiber ran.
 static bool round_in_order(Events *const (&events)[3], uint32_t first) {
-    static Waiting round;
+    static WaitList round;
     for (Events *of : events)
         while (!of->empty())
-            happen(*of);
+            run_random_event(*of);
     bool anyone = false;
     for (Block &block : blocks) {
         round.clear();
         std::swap(round, block.ready);
         for (uint32_t fiber : round) {
-            here = fiber, anyone = true;
+            current = fiber, anyone = true;
             threadIdx.x = me().thread, blockIdx.x = first + me().block;
-            go_on(me());
+            resume(me());
         }
     }
     return anyone;
 }
 
-// Runs a kernel to its end: so many blocks of so many threads; or of a grid of `all`
-// those from `first` on.
+// Runs `count` thread blocks to completion. With `all`, they are the thread blocks starting at `first` of a grid of
+// that size.
 static void launch(uint64_t seed, uint32_t count, uint32_t threads, std::function<void()> what, uint32_t first = 0, uint32_t all = 0) {
-    source.seed(seed);
+    rng.seed(seed);
     const uint32_t late = 8u << 3 * draw(3);
     kernel = std::move(what), launches++, own_bytes = 0;
-    gridDim.x = max(count, all), blockDim.x = threads, ended = 0, over = !previous;
-    // One step of so many, a box, a thread's copy, a word, or the kernel before is over.
+    gridDim.x = max(count, all), blockDim.x = threads, ended = 0, previous_done = !previous;
+    // Inverse probabilities per scheduler step of: a TMA load, a cp.async, a store, the previous kernel's end.
     const uint32_t chances[] = {8u << 3 * draw(lateness), 8u << 3 * draw(lateness), late, 1u << 2 * draw(7)};
-    Events *const events[] = {&pending, &crumbs, &stores};
+    Events *const events[] = {&pending, &async_copies, &stores};
     blocks.assign(count, {});
     clusters.assign(count / cluster, {});
     const uint32_t all_threads = count * threads;
@@ -219,13 +217,13 @@ static void launch(uint64_t seed, uint32_t count, uint32_t threads, std::functio
         fibers.resize(all_threads);
     for (Block &block : blocks) {
         block.shared.assign(SHARED_BASE + SHARED_BYTES, 0xff);
-        block.made.assign((SHARED_BASE + SHARED_BYTES) / 8, 0);
+        block.barrier_numbers.assign((SHARED_BASE + SHARED_BYTES) / 8, 0);
         block.warps.resize(threads / 32), block.lanes.resize(threads);
-        block.shown[0].resize(threads), block.shown[1].resize(threads);
+        block.warp_gather[0].resize(threads), block.warp_gather[1].resize(threads);
     }
     for (uint32_t i = 0; i < all_threads; i++) {
         Fiber &fiber = fibers[i];
-        fiber.block = i / threads, fiber.thread = i % threads, fiber.copies = fiber.turn = 0, fiber.flying.assign(1, 0);
+        fiber.block = i / threads, fiber.thread = i % threads, fiber.copies = fiber.turn = 0, fiber.in_flight.assign(1, 0);
         blocks[fiber.block].ready.push_back(i);
         if (fiber.began)
             continue;
@@ -237,18 +235,18 @@ static void launch(uint64_t seed, uint32_t count, uint32_t threads, std::functio
         makecontext(&fiber.begin, run_fiber, 0);
     }
     for (uint64_t step = 0;; step++) {
-        if (step == MOST_STEPS)
-            fail("it does not end");
+        if (step == MAX_STEPS)
+            fail("livelock: the kernel exceeded the scheduler's step limit");
         if (in_order && count > 1) {
             if (round_in_order(events, first))
                 continue;
             break;
         }
         if (in_order && !blocks[0].ready.empty()) {
-            here = blocks[0].ready.back();
+            current = blocks[0].ready.back();
             blocks[0].ready.pop_back();
             threadIdx.x = me().thread;
-            go_on(me());
+            resume(me());
             continue;
         }
         if (step % 4096 == 0)
@@ -257,16 +255,16 @@ static void launch(uint64_t seed, uint32_t count, uint32_t threads, std::functio
         uint32_t can = 0;
         for (Block &block : blocks)
             can += block.ready.empty() ? 0 : block.speed;
-        // What happens by itself: where nobody can go on, any of it.
+        // Fire an asynchronous event at random, or for certain if no fiber is ready.
         const uint32_t from = can == 0 ? draw(4) : 0;
         bool happened = false;
         for (uint32_t i = 0; i < 4 && !happened; i++) {
             const uint32_t kind = (from + i) % 4;
-            happened = (kind < 3 ? !events[kind]->empty() : !over) && (can == 0 || draw(chances[kind]) == 0);
+            happened = (kind < 3 ? !events[kind]->empty() : !previous_done) && (can == 0 || draw(chances[kind]) == 0);
             if (happened && kind < 3)
-                happen(*events[kind]);
+                run_random_event(*events[kind]);
             else if (happened)
-                previous(), over = true, wake(before);
+                previous(), previous_done = true, wake(pdl_waiters);
         }
         if (happened)
             continue;
@@ -279,82 +277,81 @@ static void launch(uint64_t seed, uint32_t count, uint32_t threads, std::functio
                 break;
             at -= speed;
         }
-        Waiting &ready = blocks[b].ready;
+        WaitList &ready = blocks[b].ready;
         for (uint32_t again = 0; again < 8; again++) {
             std::swap(ready[draw(ready.size())], ready.back());
             if (fibers[ready.back()].thread / 32 != blocks[b].slow)
                 break;
         }
-        here = ready.back();
+        current = ready.back();
         ready.pop_back();
         threadIdx.x = me().thread, blockIdx.x = first + me().block;
-        go_on(me());
+        resume(me());
     }
     if (ended < all_threads)
-        fail("threads wait for ever");
+        fail("deadlock: all remaining threads are blocked");
 }
 
-// Comes to a meeting of `count`; whether it is complete with that.
-static bool come(Meeting &meeting, uint32_t count, bool any = false) {
-    meeting.any |= any;
-    if (++meeting.come < count)
+// Arrives at a barrier of `count` threads. Returns whether this completed it.
+static bool arrive_at(SyncPoint &point, uint32_t count, bool any = false) {
+    point.any |= any;
+    if (++point.arrived < count)
         return false;
-    if (meeting.come > count)
-        fail("more threads came to a barrier than it has");
-    meeting.come = 0, meeting.phase++, meeting.result = meeting.any, meeting.any = false;
-    wake(meeting.waiting);
+    if (point.arrived > count)
+        fail("more threads arrived at a barrier than its count");
+    point.arrived = 0, point.phase++, point.result = point.any, point.any = false;
+    wake(point.waiting);
     return true;
 }
 
-static void meet(Meeting &meeting, uint32_t count, bool any = false) {
-    if (!come(meeting, count, any))
-        wait(meeting.waiting);
+static void sync_at(SyncPoint &point, uint32_t count, bool any = false) {
+    if (!arrive_at(point, count, any))
+        wait(point.waiting);
 }
 
-static Meeting &my_warp() { return my_block().warps[threadIdx.x / 32]; }
+static SyncPoint &my_warp() { return my_block().warps[threadIdx.x / 32]; }
 
-// What the warp's lanes have. It stays until two more times were shown: nobody is
-// further ahead.
-static const uint64_t *shown(uint64_t mine) {
-    uint64_t *all = my_block().shown[me().turn ^= 1].data();
+// Returns the values of all lanes. They stay valid until the second next call, and no lane can get that far ahead.
+static const uint64_t *warp_gather(uint64_t mine) {
+    uint64_t *all = my_block().warp_gather[me().turn ^= 1].data();
     all[threadIdx.x] = mine;
-    meet(my_warp(), 32);
+    sync_at(my_warp(), 32);
     return all + threadIdx.x / 32 * 32;
 }
 
-// What another lane of the warp has.
+// Returns the value of `lane`.
 static uint64_t exchange(uint64_t mine, uint32_t lane) {
-    return shown(mine)[lane % 32];
+    return warp_gather(mine)[lane % 32];
 }
 
 // ---- Shared memory ----
 
-// As on a GPU, an address says which of the cluster's blocks has it: one's own too.
+// As on a GPU, every shared address encodes the cluster rank of its thread block, including local addresses.
 static uint32_t block_at(uint32_t at) { return me().block / cluster * cluster + (at >> BLOCK_SHIFT); }
 static uint32_t offset_at(uint32_t at) { return at & ((1u << BLOCK_SHIFT) - 1); }
 static uint8_t *memory(uint32_t block, uint32_t offset, uint32_t bytes) {
     if (offset < SHARED_BASE || offset + bytes > SHARED_BASE + SHARED_BYTES || offset % min(bytes, 16u) != 0)
-        fail("an access beyond shared memory, or not aligned");
+        fail("out-of-bounds or misaligned shared memory access");
     return blocks[block].shared.data() + offset;
 }
 
-// What only a block's own threads reach.
+// For accesses that must be to the thread block's own shared memory.
 static uint8_t *own_memory(uint32_t at, uint32_t bytes) {
     if (block_at(at) != me().block)
-        fail("another block's memory as if it were one's own");
+        fail("local shared memory access with a peer's address");
     return memory(me().block, offset_at(at), bytes);
 }
 
-static Barrier &barrier(uint32_t of, uint32_t offset, bool makes = false) {
+static Barrier &barrier(uint32_t of, uint32_t offset, bool initializes = false) {
     memory(of, offset, 8);
     Block &block = blocks[of];
-    uint8_t &number = block.made[offset / 8];
+    uint8_t &number = block.barrier_numbers[offset / 8];
     if (number == 0) {
-        if (!makes)
-            fail("a barrier that was not made");
-        if (block.made_count == BARRIERS)
-            fail("too many barriers");
-        number = ++block.made_count;
+        if (!initializes)
+            fail("use of an uninitialized mbarrier");
+        if (block.barrier_count == BARRIERS)
+            fail("too many mbarriers in one thread block");
+        number = ++block.barrier_count;
     }
     return block.barriers[number - 1];
 }
@@ -368,7 +365,7 @@ static void settle(Barrier &barrier) {
 
 static void arrive(Barrier &barrier) {
     if (barrier.pending == 0)
-        fail("more arrivals at a barrier than it was made for");
+        fail("more arrivals at an mbarrier than its count");
     barrier.pending--;
     settle(barrier);
 }
@@ -378,21 +375,20 @@ static void land(Barrier &barrier, uint32_t bytes) {
     settle(barrier);
 }
 
-// Where the copy engine puts what lies at `at` of a matrix, and the matrix unit looks
-// for it: 16 bytes of a row of 128 (of 64) change places by the row.
+// The TMA and wgmma swizzle: permutes the 16-byte chunks of a 128-byte (or 64-byte) row by the row index.
 static uint32_t swizzled(uint32_t at, uint32_t swizzle = 0) {
     constexpr uint32_t ROWS[] = {7, 3, 0};
     return at ^ (at >> 7 & ROWS[swizzle]) << 4;
 }
 
-// A box that goes no further than the cache.
+// A TMA prefetch, which only checks its coordinates.
 static void fetch(const CUtensorMap &map, const std::vector<uint32_t> &first) {
     for (uint32_t d = 0; d < map.rank; d++)
         if (first[d] >= map.dims[d])
-            fail("a box that lies outside is fetched");
+            fail("TMA prefetch of an out-of-bounds box");
 }
 
-// A box, 16-bit elements, zeros outside of the tensor.
+// A TMA load of 16-bit elements, with zero fill outside the tensor.
 static void copy(uint32_t at, const CUtensorMap &map, const std::vector<uint32_t> &first, uint32_t landing) {
     const uint32_t block = block_at(at), to = offset_at(at);
     Barrier &landed = barrier(block_at(landing), offset_at(landing));
@@ -419,8 +415,8 @@ static void copy(uint32_t at, const CUtensorMap &map, const std::vector<uint32_t
 
 } // namespace gpu
 
-static void __syncthreads() { gpu::meet(gpu::my_block().named[0], gpu::my_block().lanes.size()); }
-static void __syncwarp() { gpu::meet(gpu::my_warp(), 32); }
+static void __syncthreads() { gpu::sync_at(gpu::my_block().named[0], gpu::my_block().lanes.size()); }
+static void __syncwarp() { gpu::sync_at(gpu::my_warp(), 32); }
 static uint32_t atomicAdd(uint32_t *to, uint32_t v) {
     const uint32_t before = *to;
     *to += v;
@@ -431,7 +427,7 @@ static void atomicAdd(float4 *to, float4 v) { *to = {to->x + v.x, to->y + v.y, t
 #define __nv_atomic_load_n(from, order, scope) __atomic_load_n(from, __ATOMIC_ACQUIRE)
 #define __nv_atomic_store_n(to, v, order, scope) (gpu::yield(), __atomic_store_n(to, v, __ATOMIC_RELEASE))
 #define __nv_atomic_thread_fence(order, scope) gpu::yield()
-static void __threadfence() { gpu::yield(); } // stores are at once seen here
+static void __threadfence() { gpu::yield(); } // plain stores are visible immediately in the emulator
 static uint32_t __shfl_sync(uint32_t, uint32_t x, uint32_t lane) { return gpu::exchange(x, lane); }
 static float __shfl_xor_sync(uint32_t, float x, uint32_t mask) {
     const uint32_t other = gpu::exchange(__float_as_uint(x), threadIdx.x % 32 ^ mask);
@@ -442,4 +438,4 @@ static void *__cvta_shared_to_generic(uint32_t at) { return gpu::memory(gpu::blo
 static float __fdividef(float a, float b) { return a / b; }
 #define __expf expf
 
-#include "told.h"
+#include "primitives.h"

@@ -1,5 +1,4 @@
-// What kernels take from the language that a CPU's compiler does not know, and numbers
-// as a GPU rounds them.
+// CUDA keywords, vector types and bf16 rounding for a host compiler.
 #pragma once
 #include <algorithm>
 #include <cmath>
@@ -47,9 +46,9 @@ template <> __nv_bfloat16 from_float<__nv_bfloat16>(float x) {
     return {uint16_t(x != x ? 0x7fff : bits >> 16)};
 }
 
-static uint32_t count_of(const uint32_t *rows) { return *rows; }
+static uint32_t load_count(const uint32_t *rows) { return *rows; }
 
-template <class T, uint32_t N> struct alignas(sizeof(T) * N) Run {
+template <class T, uint32_t N> struct alignas(sizeof(T) * N) Vec {
     T item[N];
 };
 

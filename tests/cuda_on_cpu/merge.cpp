@@ -1,6 +1,5 @@
-// What a lane's kernels do (cuda/exchange/merge.cu, cuda/exchange/send_queries.cu, cuda/exchange/gates.cu) on a GPU of
-// fibers (gpu.h). Merging beside the formula: random rows, empty parts, lse far apart, what
-// nobody may read poisoned. Queries: all there once it is said, and counted.
+// The kernels of cuda/exchange/ on the emulator (gpu.h). Merging is compared with the formula for random rows, empty
+// partials and distant lse values, with NaN in memory that must not be used. Also checks query packing and gates.
 //
 //     merge CASES [SEED]
 #include "gpu.h"
@@ -36,13 +35,13 @@ template <class T> static bool check_queries(uint32_t seed) {
     gpu::previous = [&] { late = qkv; };
     gpu::launch(seed, pick(1, 6), 256, [] { send_queries<T>(sending); });
     if (gate != gated || (left != 0) != gated || sent != launches + 1 || counts[0] != 0 || counts[1] != launches + 1) {
-        printf("%u launches, of %u were told\n", launches + 1, sent);
+        printf("wrong signals after launch %u: sent = %u\n", launches + 1, sent);
         return false;
     }
     for (uint32_t i = 0; i < count * width; i++)
         if (to_float(out[i]) != to_float(qkv[index[1 + i / width] * stride + i % width]))
-            return fail("a query", to_float(out[i]), to_float(qkv[index[1 + i / width] * stride + i % width]));
-    return to_float(out[count * width]) == 0 || fail("what lies behind", to_float(out[count * width]), 0);
+            return fail("query element", to_float(out[i]), to_float(qkv[index[1 + i / width] * stride + i % width]));
+    return to_float(out[count * width]) == 0 || fail("guard element after the queries", to_float(out[count * width]), 0);
 }
 
 template <class T> static bool check(uint32_t seed, double &worst) {
@@ -53,17 +52,17 @@ template <class T> static bool check(uint32_t seed, double &worst) {
     std::vector<uint32_t> index(rows);
     for (uint32_t i = 0; i < rows; i++)
         index[i] = i;
-    std::shuffle(index.begin(), index.end(), choices);
+    std::shuffle(index.begin(), index.end(), case_rng);
     index.resize(count);
     index.insert(index.begin(), count);
     const auto lse_of_part = [](float &lse) {
-        const float loud[] = {1, 20, 1000};
-        lse = one_in(4) ? -INFINITY : noise() * loud[pick(0, 3)];
+        const float magnitude[] = {1, 20, 1000};
+        lse = one_in(4) ? -INFINITY : noise() * magnitude[pick(0, 3)];
         return lse == -INFINITY;
     };
     std::vector<T> own(rows * heads * d), o(own.size());
     std::vector<float> remote_lse(count * heads), own_lse(rows * heads), lse(own_lse.size(), NAN);
-    // As they lie in a mailbox: all of o, then the lse.
+    // Mailbox layout: all of o, then the lse.
     std::vector<T> remote(count * heads * (d + 4 / sizeof(T)));
     uint32_t gate = 1, begun = 0;
     memset(o.data(), 0xff, o.size() * sizeof(T));
@@ -84,7 +83,7 @@ template <class T> static bool check(uint32_t seed, double &worst) {
     gpu::launch(seed, pick(1, 5), 32 * MERGE_WARPS, [] { merge<T>(arguments); });
 
     if (gate != 0 || begun == 0) {
-        printf("the gate is left open, or nobody says since when it is closed\n");
+        printf("merge did not close the gate or record its start time\n");
         return false;
     }
     std::vector<T> left = own;
@@ -103,18 +102,18 @@ template <class T> static bool check(uint32_t seed, double &worst) {
             const double want = (ours + to_float(remote[i * d + e]) * exp(b - most)) / sum, got = to_float(o[at * d + e]);
             worst = max(worst, fabs(got - want) / (0.01 + fabs(want)));
             if (!(fabs(got - want) < 5e-3 * (0.01 + fabs(want))))
-                return fail("an element", got, want);
+                return fail("element of o", got, want);
             left[at * d + e] = o[at * d + e];
         }
     }
     if (memcmp(left.data(), o.data(), o.size() * sizeof(T)) != 0 || memcmp(left_lse.data(), lse.data(), lse.size() * 4) != 0) {
-        printf("what had nothing to be merged with changed\n");
+        printf("merge modified a row that has no remote partial\n");
         return false;
     }
     return true;
 }
 
-// A gate is opened once what comes before is there, and who waits at it holds nobody up.
+// A gate opens only after the previous kernel's writes, and `await_gate` does not launch its dependents early.
 static bool check_gates(uint32_t seed) {
     static uint32_t gate, passed, late, seen;
     gate = late = 0, passed = 1;
@@ -126,7 +125,7 @@ static bool check_gates(uint32_t seed) {
     });
     gpu::previous = {};
     gpu::launch(seed, 1, 32, [] { await_gate({&gate}); });
-    return (gate == 1 && passed == 0 && seen == 1) || fail("a gate", gate, 1);
+    return (gate == 1 && passed == 0 && seen == 1) || fail("gate", gate, 1);
 }
 
 int main(int count, char **words) {

@@ -1,9 +1,8 @@
-// Prefill attention on a GPU of fibers (gpu.h) beside plain attention: Hopper's
-// (cuda/attention/prefill_sm90.cu) with HOPPER, else the one for any
-// (cuda/attention/prefill.cu).
+// Prefill attention on the emulator (gpu.h), compared with the reference: cuda/attention/prefill_sm90.cu if HOPPER is
+// defined, else cuda/attention/prefill.cu.
 //
 //     prefill CASES [SEED]
-#include "matrix.h"
+#include "warp.h"
 
 #ifdef HOPPER
 #include "attention/prefill_sm90.cu"
@@ -68,7 +67,7 @@ template <class K, uint32_t D> void run(const Case &c, const std::vector<uint8_t
 
 static bool check(uint32_t seed, double &worst) {
     const Case c;
-    printf("seed %u: %u heads, %u of kv, of %u, %s, blocks of %u, window %u, %u blocks:", seed, c.heads(), c.kv_heads, c.d,
+    printf("seed %u: %u heads, %u KV heads, dim %u, %s, page size %u, window %u, grid %u:", seed, c.heads(), c.kv_heads, c.d,
            c.fp8 ? "fp8" : "bf16", c.tokens, c.window, c.grid);
     for (const Seq &seq : c.seqs)
         printf(" %u at %u", seq.rows, seq.position);
@@ -84,13 +83,13 @@ static bool check(uint32_t seed, double &worst) {
     planned = {&step, c.seqs.data(), c.pages.data(), work.data(), capacity, c.group, c.kv_heads, c.d, c.tokens, c.window};
     arguments = {c.qkv.data(), pool.data(), o.data(), lse.data(), c.seqs.data(), c.pages.data(), work.data(),
                  (c.heads() + 2 * c.kv_heads) * c.d, c.heads(), c.kv_heads, c.tokens, c.window, scale, NOT_GATHERED, c.spread};
-    // Twice by one plan, as layers are.
+    // Plan once, then run twice with that plan, as consecutive layers do.
     for (uint32_t turn = 0; turn < 3; turn++) {
 #define RUN(D)                                                                                                         \
     if (c.d == D)                                                                                                      \
         c.fp8 ? run<E4m3, D>(c, pool, seed * 3 + turn, turn == 0) : run<Element, D>(c, pool, seed * 3 + turn, turn == 0);
         RUN(64) RUN(80) RUN(96) RUN(128) RUN(256)
-        if (turn > 0 && !c.attends(o, lse, scale, worst, DECODE_TILE + 1))
+        if (turn > 0 && !c.matches_reference(o, lse, scale, worst, DECODE_TILE + 1))
             return false;
         std::fill(o.begin(), o.end(), Element{0xffff}), std::fill(lse.begin(), lse.end(), NAN);
     }

@@ -1,8 +1,7 @@
-// What kernels take beside gpu.h and matrix.h when they are compiled whole, entry points
-// and all, for the driver of tests/fake_cuda.c to run: a block after the other, or, where
-// they come in clusters, as many of those at once as the driver says that there are.
+// Extends gpu.h and warp.h to compile whole kernel files, entry points included, for the fake driver
+// (tests/fake_cuda.c). A grid runs one thread block at a time or, with clusters, SOFTWARE_CLUSTERS clusters at a time.
 #pragma once
-#include "matrix.h"
+#include "warp.h"
 
 #include "api.h"
 
@@ -18,34 +17,33 @@ namespace gpu {
 
 template <class To, class From> To as(From from) {
     To to;
-    static_assert(sizeof to == sizeof from, "the same bits");
+    static_assert(sizeof to == sizeof from, "a bit cast needs equal sizes");
     memcpy(&to, &from, sizeof to);
     return to;
 }
 
-// Is not fused with what comes next.
+// Keeps the compiler from fusing the operation into a multiply-add.
 static float rounded(float x) {
     asm volatile("" : "+x"(x));
     return x;
 }
 
-// Where a block's dynamic shared memory begins.
+// Start of the thread block's dynamic shared memory.
 template <class T> T *dynamic() { return reinterpret_cast<T *>(my_block().shared.data() + SHARED_BASE); }
 
-// What a kernel calls `__shared__`: a block's own, at the same place in all of them, behind
-// what it is launched with.
+// Storage for a static `__shared__` variable, identified by the type `Name`. It has the same offset in every thread
+// block, above the dynamic shared memory.
 template <class T, class Name> T &own(Name) {
     static uint64_t of;
     static uint32_t at;
     if (of != launches) {
         of = launches, own_bytes += (sizeof(T) + 15) / 16 * 16, at = SHARED_BASE + SHARED_BYTES - own_bytes;
         if (own_bytes + dynamic_bytes > SHARED_BYTES)
-            fail("a block has not so much memory");
+            fail("static and dynamic shared memory exceed the thread block's limit");
     }
     return *reinterpret_cast<T *>(my_block().shared.data() + at);
 }
 
-// Runs a grid.
 template <class F> void grid(const software_grid *of, F what) {
     in_order = true, cluster = of->cluster, dynamic_bytes = of->shared;
     gridDim = {of->blocks[0], of->blocks[1], of->blocks[2]};
@@ -58,7 +56,7 @@ template <class F> void grid(const software_grid *of, F what) {
             }
 }
 
-// A kernel that the driver finds by its name.
+// Registers a kernel, so that the driver finds it by name.
 struct Entry : software_kernel {
     template <class A> Entry(const char *name, void (*function)(A)) : software_kernel{name, {sizeof(A)}, run<A>} {
         add(reinterpret_cast<void *>(function));
@@ -72,7 +70,7 @@ struct Entry : software_kernel {
     }
     template <class A, class B> static void run(const software_kernel *kernel, const software_grid *of, const void *arguments) {
         A a;
-        alignas(B) static B b; // who copies by it has its address
+        alignas(B) static B b; // static: pending TMA loads keep the tensor map's address
         memcpy(&a, arguments, sizeof a);
         memcpy(&b, static_cast<const char *>(arguments) + sizeof a, sizeof b);
         const auto function = reinterpret_cast<void (*)(A, B)>(kernel->function);
@@ -109,32 +107,32 @@ namespace distkv {
 // ---- driver/rows.cuh ----
 
 static uint32_t begin_kernel(const uint32_t *rows) {
-    if (!gpu::over)
-        wait_for_previous();
+    if (!gpu::previous_done)
+        pdl_wait();
     return *rows;
 }
-static void fetch_line(const void *) {}
+static void prefetch_l2(const void *) {}
 static bool is_aligned(const void *p) { return (reinterpret_cast<uint64_t>(p) & 15) == 0; }
 static float block_sum(float x) {
     auto &parts = gpu::own<float[32]>([] {});
-    x = lanes_sum(x);
+    x = warp_reduce_sum(x);
     __syncthreads();
     if (threadIdx.x % 32 == 0)
         parts[threadIdx.x / 32] = x;
     __syncthreads();
-    return lanes_sum(threadIdx.x % 32 < blockDim.x / 32 ? parts[threadIdx.x % 32] : 0.0f);
+    return warp_reduce_sum(threadIdx.x % 32 < blockDim.x / 32 ? parts[threadIdx.x % 32] : 0.0f);
 }
 
 #define DISTKV_KERNELS(name, Struct, ...)                                                                              \
-    extern "C" void name##_bf16(const distkv::Struct p) { distkv::name<__nv_bfloat16>(p); }                             \
+    extern "C" void name##_bf16(const distkv::Struct p) { distkv::name<__nv_bfloat16>(p); }                            \
     extern "C" void name##_f16(const distkv::Struct p) { distkv::name<__half>(p); }
 
 // ---- driver/cluster.cuh ----
 
-static uint32_t cluster_rank() { return cluster_rank_again(); }
-static uint32_t cluster_blocks() { return cluster_blocks_again(); }
-static void cluster_sync() { gpu::meet(my_cluster(), gpu::cluster * gpu::my_block().lanes.size()); }
-// What lies in a block's memory, in that of another of the cluster.
+static uint32_t cluster_rank() { return cluster_rank_remat(); }
+static uint32_t cluster_blocks() { return cluster_blocks_remat(); }
+static void cluster_sync() { gpu::sync_at(my_cluster(), gpu::cluster * gpu::my_block().lanes.size()); }
+// Maps a local shared-memory pointer to cluster block `rank`.
 template <class T> T *at_peer(const T *at, uint32_t rank) {
     const uint32_t peer = gpu::me().block / gpu::cluster * gpu::cluster + rank;
     const size_t offset = reinterpret_cast<const uint8_t *>(at) - gpu::my_block().shared.data();

@@ -1,5 +1,5 @@
-// What a warp does together, on a GPU of fibers: votes, matrices of 8 x 8 and their
-// products, as cuda/driver/mma.cuh and cuda/driver/e4m3.cuh have them.
+// Warp-level operations of the emulator: votes, shuffles, and replacements for cuda/driver/mma.cuh, half2.cuh and
+// e4m3.cuh.
 #pragma once
 #include "gpu.h"
 
@@ -23,7 +23,7 @@ static __half __ushort_as_half(uint16_t bits) {
     memcpy(&x, &bits, 2);
     return x;
 }
-static void __trap() { gpu::fail("a trap"); }
+static void __trap() { gpu::fail("the kernel called __trap()"); }
 static uint32_t atomicOr(uint32_t *to, uint32_t v) {
     const uint32_t before = *to;
     *to |= v;
@@ -37,10 +37,10 @@ static uint32_t atomicMax(uint32_t *to, uint32_t v) {
 
 namespace gpu {
 
-// Calls `f` with what every lane of the warp has.
-template <class F> static auto together(uint64_t mine, F f) {
-    const auto result = f(shown(mine));
-    meet(my_warp(), 32); // nobody changes before what others still look at
+// Calls `f` with the values of all lanes of the warp.
+template <class F> static auto warp_collective(uint64_t mine, F f) {
+    const auto result = f(warp_gather(mine));
+    sync_at(my_warp(), 32); // keeps each lane's operands alive until all have read them
     return result;
 }
 
@@ -48,17 +48,17 @@ static uint32_t half_of(uint32_t word, uint32_t upper) { return upper ? word >> 
 
 } // namespace gpu
 
-static uint32_t __ballot_sync(uint32_t, bool so) {
-    return gpu::together(so, [](const uint64_t *lanes) {
+static uint32_t __ballot_sync(uint32_t, bool pred) {
+    return gpu::warp_collective(pred, [](const uint64_t *lanes) {
         uint32_t bits = 0;
         for (uint32_t lane = 0; lane < 32; lane++)
             bits |= uint32_t(lanes[lane]) << lane;
         return bits;
     });
 }
-static bool __any_sync(uint32_t, bool so) { return __ballot_sync(~0u, so) != 0; }
+static bool __any_sync(uint32_t, bool pred) { return __ballot_sync(~0u, pred) != 0; }
 static uint32_t __reduce_add_sync(uint32_t, uint32_t x) {
-    return gpu::together(x, [](const uint64_t *lanes) {
+    return gpu::warp_collective(x, [](const uint64_t *lanes) {
         uint32_t sum = 0;
         for (uint32_t lane = 0; lane < 32; lane++)
             sum += uint32_t(lanes[lane]);
@@ -66,7 +66,7 @@ static uint32_t __reduce_add_sync(uint32_t, uint32_t x) {
     });
 }
 static uint32_t __reduce_max_sync(uint32_t, uint32_t x) {
-    return gpu::together(x, [](const uint64_t *lanes) { return uint32_t(*std::max_element(lanes, lanes + 32)); });
+    return gpu::warp_collective(x, [](const uint64_t *lanes) { return uint32_t(*std::max_element(lanes, lanes + 32)); });
 }
 static uint32_t __reduce_min_sync(uint32_t, uint32_t x) { return ~__reduce_max_sync(~0u, ~x); }
 static uint32_t __shfl_xor_sync(uint32_t, uint32_t x, uint32_t mask) {
@@ -97,17 +97,17 @@ template <class T> static float unpack(uint32_t word, uint32_t upper) {
 
 // ---- driver/half2.cuh ----
 
-template <class T> uint32_t low_twice(uint32_t word) { return (word & 0xffff) * 0x10001; }
-template <class T> uint32_t high_twice(uint32_t word) { return (word >> 16) * 0x10001; }
+template <class T> uint32_t broadcast_low(uint32_t word) { return (word & 0xffff) * 0x10001; }
+template <class T> uint32_t broadcast_high(uint32_t word) { return (word >> 16) * 0x10001; }
 static uint32_t masked_or(uint32_t word, uint32_t mask, uint32_t more) { return word & mask | more; }
 template <class T, class F> uint32_t each_half(F f) { return pack<T>(f(0), f(1)); }
-template <class T> uint32_t minus(uint32_t a, uint32_t b) {
+template <class T> uint32_t sub2(uint32_t a, uint32_t b) {
     return each_half<T>([=](uint32_t i) { return unpack<T>(a, i) - unpack<T>(b, i); });
 }
-template <class T> uint32_t times(uint32_t a, uint32_t b) {
+template <class T> uint32_t mul2(uint32_t a, uint32_t b) {
     return each_half<T>([=](uint32_t i) { return unpack<T>(a, i) * unpack<T>(b, i); });
 }
-template <class T> uint32_t times_plus(uint32_t a, uint32_t b, uint32_t c) {
+template <class T> uint32_t fma2(uint32_t a, uint32_t b, uint32_t c) {
     return each_half<T>([=](uint32_t i) { return unpack<T>(a, i) * unpack<T>(b, i) + unpack<T>(c, i); });
 }
 
@@ -117,55 +117,55 @@ static uint32_t word_at(uint32_t at) {
     return word;
 }
 
-static void copy_16_if(bool use, uint32_t to, const void *from) {
-    const uint32_t fiber = gpu::here;
-    uint8_t *there = gpu::own_memory(to, 16);
-    const uint32_t group = gpu::me().flying.size() - 1;
-    gpu::me().copies++, gpu::me().flying[group]++;
-    gpu::crumbs.push_back([=] {
-        use ? memcpy(there, from, 16) : memset(there, 0, 16);
+static void cp_async_16_zfill(bool use, uint32_t to, const void *from) {
+    const uint32_t fiber = gpu::current;
+    uint8_t *dst = gpu::own_memory(to, 16);
+    const uint32_t group = gpu::me().in_flight.size() - 1;
+    gpu::me().copies++, gpu::me().in_flight[group]++;
+    gpu::async_copies.push_back([=] {
+        use ? memcpy(dst, from, 16) : memset(dst, 0, 16);
         gpu::fibers[fiber].copies--;
-        if (--gpu::fibers[fiber].flying[group] == 0)
+        if (--gpu::fibers[fiber].in_flight[group] == 0)
             gpu::wake(gpu::fibers[fiber].landing);
     });
 }
-static void copy_16(uint32_t to, const void *from) { copy_16_if(true, to, from); }
-static void arrive_when_landed(uint32_t fiber, gpu::Barrier &barrier) {
-    gpu::crumbs.push_back([fiber, &barrier] {
-        gpu::fibers[fiber].copies == 0 ? gpu::arrive(barrier) : arrive_when_landed(fiber, barrier);
+static void cp_async_16(uint32_t to, const void *from) { cp_async_16_zfill(true, to, from); }
+static void arrive_when_copied(uint32_t fiber, gpu::Barrier &barrier) {
+    gpu::async_copies.push_back([fiber, &barrier] {
+        gpu::fibers[fiber].copies == 0 ? gpu::arrive(barrier) : arrive_when_copied(fiber, barrier);
     });
 }
-static void barrier_arrive_copies(uint32_t at) { arrive_when_landed(gpu::here, barrier_at(at)); }
-static void copies_commit() { gpu::me().flying.push_back(0); }
-// Of those of the groups that may be unfinished none has to have landed, of others all.
-template <uint32_t LEFT> void copies_wait() {
-    auto &groups = gpu::me().flying;
-    const uint32_t open = groups.size() - 1; // the last is not committed
-    for (uint32_t i = 0; i + LEFT < open; i++)
+static void mbarrier_arrive_cp_async(uint32_t at) { arrive_when_copied(gpu::current, barrier_at(at)); }
+static void cp_async_commit() { gpu::me().in_flight.push_back(0); }
+// Waits for all committed groups except the newest PENDING.
+template <uint32_t PENDING> void cp_async_wait() {
+    auto &groups = gpu::me().in_flight;
+    const uint32_t open = groups.size() - 1; // the last group is not committed yet
+    for (uint32_t i = 0; i + PENDING < open; i++)
         while (groups[i] != 0)
             gpu::wait(gpu::me().landing);
 }
-static void copies_landed() {
+static void cp_async_wait_all() {
     while (gpu::me().copies != 0)
         gpu::wait(gpu::me().landing);
 }
 
-static void load_matrices(uint32_t *to, uint32_t at) {
+static void ldmatrix_x4(uint32_t *to, uint32_t at) {
     const uint32_t lane = threadIdx.x % 32;
     if (at % 16 != 0)
-        gpu::fail("a row of a matrix that is not aligned");
-    gpu::together(at, [=](const uint64_t *rows) {
+        gpu::fail("misaligned ldmatrix row address");
+    gpu::warp_collective(at, [=](const uint64_t *rows) {
         for (uint32_t m = 0; m < 4; m++)
             to[m] = word_at(uint32_t(rows[m * 8 + lane / 4]) + lane % 4 * 4);
         return 0;
     });
 }
 
-static void load_matrices_transposed(uint32_t *to, uint32_t at) {
+static void ldmatrix_x4_trans(uint32_t *to, uint32_t at) {
     const uint32_t lane = threadIdx.x % 32, column = lane / 4;
     if (at % 16 != 0)
-        gpu::fail("a row of a matrix that is not aligned");
-    gpu::together(at, [=](const uint64_t *rows) {
+        gpu::fail("misaligned ldmatrix row address");
+    gpu::warp_collective(at, [=](const uint64_t *rows) {
         for (uint32_t m = 0; m < 4; m++) {
             to[m] = 0;
             for (uint32_t i = 0; i < 2; i++)
@@ -177,7 +177,7 @@ static void load_matrices_transposed(uint32_t *to, uint32_t at) {
 
 static uint32_t transpose(uint32_t matrix) {
     const uint32_t lane = threadIdx.x % 32;
-    return gpu::together(matrix, [=](const uint64_t *lanes) {
+    return gpu::warp_collective(matrix, [=](const uint64_t *lanes) {
         uint32_t word = 0;
         for (uint32_t i = 0; i < 2; i++)
             word |= gpu::half_of(uint32_t(lanes[(lane % 4 * 2 + i) * 4 + lane / 8]), lane / 4 % 2) << 16 * i;
@@ -185,7 +185,7 @@ static uint32_t transpose(uint32_t matrix) {
     });
 }
 
-template <class T> static void multiply(float (&c)[4], const uint32_t (&a)[4], uint32_t b0, uint32_t b1) {
+template <class T> static void mma(float (&c)[4], const uint32_t (&a)[4], uint32_t b0, uint32_t b1) {
     struct Operands {
         const uint32_t *a;
         uint32_t b[2];
@@ -193,7 +193,7 @@ template <class T> static void multiply(float (&c)[4], const uint32_t (&a)[4], u
     const Operands mine = {a, {b0, b1}};
     const uint32_t lane = threadIdx.x % 32;
     float *to = c;
-    gpu::together(reinterpret_cast<uint64_t>(&mine), [=](const uint64_t *lanes) {
+    gpu::warp_collective(reinterpret_cast<uint64_t>(&mine), [=](const uint64_t *lanes) {
         for (uint32_t i = 0; i < 4; i++) {
             const uint32_t row = lane / 4 + i / 2 * 8, column = lane % 4 * 2 + i % 2;
             for (uint32_t k = 0; k < 16; k++) {
@@ -216,20 +216,20 @@ static float to_float(E4m3 x) {
     const float size = exponent == 0 ? ldexpf(fraction, -9) : ldexpf(8 + fraction, exponent - 10);
     return x.bits & 0x80 ? -size : size;
 }
-// The nearest of all there are, to even.
+// Rounds to nearest even by exhaustive search.
 static E4m3 to_e4m3(float x) {
     uint8_t best = 0;
     for (uint8_t bits = 0; bits < 0x7f; bits++) {
-        const float apart = fabsf(fabsf(x) - to_float(E4m3{bits})), least = fabsf(fabsf(x) - to_float(E4m3{best}));
-        if (apart < least || (apart == least && bits % 2 == 0))
+        const float error = fabsf(fabsf(x) - to_float(E4m3{bits})), best_error = fabsf(fabsf(x) - to_float(E4m3{best}));
+        if (error < best_error || (error == best_error && bits % 2 == 0))
             best = bits;
     }
     return {uint8_t(best | (std::signbit(x) ? 0x80 : 0))};
 }
-template <class T> static uint32_t widen_halves(uint32_t x) {
+template <class T> static uint32_t upcast_high_bytes(uint32_t x) {
     return pack<T>(to_float(E4m3{uint8_t(x >> 8)}), to_float(E4m3{uint8_t(x >> 24)}));
 }
-template <class T, uint32_t A, uint32_t B> static uint32_t widen_two(uint32_t four) {
+template <class T, uint32_t A, uint32_t B> static uint32_t upcast_pair(uint32_t four) {
     return pack<T>(to_float(E4m3{uint8_t(four >> 8 * A)}), to_float(E4m3{uint8_t(four >> 8 * B)}));
 }
 

@@ -1,11 +1,11 @@
-// Experts of few rows (cuda/moe/gemv.cuh) on a GPU of fibers (gpu.h): random layers beside plain sums, by both
-// kernels, or in one launch, whose blocks choose the experts by themselves and meet between the halves.
+// The MoE GEMV (cuda/moe/gemv.cuh) on the emulator (gpu.h), as two kernels or fused, compared with a reference for
+// random layers.
 //
-//     experts CASES [SEED]
+//     moe_gemv CASES [SEED]
 #include "moe/gemv_fused.cu"
 #include "moe/gemv.cu"
 
-#include "quantised.h"
+#include "quantized.h"
 
 using namespace distkv;
 
@@ -30,8 +30,8 @@ static std::vector<uint64_t> addresses(const std::vector<Expert> &experts, Featu
     return all;
 }
 
-// What one expert makes of a row.
-static std::vector<float> made(const Expert &expert, const Element *x, float scale, uint32_t ins, uint32_t inner, uint32_t gating) {
+// Reference feed-forward of one expert for one row.
+static std::vector<float> expert_output(const Expert &expert, const Element *x, float scale, uint32_t ins, uint32_t inner, uint32_t gating) {
     const auto product = [](const Element *w, const auto &x, uint32_t count) {
         float sum = 0;
         for (uint32_t i = 0; i < count; i++)
@@ -51,15 +51,15 @@ static std::vector<float> made(const Expert &expert, const Element *x, float sca
     return out;
 }
 
-static uint32_t meeting[1];
+static uint32_t barrier_word[1];
 
 static bool check(uint32_t seed, double &worst) {
-    const bool together = one_in(2), packed = one_in(2);
-    const Coding codings[2] = {any_coding(), any_coding()};
+    const bool fused = one_in(2), packed = one_in(2);
+    const Coding codings[2] = {random_format(), random_format()};
     static uint32_t rows;
-    rows = pick(1, (together ? EXPERTS_FEW_CHOOSERS : 50) + 1);
+    rows = pick(1, (fused ? EXPERTS_FEW_CHOOSERS : 50) + 1);
     const uint32_t count = pick(1, one_in(3) ? 129 : 12);
-    const uint32_t chosen = pick(1, min(count, together ? min(EXPERTS_FEW_CHOSEN / rows, 32u) : 6u) + 1);
+    const uint32_t chosen = pick(1, min(count, fused ? min(EXPERTS_FEW_CHOSEN / rows, 32u) : 6u) + 1);
     const uint32_t ins = 32 * pick(1, count < 12 && one_in(2) ? 20 : 6), inner = packed ? 32 * pick(1, 6) : 8 * pick(1, 21);
     const uint32_t blocks = 2 * pick(1, 4), gating = pick(0, 3);
     const bool biased = one_in(2), scaled = one_in(2);
@@ -80,11 +80,11 @@ static bool check(uint32_t seed, double &worst) {
         square = 33 + noise();
     const std::vector<float> before = out;
 
-    static ExpertsBoth both;
+    static MoeFused both;
     both = {};
     ExpertsFew &gate = both.gate, &down = both.down;
     gate.x = x.data(), gate.squares = scaled ? squares.data() : nullptr, gate.weights = gates.data(), gate.out = activated.data();
-    gate.rows = &rows, gate.meeting = meeting, gate.scores = scores.data(), gate.in_features = ins, gate.out_features = 2 * inner;
+    gate.rows = &rows, gate.meeting = barrier_word, gate.scores = scores.data(), gate.in_features = ins, gate.out_features = 2 * inner;
     gate.chosen = chosen, gate.experts = count, gate.gating = gating;
     gate.eps = 1e-5f, gate.logistic = one_in(2), gate.normalised = one_in(2), gate.scale = 1.5f;
     down = gate;
@@ -93,9 +93,9 @@ static bool check(uint32_t seed, double &worst) {
     gate.feature_bytes = experts[0].gate_up.bytes, gate.coding = codings[0];
     down.feature_bytes = experts[0].down.bytes, down.coding = codings[1];
     for (ExpertsFew *half : {&gate, &down})
-        half->tile = 2 * pick(1, 9), half->slots = min(pick(1, 13), 160000 / few::item_bytes(*half));
+        half->tile = 2 * pick(1, 9), half->slots = min(pick(1, 13), 160000 / moe_gemv::item_bytes(*half));
 
-    // What each row chooses, the best first, and the weights.
+    // Reference routing: each row's top-k experts, in ascending order, and their weights.
     std::vector<std::vector<uint32_t>> chosen_by;
     std::vector<std::vector<float>> weights;
     for (uint32_t row = 0; row < rows; row++) {
@@ -117,9 +117,9 @@ static bool check(uint32_t seed, double &worst) {
         chosen_by.push_back(order);
     }
 
-    if (together) {
+    if (fused) {
         gpu::cluster = 2;
-        gpu::launch(seed, blocks, few::THREADS,
+        gpu::launch(seed, blocks, moe_gemv::THREADS,
                     packed ? [] { experts_both_packed<Element>(both); } : [] { experts_both<Element>(both); });
     } else {
         std::vector<uint32_t> first, picks, places(rows * chosen);
@@ -132,9 +132,9 @@ static bool check(uint32_t seed, double &worst) {
         }
         gate.first = down.first = first.data(), gate.places = picks.data(), down.places = places.data(), down.shares = shares.data();
         gpu::cluster = 1;
-        gpu::launch(seed, blocks, few::THREADS,
+        gpu::launch(seed, blocks, moe_gemv::THREADS,
                     packed ? [] { experts_gate_packed<Element>(both.gate); } : [] { experts_gate<Element>(both.gate); });
-        gpu::launch(seed, (ins + down.tile - 1) / down.tile, few::THREADS,
+        gpu::launch(seed, (ins + down.tile - 1) / down.tile, moe_gemv::THREADS,
                     packed ? [] { experts_down_packed<Element>(both.down); } : [] { experts_down<Element>(both.down); });
     }
 
@@ -144,22 +144,22 @@ static bool check(uint32_t seed, double &worst) {
         for (uint32_t i = 0; scaled && i < ins / 32; i++)
             square += squares[row * ins / 32 + i];
         scale = scaled ? 1 / sqrtf(square / ins + gate.eps) : 1;
-        std::vector<float> should(before.begin() + row * ins, before.begin() + (row + 1) * ins);
+        std::vector<float> expected(before.begin() + row * ins, before.begin() + (row + 1) * ins);
         for (uint32_t n = 0; n < chosen; n++) {
             const float share = weights[row][n];
-            const std::vector<float> its = made(experts[chosen_by[row][n]], &x[row * ins], scale, ins, inner, gating);
+            const std::vector<float> output = expert_output(experts[chosen_by[row][n]], &x[row * ins], scale, ins, inner, gating);
             for (uint32_t i = 0; i < ins; i++)
-                should[i] += share * its[i];
+                expected[i] += share * output[i];
         }
         for (uint32_t i = 0; i < ins; i++) {
-            const float is = out[row * ins + i];
-            if (!(fabsf(is - should[i]) <= 0.05f + 0.05f * fabsf(should[i])))
-                return fail("a feature", is, should[i]);
-            apart += (is - should[i]) * (is - should[i]), length += should[i] * should[i];
+            const float got = out[row * ins + i];
+            if (!(fabsf(got - expected[i]) <= 0.05f + 0.05f * fabsf(expected[i])))
+                return fail("output", got, expected[i]);
+            apart += (got - expected[i]) * (got - expected[i]), length += expected[i] * expected[i];
         }
     }
     worst = max(worst, sqrt(apart / length));
-    return apart <= 1e-4 * length || fail("the distance", sqrt(apart / length), 0);
+    return apart <= 1e-4 * length || fail("relative error", sqrt(apart / length), 0);
 }
 
 int main(int count, char **words) { return run_cases(count, words, check); }

@@ -1,9 +1,9 @@
-// Random matrices of experts, of the working precision or quantised as cuda/moe/quantized.cuh says.
+// Random expert matrices, 16-bit or quantized in the layout of cuda/moe/quantized.cuh.
 #pragma once
 #include "api.h"
 #include "cases.h"
 
-static distkv::Coding any_coding() {
+static distkv::Coding random_format() {
     distkv::Coding coding = {std::min(pick(0, 4), distkv::PACKED_TABLE), pick(0, 2)};
     coding.floats = coding.form == distkv::PACKED_TABLE && one_in(2);
     const uint32_t doubled[8] = {0, 1, 2, 3, 4, 6, 8, 12};
@@ -17,8 +17,8 @@ static distkv::Coding any_coding() {
 
 struct Features {
     std::vector<Element> values;
-    std::vector<uint32_t> words; // where they are quantised
-    uint32_t bytes;              // of one
+    std::vector<uint32_t> words; // empty unless quantized
+    uint32_t bytes;              // per feature
 
     Features(uint32_t outs, uint32_t ins, const distkv::Coding *coding) : values(elements(outs * ins, 1.7f / sqrtf(ins))), bytes(2 * ins) {
         using namespace distkv;
@@ -28,19 +28,19 @@ struct Features {
         const uint32_t levels = coding->form == PACKED_NIBBLES ? 16 : coding->floats ? 32 : 256;
         bytes = (ins + 127) / 128 * chunk * 4;
         words.resize(outs * bytes / 4);
-        Element terms[2];
+        Element qparams[2];
         for (uint32_t i = 0; i < outs * ins; i++) {
             uint32_t *const its = &words[i / ins * bytes / 4 + i % ins / 128 * chunk];
             const uint32_t k = i % ins % 128, code = pick(0, codes == 32 ? 256 : 16);
             if (k % shared == 0) {
                 const float scale = noise() * 4 / sqrtf(ins) / levels;
-                terms[0] = from_float<Element>(scale), terms[1] = from_float<Element>(-scale * 0.45f * levels);
-                memcpy(its + codes + k / shared, terms, 4);
+                qparams[0] = from_float<Element>(scale), qparams[1] = from_float<Element>(-scale * 0.45f * levels);
+                memcpy(its + codes + k / shared, qparams, 4);
             }
             for (uint32_t plane = 0; plane < codes / 16; plane++)
                 its[plane * 16 + k / 8] |= (code >> 4 * plane & 15) << (k % 8 / 2 * 4 + k % 2 * 16);
             const uint32_t number = coding->form == PACKED_TABLE ? coding->table[code / 4] >> code % 4 * 8 & 255 : code;
-            values[i] = from_float<Element>(to_float(terms[0]) * number + to_float(terms[1]));
+            values[i] = from_float<Element>(to_float(qparams[0]) * number + to_float(qparams[1]));
         }
     }
 

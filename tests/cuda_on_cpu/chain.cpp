@@ -1,8 +1,8 @@
-// Linear layers of few rows (cuda/gemm/chain.cuh) on a GPU of fibers (gpu.h): random chains
-// of products beside plain ones, with weights as wide as x, in FP8 or quantised, each run by several
-// seeds, with fences and without, which must come to the same bits.
+// The GEMM chain (cuda/gemm/chain.cuh) on the emulator (gpu.h). Random chains with 16-bit, FP8 or quantized weights are
+// compared with a reference. Each runs under different schedules, fenced and through the relay, and must give
+// bit-identical results.
 //
-//     linear CASES [SEED]
+//     chain CASES [SEED]
 #include "gemm/chain.cuh"
 
 #include "cases.h"
@@ -11,39 +11,39 @@ using namespace distkv;
 
 static float rounded(float x) { return to_float(from_float<Element>(x)); }
 
-// How weights lie.
-enum Kind { WHOLE, FP8, BY_CODES }; // and those of `Codes` behind each other
+// Weight formats.
+enum Kind { WHOLE, FP8, BY_CODES }; // followed by the other `Quantized` formats
 constexpr uint32_t BY_TABLE = BY_CODES + 4, KINDS = BY_TABLE + 2;
-// What codes stand for there, as in IQ4_NL.
+// The lookup table, modeled on IQ4_NL.
 constexpr uint8_t TABLE[16] = {1, 24, 45, 63, 79, 93, 106, 118, 129, 141, 153, 166, 181, 197, 217, 241};
 
 struct Layer {
     uint32_t end, ins, outs, tile_units, depth, splits;
-    uint32_t kind, span; // elements of `in` a brick
+    uint32_t kind, span; // span: elements per K-tile
     std::vector<Element> weights;
     std::vector<float> bias;
-    // In FP8: as they lie in memory, with a scale for so many features, and all of `in` or 128 of it.
+    // FP8: codes in the GPU layout, and scales as described in cuda/api.h.
     std::vector<uint8_t> codes;
     std::vector<float> scales;
     uint32_t scale_shift, scale_cols;
-    // Quantised: scales and offsets of 128 elements of all features, then of the next 128.
-    std::vector<uint32_t> terms;
+    // Quantized: scales and offsets, ordered by chunk, then by feature.
+    std::vector<uint32_t> qparams;
     uint32_t planes, groups, pitch;
 
     Layer(uint32_t end, uint32_t ins, uint32_t outs, uint32_t kind) : end(end), ins(ins), outs(outs), kind(kind) {
         planes = kind < BY_CODES + 2 || kind >= BY_TABLE ? 1 : 2, groups = kind % 2 == BY_CODES % 2 ? 4 : 8;
         span = kind == WHOLE ? 64 : kind == FP8 || planes == 2 ? 128 : 256;
-        cut();
+        pick_tiling();
         weights = elements(size_t(ins) * outs, 1.7f / sqrtf(float(ins)));
         if (kind == FP8)
-            narrow();
+            quantize_fp8();
         if (kind >= BY_CODES)
-            quantise();
+            quantize();
         bias.resize(one_in(2) ? outs : 0);
         for (float &x : bias)
             x = noise();
     }
-    void narrow() {
+    void quantize_fp8() {
         scale_shift = one_in(2) ? 7 : 0, scale_cols = one_in(2) ? 1 : ins / 128 + 1;
         scales.resize(((outs >> scale_shift) + 1) * scale_cols);
         for (float &scale : scales)
@@ -53,23 +53,23 @@ struct Layer {
             const uint32_t k = i % ins;
             const float scale = scales[(i / ins >> scale_shift) * scale_cols + (scale_cols > 1 ? k / 128 : 0)];
             const E4m3 code = to_e4m3(to_float(weights[i]) / scale);
-            // Elements 0, 1, 8 and 9 of each 16 are a lane's, four codes of each of eight steps.
+            // The permutation of cuda/gemm/fp8.cuh.
             codes[i - k % 128 + k % 8 / 2 * 32 + k % 128 / 16 * 4 + k % 16 / 8 + k % 2 * 2] = code.bits;
             weights[i] = from_float<Element>(to_float(code) * scale);
         }
     }
     uint32_t chunks() const { return (ins + 127) / 128; }
-    void quantise() {
+    void quantize() {
         const uint32_t steps = planes == 2 || kind >= BY_TABLE ? 255 : 15;
         pitch = (outs + 15) / 16 * 16;
-        terms.resize(chunks() * pitch * groups);
-        codes.resize(size_t(outs) * chunks() * planes * 64 + 64); // the last brick may reach further
+        qparams.resize(chunks() * pitch * groups);
+        codes.resize(size_t(outs) * chunks() * planes * 64 + 64); // the last brick may read past the end
         uint32_t *const words = reinterpret_cast<uint32_t *>(codes.data());
         for (uint32_t o = 0; o < outs; o++)
             for (uint32_t k = 0; k < ins; k++) {
-                uint32_t &both = terms[(k / 128 * pitch + o) * groups + k % 128 * groups / 128];
+                uint32_t &both = qparams[(k / 128 * pitch + o) * groups + k % 128 * groups / 128];
                 if (k * groups % 128 == 0) {
-                    // From this to that, times the unit, which is 1/4.
+                    // The group's range, before the `unit` factor of 1/4.
                     const float low = noise() * 6.0f / sqrtf(float(ins)), high = noise() * 6.0f / sqrtf(float(ins));
                     const __half two[2] = {from_float<__half>((high - low) / steps), from_float<__half>(low)};
                     memcpy(&both, two, 4);
@@ -78,11 +78,11 @@ struct Layer {
                 for (uint32_t plane = 0; plane < planes; plane++)
                     words[((o * chunks() + k / 128) * planes + plane) * 16 + word] |=
                         (code >> 4 * plane & 15) << (k % 32 / 16 * 8 + k % 16 / 8 * 4 + k % 2 * 16);
-                const Terms of(both);
+                const QuantParams of(both);
                 weights[size_t(o) * ins + k] = from_float<Element>((of.scale * (kind < BY_TABLE ? code : TABLE[code]) + of.offset) / 4);
             }
     }
-    void cut() {
+    void pick_tiling() {
         do
             tile_units = pick(1, 5), depth = 1u << pick(0, 4), splits = pick(1, 3);
         while (tile_units * depth > 8 || splits > ((ins + span - 1) / span + depth - 1) / depth);
@@ -98,19 +98,19 @@ struct Layer {
     }
 };
 
-// Attention's output through up to four products.
+// A chain of up to four GEMMs, starting from the attention output.
 struct Case {
     uint32_t rows_of_kernel, rows, blocks, hidden, ffn, width;
     uint32_t kind;
     std::vector<Layer> layers;
-    std::vector<float> norms[2]; // of what the first and the third add up to
-    bool scaled;                 // whether the first product is given squares
+    std::vector<float> norms[2]; // RMS norm weights after the first and the third GEMM
+    bool scaled;                 // whether the first GEMM has `x_squares`
     uint32_t stages, stage, half;
-    uint32_t pace; // from one stage to the next 0, or some ticks of the clock
+    uint32_t pace; // 0, or a few ticks of the emulated clock per stage
 
     explicit Case(uint32_t seed) {
         rows_of_kernel = 8u << pick(0, one_in(4) ? 3 : 1), rows = pick(1, rows_of_kernel + 1), blocks = 2 * pick(1, 5);
-        // Twelve seeds in a row have all kinds; every other one is quantised.
+        // Twelve consecutive seeds cover all formats; even seeds are quantized.
         kind = seed % 2 ? seed / 2 % BY_CODES : BY_CODES + seed / 2 % (KINDS - BY_CODES);
         const uint32_t span = kind == WHOLE ? 64 : 128;
         hidden = span * pick(1, 448 / span), ffn = span * pick(1, (one_in(3) ? 1088 : 576) / span), width = span * pick(1, 5);
@@ -119,10 +119,10 @@ struct Case {
         layers.emplace_back(uint32_t(SWIGLU), hidden, 2 * ffn, kind);
         layers.emplace_back(uint32_t(ADD), ffn, hidden, kind);
         layers.emplace_back(uint32_t(one_in(2) ? PLAIN : LOGITS), hidden, 4 * pick(8, 80), kind);
-        // Who adds to a feature twice has the same tiles.
+        // GEMMs that add to the same output must have the same tiling.
         Layer &o = layers[0], &down = layers[2];
         do
-            down.cut(), o.cut();
+            down.pick_tiling(), o.pick_tiling();
         while (o.tile_units != down.tile_units || o.splits != down.splits);
         layers.erase(layers.begin() + pick(one_in(4) ? 1 : 4, 5), layers.end());
         for (std::vector<float> &norm : norms) {
@@ -138,12 +138,12 @@ struct Case {
             sums = max(sums, min(layer.depth, 2u) * m * (layer.tile_units * 32 + 4) * 4);
             half += &layer == &layers[0] ? 0 : m * (layer.ins * 2 + layer.ins / 8);
         }
-        stages = min(MAX_STAGES, min((gpu::SHARED_BYTES - HEAD - sums) / stage, pick(2, 8)));
+        stages = min(MAX_STAGES, min((gpu::SHARED_BYTES - HEADER_BYTES - sums) / stage, pick(2, 8)));
         pace = stages % 2 == 0 ? 0 : 100000 * stages;
     }
 };
 
-// What a launch reads and writes.
+// The buffers of a launch.
 struct Data {
     std::vector<Element> x, normed, activated, out;
     std::vector<float> squares_in, squares, stream, logits;
@@ -159,7 +159,7 @@ struct Data {
         for (float &s : stream)
             s = noise();
         if (one_in(4))
-            x[pick(0, c.rows * c.width)] = {0x7fff}; // which nobody may take for what is not there yet
+            x[pick(0, c.rows * c.width)] = {0x7fff}; // a NaN, which must not be mistaken for ABSENT
         for (uint32_t i = c.rows * c.width; i < m * c.width; i++)
             x[i] = {0xffff};
     }
@@ -195,10 +195,10 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
         if (n == 0)
             a.x = rows_at_address(x, m, l);
         for (uint32_t i = 0; n > 0 && i < 2; i++) {
-            a.handed[i][n - 1] = rows_at_address(fenced ? x : at[i], m, l);
+            a.relayed[i][n - 1] = rows_at_address(fenced ? x : at[i], m, l);
             at[i] += m * (l.ins * 2 + l.ins / 8);
         }
-        // Two codes are an element to the copy engine.
+        // TMA treats two bytes of codes as one element.
         const void *w = c.kind == WHOLE ? static_cast<const void *>(l.weights.data()) : l.codes.data();
         const uint32_t row = c.kind < BY_CODES ? l.ins * 64 / l.span : l.chunks() * l.planes * 32, places = (row + 63) / 64;
         a.weights[n] = l.end == SWIGLU ? matrix(w, {64, 16, 2, l.outs / 32, places}, {row, row * l.outs / 2, 16 * row, 64},
@@ -206,14 +206,14 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
                                        : matrix(w, {64, l.outs, places}, {row, 64}, {64, 32 * l.tile_units, l.depth});
         if (c.kind >= BY_CODES) {
             const uint32_t sixteen = 16 * l.groups * 2, deep = l.depth * l.span / 128, units = l.pitch / 16;
-            a.terms[n] = l.end == SWIGLU ? matrix(l.terms.data(), {sixteen, 2, 1, units / 2, l.chunks()},
-                                                  {sixteen * units / 2, sixteen, sixteen, sixteen * units},
-                                                  {sixteen, 2, 1, l.tile_units, deep})
-                                         : matrix(l.terms.data(), {sixteen, units, l.chunks()}, {sixteen, sixteen * units},
+            a.qparams[n] = l.end == SWIGLU ? matrix(l.qparams.data(), {sixteen, 2, 1, units / 2, l.chunks()},
+                                                    {sixteen * units / 2, sixteen, sixteen, sixteen * units},
+                                                    {sixteen, 2, 1, l.tile_units, deep})
+                                         : matrix(l.qparams.data(), {sixteen, units, l.chunks()}, {sixteen, sixteen * units},
                                                   {sixteen, 2 * l.tile_units, deep});
-            a.terms[n].swizzle = 2;
+            a.qparams[n].swizzle = 2;
         }
-        Linear &p = a.product[n];
+        Linear &p = a.gemm[n];
         p.x_squares = n == 0 ? (c.scaled ? data.squares_in.data() : nullptr) : n == 2 ? nullptr : data.squares.data();
         p.bias = l.bias.empty() ? nullptr : l.bias.data();
         p.out = l.end == ADD ? static_cast<void *>(data.stream.data()) : l.end == SWIGLU ? static_cast<void *>(data.activated.data())
@@ -239,29 +239,29 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
         switch (c.kind) {
         case WHOLE: return run(Element());
         case FP8: return run(uint8_t());
-        case BY_CODES: return run(Codes4By32());
-        case BY_CODES + 1: return run(Codes4By16());
-        case BY_CODES + 2: return run(Codes8By32());
-        case BY_CODES + 3: return run(Codes8By16());
-        case BY_TABLE: return run(Places4By32());
-        default: return run(Places4By16());
+        case BY_CODES: return run(Int4By32());
+        case BY_CODES + 1: return run(Int4By16());
+        case BY_CODES + 2: return run(Int8By32());
+        case BY_CODES + 3: return run(Int8By16());
+        case BY_TABLE: return run(Lut4By32());
+        default: return run(Lut4By16());
         }
     });
 }
 
 static float distance(const std::vector<float> &got, const std::vector<float> &want) {
-    double apart = 0, length = 0;
+    double squared_error = 0, length = 0;
     for (size_t i = 0; i < want.size(); i++) {
         if (std::isnan(got[i]) != std::isnan(want[i]))
             return INFINITY;
         if (!std::isnan(want[i]))
-            apart += (got[i] - want[i]) * (got[i] - want[i]), length += want[i] * want[i];
+            squared_error += (got[i] - want[i]) * (got[i] - want[i]), length += want[i] * want[i];
     }
-    return length == 0 ? 0 : sqrt(apart / length);
+    return length == 0 ? 0 : sqrt(squared_error / length);
 }
 
-// How far the last product's outputs and the residual stream are from what they should be.
-static float apart(const Case &c, const Data &before, const Data &after) {
+// Largest relative error of the last GEMM's output and of the residual stream.
+static float relative_error(const Case &c, const Data &before, const Data &after) {
     float worst = 0;
     for (uint32_t row = 0; row < c.rows; row++) {
         std::vector<float> x, stream(before.stream.begin() + row * c.hidden, before.stream.begin() + (row + 1) * c.hidden), y;
@@ -316,17 +316,17 @@ int main(int count, char **words) {
     const uint32_t first = count > 2 ? atoi(words[2]) : 1;
     float worst = 0;
     for (uint32_t seed = first; seed < first + cases; seed++) {
-        choices.seed(seed);
+        case_rng.seed(seed);
         const Case c(seed);
         std::vector<uint32_t> relay((RELAY_HEAD + 2 * c.half) / 4, 0xffffffff);
         std::fill_n(relay.begin(), RELAY_HEAD / 4, 0);
         static const char *const KIND[KINDS] = {"", "FP8, ", "4 bits by 32, ", "4 by 16, ", "8 by 32, ", "8 by 16, ", "table by 32, ", "table by 16, "};
         printf("seed %u: %s%u rows, %u blocks, %u stages", seed, KIND[c.kind], c.rows, c.blocks, c.stages);
         for (const Layer &l : c.layers)
-            printf(", %u x %u (%u, %u, %u; %u turns)", l.outs, l.ins, l.tile_units, l.depth, l.splits, l.turns(c.blocks));
+            printf(", %u x %u (%u, %u, %u; %u waves)", l.outs, l.ins, l.tile_units, l.depth, l.splits, l.turns(c.blocks));
         printf(": ");
         fflush(stdout);
-        // Launches that follow each other through one relay, each data twice.
+        // Consecutive launches share one relay. Each input runs twice, fenced and unfenced.
         for (uint32_t turn = 0; turn < 3; turn++) {
             const Data before(c);
             const bool fenced = one_in(2);
@@ -334,20 +334,20 @@ int main(int count, char **words) {
             for (uint32_t again = 0; again < 2; again++) {
                 Data data = before;
                 launch(c, data, relay, fenced ^ again, seed * 1000 + turn * 2 + again);
-                const float off = apart(c, before, data);
+                const float off = relative_error(c, before, data);
                 worst = max(worst, off);
                 if (!(off < (c.kind < BY_CODES ? 1e-2f : 2e-2f))) { // scales and offsets are rounded too
-                    printf("turn %u, %s: %g off\n", turn, fenced ^ again ? "fenced" : "looked at", off);
+                    printf("input %u, %s: relative error %g\n", turn, fenced ^ again ? "fenced" : "relay", off);
                     return 1;
                 }
                 if (again && data.bytes(c) != bits) {
-                    printf("turn %u: not the same bits\n", turn);
+                    printf("input %u: fenced and relay results differ\n", turn);
                     return 1;
                 }
                 bits = data.bytes(c);
             }
         }
-        printf("well\n");
+        printf("ok\n");
     }
-    printf("%d chains, within %.1e\n", cases, worst);
+    printf("%d chains passed, largest error %.1e\n", cases, worst);
 }

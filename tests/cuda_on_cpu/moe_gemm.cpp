@@ -1,26 +1,26 @@
-// Linear layers of experts with many rows (cuda/moe/gemm_sm90.cuh) on a GPU of fibers (gpu.h): random layers beside
-// plain products, with weights of the working precision and quantised ones.
+// The Hopper MoE grouped GEMM (cuda/moe/gemm_sm90.cuh) on the emulator (gpu.h), compared with a reference for random
+// layers with 16-bit and quantized weights.
 //
-//     many CASES [SEED]
+//     moe_gemm CASES [SEED]
 #include "moe/gemm_sm90.cu"
 #include "moe/gemm_sm90_quantized.cu"
 
-#include "quantised.h"
+#include "quantized.h"
 
 using namespace distkv;
 
-static uint32_t drawn[2];
+static uint32_t counters[2];
 
 static bool check(uint32_t seed, double &worst) {
-    const bool is_gated = one_in(2), biased = one_in(3), told = one_in(2), is_packed = one_in(2);
+    const bool is_gated = one_in(2), biased = one_in(3), gathers = one_in(2), is_quantized = one_in(2);
     const uint32_t experts = pick(1, one_in(4) ? 80 : 6), chosen = pick(1, 4), ins = 8 * pick(1, 40);
     const uint32_t outs = (is_gated ? 16 : 8) * pick(1, 60), cols = is_gated ? outs / 2 : outs, gating = pick(0, 3);
 
-    // Places of the experts, some without any, and the row of x that each is of.
+    // Sorted rows per expert (some get none), and the pick of each.
     std::vector<uint32_t> first(experts + 1);
     for (uint32_t expert = 0; expert < experts; expert++)
         first[expert + 1] = first[expert] + (one_in(3) ? 0 : pick(1, one_in(4) ? 300 : 70) / (experts > 6 ? 8 : 1));
-    const uint32_t places = first[experts], rows = told ? pick(1, 50) : places;
+    const uint32_t places = first[experts], rows = gathers ? pick(1, 50) : places;
     std::vector<uint32_t> source(places);
     for (uint32_t &pick_of : source)
         pick_of = pick(0, rows * chosen);
@@ -30,9 +30,9 @@ static bool check(uint32_t seed, double &worst) {
     std::vector<std::vector<float>> biases(experts, std::vector<float>(outs));
     std::vector<CUtensorMap> maps;
     std::vector<uint64_t> addresses;
-    const Coding coding = any_coding();
+    const Coding coding = random_format();
     for (uint32_t expert = 0; expert < experts; expert++) {
-        weights.emplace_back(outs, ins, is_packed ? &coding : nullptr);
+        weights.emplace_back(outs, ins, is_quantized ? &coding : nullptr);
         maps.push_back(matrix(weights.back().values.data(), {ins, outs}, {ins}, {64, 128}));
         for (float &bias : biases[expert])
             bias = biased ? noise() : 0;
@@ -42,16 +42,16 @@ static bool check(uint32_t seed, double &worst) {
     std::vector<Element> out((places + 1) * cols, {0xffff});
 
     static ExpertsMany p;
-    p = {x.data(), told ? source.data() : nullptr, maps.data(), addresses.data(), out.data(), first.data(), drawn, ins, outs, chosen, experts,
+    p = {x.data(), gathers ? source.data() : nullptr, maps.data(), addresses.data(), out.data(), first.data(), counters, ins, outs, chosen, experts,
          is_gated, gating, weights[0].bytes, 0, coding};
-    gpu::launch(seed, pick(1, 6), 384, is_packed ? [] { experts_many_packed<Element>(p); } : [] { experts_many<Element>(p); });
-    if (drawn[0] != 0 || drawn[1] != 0)
-        return fail("what is left of the draws", drawn[0], drawn[1]);
+    gpu::launch(seed, pick(1, 6), 384, is_quantized ? [] { experts_many_packed<Element>(p); } : [] { experts_many<Element>(p); });
+    if (counters[0] != 0 || counters[1] != 0)
+        return fail("tile counters after the launch", counters[0] | counters[1], 0);
 
     double apart = 0, length = 0;
     for (uint32_t expert = 0; expert < experts; expert++)
         for (uint32_t place = first[expert]; place < first[expert + 1]; place++) {
-            const Element *row = &x[(told ? source[place] / chosen : place) * ins];
+            const Element *row = &x[(gathers ? source[place] / chosen : place) * ins];
             const auto product = [&](uint32_t feature) {
                 float sum = biases[expert][feature];
                 for (uint32_t k = 0; k < ins; k++)
@@ -59,18 +59,18 @@ static bool check(uint32_t seed, double &worst) {
                 return sum;
             };
             for (uint32_t feature = 0; feature < cols; feature++) {
-                const float is = to_float(out[place * cols + feature]);
-                const float should = is_gated ? gated(gating, product(feature), product(feature + cols)) : product(feature);
-                if (!(fabsf(is - should) <= 0.02f + 0.02f * fabsf(should)))
-                    return fail("a feature", is, should);
-                apart += (is - should) * (is - should), length += should * should;
+                const float got = to_float(out[place * cols + feature]);
+                const float expected = is_gated ? gated(gating, product(feature), product(feature + cols)) : product(feature);
+                if (!(fabsf(got - expected) <= 0.02f + 0.02f * fabsf(expected)))
+                    return fail("output", got, expected);
+                apart += (got - expected) * (got - expected), length += expected * expected;
             }
         }
     for (uint32_t feature = 0; feature < cols; feature++)
         if (out[places * cols + feature].bits != 0xffff)
-            return fail("what lies behind the result", to_float(out[places * cols + feature]), 0);
+            return fail("guard row after the output", to_float(out[places * cols + feature]), 0);
     worst = max(worst, length == 0 ? 0 : sqrt(apart / length));
-    return apart <= 1e-4 * length || fail("the distance", sqrt(apart / length), 0);
+    return apart <= 1e-4 * length || fail("relative error", sqrt(apart / length), 0);
 }
 
 int main(int count, char **words) { return run_cases(count, words, check); }

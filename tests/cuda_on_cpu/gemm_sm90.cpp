@@ -1,7 +1,7 @@
-// Linear layers of many rows (cuda/gemm/gemm_sm90.cu, cuda/gemm/split_k.cu) on a GPU of fibers (gpu.h): random layers
-// beside plain products, each cut up in two ways.
+// The Hopper GEMM and its split-K reduction (cuda/gemm/gemm_sm90.cu, split_k.cu) on the emulator (gpu.h). Each random
+// layer is compared with a reference matmul, and between two tilings.
 //
-//     dense CASES [SEED]
+//     gemm_sm90 CASES [SEED]
 #include "gemm/gemm_sm90.cu"
 #include "gemm/split_k.cu"
 
@@ -31,7 +31,7 @@ struct Layer {
         return sum;
     }
 
-    float should(uint32_t at) const {
+    float expected(uint32_t at) const {
         const uint32_t row = at / results, feature = at % results;
         if (row >= rows)
             return before[at];
@@ -39,29 +39,29 @@ struct Layer {
         return end == SWIGLU ? y / (1 + expf(-y)) * product(row, feature + results) : end == ADD ? y + before[at] : y;
     }
 
-    // By tiles of any kind; `splits` may become fewer.
+    // Runs the kernel with a random tiling. May reduce `splits`.
     std::vector<float> run(uint32_t seed, uint32_t &splits) const {
         const uint32_t widths[] = {32, 48, 224}, kind = results % 8 != 0 ? 0 : pick(0, 3), n = widths[kind], depth = 4 >> kind;
-        void (*const kernels[])(const LinearManyArgs &) = {linear_many<Element, 32, 4>, linear_many<Element, 48, 2>, linear_many<Element, 224, 1>};
-        // Both are there once the kernel before has ended.
+        void (*const kernels[])(const GemmArgs &) = {linear_many<Element, 32, 4>, linear_many<Element, 48, 2>, linear_many<Element, 224, 1>};
+        // x and the output are valid only once the previous kernel has finished.
         std::vector<Element> late(x.size(), {0xffff}), narrow(before.size());
         std::vector<float> single(before.size(), NAN), sums(splits * most_rows * results, NAN);
         gpu::previous = [&] {
             late = x, single = before;
             std::transform(before.begin(), before.end(), narrow.begin(), from_float<Element>);
         };
-        LinearManyArgs a = {};
+        GemmArgs a = {};
         LinearMany &p = a.p;
         p.bias = bias.empty() ? nullptr : bias.data(), p.rows = &rows, p.most_rows = most_rows;
         p.in_features = ins, p.results = p.stride = results, p.band = pick(1, 4);
         p.tile_rows = 8 * pick(most_rows > 70 ? 7 : 1, 17), p.paired = pick(0, 2);
         p.stages = min(pick(2, 6), 228352 / (depth * (p.tile_rows + n) * 128));
-        p.splits = splits = min(splits, over(ins, 64 * depth)), p.end = splits > 1 ? SINGLE : end;
+        p.splits = splits = min(splits, ceil_div(ins, 64 * depth)), p.end = splits > 1 ? SINGLE : end;
         p.out = splits > 1 ? sums.data() : end >= ADD ? single.data() : static_cast<void *>(narrow.data());
         a.weights = matrix(weights.data(), {ins, features}, {ins}, {64, end == SWIGLU || p.paired ? n / 2 : n});
         a.x = matrix(late.data(), {ins, most_rows}, {ins}, {64, p.tile_rows});
         gpu::cluster = 1 + p.paired;
-        gpu::launch(seed, gpu::cluster * pick(1, 4), MANY_THREADS, [&] { kernels[kind](a); });
+        gpu::launch(seed, gpu::cluster * pick(1, 4), GEMM_THREADS, [&] { kernels[kind](a); });
         gpu::previous = nullptr, gpu::cluster = 1;
         if (splits > 1) {
             const SumSplits sum = {single.data(), sums.data(), nullptr, nullptr, &rows, most_rows, results, splits, 0};
@@ -78,11 +78,11 @@ static bool check(uint32_t seed, double &worst) {
     uint32_t one = 1, splits = layer.end == ADD && layer.results % 4 == 0 ? pick(1, 5) : 1;
     const std::vector<float> whole = layer.run(seed, one), other = layer.run(seed, splits);
     for (uint32_t at = 0; at < whole.size(); at++) {
-        const float should = layer.should(at), apart = fabsf(whole[at] - should) / (1 + fabsf(should));
+        const float expected = layer.expected(at), apart = fabsf(whole[at] - expected) / (1 + fabsf(expected));
         if (!(apart <= (layer.end < ADD ? 5e-3f : 1e-5f)))
-            return fail("a result", whole[at], should);
+            return fail("output", whole[at], expected);
         if (!(fabsf(other[at] - whole[at]) <= (splits > 1 ? 1e-5f : 0)))
-            return fail("a result of other tiles", other[at], whole[at]);
+            return fail("output with another tiling", other[at], whole[at]);
         worst = max(worst, double(apart));
     }
     return true;

@@ -1,11 +1,9 @@
-// Attention to short contexts (cuda/attention/decode_short.cu) with the GPU's threads run as
-// threads of the CPU, beside plain attention: so that addresses, alignments and sums
-// are checked where there is no GPU. What a GPU's memory model allows is not.
+// Short-context decode attention (cuda/attention/decode_short.cu) on OS threads, compared with the reference. Under the
+// sanitizers this checks addresses, alignment and results, but not the GPU's memory model.
 //
-// `kernel.inc` is the kernel without its headers, `structs.inc` the structs of
-// cuda/api.h; tests/cuda_on_cpu.rs makes both.
+// tests/cuda_on_cpu.rs generates `kernel.inc` (the kernel without its includes) and `structs.inc` (from cuda/api.h).
 //
-//     short CASES [SEED]
+//     decode_short CASES [SEED]
 #include <pthread.h>
 
 #include <cstdlib>
@@ -13,13 +11,13 @@
 
 #include "language.h"
 
-// ---- What the language has ----
+// ---- CUDA built-ins ----
 
 struct Index {
     uint32_t x, y;
 };
 
-constexpr uint32_t THREADS = 256, MOST_BLOCKS = 8;
+constexpr uint32_t THREADS = 256, MAX_BLOCKS = 8;
 struct Warp {
     pthread_barrier_t all;
     float lanes[32];
@@ -30,11 +28,11 @@ struct Block {
     char *shared;
     void *dynamic;
 };
-static Block blocks[MOST_BLOCKS]; // of a cluster
+static Block blocks[MAX_BLOCKS]; // one cluster
 static uint32_t cluster;
 static pthread_mutex_t arriving = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t arrived = PTHREAD_COND_INITIALIZER;
-static uint64_t arrivals; // of the cluster's threads
+static uint64_t arrivals; // at the cluster barrier
 static thread_local uint64_t arrivals_here;
 static thread_local Index threadIdx, blockIdx;
 static thread_local uint32_t rank_here;
@@ -51,7 +49,7 @@ static float __shfl_xor_sync(uint32_t, float x, uint32_t mask) {
     return other;
 }
 
-// ---- What the kernel's headers have ----
+// ---- Replacements for the kernel's headers ----
 
 #include "structs.inc"
 
@@ -78,9 +76,9 @@ static void cluster_sync() {
     cluster_arrive();
     cluster_wait();
 }
-static void launch_next() {}
-static void fetch_line(const void *) {}
-static void wait_for_previous() {}
+static void pdl_launch_dependents() {}
+static void prefetch_l2(const void *) {}
+static void pdl_wait() {}
 static float fast_exp2(float x) { return exp2f(x); }
 static float natural_lse(float max2, float sum) { return sum > 0.0f ? (max2 + log2f(sum)) * LN_2 : -INFINITY; }
 
@@ -88,13 +86,13 @@ static uint64_t kv_offset(uint32_t block, bool value, uint32_t head, uint32_t kv
     return ((uint64_t(block) * 2 + (value ? 1 : 0)) * kv_heads + head) * tokens * d;
 }
 
-static float lanes_sum(float x) {
+static float warp_reduce_sum(float x) {
     for (uint32_t step = 16; step > 0; step /= 2)
         x += __shfl_xor_sync(~0u, x, step);
     return x;
 }
 
-// A place in another block's shared memory.
+// Stores into a peer thread block's shared memory.
 template <class V> void store_peer(V *to, uint32_t rank, V value) {
     char *there = blocks[rank].shared + (reinterpret_cast<char *>(to) - blocks[rank_here].shared);
     *reinterpret_cast<V *>(there) = value;
@@ -111,7 +109,7 @@ static void *dynamic_memory() { return blocks[rank_here].dynamic; }
 
 namespace distkv {
 
-// The kernel knows no such pool.
+// Stubs: this kernel does not support an FP8 pool.
 struct E4m3 {
     uint8_t bits;
 };
@@ -153,17 +151,17 @@ template <uint32_t D, uint32_t G> void launch(const DecodeShort &p, uint32_t row
 }
 
 struct Case : Sequences {
-    uint32_t room; // positions a block
+    uint32_t capacity; // positions per thread block
 
     Case() {
         const uint32_t sizes[] = {16, 32, 48, 64, 256};
         d = one_in(2) ? 64 : 128, kv_heads = pick(1, 3), group = pick(1, 9), tokens = sizes[pick(0, 5)];
         cluster = 1u << pick(0, 4), window = one_in(3) ? pick(1, 200) : 0;
         interleaved = one_in(2), normed = one_in(3), pairs = one_in(4) ? d / 4 : d / 2;
-        room = one_in(2) ? 64 : pick(8, 257);
+        capacity = one_in(2) ? 64 : pick(8, 257);
         for (uint32_t left = pick(1, 3); left > 0; left--) {
-            // None before it, as many as there is room for, or some.
-            const uint32_t most = cluster * room;
+            // An empty context, one at full capacity, or a random one.
+            const uint32_t most = cluster * capacity;
             add(one_in(8) ? 0 : one_in(8) ? most - 1 : pick(0, one_in(2) ? most : most / 3));
         }
         fill();
@@ -179,7 +177,7 @@ static bool check(uint32_t, double &worst) {
     const Step step{c.rows(), c.rows(), c.rows(), 0};
     const DecodeShort p{c.qkv.data(),   pool.data(),   c.table.data(), c.norm_of_q(), c.norm_of_k(), c.slots.data(), c.seqs.data(),
                         c.pages.data(), &step,         o.data(),       lse.data(),    c.heads(),     c.kv_heads,     c.tokens,
-                        c.pairs,        c.interleaved, c.window,       1e-6f,         scale,         c.room,        0};
+                        c.pairs,        c.interleaved, c.window,       1e-6f,         scale,         c.capacity,        0};
     uint32_t g = 1;
     while (g < c.group)
         g *= 2;
@@ -187,7 +185,7 @@ static bool check(uint32_t, double &worst) {
     if (c.d == D && g == G)                                                                                            \
         launch<D, G>(p, c.rows());
     LAUNCH(64, 1) LAUNCH(64, 2) LAUNCH(64, 4) LAUNCH(64, 8) LAUNCH(128, 1) LAUNCH(128, 2) LAUNCH(128, 4) LAUNCH(128, 8)
-    return c.is_filled(pool) && c.attends(o, lse, scale, worst);
+    return c.is_filled(pool) && c.matches_reference(o, lse, scale, worst);
 }
 
 int main(int count, char **words) { return run_cases(count, words, check); }
