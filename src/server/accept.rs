@@ -1,4 +1,4 @@
-//! Connections of the HTTP server, over tcp or a socket in the file system.
+//! Accepts and serves HTTP connections over TCP, TLS or a Unix socket.
 
 use std::future::Future;
 use std::io;
@@ -21,24 +21,20 @@ use tokio_rustls::TlsAcceptor;
 
 use super::tls;
 
-/// A connection on which no whole head of a request has come for this long is
-/// closed: one that is idle too. Longer than balancers keep theirs.
+/// Time limit for receiving a complete request header, which also closes idle connections. Longer than the usual idle
+/// timeout of load balancers.
 const HEAD: Duration = Duration::from_secs(75);
-/// A client that has just connected when the server ends may ask for this long: it is
-/// told then that the node drains, where a closed connection would tell it nothing. Some
-/// launchers kill a second after SIGTERM.
+/// At shutdown, how long a newly connected client has to send its first request, so that it gets a 503 rather than a
+/// closed connection. Short, because some launchers send SIGKILL one second after SIGTERM.
 const FIRST: Duration = Duration::from_millis(500);
-/// Time after which a listener is asked again that has just failed: there may have
-/// been no file left for a connection.
+/// Delay before retrying a failed `accept`, e.g. after running out of file descriptors.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// Where clients connect.
+/// The server's listening socket.
 pub enum Listener {
-    /// Over the network.
     Tcp(TcpListener),
-    /// Over the network, with TLS.
     Tls(TcpListener, TlsAcceptor),
-    /// On this host, with the rights of a file.
+    /// Local clients only; file permissions control access.
     Unix(UnixListener),
 }
 
@@ -49,7 +45,7 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
-    /// A socket at `path`; one that nobody listens at any more is replaced.
+    /// Binds a Unix socket at `path`, replacing a stale socket file that has no listener.
     pub async fn at(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
             std::fs::remove_file(path)?;
@@ -57,7 +53,7 @@ impl Listener {
         UnixListener::bind(path).map(Self::Unix)
     }
 
-    /// The same place with TLS; a socket in the file system has no need of it.
+    /// Enables TLS. A Unix socket is returned unchanged.
     pub fn with_tls(self, acceptor: TlsAcceptor) -> Self {
         match self {
             Self::Tcp(listener) | Self::Tls(listener, _) => Self::Tls(listener, acceptor),
@@ -65,7 +61,7 @@ impl Listener {
         }
     }
 
-    /// The network's address, if it is one.
+    /// The local address; `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(listener) | Self::Tls(listener, _) => listener.local_addr().ok(),
@@ -73,8 +69,8 @@ impl Listener {
         }
     }
 
-    /// Answers by `app` until `stop`, and then until all who have connected by then have
-    /// their answers. With TLS, whoever speaks without is answered by `bare`.
+    /// Serves `app` until `stop` resolves, then waits for the open connections to finish. A TLS listener serves
+    /// `plaintext` to clients that do not use TLS.
     pub(super) async fn serve(self, app: Router, bare: Router, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
         let door = Door { app, bare, closed };
@@ -85,15 +81,15 @@ impl Listener {
                 () = &mut stop => break,
             };
             if let Err(error) = accepted {
-                tracing::debug!(%error, "a connection was not accepted");
+                tracing::debug!(%error, "cannot accept a connection");
                 tokio::time::sleep(AGAIN).await;
             }
         }
         if let Err(error) = self.close(&door) {
-            tracing::debug!(%error, "the last connections were not accepted");
+            tracing::debug!(%error, "cannot accept pending connections at shutdown");
         }
         drop(door);
-        // Nobody is left to be told if this fails.
+        // Fails only if no connection is left to notify.
         let _ = closing.send(true);
         closing.closed().await;
     }
@@ -107,10 +103,9 @@ impl Listener {
         Ok(())
     }
 
-    /// Closes the listener. The kernel would reset who has connected and waits to be
-    /// accepted, so they are first.
+    /// Closes the listener after accepting the connections in its backlog, which the kernel would otherwise reset.
     fn close(self, door: &Door) -> io::Result<()> {
-        // Without the runtime, which may not have heard of them yet. Nobody is waited for.
+        // Use the non-blocking std listener: tokio may not have seen the readiness event yet.
         match self {
             Self::Tcp(listener) => door.enter_all(&listener.into_std()?, None),
             Self::Tls(listener, acceptor) => door.enter_all(&listener.into_std()?, Some(&acceptor)),
@@ -126,7 +121,7 @@ impl Listener {
     }
 }
 
-/// What is behind a listener.
+/// Spawns a task for each accepted connection.
 struct Door {
     app: Router,
     bare: Router,
@@ -135,9 +130,9 @@ struct Door {
 
 impl Door {
     fn enter(&self, (socket, client): (TcpStream, SocketAddr), tls: Option<&TlsAcceptor>) {
-        // Tokens are small writes, each wanted at once.
+        // Streamed tokens are small writes that must not be delayed.
         if let Err(error) = socket.set_nodelay(true) {
-            tracing::debug!(%error, "TCP_NODELAY was refused");
+            tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         let [app, bare] = [&self.app, &self.bare].map(|app| app.clone().layer(Extension(ConnectInfo(client))));
         match tls {
@@ -159,7 +154,7 @@ impl Door {
     }
 }
 
-/// Finds out whether a client speaks TLS, and answers it.
+/// Detects TLS from the first byte, performs the handshake if needed, and serves the connection.
 async fn handshake(
     socket: TcpStream,
     acceptor: TlsAcceptor,
@@ -185,8 +180,8 @@ async fn handshake(
     match shaken {
         Ok(Ok(Ok(socket))) => answer(socket, app, closed).await,
         Ok(Ok(Err(socket))) => answer(socket, bare, closed).await,
-        Ok(Err(error)) => tracing::debug!(%error, "a client's TLS handshake failed"),
-        Err(_) => tracing::debug!("a client's TLS handshake took too long"),
+        Ok(Err(error)) => tracing::debug!(%error, "client TLS handshake failed"),
+        Err(_) => tracing::debug!("client TLS handshake timed out"),
     }
 }
 
@@ -195,7 +190,7 @@ async fn answer(
     app: Router,
     mut closed: watch::Receiver<bool>,
 ) {
-    // Else it would wait for ever to see which version a silent client speaks.
+    // Protocol auto-detection would wait forever on a client that sends nothing.
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD);
     let (asking, mut asked) = watch::channel(false);
@@ -211,7 +206,7 @@ async fn answer(
         tokio::time::timeout(FIRST, asked.wait_for(|asked| *asked)).await.is_ok()
     };
     let ended = tokio::select! {
-        // What has come counts, however late this looks.
+        // Poll the connection first, so that a request that has arrived is served even after the grace period.
         biased;
         ended = connection.as_mut() => ended,
         asked = last => {
@@ -223,6 +218,6 @@ async fn answer(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a client's connection ended early");
+        tracing::debug!(%error, "client connection closed with an error");
     }
 }

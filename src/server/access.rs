@@ -1,4 +1,4 @@
-//! One line in the log for each request, once its answer has gone.
+//! Access log: one line per request, written when its response ends.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -14,11 +14,10 @@ use futures_util::Stream;
 
 use super::reply::item_id;
 
-/// Names a request: by its client, or here. Clients show it with an error.
+/// Request ID, supplied by the client or generated here. Client SDKs include it in their errors.
 const ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// What the line says. It is written when this is dropped: a client that goes in
-/// the middle of a stream is logged as well.
+/// An access log entry. It is written on drop, so a client that disconnects mid-stream is logged too.
 struct Line {
     begun: Instant,
     client: Option<SocketAddr>,
@@ -26,6 +25,7 @@ struct Line {
     path: String,
     status: StatusCode,
     bytes: u64,
+    /// False if the client disconnected before the response was complete.
     whole: bool,
 }
 
@@ -38,7 +38,7 @@ impl Drop for Line {
     }
 }
 
-/// Logs the request that `next` answers.
+/// Middleware that logs the request and sets the response's request ID.
 pub(super) async fn log(request: Request, next: Next) -> Response {
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
@@ -60,7 +60,7 @@ pub(super) async fn log(request: Request, next: Next) -> Response {
     Response::from_parts(parts, body)
 }
 
-/// A body of unknown length, and its line.
+/// Counts the bytes of a streaming body for its log entry.
 struct Logged {
     body: BodyDataStream,
     line: Line,

@@ -1,25 +1,23 @@
-//! An answer as a run of blocks, one after the other: thoughts, text, calls. The
-//! newer APIs stream it so.
+//! Groups parsed output into consecutive reasoning, text and tool call blocks, as the Responses and Messages APIs
+//! stream them.
 
 use super::answer::Part;
 
-/// What a block holds.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Kind {
     Thought,
     Text,
-    /// A call of this tool; its content is JSON.
+    /// A call to the named tool. The block's content is the JSON arguments.
     Call(String),
 }
 
-/// A block in full.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Block {
     pub kind: Kind,
     pub content: String,
 }
 
-/// What happens to the last block.
+/// A change to the last block.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
     Begins,
@@ -35,8 +33,7 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    /// Takes parts in; each change is told together with its block's number and
-    /// the block as it is then.
+    /// Appends `parts`, calling `on_change` with each change, the block's index and the updated block.
     pub(super) fn push(&mut self, parts: Vec<Part>, mut tell: impl FnMut(Change, usize, &Block)) {
         for part in parts {
             let (kind, content) = match part {
@@ -63,7 +60,7 @@ impl Blocks {
         }
     }
 
-    /// Ends the last block, if it has not ended.
+    /// Closes the last block if it is still open.
     pub(super) fn end(&mut self, tell: &mut impl FnMut(Change, usize, &Block)) {
         if std::mem::take(&mut self.open) {
             self.tell(Change::Ends, tell);

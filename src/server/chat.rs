@@ -40,15 +40,15 @@ pub(super) async fn chat_completions(state: Arc<ServerState>, body: Bytes) -> Re
     .await
 }
 
-/// Refuses several answers, for APIs that know one.
+/// Rejects `n` other than 1, for APIs that return a single choice.
 pub(super) fn one_answer(fields: &Fields) -> Result<(), ApiError> {
     match fields.count("n")? {
         None | Some(1) => Ok(()),
-        Some(_) => Err(ApiError::unsupported("n", "this API knows one answer")),
+        Some(_) => Err(ApiError::unsupported("n", "this API returns a single choice")),
     }
 }
 
-/// Runs a chat; `shape` says how it is answered.
+/// Runs a chat request; `formatter` creates the endpoint's response formatter.
 pub(super) async fn run(
     state: Arc<ServerState>,
     fields: Fields,
@@ -63,7 +63,7 @@ pub(super) async fn run(
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
     }
     if fields.bool("echo")?.unwrap_or(false) {
-        return Err(ApiError::unsupported("echo", "the last message is not repeated; use /v1/completions"));
+        return Err(ApiError::unsupported("echo", "it is only implemented for /v1/completions"));
     }
     options.sampling.logprobs = logprobs(&fields)?;
     check(&options.sampling)?;
@@ -93,7 +93,7 @@ fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {
     }
 }
 
-/// How this endpoint answers.
+/// Formats chat completion responses.
 struct Chat {
     id: String,
     created: u64,
@@ -102,17 +102,17 @@ struct Chat {
     logprobs: bool,
     include_usage: bool,
     names: TokenNames,
-    /// Thoughts are shown, beside the answer.
+    /// Return `reasoning_content`.
     thoughts: bool,
     reading: Reading,
-    /// A choice each.
+    /// One per choice.
     answers: Vec<Answer>,
 }
 
-/// One choice as it is streamed.
+/// Streaming state of one choice.
 struct Answer {
     reader: Reader,
-    /// Calls begun.
+    /// Number of tool calls started so far.
     calls: usize,
 }
 
@@ -130,15 +130,15 @@ impl Chat {
         Frame::data(&body)
     }
 
-    /// What `parts` add to a choice; `None`: nothing.
-    fn parts(&mut self, choice: usize, parts: Vec<Part>) -> Option<Value> {
+    /// Converts parser output to a `delta` object; `None` if it would be empty.
+    fn parts(&mut self, choice: usize, new_parts: Vec<Part>) -> Option<Value> {
         let mut delta = Map::new();
         let append = |delta: &mut Map<String, Value>, name: &str, text: String| match delta.get_mut(name) {
             Some(Value::String(before)) => before.push_str(&text),
             _ => drop(delta.insert(name.to_owned(), text.into())),
         };
         let mut calls: Vec<Value> = Vec::new();
-        for part in parts {
+        for part in new_parts {
             match part {
                 Part::Text(text) => append(&mut delta, "content", text),
                 Part::Thought(text) if self.thoughts => append(&mut delta, "reasoning_content", text),
@@ -185,7 +185,7 @@ impl Chat {
         json!({"content": content, "refusal": null})
     }
 
-    /// Its bytes stand beside it.
+    /// The `token` field of a logprob entry. It may be lossy, because the entry also has the raw `bytes`.
     fn token(&self, id: u32) -> String {
         if self.names == TokenNames::Ids { self.names.name(&*self.text, id) } else { self.text.token_text(id) }
     }
@@ -198,7 +198,7 @@ impl Chat {
         ])
     }
 
-    /// A choice in full.
+    /// The `message` and `finish_reason` of a complete choice.
     fn message(&self, choice: &Collected) -> (Value, &'static str) {
         let answer = super::whole::Answer::read(&self.reading, &choice.text);
         let mut message = json!({"role": "assistant", "content": answer.text, "refusal": null});
@@ -217,8 +217,8 @@ impl Chat {
     }
 }
 
-/// A call's id. Mistral's templates want nine letters and digits of those that
-/// come back.
+/// Generates a tool call ID. Mistral's chat templates require nine alphanumeric characters in the IDs that clients send
+/// back.
 pub(super) fn call_id(style: Option<Style>) -> String {
     match style {
         Some(Style::List | Style::Named) => format!("{:09x}", rand::random::<u64>() & 0xf_ffff_ffff),
@@ -226,7 +226,7 @@ pub(super) fn call_id(style: Option<Style>) -> String {
     }
 }
 
-/// Why a choice ended, as clients are told that look for calls.
+/// Maps `stop` to `tool_calls` if the choice called a tool.
 fn reason(finish_reason: &str, called: bool) -> &'static str {
     match finish_reason {
         "length" => "length",

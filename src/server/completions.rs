@@ -20,11 +20,11 @@ use crate::model::sampler::TokenLogprobs;
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
 
-/// A prompt as tokens, and as text where the answer echoes it.
+/// A tokenized prompt, with its text for `echo`.
 struct Prompt {
     tokens: Vec<u32>,
     text: String,
-    /// Where in the text each token begins, in characters; for the echo.
+    /// Character offset of each token in `text`; only set for `echo`.
     offsets: Vec<usize>,
 }
 
@@ -33,8 +33,7 @@ impl Prompt {
         Self { tokens, text, offsets: Vec::new() }
     }
 
-    /// Finds where the tokens begin. `added` of them, at the beginning, are the
-    /// tokenizer's and not the text's.
+    /// Fills in `offsets`. The first `added` tokens were added by the tokenizer and are not part of the text.
     fn locate(&mut self, model: &dyn TextModel, added: usize) -> anyhow::Result<()> {
         let mut stream = model.stream(false);
         let mut decoded = 0;
@@ -45,7 +44,7 @@ impl Prompt {
             }
         }
         decoded += stream.finish().chars().count();
-        // Some tokenizers put a space before a text.
+        // Some tokenizers prepend a space.
         let whole = self.text.chars().count();
         let before = decoded.saturating_sub(whole);
         self.offsets.iter_mut().for_each(|offset| *offset = offset.saturating_sub(before).min(whole));
@@ -60,12 +59,12 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
-        return Err(ApiError::unsupported("suffix", "the models served here complete text at its end only"));
+        return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }
     if let Some(best_of) = fields.count("best_of")?
         && best_of != options.n
     {
-        return Err(ApiError::unsupported("best_of", "every choice is returned; leave it out or set it to n"));
+        return Err(ApiError::unsupported("best_of", "every choice is returned; omit it or set it to n"));
     }
     let echo = fields.bool("echo")?.unwrap_or(false);
     options.sampling.logprobs = fields.count("logprobs")?.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
@@ -113,13 +112,13 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
     job.run(&state, model, admitted).await
 }
 
-/// A text, or what it was made into.
+/// A prompt or embedding input as the client sent it.
 pub(super) enum Source {
     Text(String),
     Tokens(Vec<u32>),
 }
 
-/// A string, an array of strings, an array of token ids, or an array of those.
+/// Reads `field` as a string, an array of strings, an array of token IDs, or an array of token ID arrays.
 pub(super) fn sources(fields: &Fields, field: &str, model: &Model) -> Result<Vec<Source>, ApiError> {
     const WHAT: &str = "a string, an array of strings, an array of token ids or an array of such arrays";
     let given = fields.get(field).ok_or_else(|| ApiError::field(field, format!("`{field}` is required")))?;
@@ -150,7 +149,7 @@ fn read_prompts(
     special: bool,
     echo: bool,
 ) -> Result<Vec<Prompt>, ApiError> {
-    let bad = |error: anyhow::Error| ApiError::field("prompt", format!("`prompt` cannot be tokenised: {error:#}"));
+    let bad = |error: anyhow::Error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}"));
     sources
         .into_iter()
         .map(|source| match source {
@@ -175,13 +174,13 @@ fn read_prompts(
         .collect()
 }
 
-/// How this endpoint answers.
+/// Formats completion responses.
 struct Completion {
     id: String,
     created: u64,
     model: String,
     text: Arc<dyn TextModel>,
-    /// To echo; empty otherwise.
+    /// Empty unless `echo` is set.
     prompts: Vec<Prompt>,
     n: usize,
     logprobs: bool,
@@ -200,7 +199,7 @@ impl Completion {
         })
     }
 
-    /// A chunk of a stream.
+    /// Wraps a choice in a stream chunk.
     fn frame(&self, choice: Value) -> Frame {
         let mut body = self.body(vec![choice]);
         if self.include_usage {
@@ -217,14 +216,14 @@ impl Completion {
         self.prompts.get(choice / self.n)
     }
 
-    /// OpenAI's four parallel arrays.
+    /// Builds the `logprobs` object: OpenAI's four parallel arrays.
     fn logprobs(&self, choice: usize, echoed: Option<&[TokenLogprobs]>, tokens: &[Piece]) -> Value {
         if !self.logprobs {
             return Value::Null;
         }
         let mut lists = Lists::default();
         if let (Some(echoed), Some(prompt)) = (echoed, self.prompt(choice)) {
-            // Nothing comes before the first token, so it has no logprobs.
+            // The first token has no context, so it has no logprobs.
             let logprobs = std::iter::once(None).chain(echoed.iter().map(Some));
             for ((&id, &offset), logprobs) in prompt.tokens.iter().zip(&prompt.offsets).zip(logprobs) {
                 lists.push(&*self.text, self.names, id, logprobs, offset);
@@ -238,7 +237,7 @@ impl Completion {
     }
 }
 
-/// The parts of a completion's `logprobs`.
+/// The arrays of a completion's `logprobs`.
 #[derive(Default)]
 struct Lists {
     tokens: Vec<Value>,
@@ -263,7 +262,7 @@ impl Lists {
             let mut top = Map::new();
             for (id, logprob) in alternatives(id, logprobs, true) {
                 let name = names.name(text, id);
-                // Two tokens may have the same text: the likelier keeps the name.
+                // If two tokens have the same text, the less likely one is listed by ID.
                 let name = if top.contains_key(&name) { TokenNames::Ids.name(text, id) } else { name };
                 top.insert(name, finite(logprob));
             }

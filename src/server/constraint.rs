@@ -1,5 +1,4 @@
-//! The fields that hold an answer to a form, as OpenAI, vLLM and llama-server
-//! spell them, to one grammar.
+//! Translates the structured output fields of OpenAI, vLLM and llama-server into one Lark grammar.
 
 use serde_json::{Map, Value, json};
 
@@ -9,12 +8,12 @@ use crate::model::guide::regex_rule;
 
 mod gbnf;
 
-/// What an answer is held to, and which field wants it.
+/// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Form {
-    /// For messages.
+    /// The request field it came from, for error messages.
     pub field: String,
-    /// Rules, of which `form` is the answer.
+    /// Lark rules; the rule named `form` matches the output.
     pub rules: String,
 }
 
@@ -23,7 +22,7 @@ impl Form {
         Self { field: field.to_owned(), rules }
     }
 
-    /// An answer that is JSON by `schema`.
+    /// Constrains the output to JSON that matches `schema`.
     pub(super) fn json(field: &str, schema: &Value) -> Self {
         Self::new(field, format!("form: {}\n", json_rule(schema)))
     }
@@ -35,16 +34,16 @@ impl Form {
     fn choice(field: &str, choices: &[Value]) -> Result<Self, ApiError> {
         let choice = |value: &Value| match value {
             Value::String(text) if !text.is_empty() => Ok(literal(text)),
-            _ => Err(wrong(field, "made of texts that are not empty", value)),
+            _ => Err(wrong(field, "an array of non-empty strings", value)),
         };
         let choices = choices.iter().map(choice).collect::<Result<Vec<_>, _>>()?;
         if choices.is_empty() {
-            return Err(ApiError::field(field, format!("`{field}` is empty: there is nothing to choose")));
+            return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one choice")));
         }
         Ok(Self::new(field, format!("form: {}\n", choices.join(" | "))))
     }
 
-    /// GBNF, as llama-server takes it, or Lark.
+    /// Accepts GBNF (as llama-server does) or Lark.
     fn grammar(field: &str, grammar: &str) -> Result<Self, ApiError> {
         if !grammar.contains("::=") {
             return Ok(Self::new(field, format!("form: %lark {{\n{grammar}\n}}\n")));
@@ -54,8 +53,8 @@ impl Form {
     }
 }
 
-/// A rule's right side for JSON by `schema`. Between its parts a space or a new
-/// line, indented: a small model could go on with spaces for ever.
+/// The right-hand side of a rule for JSON that matches `schema`. Whitespace is limited to one space or an indented
+/// newline, because a small model could emit spaces forever.
 pub(super) fn json_rule(schema: &Value) -> String {
     const SPACE: &str = r"\x20|\x0A[\x20\x09]{0,32}";
     let mut schema = schema.clone();
@@ -66,16 +65,15 @@ pub(super) fn json_rule(schema: &Value) -> String {
     format!("%json {schema}")
 }
 
-/// Leaves out what a schema allows and nobody wants: integers beyond what every
-/// reader of JSON holds, and with `close` properties that an object does not name.
-/// A small model would write either for ever. And what restricts nothing: formats that
-/// are not known, and names of properties that may be any text.
+/// Limits unbounded integers to the range that every JSON parser represents exactly and, with `close`, forbids
+/// properties that an object does not list: a small model could generate either forever. Also removes keywords that
+/// constrain nothing: unknown formats, and `propertyNames` that allow any string.
 fn bound(schema: &mut Value, close: bool) {
     const MOST: i64 = (1 << 53) - 1;
     const BOUNDS: [&str; 6] = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "enum"];
     const FORMATS: [&str; 10] =
         ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
-    // What an object consists of besides its own properties.
+    // Keywords that can add properties beyond the object's own `properties`.
     const PARTS: [&str; 7] = ["allOf", "anyOf", "oneOf", "$ref", "if", "patternProperties", "additionalProperties"];
     match schema {
         Value::Array(schemas) => schemas.iter_mut().for_each(|schema| bound(schema, close)),
@@ -100,7 +98,7 @@ fn bound(schema: &mut Value, close: bool) {
                 match name.as_str() {
                     // These hold values, not schemas.
                     "const" | "enum" | "default" | "examples" => {}
-                    // Each sees the properties of the others.
+                    // These subschemas apply to the same object, so closing one would forbid the others' properties.
                     "allOf" | "if" | "then" | "else" | "not" => bound(inner, false),
                     "anyOf" | "oneOf" => bound(inner, close && !own),
                     _ => bound(inner, close),
@@ -111,12 +109,12 @@ fn bound(schema: &mut Value, close: bool) {
     }
 }
 
-/// A text as a rule spells it.
+/// Quotes `text` as a Lark string literal.
 pub(super) fn literal(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// What the request wants of the answer's form; `None`: nothing.
+/// Reads the request's structured output constraint, if any. At most one is allowed.
 pub(super) fn read(fields: &Fields) -> Result<Option<Form>, ApiError> {
     let mut forms = Vec::new();
     if let Some(format) = fields.object("response_format")? {
@@ -137,13 +135,13 @@ pub(super) fn read(fields: &Fields) -> Result<Option<Form>, ApiError> {
         forms.push(Form::choice("guided_choice", choices)?);
     }
     for field in ["guided_grammar", "grammar"] {
-        // llama-server's clients send an empty one.
+        // llama-server clients send an empty grammar.
         if let Some(grammar) = fields.string(field)?.filter(|grammar| !grammar.trim().is_empty()) {
             forms.push(Form::grammar(field, grammar)?);
         }
     }
     if let [first, second, ..] = forms.as_slice() {
-        let message = format!("`{}` and `{}` both say what the answer is to be: give one", first.field, second.field);
+        let message = format!("`{}` and `{}` both constrain the output; set only one", first.field, second.field);
         return Err(ApiError::field(&second.field, message));
     }
     Ok(forms.pop())
@@ -155,7 +153,7 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError
     match format.get("type") {
         Some(Value::String(kind)) => match kind.as_str() {
             "text" => Ok(None),
-            // llama-server takes a schema here.
+            // llama-server accepts a schema here.
             "json_object" => {
                 let schema = format.get("schema").filter(|schema| !schema.is_null()).cloned();
                 Ok(Some(Form::json(FIELD, &schema.unwrap_or_else(object))))
@@ -166,7 +164,7 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError
                     return Err(wrong("response_format.json_schema", "an object", inner));
                 };
                 let schema = inner.get("schema").filter(|schema| schema.is_object()).cloned();
-                // Some send the schema without its name around it.
+                // Some clients send the schema without the `{name, schema}` wrapper.
                 let bare = || inner.contains_key("type").then(|| Value::Object(inner.clone()));
                 let schema = schema.or_else(bare).ok_or_else(|| {
                     ApiError::field(
@@ -178,14 +176,14 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError
             }
             other => Err(ApiError::unsupported(
                 "response_format",
-                &format!("its type is {other:?}; text, json_object and json_schema are known"),
+                &format!("its type is {other:?}; use text, json_object or json_schema"),
             )),
         },
         other => Err(wrong("response_format.type", "a string", other.unwrap_or(&Value::Null))),
     }
 }
 
-/// vLLM's object, of whose fields one says what is wanted.
+/// Reads vLLM's `structured_outputs` object, which may set one constraint.
 fn structured_outputs(options: &Map<String, Value>) -> Result<Option<Form>, ApiError> {
     let mut forms = Vec::new();
     for (name, value) in options.iter().filter(|(_, value)| !value.is_null() && **value != Value::Bool(false)) {
@@ -200,22 +198,22 @@ fn structured_outputs(options: &Map<String, Value>) -> Result<Option<Form>, ApiE
                 let choices = value.as_array().ok_or_else(|| wrong(&field, "an array", value))?;
                 forms.push(Form::choice(&field, choices)?);
             }
-            // How vLLM goes about it, which changes no valid answer.
+            // vLLM backend options, which do not change what counts as valid output.
             "disable_fallback" | "disable_any_whitespace" | "disable_additional_properties" => {}
-            _ => return Err(ApiError::unsupported(&field, "json, json_object, regex, choice and grammar are known")),
+            _ => return Err(ApiError::unsupported(&field, "it is not json, json_object, regex, choice or grammar")),
         }
     }
     if forms.len() > 1 {
-        return Err(ApiError::field("structured_outputs", "`structured_outputs` wants several things: give one"));
+        return Err(ApiError::field("structured_outputs", "`structured_outputs` must set only one constraint"));
     }
     Ok(forms.pop())
 }
 
-/// A schema, also as text.
+/// Accepts a schema as an object or as a JSON string.
 fn as_schema(field: &str, value: &Value) -> Result<Value, ApiError> {
     let schema = match value {
         Value::String(text) => serde_json::from_str(text)
-            .map_err(|error| ApiError::field(field, format!("`{field}` is no JSON: {error}")))?,
+            .map_err(|error| ApiError::field(field, format!("`{field}` is not valid JSON: {error}")))?,
         other => other.clone(),
     };
     if schema.is_object() { Ok(schema) } else { Err(wrong(field, "a JSON schema", value)) }

@@ -1,4 +1,4 @@
-//! Messages, tools and whatever else a chat's prompt is made of.
+//! The inputs of the chat template: messages, tools, documents and template variables.
 
 use serde_json::{Map, Value};
 
@@ -10,13 +10,13 @@ use super::state::TextModel;
 use super::tools::Tools;
 use crate::model::chat::{Chat, Ending, Prompt};
 
-/// Messages and tools as the chat template takes them.
+/// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {
     chat: Chat,
     tools: Tools,
-    /// Instead of the model's.
+    /// Overrides the model's chat template.
     template: Option<String>,
-    /// Puts the tokens around the prompt that begin and end a text.
+    /// Add the tokenizer's BOS and EOS tokens to the prompt.
     special: bool,
 }
 
@@ -25,7 +25,7 @@ impl Conversation {
         let messages =
             fields.array("messages")?.ok_or_else(|| ApiError::field("messages", "`messages` is required"))?;
         if messages.is_empty() {
-            return Err(ApiError::field("messages", "`messages` is empty: give at least one message"));
+            return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
         let tools = Tools::read(fields)?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
@@ -50,13 +50,13 @@ impl Conversation {
             chat,
             tools,
             template: fields.string("chat_template")?.map(str::to_owned),
-            // The template writes the tokens that begin a text.
+            // Off by default, because the template emits BOS itself.
             special: fields.bool("add_special_tokens")?.unwrap_or(false),
         })
     }
 
-    /// All that takes a while before a request can run: the prompt's tokens, how
-    /// the answer is to be read, and what it is held to.
+    /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
+    /// the grammar.
     pub(super) fn ready(
         &self,
         mut options: Options,
@@ -78,16 +78,16 @@ impl Conversation {
         Ok((options, prompt.tokens, reading))
     }
 
-    /// The prompt. What the template leaves out without a word is refused: the
-    /// model would answer without having seen it.
+    /// Renders the prompt. Fails if the template silently ignores `tools` or `documents`, because the model would never
+    /// see them.
     pub(super) fn prompt(&self, text: &dyn TextModel) -> Result<Prompt, ApiError> {
         if self.template.is_some() && !text.trusts_templates() {
-            let because = "this server uses its own; --trust-request-chat-template lets clients bring one";
+            let because = "the server was started without --trust-request-chat-template";
             return Err(ApiError::unsupported("chat_template", because));
         }
         let render = |chat: &Chat| {
             text.prompt(chat, self.template.as_deref(), self.special).map_err(|error| {
-                ApiError::field("messages", format!("the chat template refuses `messages`: {error:#}"))
+                ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}"))
             })
         };
         let prompt = render(&self.chat)?;
@@ -97,22 +97,21 @@ impl Conversation {
             ("tools", self.chat.tools.is_some(), without_tools),
             ("documents", self.chat.documents.is_some(), without_documents),
         ] {
-            // Where it refuses a chat without them, it knows them.
+            // A template that fails without the field evidently uses it.
             if given && render(&without).is_ok_and(|without| without.text == prompt.text) {
-                return Err(ApiError::unsupported(field, "this model's chat template knows none"));
+                return Err(ApiError::unsupported(field, "this model's chat template ignores it"));
             }
         }
         Ok(prompt)
     }
 }
 
-/// Further variables of the template. The common ones are its own and cannot be
-/// replaced.
+/// Reads extra template variables. The reserved ones have their own request fields and cannot be overridden.
 fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
     const OWN: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
     if let Some(effort) = fields.string("reasoning_effort")? {
-        // Templates know one or the other.
+        // Templates use either `enable_thinking` or `reasoning_effort`.
         if effort == "none" {
             variables.entry("enable_thinking").or_insert(Value::Bool(false));
         }
@@ -120,20 +119,20 @@ fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
     }
     match OWN.iter().find(|name| variables.contains_key(**name)) {
         Some(name) => {
-            let message = format!("`chat_template_kwargs` must not hold `{name}`: it is a field of its own");
+            let message = format!("`chat_template_kwargs` must not contain `{name}`; use the top-level field");
             Err(ApiError::field("chat_template_kwargs", message))
         }
         None => Ok(variables),
     }
 }
 
-/// One message with its content as one string.
+/// Normalizes one message, flattening its content to a string.
 fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
     let field = |name: &str| format!("messages[{index}]{name}");
     let Value::Object(message) = value else { return Err(wrong(&field(""), "an object", value)) };
     let mut message = message.clone();
     match message.get("role") {
-        // Templates know the older name.
+        // Chat templates expect the older name, `system`.
         Some(Value::String(role)) if role == "developer" => {
             message.insert("role".into(), "system".into());
         }
@@ -147,8 +146,7 @@ fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
         Some(other) => return Err(wrong(&field(".content"), "a string or an array of parts", other)),
     };
     message.insert("content".into(), content.into());
-    // Clients send back what they were sent, nulls and empty lists included; to
-    // templates a field that is there says something.
+    // Clients echo back nulls and empty lists. Drop them, because templates test whether a key is present.
     message.retain(|_, value| !value.is_null() && *value != Value::Array(Vec::new()));
     if let Some(Value::Array(calls)) = message.get_mut("tool_calls") {
         calls.iter_mut().for_each(parse_arguments);
@@ -156,7 +154,7 @@ fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
     Ok(Value::Object(message))
 }
 
-/// The text parts, a line each.
+/// Joins text parts with newlines.
 fn text_parts(field: &str, parts: &[Value]) -> Result<String, ApiError> {
     let mut texts = Vec::with_capacity(parts.len());
     for part in parts {
@@ -170,17 +168,17 @@ fn text_parts(field: &str, parts: &[Value]) -> Result<String, ApiError> {
             (Some(kind), _) => {
                 return Err(ApiError::unsupported(
                     field,
-                    &format!("a part of type {kind:?} is no text and the model reads text only"),
+                    &format!("only text input is supported, not content parts of type {kind:?}"),
                 ));
             }
-            (None, _) => return Err(wrong(field, "made of parts with a `type`", part)),
+            (None, _) => return Err(wrong(field, "an array of parts with a `type`", part)),
         }
     }
     Ok(texts.join("\n"))
 }
 
-/// Clients send a call's arguments as a string of JSON; templates expect the
-/// object. What is no JSON stays a string.
+/// Parses tool call arguments, which clients send as a JSON string but templates expect as an object. Any other string
+/// is left unchanged.
 fn parse_arguments(call: &mut Value) {
     if let Some(arguments) = call.pointer_mut("/function/arguments")
         && let Value::String(text) = arguments

@@ -17,37 +17,36 @@ use super::state::{ServerState, TextModel};
 use crate::engine::{Output, Request, Stream};
 use crate::model::sampler::SamplingParams;
 
-/// Inputs of a request, as OpenAI has it.
+/// Maximum inputs per request, as in OpenAI's API.
 const MOST: usize = 2048;
-/// Inputs that the engine is given at a time: they share steps, and leave room in its
-/// queue.
+/// Inputs submitted to the engine at once: enough to batch, few enough not to fill its queue.
 const TOGETHER: usize = 32;
 
 pub(super) async fn embeddings(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::of(body).await?;
     let model = state.model(fields.string("model")?)?;
     if !model.embeds {
-        return Err(ApiError::unsupported("model", "it writes text; no model that embeds texts is served here"));
+        return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
     }
     let _admitted = state.admit()?;
     let packed = match fields.string("encoding_format")? {
         None | Some("float") => false,
         Some("base64") => true,
         Some(other) => {
-            let problem = format!("`encoding_format` is \"{other}\"; \"float\" and \"base64\" are known");
+            let problem = format!("`encoding_format` must be \"float\" or \"base64\", not \"{other}\"");
             return Err(ApiError::field("encoding_format", problem));
         }
     };
     let dimensions = fields.count("dimensions")?;
     let sources = sources(&fields, "input", model)?;
     if sources.len() > MOST {
-        return Err(ApiError::field("input", format!("{} inputs are more than {MOST}", sources.len())));
+        return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MOST}", sources.len())));
     }
     let text = model.text.clone();
     let inputs = blocking(move || tokens(sources, &*text)).await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
     if let Some(long) = inputs.iter().map(Vec::len).find(|len| *len > model.max_len) {
-        let problem = format!("an input has {long} tokens; the model takes {}", model.max_len);
+        let problem = format!("an input has {long} tokens; the model's limit is {}", model.max_len);
         return Err(ApiError::too_long(problem, "input"));
     }
     let mut found = Vec::with_capacity(inputs.len());
@@ -80,12 +79,12 @@ fn tokens(sources: Vec<Source>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, A
     let tokens = sources.into_iter().map(|source| match source {
         Source::Text(input) => text
             .encode(&input, true)
-            .map_err(|error| ApiError::field("input", format!("`input` cannot be tokenised: {error:#}"))),
+            .map_err(|error| ApiError::field("input", format!("cannot tokenize `input`: {error:#}"))),
         Source::Tokens(tokens) => Ok(tokens),
     });
     tokens
         .map(|tokens| match tokens {
-            Ok(tokens) if tokens.is_empty() => Err(ApiError::field("input", "an `input` is empty")),
+            Ok(tokens) if tokens.is_empty() => Err(ApiError::field("input", "an entry of `input` is empty")),
             other => other,
         })
         .collect()
@@ -102,12 +101,12 @@ async fn embedding(mut stream: Stream) -> Result<Vec<f32>, ApiError> {
             Some(Output::Embedding(embedding)) => return Ok(embedding),
             Some(Output::Failed { message }) => return Err(ApiError::internal(message)),
             Some(_) => {}
-            None => return Err(ApiError::internal("the engine ended this request without an answer; try again")),
+            None => return Err(ApiError::internal("the engine dropped the request before it finished; try again")),
         }
     }
 }
 
-/// To length 1, as clients expect that compare by inner products.
+/// Scales to unit length, which clients that compare by dot product expect.
 fn normalise(embedding: &mut [f32]) {
     let length = embedding.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>().sqrt().max(f64::MIN_POSITIVE);
     embedding.iter_mut().for_each(|x| *x = (f64::from(*x) / length) as f32);

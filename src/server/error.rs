@@ -1,4 +1,4 @@
-//! Errors as OpenAI's clients expect them.
+//! API errors in OpenAI's format.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,20 +6,19 @@ use serde_json::{Value, json};
 
 use crate::engine::Rejected;
 
-/// What a client is told: a status and OpenAI's error body.
+/// An HTTP status and the fields of an OpenAI error body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApiError {
-    /// HTTP status.
     pub status: StatusCode,
     /// What is wrong and what to do about it.
     pub message: String,
     /// OpenAI's error type.
     pub kind: &'static str,
-    /// The field at fault.
+    /// The request field that caused the error.
     pub param: Option<String>,
     /// Machine-readable reason.
     pub code: Option<&'static str>,
-    /// Seconds after which trying again makes sense.
+    /// Value of the `Retry-After` header, in seconds.
     pub retry_after: Option<u32>,
 }
 
@@ -28,53 +27,53 @@ impl ApiError {
         Self { status, message: message.into(), kind, param: None, code: None, retry_after: None }
     }
 
-    /// 400: the request cannot be understood.
+    /// 400: malformed request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid_request_error", message)
     }
 
-    /// 400: `field` holds something it may not.
+    /// 400: `field` has an invalid value.
     pub fn field(field: &str, message: impl Into<String>) -> Self {
         Self { param: Some(field.to_owned()), ..Self::invalid(message) }
     }
 
-    /// 400: `field` asks for something this server does not do.
+    /// 400: `field` requests an unsupported feature. `reason` must read well after "because".
     pub fn unsupported(field: &str, because: &str) -> Self {
         Self { code: Some("unsupported"), ..Self::field(field, format!("unsupported: {field} because {because}")) }
     }
 
-    /// 400: more context than there is.
+    /// 400: context length exceeded.
     pub fn too_long(message: impl Into<String>, field: &str) -> Self {
         Self { code: Some("context_length_exceeded"), ..Self::field(field, message) }
     }
 
-    /// 401.
+    /// 401: missing or invalid API key.
     pub fn unauthorized() -> Self {
         Self {
             code: Some("invalid_api_key"),
             ..Self::new(
                 StatusCode::UNAUTHORIZED,
                 "invalid_request_error",
-                "this server needs an API key: send it as `Authorization: Bearer KEY`",
+                "missing or invalid API key; send it as `Authorization: Bearer KEY`",
             )
         }
     }
 
-    /// 404: nothing of that name.
+    /// 404.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, "invalid_request_error", message)
     }
 
-    /// 404: not the model served here.
+    /// 404: this node does not serve the requested model.
     pub fn unknown_model(asked: &str, served: &str) -> Self {
         Self {
             code: Some("model_not_found"),
             param: Some("model".to_owned()),
-            ..Self::not_found(format!("the model `{asked}` does not exist here; this node serves `{served}`"))
+            ..Self::not_found(format!("the model `{asked}` does not exist; this node serves `{served}`"))
         }
     }
 
-    /// 413.
+    /// 413: the body exceeds `limit` bytes.
     pub fn too_large(limit: usize) -> Self {
         Self::new(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -102,14 +101,14 @@ impl ApiError {
         Self { retry_after: Some(1), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
-    /// 503: the device is lost, and the node ends.
+    /// 503: the device was lost and the node is shutting down.
     pub fn lost(reason: &str) -> Self {
-        let message = format!("{reason}; this node ends");
+        let message = format!("{reason}; this node is shutting down");
         Self { code: Some("device_lost"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
-    /// The same with fields as another API calls them: `(here, there)`, each also where a
-    /// longer name begins with it. The first that fits counts.
+    /// Translates field names in `param` and `message` into those of another API. Each `(internal, external)` pair also
+    /// applies to nested paths such as `internal.x` and `internal[0]`. The first match wins.
     pub fn renamed(mut self, names: &[(String, String)]) -> Self {
         let rename = |field: &str| {
             names.iter().find_map(|(here, there)| {
@@ -118,7 +117,7 @@ impl ApiError {
             })
         };
         let mut parts: Vec<String> = self.message.split('`').map(str::to_owned).collect();
-        // Every other part is in quotes.
+        // The odd-numbered parts are the ones inside backticks.
         for part in parts.iter_mut().skip(1).step_by(2) {
             *part = rename(part).unwrap_or_else(|| part.clone());
         }
@@ -142,8 +141,7 @@ impl From<Rejected> for ApiError {
         let message = rejected.to_string();
         match rejected {
             Rejected::TooLong { .. } => Self { param: None, ..Self::too_long(message, "") },
-            // The queue empties at the pace of whole requests; a second is the
-            // smallest wait that a client can be told.
+            // The queue drains one whole request at a time, and one second is the shortest useful `Retry-After`.
             Rejected::Overloaded { .. } => Self {
                 code: Some("overloaded"),
                 retry_after: Some(1),

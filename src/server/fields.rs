@@ -1,4 +1,4 @@
-//! Fields of a request's JSON object, read so that every error names the field.
+//! Typed access to the fields of a JSON request body. Every error names its field.
 
 use axum::body::Bytes;
 use serde_json::{Map, Value};
@@ -6,21 +6,20 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use super::reply::blocking;
 
-/// Bytes of JSON that take longer to parse than a thread change costs.
+/// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
 const LARGE: usize = 64 << 10;
 
-/// A request's JSON object. An explicit null counts as absent, as OpenAI has
-/// it.
+/// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 pub(super) struct Fields(Map<String, Value>);
 
 impl Fields {
-    /// Parses a body; a large one off the threads that serve connections.
+    /// Parses a body. Large bodies are parsed on the blocking pool.
     pub(super) async fn of(body: Bytes) -> Result<Self, ApiError> {
         if body.len() <= LARGE { Self::parse(&body) } else { blocking(move || Self::parse(&body)).await }
     }
 
     fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        // Some Windows programs begin a text with a byte order mark.
+        // Some Windows programs prepend a UTF-8 byte order mark.
         match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
             Ok(Value::Object(map)) => Ok(Self(map)),
             Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", name(&other)))),
@@ -29,7 +28,6 @@ impl Fields {
         }
     }
 
-    /// Every field.
     pub(super) fn all(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.0.iter()
     }
@@ -62,7 +60,7 @@ impl Fields {
         self.read(field, "an integer of at least 0", count)
     }
 
-    /// Any 64-bit seed, negative ones too.
+    /// A 64-bit seed; negative values wrap around.
     pub(super) fn seed(&self, field: &str) -> Result<Option<u64>, ApiError> {
         self.read(field, "an integer", |value| value.as_u64().or_else(|| whole(value).map(|v| v as u64)))
     }
@@ -98,9 +96,9 @@ impl From<Map<String, Value>> for Fields {
     }
 }
 
-/// An integer, also as JavaScript and spreadsheets may write it: 20.0.
+/// Reads an integer, also accepting integral floats such as 20.0, which JavaScript and spreadsheets may send.
 fn whole(value: &Value) -> Option<i64> {
-    // Up to here every integer is a float.
+    // An f64 represents every integer up to 2^53 exactly.
     const EXACT: f64 = (1u64 << 53) as f64;
     let float = || value.as_f64().filter(|x| x.fract() == 0.0 && x.abs() <= EXACT).map(|x| x as i64);
     value.as_i64().or_else(float)
@@ -112,12 +110,12 @@ fn count(value: &Value) -> Option<usize> {
     count.and_then(|count| usize::try_from(count).ok())
 }
 
-/// `field` has the wrong type.
+/// The error for a `field` of the wrong type.
 pub(super) fn wrong(field: &str, what: &str, value: &Value) -> ApiError {
     ApiError::field(field, format!("`{field}` must be {what}, not {}", name(value)))
 }
 
-/// A value in an error message: its type, and itself where that is short.
+/// Describes a value for an error message: its type, plus the value if it is short.
 fn name(value: &Value) -> String {
     match value {
         Value::Null => "null".into(),
@@ -130,7 +128,7 @@ fn name(value: &Value) -> String {
     }
 }
 
-/// Token ids below `vocab` from a JSON array.
+/// Reads token IDs and checks that they are below `vocab`.
 pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<Vec<u32>, ApiError> {
     values
         .iter()
@@ -139,7 +137,7 @@ pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<V
             Some(id) => {
                 Err(ApiError::field(field, format!("`{field}`: token {id} is outside the vocabulary of {vocab}")))
             }
-            None => Err(wrong(field, "made of token ids", value)),
+            None => Err(wrong(field, "an array of token ids", value)),
         })
         .collect()
 }

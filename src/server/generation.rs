@@ -1,5 +1,4 @@
-//! One choice of one request: the engine's tokens become text, stop strings end
-//! it, and its times are measured.
+//! One choice of a request: detokenizes the engine's output, applies stop strings and records latencies.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,32 +13,30 @@ use crate::model::sampler::TokenLogprobs;
 /// A choice before it is submitted.
 pub(super) struct Spec {
     pub request: Request,
-    /// What ends its text.
     pub stop: Stop,
-    /// Only the prompt's logprobs are wanted: the one token that the engine
-    /// generates at least is not shown.
+    /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
     pub prompt_only: bool,
 }
 
-/// What ends a text, and what of it is shown.
+/// Stop strings and the options that control which output text is returned.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stop {
     /// Stop strings, none empty.
     pub strings: Vec<String>,
-    /// The stop string is part of the text.
+    /// Include the matched stop string in the output.
     pub included: bool,
-    /// Control tokens are part of the text.
+    /// Include control tokens in the output.
     pub with_control: bool,
-    /// These are in any case: whoever reads the text looks for them.
+    /// Control tokens that are always included, because the output parser needs them.
     pub marks: Vec<u32>,
 }
 
-/// A token with its logprobs and the place of its text.
+/// An output token with its logprobs and text offset.
 #[derive(Clone, Debug)]
 pub(super) struct Piece {
     pub id: u32,
     pub logprobs: TokenLogprobs,
-    /// Characters of generated text before it.
+    /// Offset in the generated text, in characters.
     pub offset: usize,
 }
 
@@ -48,45 +45,44 @@ pub(super) struct Piece {
 pub(super) struct End {
     /// OpenAI's finish_reason.
     pub reason: &'static str,
-    /// The stop string that it met.
+    /// The stop string that matched, if any.
     pub stop: Option<String>,
 }
 
-/// What a choice yields, in order: `Started`, `Text`s, then `Finished` or
-/// `Failed`.
+/// The events of a choice, in order: `Started`, any number of `Text`, then `Finished` or `Failed`.
 #[derive(Debug)]
 pub(super) enum Event {
     Started {
-        /// Of prompt tokens 1.., if asked for.
+        /// Logprobs of every prompt token but the first, if requested.
         prompt_logprobs: Option<Vec<TokenLogprobs>>,
     },
     Text {
         text: String,
-        /// Empty unless logprobs were asked for.
+        /// Empty unless logprobs were requested.
         tokens: Vec<Piece>,
     },
     Finished(End),
     Failed(String),
 }
 
-/// One choice that runs. Dropping it cancels the engine's request.
+/// A running choice. Dropping it cancels the engine request.
 pub(super) struct Generation<'a> {
     stream: engine::Stream,
     model: &'a dyn TextModel,
     text: Box<dyn TextStream + 'a>,
     stop: StopMatcher,
-    /// Tokens before which no stop string counts.
+    /// Stop strings are ignored within the first `min_tokens` tokens.
     min_tokens: usize,
     with_control: bool,
     marks: Vec<u32>,
     wants_prompt_logprobs: bool,
     prompt_only: bool,
-    /// Tokens whose text was not passed on yet.
+    /// Tokens whose text has not been emitted yet.
     pending: VecDeque<Piece>,
-    /// Characters decoded, and passed on.
+    /// Characters decoded so far; `emitted` counts those that were also emitted.
     decoded: usize,
     passed: usize,
-    /// Events that are due before the engine is asked again.
+    /// Events to return before polling the engine again.
     due: VecDeque<Event>,
     clock: Clock,
     prompt_tokens: usize,
@@ -97,8 +93,7 @@ pub(super) struct Generation<'a> {
 }
 
 impl<'a> Generation<'a> {
-    /// Takes over the stream of a submitted request; `arrived` is when its
-    /// HTTP request did.
+    /// Wraps the stream of a submitted request. `arrived` is the arrival time of the HTTP request.
     pub(super) fn new(
         stream: engine::Stream,
         text: &'a dyn TextModel,
@@ -135,7 +130,7 @@ impl<'a> Generation<'a> {
         }
     }
 
-    /// The next event. After `Finished` or `Failed` there is none.
+    /// Returns the next event. Must not be called after `Finished` or `Failed`.
     pub(super) async fn next(&mut self) -> Event {
         loop {
             if let Some(event) = self.due.pop_front() {
@@ -143,7 +138,7 @@ impl<'a> Generation<'a> {
             }
             match self.stream.next().await {
                 Some(output) => self.take(output),
-                None => self.fail("the engine ended this request without an answer; try again".into()),
+                None => self.fail("the engine dropped the request before it finished; try again".into()),
             }
         }
     }
@@ -162,7 +157,7 @@ impl<'a> Generation<'a> {
                     self.due.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
-            // Of requests of another kind.
+            // Only sent for embedding requests.
             Output::Embedding(_) => {}
             Output::Token { .. } if self.prompt_only => self.finish("length"),
             Output::Token { id, logprobs } => self.token(id, logprobs),
@@ -192,7 +187,7 @@ impl<'a> Generation<'a> {
         let text = match self.text.push(id) {
             Ok(None) if !self.with_control && self.marks.contains(&id) => self.model.token_text(id),
             Ok(text) => text.unwrap_or_default(),
-            Err(error) => return self.fail(format!("token {id} has no text: {error:#}")),
+            Err(error) => return self.fail(format!("cannot detokenize token {id}: {error:#}")),
         };
         self.decoded += text.chars().count();
         let passed = if self.generated <= self.min_tokens {
@@ -211,16 +206,14 @@ impl<'a> Generation<'a> {
         }
     }
 
-    /// Text before a stop string, which ends the choice; the tokens of the stop
-    /// string itself are not shown.
+    /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped.
     fn stopped(&mut self, text: String) {
         self.pass(text, false);
         self.pending.clear();
         self.finish("stop");
     }
 
-    /// Passes text on with the tokens that began in it; with `all` also those
-    /// that have no text.
+    /// Emits `text` with the tokens that start in it, or with all pending tokens if `all` is set.
     fn pass(&mut self, text: String, all: bool) {
         self.passed += text.chars().count();
         let count = if all {
@@ -240,13 +233,13 @@ impl<'a> Generation<'a> {
     }
 
     fn fail(&mut self, message: String) {
-        tracing::warn!(%message, tokens = self.generated, "a request failed");
+        tracing::warn!(%message, tokens = self.generated, "request failed");
         self.clock.failed();
         self.due.push_back(Event::Failed(message));
     }
 }
 
-/// What of a [`Spec`] stays on this side of the engine.
+/// The parts of a [`ChoiceSpec`] that the server keeps after submitting the request.
 pub(super) struct Plan {
     pub stop: Stop,
     pub min_tokens: usize,
@@ -255,7 +248,7 @@ pub(super) struct Plan {
     pub prompt_only: bool,
 }
 
-/// A choice's times.
+/// Timestamps of a choice, for the latency metrics.
 struct Clock {
     metrics: Arc<Metrics>,
     arrived: Instant,

@@ -1,4 +1,4 @@
-//! Everything that is no generation: models, tokens, and the node's condition.
+//! Endpoints that do not run the model: health, metrics, cluster state, model list and tokenization.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use super::state::{ServerState, no_model};
 
 type Shared = State<Arc<ServerState>>;
 
-/// The process answers, and its device works.
+/// Liveness probe: fails only if the device was lost.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
     match state.stats().lost {
         Some(reason) => Err(ApiError::lost(&reason)),
@@ -27,7 +27,7 @@ pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError
     }
 }
 
-/// The node takes requests.
+/// Readiness probe: succeeds while the node accepts requests.
 pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError> {
     if let Some(reason) = state.stats().lost {
         return Err(ApiError::lost(&reason));
@@ -45,9 +45,9 @@ pub(super) async fn version() -> Json<Value> {
     Json(json!({"version": env!("CARGO_PKG_VERSION")}))
 }
 
-/// As OpenMetrics for those who ask for it, else as Prometheus' older text.
+/// Serves OpenMetrics if the `Accept` header names it, else the Prometheus text format.
 pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    let text = state.metrics.encode().map_err(|_| ApiError::internal("the metrics cannot be written as text"))?;
+    let text = state.metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     if headers.get_all(header::ACCEPT).iter().any(accepts) {
@@ -58,7 +58,7 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
     Ok(([(header::CONTENT_TYPE, kind)], prometheus::text(&text)).into_response())
 }
 
-/// The cluster as this node knows it, with this node's latencies.
+/// This node's view of the cluster, plus its own latency percentiles.
 pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     let mut cluster = (state.cluster)();
     if let Value::Object(map) = &mut cluster {
@@ -67,7 +67,7 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     Json(cluster)
 }
 
-/// One entry for each name that requests may use.
+/// One entry for the model's name and one for each alias.
 fn listed(state: &ServerState) -> Vec<Value> {
     let Some(model) = &state.model else { return Vec::new() };
     std::iter::once(&model.name)
@@ -109,7 +109,7 @@ pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Res
         let prompt = prompt.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
         blocking(move || {
             text.encode(&prompt, special.unwrap_or(true))
-                .map_err(|error| ApiError::field("prompt", format!("`prompt` cannot be tokenised: {error:#}")))
+                .map_err(|error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}")))
         })
         .await?
     };
@@ -120,7 +120,7 @@ pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Res
     Ok(Json(answer).into_response())
 }
 
-/// What clients ask who tokenise by themselves.
+/// Tokenizer metadata for clients that tokenize locally.
 pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, ApiError> {
     let model = state.model(None)?;
     let [bos, eos] = model.text.ends();
@@ -139,6 +139,6 @@ pub(super) async fn detokenize(state: Arc<ServerState>, body: Bytes) -> Result<R
     let prompt = model
         .text
         .decode(&tokens, false)
-        .map_err(|error| ApiError::field("tokens", format!("`tokens` have no text: {error:#}")))?;
+        .map_err(|error| ApiError::field("tokens", format!("cannot detokenize `tokens`: {error:#}")))?;
     Ok(Json(json!({"prompt": prompt})).into_response())
 }

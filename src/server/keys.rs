@@ -1,4 +1,4 @@
-//! The keys that clients may send.
+//! API key authentication.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -6,17 +6,17 @@ use std::time::SystemTime;
 
 use axum::http::{HeaderMap, header};
 
-/// Hashes of keys: comparing them takes the same time for every guess.
+/// Keys are stored as hashes, which compare in constant time.
 type Hashes = Vec<blake3::Hash>;
 
-/// Which keys open the server.
+/// The accepted API keys. With none configured, all requests are allowed.
 #[derive(Default)]
 pub(super) struct ApiKeys {
     one: Option<blake3::Hash>,
     file: Option<KeyFile>,
 }
 
-/// A file with a key a line, read again when it has changed.
+/// A file with one key per line, reloaded when it changes.
 struct KeyFile {
     path: PathBuf,
     read: Mutex<(Option<(SystemTime, u64)>, Hashes)>,
@@ -27,19 +27,19 @@ impl ApiKeys {
         self.one = key.map(|key| blake3::hash(key.as_bytes()));
     }
 
-    /// An error: the file cannot be read, or has no key.
+    /// Fails if the file cannot be read or contains no key.
     pub(super) fn set_file(&mut self, path: PathBuf) -> std::io::Result<()> {
         let file = KeyFile { path, read: Mutex::default() };
         let (stamp, hashes) = file.load()?;
         if hashes.is_empty() {
-            return Err(std::io::Error::other("it holds no key: write one a line"));
+            return Err(std::io::Error::other("the file contains no API key; write one key per line"));
         }
         *file.read.lock().unwrap_or_else(PoisonError::into_inner) = (Some(stamp), hashes);
         self.file = Some(file);
         Ok(())
     }
 
-    /// Whether a request with these headers may pass.
+    /// Whether a request with these headers is authorized.
     pub(super) fn admit(&self, headers: &HeaderMap) -> bool {
         if self.one.is_none() && self.file.is_none() {
             return true;
@@ -48,7 +48,7 @@ impl ApiKeys {
             let (scheme, key) = value.split_once(' ')?;
             scheme.eq_ignore_ascii_case("bearer").then_some(key)
         });
-        // Anthropic's clients have a header of their own.
+        // Anthropic clients use `x-api-key` instead.
         let own = || headers.get("x-api-key").and_then(|value| value.to_str().ok());
         let Some(given) = bearer.or_else(own) else { return false };
         let given = blake3::hash(given.trim().as_bytes());
@@ -67,17 +67,17 @@ impl KeyFile {
     fn holds(&self, given: blake3::Hash) -> bool {
         let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = std::fs::metadata(&self.path).and_then(|meta| Ok((meta.modified()?, meta.len()))).ok();
-        // While the file is gone, the keys it had hold.
+        // While the file is missing, the last loaded keys stay valid.
         if stamp.is_some() && stamp != read.0 {
             match self.load() {
                 Ok((stamp, hashes)) => {
-                    tracing::info!(keys = hashes.len(), "the API keys were read again");
+                    tracing::info!(keys = hashes.len(), "reloaded the API key file");
                     *read = (Some(stamp), hashes);
                 }
-                Err(error) => tracing::warn!(%error, "the API keys cannot be read again"),
+                Err(error) => tracing::warn!(%error, "cannot reload the API key file; keeping the old keys"),
             }
         }
-        // All are compared, so that the time tells nothing.
+        // No early exit, so that timing reveals nothing.
         read.1.iter().fold(false, |found, hash| found | (*hash == given))
     }
 }

@@ -1,5 +1,5 @@
-//! `/v1/messages`, Anthropic's API: its request becomes a chat, and the answer's
-//! parts become content blocks.
+//! `/v1/messages`, Anthropic's Messages API. The request is translated to a chat request, and the parsed output to
+//! content blocks.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +26,7 @@ pub(super) async fn messages(state: Arc<ServerState>, body: Bytes) -> Response {
     }
 }
 
-/// `/v1/messages/count_tokens`: how long a request's prompt is.
+/// `/v1/messages/count_tokens`: returns the prompt length in tokens.
 pub(super) async fn count_tokens(state: Arc<ServerState>, body: Bytes) -> Response {
     let count = async {
         let fields = Fields::of(body).await?;
@@ -40,7 +40,7 @@ pub(super) async fn count_tokens(state: Arc<ServerState>, body: Bytes) -> Respon
     count.await.unwrap_or_else(|error| (error.status, axum::Json(failure(&error))).into_response())
 }
 
-/// An error as its clients expect it.
+/// An error body in Anthropic's format.
 fn failure(error: &ApiError) -> Value {
     let kind = match error.status.as_u16() {
         401 => "authentication_error",
@@ -76,10 +76,10 @@ async fn answer(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiErr
     answer.await.map_err(|error| error.renamed(&names))
 }
 
-/// What a chat calls its fields, and what this API does.
+/// Pairs of (chat field, Messages API field), for error messages.
 type Names = Vec<(String, String)>;
 
-/// The request as one for a chat.
+/// Translates the request to a chat completion request.
 fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
     const OWN: [&str; 9] = [
         "system",
@@ -92,7 +92,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
         "output_config",
         "output_format",
     ];
-    // What both spell alike, and what is ours.
+    // Fields common to both APIs, and this server's extensions, pass through unchanged.
     let alike = fields.all().filter(|(name, _)| !OWN.contains(&name.as_str()));
     let mut chat: Map<String, Value> = alike.map(|(name, value)| (name.clone(), value.clone())).collect();
     let mut names = vec![("stop".to_owned(), "stop_sequences".to_owned())];
@@ -116,8 +116,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
         chat.insert("stop".into(), stops.clone().into());
     }
     if let Some(tools) = fields.array("tools")? {
-        // Those without a schema are run by their provider: the model is not
-        // offered them.
+        // Tools without a schema are hosted tools such as web search. These are not offered to the model.
         let own = tools.iter().filter(|tool| tool.get("input_schema").is_some());
         chat.insert("tools".into(), own.map(tool).collect());
     }
@@ -142,7 +141,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
     let format = config.and_then(|config| config.get("format")).or(fields.get("output_format"));
     if let Some(format) = format.filter(|format| !format.is_null()) {
         let Some(schema) = format.get("schema").filter(|_| format["type"] == "json_schema") else {
-            let because = "it is no {\"type\": \"json_schema\", \"schema\": ...}";
+            let because = "the only supported format is {\"type\": \"json_schema\", \"schema\": ...}";
             return Err(ApiError::unsupported("output_config.format", because));
         };
         let inner = json!({"name": "answer", "schema": schema});
@@ -173,20 +172,20 @@ fn texts(field: &str, blocks: &[Value]) -> Result<String, ApiError> {
     let text = |block: &Value| match (block["type"].as_str(), block["text"].as_str()) {
         (Some("text"), Some(text)) => Ok(text.to_owned()),
         (kind, _) => {
-            let because = format!("a block of type {:?} is no text and the model reads text only", kind.unwrap_or("?"));
+            let because = format!("only text input is supported, not blocks of type {:?}", kind.unwrap_or("?"));
             Err(ApiError::unsupported(field, &because))
         }
     };
     Ok(blocks.iter().map(text).collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
-/// One message as those of a chat: results of tools are messages of their own.
+/// Appends one message to the chat messages. Each tool result becomes a separate `tool` message.
 fn message(field: &str, message: &Value, out: &mut Vec<Value>) -> Result<(), ApiError> {
     let role = message["role"].as_str().filter(|role| !role.is_empty());
     let role = role.ok_or_else(|| wrong(&format!("{field}.role"), "user or assistant", &message["role"]))?;
     let blocks = match &message["content"] {
         Value::Array(blocks) => blocks,
-        // That it is text is checked with the chat.
+        // The content's type is validated later, with the chat request.
         content => {
             out.push(json!({"role": role, "content": content}));
             return Ok(());
@@ -226,14 +225,14 @@ fn message(field: &str, message: &Value, out: &mut Vec<Value>) -> Result<(), Api
     Ok(())
 }
 
-/// How this endpoint answers.
+/// Formats Messages API responses.
 struct Message {
     id: String,
     model: String,
     reader: Reader,
     reading: Reading,
     blocks: Blocks,
-    /// Of the calls among the blocks; empty for others.
+    /// Tool call ID of each block; empty for other kinds of block.
     ids: Vec<String>,
     end: End,
 }
@@ -289,7 +288,7 @@ impl Message {
     }
 }
 
-/// A block; where it `begins`, without what it will hold.
+/// Converts a block to a content block, left empty if `is_start` (for `content_block_start`).
 fn content(block: &Block, id: &str, begins: bool) -> Value {
     let text = if begins { "" } else { &block.content };
     match &block.kind {

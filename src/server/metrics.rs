@@ -1,4 +1,4 @@
-//! Prometheus metrics, under the names that dashboards for LLM servers know.
+//! Prometheus metrics, named as LLM serving dashboards expect.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,27 +18,24 @@ use super::state::Stats;
 use super::vllm_metrics;
 use crate::engine::EngineStats;
 
-/// A latency as dashboards read it (buckets) and as people do (percentiles).
+/// A latency, recorded both as Prometheus buckets and as an HDR histogram for percentiles.
 pub struct Latency {
     buckets: Histogram,
-    /// Microseconds, 3 digits.
+    /// In microseconds, with 3 significant digits.
     exact: Mutex<Hdr<u64>>,
 }
 
 impl Latency {
     fn new(bounds: &[f64]) -> Self {
-        // 1 µs to 1 hour at 3 digits is within what the histogram can hold, so
-        // only the allocation could fail.
-        let exact = Hdr::new_with_bounds(1, 3_600_000_000, 3).unwrap_or_else(|_| Hdr::new(3).expect("3 digits"));
+        // 1 µs to 1 hour at 3 significant digits is a valid range, so only the allocation could fail.
+        let exact = Hdr::new_with_bounds(1, 3_600_000_000, 3).unwrap_or_else(|_| Hdr::new(3).expect("valid precision"));
         Self { buckets: Histogram::new(bounds.iter().copied()), exact: Mutex::new(exact) }
     }
 
-    /// As dashboards read it.
     pub(super) fn buckets(&self) -> Histogram {
         self.buckets.clone()
     }
 
-    /// Adds one measurement.
     pub fn observe(&self, latency: Duration) {
         self.buckets.observe(latency.as_secs_f64());
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1);
@@ -60,7 +57,7 @@ impl Latency {
     }
 }
 
-/// Figures stay usable after a panic elsewhere: at worst one is missing.
+/// Ignores poisoning: after a panic elsewhere, at worst one sample is missing.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -70,50 +67,50 @@ struct FinishLabels {
     finished_reason: &'static str,
 }
 
-/// Everything `/metrics` shows.
+/// The metrics exported at `/metrics`.
 pub struct Metrics {
     registry: Mutex<Registry>,
     /// Arrival to first token.
     pub time_to_first_token: Latency,
-    /// One token to the next.
+    /// Time between consecutive output tokens.
     pub inter_token: Latency,
-    /// A request's mean time for each token after the first.
+    /// Per-request mean time per output token, excluding the first.
     pub time_per_output_token: Latency,
     /// Arrival to last token.
     pub e2e: Latency,
-    /// Submission to the start of the prompt's computation.
+    /// Submission to the start of prefill.
     pub queue: Latency,
-    /// Start of a prompt's computation to the first token.
+    /// Start of prefill to first token.
     pub prefill: Latency,
-    /// First token to the last.
+    /// First token to last token.
     pub decode: Latency,
-    /// Both together.
+    /// Prefill plus decode.
     pub inference: Latency,
-    /// Tokens of prompts.
+    /// Prompt length in tokens.
     pub prompt_length: Histogram,
-    /// Tokens of answers.
+    /// Completion length in tokens.
     pub answer_length: Histogram,
     success: Family<FinishLabels, Counter>,
     failure: Counter,
 }
 
-/// Seconds; from a token of a small model to a long answer of a large one.
+/// Bucket bounds in seconds, for per-token and (below) per-request latencies.
 const TOKEN_BOUNDS: [f64; 16] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.5, 5.0, 10.0];
 const REQUEST_BOUNDS: [f64; 18] =
     [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 640.0, 2560.0];
 
-/// Tokens: 1, 2, 5 and so on, up to two million.
+/// Bucket bounds in tokens: a 1-2-5 series up to two million.
 const LENGTH_BOUNDS: [f64; 20] =
     [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4, 2e4, 5e4, 1e5, 2e5, 5e5, 1e6, 2e6];
 
 impl Metrics {
-    /// The server's metrics and those of `stats`, which is read at each scrape.
+    /// Creates the server's metrics. `stats` is called on every scrape.
     pub fn new(stats: Stats) -> Self {
         Self::named(stats, "")
     }
 
-    /// As [`new`](Self::new), of a node that serves the model of this name.
+    /// Like [`new`](Self::new), with `model` as the `model_name` label of the vLLM metrics.
     pub fn named(stats: Stats, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
@@ -132,28 +129,27 @@ impl Metrics {
         };
         let mut registry = Registry::default();
         for (name, help, latency) in [
-            ("time_to_first_token", "Arrival of a request to its first token", &metrics.time_to_first_token),
-            ("inter_token_latency", "One token to the next", &metrics.inter_token),
+            ("time_to_first_token", "Time from request arrival to first token", &metrics.time_to_first_token),
+            ("inter_token_latency", "Time between consecutive output tokens", &metrics.inter_token),
             (
                 "time_per_output_token",
-                "A request's mean time for each token after the first",
+                "Per-request mean time per output token, excluding the first",
                 &metrics.time_per_output_token,
             ),
-            ("e2e_request_latency", "Arrival of a request to its last token", &metrics.e2e),
-            ("request_queue_time", "Submission of a request to the start of its prompt", &metrics.queue),
+            ("e2e_request_latency", "Time from request arrival to last token", &metrics.e2e),
+            ("request_queue_time", "Time spent queued before prefill", &metrics.queue),
         ] {
             registry.register_with_unit(name, help, Unit::Seconds, latency.buckets.clone());
         }
-        registry.register("request_success", "Requests that ended well, by how", metrics.success.clone());
-        registry.register("request_failure", "Requests that ended with an error", metrics.failure.clone());
+        registry.register("request_success", "Finished requests, by finish reason", metrics.success.clone());
+        registry.register("request_failure", "Requests that failed with an error", metrics.failure.clone());
         registry.register_collector(Box::new(EngineCollector(stats.clone())));
         vllm_metrics::register(&mut registry, &metrics, stats, model);
         metrics.registry = Mutex::new(registry);
         metrics
     }
 
-    /// Adds metrics of other parts (such as the stages of a remote exchange)
-    /// to what `/metrics` shows.
+    /// Registers additional metrics, such as the stage timings of remote attention.
     ///
     /// ```
     /// # use prometheus_client::metrics::counter::Counter;
@@ -165,7 +161,7 @@ impl Metrics {
         add(&mut lock(&self.registry));
     }
 
-    /// OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &lock(&self.registry))?;
@@ -196,13 +192,13 @@ impl Metrics {
     }
 }
 
-/// Share of the local KV memory that is in use.
+/// Fraction of the local KV cache in use.
 pub(super) fn kv_usage(stats: &EngineStats) -> f64 {
     let used = stats.blocks_total.saturating_sub(stats.blocks_free + stats.blocks_cached);
     if stats.blocks_total == 0 { 0.0 } else { used as f64 / stats.blocks_total as f64 }
 }
 
-/// The engine's figures, read when they are scraped.
+/// Reads the engine statistics at scrape time.
 struct EngineCollector(Stats);
 
 impl fmt::Debug for EngineCollector {
@@ -221,9 +217,9 @@ impl Collector for EngineCollector {
             let metric = ConstGauge::new(value);
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
-        gauge("num_requests_running", "Requests in the batch", s.running as f64)?;
-        gauge("num_requests_waiting", "Requests in the queue", s.waiting as f64)?;
-        gauge("kv_cache_usage_perc", "Share of local rBlocks that hold KV in use; 1 is all", usage)?;
+        gauge("num_requests_running", "Requests in the running batch", s.running as f64)?;
+        gauge("num_requests_waiting", "Requests waiting in the queue", s.waiting as f64)?;
+        gauge("kv_cache_usage_perc", "Fraction of local rBlocks in use, from 0 to 1", usage)?;
         let mut counter = |name: &str, help: &str, value: u64| {
             let metric = ConstCounter::new(value);
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
@@ -234,22 +230,22 @@ impl Collector for EngineCollector {
         counter("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt)?;
         counter("prefix_cache_hits", "Prompt tokens found in the prefix cache", s.cached_tokens)?;
         counter("num_preemptions", "Requests preempted", s.preemptions)?;
-        counter("kv_recoveries", "Requests that lost KV with a creditor and went on", s.recoveries)?;
-        counter("kv_recomputed_tokens", "Tokens computed again because their KV was lost", s.recomputed_tokens)?;
-        counter("kv_moved_out_blocks", "rBlocks that planned moves took to creditors", s.blocks_sent)?;
-        counter("kv_moved_home_blocks", "rBlocks that planned moves brought home", s.blocks_fetched)?;
-        counter("partials_rejected", "Partial results dropped: late, foreign or malformed", s.partials_rejected)?;
+        counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
+        counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
+        counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
+        counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
+        counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
         let (computing, idle) = s.device_ns;
         if computing > 0 {
             let mut seconds = |name: &str, help: &str, ns: u64| {
                 let metric = ConstCounter::new(ns as f64 / 1e9);
                 metric.encode(encoder.encode_descriptor(name, help, Some(&Unit::Seconds), metric.metric_type())?)
             };
-            seconds("gpu_computing", "Time of the GPU in steps, by its own clock", computing)?;
-            seconds("gpu_idle", "Time that the GPU waited for its next step, or for how to choose tokens", idle)?;
+            seconds("gpu_computing", "GPU time spent computing steps, measured on the GPU", computing)?;
+            seconds("gpu_idle", "GPU time spent waiting for the next step or for sampling parameters", idle)?;
         }
         let kind = ConstGauge::new(0u64).metric_type();
-        let mut family = encoder.encode_descriptor("rblocks", "rBlocks, by what they are used for", None, kind)?;
+        let mut family = encoder.encode_descriptor("rblocks", "Number of rBlocks, by state", None, kind)?;
         for (state, blocks) in [
             ("live", live),
             ("free", s.blocks_free),

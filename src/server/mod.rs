@@ -1,11 +1,10 @@
-//! The HTTP side: OpenAI's API over an [`EngineHandle`](crate::engine::EngineHandle),
-//! and what operators ask of a node.
+//! The HTTP server: the OpenAI and Anthropic APIs on top of an [`EngineHandle`](crate::engine::EngineHandle), plus the
+//! health, metrics and cluster endpoints.
 //!
-//! A request's life: the body is parsed by hand so that every error names its
-//! field (`fields`, `request`), text becomes tokens (`completions`, `chat`), the
-//! engine takes one request a choice (`reply`), tokens become text and stop
-//! strings end it (`generation`, `stop`), and the endpoint's `Shape` writes
-//! JSON. A client that goes drops the engine's streams, which cancels them.
+//! Life of a request: the body is parsed by hand so that every error names its field (`fields`, `request`), the prompt
+//! is tokenized (`completions`, `chat`), one engine request per choice is submitted (`job`), output tokens are
+//! detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's `ResponseFormatter` writes the
+//! JSON. A client disconnect drops the engine streams, which cancels the requests.
 
 mod accept;
 mod access;
@@ -64,7 +63,6 @@ pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
 
-/// The routes over `state`.
 pub fn router(state: Arc<ServerState>) -> Router {
     let guarded = Router::new().route("/cluster", get(health::cluster)).route("/v1/models", get(health::models));
     let guarded = if state.model.is_some() {
@@ -84,7 +82,7 @@ pub fn router(state: Arc<ServerState>) -> Router {
     };
     guarded
         .layer(middleware::from_fn_with_state(state.clone(), authorize))
-        // Open: probes and scrapers carry no key, and learn nothing private.
+        // No API key: probes and scrapers send none, and these routes expose nothing private.
         .route("/", get(page::page))
         .route("/health", get(health::health))
         .route("/ready", get(health::ready))
@@ -100,7 +98,7 @@ pub fn router(state: Arc<ServerState>) -> Router {
         .with_state(state)
 }
 
-/// What nodes ask of each other.
+/// Node-to-node routes.
 fn peers(state: &ServerState) -> Router<Arc<ServerState>> {
     match &state.runner {
         Some(runner) => {
@@ -111,19 +109,16 @@ fn peers(state: &ServerState) -> Router<Arc<ServerState>> {
     }
 }
 
-/// The routes for whoever speaks without TLS to a server that has it: only those
-/// that are sealed by themselves.
+/// Routes for plaintext connections to a TLS server: only the peer routes, which encrypt their own payloads.
 fn bare_router(state: Arc<ServerState>) -> Router {
     peers(&state)
-        .fallback(async || ApiError::invalid("this server speaks TLS: ask https://"))
+        .fallback(async || ApiError::invalid("this server requires TLS; use https://"))
         .layer(middleware::from_fn(access::log))
         .with_state(state)
 }
 
-/// Serves until `shutdown` resolves, then drains: new generations get 503 while
-/// those that run finish, then the listener closes and this returns; at the
-/// latest when the drain limit has passed. What still runs then ends with the
-/// runtime.
+/// Serves until `shutdown` resolves, then drains: new generation requests get 503 while running ones finish, then the
+/// listener closes. Returns after the drain limit at the latest; requests still running are dropped with the runtime.
 pub async fn serve(
     listener: impl Into<Listener>,
     state: Arc<ServerState>,
@@ -131,7 +126,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let (drained, stop) = oneshot::channel::<()>();
     let server = listener.into().serve(router(state.clone()), bare_router(state.clone()), async {
-        // A dropped sender means that this function was dropped.
+        // The sender is only dropped if this future is dropped.
         let _ = stop.await;
     });
     let drain = async {
@@ -143,7 +138,7 @@ pub async fn serve(
             std::future::pending::<()>().await;
         };
         if tokio::time::timeout(state.drain_limit, idle).await.is_err() {
-            tracing::warn!(running = state.running(), "the drain limit passed: connections are cut");
+            tracing::warn!(running = state.running(), "drain timed out; closing open connections");
         }
     };
     tokio::select! {
@@ -158,7 +153,7 @@ type Answer = Result<Response, ApiError>;
 fn read(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
     body.map_err(|rejection| match rejection.status() {
         StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
-        _ => ApiError::invalid(format!("the request body cannot be read: {rejection}")),
+        _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
     })
 }
 
@@ -215,10 +210,10 @@ async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiErr
     if state.model.is_none() && (uri.path().starts_with("/v1/") || uri.path().ends_with("tokenize")) {
         return state::no_model();
     }
-    ApiError::not_found(format!("there is no {} here", uri.path()))
+    ApiError::not_found(format!("unknown path {}", uri.path()))
 }
 
 async fn wrong_method(request: Request) -> ApiError {
-    let message = format!("{} does not take {}", request.uri().path(), request.method());
+    let message = format!("{} does not support method {}", request.uri().path(), request.method());
     ApiError { status: StatusCode::METHOD_NOT_ALLOWED, ..ApiError::not_found(message) }
 }

@@ -1,10 +1,9 @@
-//! Which web pages may ask: those of this machine, and those that were named.
+//! CORS policy: localhost and the configured origins are allowed.
 
 use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
-/// Answers a browser's question whether a page may ask, and marks answers that it
-/// may read. `named` are origins like `https://chat.example`, or `*` for all.
+/// Builds the CORS layer. `origins` holds entries such as `https://chat.example`, or `*` for all.
 pub(super) fn layer(named: Vec<String>) -> CorsLayer {
     let allowed = move |origin: &HeaderValue, _: &axum::http::request::Parts| {
         origin.to_str().is_ok_and(|origin| is_local(origin) || named.iter().any(|name| name == "*" || name == origin))
@@ -17,7 +16,7 @@ pub(super) fn layer(named: Vec<String>) -> CorsLayer {
         .max_age(std::time::Duration::from_secs(600))
 }
 
-/// Whether a page comes from this machine.
+/// Whether `origin` is localhost or a loopback address.
 fn is_local(origin: &str) -> bool {
     let Ok(uri) = origin.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);

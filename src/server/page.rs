@@ -1,7 +1,6 @@
-//! The page at `/`: the cluster as `/cluster` and `/metrics` tell it, and a chat.
-//! One document without outside assets, whose policy allows its own script and
-//! style by their hashes and nothing else. It holds nothing private and needs no
-//! key: what it asks for does.
+//! The dashboard at `/`: a live view of `/cluster` and `/metrics`, and a chat. It is one self-contained document whose
+//! content security policy allows only its own script and style, by hash. The page itself holds nothing private and
+//! needs no API key; the API calls it makes do.
 
 use std::sync::LazyLock;
 
@@ -12,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
 const STYLE: &str = include_str!("page/page.css");
-/// One module: each file uses what those before it define.
+/// Concatenated into one module; each file may use definitions from the earlier ones.
 const SCRIPT: &str = concat!(
     include_str!("page/basics.js"),
     include_str!("page/ring.js"),
@@ -49,8 +48,7 @@ static PAGE: LazyLock<Page> = LazyLock::new(|| {
 pub(super) async fn page(headers: HeaderMap) -> Response {
     let page = &*PAGE;
     let common = [
-        // A browser asks each time, and is told that nothing changed: a newer
-        // program's page is seen at once.
+        // Browsers revalidate on every load (usually a 304), so an upgraded server's page appears immediately.
         (header::CACHE_CONTROL, "no-cache"),
         (header::ETAG, &page.tag),
         (header::CONTENT_SECURITY_POLICY, &page.policy),

@@ -1,5 +1,5 @@
-//! Requests that other nodes took in and that this one is to run. The body and
-//! the answer are sealed under the cluster's key; no API key is asked for.
+//! Runs requests forwarded by other nodes. The request and the reply are sealed with the cluster key, so no API key is
+//! required.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use super::state::ServerState;
 use crate::ingress::Unheard;
 
 pub(super) async fn run(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
-    let Some(runner) = &state.runner else { return Err(ApiError::not_found("this node takes no requests of others")) };
+    let Some(runner) = &state.runner else { return Err(ApiError::not_found("request forwarding is disabled")) };
     let order = runner.open(&body).map_err(|unheard| match unheard {
         Unheard::Stranger => ApiError {
             status: StatusCode::FORBIDDEN,
-            ..ApiError::invalid("this is for nodes of the cluster; clients ask /v1")
+            ..ApiError::invalid("this route requires the cluster key; clients should use /v1")
         },
         Unheard::Misdirected => ApiError {
             status: StatusCode::MISDIRECTED_REQUEST,
-            ..ApiError::invalid("another instance, or another model, is meant")
+            ..ApiError::invalid("the request is addressed to another instance or model")
         },
     })?;
     let admitted = state.admit()?;

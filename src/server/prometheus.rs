@@ -1,9 +1,9 @@
-//! Metrics as Prometheus' older text, out of OpenMetrics.
+//! Converts OpenMetrics text to the Prometheus text format.
 
 use std::fmt::Write as _;
 
-/// The two differ in few lines: counters are named with their `_total`, and
-/// neither units nor an end are written down.
+/// The Prometheus format differs in two ways: `HELP` and `TYPE` lines name counters with their `_total` suffix, and
+/// there are no `UNIT` or `EOF` lines.
 pub(super) fn text(open: &str) -> String {
     let mut out = String::with_capacity(open.len());
     let mut help: Option<(&str, &str)> = None;

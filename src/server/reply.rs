@@ -1,5 +1,4 @@
-//! Running the choices of a request together and answering with them: as one
-//! JSON object or as server-sent events.
+//! Runs all choices of a request and sends the response, as one JSON object or as server-sent events (SSE).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,27 +21,27 @@ use super::state::{Admitted, Model, ServerState, TextModel};
 use crate::engine;
 use crate::model::sampler::TokenLogprobs;
 
-/// A comment is sent after this long without an event, so that proxies keep the
-/// connection open through a long prompt.
+/// An SSE comment is sent after this long without an event, so that proxies keep the connection open during a long
+/// prefill.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Events that wait for a slow client before its choices pause.
+/// Events buffered for a slow client before the server stops reading from the engine streams.
 const BACKLOG: usize = 64;
 
-/// How an endpoint writes its answer.
+/// Formats the response of one endpoint. The `on_*` methods return SSE events.
 pub(super) trait Shape: Send + Sync {
-    /// What a stream says before a choice's text.
+    /// Called before a choice's first text.
     fn opening(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<Frame>;
-    /// What it says of more text.
+    /// Called for each new piece of text.
     fn chunk(&mut self, choice: usize, text: &str, tokens: &[Piece]) -> Vec<Frame>;
-    /// What it says at a choice's end.
+    /// Called when a choice finishes.
     fn closing(&mut self, choice: usize, end: &End) -> Vec<Frame>;
-    /// What it says last.
+    /// Called after all choices have finished.
     fn epilogue(&mut self, usage: &Usage) -> Vec<Frame>;
-    /// What it says instead where it is broken off.
+    /// Called instead of `on_done` if the request fails mid-stream.
     fn failure(&mut self, error: &ApiError) -> Frame {
         Frame::data(&error.body())
     }
-    /// The whole answer.
+    /// Builds the non-streaming response body.
     fn whole(&mut self, choices: &[Collected], usage: &Usage) -> Value;
 }
 
@@ -54,18 +53,18 @@ impl Frame {
         Self(format!("data: {data}\n\n"))
     }
 
-    /// An event with a name, which is also its type.
+    /// An event named after the `type` field of `data`.
     pub(super) fn named(data: &Value) -> Self {
         Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
     }
 
-    /// The last of OpenAI's older streams.
+    /// The terminator of completion and chat completion streams.
     pub(super) fn done() -> Self {
         Self("data: [DONE]\n\n".into())
     }
 }
 
-/// A choice in full.
+/// The complete output of a choice.
 #[derive(Default)]
 pub(super) struct Collected {
     pub prompt_logprobs: Option<Vec<TokenLogprobs>>,
@@ -77,9 +76,9 @@ pub(super) struct Collected {
 /// A request that is ready to run.
 pub(super) struct Job {
     pub specs: Vec<Spec>,
-    /// Prompt tokens; a prompt of several choices counts once.
+    /// Total prompt tokens; each prompt counts once, regardless of `n`.
     pub prompt_tokens: usize,
-    /// Choices of each prompt.
+    /// Choices per prompt.
     pub n: usize,
     pub stream: bool,
     pub arrived: Instant,
@@ -87,8 +86,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Submits the choices and answers. Nothing is sent before the engine has
-    /// taken all of them.
+    /// Submits the choices and returns the response. Nothing is sent until the engine has accepted all of them.
     pub(super) async fn run(
         self,
         state: &Arc<ServerState>,
@@ -99,7 +97,7 @@ impl Job {
         for Spec { request, stop, prompt_only } in self.specs {
             let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
             let plan = Plan { stop, min_tokens, prompt_tokens: request.prompt.len(), prompt_logprobs, prompt_only };
-            // A refusal drops the streams before it, which cancels them.
+            // A rejection drops the earlier streams, which cancels them.
             streams.push((model.engine.place(request).await?, plan));
         }
         let running = Running {
@@ -147,22 +145,21 @@ impl Running {
         Ok(shape.whole(&collected, &usage))
     }
 
-    /// Answers with events while the choices run in a task of their own. The
-    /// task ends, and the choices are cancelled, as soon as the client goes.
+    /// Returns an SSE response fed by a spawned task. A client disconnect ends the task and cancels the choices.
     fn events(self, shape: Box<dyn Shape>, admitted: Admitted) -> Response {
         let (frames, body) = mpsc::channel::<Result<Bytes, Infallible>>(BACKLOG);
         tokio::spawn(async move {
             let _admitted = admitted;
             tokio::select! {
                 () = frames.closed() => {}
-                // The client is gone if a frame cannot be sent.
+                // A send fails only if the client has disconnected.
                 _ = self.send(shape, &frames) => {}
             }
         });
         let headers = [
             (header::CONTENT_TYPE, "text/event-stream"),
             (header::CACHE_CONTROL, "no-cache"),
-            // nginx would otherwise collect events into a buffer.
+            // Stops nginx from buffering the events.
             (header::HeaderName::from_static("x-accel-buffering"), "no"),
         ];
         (headers, Body::from_stream(ReceiverStream::new(body))).into_response()
@@ -184,7 +181,7 @@ impl Running {
                 Event::Started { prompt_logprobs } => shape.opening(index, prompt_logprobs.as_deref()),
                 Event::Text { text, tokens } => shape.chunk(index, &text, &tokens),
                 Event::Finished(end) => shape.closing(index, &end),
-                // The answer is broken off: no epilogue follows.
+                // The error event ends the stream; `on_done` is skipped.
                 Event::Failed(message) => return send(frames, [shape.failure(&ApiError::internal(message))]).await,
             };
             send(frames, said).await?;
@@ -195,7 +192,7 @@ impl Running {
 
 type Frames = mpsc::Sender<Result<Bytes, Infallible>>;
 
-/// Sends events; `None` if the client is gone.
+/// Sends events; returns `None` if the client has disconnected.
 async fn send(frames: &Frames, said: impl IntoIterator<Item = Frame>) -> Option<()> {
     for frame in said {
         frames.send(Ok(Bytes::from(frame.0))).await.ok()?;
@@ -203,10 +200,10 @@ async fn send(frames: &Frames, said: impl IntoIterator<Item = Frame>) -> Option<
     Some(())
 }
 
-/// A choice with the event it yielded last.
+/// Resolves to a choice's index, its state and its next event.
 type Step<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
 
-/// The choices of a request, whichever has something first.
+/// Merges the event streams of a request's choices.
 struct Choices<'a> {
     steps: FuturesUnordered<Step<'a>>,
 }
@@ -245,7 +242,7 @@ fn step<'a>(index: usize, mut generation: Generation<'a>) -> Step<'a> {
     })
 }
 
-/// Tokens that a request used.
+/// Token usage of a request.
 #[derive(Default)]
 pub(super) struct Usage {
     pub prompt_tokens: usize,
@@ -257,14 +254,13 @@ pub(super) struct Usage {
 impl Usage {
     fn add(&mut self, choice: usize, generation: &Generation<'_>) {
         self.completion_tokens += generation.generated;
-        // A prompt counts once, so its first choice speaks for it: the others
-        // find in the cache what the first one computed.
+        // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if choice.is_multiple_of(self.n.max(1)) {
             self.cached_tokens += generation.cached_tokens;
         }
     }
 
-    /// As chats and completions say it.
+    /// The `usage` object of completions and chat completions.
     pub(super) fn json(&self) -> Value {
         json!({
             "prompt_tokens": self.prompt_tokens,
@@ -275,22 +271,22 @@ impl Usage {
     }
 }
 
-/// Runs tokenizer work off the threads that serve connections.
+/// Runs CPU-heavy work such as tokenization on the blocking pool, off the threads that serve connections.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) => Err(ApiError::internal(format!("the tokenizer failed: {error}"))),
+        Err(error) => Err(ApiError::internal(format!("request preprocessing failed: {error}"))),
     }
 }
 
-/// An id as those of the newer APIs look.
+/// A random ID in the style of the Responses and Messages APIs, e.g. `msg_…`.
 pub(super) fn item_id(prefix: &str) -> String {
     format!("{prefix}_{:032x}", rand::random::<u128>())
 }
 
-/// A response id as OpenAI's look.
+/// A random ID in the style of OpenAI completions, e.g. `chatcmpl-…`.
 pub(super) fn response_id(prefix: &str) -> String {
     format!("{prefix}-{:032x}", rand::random::<u128>())
 }

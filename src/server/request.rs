@@ -1,5 +1,4 @@
-//! What completions and chat completions have in common: how to choose, when to
-//! stop, how to answer.
+//! Request options shared by completions and chat completions: sampling, stop conditions and streaming.
 
 use serde_json::Value;
 
@@ -12,70 +11,69 @@ use super::state::{Model, TextModel};
 use crate::engine::Request;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 
-/// Most choices of one request, prompts times n.
+/// Maximum choices per request (prompts times `n`).
 const MAX_CHOICES: usize = 256;
-/// Most stop strings; each is searched for at each token.
+/// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
 
-/// How long an answer may be.
+/// The requested completion length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Room {
     Tokens(usize),
-    /// All that fits.
+    /// Up to the end of the context window.
     All,
-    /// The request says nothing: each endpoint has its own default.
+    /// Not set in the request; each endpoint has its own default.
     Unsaid,
 }
 
 /// The common fields of a request.
 pub(super) struct Options {
-    /// logprobs is left to the caller: the two endpoints spell it differently.
+    /// The caller sets `logprobs`, because the two endpoints use different fields for it.
     pub sampling: SamplingParams,
     pub max_tokens: Room,
-    /// Name of the field that gave `max_tokens`.
+    /// The request field that set `max_tokens`, for error messages.
     pub max_tokens_field: &'static str,
     pub n: usize,
     pub stop: Stop,
     pub stop_tokens: Vec<u32>,
-    /// What the answer is held to; the caller has it compiled.
+    /// Not enforced until the caller runs `compile`.
     pub form: Option<Form>,
     pub stream: bool,
     pub include_usage: bool,
 }
 
-/// Fields of OpenAI's, vLLM's and llama-server's that change the answer and are
-/// not done here, with the value that asks for nothing: ignoring them would be
-/// answering another question.
+/// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
+/// non-neutral values are rejected rather than ignored.
 const NOT_DONE: [(&str, f64, &str); 27] = [
-    ("allowed_token_ids", 0.0, "tokens cannot be excluded; use logit_bias"),
-    ("audio", 0.0, "the model writes text only"),
-    ("bad_words", 0.0, "words cannot be excluded; use logit_bias"),
+    ("allowed_token_ids", 0.0, "token allowlists are not implemented; use logit_bias"),
+    ("audio", 0.0, "only text output is supported"),
+    ("bad_words", 0.0, "word blocklists are not implemented; use logit_bias"),
     ("dry_multiplier", 0.0, SAMPLER),
     ("dynatemp_range", 0.0, SAMPLER),
-    ("function_call", 0.0, "it was replaced by tools"),
-    ("functions", 0.0, "it was replaced by tools"),
-    ("guided_whitespace_pattern", 0.0, "the space between parts of JSON is always free"),
-    ("length_penalty", 1.0, "tokens are chosen one at a time"),
-    ("logits_processors", 0.0, "no code of clients runs here"),
-    ("lora", 0.0, "the model is served as it is"),
+    ("function_call", 0.0, "it is deprecated; use tool_choice"),
+    ("functions", 0.0, "it is deprecated; use tools"),
+    ("guided_whitespace_pattern", 0.0, "the JSON whitespace pattern is fixed"),
+    ("length_penalty", 1.0, "beam search is not implemented"),
+    ("logits_processors", 0.0, "this server does not run client-supplied code"),
+    ("lora", 0.0, "LoRA adapters are not implemented"),
     ("mirostat", 0.0, SAMPLER),
-    ("mm_processor_kwargs", 0.0, "the model reads text only"),
-    ("prompt_embeds", 0.0, "prompts are text or tokens"),
-    ("prompt_logprobs", 0.0, "a prompt is scored by /v1/completions with echo and logprobs"),
-    ("return_token_ids", 0.0, "the answer's tokens are in its logprobs; see return_tokens_as_token_ids"),
-    ("structural_tag", 0.0, "it is not known; use tools or a grammar"),
-    ("thinking_token_budget", -1.0, "the length of thoughts cannot be limited"),
+    ("mm_processor_kwargs", 0.0, "only text input is supported"),
+    ("prompt_embeds", 0.0, "prompts must be text or token ids"),
+    ("prompt_logprobs", 0.0, "it is not implemented; use /v1/completions with echo and logprobs"),
+    ("return_token_ids", 0.0, "it is not implemented; use logprobs with return_tokens_as_token_ids"),
+    ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
+    ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),
     ("tfs_z", 1.0, SAMPLER),
     ("top_a", 0.0, SAMPLER),
     ("top_n_sigma", -1.0, SAMPLER),
-    ("truncate_prompt_tokens", 0.0, "prompts are never shortened silently"),
-    ("truncation", 0.0, "prompts are never shortened silently"),
+    ("truncate_prompt_tokens", 0.0, "prompts are never truncated"),
+    ("truncation", 0.0, "prompts are never truncated"),
     ("typical_p", 1.0, SAMPLER),
-    ("use_beam_search", 0.0, "tokens are chosen one at a time"),
-    ("web_search_options", 0.0, "the model searches nothing"),
+    ("use_beam_search", 0.0, "beam search is not implemented"),
+    ("web_search_options", 0.0, "web search is not implemented"),
     ("xtc_probability", 0.0, SAMPLER),
 ];
-const SAMPLER: &str = "tokens are chosen by temperature, top_k, top_p, min_p and penalties";
+const SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
 
 fn refuse_unsupported(fields: &Fields) -> Result<(), ApiError> {
     for (field, nothing, because) in NOT_DONE {
@@ -93,15 +91,15 @@ fn refuse_unsupported(fields: &Fields) -> Result<(), ApiError> {
     }
     let text_only = |modes: &Vec<Value>| modes.iter().all(|mode| mode == "text");
     if fields.array("modalities")?.is_some_and(|modes| !text_only(modes)) {
-        return Err(ApiError::unsupported("modalities", "the model writes text only"));
+        return Err(ApiError::unsupported("modalities", "only text output is supported"));
     }
     Ok(())
 }
 
-/// Most tokens of an answer, by the newest of the names that say so.
+/// Reads the completion length limit and the field that set it. `max_completion_tokens` takes precedence.
 fn max_tokens(fields: &Fields) -> Result<(&'static str, Room), ApiError> {
     for field in ["max_completion_tokens", "max_tokens", "n_predict"] {
-        // llama-server's clients write -1 for "all that fits".
+        // llama-server clients send -1 for "no limit".
         match fields.i64(field) {
             Ok(Some(-1)) => return Ok((field, Room::All)),
             _ => {
@@ -159,8 +157,8 @@ impl Options {
         })
     }
 
-    /// Tokens to generate after a prompt of `prompt` tokens from `field`:
-    /// what was asked for, else `default`, else all that fits.
+    /// Returns the token budget for a prompt of `prompt` tokens taken from `field`: the requested limit, else
+    /// `default`, else the rest of the context window.
     pub(super) fn room(
         &self,
         prompt: usize,
@@ -170,7 +168,7 @@ impl Options {
     ) -> Result<usize, ApiError> {
         let limit = model.max_len;
         if prompt == 0 {
-            return Err(ApiError::field(field, format!("`{field}` is empty: give at least one token")));
+            return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one token")));
         }
         if prompt >= limit {
             return Err(ApiError::too_long(
@@ -198,8 +196,8 @@ impl Options {
         }
     }
 
-    /// Has compiled what the answer is held to, which may take a while: its form,
-    /// with `must_call` that it calls a tool, and the schemas of strict tools.
+    /// Compiles the grammar that constrains the output: the structured output, a required tool call (`must_call`), or
+    /// the schemas of strict tools. May be slow.
     pub(super) fn compile(&mut self, reading: &Reading, must_call: bool, text: &dyn TextModel) -> Result<(), ApiError> {
         let (field, rules) = match &self.form {
             _ if must_call => ("tool_choice", None),
@@ -209,7 +207,7 @@ impl Options {
         };
         let constraint = text.compile(&answer::grammar(reading, rules, text)).map_err(|error| ApiError {
             code: Some("unsupported"),
-            ..ApiError::field(field, format!("`{field}` cannot be held to: {error}"))
+            ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
         })?;
         self.sampling.constraint = Some(constraint);
         Ok(())
@@ -237,7 +235,7 @@ impl Options {
     }
 }
 
-/// Refuses more choices than one request may have.
+/// Rejects requests with more than `MAX_CHOICES` choices.
 pub(super) fn check_choices(prompts: usize, n: usize) -> Result<(), ApiError> {
     if prompts.saturating_mul(n) > MAX_CHOICES {
         return Err(ApiError::field(
@@ -248,8 +246,8 @@ pub(super) fn check_choices(prompts: usize, n: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Seed of choice `index`; that of the first is `seed` itself. (SplitMix64's
-/// finaliser: choices share no part of their random streams.)
+/// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random
+/// streams independent.
 fn derive(seed: u64, index: u64) -> u64 {
     if index == 0 {
         return seed;
@@ -270,7 +268,7 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     };
     set(&mut sampling.temperature, "temperature")?;
     set(&mut sampling.top_p, "top_p")?;
-    // Valid in OpenAI's API: the likeliest token alone.
+    // OpenAI accepts 0, meaning only the most likely token.
     if sampling.top_p == 0.0 {
         sampling.top_p = f32::MIN_POSITIVE;
     }
@@ -280,18 +278,18 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     set(&mut sampling.presence_penalty, "presence_penalty")?;
     set(&mut sampling.frequency_penalty, "frequency_penalty")?;
     if let Some(top_k) = fields.i64("top_k")? {
-        // vLLM's clients write -1 for "all".
+        // vLLM clients send -1 to disable top-k.
         sampling.top_k = match top_k {
             -1 => 0,
             k => u32::try_from(k).map_err(|_| {
-                ApiError::field("top_k", format!("`top_k` must be -1 or 0 (all) or a count of tokens, not {k}"))
+                ApiError::field("top_k", format!("`top_k` must be -1 or 0 (all) or a positive integer, not {k}"))
             })?,
         };
     }
     if let Some(seed) = fields.seed("seed")? {
         sampling.seed = Some(seed);
     }
-    // What the model's author has left out stays so, unless the request speaks of it.
+    // The model's default biases (suppressed tokens) stay in effect unless the request overrides that token.
     sampling.logit_bias.retain(|(token, _)| (*token as usize) < model.vocab);
     if let Some(bias) = fields.object("logit_bias")? {
         let given = bias
@@ -300,10 +298,10 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
                 let id = token.parse::<u32>().ok().filter(|id| (*id as usize) < model.vocab).ok_or_else(|| {
                     ApiError::field(
                         "logit_bias",
-                        format!("`logit_bias`: {token:?} is no token id below the vocabulary of {}", model.vocab),
+                        format!("`logit_bias`: {token:?} is not a token id below the vocabulary size {}", model.vocab),
                     )
                 })?;
-                let value = value.as_f64().ok_or_else(|| wrong("logit_bias", "made of numbers", value))?;
+                let value = value.as_f64().ok_or_else(|| wrong("logit_bias", "a map to numbers", value))?;
                 Ok((id, value as f32))
             })
             .collect::<Result<Vec<_>, ApiError>>()?;
@@ -316,7 +314,7 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     Ok(sampling)
 }
 
-/// Refuses parameters out of their range; the message begins with the field.
+/// Rejects out-of-range parameters. `param` is taken from the first word of the validation message.
 pub(super) fn check(sampling: &SamplingParams) -> Result<(), ApiError> {
     sampling.validate().map_err(|message| {
         let field = message.split(' ').next().unwrap_or_default().to_owned();
@@ -338,25 +336,24 @@ fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
         Some(other) => return Err(wrong("stop", "a string or an array of strings", other)),
     };
     if stops.iter().any(String::is_empty) {
-        return Err(ApiError::field("stop", "`stop` must not hold an empty string"));
+        return Err(ApiError::field("stop", "`stop` must not contain an empty string"));
     }
     if stops.len() > MAX_STOPS {
         return Err(ApiError::field(
             "stop",
-            format!("`stop` may hold at most {MAX_STOPS} strings, not {}", stops.len()),
+            format!("`stop` may contain at most {MAX_STOPS} strings, not {}", stops.len()),
         ));
     }
     Ok(stops)
 }
 
-/// A logprob as JSON, which has no infinity.
+/// Converts a logprob to JSON, which has no infinity: non-finite values become -9999.
 pub(super) fn finite(logprob: f32) -> Value {
     let logprob = if logprob.is_finite() { logprob } else { -9999.0 };
     serde_json::Number::from_f64(f64::from(logprob)).map_or(Value::Null, Value::Number)
 }
 
-/// The likeliest tokens as asked for: as many, and the chosen one besides where
-/// it is not among them and `with_chosen`.
+/// Returns the top logprobs. With `with_sampled`, the sampled token is appended if it is not among them.
 pub(super) fn alternatives(id: u32, logprobs: &TokenLogprobs, with_chosen: bool) -> Vec<(u32, f32)> {
     let mut top = logprobs.top.clone();
     if with_chosen && !top.iter().any(|(token, _)| *token == id) {

@@ -1,5 +1,5 @@
-//! `/v1/responses`, OpenAI's newer API: its request becomes a chat, and the
-//! answer's parts become output items.
+//! `/v1/responses`, OpenAI's Responses API. The request is translated to a chat request, and the parsed output to
+//! output items.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +20,12 @@ use super::reply::{Collected, Frame, Shape, Usage, item_id};
 use super::state::{ServerState, unix_time};
 use crate::model::sampler::TokenLogprobs;
 
-/// Fields that ask for what was said earlier, which is not kept here, or for
-/// something done elsewhere.
+/// Fields that need stored state or background execution, with the reason for rejecting each.
 const NOT_DONE: [(&str, &str); 4] = [
-    ("previous_response_id", "answers are not kept; send the whole conversation as `input`"),
-    ("conversation", "answers are not kept; send the whole conversation as `input`"),
-    ("background", "an answer is sent when it is written; use `stream`"),
-    ("prompt", "prompts are not kept; send `instructions` and `input`"),
+    ("previous_response_id", "responses are not stored; send the whole conversation as `input`"),
+    ("conversation", "responses are not stored; send the whole conversation as `input`"),
+    ("background", "responses are not stored for later retrieval; use `stream`"),
+    ("prompt", "prompts are not stored; send `instructions` and `input`"),
 ];
 
 pub(super) async fn responses(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
@@ -59,10 +58,10 @@ pub(super) async fn responses(state: Arc<ServerState>, body: Bytes) -> Result<Re
     answer.await.map_err(|error| error.renamed(&names))
 }
 
-/// What a chat calls its fields, and what this API does.
+/// Pairs of (chat field, Responses API field), for error messages.
 type Names = Vec<(String, String)>;
 
-/// What the answer repeats of the request.
+/// The request fields that the response echoes, with their defaults.
 fn asked(fields: &Fields) -> Map<String, Value> {
     let usual = [
         ("instructions", Value::Null),
@@ -80,14 +79,14 @@ fn asked(fields: &Fields) -> Map<String, Value> {
     usual.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value))).collect()
 }
 
-/// The request as one for a chat.
+/// Translates the request to a chat completion request.
 fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
     const OWN: [&str; 8] =
         ["input", "instructions", "max_output_tokens", "text", "reasoning", "tools", "tool_choice", "truncation"];
     let mut chat = Map::new();
     chat.extend(fields.all().filter(|(name, _)| !OWN.contains(&name.as_str())).map(|(n, v)| (n.clone(), v.clone())));
     if fields.count("top_logprobs")?.is_some_and(|count| count > 0) {
-        return Err(ApiError::unsupported("top_logprobs", "only /v1/chat/completions and /v1/completions give them"));
+        return Err(ApiError::unsupported("top_logprobs", "this API has no logprobs; use /v1/chat/completions"));
     }
     chat.remove("top_logprobs");
     let alike = [
@@ -98,7 +97,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
     ];
     let mut names: Names = alike.map(|(here, there)| (here.to_owned(), there.to_owned())).into();
     let mut messages = Vec::new();
-    // Where each message comes from.
+    // The request field that each message came from.
     let mut sources = Vec::new();
     if let Some(text) = fields.string("instructions")? {
         messages.push(json!({"role": "system", "content": text}));
@@ -144,8 +143,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
                     function.into()
                 }
                 Some("custom") => custom_tools::function(&field, tool)?,
-                // Agents also list tools that their provider runs, such as a search: the
-                // model is not offered them.
+                // Agents also list hosted tools such as web search. These are not offered to the model.
                 _ => continue,
             };
             names.push((format!("tools[{}].function", functions.len()), field));
@@ -163,8 +161,7 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
     Ok((chat, names))
 }
 
-/// Instructions that follow each other at the beginning, as one message: many
-/// templates know no more.
+/// Merges leading system and developer messages into one, because many chat templates accept only one.
 fn one_beginning(mut messages: Vec<Value>) -> Vec<Value> {
     let instructs = |message: &&Value| message["role"] == "system" || message["role"] == "developer";
     let count = messages.iter().take_while(instructs).count();
@@ -180,7 +177,7 @@ fn one_beginning(mut messages: Vec<Value>) -> Vec<Value> {
     messages
 }
 
-/// One item as messages of a chat.
+/// Appends one input item to the chat messages.
 fn item(field: &str, item: &Value, out: &mut Vec<Value>) -> Result<(), ApiError> {
     match item["type"].as_str().unwrap_or("message") {
         "message" => out.push(json!({"role": item["role"], "content": item["content"]})),
@@ -189,7 +186,7 @@ fn item(field: &str, item: &Value, out: &mut Vec<Value>) -> Result<(), ApiError>
             let arguments = if is_custom { custom_tools::arguments(&item["input"]) } else { item["arguments"].clone() };
             let function = json!({"name": item["name"], "arguments": arguments});
             let call = json!({"id": item["call_id"], "type": "function", "function": function});
-            // Calls of one answer stand in one message.
+            // The tool calls of one turn belong in a single assistant message.
             match out.last_mut().filter(|last| last["role"] == "assistant") {
                 Some(last) => match last.get_mut("tool_calls").and_then(Value::as_array_mut) {
                     Some(calls) => calls.push(call),
@@ -201,18 +198,18 @@ fn item(field: &str, item: &Value, out: &mut Vec<Value>) -> Result<(), ApiError>
         "function_call_output" | "custom_tool_call_output" => {
             out.push(json!({"role": "tool", "tool_call_id": item["call_id"], "content": item["output"]}));
         }
-        // What the model thought is not for the next turn.
+        // Reasoning from earlier turns is not passed to the model.
         "reasoning" => {}
         "item_reference" => {
-            let because = "answers are not kept; have the client send items whole (`store`: false)";
+            let because = "responses are not stored; set `store` to false so that the client sends full items";
             return Err(ApiError::unsupported(field, because));
         }
-        kind => return Err(ApiError::unsupported(field, &format!("an item of type {kind:?} is not known"))),
+        kind => return Err(ApiError::unsupported(field, &format!("item type {kind:?} is unknown"))),
     }
     Ok(())
 }
 
-/// How this endpoint answers.
+/// Formats Responses API responses.
 struct Reply {
     id: String,
     created: u64,
@@ -221,13 +218,13 @@ struct Reply {
     reader: Reader,
     reading: Reading,
     blocks: Blocks,
-    /// Of the output items: their own, and a call's.
+    /// Item ID and call ID (empty unless a tool call) of each output item.
     ids: Vec<(String, String)>,
-    /// Tools that take text.
+    /// Names of the custom tools.
     custom: BTreeSet<String>,
-    /// Events sent.
+    /// Number of events sent, which is the next `sequence_number`.
     events: u64,
-    /// The answer ended before its time.
+    /// The output was cut off by the token limit.
     cut: bool,
 }
 
@@ -272,7 +269,7 @@ impl Reply {
         changes.into_iter().flat_map(|(change, index, block)| self.change(&change, index, &block)).collect()
     }
 
-    /// As [`output`], or a call of a tool that takes text.
+    /// Like [`output`], but also handles custom tool calls.
     fn output(&self, block: &Block, ids: &(String, String), status: &str) -> Value {
         match &block.kind {
             Kind::Call(name) if self.custom.contains(name) => {
@@ -283,7 +280,7 @@ impl Reply {
         }
     }
 
-    /// A call of a tool that takes text. That is known when all has come.
+    /// Events of a custom tool call. Its input can only be extracted once the arguments are complete.
     fn custom_call(&mut self, change: &Change, index: usize, block: &Block) -> Vec<Frame> {
         if *change == Change::Begins {
             self.ids.push((item_id("ctc"), call_id(self.reading.calls)));
@@ -369,7 +366,7 @@ impl Reply {
     }
 }
 
-/// An output item.
+/// Converts a block to an output item.
 fn output(block: &Block, (id, call): &(String, String), status: &str) -> Value {
     let text = &block.content;
     match &block.kind {

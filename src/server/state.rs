@@ -1,4 +1,4 @@
-//! What the handlers share.
+//! State shared by the HTTP handlers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,99 +17,91 @@ use crate::model::chat::{Chat, Prompt};
 use crate::model::guide::Constraint;
 use crate::model::sampler::SamplingParams;
 
-/// Text to tokens and back, and messages to a prompt: all that the server
-/// needs of a model besides the engine.
+/// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
 pub trait TextModel: Send + Sync {
-    /// Tokens of `text`; with `add_special` also those that begin (and end) a
-    /// text for this model.
+    /// Tokenizes `text`; `add_special` adds the model's BOS and EOS tokens, if it uses them.
     fn encode(&self, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>>;
-    /// Text of `tokens`.
     fn decode(&self, tokens: &[u32], skip_special: bool) -> anyhow::Result<String>;
-    /// A decoder for tokens that arrive one at a time.
+    /// Creates an incremental detokenizer.
     fn stream(&self, skip_special: bool) -> Box<dyn TextStream + '_>;
-    /// One token as people read it.
+    /// The display text of one token.
     fn token_text(&self, id: u32) -> String;
-    /// One token's bytes, which need not be UTF-8.
+    /// The raw bytes of one token, which may not be valid UTF-8.
     fn token_bytes(&self, id: u32) -> Vec<u8>;
-    /// Whether this is a control token, which answers leave out.
+    /// Whether `id` is a control token. These are omitted from the output text by default.
     fn is_control(&self, id: u32) -> bool;
-    /// The prompt for a chat, by `template` where one is given. An error is the
-    /// chat's fault (or the model has no chat template) and is told to the
-    /// client.
+    /// Renders and tokenizes a chat; `template` overrides the model's chat template. Errors (an invalid chat, or no
+    /// template) are returned to the client.
     fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt>;
-    /// Compiles a grammar that an answer is to be held to; the error says what of
-    /// it cannot be done.
+    /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
     fn compile(&self, grammar: &str) -> Result<Constraint, String>;
-    /// Texts of the tokens that begin and end a text.
+    /// The text of the BOS and EOS tokens.
     fn ends(&self) -> [Option<String>; 2];
-    /// Whether a request may bring a chat template: one can use up all memory.
+    /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
     fn trusts_templates(&self) -> bool;
-    /// The chat template as text, where there is one.
+    /// The source of the chat template, if the model has one.
     fn template(&self) -> Option<&str>;
 }
 
-/// Decodes tokens as they come.
+/// An incremental detokenizer.
 pub trait TextStream: Send {
     /// The text that `id` completes, if any.
     fn push(&mut self, id: u32) -> anyhow::Result<Option<String>>;
-    /// What is left when no token follows.
+    /// Flushes the buffered text after the last token.
     fn finish(&mut self) -> String;
 }
 
 /// The model a node serves.
 #[derive(Clone)]
 pub struct Model {
-    /// Takes the requests.
     pub engine: EngineHandle,
     /// Tokenizer and chat template.
     pub text: Arc<dyn TextModel>,
-    /// Name under which it is listed.
+    /// The name listed by `/v1/models`.
     pub name: String,
-    /// Where it was loaded from.
+    /// The path the model was loaded from.
     pub root: String,
     /// Other names that requests may use.
     pub aliases: Vec<String>,
-    /// Longest context, prompt and answer together, in tokens.
+    /// Maximum context length in tokens, prompt plus completion.
     pub max_len: usize,
-    /// Tokens in the vocabulary.
+    /// Vocabulary size.
     pub vocab: usize,
     /// Tokens that end a generation.
     pub eos: Vec<u32>,
-    /// What a request gets where it says nothing (generation_config.json).
+    /// Default sampling parameters (from generation_config.json).
     pub defaults: SamplingParams,
-    /// It embeds texts.
+    /// Whether this is an embedding model.
     pub embeds: bool,
 }
 
-/// A source of figures.
+/// Returns the current engine statistics.
 pub type Stats = Arc<dyn Fn() -> EngineStats + Send + Sync>;
-/// A source of `/cluster`'s JSON.
+/// Returns the JSON body of `/cluster`.
 pub type Cluster = Arc<dyn Fn() -> Value + Send + Sync>;
 
-/// What the handlers share. Built once, then given to
-/// [`serve`](super::serve) in an `Arc`.
+/// State shared by the handlers. Built once, then passed to [`serve`](super::serve) in an `Arc`.
 pub struct ServerState {
     pub(super) model: Option<Model>,
     pub(super) stats: Stats,
     pub(super) cluster: Cluster,
     pub(super) ready: Arc<AtomicBool>,
     pub(super) api_keys: ApiKeys,
-    /// Web pages that may ask, besides this machine's.
+    /// CORS origins allowed in addition to localhost.
     pub(super) origins: Vec<String>,
     pub(super) max_body_bytes: usize,
     pub(super) drain_limit: Duration,
     pub(super) metrics: Arc<Metrics>,
     pub(super) runner: Option<Arc<Runner>>,
-    /// Unix time at start: the models' `created`.
+    /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     draining: AtomicBool,
     inflight: watch::Sender<usize>,
 }
 
 impl ServerState {
-    /// The state of a node that serves `model`; with `None` that of a node
-    /// which only lends memory. `ready` is set by the owner once the node may
-    /// take requests.
+    /// Creates the state of a node that serves `model`, or only lends memory if `model` is `None`. The caller sets
+    /// `ready` once the node can accept requests.
     pub fn new(model: Option<Model>, stats: Stats, cluster: Cluster, ready: Arc<AtomicBool>) -> Self {
         let name = model.as_ref().map(|model| model.name.as_str()).unwrap_or_default();
         let metrics = Arc::new(Metrics::named(stats.clone(), name));
@@ -136,51 +128,47 @@ impl ServerState {
         self
     }
 
-    /// Clients may also send a key of this file, which has one a line and is read
-    /// again when it changes.
+    /// Also accepts the keys in this file, one per line. The file is reloaded when it changes.
     pub fn with_api_key_file(mut self, path: PathBuf) -> std::io::Result<Self> {
         self.api_keys.set_file(path)?;
         Ok(self)
     }
 
-    /// Web pages of these origins may ask; `*` is all. Those of this machine always
-    /// may.
+    /// Allows these CORS origins; `*` allows all. Localhost is always allowed.
     pub fn with_origins(mut self, origins: Vec<String>) -> Self {
         self.origins = origins;
         self
     }
 
-    /// Runs requests of other nodes; without it none are taken in.
+    /// Accepts requests forwarded by other nodes. Without a runner the peer route does not exist.
     pub fn with_runner(mut self, runner: Option<Arc<Runner>>) -> Self {
         self.runner = runner;
         self
     }
 
-    /// Largest request body in bytes; 32 MiB where not set.
+    /// Sets the maximum request body size in bytes (default 32 MiB).
     pub fn with_max_body_bytes(mut self, limit: usize) -> Self {
         self.max_body_bytes = limit;
         self
     }
 
-    /// How long shutting down may wait for requests and connections to end; 5
-    /// minutes where not set. A client that stopped reading must not keep a
-    /// node from ending.
+    /// Sets how long shutdown waits for requests and connections to finish (default 5 minutes), so that a client that
+    /// stopped reading cannot block it.
     pub fn with_drain_limit(mut self, limit: Duration) -> Self {
         self.drain_limit = limit;
         self
     }
 
-    /// The metrics, to register more of them.
+    /// The server's metrics; callers may register more.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 
-    /// The engine's figures now.
     pub fn stats(&self) -> EngineStats {
         (self.stats)()
     }
 
-    /// From now on new requests get 503; those that run finish.
+    /// Starts draining: new requests get 503, running ones finish.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::SeqCst);
     }
@@ -190,20 +178,20 @@ impl ServerState {
         self.draining.load(Ordering::SeqCst)
     }
 
-    /// Returns once no request runs.
+    /// Waits until no request is in flight.
     pub async fn idle(&self) {
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.inflight.subscribe().wait_for(|count| *count == 0).await;
     }
 
-    /// Requests that run.
+    /// Number of requests in flight.
     pub fn running(&self) -> usize {
         *self.inflight.borrow()
     }
 
-    /// Admits one generation; it counts as running until the guard is dropped.
+    /// Admits a request, which counts as in flight until the guard is dropped.
     pub(super) fn admit(self: &Arc<Self>) -> Result<Admitted, ApiError> {
-        // Counted first and checked second: `drain` then `idle` misses none.
+        // Increment before checking, so that `drain` followed by `idle` cannot miss a request.
         self.inflight.send_modify(|count| *count += 1);
         let admitted = Admitted(self.clone());
         if self.is_draining() {
@@ -215,7 +203,7 @@ impl ServerState {
         Ok(admitted)
     }
 
-    /// The model, if `asked` is one of its names.
+    /// Returns the model, unless `requested` is neither its name nor an alias.
     pub(super) fn model(&self, asked: Option<&str>) -> Result<&Model, ApiError> {
         let model = self.model.as_ref().ok_or_else(no_model)?;
         match asked {
@@ -227,7 +215,7 @@ impl ServerState {
     }
 }
 
-/// A request that runs.
+/// Guard that counts a request as in flight.
 pub(super) struct Admitted(Arc<ServerState>);
 
 impl Drop for Admitted {
@@ -237,7 +225,7 @@ impl Drop for Admitted {
 }
 
 pub(super) fn no_model() -> ApiError {
-    ApiError::not_found("this node lends memory and serves no model; ask a node started with --model")
+    ApiError::not_found("this node lends memory and serves no model; use a node started with --model")
 }
 
 pub(super) fn unix_time() -> u64 {

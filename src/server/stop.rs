@@ -1,50 +1,48 @@
-//! Stop strings over text that arrives in pieces.
+//! Incremental stop string matching.
 
 use std::ops::Range;
 
-/// Finds the first stop string in a text that arrives in pieces, and holds
-/// back whatever could still become one. What is found does not depend on how
-/// the text was cut.
+/// Finds the first stop string in streamed text, holding back any suffix that could still become one. The result does
+/// not depend on how the text is split into pieces.
 ///
-/// Some text is searched but not shown: control tokens, which answers leave out
-/// and clients name as stops all the same.
+/// Hidden text is searched but never emitted. It is used for control tokens, which are omitted from the output but can
+/// still be stop strings.
 pub(super) struct StopMatcher {
     stops: Vec<String>,
-    /// Whether a stop string is part of the text that it ends.
+    /// Include the matched stop string in the output.
     included: bool,
     held: String,
-    /// Of `held`: bytes that are not shown, in order.
+    /// Byte ranges of `held` that must not be emitted, in order.
     hidden: Vec<Range<usize>>,
-    /// Which of `stops` ended the text.
+    /// Index of the stop string that matched.
     found: Option<usize>,
 }
 
-/// What a piece of text led to.
 #[derive(Debug, PartialEq)]
 pub(super) struct Passed {
-    /// Text that no stop string can reach any more.
+    /// Text that can no longer be part of a stop string.
     pub text: String,
-    /// A stop string ended; `text` ends where it began.
+    /// A stop string matched, and `text` is the last output.
     pub stopped: bool,
 }
 
 impl StopMatcher {
-    /// None of `stops` is empty.
+    /// No stop string may be empty.
     pub(super) fn new(stops: Vec<String>, included: bool) -> Self {
         Self { stops, included, held: String::new(), hidden: Vec::new(), found: None }
     }
 
-    /// The stop string that ended the text.
+    /// The stop string that matched, if any.
     pub(super) fn found(&self) -> Option<&str> {
         self.found.map(|stop| self.stops[stop].as_str())
     }
 
-    /// Whether there is anything to look for.
+    /// True if there are no stop strings.
     pub(super) fn is_idle(&self) -> bool {
         self.stops.is_empty()
     }
 
-    /// The next piece. After `stopped` there must be no other.
+    /// Feeds the next piece of text. Must not be called after a match.
     pub(super) fn push(&mut self, piece: &str) -> Passed {
         if self.stops.is_empty() {
             return Passed { text: piece.to_owned(), stopped: false };
@@ -53,7 +51,7 @@ impl StopMatcher {
         self.search()
     }
 
-    /// The next piece, which is searched but not shown.
+    /// Feeds text that is searched but not emitted.
     pub(super) fn push_hidden(&mut self, piece: &str) -> Passed {
         if self.stops.is_empty() {
             return Passed { text: String::new(), stopped: false };
@@ -64,7 +62,7 @@ impl StopMatcher {
     }
 
     fn search(&mut self) -> Passed {
-        // The one that ends first wins; of those the one that began first.
+        // The match that ends first wins; ties go to the one that starts first.
         let text = &self.held;
         let ends = |(i, stop): (usize, &String)| text.find(stop.as_str()).map(|at| (at + stop.len(), at, i));
         if let Some((end, start, stop)) = self.stops.iter().enumerate().filter_map(ends).min() {
@@ -77,12 +75,12 @@ impl StopMatcher {
         Passed { text, stopped: false }
     }
 
-    /// The text has ended: what was held back is text.
+    /// Flushes the held-back text at the end of the output.
     pub(super) fn finish(&mut self) -> String {
         self.take(self.held.len())
     }
 
-    /// Takes what is to be shown of the first `len` bytes.
+    /// Removes the first `len` held bytes and returns those that are not hidden.
     fn take(&mut self, len: usize) -> String {
         let rest = self.held.split_off(len);
         let taken = std::mem::replace(&mut self.held, rest);
@@ -99,7 +97,7 @@ impl StopMatcher {
     }
 }
 
-/// Length of the longest end of `text` that is a proper beginning of `stop`.
+/// Length of the longest suffix of `text` that is a proper prefix of `stop`.
 fn overlap(text: &str, stop: &str) -> usize {
     let longest = text.len().min(stop.len().saturating_sub(1));
     (1..=longest).rev().find(|&n| stop.is_char_boundary(n) && text.ends_with(&stop[..n])).unwrap_or(0)
@@ -145,7 +143,7 @@ mod tests {
         let mut m = matcher("<|end|>", false);
         assert_eq!(m.push("a"), passed("a", false));
         assert_eq!(m.push_hidden("<|end|>"), passed("", true));
-        // Half of it hidden, half of it shown; what precedes it is held back.
+        // A stop string that spans hidden and visible text; a possible prefix is held back.
         let mut m = matcher("<s>b", false);
         assert_eq!(m.push("x<"), passed("x", false));
         assert_eq!(m.push_hidden("<s>"), passed("<", false));
@@ -162,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn how_the_text_is_cut_does_not_matter(
+        fn matching_is_independent_of_chunking(
             text in "[abé]{0,24}",
             stops in prop::collection::vec("[abé]{1,4}", 0..4),
             cuts in prop::collection::vec(any::<bool>(), 24),

@@ -1,4 +1,4 @@
-//! The server's text side over a model's own tokenizer and chat template.
+//! The [`TextModel`] implementation for real models.
 
 use std::sync::Arc;
 
@@ -9,29 +9,28 @@ use crate::model::chat::{Chat, ChatTemplate, Prompt};
 use crate::model::guide::{Constraint, Guides};
 use crate::model::tokenizer::{DecodeStream, Tokenizer};
 
-/// A model's tokenizer and, where it has one, its chat template.
+/// A model's tokenizer, grammar compiler and optional chat template.
 pub struct ModelText {
     tokenizer: Tokenizer,
     chat: Option<ChatTemplate>,
     guides: Arc<Guides>,
-    /// Of the template, where a request gives none.
+    /// Default chat template variables; a request's own take precedence.
     variables: Map<String, Value>,
     trusts_templates: bool,
 }
 
 impl ModelText {
-    /// Text for a model.
     pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, guides: Arc<Guides>) -> Self {
         Self { tokenizer, chat, guides, variables: Map::new(), trusts_templates: false }
     }
 
-    /// Requests may bring chat templates.
+    /// Sets whether requests may supply their own chat template.
     pub fn trusting_templates(mut self, trusts: bool) -> Self {
         self.trusts_templates = trusts;
         self
     }
 
-    /// Variables of the chat template where a request gives none.
+    /// Sets the default chat template variables.
     pub fn with_variables(mut self, variables: Map<String, Value>) -> Self {
         self.variables = variables;
         self
@@ -71,7 +70,7 @@ impl TextModel for ModelText {
             (Some(template), None) => Some(ChatTemplate::with_tokenizer("chat_template", template, &self.tokenizer)?),
         };
         let Some(own) = replaced.as_ref().or(self.chat.as_ref()) else {
-            anyhow::bail!("this model has no chat template, and a chat needs one; use /v1/completions");
+            anyhow::bail!("this model has no chat template; pass --chat-template or use /v1/completions");
         };
         if self.variables.is_empty() {
             return Ok(own.prompt(&self.tokenizer, chat, add_special)?);
@@ -98,7 +97,7 @@ impl TextModel for ModelText {
     }
 }
 
-/// Empty once finished.
+/// Holds `None` after `finish`.
 struct Decoding(Option<DecodeStream>);
 
 impl TextStream for Decoding {

@@ -1,4 +1,4 @@
-//! TLS on the server's own port.
+//! TLS configuration of the HTTP server.
 
 use std::io::{Error, Result};
 use std::path::Path;
@@ -10,19 +10,18 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// First byte of a connection that begins with a TLS handshake.
+/// First byte of a TLS connection: the handshake record type.
 pub(super) const HANDSHAKE: u8 = 0x16;
 
-/// What a server needs to speak TLS, from PEM files: its certificate with those
-/// that lead to its issuer, and the key.
-#[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
+/// Builds a TLS acceptor from two PEM files: the certificate chain and the private key.
+#[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
 pub fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor> {
     let told = |path: &Path, problem: &dyn std::fmt::Display| Error::other(format!("{}: {problem}", path.display()));
     let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
         .and_then(Iterator::collect)
         .map_err(|error| told(certificate, &error))?;
     if chain.is_empty() {
-        return Err(told(certificate, &"it holds no certificate"));
+        return Err(told(certificate, &"no certificate found in the PEM file"));
     }
     let key_of = PrivateKeyDer::from_pem_file(key).map_err(|error| told(key, &error))?;
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))

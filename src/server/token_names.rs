@@ -1,15 +1,14 @@
-//! Tokens by name, as logprobs show them.
+//! How tokens are displayed in logprobs.
 
 use super::error::ApiError;
 use super::fields::Fields;
 use super::state::TextModel;
 
-/// How tokens are named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenNames {
-    /// By their text; a part of a character by its bytes, as OpenAI does.
+    /// The token's text; a partial UTF-8 character is shown as `bytes:\xNN`, as OpenAI does.
     Text,
-    /// As `token_id:17`, so that a client can tell them apart.
+    /// `token_id:17`, which is unambiguous.
     Ids,
 }
 

@@ -1,4 +1,4 @@
-//! The tools of a request, and whether they may or must be called.
+//! The `tools`, `tool_choice` and `parallel_tool_calls` request fields.
 
 use serde_json::{Value, json};
 
@@ -6,18 +6,17 @@ use super::answer::Tool;
 use super::error::ApiError;
 use super::fields::{Fields, wrong};
 
-/// What the model may do with tools.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tools {
-    /// As the template takes them; empty where none may be called.
+    /// Tool definitions for the chat template; empty if `tool_choice` is `none`.
     pub shown: Vec<Value>,
-    /// Those that may be called.
+    /// The tools that `tool_choice` allows.
     pub callable: Vec<Tool>,
-    /// One must be.
+    /// The model must call a tool.
     pub required: bool,
-    /// Several may be, in one answer.
+    /// The model may make more than one call per response.
     pub several: bool,
-    /// One of them asks for arguments that keep to its schema.
+    /// At least one tool has `strict: true`.
     pub strict: bool,
 }
 
@@ -41,7 +40,7 @@ impl Tools {
             Some(choice @ Value::Object(_)) => {
                 let name = choice.pointer("/function/name").or(choice.get("name")).and_then(Value::as_str);
                 let Some(name) = name.filter(|_| choice["type"] == "function") else {
-                    return Err(ApiError::unsupported("tool_choice", "only a function can be chosen by name"));
+                    return Err(ApiError::unsupported("tool_choice", "only function tools can be selected by name"));
                 };
                 callable.retain(|tool| tool.name == name);
                 if callable.is_empty() {
@@ -53,7 +52,7 @@ impl Tools {
             Some(other) => return Err(wrong("tool_choice", "a string or an object", other)),
         };
         if required && callable.is_empty() {
-            return Err(ApiError::field("tool_choice", "`tool_choice` requires a call, and `tools` is empty"));
+            return Err(ApiError::field("tool_choice", "`tool_choice` requires a tool call, but `tools` is empty"));
         }
         Ok(Self { shown: given.to_vec(), callable, required, several, strict })
     }
@@ -66,17 +65,17 @@ fn function(index: usize, tool: &Value) -> Result<Tool, ApiError> {
     }
     match tool["type"].as_str() {
         Some("function") => {}
-        // Some leave it out.
+        // Some clients omit `type`.
         None if tool["function"].is_object() => {}
         Some(kind) => {
-            let because = format!("tools of type {kind:?} are run by their provider; describe a function");
+            let because = format!("only function tools are supported, not type {kind:?}");
             return Err(ApiError::unsupported(&field(""), &because));
         }
         None => return Err(wrong(&field(".type"), "a string", &tool["type"])),
     }
     let function = &tool["function"];
     let name = function["name"].as_str().filter(|name| !name.is_empty());
-    let name = name.ok_or_else(|| wrong(&field(".function.name"), "a name", &function["name"]))?;
+    let name = name.ok_or_else(|| wrong(&field(".function.name"), "a non-empty string", &function["name"]))?;
     let parameters = match function.get("parameters") {
         None | Some(Value::Null) => json!({"type": "object", "properties": {}}),
         Some(parameters @ Value::Object(_)) => parameters.clone(),

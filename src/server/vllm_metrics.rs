@@ -1,5 +1,4 @@
-//! The metrics once more, under vLLM's names and labels: its dashboards and
-//! alerts work as they are.
+//! The same metrics under vLLM's names and labels, so that vLLM dashboards and alerts work unchanged.
 
 use std::fmt;
 
@@ -12,38 +11,38 @@ use prometheus_client::registry::{Registry, Unit};
 use super::metrics::{Metrics, kv_usage};
 use super::state::Stats;
 
-/// Adds them to `registry`, for the model of this name.
+/// Registers the `vllm:` metrics, labeled with `model`.
 pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats, model: &str) {
     let registry = registry.sub_registry_with_label(("model_name".into(), model.to_owned().into()));
     for (name, help, latency) in [
-        ("time_to_first_token", "Arrival of a request to its first token", &metrics.time_to_first_token),
-        ("inter_token_latency", "One token to the next", &metrics.inter_token),
-        ("time_per_output_token", "One token to the next", &metrics.inter_token),
+        ("time_to_first_token", "Time from request arrival to first token", &metrics.time_to_first_token),
+        ("inter_token_latency", "Time between consecutive output tokens", &metrics.inter_token),
+        ("time_per_output_token", "Time between consecutive output tokens", &metrics.inter_token),
         (
             "request_time_per_output_token",
-            "A request's mean time per token after the first",
+            "Per-request mean time per output token, excluding the first",
             &metrics.time_per_output_token,
         ),
-        ("e2e_request_latency", "Arrival of a request to its last token", &metrics.e2e),
-        ("request_queue_time", "Time that a request waited", &metrics.queue),
-        ("request_prefill_time", "Start of a prompt's computation to the first token", &metrics.prefill),
-        ("request_decode_time", "First token to the last", &metrics.decode),
-        ("request_inference_time", "Start of a prompt's computation to the last token", &metrics.inference),
+        ("e2e_request_latency", "Time from request arrival to last token", &metrics.e2e),
+        ("request_queue_time", "Time spent queued before prefill", &metrics.queue),
+        ("request_prefill_time", "Time from start of prefill to first token", &metrics.prefill),
+        ("request_decode_time", "Time from first token to last token", &metrics.decode),
+        ("request_inference_time", "Time from start of prefill to last token", &metrics.inference),
     ] {
         registry.register_with_unit(format!("vllm:{name}"), help, Unit::Seconds, latency.buckets());
     }
     for (name, help, tokens) in [
-        ("request_prompt_tokens", "Tokens of a prompt", &metrics.prompt_length),
-        ("request_generation_tokens", "Tokens of an answer", &metrics.answer_length),
-        ("request_max_num_generation_tokens", "Tokens of the longest answer to a request", &metrics.answer_length),
+        ("request_prompt_tokens", "Prompt length in tokens", &metrics.prompt_length),
+        ("request_generation_tokens", "Completion length in tokens", &metrics.answer_length),
+        ("request_max_num_generation_tokens", "Same as request_generation_tokens", &metrics.answer_length),
     ] {
         registry.register(format!("vllm:{name}"), help, tokens.clone());
     }
-    registry.register("vllm:request_success", "Requests that ended well, by how", metrics.successes());
+    registry.register("vllm:request_success", "Finished requests, by finish reason", metrics.successes());
     registry.register_collector(Box::new(Engine(stats)));
 }
 
-/// The engine's figures.
+/// Reads the engine statistics at scrape time.
 struct Engine(Stats);
 
 impl fmt::Debug for Engine {
@@ -57,10 +56,10 @@ impl Collector for Engine {
         let stats = (self.0)();
         let usage = kv_usage(&stats);
         for (name, help, value) in [
-            ("num_requests_running", "Requests in the batch", stats.running as f64),
-            ("num_requests_waiting", "Requests in the queue", stats.waiting as f64),
-            ("kv_cache_usage_perc", "Share of the KV memory in use; 1 is all", usage),
-            ("gpu_cache_usage_perc", "The same, by its older name", usage),
+            ("num_requests_running", "Requests in the running batch", stats.running as f64),
+            ("num_requests_waiting", "Requests waiting in the queue", stats.waiting as f64),
+            ("kv_cache_usage_perc", "Fraction of the KV cache in use, from 0 to 1", usage),
+            ("gpu_cache_usage_perc", "Former name of kv_cache_usage_perc", usage),
         ] {
             let metric = ConstGauge::new(value);
             metric.encode(encoder.encode_descriptor(&format!("vllm:{name}"), help, None, metric.metric_type())?)?;

@@ -1,13 +1,13 @@
-//! A complete answer, taken apart.
+//! Parses a complete model output, for non-streaming responses.
 
 use super::answer::{Part, Reader, Reading};
 
-/// What an answer consists of.
+/// A completion split into content, reasoning and tool calls.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Answer {
     pub text: String,
     pub thought: String,
-    /// Names, and arguments as JSON.
+    /// Tool name and JSON arguments of each call.
     pub calls: Vec<(String, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! Who may ask: web pages, TLS, what monitors read.
+//! CORS, TLS and metrics scraping.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 use super::http::{PATIENCE, Server};
 use super::toy::{self, says};
 
-/// Asks whether a page of `origin` may ask; the origin that is allowed.
+/// Sends a CORS preflight request from `origin` and returns the allowed origin, if any.
 fn preflight(server: &Server, origin: &str) -> Option<String> {
     let headers = [
         ("Origin", origin),
@@ -37,11 +37,11 @@ fn pages_of_this_machine_and_named_ones_may_ask() {
     }
     let reply = server.send("GET", "/v1/models", &[("Origin", "http://localhost:3000")], b"");
     assert_eq!(reply.status, 401);
-    assert!(reply.header("access-control-allow-origin").is_some(), "a page can read why");
+    assert!(reply.header("access-control-allow-origin").is_some(), "errors must carry CORS headers");
 }
 
 #[test]
-#[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
+#[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
 fn with_tls_nothing_is_said_without() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);
     assert!(tls_acceptor(&file("key.pem"), &file("key.pem")).is_err());
@@ -62,7 +62,7 @@ fn with_tls_nothing_is_said_without() {
     let mut stream = Stream::new(&mut connection, &mut socket);
     stream.write_all(b"GET /v1/models HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();
-    // Some servers end a connection without TLS' own goodbye.
+    // The server may close the connection without a TLS close_notify.
     let _ = stream.read_to_string(&mut answer);
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"toy\""), "{answer}");
 
@@ -70,9 +70,9 @@ fn with_tls_nothing_is_said_without() {
     assert_eq!(reply.status, 400);
     assert!(reply.body.contains("https://"), "{}", reply.body);
 
-    // Who connects and says nothing does not keep the node from ending.
+    // A client that connects but sends nothing must not block shutdown.
     let _silent = TcpStream::connect(server.address).unwrap();
-    assert_eq!(server.get("/health").status, 400, "it was accepted before");
+    assert_eq!(server.get("/health").status, 400, "ensures the silent connection was accepted");
     let began = Instant::now();
     server.shut_down();
     server.join();
@@ -90,7 +90,7 @@ fn metrics_are_prometheus_text_unless_openmetrics_is_asked_for() {
         server.send("GET", "/metrics", &[("Accept", "application/openmetrics-text;version=1.0.0,*/*;q=0.1")], b"");
     assert!(open.header("content-type").unwrap().starts_with("application/openmetrics-text"));
     assert!(open.body.ends_with("# EOF\n"));
-    // Samples are the same, vLLM's names among them.
+    // Both formats have the same samples, including the `vllm:` ones.
     for line in [
         "vllm:num_requests_running{model_name=\"toy\"} 2",
         "vllm:request_prompt_tokens_count{model_name=\"toy\"} 1",
@@ -105,7 +105,7 @@ fn metrics_are_prometheus_text_unless_openmetrics_is_asked_for() {
             Some(format!("{name}{{{}}} {}", labels.join(","), value.trim_end_matches(".0")))
         };
         for text in [&plain.body, &open.body] {
-            assert!(text.lines().any(|l| sorted(l).as_deref() == Some(line)), "{line} is not in\n{text}");
+            assert!(text.lines().any(|l| sorted(l).as_deref() == Some(line)), "{line} not found in\n{text}");
         }
     }
 }
@@ -121,10 +121,10 @@ fn the_dashboard_asks_for_what_there_is() {
     let queries = panels.iter().flat_map(|panel| panel["targets"].as_array().unwrap());
     let mut seen = 0;
     for query in queries.map(|target| target["expr"].as_str().unwrap()) {
-        // A metric's name stands before its labels.
+        // The metric name precedes its label selector.
         for (at, _) in query.match_indices("{instance") {
             let name = query[..at].rsplit(|c: char| !(c.is_alphanumeric() || c == '_')).next().unwrap();
-            assert!(metrics.lines().any(|line| line.starts_with(name)), "{name} of {query}");
+            assert!(metrics.lines().any(|line| line.starts_with(name)), "unknown metric {name} in {query}");
             seen += 1;
         }
     }

@@ -1,4 +1,4 @@
-//! `distkv bench serve` against a server of ours.
+//! `distkv bench serve` against a DistKV server.
 
 use clap::Parser;
 use distkv::bench::serve;
@@ -45,8 +45,8 @@ fn our_server_is_measured() {
         assert_eq!((figure(&told, "requests answered"), figure(&told, "answer, mean")), (20.0, 3.0));
         // Words of four letters and a space between them.
         assert!((figure(&told, "prompt, mean") - 80.0).abs() <= 3.0, "{told:#}");
-        assert_eq!(told["latencies"][0]["count"], 20, "a first token each");
-        assert_eq!(told["latencies"][1]["count"], 40, "two pauses each");
+        assert_eq!(told["latencies"][0]["count"], 20, "one TTFT sample per request");
+        assert_eq!(told["latencies"][1]["count"], 40, "two inter-token samples per request");
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::http::Server;
 use super::toy::{self, says};
 
-/// A server that answers "fine" and keeps the requests it was sent.
+/// A server that generates "fine" and records the engine requests.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let kept = requests.clone();
@@ -51,7 +51,7 @@ fn an_answer_is_openais_object() {
     );
     let requests = requests.lock().unwrap();
     assert_eq!(prompt(&requests[0]), "<user>hi<assistant>");
-    // All that fits, and the model's own defaults.
+    // Defaults: the rest of the context window, and the model's sampling parameters.
     assert_eq!(requests[0].max_tokens, 512 - 19);
     assert_eq!((requests[0].sampling.temperature, requests[0].sampling.top_k), (0.6, 50));
 }
@@ -91,7 +91,7 @@ fn messages_reach_the_template_as_it_knows_them() {
     let requests = requests.lock().unwrap();
     let calls = json!([{"id": "1", "type": "function", "function": {"name": "f", "arguments": {"x": 1}}}]);
     let expected = format!("[1 tools]<system>be brief<user>a\nb<assistant>{calls}<tool>7<assistant>");
-    // 0 of the special tokens: the template writes them.
+    // No special tokens are added; that is the template's job.
     assert_eq!(prompt(&requests[0])[..20], expected[..20]);
     assert_eq!(prompt(&requests[0]), expected);
     assert_eq!(requests[0].max_tokens, 2);

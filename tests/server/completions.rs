@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::http::Server;
 use super::toy::{self, BOS, EOS, says};
 
-/// A server that answers `text` and keeps the requests it was sent.
+/// A server that generates `text` and records the engine requests.
 fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let kept = requests.clone();
@@ -77,8 +77,7 @@ fn several_prompts_times_n_are_numbered_and_prompts_count_once() {
     assert_eq!(indices, [0, 1, 2, 3]);
     assert_eq!(answer["usage"]["prompt_tokens"], 4);
     assert_eq!(answer["usage"]["completion_tokens"], 8);
-    // The script says as many as there were requests before: 0 and 2 for the
-    // first choices of the two prompts.
+    // The script reports the request index as cached tokens: 0 and 2 for the first choice of each prompt.
     assert_eq!(answer["usage"]["prompt_tokens_details"]["cached_tokens"], 2);
     let requests = requests.lock().unwrap();
     let seeds: Vec<u64> = requests.iter().map(|request| request.sampling.seed.unwrap()).collect();
@@ -149,7 +148,7 @@ fn a_stop_string_across_tokens_ends_the_text_before_it_and_cancels() {
             finish = choice["finish_reason"].clone();
         }
         assert_eq!(text, "one ENough. ");
-        assert_eq!(tokens, text, "the tokens are those of the text");
+        assert_eq!(tokens, text, "logprob tokens must match the returned text");
         assert_eq!(finish, "stop");
         assert!(cancelled.lock().unwrap().take().unwrap().is_cancelled());
     }
@@ -176,7 +175,7 @@ fn logprobs_are_four_parallel_arrays() {
     assert_eq!(logprobs["token_logprobs"], json!([-0.25, -0.25, -0.25]));
     assert_eq!(logprobs["top_logprobs"][0], json!({"a": -0.25, "b": -1.25}));
     assert_eq!(logprobs["text_offset"], json!([0, 1, 1]));
-    // Parts of characters are told apart by their bytes.
+    // Partial UTF-8 characters are shown as bytes.
     assert_eq!(logprobs["tokens"], json!(["a", "bytes:\\xc3", "bytes:\\xa9"]));
     assert_eq!(logprobs["top_logprobs"][1], json!({"bytes:\\xc3": -0.25, "bytes:\\xc4": -1.25}));
 
@@ -208,13 +207,13 @@ fn echo_repeats_the_prompt_with_its_logprobs() {
     assert_eq!(logprobs["token_logprobs"], json!([null, -0.25, -0.25]));
     assert_eq!(logprobs["text_offset"], json!([0, 1, 2]));
 
-    // The token that begins a text is no part of it, and é is one character.
+    // BOS is not part of the text, and é is one character.
     let body = json!({"prompt": "éb", "echo": true, "logprobs": 1});
     let whole = server.post("/v1/completions", &body).json();
     assert_eq!(whole["choices"][0]["text"], "éb!");
     assert_eq!(whole["choices"][0]["logprobs"]["text_offset"], json!([0, 0, 0, 1, 2]));
 
-    // What lm-eval sends: only the prompt is of interest.
+    // lm-eval sends this to score the prompt only.
     let body = json!({"prompt": [97, 98], "echo": true, "logprobs": 1, "max_tokens": 0});
     let scored = server.post("/v1/completions", &body).json();
     assert_eq!(scored["choices"][0]["text"], "ab");

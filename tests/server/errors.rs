@@ -1,4 +1,4 @@
-//! Every refusal: its status, the field it names, and what it says.
+//! Error responses: status, `param` and message.
 
 use distkv::engine::{FinishReason, Output, Rejected};
 use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, prop_oneof};
@@ -26,9 +26,9 @@ fn bad_requests_name_the_field() {
         (text("prompt", Value::Null), "prompt", "`prompt` is required"),
         (text("prompt", json!([])), "prompt", "empty array"),
         (text("prompt", json!(7)), "prompt", "must be a string, an array of strings"),
-        (text("prompt", json!([1, "a"])), "prompt", "must be made of token ids, not the string \"a\""),
+        (text("prompt", json!([1, "a"])), "prompt", "must be an array of token ids, not the string \"a\""),
         (text("prompt", json!([258])), "prompt", "token 258 is outside the vocabulary of 258"),
-        (text("prompt", json!([-1])), "prompt", "must be made of token ids"),
+        (text("prompt", json!([-1])), "prompt", "must be an array of token ids"),
         (text("prompt", json!([[]])), "prompt", "`prompt` is empty"),
         (text("prompt", json!(vec!["a"; 257])), "prompt", "more than 256 choices"),
         (text("temperature", json!("hot")), "temperature", "`temperature` must be a number, not the string \"hot\""),
@@ -38,8 +38,8 @@ fn bad_requests_name_the_field() {
         (text("top_k", json!(1.5)), "top_k", "must be an integer"),
         (text("min_p", json!(2)), "min_p", "from 0 to 1"),
         (text("seed", json!("x")), "seed", "must be an integer"),
-        (text("logit_bias", json!({"a": 1})), "logit_bias", "\"a\" is no token id"),
-        (text("logit_bias", json!({"999": 1})), "logit_bias", "vocabulary of 258"),
+        (text("logit_bias", json!({"a": 1})), "logit_bias", "\"a\" is not a token id"),
+        (text("logit_bias", json!({"999": 1})), "logit_bias", "vocabulary size 258"),
         (text("logit_bias", json!({"9": 101})), "logit_bias", "from -100 to 100"),
         (text("n", json!(0)), "n", "from 1 to 256"),
         (text("n", json!(-1)), "n", "an integer of at least 0"),
@@ -66,7 +66,7 @@ fn bad_requests_name_the_field() {
         (
             chat("messages", json!([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "u"}}]}])),
             "messages[0].content",
-            "a part of type \"image_url\" is no text",
+            "not content parts of type \"image_url\"",
         ),
         (chat("response_format", json!({"type": "xml"})), "response_format", "its type is \"xml\""),
         (chat("response_format", json!({"type": "json_schema"})), "response_format.json_schema", "must be an object"),
@@ -76,8 +76,8 @@ fn bad_requests_name_the_field() {
         (chat("top_logprobs", json!(2)), "top_logprobs", "needs `logprobs`"),
         (chat("logprobs", json!(2)), "logprobs", "true or false"),
         (chat("max_completion_tokens", json!(0)), "max_completion_tokens", "at least 1"),
-        (chat("chat_template_kwargs", json!({"tools": 1})), "chat_template_kwargs", "a field of its own"),
-        (chat("documents", json!([{"text": "a"}])), "documents", "knows none"),
+        (chat("chat_template_kwargs", json!({"tools": 1})), "chat_template_kwargs", "use the top-level field"),
+        (chat("documents", json!([{"text": "a"}])), "documents", "ignores it"),
         (chat("modalities", json!(["text", "audio"])), "modalities", "unsupported"),
         (chat("thinking_token_budget", json!(9)), "thinking_token_budget", "unsupported"),
         (text("xtc_probability", json!(0.5)), "xtc_probability", "unsupported"),
@@ -118,7 +118,7 @@ fn what_is_not_asked_for_is_not_refused() {
     assert_eq!(server.post("/v1/completions", &body).status, 200);
 }
 
-/// Any JSON value, shallow.
+/// An arbitrary, shallowly nested JSON value.
 fn any_json() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -140,7 +140,7 @@ fn any_json() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Whatever the fields hold, the answer is an answer or names what is wrong.
+/// Any field value gives either a 200 or a client error that names the field.
 #[test]
 fn no_value_of_any_field_is_a_server_error() {
     const FIELDS: [&str; 24] = [
@@ -232,7 +232,7 @@ fn an_unknown_model_is_told_the_one_served() {
         assert_eq!(reply.status, 404);
         let error = reply.json()["error"].take();
         assert_eq!(error["code"], "model_not_found");
-        assert_eq!(error["message"], "the model `gpt-9` does not exist here; this node serves `toy`");
+        assert_eq!(error["message"], "the model `gpt-9` does not exist; this node serves `toy`");
     }
     assert_eq!(server.get("/v1/models/gpt-9").status, 404);
     assert_eq!(server.get("/v1/models/org/toy").json()["id"], "org/toy");
@@ -242,10 +242,10 @@ fn an_unknown_model_is_told_the_one_served() {
 fn unknown_paths_and_methods_have_error_bodies() {
     let server = Server::start(says("x"));
     let reply = server.get("/v1/images");
-    assert_eq!((reply.status, reply.json()["error"]["message"].as_str()), (404, Some("there is no /v1/images here")));
+    assert_eq!((reply.status, reply.json()["error"]["message"].as_str()), (404, Some("unknown path /v1/images")));
     let reply = server.get("/v1/completions");
     assert_eq!(reply.status, 405);
-    assert_eq!(reply.json()["error"]["message"], "/v1/completions does not take GET");
+    assert_eq!(reply.json()["error"]["message"], "/v1/completions does not support method GET");
 }
 
 #[test]
@@ -285,9 +285,9 @@ fn the_page_needs_no_key_and_what_it_asks_for_does() {
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'sha256-") && !policy.contains("unsafe"), "{policy}");
     for outside in ["src=\"", "@import", "url("] {
-        assert!(!page.body.contains(outside), "the page asks for something else: {outside}");
+        assert!(!page.body.contains(outside), "the page loads an external resource: {outside}");
     }
-    // A browser that has it is told so.
+    // A matching ETag gives 304.
     let tag = page.header("etag").unwrap();
     let again = server.send("GET", "/", &[("If-None-Match", tag)], b"");
     assert_eq!((again.status, again.body.as_str(), again.header("etag")), (304, "", Some(tag)));
@@ -335,17 +335,17 @@ fn an_engine_failure_is_told_and_ends_the_answer() {
         if submitted.index < 2 {
             submitted.send(distkv::engine::Output::Failed { message: "creditor 3 is gone".into() });
         }
-        // The third and fourth time the engine just goes away.
+        // On the third and fourth request the engine drops the stream without finishing.
         Ok(())
     }));
-    for message in ["creditor 3 is gone", "the engine ended this request without an answer"] {
+    for message in ["creditor 3 is gone", "the engine dropped the request before it finished"] {
         let reply = server.post("/v1/completions", &json!({"prompt": "a"}));
         assert_eq!(reply.status, 500);
         assert!(reply.json()["error"]["message"].as_str().unwrap().contains(message));
         let reply = server.post("/v1/completions", &json!({"prompt": "a", "stream": true}));
         assert_eq!(reply.status, 200);
         let (events, done) = reply.events();
-        assert!(!done, "a broken answer has no [DONE]");
+        assert!(!done, "a failed stream must not end with [DONE]");
         let (error, text) = events.split_last().unwrap();
         assert!(error["error"]["message"].as_str().unwrap().contains(message));
         let text: String = text.iter().map(|chunk| chunk["choices"][0]["text"].as_str().unwrap()).collect();

@@ -1,4 +1,4 @@
-//! Fields as other servers' clients write them.
+//! Compatibility with the request fields that clients of other servers send.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::http::Server;
 use super::toy;
 
-/// A server that keeps the requests it was sent.
+/// A server that records the engine requests.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let kept = requests.clone();
@@ -59,7 +59,7 @@ fn a_body_may_begin_with_a_mark_and_be_compressed() {
     let packed = gzip.finish().unwrap();
     assert_eq!(server.send("POST", "/v1/completions", &[("Content-Encoding", "gzip")], &packed).status, 200);
     assert_eq!(requests.lock().unwrap().len(), 2);
-    // What it unpacks to counts, not what was sent.
+    // The body limit applies to the decompressed size.
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     std::io::Write::write_all(&mut gzip, &vec![b' '; 33 << 20]).unwrap();
     let bomb = gzip.finish().unwrap();

@@ -1,4 +1,4 @@
-//! A server on a port of its own and a client for it.
+//! A test server on an ephemeral port, and a minimal HTTP client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -82,7 +82,7 @@ impl Server {
         Reply::read(self.open(method, path, headers, body))
     }
 
-    /// Posts and returns the connection without reading the answer.
+    /// Sends a request and returns the connection without reading the response.
     pub fn open(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> TcpStream {
         let mut socket = TcpStream::connect(self.address).unwrap();
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -92,8 +92,7 @@ impl Server {
         }
         request += &format!("Content-Length: {}\r\n\r\n", body.len());
         socket.write_all(request.as_bytes()).unwrap();
-        // A server may answer and close before it has read a body that it
-        // refuses.
+        // The server may reject the request and close the connection before reading the body.
         let _ = socket.write_all(body);
         socket
     }
@@ -110,7 +109,7 @@ impl Drop for Server {
     }
 }
 
-/// An answer.
+/// An HTTP response.
 pub struct Reply {
     pub status: u16,
     pub headers: Vec<(String, String)>,
@@ -142,7 +141,7 @@ impl Reply {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 
-    /// The events of a stream whose events have names, which are their types.
+    /// Parses a stream of named SSE events, checking that each name equals the event's `type`.
     pub fn named_events(&self) -> Vec<Value> {
         assert_eq!(self.header("content-type"), Some("text/event-stream"), "{}", self.body);
         let event = |event: &str| {
@@ -154,14 +153,14 @@ impl Reply {
         self.body.split_terminator("\n\n").map(event).collect()
     }
 
-    /// The events of a stream, without the final [DONE], and whether that came.
+    /// Parses an SSE stream into its events and whether it ended with `[DONE]`.
     pub fn events(&self) -> (Vec<Value>, bool) {
         assert_eq!(self.header("content-type"), Some("text/event-stream"), "{}", self.body);
         let mut events = Vec::new();
         let mut done = false;
         for event in self.body.split_terminator("\n\n") {
-            assert!(!done, "an event after [DONE]");
-            let data = event.strip_prefix("data: ").unwrap_or_else(|| panic!("{event:?} is no data"));
+            assert!(!done, "unexpected event after [DONE]");
+            let data = event.strip_prefix("data: ").unwrap_or_else(|| panic!("not a data event: {event:?}"));
             if data == "[DONE]" {
                 done = true;
             } else {
@@ -172,7 +171,7 @@ impl Reply {
     }
 }
 
-/// Status and headers, names in lower case.
+/// Reads the status and headers, with header names in lower case.
 pub fn head(reader: &mut impl BufRead) -> (u16, Vec<(String, String)>) {
     let mut line = String::new();
     reader.read_line(&mut line).unwrap();

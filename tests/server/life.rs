@@ -1,4 +1,4 @@
-//! Clients that go, clients that are slow, and the node's own end.
+//! Client disconnects, slow clients, readiness and shutdown.
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -15,11 +15,11 @@ use serde_json::json;
 use super::http::{PATIENCE, Reply, Server, chunk, head};
 use super::toy::{self, Submitted, says};
 
-/// A request whose answer is the last on its connection.
+/// A raw request with `Connection: close`.
 const ASKS: &str = "POST /v1/completions HTTP/1.1\r\nHost: toy\r\nConnection: close\r\n\
                     Content-Length: 14\r\n\r\n{\"prompt\":\"a\"}";
 
-/// A server whose requests the test answers.
+/// A server whose engine output is driven by the test.
 fn manual() -> (Server, Receiver<Submitted>) {
     let (sender, submitted) = channel();
     let sender = Mutex::new(sender);
@@ -33,7 +33,7 @@ fn manual() -> (Server, Receiver<Submitted>) {
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "{what} did not come about");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -88,8 +88,7 @@ fn a_client_that_does_not_read_blocks_nobody() {
     let slow = server.open("POST", "/v1/completions", &[], body.as_bytes());
     let request = submitted.recv_timeout(PATIENCE).unwrap();
     request.started(0);
-    // Far more than the socket's buffers hold: each token is an event of about
-    // 200 bytes.
+    // Far more than the socket buffers hold: each token is an event of about 200 bytes.
     let text = "x".repeat(100_000);
     request.say(&text);
     request.finish(FinishReason::Length);
@@ -102,7 +101,7 @@ fn a_client_that_does_not_read_blocks_nobody() {
         request.finish(FinishReason::Stop);
         assert_eq!(Reply::read(fast).json()["choices"][0]["text"], "ok");
     }
-    // The slow one loses nothing.
+    // The slow client still receives everything.
     let (events, done) = Reply::read(slow).events();
     assert!(done);
     let got: usize = events.iter().filter_map(|e| e["choices"][0]["text"].as_str()).map(str::len).sum();
@@ -133,9 +132,8 @@ fn draining_finishes_what_runs_and_refuses_the_rest() {
     server.join();
 }
 
-/// Ends a server that shares the thread with its clients: it goes on only while they wait
-/// for it. Returns what clients are told that connected before the end, and asked before it
-/// or once the listener was closed.
+/// Shuts down a server on a single-threaded runtime, so that it runs only while the clients await. The clients connect
+/// before shutdown and send their request either before it or after the listener has closed. Returns their responses.
 fn last_answers(asked_before: bool, clients: usize) -> Vec<Reply> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let clients = runtime.block_on(async {
@@ -165,7 +163,7 @@ fn last_answers(asked_before: bool, clients: usize) -> Vec<Reply> {
 fn who_has_connected_before_the_end_is_told_of_it() {
     for asked_before in [true, false] {
         for refused in last_answers(asked_before, 32) {
-            assert_eq!(refused.status, 503, "asked before: {asked_before}: {}", refused.body);
+            assert_eq!(refused.status, 503, "sent before shutdown: {asked_before}: {}", refused.body);
         }
     }
 }
@@ -209,7 +207,7 @@ fn status_reads_any_node() {
     status::run(args.clone()).unwrap();
     args.api_key = None;
     let error = format!("{:#}", status::run(args).unwrap_err());
-    assert!(error.contains("401") && error.contains("needs an API key"), "{error}");
+    assert!(error.contains("401") && error.contains("invalid API key"), "{error}");
 }
 
 #[test]
@@ -230,7 +228,7 @@ fn figures_count_what_was_served() {
         "num_requests_running 2",
         "rblocks{state=\"free\"} 4",
     ] {
-        assert!(reply.body.contains(line), "{line} is not in\n{}", reply.body);
+        assert!(reply.body.contains(line), "{line} not found in\n{}", reply.body);
     }
     let cluster = server.get("/cluster").json();
     assert_eq!(cluster["latency"]["time_to_first_token"]["count"], 2);

@@ -1,5 +1,4 @@
-//! The suite of the official Python client against the toy model, so that the
-//! suite itself is known to pass where only the server is under test.
+//! Runs the OpenAI Python client suite against a fake engine, so that only the server is under test.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -15,16 +14,15 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::http::Server;
 use super::toy::{self, BOS, EOS, VOCAB};
 
-/// Tokens of a block of the pretended prefix cache.
+/// Block size of the simulated prefix cache, in tokens.
 const BLOCK: usize = 16;
 
-/// A language model of a sort: each byte has a few likely followers. Requests
-/// run in threads of their own, through the real sampler.
+/// A fake language model with pseudo-random logits. Each request runs on its own thread and uses the real sampler.
 #[derive(Default)]
 struct Babbler {
     running: Arc<AtomicUsize>,
     generated: Arc<AtomicU64>,
-    /// Prompt beginnings, whole blocks long, that were seen.
+    /// Block-aligned prompt prefixes seen so far.
     cache: Mutex<HashSet<Vec<u32>>>,
 }
 
@@ -53,7 +51,7 @@ fn logits(context: &[u32]) -> Vec<f32> {
 impl Babbler {
     fn cached(&self, prompt: &[u32]) -> usize {
         let mut cache = self.cache.lock().unwrap();
-        // One token at least is computed: the first logits come from it.
+        // At least one token is always computed, to produce the first logits.
         let blocks = 1..=(prompt.len().saturating_sub(1) / BLOCK);
         let hits = blocks.clone().take_while(|n| cache.contains(&prompt[..n * BLOCK])).count();
         cache.extend(blocks.map(|n| prompt[..n * BLOCK].to_vec()));
@@ -81,7 +79,7 @@ fn babble(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: 
         if !emit(Output::Token { id, logprobs }) {
             return;
         }
-        // A pace at which a client can go in the middle.
+        // Slow enough for a client to disconnect mid-stream.
         std::thread::sleep(Duration::from_millis(1));
     }
     emit(Output::Finished { reason: FinishReason::Length });
@@ -116,7 +114,7 @@ impl Submit for Babbler {
 }
 
 #[test]
-#[ignore = "needs python3 with tests/openai/requirements.txt; DISTKV_PYTHON names it"]
+#[ignore = "needs python3 with tests/openai/requirements.txt; DISTKV_PYTHON selects the interpreter"]
 fn the_official_client_is_content() {
     let model = Model { engine: EngineHandle::new(Arc::new(Babbler::default())), max_len: 2048, ..toy::says("") };
     let server = Server::start(model);
@@ -127,6 +125,6 @@ fn the_official_client_is_content() {
         .env("DISTKV_URL", server.url())
         .env("DISTKV_MODEL", "toy")
         .status()
-        .expect("python3 starts");
+        .expect("python3 must be installed");
     assert!(status.success(), "the suite failed");
 }

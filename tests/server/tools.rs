@@ -1,4 +1,4 @@
-//! Calls of tools and thoughts, whole and streamed.
+//! Tool calls and reasoning in the chat, Messages and Responses APIs, with and without streaming.
 
 use distkv::engine::FinishReason;
 use distkv::server::{Model, TextModel};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http::Server;
 use super::toy::{self, ToyText};
 
-/// The toy with a template that shows how its model writes.
+/// A server that always generates `output`, parsed in the format detected from `template`.
 fn styled(template: &'static str, says: &'static str) -> Server {
     let model = toy::model(move |submitted| {
         submitted.started(0);
@@ -45,7 +45,7 @@ fn calls_and_thoughts_come_back_as_fields() {
     let plain = json!({"messages": [{"role": "user", "content": "Hi"}], "include_reasoning": false});
     let message = server.post("/v1/chat/completions", &plain).json()["choices"][0]["message"].take();
     assert!(message.get("reasoning_content").is_none() && message.get("tool_calls").is_none());
-    assert!(message["content"].as_str().unwrap().contains("<tool_call>"), "nothing was offered to call");
+    assert!(message["content"].as_str().unwrap().contains("<tool_call>"), "no tools, so no call is parsed");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn responses_are_openais_newer_ones() {
     assert_eq!(last["type"], "response.completed");
     assert_eq!(last["response"]["output"].as_array().unwrap().len(), 4);
 
-    // A tool that takes text gets text.
+    // A custom tool receives free-form text.
     let tool = json!({"type": "custom", "name": "weather", "description": "of a city"});
     (body["tools"], body["stream"]) = (json!([tool]), json!(false));
     body["input"] = json!([{"role": "user", "content": "Hi"},
@@ -171,7 +171,7 @@ fn responses_are_openais_newer_ones() {
         {"type": "custom_tool_call_output", "call_id": "c1", "output": "grey"}]);
     let called = server.post("/v1/responses", &body).json()["output"][2].take();
     assert_eq!((&called["type"], &called["name"]), (&json!("custom_tool_call"), &json!("weather")));
-    assert_eq!(called["input"], "{\"city\": \"Łódź\"}", "what else a model writes is its text");
+    assert_eq!(called["input"], "{\"city\": \"Łódź\"}", "falls back to the raw arguments");
     body["stream"] = json!(true);
     let events = server.post("/v1/responses", &body).named_events();
     let inputs = events.iter().filter(|event| event["type"] == "response.custom_tool_call_input.done");

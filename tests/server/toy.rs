@@ -1,5 +1,4 @@
-//! A model of bytes and an engine that follows a script, so that the server is
-//! tested alone.
+//! A byte-level tokenizer and a scripted engine, for testing the server in isolation.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -14,17 +13,15 @@ use distkv::server::{Model, ServerState, TextModel, TextStream};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// Begins a text.
 pub const BOS: u32 = 256;
-/// Ends a generation.
 pub const EOS: u32 = 257;
-/// Bytes and the two special tokens.
+/// 256 bytes plus BOS and EOS.
 pub const VOCAB: usize = 258;
 
-/// A token a byte.
+/// One token per byte.
 #[derive(Default)]
 pub struct ToyText {
-    /// Shows how the model writes; it is not rendered.
+    /// Used only to detect the reasoning and tool call formats; never rendered.
     pub template: Option<&'static str>,
 }
 
@@ -116,13 +113,13 @@ pub struct Submitted {
     pub request: Request,
     pub outputs: UnboundedSender<Output>,
     pub cancelled: Arc<AtomicBool>,
-    /// Requests before it.
+    /// Number of requests submitted before this one.
     pub index: usize,
 }
 
 impl Submitted {
     pub fn send(&self, output: Output) {
-        // The receiver is gone when the client is: the script need not care.
+        // The receiver is dropped when the client disconnects, which scripts can ignore.
         let _ = self.outputs.send(output);
     }
 
@@ -130,7 +127,7 @@ impl Submitted {
         self.send(Output::Started { cached_tokens });
     }
 
-    /// Emits `text`, a token a byte, with logprobs where they were asked for.
+    /// Emits `text`, one token per byte, with logprobs if requested.
     pub fn say(&self, text: &str) {
         for byte in text.bytes() {
             let id = u32::from(byte);
@@ -148,7 +145,7 @@ impl Submitted {
     }
 }
 
-/// Token `id` with −0.25 and `count` alternatives: itself, then its followers.
+/// Logprob -0.25 for token `id`, with `count` top logprobs: `id`, `id + 1`, and so on.
 pub fn logprobs(id: u32, count: u32) -> TokenLogprobs {
     TokenLogprobs { chosen: -0.25, top: (0..count).map(|i| (id + i, -0.25 - i as f32)).collect() }
 }
@@ -196,7 +193,7 @@ pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 
     }
 }
 
-/// A model that answers every request with `text` and stops.
+/// A model that generates `text` for every request and stops.
 pub fn says(text: &'static str) -> Model {
     model(move |submitted| {
         submitted.started(0);
@@ -206,7 +203,7 @@ pub fn says(text: &'static str) -> Model {
     })
 }
 
-/// A ready server's state.
+/// The state of a server that is ready.
 pub fn state(model: Option<Model>) -> ServerState {
     let engine = model.as_ref().map(|model| model.engine.clone());
     let stats = move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default();

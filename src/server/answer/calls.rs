@@ -1,4 +1,4 @@
-//! Calls of tools in what a model writes, by the way it writes them.
+//! Streaming tool call parser for each [`ToolCallFormat`].
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::arguments::{self, gemma, python, tagged};
 use super::style::Style;
 use super::{Part, Tool, scan};
 
-/// Reads text in which calls may stand.
+/// Splits text into content and tool calls.
 pub(super) struct Calls {
     style: Style,
     tools: Vec<Tool>,
@@ -18,17 +18,17 @@ pub(super) struct Calls {
 
 #[derive(Debug)]
 enum State {
-    /// Between calls; `true`: there has been nothing but space.
+    /// Outside a call. The flag is true while the output has been only whitespace.
     Text(bool),
     /// In a call whose name is not known yet.
     Head,
-    /// In its arguments.
+    /// Streaming the call's arguments.
     Arguments(scan::Value),
-    /// After them, up to the end of the object in which they stand.
+    /// Skipping the rest of the JSON object that contains the arguments.
     Rest(scan::Value),
-    /// Up to the end of the call.
+    /// Skipping to the end of the call.
     Tail,
-    /// No further call may be made.
+    /// No further call is allowed; the remaining output is discarded.
     Over,
 }
 
@@ -46,7 +46,7 @@ impl Calls {
         while self.step(parts) {}
     }
 
-    /// What was begun and not ended is text.
+    /// Flushes held text. A call whose name was never parsed is returned as content.
     pub(super) fn finish(&mut self, parts: &mut Vec<Part>) {
         let rest = std::mem::take(&mut self.held);
         let text = match &self.state {
@@ -54,14 +54,14 @@ impl Calls {
             State::Head => self.style.opening().to_owned() + &rest,
             _ => return,
         };
-        // Space after the last call is no answer.
+        // Whitespace after the last call is not content.
         let nothing = if self.any() { text.trim().is_empty() } else { text.is_empty() };
         if !nothing {
             parts.push(Part::Text(text));
         }
     }
 
-    /// One step further; false: more text is needed.
+    /// Advances the state machine; returns false if more text is needed.
     fn step(&mut self, parts: &mut Vec<Part>) -> bool {
         match &mut self.state {
             State::Text(first) => {
@@ -101,7 +101,7 @@ impl Calls {
     fn text(&mut self, first: bool, parts: &mut Vec<Part>) -> bool {
         let opening = self.style.opening();
         let bare = self.style.bare();
-        // Some write nothing but the call.
+        // Some models omit the opening marker when the whole output is a call.
         if first && !bare.is_empty() {
             let text = self.held.trim_start();
             if text.starts_with(bare) && !text.starts_with(opening) {
@@ -117,7 +117,7 @@ impl Calls {
             let after = self.held.split_off(at + opening.len());
             let mut before = std::mem::replace(&mut self.held, after);
             before.truncate(at);
-            // Space between calls, or before one, is no answer.
+            // Whitespace before or between calls is not content.
             let before = before.trim_end();
             if !before.is_empty() {
                 parts.push(Part::Text(before.to_owned()));
@@ -126,7 +126,7 @@ impl Calls {
             return true;
         }
         let free = self.held.len() - scan::overlap(&self.held, opening);
-        // Space may turn out to stand before a call.
+        // Hold back trailing whitespace, in case a call follows.
         let free = self.held[..free].trim_end().len();
         if free > 0 {
             let rest = self.held.split_off(free);
@@ -185,7 +185,7 @@ impl Calls {
         true
     }
 
-    /// Calls of which all is known; they took `len` bytes.
+    /// Emits fully parsed calls and consumes their `len` bytes.
     fn whole(&mut self, calls: Vec<(String, Value)>, len: usize, parts: &mut Vec<Part>) -> bool {
         let most = if self.several { calls.len() } else { 1 };
         for (name, arguments) in calls.into_iter().take(most) {
@@ -198,7 +198,7 @@ impl Calls {
         true
     }
 
-    /// It only looked like a call.
+    /// Emits the held text as content, because it turned out not to be a call.
     fn no_call(&mut self, parts: &mut Vec<Part>) -> bool {
         let text = std::mem::take(&mut self.held);
         let opening = if text.trim_start().starts_with(self.style.bare()) && !self.style.bare().is_empty() {

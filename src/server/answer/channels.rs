@@ -1,37 +1,36 @@
-//! Answers in channels, as gpt-oss writes them: several messages, each with a header that
-//! says where it goes.
+//! Parser and grammar for the gpt-oss (Harmony) format: a sequence of messages, each with a header that names its
+//! channel.
 //!
 //! `<|channel|>analysis<|message|>…<|end|><|start|>assistant<|channel|>final<|message|>…`;
-//! a call has ` to=functions.NAME` in its header and its arguments as the message.
+//! a tool call has ` to=functions.NAME` in its header and the arguments as its message.
 
 use super::style::{json_rule, literal, spelling};
 use super::{Part, Reading, scan};
 use crate::server::state::TextModel;
 
 const MESSAGE: &str = "<|message|>";
-/// What ends a message; the last two begin the next header.
+/// Markers that end a message; the last two also start the next header.
 const ENDS: [&str; 5] = ["<|end|>", "<|call|>", "<|return|>", "<|start|>", "<|channel|>"];
-/// All that may be control tokens.
+/// All markers that may be control tokens.
 pub(super) const MARKS: [&str; 7] =
     ["<|start|>", "<|channel|>", "<|constrain|>", MESSAGE, "<|end|>", "<|call|>", "<|return|>"];
 const RECIPIENT: &str = "to=functions.";
 
-/// Where a message goes.
+/// The kind of part that the current message produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
     Thought,
     Text,
     Arguments,
-    /// One call too many.
+    /// A tool call beyond the allowed number.
     Nowhere,
 }
 
-/// Takes such an answer apart.
 pub(super) struct Channels {
     held: String,
-    /// `None`: in a header.
+    /// `None` while inside a header.
     goal: Option<Goal>,
-    /// Calls that may still be made.
+    /// Number of tool calls still allowed.
     left: usize,
     made: usize,
 }
@@ -57,17 +56,17 @@ impl Channels {
         while self.step(parts) {}
     }
 
-    /// Nothing follows.
+    /// Flushes held text at the end of the output.
     pub(super) fn finish(&mut self, parts: &mut Vec<Part>) {
         let rest = std::mem::take(&mut self.held);
-        // A header that was cut short says nothing.
+        // Drop a truncated header.
         let is_header = self.goal.is_none() && MARKS.iter().any(|mark| rest.contains(mark));
         if !is_header {
             put(self.goal.unwrap_or(Goal::Text), rest, parts);
         }
     }
 
-    /// One step further; false: more text is needed.
+    /// Advances the state machine; returns false if more text is needed.
     fn step(&mut self, parts: &mut Vec<Part>) -> bool {
         let Some(goal) = self.goal else { return self.header(parts) };
         let end = ENDS.iter().filter_map(|mark| Some((self.held.find(mark)?, *mark))).min();
@@ -85,7 +84,7 @@ impl Channels {
 
     fn header(&mut self, parts: &mut Vec<Part>) -> bool {
         let Some(at) = self.held.find(MESSAGE) else {
-            // Some finetuned models write nothing but the answer.
+            // Some fine-tuned models emit plain content without a header.
             let text = self.held.trim_start();
             let begins = |mark: &str| text.starts_with(mark) || mark.starts_with(text);
             if MARKS.iter().chain(&HEADS).any(|mark| begins(mark)) {
@@ -112,7 +111,7 @@ impl Channels {
     }
 }
 
-/// Rules of which `start` is a whole answer: a thought, then `form` or a call.
+/// Builds the Lark grammar of the whole output: optional reasoning, then the structured output or a tool call.
 pub(super) fn grammar(reading: &Reading, form: Option<&str>, text: &dyn TextModel) -> String {
     let [start, channel, constrain, message, end, ..] = MARKS.map(|mark| spelling(mark, text));
     let mut answers = Vec::new();
@@ -136,7 +135,7 @@ pub(super) fn grammar(reading: &Reading, form: Option<&str>, text: &dyn TextMode
     )
 }
 
-/// What else a header may begin with.
+/// Words that can start a header, in addition to the markers.
 const HEADS: [&str; 5] = ["assistant", "analysis", "commentary", "final", RECIPIENT];
 
 fn put(goal: Goal, text: String, parts: &mut Vec<Part>) {

@@ -1,5 +1,4 @@
-//! What a model writes, taken apart while it is written: its thoughts, its calls
-//! of tools, and the rest, which is the answer.
+//! Streaming parser that splits model output into reasoning, tool calls and content.
 
 mod arguments;
 mod calls;
@@ -11,14 +10,14 @@ use calls::Calls;
 use channels::Channels;
 pub(super) use style::{Style, Thinking, control, grammar};
 
-/// A piece of an answer.
+/// A fragment of parsed output.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Part {
     Text(String),
     Thought(String),
-    /// A call of this tool begins.
+    /// Starts a call to the named tool.
     Call(String),
-    /// More of its arguments, which are JSON once all have come.
+    /// A fragment of the current call's arguments. The fragments concatenate to JSON.
     Arguments(String),
 }
 
@@ -30,23 +29,23 @@ pub(super) struct Tool {
     pub parameters: serde_json::Value,
 }
 
-/// How an answer is to be taken apart.
+/// How to parse the output of one request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reading {
     pub thinking: Thinking,
-    /// How calls are written, where the answer may have some.
+    /// The tool call format; `None` if no tool may be called.
     pub calls: Option<Style>,
     pub tools: Vec<Tool>,
-    /// More than one call may be made.
+    /// Allow more than one tool call.
     pub several: bool,
-    /// None need be made, but those that are keep to their tool's schema.
+    /// Tool calls are optional, but must match their tool's schema (`strict` with `tool_choice: auto`).
     pub may_call: bool,
-    /// It comes in channels; how thoughts and calls are written is then given.
+    /// The output uses gpt-oss channels, which define their own reasoning and tool call syntax.
     pub channels: bool,
 }
 
 impl Reading {
-    /// What has to be seen of the answer even where it is a control token.
+    /// The markers that must reach the parser even if they are control tokens.
     pub(super) fn marks(&self) -> impl Iterator<Item = &'static str> + use<> {
         let (begins, ends) = self.thinking.marks();
         let calls = self.calls.map(Style::marks).unwrap_or_default();
@@ -55,24 +54,24 @@ impl Reading {
     }
 }
 
-/// Takes one answer apart.
+/// Parses the output of one choice.
 pub(super) struct Reader {
     thinking: Thinking,
     calls: Option<Calls>,
     channels: Option<Channels>,
-    /// Text that may be the beginning of a mark.
+    /// Text held back because it may be the start of a marker.
     held: String,
     state: State,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Nothing but space has come, and a thought may.
+    /// Only whitespace so far; a reasoning block may still open.
     Before,
-    /// A thought has begun, of which nothing but space has come.
+    /// Inside a reasoning block that has only whitespace so far.
     Begun,
     Thought,
-    /// Space after a thought belongs to neither.
+    /// Skipping whitespace between the reasoning block and the content.
     Behind,
     Answer,
 }
@@ -89,12 +88,12 @@ impl Reader {
         Self { thinking: reading.thinking, calls, channels, held: String::new(), state }
     }
 
-    /// Whether a call was made.
+    /// Whether a tool call has been parsed.
     pub(super) fn has_called(&self) -> bool {
         self.calls.as_ref().is_some_and(Calls::any) || self.channels.as_ref().is_some_and(Channels::any_call)
     }
 
-    /// The parts that `text` completes.
+    /// Feeds more output and returns the parts that it completes.
     pub(super) fn push(&mut self, text: &str) -> Vec<Part> {
         let mut parts = Vec::new();
         if let Some(channels) = &mut self.channels {
@@ -106,7 +105,7 @@ impl Reader {
         parts
     }
 
-    /// Nothing follows: what is left.
+    /// Flushes the remaining parts at the end of the output.
     pub(super) fn finish(&mut self) -> Vec<Part> {
         let mut parts = Vec::new();
         if let Some(channels) = &mut self.channels {
@@ -153,7 +152,7 @@ impl Reader {
                     (thought.trim_end().to_owned(), true)
                 }
                 None => {
-                    // Space before the end mark is no part of the thought.
+                    // Hold back trailing whitespace: it is dropped if the end marker follows.
                     let mark = if end { 0 } else { scan::overlap(&self.held, ends) };
                     let text = &self.held[..self.held.len() - mark];
                     let keep = if end { text.len() } else { text.trim_end().len() };

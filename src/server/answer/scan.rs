@@ -1,12 +1,12 @@
-//! Finding where things end in text that is still being written.
+//! Helpers that find delimiters in incomplete text.
 
-/// Length of the longest end of `text` that is a proper beginning of `mark`.
+/// Length of the longest suffix of `text` that is a proper prefix of `marker`.
 pub(super) fn overlap(text: &str, mark: &str) -> usize {
     let longest = text.len().min(mark.len().saturating_sub(1));
     (1..=longest).rev().find(|&n| mark.is_char_boundary(n) && text.ends_with(&mark[..n])).unwrap_or(0)
 }
 
-/// Walks over one JSON value as it comes.
+/// Incrementally finds the end of one JSON value.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Value {
     depth: usize,
@@ -16,12 +16,12 @@ pub(super) struct Value {
 }
 
 impl Value {
-    /// What is left of an object that has begun.
+    /// A scanner that starts inside an open object.
     pub(super) fn inside() -> Self {
         Self { depth: 1, begun: true, ..Self::default() }
     }
 
-    /// Bytes of `text` that belong to the value, and whether it ends with them.
+    /// Returns how many bytes of `text` belong to the value, and whether the value is complete.
     pub(super) fn walk(&mut self, text: &str) -> (usize, bool) {
         for (at, c) in text.char_indices() {
             let after = at + c.len_utf8();
@@ -45,7 +45,7 @@ impl Value {
                     self.depth += 1;
                     self.begun = true;
                 }
-                // The end of what a plain value stands in.
+                // A number or keyword ends at its container's delimiter.
                 '}' | ']' | ',' if self.depth == 0 => return (at, true),
                 '}' | ']' => {
                     self.depth -= 1;

@@ -1,4 +1,4 @@
-//! How a model writes thoughts and calls, as its chat template shows it.
+//! Reasoning and tool call formats: detection from the chat template, and the grammars that enforce them.
 
 use serde_json::{Value, json};
 
@@ -7,38 +7,38 @@ use super::{Reading, Tool, channels};
 pub(super) use crate::server::constraint::{json_rule, literal};
 use crate::server::state::TextModel;
 
-/// The marks around a thought.
+/// The start and end markers of a reasoning block.
 type Marks = (&'static str, &'static str);
 
 const GEMMA: Marks = ("<|channel>", "<channel|>");
 const MARKS: [Marks; 3] = [("<think>", "</think>"), ("[THINK]", "[/THINK]"), GEMMA];
 
-/// Whether an answer begins with a thought.
+/// Whether the output starts with a reasoning block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::server) enum Thinking {
     #[default]
     Never,
     Perhaps(Marks),
-    /// The prompt ends in it.
+    /// The prompt has already opened the block.
     Begun(Marks),
 }
 
 impl Thinking {
-    /// By the template and the prompt that it wrote.
+    /// Detects the mode from the chat template and the rendered prompt.
     pub(in crate::server) fn of(template: &str, prompt: &str) -> Self {
         let Some(marks) = MARKS.into_iter().find(|marks| template.contains(marks.1)) else { return Self::Never };
         let end = prompt.trim_end();
         if end.ends_with(marks.0) {
             Self::Begun(marks)
         } else if end.ends_with(marks.1) {
-            // A thought that the template left empty: none is wanted.
+            // The template emitted an empty reasoning block, which disables reasoning.
             Self::Never
         } else {
             Self::Perhaps(marks)
         }
     }
 
-    /// Stands between the first mark and the thought, and is none of it.
+    /// A label that follows the start marker and is not part of the reasoning.
     pub(super) fn label(self) -> &'static str {
         if self.marks() == GEMMA { "thought" } else { "" }
     }
@@ -51,7 +51,7 @@ impl Thinking {
     }
 }
 
-/// How calls are written.
+/// The syntax of a model's tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Style {
     /// `<tool_call>{"name": "f", "arguments": {}}</tool_call>`: Hermes, Qwen.
@@ -65,14 +65,14 @@ pub(in crate::server) enum Style {
     Python,
     /// `[TOOL_CALLS][{"name": "f", "arguments": {}}]`: Mistral.
     List,
-    /// `[TOOL_CALLS]f[ARGS]{}`: Mistral of late.
+    /// `[TOOL_CALLS]f[ARGS]{}`: recent Mistral models.
     Named,
     /// `<|tool_call>call:f{a:1}<tool_call|>`: Gemma 4.
     Gemma,
 }
 
 impl Style {
-    /// By the template; what no template of ours shows is taken for Hermes'.
+    /// Detects the format from the chat template, defaulting to Hermes.
     pub(in crate::server) fn of(template: &str) -> Self {
         let has = |text: &str| template.contains(text);
         if has("<function=") && has("<parameter=") {
@@ -92,7 +92,7 @@ impl Style {
         }
     }
 
-    /// Stands before a call, or before all.
+    /// The marker before each call, or before the list of calls.
     pub(super) fn opening(self) -> &'static str {
         match self {
             Self::Hermes | Self::Tagged => "<tool_call>",
@@ -103,7 +103,7 @@ impl Style {
         }
     }
 
-    /// What an answer may begin a call with instead.
+    /// The prefix that starts a call at the beginning of the output without the opening marker; empty if none.
     pub(super) fn bare(self) -> &'static str {
         match self {
             Self::Llama => "{",
@@ -113,7 +113,7 @@ impl Style {
         }
     }
 
-    /// Stands after a call.
+    /// The marker after each call; empty if none.
     pub(super) fn closing(self) -> &'static str {
         match self {
             Self::Hermes | Self::Tagged => "</tool_call>",
@@ -122,20 +122,20 @@ impl Style {
         }
     }
 
-    /// Whether it stands before every call.
+    /// Whether the model always emits the opening marker.
     fn is_marked(self) -> bool {
         !matches!(self, Self::Llama | Self::Python)
     }
 
-    /// Rules of which `answer` is any text, and `calls` in it.
+    /// Lark rules in which `answer` matches free text that may contain tool calls.
     fn free(self, text: &dyn TextModel) -> String {
         if !self.is_marked() {
-            // The whole answer is a call, or none of it.
+            // The output is either all tool calls or all text.
             let begins = self.bare();
             return format!("answer: (calls | OTHER)?\nOTHER: /[ \\n]*[^ \\n\\{begins}](?s:.*)/\n");
         }
         match spelling(self.opening(), text) {
-            // No text holds a control token.
+            // A regex never matches a control token, so `TEXT` stops at the marker.
             open if open.starts_with('<') => "answer: TEXT calls?\nTEXT: /(?s:.*)/\n".into(),
             _ => {
                 let open = pattern(self.opening());
@@ -144,7 +144,7 @@ impl Style {
         }
     }
 
-    /// Marks that are control tokens for some models.
+    /// Markers that are control tokens in some models.
     pub(in crate::server) fn marks(self) -> &'static [&'static str] {
         match self {
             Self::Hermes | Self::Tagged => &["<tool_call>", "</tool_call>"],
@@ -155,8 +155,8 @@ impl Style {
         }
     }
 
-    /// Rules of which `calls` is one call at least, or exactly one; `begun` is that
-    /// behind its first mark.
+    /// Lark rules in which `calls` matches one tool call, or one or more if `parallel`. `begun` matches the same
+    /// without the first marker.
     fn rules(self, tools: &[Tool], several: bool, text: &dyn TextModel) -> String {
         let names: Vec<String> = (0..tools.len()).map(|i| format!("call-{i}")).collect();
         let one = format!("({})", names.join(" | "));
@@ -217,9 +217,8 @@ impl Style {
     }
 }
 
-/// The values of a call's required arguments, in order, each as `write` puts it;
-/// and the rules that they need. Between `tags` a text has no quotes, and each
-/// value ends with its tag.
+/// Returns a grammar fragment for each required argument, in order and formatted by `write`, plus the rules they refer
+/// to. With `tags`, strings are unquoted and each value ends with its closing tag.
 fn values(call: usize, schema: &Value, tags: bool, write: impl Fn(&str, &str) -> String) -> (Vec<String>, String) {
     const END: &str = "\n</parameter>\n";
     let required = schema["required"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -227,7 +226,7 @@ fn values(call: usize, schema: &Value, tags: bool, write: impl Fn(&str, &str) ->
     let value = |(i, name): (usize, &Value)| {
         let name = name.as_str()?;
         let mut value = schema["properties"][name].clone();
-        // References lead to the whole schema.
+        // Copy the definitions, because `$ref` paths are relative to the root schema.
         for definitions in ["$defs", "definitions"] {
             if let (Some(all), Value::Object(value)) = (schema.get(definitions), &mut value) {
                 value.insert(definitions.into(), all.clone());
@@ -254,7 +253,7 @@ fn values(call: usize, schema: &Value, tags: bool, write: impl Fn(&str, &str) ->
     (values, rules)
 }
 
-/// The control token that `mark` is, if it is one.
+/// The ID of `marker` if it is a single control token.
 pub(in crate::server) fn control(text: &dyn TextModel, mark: &str) -> Option<u32> {
     match text.encode(mark, false).as_deref() {
         Ok([id]) if text.is_control(*id) => Some(*id),
@@ -262,19 +261,19 @@ pub(in crate::server) fn control(text: &dyn TextModel, mark: &str) -> Option<u32
     }
 }
 
-/// A mark as it stands in a regular expression between slashes.
+/// Escapes a marker for use in a Lark `/regex/`.
 fn pattern(mark: &str) -> String {
     let escaped = |c: char| if ['/', '[', ']', '|'].contains(&c) { format!("\\{c}") } else { c.to_string() };
     mark.chars().map(escaped).collect()
 }
 
-/// A mark as a rule spells it.
+/// A marker in Lark syntax: a token ID if it is a control token, else a string literal.
 pub(super) fn spelling(mark: &str, text: &dyn TextModel) -> String {
     control(text, mark).map_or_else(|| literal(mark), |id| format!("<[{id}]>"))
 }
 
-/// Rules of which `start` is a whole answer: thoughts as the model has them, then
-/// `form`, or calls of the tools.
+/// Builds the Lark grammar of the whole output: reasoning if the model uses it, then the structured output or tool
+/// calls.
 pub(in crate::server) fn grammar(reading: &Reading, form: Option<&str>, text: &dyn TextModel) -> String {
     if reading.channels {
         return channels::grammar(reading, form, text);
@@ -289,7 +288,7 @@ pub(in crate::server) fn grammar(reading: &Reading, form: Option<&str>, text: &d
         }
         (None, None) => ("/(?s:.*)/", String::new()),
     };
-    // As text the end mark is found by the shortest match, as a token by itself.
+    // An end marker that is plain text needs a lazy match; a control token ends the regex by itself.
     let end = spelling(ends, text);
     let thought = if end.starts_with('<') {
         format!("thought: /(?s:.*)/ {end} SPACE\n")

@@ -9,7 +9,7 @@ use crate::server::ModelText;
 
 use super::*;
 
-/// An answer's parts, joined: text, thoughts, calls.
+/// Parses `pieces` and returns the joined content, reasoning and tool calls.
 fn read(reading: &Reading, pieces: &[&str]) -> (String, String, Vec<(String, Value)>) {
     let mut reader = Reader::new(reading);
     let mut parts: Vec<Part> = pieces.iter().flat_map(|piece| reader.push(piece)).collect();
@@ -27,7 +27,7 @@ fn read(reading: &Reading, pieces: &[&str]) -> (String, String, Vec<(String, Val
     (text, thought, calls.collect())
 }
 
-/// However `text` is cut, the same comes out.
+/// Asserts that `output` parses to the expected result however it is split.
 fn check(reading: &Reading, written: &str, text: &str, thought: &str, calls: &[(&str, Value)]) {
     let calls: Vec<(String, Value)> = calls.iter().map(|(name, json)| ((*name).to_owned(), json.clone())).collect();
     let expected = (text.to_owned(), thought.to_owned(), calls);
@@ -120,7 +120,7 @@ fn channels_are_told_apart() {
     let call = "<|start|>assistant<|channel|>commentary to=functions.f <|constrain|>json<|message|>{\"x\": 1}<|call|>";
     let written = format!("<|channel|>analysis<|message|>Call it.<|end|>{call}");
     check(&reading(true, true), &written, "", "Call it.", &[("f", json!({"x": 1}))]);
-    // The recipient may also stand before the channel; of two calls one is wanted.
+    // The recipient may also precede the channel. Without parallel calls, only the first call is kept.
     let other = " to=functions.g<|channel|>commentary json<|message|>{}<|call|>";
     check(&reading(true, false), &format!("{other}{call}"), "", "", &[("g", json!({}))]);
     check(&reading(true, true), &format!("{other}{call}"), "", "", &[("g", json!({})), ("f", json!({"x": 1}))]);
@@ -156,7 +156,7 @@ fn a_template_shows_how_its_model_writes() {
     }
 }
 
-/// The toy's tokens, and whether answers may be so by a grammar.
+/// Checks outputs against compiled grammars, using the toy tokenizer.
 struct Grammars {
     tokenizer: Tokenizer,
     guides: Arc<Guides>,
@@ -175,7 +175,7 @@ impl Grammars {
         Self { tokenizer, guides, text }
     }
 
-    /// Of all of `answers`, from their beginning to their end.
+    /// For each output, whether the grammar accepts all of it followed by EOS.
     fn allow<const N: usize>(&self, reading: &Reading, form: Option<&str>, answers: [&str; N]) -> [bool; N] {
         let grammar = grammar(reading, form, &self.text);
         let constraint = self.guides.compile(&grammar).unwrap_or_else(|e| panic!("{grammar}: {e}"));

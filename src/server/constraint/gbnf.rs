@@ -1,4 +1,4 @@
-//! Grammars as llama.cpp writes them (GBNF), to the rules of Lark.
+//! Converts llama.cpp's GBNF grammars to Lark.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -9,11 +9,11 @@ use super::literal;
 enum Token {
     Name(String),
     Define,
-    /// Already as Lark has it: a literal, a class, an operator.
+    /// A literal, character class or operator, already in Lark syntax.
     Part(String),
 }
 
-/// The grammar's rules, of which `form` is its `root`.
+/// Converts `grammar`, renaming its `root` rule to `form`.
 pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
     let tokens = tokens(grammar)?;
     let mut names = HashMap::from([("root", "form".to_owned())]);
@@ -22,14 +22,14 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
         _ => None,
     });
     for (i, name) in defined.enumerate() {
-        // Lark reads more into a name than GBNF does.
+        // Rules are renamed because Lark, unlike GBNF, gives names meaning (upper case is a terminal).
         names.entry(name).or_insert_with(|| format!("rule-{i}"));
     }
     let mut out = String::new();
     for (i, token) in tokens.iter().enumerate() {
         match token {
             Token::Name(name) => {
-                let known = names.get(name.as_str()).ok_or_else(|| format!("there is no rule {name:?}"))?;
+                let known = names.get(name.as_str()).ok_or_else(|| format!("undefined rule {name:?}"))?;
                 if tokens.get(i + 1) == Some(&Token::Define) {
                     out.push('\n');
                 }
@@ -41,7 +41,7 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
         out.push(' ');
     }
     if !out.contains("\nform :") {
-        return Err("there is no rule \"root\"".into());
+        return Err("missing rule \"root\"".into());
     }
     out.push('\n');
     Ok(out)
@@ -75,13 +75,13 @@ fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
                 after
             }
             '{' => {
-                let end = after.find('}').ok_or("a { without its }")?;
+                let end = after.find('}').ok_or("missing closing }")?;
                 tokens.push(Token::Part(format!("{{{}}}", &after[..end])));
                 &after[end + 1..]
             }
             ':' => {
                 tokens.push(Token::Define);
-                rest.strip_prefix("::=").ok_or("a : that is no ::=")?
+                rest.strip_prefix("::=").ok_or("expected ::=")?
             }
             c if c.is_ascii_alphanumeric() || c == '_' => {
                 let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '_'));
@@ -89,7 +89,7 @@ fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
                 tokens.push(Token::Name(name.to_owned()));
                 after
             }
-            c => return Err(format!("{c:?} is not expected there")),
+            c => return Err(format!("unexpected character {c:?}")),
         };
     }
     Ok(tokens)
@@ -98,7 +98,7 @@ fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
 /// Characters, each with whether it was escaped.
 type Characters = Vec<(char, bool)>;
 
-/// Characters up to `end`, and what follows.
+/// Unescapes characters up to the delimiter `end`; also returns the remaining input.
 fn text(from: &str, end: char) -> Result<(Characters, &str), String> {
     let mut out = Vec::new();
     let mut chars = from.char_indices();
@@ -110,7 +110,7 @@ fn text(from: &str, end: char) -> Result<(Characters, &str), String> {
             out.push((c, false));
             continue;
         }
-        let (_, kind) = chars.next().ok_or("a text that ends with \\")?;
+        let (_, kind) = chars.next().ok_or("incomplete escape at the end of the grammar")?;
         let digits = match kind {
             'x' => 2,
             'u' => 4,
@@ -124,16 +124,16 @@ fn text(from: &str, end: char) -> Result<(Characters, &str), String> {
             _ if digits > 0 => {
                 let hex: String = chars.by_ref().take(digits).map(|(_, c)| c).collect();
                 let code = u32::from_str_radix(&hex, 16).ok().filter(|_| hex.len() == digits);
-                code.and_then(char::from_u32).ok_or_else(|| format!("\\{kind}{hex} is no character"))?
+                code.and_then(char::from_u32).ok_or_else(|| format!("invalid escape \\{kind}{hex}"))?
             }
             other => other,
         };
         out.push((c, true));
     }
-    Err(format!("a text without its {end}"))
+    Err(format!("missing closing {end}"))
 }
 
-/// A class of characters as a regular expression.
+/// Converts a character class to a regular expression.
 fn class(from: &str) -> Result<(String, &str), String> {
     let (mut chars, after) = text(from, ']')?;
     let mut out = String::from("/[");
@@ -142,7 +142,7 @@ fn class(from: &str) -> Result<(String, &str), String> {
         out.push('^');
     }
     if chars.is_empty() {
-        return Err("an empty class".into());
+        return Err("empty character class".into());
     }
     let last = chars.len() - 1;
     for (i, (c, escaped)) in chars.into_iter().enumerate() {
@@ -171,14 +171,14 @@ mod tests {
     #[test]
     fn what_is_no_grammar_is_named() {
         for (grammar, error) in [
-            ("a ::= \"x\"", "there is no rule \"root\""),
-            ("root ::= b", "there is no rule \"b\""),
-            ("root ::= \"x", "a text without its \""),
-            ("root ::= [", "a text without its ]"),
-            ("root ::= []", "an empty class"),
-            ("root ::= \"\\xzz\"", "\\xzz is no character"),
-            ("root := \"x\"", "a : that is no ::="),
-            ("root ::= \"x\" ;", "';' is not expected there"),
+            ("a ::= \"x\"", "missing rule \"root\""),
+            ("root ::= b", "undefined rule \"b\""),
+            ("root ::= \"x", "missing closing \""),
+            ("root ::= [", "missing closing ]"),
+            ("root ::= []", "empty character class"),
+            ("root ::= \"\\xzz\"", "invalid escape \\xzz"),
+            ("root := \"x\"", "expected ::="),
+            ("root ::= \"x\" ;", "unexpected character ';'"),
         ] {
             assert_eq!(to_lark(grammar).unwrap_err(), error, "{grammar}");
         }

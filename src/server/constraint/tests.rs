@@ -45,7 +45,7 @@ fn objects_have_the_properties_that_they_name() {
     assert_eq!(closed(json!({"type": "array", "items": {"anyOf": [object, {"type": "null"}]}})), 1);
     assert_eq!(closed(json!({"type": "object"})), 0);
     assert_eq!(closed(json!({"type": "object", "properties": {}, "additionalProperties": true})), 0);
-    assert_eq!(closed(json!({"allOf": [object, object]})), 0, "each would shut the other's out");
+    assert_eq!(closed(json!({"allOf": [object, object]})), 0, "allOf branches must stay open");
     assert_eq!(closed(json!({"type": "object", "properties": {}, "anyOf": [object]})), 0);
 }
 

@@ -1,13 +1,13 @@
-// A chat with the node's model, through the API that everyone uses.
+// Chat panel, built on the public /v1/chat/completions API.
 
-/** The conversation as the API takes it. It lives as long as the tab. */
+/** The conversation in API format, kept in session storage. */
 let messages = [];
 let model = null;
-/** Ends the answer that is coming; null while none is. */
+/** AbortController of the response in progress, or null. */
 let ending = null;
 
 const store = (name, value) => {
-  // Without storage the page forgets, and works.
+  // If session storage is unavailable, the page works without persistence.
   try {
     if (value === undefined) return sessionStorage.getItem(name);
     if (value === null) sessionStorage.removeItem(name);
@@ -24,7 +24,7 @@ function enable() {
   $("fresh").hidden = messages.length === 0;
 }
 
-/** Asks which model there is; says so if there is none. */
+/** Fetches the served model's name, and updates the panel if there is none. */
 async function findModel() {
   const answer = await ask("v1/models");
   const first = list(answer?.data)[0];
@@ -36,7 +36,7 @@ async function findModel() {
   enable();
 }
 
-/** On a node without a model: where one is. */
+/** On a node without a model, links to nodes that have one. */
 function showOtherModels() {
   const others = cluster.instances.filter((i) => i.role === "engine" && pageOf(text(i.http))).slice(0, 8);
   say($("no-model"), `This node has no model. ${others.length ? "These have:" : "Start one with distkv serve --model."}`);
@@ -47,7 +47,7 @@ function showOtherModels() {
 
 function add(role, content) {
   const talk = $("talk");
-  // Whoever reads further up is left there.
+  // Auto-scroll only if the user has not scrolled up.
   const follows = talk.scrollHeight - talk.scrollTop - talk.clientHeight < 40;
   const entry = h("p", { className: role, textContent: content });
   talk.append(entry);
@@ -62,7 +62,7 @@ function extend(entry, piece) {
   if (follows) talk.scrollTop = talk.scrollHeight;
 }
 
-/** The JSON objects of a stream of events. */
+/** Yields the JSON payloads of an SSE response. */
 async function* events(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -109,7 +109,7 @@ async function send(question) {
       const choice = list(event.choices)[0];
       reason = choice?.finish_reason ?? reason;
       const piece = text(choice?.delta?.content);
-      // Thoughts are shown, and not sent back with the next question.
+      // Reasoning is displayed but not sent back in later requests.
       const thought = text(choice?.delta?.reasoning_content);
       if (!piece && !thought) continue;
       first ??= performance.now();
@@ -135,11 +135,11 @@ async function send(question) {
       if (!answer) $("say").value ||= question;
     }
   }
-  // A question without an answer is not asked again with the next one.
+  // Drop a message that got no response, so that it is not resent.
   if (answer) conversation.push({ role: "assistant", content: answer });
   else conversation.pop();
   if (!answer) entry.remove();
-  // A new chat may have begun meanwhile.
+  // The user may have started a new chat in the meantime.
   if (messages === conversation) {
     if (note) add("note", note);
     store("distkv.chat", JSON.stringify(messages));

@@ -1,15 +1,15 @@
-// The cluster as the node tells it: memory, instances, loans, links.
+// Renders `/cluster`: memory, instances, loans and links.
 
-/** Rows of the lists of loans and links. */
+/** Maximum rows in the loan and link tables. */
 const LISTED = 8;
 
-/** What one instance, if any, is looked at; and what the pointer is on. */
+/** IDs of the selected instance and of the hovered instance, or null. */
 let chosen = null;
 let pointed = null;
 let sorted = { by: null, down: false };
 let cluster = { instances: [], debts: [], links: [], latency: {} };
 
-/** `/cluster` with every field in a known form; null where it was not. */
+/** Normalizes the `/cluster` JSON, tolerating missing or malformed fields. */
 function read(json) {
   const self = text(json?.self);
   const instances = list(json?.instances).map((entry) => {
@@ -24,7 +24,7 @@ function read(json) {
     };
   });
   const links = readLinks(json, instances);
-  // Debts are what creditors tell of all; the node's own loans may be newer.
+  // `debts` covers the whole cluster, as reported by creditors. This node's `loans` may be newer and take precedence.
   const debts = new Map();
   const add = (entry, all) => {
     const [debtor, creditor] = [text(entry.debtor), text(entry.creditor)];
@@ -47,15 +47,15 @@ function read(json) {
   };
 }
 
-/** The same for both directions. */
+/** Key of a link, independent of direction. */
 const pairOf = (a, b) => (a < b ? `${a} ${b}` : `${b} ${a}`);
 
 /**
- * What is known of each pair's link. Each instance tells the round trips that it
- * measured, with its peers as numbers; of two figures the slower one counts.
+ * Collects the link of each pair. Every instance reports the round-trip times it
+ * measured, with numeric peer IDs; if both ends report one, the slower is used.
  */
 function readLinks(json, instances) {
-  // Ids have 64 bits, of which JSON's numbers keep 53 here: round both sides.
+  // IDs have 64 bits but JavaScript numbers keep only 53, so round both sides before comparing.
   const rounded = (id) => (/^[0-9a-f]{1,16}$/.test(id) ? Number(BigInt(`0x${id}`)) : null);
   const byNumber = new Map(instances.map((instance) => [rounded(instance.id), instance.id]));
   const links = new Map();
@@ -78,7 +78,7 @@ function memoryText(instance) {
   return num(instance.lendable_bytes) ? `${bytes(instance.lendable_bytes)} to lend, no loan yet` : "";
 }
 
-/** A bar of memory: own use, lent, and the rest free. */
+/** Draws a memory bar: own use, lent, free. */
 function drawBar(bar, memory) {
   if (!bar.firstChild) bar.append(h("i", { className: "own" }), h("i", { className: "lent" }));
   const width = (part) => (memory.total > 0 ? `${((100 * part) / memory.total).toFixed(2)}%` : "0");
@@ -91,7 +91,7 @@ function drawMemory({ instances }) {
   for (const { memory } of instances) for (const kind in all) all[kind] += memory[kind];
   const tokens = instances.reduce((n, i) => n + i.memory.total * (num(i.block_tokens) ?? 0), 0);
   const room = tokens ? `, room for ${plural(tokens, "token")}` : "";
-  // A lender's memory becomes rBlocks with its first loan.
+  // A lender's memory is only divided into rBlocks at its first loan.
   const more = sum(instances, "lendable_bytes");
   say($("memory-title"), `${plural(instances.length, "instance")}${room}${more ? `, ${bytes(more)} more to lend` : ""}`);
   const rate = sum(instances, "tokens_s");
@@ -120,7 +120,7 @@ function drawHeads() {
   follow($("heads"), COLUMNS, ([name]) => name, ([name]) => {
     const button = h("button", { textContent: name, title: `Sort by ${name.toLowerCase()}` });
     button.addEventListener("click", () => {
-      // Largest first, smallest first, as the node tells them.
+      // Clicks cycle through the default direction, the reverse, and the server's order.
       if (sorted.by !== name) sorted = { by: name, down: name !== "Instance" };
       else if (sorted.down === (name !== "Instance")) sorted.down = !sorted.down;
       else sorted = { by: null, down: false };
@@ -147,7 +147,7 @@ const whatText = (i) => (i.own ? "this node" : i.role === "lender" ? "lends only
 function drawInstances({ instances }) {
   drawHeads();
   const rows = inOrder(instances);
-  // One row is in the order of the Tab key; the arrow keys go on from it.
+  // Roving tabindex: Tab reaches one row, and the arrow keys move between rows.
   const stop = rows.find((i) => i.id === chosen) ?? rows[0];
   const held = $("rows").contains(document.activeElement);
   follow($("rows"), rows, (i) => i.id, (instance) => {
@@ -175,7 +175,7 @@ function drawInstances({ instances }) {
   });
 }
 
-/** Two instances and what is between them. */
+/** Draws a table with one row per pair of instances. */
 function drawPairs(body, note, pairs, sign, of, empty) {
   const shown = pairs.slice(0, LISTED);
   follow(body, shown, (pair) => `${pair.from} ${pair.to}`, (pair) => {
@@ -225,7 +225,7 @@ function drawChosen({ instances }) {
   });
 }
 
-/** The address of another node's page; null where it is none. */
+/** URL of another node's dashboard, or null if `http` is not a valid host:port. */
 function pageOf(http) {
   return /^[\w.\-[\]:]+:\d+$/.test(http) && URL.canParse(`http://${http}/`) ? new URL(`http://${http}/`).href : null;
 }
@@ -235,7 +235,7 @@ function choose(id) {
   draw();
 }
 
-/** Shows the loans of the instance under the pointer, or of the chosen one. */
+/** Highlights the loans of the hovered instance, or else of the selected one. */
 function near(id) {
   pointed = id;
   const of = pointed ?? chosen;

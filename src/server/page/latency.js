@@ -1,6 +1,6 @@
-// Histograms out of /metrics: since the node started, or of the last minute.
+// Latency histograms from /metrics, since startup or for the last minute.
 
-/** Names there, titles, and names in `/cluster`, which has exact percentiles since the start. */
+/** Metric name, title, and key in `/cluster` (which has exact percentiles since startup). */
 const HISTOGRAMS = [
   ["time_to_first_token", "First token", "time_to_first_token"],
   ["inter_token_latency", "Between tokens", "inter_token"],
@@ -8,10 +8,10 @@ const HISTOGRAMS = [
 ];
 const MINUTE = 60_000;
 
-/** Earlier answers, the oldest first. */
+/** Recent scrapes of /metrics, oldest first. */
 let scrapes = [];
 
-/** Of each histogram its buckets: `{to, count}`, not cumulative, `to` in seconds. */
+/** Parses each histogram into non-cumulative `{to, count}` buckets, with `to` in seconds. */
 function readHistograms(metrics) {
   const found = new Map(HISTOGRAMS.map(([name]) => [name, []]));
   for (const [, name, to, value] of metrics.matchAll(/^(\w+)_seconds_bucket\{le="([^"]+)"\} (\S+)/gm)) {
@@ -23,7 +23,7 @@ function readHistograms(metrics) {
   return found;
 }
 
-/** The time that a share `q` stayed below, as far as buckets tell. */
+/** Estimates quantile `q` in seconds by interpolating within a bucket. */
 function quantile(buckets, q) {
   let rest = q * buckets.reduce((all, bucket) => all + bucket.count, 0);
   for (const [i, { to, count }] of buckets.entries()) {
@@ -37,7 +37,7 @@ function quantile(buckets, q) {
 function drawLatency(metrics) {
   const now = Date.now();
   if (metrics !== null) {
-    // The last one that is a minute old is where the minute begins.
+    // The window starts at the newest scrape that is at least a minute old.
     const start = Math.max(0, scrapes.findLastIndex((scrape) => now - scrape.at >= MINUTE));
     scrapes = [...scrapes.slice(start), { at: now, found: readHistograms(metrics) }];
   }
@@ -47,7 +47,7 @@ function drawLatency(metrics) {
     return h("div", {}, h("h3", { textContent: title }), h("p"), h("div", { className: "columns" }), h("div", { className: "edges" }));
   }, (figure, [name, , exact]) => {
     const before = first?.get(name) ?? [];
-    // A node that started again has less than before.
+    // Counts go down when the node restarts, so clamp at zero.
     const since = (bucket, i) => Math.max(0, bucket.count - (before[i]?.count ?? 0));
     const buckets = (last?.get(name) ?? []).map((bucket, i) => ({ to: bucket.to, count: since(bucket, i) }));
     drawHistogram(figure, buckets, first ? null : cluster.latency[exact]);
@@ -59,7 +59,7 @@ function drawHistogram(figure, buckets, exact) {
   const all = buckets.reduce((n, bucket) => n + bucket.count, 0);
   const time = (q, ms) => duration(num(ms) !== null ? ms * 1e3 : (quantile(buckets, q) ?? 0) * 1e6);
   say(words, all ? `median ${time(0.5, exact?.p50_ms)}, 99 % below ${time(0.99, exact?.p99_ms)}` : "none");
-  // The empty ends are left out, but for one bucket at each.
+  // Trim empty buckets at both ends, keeping one on each side.
   const from = Math.max(0, buckets.findIndex((bucket) => bucket.count > 0) - 1);
   const shown = all ? buckets.slice(from, buckets.findLastIndex((bucket) => bucket.count > 0) + 2) : [];
   const most = Math.max(1, ...shown.map((bucket) => bucket.count));

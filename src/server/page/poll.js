@@ -1,15 +1,15 @@
-// Asks the node every second, and says so when it does not answer.
+// Polls the node every second and shows the connection status.
 
 const EVERY = 1000;
 const PATIENCE = 8000;
 
 let key = store("distkv.key");
-/** When the node last answered. */
+/** Time of the last successful poll. */
 let heard = null;
 const opened = Date.now();
 document.title = `DistKV ${location.host}`;
 
-/** Fetches with the API key; an answer that is no success is an error with the server's words. */
+/** Fetches with the API key; a non-2xx response throws with the server's error message. */
 async function request(path, options = {}) {
   const headers = { ...options.headers, ...(key && { Authorization: `Bearer ${key}` }) };
   const response = await fetch(path, { ...options, headers });
@@ -22,7 +22,7 @@ async function request(path, options = {}) {
 
 const ask = async (path) => (await request(path, { signal: AbortSignal.timeout(PATIENCE) })).json();
 
-/** Shows the form for the key, or hides it. */
+/** Shows or hides the API key form. */
 function wantKey(wanted) {
   const form = $("key");
   if (wanted && form.hidden) {
@@ -57,7 +57,7 @@ async function poll() {
     cluster = read(json);
     draw();
     drawLatency(metrics);
-    // Another process may answer here now, with another model.
+    // The node may have restarted with a different model.
     if (heard === null || before !== cluster.self || document.body.classList.contains("stale")) await findModel();
     if (model === null) showOtherModels();
     heard = Date.now();
@@ -77,7 +77,7 @@ $("key").addEventListener("submit", (event) => {
 });
 
 for (;;) {
-  // A page that nobody sees asks nothing.
+  // Do not poll while the tab is hidden.
   if (!document.hidden) await poll();
   await new Promise((resolve) => setTimeout(resolve, EVERY));
 }

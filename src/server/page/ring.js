@@ -1,20 +1,20 @@
-// The cluster as a ring: each instance's memory on it, and an arrow across it
-// from every debtor to its creditor, as wide as the loan is large.
+// Draws the cluster as a ring: one segment for each instance's memory, and an arrow from each debtor to its creditor
+// whose width grows with the loan.
 
-/** Up to this many instances have an arc each; more have a bar that points outwards. */
+/** Up to this many instances are drawn as arcs; larger clusters use radial bars. */
 const ARCS = 16;
 
 const polar = (radius, angle) => [radius * Math.cos(angle), radius * Math.sin(angle)];
 const points = (...pairs) => pairs.map((pair) => pair.map((x) => x.toFixed(2)).join(" "));
 
-/** The part of a ring between two radii and two angles. */
+/** SVG path of the ring sector between two radii and two angles. */
 function sector(inner, outer, from, to) {
   const large = to - from > Math.PI ? 1 : 0;
   const [a, b, c, d] = points(polar(outer, from), polar(outer, to), polar(inner, to), polar(inner, from));
   return `M${a}A${outer} ${outer} 0 ${large} 1 ${b}L${c}A${inner} ${inner} 0 ${large} 0 ${d}Z`;
 }
 
-/** Where everything is, for `n` instances. */
+/** Ring dimensions for `n` instances. */
 function geometry(n) {
   if (n <= ARCS) return { n, arcs: true, inner: 112, outer: 133, width: 410, height: 330, gap: Math.min(0.07, 1 / n) };
   return { n, arcs: false, inner: 206, outer: 246, width: 560, height: 560, gap: 0.3 / n };
@@ -46,7 +46,7 @@ function drawRing(instances, debts) {
   follow($("ring-loans"), drawn, (d) => `${d.debtor} ${d.creditor}`, makeLoan, (group, debt) => {
     drawLoan(group, g, debt, drawn);
   });
-  // Above all arrows, and only where there is room for them.
+  // Labels are drawn above the arrows, and only if there are few enough to fit.
   const labelled = g.arcs && drawn.length <= 4 ? drawn : [];
   const makeLabel = () => s("g", { class: "label" }, s("text"), s("text"));
   follow($("ring-labels"), labelled, (d) => `${d.debtor} ${d.creditor}`, makeLabel, (group, { blocks, rtt, label }) => {
@@ -74,7 +74,7 @@ function drawInstance(group, g, instance, at) {
   const radii = [0, at.parts[0], at.parts[0] + at.parts[1]].map((part) => g.inner + depth * part);
   set(free, { d: sector(g.inner, g.outer, at.from, at.to) });
   free.classList.toggle("unshaped", !instance.memory.total);
-  // Along the arc where there is room, else from the inside out.
+  // Arcs fill along the ring; bars fill from the inside out.
   const kinds = g.arcs
     ? [sector(g.inner, g.outer, ...at.own), sector(g.inner, g.outer, ...at.lent)]
     : [sector(radii[0], radii[1], at.from, at.to), sector(radii[1], radii[2], at.from, at.to)];
@@ -117,7 +117,7 @@ function drawLoan(group, g, debt, all) {
   const size = width * 1.2 + (g.arcs ? 5 : 3);
   const start = polar(g.inner - 3, debt.debtorAt);
   const tip = polar(g.inner - 2, debt.creditorAt);
-  // The further apart, the closer it passes to the middle.
+  // The farther apart the endpoints, the closer the curve passes to the center.
   const apart = Math.abs(Math.atan2(Math.sin(debt.creditorAt - debt.debtorAt), Math.cos(debt.creditorAt - debt.debtorAt)));
   const between = [start[0] + tip[0], start[1] + tip[1]];
   const pull = (g.inner * Math.max(0.12, 0.8 - apart / Math.PI)) / Math.max(1, Math.hypot(...between));
@@ -131,6 +131,6 @@ function drawLoan(group, g, debt, all) {
   set(path, { d: `M${a}Q${b} ${c}`, "stroke-width": width.toFixed(2) });
   set(head, { points: points(tip, back(size + 1, size * 0.55), back(size + 1, -size * 0.55)).join(" ") });
   say(title, `${debt.debtor} borrows ${plural(debt.blocks, "rBlock")} of ${debt.creditor}`);
-  // Nearer to the debtor: arrows that meet at a creditor are still apart there.
+  // Put the label near the debtor, where arrows to the same creditor are still apart.
   debt.label = [0, 1].map((i) => start[i] * 0.49 + bend[i] * 0.42 + tip[i] * 0.09);
 }

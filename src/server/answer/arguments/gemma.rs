@@ -1,5 +1,5 @@
-//! Calls as Gemma 4 writes them: `call:f{a:1,b:<|"|>x<|"|>}`. It is JSON, but for names
-//! without quotes and texts between marks of their own.
+//! Gemma 4 tool calls: `call:f{a:1,b:<|"|>x<|"|>}`. Like JSON, but keys are unquoted and strings have their own
+//! delimiter.
 
 use std::collections::HashMap;
 
@@ -8,11 +8,11 @@ use serde_json::{Map, Number, Value};
 use super::DEEPEST;
 use crate::server::constraint::{json_rule, literal};
 
-/// Stands before and after a text.
+/// The string delimiter.
 pub(in super::super) const QUOTE: &str = "<|\"|>";
 const BEGIN: &str = "call:";
 
-/// The call, and the bytes that it took; `None`: it is not complete, or none.
+/// Parses a call and returns it with its length in bytes; `None` if it is incomplete or invalid.
 pub(in super::super) fn call(text: &str) -> Option<((String, Value), usize)> {
     let at = text.trim_start().strip_prefix(BEGIN)?;
     let (name, _) = at.split_once('{')?;
@@ -21,7 +21,7 @@ pub(in super::super) fn call(text: &str) -> Option<((String, Value), usize)> {
     Some(((name.trim().to_owned(), arguments), text.len() - rest.0.len()))
 }
 
-/// Whether `text` cannot become a call any more.
+/// True if no continuation of `text` can be a call.
 pub(in super::super) fn hopeless(text: &str) -> bool {
     let text = text.trim_start();
     !text.starts_with(BEGIN) && !BEGIN.starts_with(text)
@@ -36,7 +36,7 @@ impl Rest<'_> {
         rest.is_some()
     }
 
-    /// A comma, or nothing before `end`.
+    /// Consumes a comma, or succeeds without one if `end` is next.
     fn separator(&mut self, end: &str) -> Option<()> {
         (self.take(",") || self.0.trim_start().starts_with(end)).then_some(())
     }
@@ -47,7 +47,7 @@ impl Rest<'_> {
         Some(text.to_owned())
     }
 
-    /// A value with at most `depth` others around each other in it.
+    /// Parses a value nested at most `depth` levels deep.
     fn value(&mut self, depth: usize) -> Option<Value> {
         let depth = depth.checked_sub(1)?;
         if self.take(QUOTE) {
@@ -79,7 +79,7 @@ impl Rest<'_> {
             }
             return Some(items.into());
         }
-        // A word ends with what it stands in.
+        // A JSON string, or a bare word that ends at its container's delimiter.
         self.0 = self.0.trim_start();
         if self.0.starts_with('"') {
             let mut texts = serde_json::Deserializer::from_str(self.0).into_iter::<String>();
@@ -103,25 +103,24 @@ impl Rest<'_> {
     }
 }
 
-/// Grammar rules for values of a schema, written so.
+/// Builds Lark rules for the values of a JSON schema in Gemma's syntax.
 pub(in super::super) struct Form<'a> {
     whole: &'a Value,
     quote: String,
     name: String,
-    /// Rules by the place of their schema: it may stand in itself, and in many others.
+    /// Rule names by schema address, because a schema can be recursive or referenced many times.
     known: HashMap<*const Value, String>,
     depth: usize,
     pub rules: String,
 }
 
 impl<'a> Form<'a> {
-    /// `quote` is the mark as a rule spells it, `name` what names of rules begin with.
+    /// `quote` is the string delimiter in Lark syntax, and `name` is the prefix of the rule names.
     pub fn new(whole: &'a Value, quote: String, name: String) -> Self {
         Self { whole, quote, name, known: HashMap::new(), depth: 0, rules: String::new() }
     }
 
-    /// The name of a rule of which all values of `schema` are. Objects have the properties
-    /// that they must have, in order.
+    /// Returns the name of a rule for values of `schema`. Objects get only their required properties, in order.
     pub fn value(&mut self, schema: &'a Value) -> String {
         let schema = self.resolved(schema);
         let count = self.known.len() + 1;
@@ -137,7 +136,7 @@ impl<'a> Form<'a> {
         name
     }
 
-    /// What a schema refers to, or itself.
+    /// Follows `$ref` links.
     fn resolved(&self, mut schema: &'a Value) -> &'a Value {
         for _ in 0..DEEPEST {
             let path = schema["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
@@ -167,7 +166,7 @@ impl<'a> Form<'a> {
             }
         }
         match schema["type"].as_str() {
-            // No text holds a control token; where the mark is none, the first one ends it.
+            // A regex never matches a control token. A plain-text delimiter needs `<` excluded instead.
             Some("string") if self.quote.starts_with('<') => format!("{0} /(?s:.*)/ {0}", self.quote),
             Some("string") => format!("{} /(?s:[^<]*)/ {}", self.quote, self.quote),
             Some("array") => {
@@ -208,7 +207,7 @@ mod tests {
             assert_eq!(call(&text[..end]), None, "{}", &text[..end]);
             assert!(!hopeless(&text[..end]), "{}", &text[..end]);
         }
-        // As some of its answers have it.
+        // The model sometimes emits JSON-quoted strings.
         assert_eq!(call(r#"call:f{q:["a"]}"#).unwrap().0.1, json!({"q": ["a"]}));
         assert!(hopeless("calling") && hopeless("{"));
         assert_eq!(call(&format!("call:f{{a:{}", "[".repeat(1_000_000))), None);
@@ -224,7 +223,7 @@ mod tests {
         let names: Vec<String> = (0..20).map(|i| format!("p{i}")).collect();
         let all = |to: &str| names.iter().map(|name| (name.clone(), json!({"$ref": to}))).collect::<Map<_, _>>();
         assert_eq!(rules(&json!({"type": "object", "properties": all("#"), "required": names})), 1);
-        // Each in the one before.
+        // A long chain of nested references.
         let link = |i: usize| {
             let next = json!({"$ref": format!("#/$defs/{}", i + 1)});
             (i.to_string(), json!({"type": "object", "properties": {"a": next}, "required": ["a"]}))

@@ -1,4 +1,4 @@
-//! Names and arguments of calls, in the forms that models write them.
+//! Parsers for the name and arguments of a tool call, in each syntax that models use.
 
 pub(super) mod gemma;
 pub(super) mod python;
@@ -7,25 +7,25 @@ use serde_json::{Map, Value};
 
 use super::{Tool, scan};
 
-/// Values around each other, most, as in serde_json: what a model writes may never end.
+/// Maximum nesting depth, as in serde_json. Model output can nest without bound.
 const DEEPEST: usize = 128;
 
-/// How a call that is a JSON object begins.
+/// The result of parsing the start of a JSON tool call.
 #[derive(Debug, PartialEq)]
 pub(super) enum Head {
-    /// Its arguments begin `at` a byte and can be passed on as they come.
+    /// The name is known, and the arguments can be streamed from byte offset `at`.
     Known { name: String, at: usize },
-    /// It is complete, and took `len` bytes.
+    /// The call is complete and `len` bytes long.
     Whole { call: (String, Value), len: usize },
     /// More text is needed.
     Open,
-    /// It is no call.
+    /// The text is not a tool call.
     Wrong,
 }
 
 const ARGUMENTS: [&str; 2] = ["arguments", "parameters"];
 
-/// Reads `{"name": "f", "arguments": {` or what comes in its place.
+/// Parses `{"name": "f", "arguments": {` or an equivalent prefix.
 pub(super) fn head(text: &str) -> Head {
     let Some(mut rest) = text.strip_prefix('{') else {
         return if text.is_empty() { Head::Open } else { Head::Wrong };
@@ -69,14 +69,14 @@ pub(super) fn head(text: &str) -> Head {
     }
 }
 
-/// The JSON text that `text` begins with, and what follows it.
+/// Parses a leading JSON string; also returns the remaining input.
 fn string(text: &str) -> Option<(String, &str)> {
     let (len, ended) = scan::Value::default().walk(text);
     let text_ends = ended && text.starts_with('"');
     text_ends.then(|| Some((serde_json::from_str(&text[..len]).ok()?, &text[len..]))).flatten()
 }
 
-/// A call that is an object in an order of its own.
+/// Parses a call that cannot be streamed, e.g. because the arguments precede the name.
 fn whole(text: &str) -> Head {
     let (len, ended) = scan::Value::default().walk(text);
     if !ended {
@@ -87,15 +87,15 @@ fn whole(text: &str) -> Head {
     let Some(name) = call["name"].as_str().or_else(|| call["function"].as_str()) else { return Head::Wrong };
     let arguments = match ARGUMENTS.iter().find_map(|key| call.get(key)) {
         None | Some(Value::Null) => Value::Object(Map::new()),
-        // Some write them as text.
+        // Some models encode the arguments as a JSON string.
         Some(Value::String(text)) => serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.clone())),
         Some(arguments) => arguments.clone(),
     };
     Head::Whole { call: (name.to_owned(), arguments), len }
 }
 
-/// A call between tags, `<function=f><parameter=a>1</parameter></function>`,
-/// and its length; `None`: it is not complete.
+/// Parses `<function=f><parameter=a>1</parameter></function>` and returns the call with its length in bytes; `None` if
+/// it is incomplete.
 pub(super) fn tagged(text: &str, tools: &[Tool]) -> Option<((String, Value), usize)> {
     const FUNCTION: &str = "<function=";
     const PARAMETER: &str = "<parameter=";
@@ -110,7 +110,7 @@ pub(super) fn tagged(text: &str, tools: &[Tool]) -> Option<((String, Value), usi
         }
         let (key, value) = rest.strip_prefix(PARAMETER)?.split_once('>')?;
         let (value, after) = value.split_once("</parameter>")?;
-        // The newlines around a value are the tags'.
+        // One newline on each side belongs to the tags, not the value.
         let value = value.strip_prefix('\n').unwrap_or(value);
         let value = value.strip_suffix('\n').unwrap_or(value);
         let schema = tool.map(|tool| &tool.parameters["properties"][key]);
@@ -119,7 +119,7 @@ pub(super) fn tagged(text: &str, tools: &[Tool]) -> Option<((String, Value), usi
     }
 }
 
-/// A value that was written without quotes, by the type that its schema names.
+/// Converts an unquoted value to JSON. It stays a string if the schema says so or if it does not parse.
 fn typed(value: &str, schema: Option<&Value>) -> Value {
     let kind = schema.map(|schema| &schema["type"]);
     if kind.is_some_and(|kind| kind == "string") {

@@ -1,11 +1,10 @@
-//! Calls written as a list of Python's: `[f(a=1, b='x'), g()]`.
+//! Pythonic tool calls: `[f(a=1, b='x'), g()]`.
 
 use serde_json::{Map, Number, Value};
 
 use super::DEEPEST;
 
-/// The calls, and the bytes that they took; `None`: they are not complete, or
-/// none.
+/// Parses a list of calls and returns it with its length in bytes; `None` if it is incomplete or invalid.
 pub(in super::super) fn calls(text: &str) -> Option<(Vec<(String, Value)>, usize)> {
     let mut code = Code(text);
     code.take("[")?;
@@ -26,7 +25,7 @@ pub(in super::super) fn calls(text: &str) -> Option<(Vec<(String, Value)>, usize
     (!calls.is_empty()).then_some((calls, text.len() - code.0.len()))
 }
 
-/// Whether `text` cannot become a list of calls any more.
+/// True if no continuation of `text` can be a list of calls.
 pub(in super::super) fn hopeless(text: &str) -> bool {
     let mut code = Code(text);
     if code.take("[").is_none() || code.0.trim_start().is_empty() {
@@ -46,7 +45,7 @@ impl<'a> Code<'a> {
         Some(())
     }
 
-    /// A comma, or nothing before `end`.
+    /// Consumes a comma, or succeeds without one if `end` is next.
     fn separator(&mut self, end: &str) -> Option<()> {
         if self.take(",").is_some() || self.0.trim_start().starts_with(end) { Some(()) } else { None }
     }
@@ -58,7 +57,7 @@ impl<'a> Code<'a> {
         (end > 0).then_some(&text[..end])
     }
 
-    /// A value with at most `depth` others around each other in it.
+    /// Parses a value nested at most `depth` levels deep.
     fn value(&mut self, depth: usize) -> Option<Value> {
         let depth = depth.checked_sub(1)?;
         self.0 = self.0.trim_start();
