@@ -84,7 +84,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         seed: args.seed,
         ..SamplingParams::default()
     };
-    sampling.validate().map_err(|e| anyhow!(e))?;
+    sampling.validate()?;
 
     let cluster = Cluster::start(&args, &files)?;
     let load_time = cluster.load_time;

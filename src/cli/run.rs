@@ -99,7 +99,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
         seed: args.seed,
         ..usual
     };
-    sampling.validate().map_err(|e| anyhow!(e))?;
+    sampling.validate()?;
     let max_len = args.engine.max_model_len(&files.config);
     // A GPU uses all remaining memory. On the CPU, allocate one full context, up to a quarter of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {

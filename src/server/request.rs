@@ -314,12 +314,9 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     Ok(sampling)
 }
 
-/// Rejects out-of-range parameters. `param` is taken from the first word of the validation message.
+/// Rejects out-of-range parameters.
 pub(super) fn check(sampling: &SamplingParams) -> Result<(), ApiError> {
-    sampling.validate().map_err(|message| {
-        let field = message.split(' ').next().unwrap_or_default().to_owned();
-        ApiError::field(&field, message)
-    })
+    sampling.validate().map_err(|error| ApiError::field(error.field(), error.to_string()))
 }
 
 fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {

@@ -80,9 +80,8 @@ pub struct TokenLogprobs {
 }
 
 impl SamplingParams {
-    /// Checks that every field is in range. The error message must start with the field name: the server uses its first
-    /// word as the error's `param`.
-    pub fn validate(&self) -> Result<(), String> {
+    /// Checks that every field is in range.
+    pub fn validate(&self) -> Result<(), InvalidParam> {
         check("temperature", self.temperature, "at least 0", |v| v >= 0.0)?;
         check("top_p", self.top_p, "more than 0 and at most 1", |v| v > 0.0 && v <= 1.0)?;
         check("min_p", self.min_p, "from 0 to 1", |v| (0.0..=1.0).contains(&v))?;
@@ -91,13 +90,11 @@ impl SamplingParams {
         check("frequency_penalty", self.frequency_penalty, "from -2 to 2", |v| (-2.0..=2.0).contains(&v))?;
         for &(token, bias) in &self.logit_bias {
             if !(-100.0..=100.0).contains(&bias) {
-                return Err(format!("logit_bias of token {token} must be from -100 to 100, not {bias}"));
+                return Err(InvalidParam::LogitBias { token, bias });
             }
         }
         match self.logprobs {
-            Some(count) if count > MAX_LOGPROBS => {
-                Err(format!("logprobs (top_logprobs) must be from 0 to {MAX_LOGPROBS}, not {count}"))
-            }
+            Some(count) if count > MAX_LOGPROBS => Err(InvalidParam::Logprobs { count }),
             _ => Ok(()),
         }
     }
@@ -107,8 +104,30 @@ impl SamplingParams {
     }
 }
 
-fn check(name: &str, value: f32, range: &str, holds: impl Fn(f32) -> bool) -> Result<(), String> {
-    if value.is_finite() && holds(value) { Ok(()) } else { Err(format!("{name} must be {range}, not {value}")) }
+fn check(field: &'static str, value: f32, range: &'static str, holds: fn(f32) -> bool) -> Result<(), InvalidParam> {
+    if value.is_finite() && holds(value) { Ok(()) } else { Err(InvalidParam::OutOfRange { field, range, value }) }
+}
+
+/// A field of [`SamplingParams`] is out of range.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum InvalidParam {
+    #[error("{field} must be {range}, not {value}")]
+    OutOfRange { field: &'static str, range: &'static str, value: f32 },
+    #[error("logit_bias of token {token} must be from -100 to 100, not {bias}")]
+    LogitBias { token: u32, bias: f32 },
+    #[error("logprobs (top_logprobs) must be from 0 to {MAX_LOGPROBS}, not {count}")]
+    Logprobs { count: u32 },
+}
+
+impl InvalidParam {
+    /// The request field at fault, which the API reports as the error's `param`.
+    pub fn field(&self) -> &'static str {
+        match self {
+            Self::OutOfRange { field, .. } => field,
+            Self::LogitBias { .. } => "logit_bias",
+            Self::Logprobs { .. } => "logprobs",
+        }
+    }
 }
 
 /// Sampling failed. The sampler's state is unchanged.

@@ -144,7 +144,8 @@ fn validation_names_the_field_and_its_range() {
     ];
     for (params, message) in bad {
         let error = params.validate().unwrap_err();
-        assert!(error.contains(message), "{error}");
+        let text = error.to_string();
+        assert!(text.contains(message) && text.starts_with(error.field()), "{error}");
     }
 }
 
