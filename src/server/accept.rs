@@ -4,6 +4,7 @@ use std::future::Future;
 use std::io;
 use std::iter::from_fn;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
@@ -47,7 +48,9 @@ impl From<TcpListener> for Listener {
 impl Listener {
     /// Binds a Unix socket at `path`, replacing a stale socket file that has no listener.
     pub async fn at(path: &Path) -> io::Result<Self> {
-        if UnixStream::connect(path).await.is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
+        // Connecting to a regular file is refused too, so check the type before deleting anything.
+        let is_socket = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_socket());
+        if is_socket && UnixStream::connect(path).await.is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
             std::fs::remove_file(path)?;
         }
         UnixListener::bind(path).map(Self::Unix)
@@ -219,5 +222,24 @@ async fn answer(
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "client connection closed with an error");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_stale_socket_is_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, socket) = (folder.path().join("notes.txt"), folder.path().join("socket"));
+        std::fs::write(&file, "keep me").unwrap();
+        assert!(Listener::at(&file).await.is_err());
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "keep me");
+
+        let live = Listener::at(&socket).await.unwrap();
+        assert!(Listener::at(&socket).await.is_err());
+        drop(live);
+        Listener::at(&socket).await.unwrap();
     }
 }
