@@ -1,9 +1,9 @@
-/* A libibverbs of two devices that are not there, for tests of what looks at
- * devices: "fake_0", InfiniBand, knows dmabufs; "fake_1", Ethernet with two
- * ports, the second down, is of the old ABI without an extended context.
+/* A mock libibverbs for tests of device discovery and memory registration. It has two devices:
+ * - "fake_0": InfiniBand, with dmabuf support.
+ * - "fake_1": Ethernet, two ports (the second is down), legacy ABI without an extended context.
  *
- * Ends the process where an object is freed before what was made of it, and
- * makes the exit status 99 where one is never freed. */
+ * It aborts the process if an object is freed before the objects that depend on it, and
+ * exits with status 99 if an object is leaked. */
 #include <infiniband/verbs.h>
 #include <endian.h>
 #include <stdio.h>
@@ -21,10 +21,10 @@ static struct ibv_device devices[2] = {
 };
 static _Atomic int lists, contexts, domains, regions;
 
-/* Each counts what was made of it. */
+/* Each object counts its dependents, to check the order of destruction. */
 struct fake_context {
     _Atomic int domains;
-    struct verbs_context whole;
+    struct verbs_context extended;
 };
 struct fake_pd {
     struct ibv_pd pd;
@@ -32,23 +32,23 @@ struct fake_pd {
 };
 
 static struct fake_context *outer(struct ibv_context *context) {
-    return (void *)((char *)context - offsetof(struct fake_context, whole.context));
+    return (void *)((char *)context - offsetof(struct fake_context, extended.context));
 }
 
-static void demand(int truth, const char *what) {
-    if (truth) return;
-    fprintf(stderr, "fake libibverbs: %s\n", what);
+static void require(int condition, const char *message) {
+    if (condition) return;
+    fprintf(stderr, "fake libibverbs: %s\n", message);
     abort();
 }
 
 __attribute__((destructor)) static void at_exit(void) {
     if (!lists && !contexts && !domains && !regions) return;
-    fprintf(stderr, "fake libibverbs: left: %d lists, %d contexts, %d domains, %d regions\n", lists, contexts, domains,
+    fprintf(stderr, "fake libibverbs: leaked %d lists, %d contexts, %d PDs, %d MRs\n", lists, contexts, domains,
             regions);
     _exit(99);
 }
 
-static int is_old(struct ibv_context *context) { return context->device == &devices[1]; }
+static int is_legacy(struct ibv_context *context) { return context->device == &devices[1]; }
 
 struct ibv_device **ibv_get_device_list(int *count) {
     if (getenv("FAKE_VERBS_NO_KERNEL")) {
@@ -71,39 +71,39 @@ void ibv_free_device_list(struct ibv_device **list) {
 const char *ibv_get_device_name(struct ibv_device *device) { return device->name; }
 
 static int fill_port(struct ibv_context *context, uint8_t port, struct ibv_port_attr *attr) {
-    if (port < 1 || port > (is_old(context) ? 2 : 1)) return EINVAL;
+    if (port < 1 || port > (is_legacy(context) ? 2 : 1)) return EINVAL;
     attr->state = port == 1 ? IBV_PORT_ACTIVE : IBV_PORT_DOWN;
     attr->max_mtu = IBV_MTU_4096;
-    attr->active_mtu = is_old(context) ? IBV_MTU_1024 : IBV_MTU_4096;
-    attr->gid_tbl_len = is_old(context) ? 300 : 4;
-    attr->pkey_tbl_len = is_old(context) ? 1 : 3;
-    attr->lid = is_old(context) ? 0 : 17;
-    attr->link_layer = is_old(context) ? IBV_LINK_LAYER_ETHERNET : IBV_LINK_LAYER_INFINIBAND;
+    attr->active_mtu = is_legacy(context) ? IBV_MTU_1024 : IBV_MTU_4096;
+    attr->gid_tbl_len = is_legacy(context) ? 300 : 4;
+    attr->pkey_tbl_len = is_legacy(context) ? 1 : 3;
+    attr->lid = is_legacy(context) ? 0 : 17;
+    attr->link_layer = is_legacy(context) ? IBV_LINK_LAYER_ETHERNET : IBV_LINK_LAYER_INFINIBAND;
     return 0;
 }
 
 int ibv_query_port(struct ibv_context *context, uint8_t port, struct _compat_ibv_port_attr *attr) {
-    demand(is_old(context), "the old query_port, though the context has the new");
+    require(is_legacy(context), "legacy ibv_query_port called on an extended context");
     return fill_port(context, port, (struct ibv_port_attr *)attr);
 }
 
 static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port_attr *attr, size_t size) {
-    demand(size >= offsetof(struct ibv_port_attr, port_cap_flags2), "query_port with a short struct");
+    require(size >= offsetof(struct ibv_port_attr, port_cap_flags2), "query_port called with an undersized struct");
     return fill_port(context, port, attr);
 }
 
 struct ibv_context *ibv_open_device(struct ibv_device *device) {
-    struct verbs_context *whole = &((struct fake_context *)calloc(1, sizeof(struct fake_context)))->whole;
-    whole->sz = sizeof *whole;
-    whole->query_port = query_port;
-    whole->context.device = device;
-    whole->context.abi_compat = is_old(&whole->context) ? NULL : __VERBS_ABI_IS_EXTENDED;
+    struct verbs_context *extended = &((struct fake_context *)calloc(1, sizeof(struct fake_context)))->extended;
+    extended->sz = sizeof *extended;
+    extended->query_port = query_port;
+    extended->context.device = device;
+    extended->context.abi_compat = is_legacy(&extended->context) ? NULL : __VERBS_ABI_IS_EXTENDED;
     contexts++;
-    return &whole->context;
+    return &extended->context;
 }
 
 int ibv_close_device(struct ibv_context *context) {
-    demand(!outer(context)->domains, "a device closed before its domains");
+    require(!outer(context)->domains, "device closed before its protection domains were freed");
     contexts--;
     free(outer(context));
     return 0;
@@ -111,17 +111,17 @@ int ibv_close_device(struct ibv_context *context) {
 
 int ibv_query_device(struct ibv_context *context, struct ibv_device_attr *attr) {
     memset(attr, 0, sizeof *attr);
-    attr->phys_port_cnt = is_old(context) ? 2 : 1;
+    attr->phys_port_cnt = is_legacy(context) ? 2 : 1;
     attr->max_qp_wr = 8192;
     return 0;
 }
 
-/* fake_0 answers for itself; fake_1 has neither this nor types of its own, so
- * that sysfs is asked. */
+/* Only fake_0 supports this call. For fake_1 the caller has to fall back to ibv_query_gid
+ * and read the GID types from sysfs. */
 int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index, struct ibv_gid_entry *entry,
                       uint32_t flags, size_t size) {
-    demand(size == sizeof *entry && flags == 0, "query_gid_ex with other arguments");
-    if (is_old(context)) return EOPNOTSUPP;
+    require(size == sizeof *entry && flags == 0, "query_gid_ex called with unexpected size or flags");
+    if (is_legacy(context)) return EOPNOTSUPP;
     if (index > 0) return ENODATA;
     memset(entry, 0, size);
     entry->gid.raw[0] = 0xfe, entry->gid.raw[1] = 0x80, entry->gid.raw[15] = 1;
@@ -129,10 +129,10 @@ int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index
     return 0;
 }
 
-/* Index 0 and 255: 10.0.0.port; the others are empty. */
+/* Entries 0 and 255 hold the IPv4-mapped address 10.0.0.<port>; all others are empty. */
 int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ibv_gid *gid) {
     memset(gid, 0, sizeof *gid);
-    demand(index < 256, "a GID that a queue pair cannot name");
+    require(index < 256, "GID index does not fit in the 8 bits of sgid_index");
     if (index == 0 || index == 255) {
         gid->raw[10] = gid->raw[11] = 0xff;
         gid->raw[12] = 10, gid->raw[15] = port;
@@ -141,7 +141,7 @@ int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ib
 }
 
 int ibv_query_pkey(struct ibv_context *context, uint8_t port, int index, __be16 *pkey) {
-    demand(index < (is_old(context) ? 1 : 3), "a P_Key beyond the table");
+    require(index < (is_legacy(context) ? 1 : 3), "P_Key index is out of range");
     if (port != 1) return -1;
     *pkey = htobe16(index == 0 ? 0xffff : index == 2 ? 0x8001 : 0);
     return 0;
@@ -156,23 +156,23 @@ struct ibv_pd *ibv_alloc_pd(struct ibv_context *context) {
 }
 
 int ibv_dealloc_pd(struct ibv_pd *pd) {
-    demand(!((struct fake_pd *)pd)->regions, "a domain freed before its regions");
+    require(!((struct fake_pd *)pd)->regions, "protection domain freed before its memory regions");
     outer(pd->context)->domains--;
     domains--;
     free(pd);
     return 0;
 }
 
-/* As much as may be locked: 1 MiB unless the environment says so. */
-static size_t may_lock(void) {
-    const char *told = getenv("FAKE_VERBS_LOCKS");
-    return told ? strtoull(told, NULL, 0) : 1 << 20;
+/* The simulated RLIMIT_MEMLOCK in bytes: FAKE_VERBS_LOCKS, or 1 MiB by default. */
+static size_t memlock_limit(void) {
+    const char *limit = getenv("FAKE_VERBS_LOCKS");
+    return limit ? strtoull(limit, NULL, 0) : 1 << 20;
 }
 
 struct ibv_mr *ibv_reg_mr_iova2(struct ibv_pd *pd, void *addr, size_t length, uint64_t iova, unsigned int access) {
-    demand(access & IBV_ACCESS_RELAXED_ORDERING, "a registration without relaxed ordering");
-    demand(iova == (uintptr_t)addr, "a registration under another address");
-    if (length > may_lock()) {
+    require(access & IBV_ACCESS_RELAXED_ORDERING, "memory registered without relaxed ordering");
+    require(iova == (uintptr_t)addr, "iova differs from the virtual address");
+    if (length > memlock_limit()) {
         errno = ENOMEM;
         return NULL;
     }
@@ -186,8 +186,8 @@ struct ibv_mr *ibv_reg_mr_iova2(struct ibv_pd *pd, void *addr, size_t length, ui
 }
 
 struct ibv_mr *ibv_reg_dmabuf_mr(struct ibv_pd *pd, uint64_t offset, size_t length, uint64_t iova, int fd, int access) {
-    /* As a kernel that knows dmabufs, and no optional flag. */
-    if (is_old(pd->context)) {
+    /* fake_0 behaves like a kernel that supports dmabufs but rejects optional access flags. */
+    if (is_legacy(pd->context)) {
         errno = EOPNOTSUPP;
     } else if (fd < 0) {
         errno = EBADF;
@@ -211,10 +211,10 @@ int ibv_dereg_mr(struct ibv_mr *mr) {
     return 0;
 }
 
-/* What these tests do not call. */
+/* Stubs for symbols that must exist but that these tests never call. */
 #define ABSENT(name)                     \
     void absent_##name(void) __asm__(#name); \
-    void absent_##name(void) { demand(0, #name " was called"); }
+    void absent_##name(void) { require(0, #name " was called"); }
 ABSENT(ibv_create_comp_channel)
 ABSENT(ibv_destroy_comp_channel)
 ABSENT(ibv_create_cq)

@@ -1,6 +1,6 @@
-//! Who knocks at the tcp port and is no peer: garbage, foreign protocols, the
-//! slow, the many; here at an insecure transport, in `sealed` at a sealed one.
-//! Each loses its connection; the transport goes on.
+//! Invalid clients on the TCP transport's port: garbage, other protocols, stalled handshakes and connection floods.
+//! Each must be disconnected while the transport keeps working. This file tests the unencrypted transport; `sealed`
+//! tests the encrypted one.
 
 mod host;
 mod sealed;
@@ -32,7 +32,7 @@ fn a_foreign_protocol_is_turned_away() {
         host.until(|_, stats| stats.protocol_errors == i as u64 + 1);
         hung_up(stream);
     }
-    assert_eq!((host.accepted, host.closed.len()), (0, 0), "the owner hears nothing of strangers");
+    assert_eq!((host.accepted, host.closed.len()), (0, 0), "failed handshakes produce no events");
     host.is_well();
 }
 
@@ -86,14 +86,14 @@ fn handshakes_are_bounded_in_number() {
     let mut host = Host::new(TcpConfig { max_half_open: 4, handshake_timeout: Duration::from_secs(1), ..plain() });
     let crowd: Vec<_> = (0..20).map(|_| host.knock()).collect();
     host.until(|_, stats| stats.half_open_dropped == 16);
-    // The newcomer is served all the same.
+    // A new peer is still served when the limit on pending handshakes has been reached.
     host.is_well();
     for stream in crowd.into_iter().take(16) {
         hung_up(stream);
     }
 }
 
-/// What a peer with a proper handshake must not say.
+/// Sends invalid frames after a valid handshake.
 #[test]
 fn a_peer_that_breaks_the_protocol_loses_its_connection() {
     let mut host = Host::new(plain());
@@ -105,7 +105,7 @@ fn a_peer_that_breaks_the_protocol_loses_its_connection() {
     huge[8..16].copy_from_slice(&u64::MAX.to_le_bytes());
     let mut kind = frame::message_header(1);
     kind[0] = 9;
-    // A write to a region that is not exported, with a token guessed.
+    // A write to a region that is not exported, with a guessed token.
     let mut write = vec![0; frame::WRITE_HEADER];
     write[0] = 2;
     write[8] = 64;
@@ -127,7 +127,7 @@ fn a_peer_that_breaks_the_protocol_loses_its_connection() {
     host.is_well();
 }
 
-/// Whatever the cuts between them, bytes are read the same.
+/// Parsing must not depend on how the byte stream is segmented.
 #[test]
 fn frames_may_come_byte_by_byte() {
     let mut host = Host::new(plain());

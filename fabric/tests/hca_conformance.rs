@@ -1,4 +1,4 @@
-//! The software HCA does what `man 3 ibv_…` says of real ones.
+//! Checks that the software HCA behaves as the libibverbs man pages specify for real devices.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -17,13 +17,13 @@ const FLUSHED: u32 = IBV_WC_WR_FLUSH_ERR;
 #[test]
 fn devices_have_names_limits_a_port_and_a_gid() {
     let _alone = alone();
-    // SAFETY: objects are used while they are alive.
+    // SAFETY: the list and the context are used only before they are freed.
     unsafe {
         let mut count = 0;
         let list = (lib().ibv_get_device_list)(&mut count);
         let name = |i: usize| CStr::from_ptr((lib().ibv_get_device_name)(*list.add(i))).to_str().unwrap();
         assert_eq!((count, name(0), name(1)), (2, "soft0", "soft1"));
-        assert!((*list.add(2)).is_null(), "the list ends in null");
+        assert!((*list.add(2)).is_null(), "the device list is null-terminated");
         (lib().ibv_free_device_list)(list);
         let context = open(1);
         let mut limits = MaybeUninit::uninit();
@@ -62,14 +62,14 @@ fn sends_fill_receives_in_order_with_their_immediates() {
         ];
         assert_eq!(a.post(&chain), Ok(()));
         let got = b.received(3);
-        assert_eq!(ids(&got), [(3, OK), (1, OK), (2, OK)], "receives are taken as they were posted");
+        assert_eq!(ids(&got), [(3, OK), (1, OK), (2, OK)], "receives are consumed in posting order");
         let told = |wc: &ibv_wc| (wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags, wc.qp_num, wc.src_qp);
         let with = IBV_WC_WITH_IMM;
         assert_eq!(told(&got[0]), (5, 0x0102_0304, IBV_WC_RECV, with, b.number(), a.number()));
         assert_eq!(told(&got[1]), (6, 2, IBV_WC_RECV, with, b.number(), a.number()));
         assert_eq!(told(&got[2]), (0, 0, IBV_WC_RECV, 0, b.number(), a.number()));
         assert_eq!((b.read(3 * SLOT, 5), b.read(SLOT, 6)), (b"first".to_vec(), b"second".to_vec()));
-        assert_eq!(a.sent(2), [(2, OK), (3, OK)], "the first was not signalled");
+        assert_eq!(a.sent(2), [(2, OK), (3, OK)], "the unsignaled request has no completion");
         assert!(a.poll(a.send_cq, 8).is_empty() && b.poll(b.recv_cq, 8).is_empty());
     }
 }
@@ -83,7 +83,7 @@ fn inline_bytes_are_taken_when_posted_and_others_when_carried_out() {
     a.fill(0, b"before");
     a.post(&[Wr::send(1, (0, 6), 0).inline(), Wr::send(2, (0, 6), 0)]).unwrap();
     a.fill(0, b"after.");
-    assert!(a.poll(a.send_cq, 1).is_empty(), "a held device does nothing");
+    assert!(a.poll(a.send_cq, 1).is_empty(), "a paused device executes nothing");
     knob("software_hca_hold", (0, 0));
     b.received(2);
     assert_eq!((b.read(0, 6), b.read(SLOT, 6)), (b"before".to_vec(), b"after.".to_vec()));
@@ -97,9 +97,9 @@ fn writes_land_and_tell_if_they_have_an_immediate() {
     a.post(&[Wr::write(1, (0, 7), (b.at(1000), b.rkey()))]).unwrap();
     assert_eq!(a.sent(1), [(1, OK)]);
     assert_eq!(b.read(1000, 7), b"written");
-    assert!(b.poll(b.recv_cq, 1).is_empty(), "a write tells nobody");
+    assert!(b.poll(b.recv_cq, 1).is_empty(), "a plain write produces no receive completion");
     let told = Wr { opcode: IBV_WR_RDMA_WRITE_WITH_IMM, immediate: 9, ..Wr::write(2, (0, 3), (b.at(0), b.rkey())) };
-    // Without bytes no key is looked at.
+    // The rkey of a zero-length write is not checked.
     let empty = Wr { from: (0, 0), to: (0, 0), id: 3, ..told };
     b.receive([5, 6]);
     a.post(&[told, empty, Wr::write(4, (0, 0), (0, 0))]).unwrap();
@@ -108,14 +108,14 @@ fn writes_land_and_tell_if_they_have_an_immediate() {
     let told = |wc: &ibv_wc| (wc.wr_id, wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags);
     assert_eq!(told(&got[0]), (5, 3, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
     assert_eq!(told(&got[1]), (6, 0, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
-    assert_eq!((b.read(0, 3), b.read(5 * SLOT, 3)), (b"wri".to_vec(), vec![0; 3]), "the receive's memory is not used");
+    assert_eq!((b.read(0, 3), b.read(5 * SLOT, 3)), (b"wri".to_vec(), vec![0; 3]), "the receive buffer is untouched");
 }
 
 #[test]
 fn a_write_that_the_key_does_not_allow_ends_both_sides() {
     let _alone = alone();
     let plain = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE, ..SHAPE };
-    // Another key; a byte before and behind; no right; memory of another domain.
+    // Cases: wrong rkey, one byte before the region, one byte past its end, no remote write access, another PD.
     for (case, shape, (offset, len), key) in [
         (0, SHAPE, (0, 8), 1),
         (1, SHAPE, (-1, 8), 0),
@@ -138,7 +138,7 @@ fn a_write_that_the_key_does_not_allow_ends_both_sides() {
         assert_eq!(b.incidents(), [IBV_EVENT_QP_ACCESS_ERR, IBV_EVENT_QP_LAST_WQE_REACHED]);
         assert_eq!(a.incidents(), [IBV_EVENT_QP_LAST_WQE_REACHED]);
     }
-    // The queue pair's own right comes before the key's.
+    // The queue pair's access flags are checked before the rkey.
     let (a, b) = pair(SHAPE, Shape { qp_access: 0, ..SHAPE });
     a.post(&[Wr::write(1, (0, 8), (b.at(0), b.rkey()))]).unwrap();
     assert_eq!(a.sent(1), [(1, IBV_WC_REM_INV_REQ_ERR)]);
@@ -150,11 +150,11 @@ fn a_window_opens_memory_to_one_queue_pair() {
     let shape = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND, ..SHAPE };
     let (a, b) = pair(SHAPE, shape);
     let (c, d) = (End::new(SHAPE), b.another_qp());
-    // SAFETY: alive.
+    // SAFETY: `d` was just created.
     let number = unsafe { (*d).qp_num };
     c.connect(c.qp, &b.shape, number);
     b.connect(d, &c.shape, c.number());
-    // SAFETY: alive.
+    // SAFETY: the PD is alive, and the window was just allocated.
     let (mw, first) = unsafe {
         let mw = alloc_mw(b.pd, IBV_MW_TYPE_2);
         (mw, (*mw).rkey)
@@ -166,17 +166,17 @@ fn a_window_opens_memory_to_one_queue_pair() {
     a.fill(0, b"windowed");
     a.post(&[Wr::write(1, (0, 8), (b.at(SLOT), rkey))]).unwrap();
     assert_eq!((a.sent(1), b.read(SLOT, 8)), (vec![(1, OK)], b"windowed".to_vec()));
-    // SAFETY: alive.
-    assert_eq!(unsafe { (lib().ibv_dereg_mr)(b.mr) }, libc::EBUSY, "a window is bound to it");
-    // Another queue pair of the same domain shows the same key.
+    // SAFETY: the region is alive, and the call fails without freeing it.
+    assert_eq!(unsafe { (lib().ibv_dereg_mr)(b.mr) }, libc::EBUSY, "a window is still bound to the region");
+    // The same rkey is rejected on another queue pair of the same PD.
     c.post(&[Wr::write(2, (0, 8), (b.at(SLOT), rkey))]).unwrap();
     assert_eq!(c.sent(1), [(2, IBV_WC_REM_ACCESS_ERR)]);
-    // SAFETY: alive.
+    // SAFETY: the window is alive and is not used afterwards.
     assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     a.post(&[Wr::write(3, (0, 8), (b.at(SLOT), rkey))]).unwrap();
-    assert_eq!(a.sent(1), [(3, IBV_WC_REM_ACCESS_ERR)], "the window is gone");
+    assert_eq!(a.sent(1), [(3, IBV_WC_REM_ACCESS_ERR)], "the window was deallocated");
     b.incidents();
-    // SAFETY: nothing uses it any more.
+    // SAFETY: `d` is not used afterwards.
     assert_eq!(unsafe { (lib().ibv_destroy_qp)(d) }, 0);
 }
 
@@ -185,16 +185,16 @@ fn a_write_reaches_no_further_than_its_window() {
     let _alone = alone();
     for (offset, len) in [(SLOT - 1, 2), (2 * SLOT - 1, 2), (0, 3 * SLOT)] {
         let (a, b) = pair(SHAPE, SHAPE);
-        // SAFETY: alive.
+        // SAFETY: the PD is alive.
         let mw = unsafe { alloc_mw(b.pd, IBV_MW_TYPE_2) };
-        // SAFETY: alive.
+        // SAFETY: the window was just allocated.
         let rkey = unsafe { (*mw).rkey } - 1;
         b.post(&[Wr::bind(1, mw, rkey, b.mr, (b.at(SLOT), SLOT as u64))]).unwrap();
         assert_eq!(b.sent(1), [(1, OK)]);
         a.post(&[Wr::write(1, (0, len as u32), (b.at(offset), rkey))]).unwrap();
         assert_eq!(a.sent(1), [(1, IBV_WC_REM_ACCESS_ERR)]);
         b.incidents();
-        // SAFETY: alive.
+        // SAFETY: the window is alive and is not used afterwards.
         assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     }
 }
@@ -205,7 +205,7 @@ fn a_bind_that_cannot_be_ends_the_queue_pair() {
     let unbindable = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE, ..SHAPE };
     for (case, shape) in [SHAPE, SHAPE, SHAPE, unbindable].into_iter().enumerate() {
         let (a, _b) = pair(shape, SHAPE);
-        // SAFETY: alive.
+        // SAFETY: the PD is alive, and the window was just allocated.
         let (mw, first) = unsafe {
             let mw = alloc_mw(a.pd, IBV_MW_TYPE_2);
             (mw, (*mw).rkey)
@@ -213,7 +213,7 @@ fn a_bind_that_cannot_be_ends_the_queue_pair() {
         let whole = (a.at(0), MEMORY as u64);
         let (fine, status) = (first ^ 1, IBV_WC_MW_BIND_ERR);
         let (chain, expected) = match case {
-            // Under the key that it has; over the end; twice; without the right.
+            // Cases: unchanged rkey, range past the end, second bind, region without `IBV_ACCESS_MW_BIND`.
             0 => (vec![Wr::bind(1, mw, first, a.mr, whole)], vec![(1, status)]),
             1 => (vec![Wr::bind(1, mw, fine, a.mr, (whole.0 + 1, whole.1))], vec![(1, status)]),
             2 => {
@@ -225,13 +225,13 @@ fn a_bind_that_cannot_be_ends_the_queue_pair() {
         a.post(&chain).unwrap();
         assert_eq!(a.sent(expected.len()), expected, "case {case}");
         assert_eq!(a.state(), IBV_QPS_ERR);
-        // SAFETY: alive.
+        // SAFETY: the window is alive and is not used afterwards.
         assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     }
-    // A window that is freed while its bind is queued.
+    // Deallocate a window while its bind is still queued.
     let (a, _b) = pair(SHAPE, SHAPE);
     knob("software_hca_hold", (0, 1));
-    // SAFETY: alive.
+    // SAFETY: the PD is alive, and the window is dereferenced only before it is deallocated.
     unsafe {
         let mw = alloc_mw(a.pd, IBV_MW_TYPE_2);
         a.post(&[Wr::bind(1, mw, (*mw).rkey ^ 1, a.mr, (a.at(0), 8))]).unwrap();
@@ -247,14 +247,14 @@ fn registrations_that_cannot_be_are_refused() {
     let a = End::new(SHAPE);
     let register = |address: u64, len: usize, access: u32| {
         let at = ptr::without_provenance_mut(address as usize);
-        // SAFETY: the range need not be valid.
+        // SAFETY: registration validates the range without accessing it.
         let mr = unsafe { (lib().ibv_reg_mr_iova2)(a.pd, at, len, address, access) };
         let errno = std::io::Error::last_os_error().raw_os_error();
         if mr.is_null() { errno } else { panic!("registered {address:#x} {len} {access}") }
     };
-    assert_eq!(register(a.at(0), 8, IBV_ACCESS_REMOTE_WRITE), Some(libc::EINVAL), "remote without local");
+    assert_eq!(register(a.at(0), 8, IBV_ACCESS_REMOTE_WRITE), Some(libc::EINVAL), "remote write needs local write");
     assert_eq!(register(a.at(0), 0, IBV_ACCESS_LOCAL_WRITE), Some(libc::EINVAL));
-    assert_eq!(register(0x1000, 8, IBV_ACCESS_LOCAL_WRITE), Some(libc::EFAULT), "not mapped");
+    assert_eq!(register(0x1000, 8, IBV_ACCESS_LOCAL_WRITE), Some(libc::EFAULT), "the range is unmapped");
     assert_eq!(register(u64::MAX - 4, 8, IBV_ACCESS_LOCAL_WRITE), Some(libc::EINVAL));
 }
 
@@ -289,13 +289,13 @@ fn a_send_queue_has_room_again_when_completions_are_polled() {
     let quiet: Vec<Wr> = (0..8).map(|i| Wr::send(i, (0, 1), 0).quiet()).collect();
     a.post(&quiet[..7]).unwrap();
     let more = [Wr::send(7, (0, 1), 0), Wr::send(8, (0, 1), 0)];
-    assert_eq!(a.post(&more), Err((libc::ENOMEM, 1)), "the chain is posted up to where the queue is full");
-    assert_eq!(b.received(8).len(), 8, "though all is carried out");
+    assert_eq!(a.post(&more), Err((libc::ENOMEM, 1)), "the list is posted until the queue is full");
+    assert_eq!(b.received(8).len(), 8, "all posted requests were executed");
     assert_eq!(a.post(&more[1..]), Err((libc::ENOMEM, 0)));
     assert_eq!(a.sent(1), [(7, OK)]);
     a.post(&quiet).unwrap();
     assert_eq!(b.received(8).len(), 8);
-    assert_eq!(a.post(&more), Err((libc::ENOMEM, 0)), "nothing signalled, nothing free");
+    assert_eq!(a.post(&more), Err((libc::ENOMEM, 0)), "unsignaled requests free no slots");
     let _ = a;
 }
 
@@ -312,23 +312,27 @@ fn states_come_in_order_with_all_they_ask_for() {
     let _alone = alone();
     let (a, b) = (End::new(SHAPE), End::new(Shape { shared: false, ..SHAPE }));
     let send = [Wr::send(1, (0, 1), 0)];
-    assert_eq!(b.receive([0]), libc::EINVAL, "RESET takes no receives");
+    assert_eq!(b.receive([0]), libc::EINVAL, "receives cannot be posted in RESET");
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
-    assert_eq!(a.to_rtr(a.qp, &b.shape, b.number()), libc::EINVAL, "INIT comes first");
+    assert_eq!(a.to_rtr(a.qp, &b.shape, b.number()), libc::EINVAL, "RTR requires INIT first");
     let init = ibv_qp_attr { qp_state: IBV_QPS_INIT, port_num: 1, ..Default::default() };
     let (port, access) = (IBV_QP_PORT | IBV_QP_PKEY_INDEX, IBV_QP_ACCESS_FLAGS);
-    assert_eq!(a.modify(a.qp, init, IBV_QP_STATE | port), libc::EINVAL, "no access flags");
-    assert_eq!(a.modify(a.qp, init, IBV_QP_STATE | port | access | IBV_QP_TIMEOUT), libc::EINVAL, "too early");
+    assert_eq!(a.modify(a.qp, init, IBV_QP_STATE | port), libc::EINVAL, "INIT requires access flags");
+    assert_eq!(
+        a.modify(a.qp, init, IBV_QP_STATE | port | access | IBV_QP_TIMEOUT),
+        libc::EINVAL,
+        "the timeout cannot be set in INIT"
+    );
     let wrong = ibv_qp_attr { port_num: 2, ..init };
     assert_eq!(a.modify(a.qp, wrong, IBV_QP_STATE | port | access), libc::EINVAL, "no such port");
     assert_eq!((a.to_init(a.qp), b.to_init(b.qp)), (0, 0));
-    assert_eq!(b.receive([0]), 0, "INIT takes receives");
+    assert_eq!(b.receive([0]), 0, "receives can be posted in INIT");
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
     assert_eq!(a.to_rts(a.qp), libc::EINVAL);
     assert_eq!(a.to_rtr(a.qp, &b.shape, b.number()), 0);
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
     assert_eq!((a.to_rts(a.qp), a.state()), (0, IBV_QPS_RTS));
-    // The peer is not ready to receive: it is tried again until it is.
+    // The peer has not reached RTR yet, so the send is retried until it does.
     a.post(&send).unwrap();
     assert!(a.poll(a.send_cq, 1).is_empty());
     assert_eq!(b.to_rtr(b.qp, &a.shape, a.number()), 0);
@@ -347,7 +351,7 @@ fn a_peer_without_a_receive_is_waited_for() {
         a.post(&[Wr::send(1, (0, 1), 1), Wr::write(2, (0, 3), target), Wr::send(3, (0, 1), 3)]).unwrap();
         std::thread::sleep(Duration::from_millis(20));
         assert!(a.poll(a.send_cq, 1).is_empty());
-        assert_eq!(b.read(1000, 3), [0; 3], "what comes after waits too");
+        assert_eq!(b.read(1000, 3), [0; 3], "later requests wait behind the stalled one");
         b.receive([0]);
         assert_eq!(a.sent(2), [(1, OK), (2, OK)]);
         assert_eq!(b.read(1000, 3), b"123");
@@ -357,7 +361,7 @@ fn a_peer_without_a_receive_is_waited_for() {
         let after = requests();
         assert!(after.0 == before.0 + 3 && after.1 >= before.1 + 2, "{before:?} {after:?}");
     }
-    // Only so often: 0.64 ms, twice.
+    // With a finite `rnr_retry` the request fails, here after two RNR delays of 0.64 ms.
     let (a, _b) = pair(Shape { rnr_retry: 1, ..SHAPE }, SHAPE);
     a.post(&[Wr::send(1, (0, 1), 1)]).unwrap();
     assert_eq!(a.sent(1), [(1, IBV_WC_RNR_RETRY_EXC_ERR)]);
@@ -366,7 +370,7 @@ fn a_peer_without_a_receive_is_waited_for() {
 #[test]
 fn silence_fails_a_request_when_its_retries_are_used_up() {
     let _alone = alone();
-    // 4.096 µs × 2^10 × 8 = 34 ms.
+    // Total retry time: 4.096 µs × 2^10 per attempt × 8 attempts = 34 ms.
     let patience = Duration::from_millis(33);
     for case in 0..5 {
         let (a, mut b) = pair(SHAPE, Shape { psn: if case == 4 { 8 } else { 7 }, ..SHAPE });
@@ -374,14 +378,14 @@ fn silence_fails_a_request_when_its_retries_are_used_up() {
         a.arm(a.send_cq);
         match case {
             0 => b.to_err(),
-            // SAFETY: not used after.
+            // SAFETY: the pointer is set to null, so the destroyed queue pair is not used again.
             1 => unsafe {
                 assert_eq!((lib().ibv_destroy_qp)(b.qp), 0);
                 b.qp = ptr::null_mut();
             },
             2 => knob("software_hca_cut", (0, 1)),
             3 => knob("software_hca_port", (0, 0)),
-            // It awaits other packet numbers.
+            // The responder expects a different packet sequence number (PSN).
             _ => {
                 let other = Shape { psn: 9, ..b.shape };
                 let reset = ibv_qp_attr { qp_state: IBV_QPS_RESET, ..Default::default() };
@@ -391,8 +395,8 @@ fn silence_fails_a_request_when_its_retries_are_used_up() {
         }
         let start = Instant::now();
         a.post(&[Wr::send(1, (0, 1), 1), Wr::send(2, (0, 1), 1).quiet()]).unwrap();
-        // Whoever sleeps is woken: nobody polls.
-        // SAFETY: one writable struct.
+        // The failure must raise a completion event even though no thread polls the CQ.
+        // SAFETY: the channel is alive, and `file` is one writable `pollfd`.
         let ready = unsafe {
             let mut file = libc::pollfd { fd: (*a.channel).fd, events: libc::POLLIN, revents: 0 };
             libc::poll(&mut file, 1, 5000)
@@ -425,11 +429,11 @@ fn an_ended_queue_pair_flushes_what_it_has_and_gets() {
     a.receive([0, 1]);
     a.post(&[Wr::send(1, (0, 1), 1).quiet(), Wr::send(2, (0, 1), 1)]).unwrap();
     a.to_err();
-    assert_eq!(a.sent(2), [(1, FLUSHED), (2, FLUSHED)], "unsignalled ones too");
+    assert_eq!(a.sent(2), [(1, FLUSHED), (2, FLUSHED)], "unsignaled requests are flushed too");
     assert_eq!(ids(&a.received(2)), [(0, FLUSHED), (1, FLUSHED)]);
     a.post(&[Wr::send(3, (0, 1), 1).quiet()]).unwrap();
     assert_eq!((a.receive([2]), a.sent(1), ids(&a.received(1))), (0, vec![(3, FLUSHED)], vec![(2, FLUSHED)]));
-    // Those of a shared queue stay for the others.
+    // Receives in an SRQ are not flushed, because other queue pairs may use them.
     b.receive([0]);
     b.to_err();
     assert!(b.poll(b.recv_cq, 1).is_empty());
@@ -447,11 +451,11 @@ fn an_armed_queue_tells_once_of_what_comes_after() {
     send(1);
     a.sent(2);
     b.arm(b.recv_cq);
-    assert!(b.events().is_empty(), "not of what is there");
+    assert!(b.events().is_empty(), "completions that are already queued raise no event");
     send(2);
     send(3);
     a.sent(2);
-    assert_eq!(b.events(), [b.recv_cq], "once");
+    assert_eq!(b.events(), [b.recv_cq], "arming yields one event");
     b.arm(b.recv_cq);
     b.arm(b.recv_cq);
     b.arm(b.send_cq);
@@ -470,16 +474,16 @@ fn destroying_waits_for_acknowledgement_and_takes_back_what_nobody_saw() {
     a.post(&[Wr::send(1, (0, 1), 0)]).unwrap();
     a.sent(1);
     let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
-    // SAFETY: alive.
+    // SAFETY: the channel is alive, and both outputs are writable.
     assert_eq!(unsafe { (lib().ibv_get_cq_event)(b.channel, &mut cq, &mut context) }, 0);
     let (late, start) = (Duration::from_millis(50), Instant::now());
     let cq = cq.expose_provenance();
     let acknowledges = std::thread::spawn(move || {
         std::thread::sleep(late);
-        // SAFETY: alive until then.
+        // SAFETY: `ibv_destroy_cq` blocks until this acknowledgment, so the CQ is alive.
         unsafe { (lib().ibv_ack_cq_events)(ptr::with_exposed_provenance_mut(cq), 1) };
     });
-    // The end's queue pair and queues go; an event of the send queue was not seen.
+    // Dropping `b` destroys its CQs, which must wait for the acknowledgment of the receive CQ's event.
     b.arm(b.send_cq);
     b.to_err();
     drop(b);
@@ -494,7 +498,7 @@ fn a_full_completion_queue_loses_what_comes_and_says_so() {
     b.receive(0..4);
     a.post(&[0, 1, 2, 3].map(|id| Wr::send(id, (0, 1), 0))).unwrap();
     a.sent(4);
-    assert_eq!(b.incidents(), [IBV_EVENT_CQ_ERR], "once");
+    assert_eq!(b.incidents(), [IBV_EVENT_CQ_ERR], "the overrun is reported once");
     assert_eq!(ids(&b.received(2)), [(0, OK), (1, OK)]);
     assert!(b.poll(b.recv_cq, 1).is_empty());
 }
@@ -506,14 +510,14 @@ fn a_shared_queue_has_a_depth_and_a_limit() {
     assert_eq!((b.receive(0..4), b.receive([4])), (0, libc::ENOMEM));
     let limit = |srq_limit| {
         let mut attr = ibv_srq_attr { max_wr: 0, max_sge: 0, srq_limit };
-        // SAFETY: alive; 2 is the bit of the limit.
+        // SAFETY: the SRQ is alive. Mask 2 is `IBV_SRQ_LIMIT`.
         unsafe { (lib().ibv_modify_srq)(b.srq, &mut attr, 2) }
     };
     assert_eq!((limit(5), limit(3)), (libc::EINVAL, 0));
     a.post(&[0, 1, 2].map(|id| Wr::send(id, (0, 1), 0))).unwrap();
     a.sent(3);
-    assert_eq!(b.incidents(), [IBV_EVENT_SRQ_LIMIT_REACHED], "once");
-    assert_eq!(b.receive([4]), libc::ENOMEM, "a slot is free when its completion was polled");
+    assert_eq!(b.incidents(), [IBV_EVENT_SRQ_LIMIT_REACHED], "the limit event is raised once");
+    assert_eq!(b.receive([4]), libc::ENOMEM, "a slot is freed only when its completion is polled");
     b.received(1);
     assert_eq!((b.receive([4]), b.receive([5])), (0, libc::ENOMEM));
 }
@@ -524,13 +528,13 @@ fn ports_and_breakdowns_are_told() {
     let (a, b) = pair(SHAPE, Shape { device: 1, ..SHAPE });
     knob("software_hca_port", (1, 0));
     let mut port = MaybeUninit::uninit();
-    // SAFETY: open.
+    // SAFETY: the context is open, and `port` is writable.
     unsafe { assert_eq!(query_port(lib(), b.context, 1, port.as_mut_ptr()), 0) };
-    // SAFETY: filled.
+    // SAFETY: `query_port` succeeded, so it initialized `port`.
     assert_eq!(unsafe { port.assume_init() }.state, IBV_PORT_DOWN);
     knob("software_hca_port", (1, 1));
     assert_eq!(b.incidents(), [IBV_EVENT_PORT_ERR, IBV_EVENT_PORT_ACTIVE]);
-    assert_eq!(a.incidents(), [], "of the other device");
+    assert_eq!(a.incidents(), [], "the other device gets no events");
     knob("software_hca_break_qp", (a.number() as i32, 0));
     assert_eq!(a.incidents(), [IBV_EVENT_QP_FATAL, IBV_EVENT_QP_LAST_WQE_REACHED]);
     knob("software_hca_break", (1, 0));
@@ -542,12 +546,12 @@ fn ports_and_breakdowns_are_told() {
 fn a_reader_of_events_may_block() {
     let _alone = alone();
     let context = open(0);
-    // SAFETY: open; not set to be non-blocking.
+    // The event descriptor is blocking by default.
     let reader = {
         let context = context.expose_provenance();
         std::thread::spawn(move || {
             let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
-            // SAFETY: open until this thread is done.
+            // SAFETY: the context stays open until this thread has been joined.
             unsafe {
                 let answer = (lib().ibv_get_async_event)(ptr::with_exposed_provenance_mut(context), &mut event);
                 (answer, event.event_type, event.element.port_num)
@@ -559,7 +563,7 @@ fn a_reader_of_events_may_block() {
     knob("software_hca_port", (0, 0));
     assert_eq!(reader.join().unwrap(), (0, IBV_EVENT_PORT_ERR, 1));
     knob("software_hca_port", (0, 1));
-    // SAFETY: open.
+    // SAFETY: the context is open until the last call.
     unsafe {
         let fd = (*context).async_fd;
         libc::fcntl(fd, libc::F_SETFL, libc::O_NONBLOCK);
@@ -579,10 +583,10 @@ fn a_destroyed_queue_pair_takes_its_completions_along() {
     a.sent(2);
     assert_eq!(b.receive([2]), libc::ENOMEM);
     let mut b = b;
-    // SAFETY: not used after.
+    // SAFETY: the pointer is replaced, so the destroyed queue pair is not used again.
     unsafe { assert_eq!((lib().ibv_destroy_qp)(std::mem::replace(&mut b.qp, other)), 0) };
     assert!(b.poll(b.recv_cq, 2).is_empty());
-    assert_eq!(b.receive([0, 1]), 0, "their slots are free");
+    assert_eq!(b.receive([0, 1]), 0, "removing the completions freed their SRQ slots");
 }
 
 #[test]
@@ -590,7 +594,7 @@ fn what_is_in_use_cannot_be_destroyed_and_nothing_is_left() {
     let _alone = alone();
     let before = living();
     let a = End::new(SHAPE);
-    // SAFETY: alive.
+    // SAFETY: all objects are alive, and each call fails without freeing its object.
     unsafe {
         assert_eq!((lib().ibv_destroy_cq)(a.send_cq), libc::EBUSY);
         assert_eq!((lib().ibv_destroy_srq)(a.srq), libc::EBUSY);
@@ -626,9 +630,9 @@ fn many_threads_may_use_one_device() {
 
 #[test]
 fn statuses_and_events_have_names() {
-    // SAFETY: static strings.
+    // SAFETY: the library returns static C strings.
     let text = |text| unsafe { CStr::from_ptr(text) }.to_str().unwrap();
-    // SAFETY: any number will do.
+    // SAFETY: these functions accept any argument value.
     unsafe {
         assert_eq!(text((lib().ibv_wc_status_str)(IBV_WC_RETRY_EXC_ERR)), "transport retries exceeded");
         assert_eq!(text((lib().ibv_wc_status_str)(4711)), "unknown status");
@@ -646,9 +650,9 @@ fn a_port_gets_other_names_and_tells() {
     knob("software_hca_pkey", (1, 3 << 16 | 0x8001));
     knob("software_hca_lid", (1, 7));
     assert_eq!(b.incidents(), [IBV_EVENT_GID_CHANGE, IBV_EVENT_PKEY_CHANGE, IBV_EVENT_LID_CHANGE]);
-    assert_eq!(a.incidents(), [], "of the other device");
+    assert_eq!(a.incidents(), [], "the other device gets no events");
     let (mut now, mut pkey) = (ibv_gid::default(), 0);
-    // SAFETY: open.
+    // SAFETY: the context is open, and the outputs are writable.
     unsafe {
         assert_eq!((lib().ibv_query_gid)(b.context, 1, 2, &mut now), 0);
         assert_eq!((lib().ibv_query_pkey)(b.context, 1, 3, &mut pkey), 0);
@@ -656,7 +660,7 @@ fn a_port_gets_other_names_and_tells() {
     }
     assert_eq!((gid(1), u16::from_be(pkey)), (ibv_gid::default(), 0x8001));
     assert!(now != before && now != ibv_gid::default());
-    // Queue pairs keep the GID that they began with.
+    // Existing queue pairs keep the GID with which they were connected.
     b.receive([0]);
     a.post(&[Wr::send(1, (0, 8), 0)]).unwrap();
     assert_eq!((a.sent(1), b.received(1).len()), (vec![(1, IBV_WC_SUCCESS)], 1));

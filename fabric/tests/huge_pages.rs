@@ -1,8 +1,8 @@
-//! Memory on large pages, with a kernel that has some: these tests change how
-//! many, and put back what was. In the guest of scripts/softroce by its job
-//! `fabric-pages`, or as root where nothing else wants large pages:
+//! Memory backed by huge pages. These tests change the kernel's huge page settings and restore them afterwards. Run
+//! them in the VM of `scripts/softroce` (job `fabric-pages`), or as root on a machine where nothing else uses huge
+//! pages:
 //!
-//!     cargo test -p distkv-fabric --test huge_pages -- --ignored --skip device
+//!     cargo test -p distkv-fabric --test fabric -- --ignored --test-threads=1 huge_pages:: --skip device
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,11 +20,11 @@ const MIB: usize = 1 << 20;
 const LARGE: usize = 2 * MIB;
 
 const RESERVE: &str = "/proc/sys/vm/nr_hugepages";
-/// Tells the process of another test that it is one.
+/// Environment variable that marks a child process started by one of these tests.
 const ASKED: &str = "DISTKV_TEST_TRANSPARENT";
 const SHARED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-/// The kernel's large pages, as they were before when a test ends.
+/// Saves the kernel's huge page settings and restores them on drop.
 struct Kernel {
     reserve: String,
     shared: Option<String>,
@@ -32,21 +32,21 @@ struct Kernel {
 }
 
 impl Kernel {
-    /// With this many reserved, and no transparent ones for shared memory.
+    /// Reserves `pages` huge pages and disables transparent huge pages for shared memory.
     fn with(pages: usize) -> Self {
         static ALONE: Mutex<()> = Mutex::new(());
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let reserve = fs::read_to_string(RESERVE).expect("a kernel with reserved pages");
+        let reserve = fs::read_to_string(RESERVE).expect("the kernel supports hugetlb pages");
         let shared = fs::read_to_string(SHARED).ok().map(|text| {
-            let (_, rest) = text.split_once('[').expect("one of them is chosen");
-            rest.split_once(']').expect("a word").0.to_owned()
+            let (_, rest) = text.split_once('[').expect("the active mode is in brackets");
+            rest.split_once(']').expect("the bracket is closed").0.to_owned()
         });
         let kernel = Self { reserve, shared, _alone: alone };
         if kernel.shared.is_some() {
-            fs::write(SHARED, "never").expect("root");
+            fs::write(SHARED, "never").expect("the test runs as root");
         }
-        fs::write(RESERVE, pages.to_string()).expect("root");
-        assert_eq!(count("nr_hugepages"), pages, "the kernel has that many");
+        fs::write(RESERVE, pages.to_string()).expect("the test runs as root");
+        assert_eq!(count("nr_hugepages"), pages, "the kernel reserved all requested pages");
         kernel
     }
 }
@@ -71,24 +71,24 @@ fn because(memory: &Memory) -> String {
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn reserved_pages_are_taken_at_once_and_given_back() {
     let _kernel = Kernel::with(8);
     let memory = Memory::new(12 * MIB - 5).unwrap();
     assert_eq!((memory.pages(), memory.len()), (&Pages::Reserved, 12 * MIB));
     assert!(memory.as_ptr().addr().is_multiple_of(LARGE));
-    // Not promised: there.
+    // The pages have been faulted in, not just reserved.
     assert_eq!((count("free_hugepages"), count("resv_hugepages")), (2, 0));
     assert_eq!(bytes(&memory, 0, 12 * MIB), vec![0; 12 * MIB]);
     memory.write(11 * MIB, &pattern(MIB, 3)).unwrap();
     assert!(bytes(&memory, 11 * MIB, MIB) == pattern(MIB, 3));
-    assert_eq!(Memory::new(64 << 10).unwrap().len(), 64 << 10, "what is small takes none");
+    assert_eq!(Memory::new(64 << 10).unwrap().len(), 64 << 10, "small allocations use no huge page");
     drop(memory);
     assert_eq!(count("free_hugepages"), 8);
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn where_too_few_are_reserved_none_is_taken_and_the_reason_told() {
     let _kernel = Kernel::with(3);
     let first = Memory::new(4 * MIB).unwrap();
@@ -98,13 +98,13 @@ fn where_too_few_are_reserved_none_is_taken_and_the_reason_told() {
     assert!(told.contains("2 of 2 MiB are needed, and 1 of those reserved are free"), "{told}");
     assert!(told.ends_with("; transparent ones are off: shmem_enabled is never"), "{told}");
     assert_eq!(count("free_hugepages"), 1);
-    // It is memory all the same.
+    // The fallback memory is still usable.
     memory.write(0, &pattern(4 * MIB, 1)).unwrap();
     assert!(bytes(&memory, 0, 4 * MIB) == pattern(4 * MIB, 1));
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn without_any_the_usual_ones_are_used() {
     let _kernel = Kernel::with(0);
     let told = because(&Memory::new(4 * MIB).unwrap());
@@ -112,15 +112,18 @@ fn without_any_the_usual_ones_are_used() {
     assert!(because(&Memory::new(4096).unwrap()).contains("smaller"));
 }
 
-/// A control group whose processes may have so many bytes on reserved pages.
+/// A temporary cgroup that limits its processes' use of hugetlb pages.
 struct Group(tempfile::TempDir);
 
 impl Group {
     fn of(bytes: usize) -> Self {
         let group = Self(tempfile::tempdir().unwrap());
         let root = group.0.path();
-        assert!(Command::new("mount").args(["-t", "cgroup2", "none"]).arg(root).status().unwrap().success(), "root");
-        fs::write(root.join("cgroup.subtree_control"), "+hugetlb").expect("a kernel that limits reserved pages");
+        assert!(
+            Command::new("mount").args(["-t", "cgroup2", "none"]).arg(root).status().unwrap().success(),
+            "needs root"
+        );
+        fs::write(root.join("cgroup.subtree_control"), "+hugetlb").expect("the kernel has the hugetlb controller");
         fs::create_dir(group.folder()).unwrap();
         fs::write(group.folder().join("hugetlb.2MB.max"), bytes.to_string()).unwrap();
         group
@@ -139,10 +142,10 @@ impl Drop for Group {
     }
 }
 
-/// The kernel promises pages that a container's limit then refuses: to touch one
-/// would end the process by SIGBUS.
+/// The kernel can reserve pages that a container's cgroup limit then denies. Touching such a page raises SIGBUS, so the
+/// allocation must detect the limit.
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn pages_that_a_limit_refuses_are_found_out_when_memory_is_made() {
     let _kernel = Kernel::with(8);
     let group = Group::of(4 * MIB);
@@ -157,7 +160,7 @@ fn pages_that_a_limit_refuses_are_found_out_when_memory_is_made() {
 }
 
 #[test]
-#[ignore = "another test's process"]
+#[ignore = "child process of another test"]
 fn limited() {
     if std::env::var_os(ASKED).is_none() {
         return;
@@ -166,27 +169,27 @@ fn limited() {
     let told = because(&memory);
     println!("limited: {told}");
     assert!(told.contains("6 of 2 MiB: the kernel promised them and refuses one: a limit"), "{told}");
-    assert_eq!(count("free_hugepages"), 8, "none is kept");
+    assert_eq!(count("free_hugepages"), 8, "the failed allocation released its pages");
     memory.write(0, &pattern(12 * MIB, 1)).unwrap();
-    assert_eq!(Memory::new(4 * MIB).unwrap().pages(), &Pages::Reserved, "up to the limit");
+    assert_eq!(Memory::new(4 * MIB).unwrap().pages(), &Pages::Reserved, "allocations within the limit succeed");
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn transparent_ones_come_second() {
     let kernel = Kernel::with(0);
-    assert!(kernel.shared.is_some(), "a kernel with transparent ones");
+    assert!(kernel.shared.is_some(), "the kernel supports transparent huge pages");
     fs::write(SHARED, "advise").unwrap();
-    // This process has asked before, and was given none: another one asks.
+    // The probe for transparent huge pages is cached per process and may already have failed here, so use a child.
     let mut child = Command::new(std::env::current_exe().unwrap());
     let child =
         child.args(["--exact", "huge_pages::transparent", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
     assert!(child.status.success(), "{}", String::from_utf8_lossy(&child.stdout));
-    assert!(String::from_utf8_lossy(&child.stdout).contains("pages: transparent"), "it ran");
+    assert!(String::from_utf8_lossy(&child.stdout).contains("pages: transparent"), "the child test did not run");
 }
 
 #[test]
-#[ignore = "another test's process"]
+#[ignore = "child process of another test"]
 fn transparent() {
     if std::env::var_os(ASKED).is_none() {
         return;
@@ -197,7 +200,7 @@ fn transparent() {
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn a_peer_maps_the_same_large_pages_and_writes_there() {
     let _kernel = Kernel::with(12);
     let new = || Node { transport: Box::new(ShmTransport::bind(ShmConfig::default()).unwrap()), seen: Vec::new() };
@@ -214,11 +217,11 @@ fn a_peer_maps_the_same_large_pages_and_writes_there() {
     a.transport.write(to_b, write(ours, 6 * MIB as u64, &key, Some(1))).unwrap();
     drive([&mut a, &mut b], |[_, b]| b.notified() == [1]);
     assert!(bytes(&landing, 0, 6 * MIB) == pattern(6 * MIB, 7));
-    assert_eq!((count("free_hugepages"), count("resv_hugepages")), (free, 0), "mapped, not taken again");
+    assert_eq!((count("free_hugepages"), count("resv_hugepages")), (free, 0), "the mapping needs no new pages");
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn part_of_a_large_page_is_not_mapped_for_a_peer() {
     let _kernel = Kernel::with(2);
     let memory = Memory::new(4 * MIB).unwrap();
@@ -231,13 +234,13 @@ fn part_of_a_large_page_is_not_mapped_for_a_peer() {
 }
 
 #[test]
-#[ignore = "changes the kernel's large pages"]
+#[ignore = "changes the kernel's huge page settings"]
 fn a_device_registers_large_pages() {
     let devices = std::env::var("DISTKV_TEST_VERBS_DEVICES").expect("DISTKV_TEST_VERBS_DEVICES=rxe0");
     let _kernel = Kernel::with(2);
     let memory = Memory::new(4 * MIB).unwrap();
     assert_eq!(memory.pages(), &Pages::Reserved);
-    let name = devices.split(',').next().expect("a device");
+    let name = devices.split(',').next().expect("at least one device is listed");
     let pd = Pd::new(&Context::open(Lib::get().unwrap(), name).unwrap()).unwrap();
     for access in [MrAccess::Local, MrAccess::RemoteWrite, MrAccess::Windows] {
         let region = Mr::register(&pd, &memory, access).unwrap();

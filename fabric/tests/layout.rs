@@ -1,10 +1,9 @@
-//! Every struct and constant of `verbs::sys` and `ofi::sys` against the libraries' own headers:
-//! a C program, made and compiled here from the same list, prints what they are in C.
+//! Checks every struct and constant of `verbs::sys` and `ofi::sys` against the C headers, by generating and running a C
+//! program that prints their sizes, offsets and values.
 //!
-//! Needs a C compiler, and Debian's libibverbs-dev and libfabric-dev, which `scripts/setup
-//! --test` installs; fails, and says so, where they are missing.
+//! Needs a C compiler, libibverbs-dev and libfabric-dev (`scripts/setup --test`); the tests fail without them.
 
-/// The name in C: the second where there is one.
+/// Expands to a field's C name: the second argument if given, otherwise the Rust name.
 macro_rules! c_name {
     ($name:expr) => {
         $name
@@ -14,8 +13,7 @@ macro_rules! c_name {
     };
 }
 
-/// A struct's layout. A field that is left out does not compile: the pattern
-/// would not cover the struct.
+/// Describes a struct's layout. Omitting a field is a compile error, because the pattern must be exhaustive.
 macro_rules! layout {
     ($rust:ident, $c:literal, $extent:ident, { $($field:ident $(= $path:literal)?),* $(,)? }) => {{
         #[allow(dead_code)]
@@ -43,7 +41,7 @@ use std::process::Command;
 
 use Extent::{Grows, Tail, Whole};
 
-/// What is included, and the package that has it.
+/// The headers to include, each with the Debian package that provides it.
 const HEADERS: [(&str, &str); 5] = [
     ("infiniband/verbs.h", "libibverbs-dev"),
     ("rdma/fabric.h", "libfabric-dev"),
@@ -52,14 +50,14 @@ const HEADERS: [(&str, &str); 5] = [
     ("rdma/fi_cm.h", "libfabric-dev"),
 ];
 
-/// How much of a struct is fixed.
+/// The part of a struct's layout that is stable across header versions.
 #[derive(Clone, Copy, PartialEq)]
 enum Extent {
-    /// All of it.
+    /// The size and all offsets are fixed.
     Whole,
-    /// Newer headers add fields at its end; the callee is told its size.
+    /// Newer headers may append fields, so the C struct may be larger.
     Grows,
-    /// Newer headers add fields at its top: distances from its end are fixed.
+    /// Newer headers may prepend fields, so offsets are fixed relative to the end.
     Tail,
 }
 
@@ -71,7 +69,7 @@ struct Layout {
 }
 
 struct Field {
-    /// Its path in C.
+    /// The member designator in C, such as `attr.pci`.
     path: &'static str,
     offset: usize,
     size: usize,
@@ -81,44 +79,44 @@ fn size_of_field<S, F>(_field: fn(&S) -> *const F) -> usize {
     size_of::<F>()
 }
 
-/// The numbers that C gives for these expressions, in their order.
+/// Compiles and runs a C program that evaluates the expressions, and returns their values in order.
 fn ask_c(expressions: &[String]) -> Vec<u64> {
-    let folder = tempfile::tempdir().expect("a folder for the program");
+    let folder = tempfile::tempdir().expect("a temporary directory can be created");
     let (source, program) = (folder.path().join("layout.c"), folder.path().join("layout"));
     let mut text = String::from("#include <stdio.h>\n");
     for (header, _) in HEADERS {
-        writeln!(text, "#include <{header}>").expect("text grows");
+        writeln!(text, "#include <{header}>").expect("writing to a String cannot fail");
     }
     text.push_str("int main(void) {\n");
     for expression in expressions {
-        writeln!(text, "printf(\"%llu\\n\", (unsigned long long)({expression}));").expect("text grows");
+        writeln!(text, "printf(\"%llu\\n\", (unsigned long long)({expression}));").unwrap();
     }
     text.push_str("return 0; }\n");
-    std::fs::write(&source, text).expect("writing the program");
+    std::fs::write(&source, text).expect("the temporary directory is writable");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".into());
     let compiled = Command::new(&compiler).arg(&source).arg("-o").arg(&program).output();
     let compiled = compiled.unwrap_or_else(|e| panic!("no C compiler {compiler} ({e}): run scripts/setup --test"));
     let complaint = String::from_utf8_lossy(&compiled.stderr);
     for (header, package) in HEADERS {
         let missing = complaint.contains(&format!("{header}: No such file"));
-        assert!(!missing, "no {header} here: run scripts/setup --test, or install {package}\n{complaint}");
+        assert!(!missing, "{header} is missing: run scripts/setup --test, or install {package}\n{complaint}");
     }
-    assert!(compiled.status.success(), "a name that the headers lack?\n{complaint}");
-    let printed = Command::new(&program).output().expect("running the program").stdout;
-    let printed = String::from_utf8(printed).expect("digits");
-    printed.lines().map(|line| line.parse().expect("a number")).collect()
+    assert!(compiled.status.success(), "compilation failed; the headers may lack a listed name\n{complaint}");
+    let printed = Command::new(&program).output().expect("the compiled program runs").stdout;
+    let printed = String::from_utf8(printed).expect("the output is ASCII");
+    printed.lines().map(|line| line.parse().expect("each line is a number")).collect()
 }
 
-/// What differs between the numbers here and those of C.
+/// Returns a description of each expression whose value in C differs from the expected one.
 fn differences(claims: &[(String, u64)]) -> Vec<String> {
     let expressions: Vec<String> = claims.iter().map(|(expression, _)| expression.clone()).collect();
     let answers = ask_c(&expressions);
-    assert_eq!(answers.len(), claims.len(), "C answered another number of questions");
+    assert_eq!(answers.len(), claims.len(), "the C program prints one value per expression");
     let wrong = claims.iter().zip(answers).filter(|((_, ours), theirs)| ours != theirs);
     wrong.map(|((expression, ours), theirs)| format!("{expression}: {ours} here, {theirs} in C")).collect()
 }
 
-/// What the layouts and constants say, as expressions in C and their values.
+/// Converts layouts and constants into pairs of a C expression and its expected value.
 fn claims(layouts: Vec<Layout>, constants: Vec<(&str, u64)>) -> Vec<(String, u64)> {
     let mut claims = Vec::new();
     for layout in layouts {

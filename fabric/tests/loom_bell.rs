@@ -1,5 +1,4 @@
-//! Every interleaving of the shared-memory transport's sleep protocol, walked
-//! by loom: no entry is left to a sleeper that nobody wakes.
+//! Uses loom to check every interleaving of the shared-memory transport's sleep/wake protocol for lost wakeups.
 //!
 //! `RUSTFLAGS="--cfg loom" cargo test -p distkv-fabric --test fabric --release loom_bell`
 #![cfg(loom)]
@@ -34,15 +33,15 @@ impl Word for Bell<'_> {
 struct Link {
     bell: AtomicU64,
     published: AtomicU64,
-    /// The doorbell's packet is in the socket.
+    /// True once a doorbell packet has been sent to the sleeper's socket.
     rung: AtomicBool,
 }
 
-/// Posters publish; the sleeper must find everything, or be rung.
-fn nothing_is_missed(posters: u64, waits_for: u64, publishes: u64) {
+/// Producers publish while the consumer goes to sleep. The consumer must either see an entry or be woken.
+fn check_no_lost_wakeup(producers: u64, waits_for: u64, publishes: u64) {
     loom::model(move || {
         let link = Arc::new(Link::default());
-        let threads: Vec<_> = (0..posters)
+        let threads: Vec<_> = (0..producers)
             .map(|_| {
                 let link = Arc::clone(&link);
                 thread::spawn(move || {
@@ -58,37 +57,37 @@ fn nothing_is_missed(posters: u64, waits_for: u64, publishes: u64) {
         for thread in threads {
             thread.join().unwrap();
         }
-        // Had it found something it would not sleep; what came later must ring.
+        // A consumer that saw an entry does not sleep. Otherwise a producer must have rung the doorbell.
         let published = link.published.load(Acquire);
-        assert_eq!(published, posters);
-        assert!(seen > 0 || link.rung.load(Acquire), "asleep, and an entry is there");
+        assert_eq!(published, producers);
+        assert!(seen > 0 || link.rung.load(Acquire), "lost wakeup: asleep with an entry pending");
         bell::get_up(&Bell(&link.bell));
         assert_eq!(link.bell.load(Relaxed), AWAKE);
     });
 }
 
 #[test]
-fn an_entry_wakes_whoever_sleeps_for_entries() {
-    nothing_is_missed(1, FOR_ENTRIES, FOR_ENTRIES);
-    nothing_is_missed(2, FOR_ENTRIES, FOR_ENTRIES);
-    nothing_is_missed(1, FOR_ENTRIES_OR_SPACE, FOR_ENTRIES);
+fn entry_wakes_a_thread_waiting_for_entries() {
+    check_no_lost_wakeup(1, FOR_ENTRIES, FOR_ENTRIES);
+    check_no_lost_wakeup(2, FOR_ENTRIES, FOR_ENTRIES);
+    check_no_lost_wakeup(1, FOR_ENTRIES_OR_SPACE, FOR_ENTRIES);
 }
 
 #[test]
-fn space_wakes_whoever_sleeps_for_space() {
-    nothing_is_missed(1, FOR_ENTRIES_OR_SPACE, FOR_ENTRIES_OR_SPACE);
+fn free_space_wakes_a_thread_waiting_for_space() {
+    check_no_lost_wakeup(1, FOR_ENTRIES_OR_SPACE, FOR_ENTRIES_OR_SPACE);
 }
 
 #[test]
-fn space_does_not_wake_whoever_sleeps_for_entries() {
+fn free_space_does_not_wake_a_thread_waiting_for_entries() {
     loom::model(|| {
         let bell = Arc::new(AtomicU64::new(AWAKE));
-        let poster = thread::spawn({
+        let producer = thread::spawn({
             let bell = Arc::clone(&bell);
             move || assert!(!bell::must_ring(&Bell(&bell), FOR_ENTRIES_OR_SPACE))
         });
         bell::lie_down([(Bell(&bell), FOR_ENTRIES)].into_iter());
-        poster.join().unwrap();
-        assert_eq!(bell.load(Relaxed), FOR_ENTRIES, "and its bell still stands");
+        producer.join().unwrap();
+        assert_eq!(bell.load(Relaxed), FOR_ENTRIES, "the sleeper's bell is still set");
     });
 }

@@ -1,4 +1,4 @@
-//! One suite, every transport: the cases in `suite/cases.rs` run over each.
+//! The transport conformance suite: runs the cases in `suite/cases.rs` over every transport.
 
 mod cases;
 mod death;
@@ -9,7 +9,7 @@ use distkv_fabric::ofi::{Choice, Config, OfiTransport};
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 
-/// The cases as tests of one transport.
+/// Generates a module with one test per case for one transport.
 macro_rules! suite {
     ($transport:ident, $make:expr, $attributes:tt, [$($case:ident),* $(,)?]) => {
         mod $transport {
@@ -27,33 +27,33 @@ macro_rules! suite {
     };
 }
 
-/// The cases that every transport passes.
+/// Generates the tests that all transports share, plus any extra cases listed.
 macro_rules! suite_for {
     ($transport:ident, $make:expr, $attributes:tt $(, $more:ident)* $(,)?) => {
         suite!($transport, $make, $attributes, [
-            hello_is_handed_over,
-            nobody_at_the_address_ends_in_closed,
+            hello_is_delivered,
+            unreachable_address_is_reported_as_closed,
             posts_before_connected_are_queued,
-            what_is_posted_arrives_once_and_in_order,
+            posts_arrive_once_and_in_order,
             messages_of_every_length_arrive,
-            a_notification_comes_after_the_data,
-            small_messages_keep_their_place_behind_big_writes,
-            many_peers_are_told_apart,
-            a_post_that_cannot_be_is_refused_at_once,
+            notification_arrives_after_the_data,
+            small_messages_do_not_overtake_large_writes,
+            events_are_attributed_to_the_right_peer,
+            invalid_post_is_rejected_immediately,
             a_forged_key_closes_the_connection,
             the_key_of_another_transport_closes_the_connection,
-            a_deregistered_region_is_closed_to_writes,
-            a_region_deregistered_after_use_is_closed_to_writes,
-            who_has_a_key_reaches_what_is_shared,
-            disconnect_is_seen_once_and_only_by_the_other,
+            deregistered_region_rejects_writes,
+            region_deregistered_after_use_rejects_writes,
+            key_grants_access_to_shared_memory_and_files,
+            disconnect_is_reported_once_and_only_to_the_peer,
             a_dropped_transport_closes_its_connections,
-            a_waker_ends_a_wait,
-            a_wait_ends_by_itself,
+            waker_interrupts_a_wait,
+            wait_times_out,
             a_wait_misses_no_wakeup,
-            a_peer_that_does_not_poll_holds_nobody_up,
-            writes_to_a_peer_that_does_not_poll_wait_for_it,
+            send_to_a_stalled_peer_returns_full_without_blocking,
+            writes_to_a_stalled_peer_are_queued,
             both_sides_may_flood_at_once,
-            a_crowd_wakes_its_hub,
+            many_connections_wake_a_sleeping_hub,
             $($more,)*
         ]);
     };
@@ -76,7 +76,7 @@ fn make_tcp_insecure() -> Box<dyn distkv_fabric::Transport> {
     tcp(Security::Insecure)
 }
 
-/// Without a GPU, over a library that copies nothing.
+/// Creates an NCCL transport that needs no GPU, using a mock library that copies nothing.
 fn make_nccl() -> Box<dyn distkv_fabric::Transport> {
     static LIB: std::sync::OnceLock<library::Lib> = std::sync::OnceLock::new();
     let lib = LIB.get_or_init(|| {
@@ -111,28 +111,28 @@ fn make_ofi_sockets() -> Box<dyn distkv_fabric::Transport> {
     ofi("sockets", "127.0.0.1")
 }
 
-/// Over RDMA devices, as libfabric uses them.
+/// Creates a libfabric transport that uses the `verbs` provider on real RDMA devices.
 fn make_ofi_rdma() -> Box<dyn distkv_fabric::Transport> {
-    ofi("verbs", &std::env::var("DISTKV_TEST_RDMA_ADDRESS").expect("the address of an RDMA port"))
+    ofi("verbs", &std::env::var("DISTKV_TEST_RDMA_ADDRESS").expect("DISTKV_TEST_RDMA_ADDRESS is set"))
 }
 
-suite_for!(loopback, crate::suite::make_loopback, [], the_guard_decides);
-suite_for!(tcp, crate::suite::make_tcp, [], the_guard_decides);
-suite_for!(tcp_insecure, crate::suite::make_tcp_insecure, [], the_guard_decides);
+suite_for!(loopback, crate::suite::make_loopback, [], write_guard_is_enforced);
+suite_for!(tcp, crate::suite::make_tcp, [], write_guard_is_enforced);
+suite_for!(tcp_insecure, crate::suite::make_tcp_insecure, [], write_guard_is_enforced);
 suite_for!(shm, crate::suite::make_shm, []);
-suite_for!(nccl, crate::suite::make_nccl, [], the_guard_decides);
-suite_for!(ofi, crate::suite::make_ofi, [], the_guard_decides);
-suite_for!(ofi_sockets, crate::suite::make_ofi_sockets, [], the_guard_decides);
-suite_for!(verbs, crate::suite::rdma_devices::make_verbs, [], the_guard_decides);
+suite_for!(nccl, crate::suite::make_nccl, [], write_guard_is_enforced);
+suite_for!(ofi, crate::suite::make_ofi, [], write_guard_is_enforced);
+suite_for!(ofi_sockets, crate::suite::make_ofi_sockets, [], write_guard_is_enforced);
+suite_for!(verbs, crate::suite::rdma_devices::make_verbs, [], write_guard_is_enforced);
 suite_for!(
     ofi_rdma,
     crate::suite::make_ofi_rdma,
-    [#[ignore = "needs an RDMA device: scripts/softroce brings one"]],
-    the_guard_decides
+    [#[ignore = "needs an RDMA device: run under scripts/softroce"]],
+    write_guard_is_enforced
 );
 suite_for!(
     rdma,
     crate::suite::rdma_devices::make_rdma,
-    [#[ignore = "needs an RDMA device: scripts/softroce brings one"]],
-    the_guard_decides
+    [#[ignore = "needs an RDMA device: run under scripts/softroce"]],
+    write_guard_is_enforced
 );

@@ -1,6 +1,5 @@
-//! Looking at devices, opening and registering, against a libibverbs of two
-//! devices that `fake_verbs.c` makes up; it ends the process where anything is
-//! freed too early, and fails its exit where something is not freed.
+//! Device discovery, opening and memory registration against the mock libibverbs in `fake_verbs.c`. The mock aborts the
+//! process if an object is freed too early, and makes it exit with a failure if an object is leaked.
 //!
 //! Needs a C compiler and libibverbs-dev (`scripts/setup --test`).
 #![allow(unsafe_code)]
@@ -18,11 +17,11 @@ use distkv_fabric::verbs::device::{
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Dmabuf, Error, GpuRange, Memory};
 
-/// The made-up library, compiled once a process.
+/// Returns the mock library, compiling it once per process.
 fn fake() -> &'static Lib {
     static LIB: OnceLock<Lib> = OnceLock::new();
     LIB.get_or_init(|| {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().unwrap();
         let library: PathBuf = folder.path().join("libfake.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake_verbs.c");
         let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
@@ -30,19 +29,19 @@ fn fake() -> &'static Lib {
         let compiled = compiled.expect("no C compiler: run scripts/setup --test");
         let complaint = String::from_utf8_lossy(&compiled.stderr);
         assert!(compiled.status.success(), "libibverbs-dev is needed: run scripts/setup --test\n{complaint}");
-        Lib::open(library.to_str().expect("a path in UTF-8")).expect("the made-up library")
+        Lib::open(library.to_str().expect("the path is UTF-8")).expect("the mock library loads")
     })
 }
 
-/// A sysfs that tells the types of fake_1's GIDs and the speeds.
+/// Creates a mock sysfs tree with the ports' link rates and GID types.
 fn sysfs() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().unwrap();
     for (port, rate) in [("fake_0/ports/1", "400 Gb/sec (4X NDR)"), ("fake_1/ports/1", "100 Gb/sec (4X EDR)")] {
         let port = folder.path().join("class/infiniband").join(port);
-        fs::create_dir_all(port.join("gid_attrs/types")).expect("a folder");
-        fs::write(port.join("rate"), format!("{rate}\n")).expect("a file");
-        fs::write(port.join("gid_attrs/types/0"), "IB/RoCE v1\n").expect("a file");
-        fs::write(port.join("gid_attrs/types/255"), "RoCE v2\n").expect("a file");
+        fs::create_dir_all(port.join("gid_attrs/types")).unwrap();
+        fs::write(port.join("rate"), format!("{rate}\n")).unwrap();
+        fs::write(port.join("gid_attrs/types/0"), "IB/RoCE v1\n").unwrap();
+        fs::write(port.join("gid_attrs/types/255"), "RoCE v2\n").unwrap();
     }
     folder
 }
@@ -50,7 +49,7 @@ fn sysfs() -> tempfile::TempDir {
 #[test]
 fn a_survey_tells_devices_ports_and_gids() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).expect("a survey");
+    let found = survey(fake(), sysfs.path()).unwrap();
     assert!(found.failed.is_empty(), "{:?}", found.failed);
     let [ib, roce] = &found.devices[..] else { panic!("{:?}", found.devices) };
 
@@ -73,9 +72,9 @@ fn a_survey_tells_devices_ports_and_gids() {
 #[test]
 fn rails_of_the_survey() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).expect("a survey");
+    let found = survey(fake(), sysfs.path()).unwrap();
     let config = VerbsConfig { max_rails: 4, ..VerbsConfig::default() };
-    let rails = rails(&found.devices, &config.near.place(sysfs.path()).expect("anywhere"), &config);
+    let rails = rails(&found.devices, &config.near.place(sysfs.path()).unwrap(), &config);
     let names: Vec<_> = rails.chosen.iter().map(|rail| (rail.device.as_str(), rail.port, rail.gid.index)).collect();
     assert_eq!(names, [("fake_0", 1, 0), ("fake_1", 1, 255)]);
     assert_eq!(rails.passed_over, [("fake_1:2".to_string(), "the port is down".to_string())]);
@@ -88,9 +87,9 @@ fn rails_of_the_survey() {
 #[test]
 fn ports_of_a_partition() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).expect("a survey");
+    let found = survey(fake(), sysfs.path()).unwrap();
     let config = VerbsConfig { max_rails: 4, pkey: Some(Pkey(0x0001)), ..VerbsConfig::default() };
-    let rails = rails(&found.devices, &config.near.place(sysfs.path()).expect("anywhere"), &config);
+    let rails = rails(&found.devices, &config.near.place(sysfs.path()).unwrap(), &config);
     let chosen: Vec<_> = rails.chosen.iter().map(|rail| (rail.device.as_str(), rail.pkey_index)).collect();
     assert_eq!(chosen, [("fake_0", 2)]);
     let because = "the port is not in partition 0x0001; its P_Keys: 0xffff".to_string();
@@ -99,16 +98,16 @@ fn ports_of_a_partition() {
 
 #[test]
 fn a_region_keeps_what_it_needs_until_it_is_dropped() {
-    let context = Context::open(fake(), "fake_0").expect("the device");
-    assert_eq!(context.attributes().expect("attributes").max_qp_wr, 8192);
-    let pd = Pd::new(&context).expect("a domain");
-    let memory = Memory::new(4096).expect("memory");
-    let local = Mr::register(&pd, &memory, MrAccess::Local).expect("a region");
-    let remote = Mr::register(&pd, &memory, MrAccess::RemoteWrite).expect("a region");
+    let context = Context::open(fake(), "fake_0").unwrap();
+    assert_eq!(context.attributes().unwrap().max_qp_wr, 8192);
+    let pd = Pd::new(&context).unwrap();
+    let memory = Memory::new(4096).unwrap();
+    let local = Mr::register(&pd, &memory, MrAccess::Local).unwrap();
+    let remote = Mr::register(&pd, &memory, MrAccess::RemoteWrite).unwrap();
     assert_eq!((local.lkey(), local.rkey(), remote.rkey()), (7, 0, 8));
     assert_eq!((remote.address(), remote.len()), (memory.as_ptr().addr() as u64, memory.len()));
-    // The regions alone hold domain, device and memory now; freed in a wrong
-    // order the library would end the process.
+    // Only the regions now keep the protection domain, the context and the memory alive. The mock aborts if the verbs
+    // objects are freed in the wrong order.
     let kept = Arc::downgrade(&memory);
     drop((context, pd, memory, local));
     assert!(kept.upgrade().is_some());
@@ -118,29 +117,29 @@ fn a_region_keeps_what_it_needs_until_it_is_dropped() {
 
 #[test]
 fn a_registration_that_fails_tells_the_limit_on_locked_memory() {
-    let pd = Pd::new(&Context::open(fake(), "fake_0").expect("the device")).expect("a domain");
-    let memory = Memory::new(2 << 20).expect("memory");
-    let error = Mr::register(&pd, &memory, MrAccess::Local).err().expect("the library allows 1 MiB").to_string();
+    let pd = Pd::new(&Context::open(fake(), "fake_0").unwrap()).unwrap();
+    let memory = Memory::new(2 << 20).unwrap();
+    let error = Mr::register(&pd, &memory, MrAccess::Local).err().expect("the mock allows only 1 MiB").to_string();
     assert!(error.starts_with("registering memory: Cannot allocate memory (os error 12) (2097152 bytes"), "{error}");
 }
 
 #[test]
 fn dmabufs_are_registered_without_the_optional_flag_where_it_is_refused() {
-    let file = fs::File::open("/dev/null").expect("a descriptor");
+    let file = fs::File::open("/dev/null").unwrap();
     let register = |name: &str| {
-        let pd = Pd::new(&Context::open(fake(), name).expect("the device")).expect("a domain");
+        let pd = Pd::new(&Context::open(fake(), name).unwrap()).unwrap();
         Mr::register_dmabuf(&pd, file.as_fd(), 64, 4096, 1 << 20, MrAccess::RemoteWrite, Arc::new(()))
     };
-    let region = register("fake_0").expect("a region");
+    let region = register("fake_0").unwrap();
     assert_eq!((region.lkey(), region.rkey(), region.address(), region.len()), (64, 1 << 20, 1 << 20, 4096));
-    let error = register("fake_1").err().expect("this device has no dmabufs").to_string();
+    let error = register("fake_1").err().expect("fake_1 has no dmabuf support").to_string();
     assert!(error.contains("not supported"), "{error}");
 }
 
-/// What a GPU's driver would give.
+/// A mock range of GPU memory that exports a dmabuf.
 struct Exported;
 
-// SAFETY: no range: the made-up library reads and writes nothing.
+// SAFETY: the range is not real memory, but the mock library never accesses it.
 unsafe impl GpuRange for Exported {
     fn device_address(&self) -> u64 {
         3 << 20
@@ -163,13 +162,13 @@ unsafe impl GpuRange for Exported {
 #[test]
 fn a_gpus_memory_is_registered_under_its_own_address_as_far_as_it_goes() {
     let reached = |name: &str, dmabuf| {
-        let pd = Pd::new(&Context::open(fake(), name).expect("the device")).expect("a domain");
+        let pd = Pd::new(&Context::open(fake(), name).unwrap()).unwrap();
         let gpu: Arc<dyn GpuRange> = Arc::new(Exported);
-        reach(&pd, name, (&dmabuf, false), &gpu, MrAccess::RemoteWrite, 4096).expect("a way")
+        reach(&pd, name, (&dmabuf, false), &gpu, MrAccess::RemoteWrite, 4096).unwrap()
     };
     let by = reached("fake_0", DmabufSupport::Yes);
     assert_eq!((&by.way, by.region.address(), by.region.len()), (&GpuDirect::Dmabuf, 3 << 20, 5000));
-    // The library's keys are the offset and the address that it was given.
+    // The mock returns the dmabuf offset as the lkey and the iova as the rkey.
     assert_eq!((by.region.lkey(), by.region.rkey()), (8192, 3 << 20));
     let by = reached("fake_1", DmabufSupport::Yes);
     assert!(
@@ -177,20 +176,20 @@ fn a_gpus_memory_is_registered_under_its_own_address_as_far_as_it_goes() {
         "{}",
         by.way
     );
-    assert_eq!(by.region.len(), by.host.expect("host memory").len());
+    assert_eq!(by.region.len(), by.host.expect("a bounce buffer was allocated").len());
 }
 
 #[test]
 fn a_device_that_is_not_there_is_named() {
-    let error = Context::open(fake(), "mlx5_0").err().expect("opened a device that is not there");
+    let error = Context::open(fake(), "mlx5_0").err().expect("the mock has no device mlx5_0");
     let because = "there is no RDMA device mlx5_0".to_string();
     assert_eq!(error, Error::Unavailable { transport: "verbs", because });
 }
 
 #[test]
 fn the_systems_own_library_lists_devices_or_says_why_not() {
-    // Debian's libibverbs-dev, which these tests need, brings the library.
-    let lib = Lib::get().expect("libibverbs.so.1");
+    // These tests require libibverbs-dev, which also installs the shared library.
+    let lib = Lib::get().expect("libibverbs.so.1 is installed");
     match survey(lib, Path::new("/sys")) {
         Ok(found) => assert!(found.devices.iter().all(|device| !device.name.is_empty())),
         Err(error) => assert!(error.to_string().starts_with("verbs cannot be used: "), "{error}"),

@@ -1,6 +1,6 @@
-//! What goes wrong with the verbs transport, over the software HCA: devices and
-//! wires that fail, peers that break the protocol, strangers at the control
-//! channel. Each ends as designed, and the transport goes on.
+//! Fault injection for the verbs transport, mostly over the software HCA: device and link failures, protocol violations
+//! by peers, and invalid clients on the control channel. Each fault must be reported, and the transport must keep
+//! working.
 
 mod bootstrap;
 mod credits;

@@ -1,6 +1,5 @@
-//! What a post and a poll of the verbs transport cost on a connected pair:
-//! allocations and system calls, which are none, and under
-//! `scripts/verbs-instructions` the instructions.
+//! Measures the cost of a post and a poll on a connected pair of verbs transports. The tests check that there are no
+//! allocations and no system calls; `benches/verbs-instructions` counts instructions.
 
 mod quiet;
 mod rig;
@@ -11,9 +10,9 @@ use std::time::Instant;
 use quiet::{allocations, forbid_system_calls};
 use rig::{CASES, Case, Rig};
 
-/// Rounds before anything is counted: queues and vectors have their size then.
+/// Warm-up rounds before measuring, so that queues and vectors have reached their final capacity.
 const WARM: usize = 2000;
-/// Tells the ignored tests what to do.
+/// Environment variable that selects the case for the ignored helper tests.
 const ORDERS: &str = "DISTKV_TEST_HOT_PATH";
 
 #[test]
@@ -36,15 +35,14 @@ fn posts_and_polls_allocate_nothing() {
         println!("{:<24}{posts:>12}{polls:>12}", case.name());
         assert_eq!((posts, polls), (0, 0), "{}", case.name());
     }
-    // The counter counts.
+    // Check that the allocation counter works.
     let before = allocations();
     drop(std::hint::black_box(vec![0u8; 100]));
     assert_eq!(allocations(), before + 1);
 }
 
-/// The loop runs in a process of its own, in a thread that may make no system
-/// call: each is counted and not carried out. What remains is a transport's look
-/// at its sockets, once a millisecond.
+/// Runs the loop in a child process under a seccomp filter that counts and blocks system calls. The only calls allowed
+/// are each transport's `epoll` check of its sockets, once per millisecond.
 #[test]
 #[cfg(target_arch = "x86_64")]
 fn posts_and_polls_make_no_system_call() {
@@ -55,19 +53,19 @@ fn posts_and_polls_make_no_system_call() {
             .output()
             .unwrap();
         let said = String::from_utf8_lossy(&child.stdout).into_owned();
-        let line = said.lines().find(|line| line.contains("looks")).unwrap_or_else(|| panic!("{child:?}"));
+        let line = said.lines().find(|line| line.contains("epoll calls")).unwrap_or_else(|| panic!("{child:?}"));
         println!("{:<24}{line}", case.name());
         assert!(child.status.success(), "{child:?}");
         let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
         let [rounds, looks, others, milliseconds] = numbers[..] else { panic!("{line}") };
         assert_eq!((rounds, others), (20_000, 0), "{line}");
-        // Two transports.
+        // Each of the two transports may call `epoll` once per millisecond.
         assert!(looks <= 2 * (milliseconds + 1), "{line}");
     }
 }
 
 #[test]
-#[ignore = "a part of the test beside it"]
+#[ignore = "child process of posts_and_polls_make_no_system_call"]
 #[cfg(target_arch = "x86_64")]
 fn without_system_calls() {
     let Some(case) = ordered() else { return };
@@ -79,10 +77,9 @@ fn without_system_calls() {
     counts.report_and_exit(20_000, start.elapsed());
 }
 
-/// What scripts/verbs-instructions runs under callgrind, which counts within
-/// one of the functions of `rig` at a time.
+/// The workload that `benches/verbs-instructions` runs under callgrind, counting one `measured_*` function at a time.
 #[test]
-#[ignore = "run by scripts/verbs-instructions"]
+#[ignore = "run by benches/verbs-instructions"]
 fn instructions() {
     let Some(case) = ordered() else { return };
     let mut rig = Rig::new();

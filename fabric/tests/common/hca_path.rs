@@ -1,15 +1,15 @@
-//! Where the software HCA is.
+//! Locates the software HCA library.
 
-/// The path of the library, for `DISTKV_LIBIBVERBS` or `Lib::open`: Cargo builds
-/// examples along with tests and puts them next to each other.
+/// Returns the library path for `DISTKV_LIBIBVERBS` or `Lib::open`. The library is a Cargo example, so it is built into
+/// `examples/`, next to the `deps/` directory that holds the test binary.
 pub fn path() -> String {
-    let test = std::env::current_exe().expect("the test's own path");
-    let folder = test.parent().and_then(|deps| deps.parent()).expect("the test is in the target folder's deps");
+    let test = std::env::current_exe().expect("the test binary has a path");
+    let folder = test.parent().and_then(|deps| deps.parent()).expect("the test binary is in target/*/deps");
     let library = folder.join("examples/libsoftware_hca.so");
     assert!(
         library.exists(),
-        "{} is not there: cargo build -p distkv-fabric --example software_hca",
+        "{} is missing: run cargo build -p distkv-fabric --example software_hca",
         library.display()
     );
-    library.into_os_string().into_string().expect("a path in UTF-8")
+    library.into_os_string().into_string().expect("the library path is UTF-8")
 }

@@ -1,27 +1,26 @@
-//! A transport and what it has seen, driven by a test.
+//! A test harness that polls a transport and records its events.
 
 use std::time::{Duration, Instant};
 
 use distkv_fabric::{Access, Error, Event, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
 
-/// Makes a transport of the kind under test.
+/// Creates a transport of the kind under test.
 pub type Make = fn() -> Box<dyn Transport>;
 
-/// Where the suite runs on a slow machine (an emulator): how many times slower it is
-/// taken to be.
+/// Environment variable with a slowdown factor for slow machines, such as emulators.
 const SLOW: &str = "DISTKV_TEST_SLOW";
 
-/// 1, or what [`SLOW`] says.
+/// Returns the factor in [`SLOW`], or 1 if it is unset.
 pub fn slowness() -> u32 {
     std::env::var(SLOW).ok().and_then(|n| n.parse().ok()).unwrap_or(1).max(1)
 }
 
-/// How many rounds a test does that would do `most`.
+/// Scales an iteration count down by the slowdown factor, to a minimum of 10.
 pub fn rounds(most: usize) -> usize {
     (most / slowness() as usize).max(10)
 }
 
-/// An event, kept.
+/// An owned copy of an [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     Connected(PeerId),
@@ -36,7 +35,7 @@ pub struct Node<T: Transport + ?Sized = dyn Transport> {
     pub seen: Vec<Seen>,
 }
 
-/// How long a test goes on before it is given up as hung.
+/// [`drive`] treats a test as hung after this long.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 impl Node {
@@ -86,14 +85,14 @@ impl<T: Transport + ?Sized> Node<T> {
         self.seen.iter().filter_map(|s| if let Seen::Accepted(peer, _) = s { Some(*peer) } else { None }).collect()
     }
 
-    /// A region of `len` bytes.
+    /// Allocates and registers a region of `len` bytes.
     pub fn region(&mut self, len: usize, access: Access) -> (std::sync::Arc<Memory>, RegionId) {
         let memory = Memory::new(len).unwrap();
         let region = self.transport.register(&memory, access).unwrap();
         (memory, region)
     }
 
-    /// A region that peers may write, with its key.
+    /// Allocates and registers a region that peers may write to, and returns its remote key as well.
     pub fn target(&mut self, len: usize) -> (std::sync::Arc<Memory>, RegionId, RemoteKey) {
         let (memory, region) = self.region(len, Access::RemoteWrite);
         let key = self.transport.remote_key(region).unwrap();
@@ -101,7 +100,7 @@ impl<T: Transport + ?Sized> Node<T> {
     }
 }
 
-/// Polls the nodes in turn until `done`.
+/// Polls the nodes round-robin until `done` returns true. Panics after [`TIMEOUT`].
 pub fn drive<T: Transport + ?Sized, const N: usize>(
     mut nodes: [&mut Node<T>; N],
     mut done: impl FnMut(&mut [&mut Node<T>; N]) -> bool,
@@ -113,12 +112,12 @@ pub fn drive<T: Transport + ?Sized, const N: usize>(
         }
         if start.elapsed() > PATIENCE {
             let seen: Vec<_> = nodes.iter().map(|n| n.seen.iter().map(brief).collect::<Vec<_>>()).collect();
-            panic!("gave up; seen so far: {seen:?}");
+            panic!("timed out; events so far: {seen:?}");
         }
     }
 }
 
-/// An event without the bulk of its payload.
+/// Formats an event, showing only the length of a message's payload.
 fn brief(seen: &Seen) -> String {
     match seen {
         Seen::Message(peer, payload) => format!("Message({peer:?}, {} bytes)", payload.len()),
@@ -126,14 +125,14 @@ fn brief(seen: &Seen) -> String {
     }
 }
 
-/// Two connected nodes, and how each names the other.
+/// Returns two connected nodes `a` and `b`, then `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn pair(make: Make) -> (Node, Node, PeerId, PeerId) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     (a, b, to_b, to_a)
 }
 
-/// Connects `a` to `b`.
+/// Connects `a` to `b`. Returns `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn join<T: Transport + ?Sized>(a: &mut Node<T>, b: &mut Node<T>, hello: &[u8]) -> (PeerId, PeerId) {
     let (had, before) = (a.seen.len(), b.accepted().len());
     let to_b = a.transport.connect(&b.transport.address(), hello).unwrap();
@@ -142,12 +141,12 @@ pub fn join<T: Transport + ?Sized>(a: &mut Node<T>, b: &mut Node<T>, hello: &[u8
     (to_b, to_a)
 }
 
-/// A write of the first `len` bytes of `local` to the front of `remote`.
+/// Describes a write of the first `len` bytes of `local` to the start of `remote`.
 pub fn write(local: RegionId, len: u64, remote: &RemoteKey, notify: Option<u32>) -> Write<'_> {
     Write { local, local_offset: 0, len, remote, remote_offset: 0, notify: notify.map(Notify) }
 }
 
-/// Bytes that differ from place to place.
+/// Returns deterministic pseudorandom test data.
 pub fn pattern(len: usize, seed: usize) -> Vec<u8> {
     (0..len).map(|i| ((i + seed).wrapping_mul(2_654_435_761) >> 13) as u8).collect()
 }

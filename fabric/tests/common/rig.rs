@@ -1,4 +1,4 @@
-//! One end of a connection over the software HCA, with all it is made from.
+//! Test fixture for the raw verbs API of the software HCA: a queue pair and all the objects that it needs.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -11,24 +11,24 @@ use distkv_fabric::verbs::sys::*;
 
 use super::hca_path;
 
-/// Bytes of a slot of an end's memory; a receive takes one.
+/// Size in bytes of one receive buffer within an [`End`]'s memory.
 pub const SLOT: usize = 64;
-/// Bytes of an end's memory.
+/// Size in bytes of an [`End`]'s registered memory.
 pub const MEMORY: usize = 64 * SLOT;
 
-/// The library, opened once.
+/// Returns the software HCA library, loading it on first use.
 pub fn lib() -> &'static Lib {
     static LIB: OnceLock<Lib> = OnceLock::new();
     LIB.get_or_init(|| Lib::open(&hca_path::path()).unwrap())
 }
 
-/// Calls one of the library's knobs.
+/// Calls a fault injection function of the software HCA by its symbol name.
 pub fn knob(name: &str, arguments: (c_int, c_int)) {
-    // Else it would be closed again with all that it was told.
+    // Keep the library loaded. Otherwise dropping the handle below would unload it and lose the injected fault.
     lib();
-    // SAFETY: the library is open already, with nothing to initialise.
+    // SAFETY: the library is already loaded, so no initializer runs.
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
-    // SAFETY: knobs take one or two integers and return one.
+    // SAFETY: every fault injection function takes one or two integers and returns one.
     let answer = unsafe {
         let knob = library.get::<unsafe extern "C" fn(c_int, c_int) -> c_int>(name.as_bytes()).unwrap();
         knob(arguments.0, arguments.1)
@@ -36,38 +36,38 @@ pub fn knob(name: &str, arguments: (c_int, c_int)) {
     assert_eq!(answer, 0, "{name}");
 }
 
-/// How many objects there are.
+/// Returns the number of live verbs objects in the software HCA.
 pub fn living() -> u64 {
-    // SAFETY: as above.
+    // SAFETY: the software HCA has no load-time initializers of its own.
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
-    // SAFETY: the function's type.
+    // SAFETY: the signature matches `software_hca_living`.
     unsafe { library.get::<unsafe extern "C" fn() -> u64>(b"software_hca_living").unwrap()() }
 }
 
-/// Requests that were posted so far, and those of them that had to wait for a receive.
+/// Returns the number of send work requests posted so far, and how many of them stalled on RNR (no receive posted).
 pub fn requests() -> (u64, u64) {
     let mut counts = [0u64; 10];
-    // SAFETY: as above.
+    // SAFETY: the software HCA has no load-time initializers of its own.
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
-    // SAFETY: the function's type; it writes ten of these numbers.
+    // SAFETY: the signature matches `software_hca_counts`, which writes ten `u64` values.
     unsafe { library.get::<unsafe extern "C" fn(*mut u64)>(b"software_hca_counts").unwrap()(counts.as_mut_ptr()) };
     let [_, requests, .., waits] = counts;
     (requests, waits)
 }
 
-/// Tests share the devices: one at a time.
+/// Serializes the tests of one process, because they share the software HCA's devices.
 pub fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What an end is like.
+/// Parameters of an [`End`].
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub device: usize,
     pub depth: u32,
     pub cq: c_int,
-    /// Receives of a shared queue, or of its own.
+    /// Use a shared receive queue instead of the queue pair's own.
     pub shared: bool,
     pub receives: u32,
     pub memory_access: u32,
@@ -92,6 +92,7 @@ pub const SHAPE: Shape = Shape {
     psn: 7,
 };
 
+/// One end of a reliable connection.
 pub struct End {
     pub context: *mut ibv_context,
     pub pd: *mut ibv_pd,
@@ -105,13 +106,13 @@ pub struct End {
     pub shape: Shape,
 }
 
-/// A request to post.
+/// A send work request.
 #[derive(Clone, Copy)]
 pub struct Wr {
     pub id: u64,
     pub opcode: ibv_enum,
     pub flags: u32,
-    /// Where its bytes are in the end's memory.
+    /// Offset and length of the payload in the end's memory.
     pub from: (usize, u32),
     pub immediate: u32,
     pub to: (u64, u32),
@@ -148,13 +149,13 @@ impl Wr {
     }
 }
 
-/// Id and status of completions.
+/// Returns `(wr_id, status)` of each completion.
 pub fn ids(completions: &[ibv_wc]) -> Vec<(u64, u32)> {
     completions.iter().map(|wc| (wc.wr_id, wc.status)).collect()
 }
 
 pub fn open(device: usize) -> *mut ibv_context {
-    // SAFETY: the list is freed after use, its devices stay.
+    // SAFETY: the index is checked, and the list is freed only after use. Devices outlive the list.
     unsafe {
         let mut count = 0;
         let list = (lib().ibv_get_device_list)(&mut count);
@@ -169,7 +170,7 @@ pub fn open(device: usize) -> *mut ibv_context {
 impl End {
     pub fn new(shape: Shape) -> Self {
         let context = open(shape.device);
-        // SAFETY: each object is made of living ones.
+        // SAFETY: each object is created from live objects.
         unsafe {
             let pd = (lib().ibv_alloc_pd)(context);
             let channel = (lib().ibv_create_comp_channel)(context);
@@ -191,7 +192,7 @@ impl End {
         }
     }
 
-    /// One more queue pair, to be destroyed by who asked for it.
+    /// Creates another queue pair on the same PD, CQs and SRQ. The caller must destroy it.
     pub fn another_qp(&self) -> *mut ibv_qp {
         let cap = ibv_qp_cap {
             max_send_wr: self.shape.depth,
@@ -203,27 +204,27 @@ impl End {
         let (send_cq, recv_cq, srq) = (self.send_cq, self.recv_cq, self.srq);
         let qp_context = ptr::null_mut();
         let mut init = ibv_qp_init_attr { qp_context, send_cq, recv_cq, srq, cap, qp_type: IBV_QPT_RC, sq_sig_all: 0 };
-        // SAFETY: all parts are alive.
+        // SAFETY: the PD, the CQs and the SRQ live as long as `self`.
         let qp = unsafe { (lib().ibv_create_qp)(self.pd, &mut init) };
         assert!(!qp.is_null());
-        assert_eq!(init.cap.max_send_wr, self.shape.depth, "exactly what was asked for");
+        assert_eq!(init.cap.max_send_wr, self.shape.depth, "the send queue has exactly the requested depth");
         qp
     }
 
     pub fn number(&self) -> u32 {
-        // SAFETY: alive.
+        // SAFETY: the queue pair is alive.
         unsafe { (*self.qp).qp_num }
     }
 
     pub fn state(&self) -> u32 {
         let (mut attr, mut init) = (ibv_qp_attr::default(), MaybeUninit::uninit());
-        // SAFETY: alive; both can be written.
+        // SAFETY: the queue pair is alive, and both outputs are writable.
         unsafe { assert_eq!((lib().ibv_query_qp)(self.qp, &mut attr, IBV_QP_STATE, init.as_mut_ptr()), 0) };
         attr.qp_state
     }
 
     pub fn modify(&self, qp: *mut ibv_qp, mut attr: ibv_qp_attr, mask: c_int) -> c_int {
-        // SAFETY: alive.
+        // SAFETY: callers pass a live queue pair.
         unsafe { (lib().ibv_modify_qp)(qp, &mut attr, mask) }
     }
 
@@ -233,7 +234,7 @@ impl End {
         self.modify(qp, attr, IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS)
     }
 
-    /// Ready to receive from a peer's queue pair.
+    /// Moves `qp` to RTR (ready to receive), connected to the peer's queue pair `number`.
     pub fn to_rtr(&self, qp: *mut ibv_qp, peer: &Shape, number: u32) -> c_int {
         let dgid = gid(peer.device);
         let grh = ibv_global_route { dgid, hop_limit: 64, ..Default::default() };
@@ -283,35 +284,35 @@ impl End {
         assert_eq!(self.modify(self.qp, attr, IBV_QP_STATE), 0);
     }
 
-    /// Address of a byte of its memory.
+    /// Returns the address of the byte at `offset` in the registered memory.
     pub fn at(&self, offset: usize) -> u64 {
         self.memory.addr() as u64 + offset as u64
     }
 
     pub fn rkey(&self) -> u32 {
-        // SAFETY: alive.
+        // SAFETY: the memory region lives as long as `self`.
         unsafe { (*self.mr).rkey }
     }
 
     pub fn fill(&self, offset: usize, bytes: &[u8]) {
         assert!(offset + bytes.len() <= MEMORY);
-        // SAFETY: in range.
+        // SAFETY: the range was checked above.
         unsafe { ptr::copy(bytes.as_ptr(), self.memory.add(offset), bytes.len()) };
     }
 
     pub fn read(&self, offset: usize, len: usize) -> Vec<u8> {
         assert!(offset + len <= MEMORY);
-        // SAFETY: in range.
+        // SAFETY: the range was checked above.
         unsafe { std::slice::from_raw_parts(self.memory.add(offset), len) }.to_vec()
     }
 
-    /// Posts a chain with one call: an errno, and how many were posted.
+    /// Posts a list of work requests in one call. An error holds the errno and the number that were posted.
     pub fn post(&self, wrs: &[Wr]) -> Result<(), (c_int, usize)> {
         self.post_to(self.qp, wrs)
     }
 
     pub fn post_to(&self, qp: *mut ibv_qp, wrs: &[Wr]) -> Result<(), (c_int, usize)> {
-        // SAFETY: alive.
+        // SAFETY: the memory region lives as long as `self`.
         let lkey = unsafe { (*self.mr).lkey };
         let run = |wr: &Wr| ibv_sge { addr: self.at(wr.from.0), length: wr.from.1, lkey: wr.lkey.unwrap_or(lkey) };
         let mut runs: Vec<ibv_sge> = wrs.iter().map(run).collect();
@@ -334,29 +335,29 @@ impl End {
         let mut requests: Vec<ibv_send_wr> = wrs.iter().enumerate().map(request).collect();
         let (first, len) = (requests.as_mut_ptr(), requests.len());
         for i in 1..len {
-            // SAFETY: both are in the vector.
+            // SAFETY: both indices are within the vector.
             unsafe { (*first.add(i - 1)).next = first.add(i) };
         }
         let mut bad = ptr::null_mut();
-        // SAFETY: alive for the call.
+        // SAFETY: the queue pair and the requests outlive the call.
         match unsafe { post_send(qp, first, &mut bad) } {
             0 => Ok(()),
             errno => Err((errno, (bad.addr() - first.addr()) / size_of::<ibv_send_wr>())),
         }
     }
 
-    /// Posts receives of a slot each: its number is the id.
+    /// Posts one receive per slot, with the slot index as its `wr_id`. Returns 0 or an errno.
     pub fn receive(&self, slots: impl IntoIterator<Item = usize>) -> c_int {
         self.receive_of(slots, SLOT as u32)
     }
 
     pub fn receive_of(&self, slots: impl IntoIterator<Item = usize>, length: u32) -> c_int {
         for slot in slots {
-            // SAFETY: alive.
+            // SAFETY: the memory region lives as long as `self`.
             let mut run = ibv_sge { addr: self.at(slot * SLOT), length, lkey: unsafe { (*self.mr).lkey } };
             let mut wr = ibv_recv_wr { wr_id: slot as u64, next: ptr::null_mut(), sg_list: &mut run, num_sge: 1 };
             let mut bad = ptr::null_mut();
-            // SAFETY: alive for the call.
+            // SAFETY: the queue and the request outlive the call.
             let errno = unsafe {
                 match self.srq.is_null() {
                     true => post_recv(self.qp, &mut wr, &mut bad),
@@ -373,24 +374,24 @@ impl End {
 
     pub fn poll(&self, cq: *mut ibv_cq, most: usize) -> Vec<ibv_wc> {
         let mut into = vec![ibv_wc::default(); most];
-        // SAFETY: alive, with so much room.
+        // SAFETY: the CQ is alive, and `into` has `max` entries.
         let got = unsafe { poll_cq(cq, most as c_int, into.as_mut_ptr()) };
         into.truncate(usize::try_from(got).unwrap());
         into
     }
 
-    /// Waits for so many completions.
+    /// Polls until `count` completions have arrived.
     pub fn take(&self, cq: *mut ibv_cq, count: usize) -> Vec<ibv_wc> {
         let start = Instant::now();
         let mut taken = Vec::new();
         while taken.len() < count {
             taken.extend(self.poll(cq, count - taken.len()));
-            assert!(start.elapsed() < Duration::from_secs(10), "only {:?} came", ids(&taken));
+            assert!(start.elapsed() < Duration::from_secs(10), "timed out; completions so far: {:?}", ids(&taken));
         }
         taken
     }
 
-    /// Id and status of sends, when so many have come.
+    /// Waits for `count` send completions and returns their `(wr_id, status)`.
     pub fn sent(&self, count: usize) -> Vec<(u64, u32)> {
         ids(&self.take(self.send_cq, count))
     }
@@ -400,24 +401,24 @@ impl End {
     }
 
     pub fn arm(&self, cq: *mut ibv_cq) {
-        // SAFETY: alive.
+        // SAFETY: callers pass a live CQ.
         assert_eq!(unsafe { req_notify_cq(cq, false) }, 0);
     }
 
-    /// Takes completion events without waiting and acknowledges them.
+    /// Reads and acknowledges the pending completion events without blocking.
     pub fn events(&self) -> Vec<*mut ibv_cq> {
         let mut taken = Vec::new();
         let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
-        // SAFETY: alive.
+        // SAFETY: the completion channel lives as long as `self`.
         while unsafe { (lib().ibv_get_cq_event)(self.channel, &mut cq, &mut context) } == 0 {
-            // SAFETY: alive.
+            // SAFETY: a CQ stays alive while it has unacknowledged events.
             unsafe { (lib().ibv_ack_cq_events)(cq, 1) };
             taken.push(cq);
         }
         taken
     }
 
-    /// Takes asynchronous events without waiting and acknowledges them.
+    /// Reads and acknowledges the pending asynchronous events without blocking.
     pub fn incidents(&self) -> Vec<u32> {
         incidents(self.context)
     }
@@ -426,9 +427,9 @@ impl End {
 pub fn incidents(context: *mut ibv_context) -> Vec<u32> {
     let mut taken = Vec::new();
     let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
-    // SAFETY: open.
+    // SAFETY: callers pass an open context.
     while unsafe { (lib().ibv_get_async_event)(context, &mut event) } == 0 {
-        // SAFETY: as it was taken.
+        // SAFETY: `event` was just returned by `ibv_get_async_event`.
         unsafe { (lib().ibv_ack_async_event)(&mut event) };
         taken.push(event.event_type);
     }
@@ -438,7 +439,7 @@ pub fn incidents(context: *mut ibv_context) -> Vec<u32> {
 pub fn gid(device: usize) -> ibv_gid {
     let context = open(device);
     let mut gid = ibv_gid::default();
-    // SAFETY: open.
+    // SAFETY: the context was just opened.
     unsafe {
         assert_eq!((lib().ibv_query_gid)(context, 1, 0, &mut gid), 0);
         assert_eq!((lib().ibv_close_device)(context), 0);
@@ -451,7 +452,7 @@ impl Drop for End {
         if std::thread::panicking() {
             return;
         }
-        // SAFETY: in the order that frees users first; nothing is used after.
+        // SAFETY: each object is destroyed before the objects that it depends on, and none is used afterwards.
         let answers = unsafe {
             [
                 if self.qp.is_null() { 0 } else { (lib().ibv_destroy_qp)(self.qp) },
@@ -465,12 +466,12 @@ impl Drop for End {
             ]
         };
         assert_eq!(answers, [0; 8]);
-        // SAFETY: made by `new`; no region has it any more.
+        // SAFETY: `new` allocated this box, and its memory region has been deregistered.
         drop(unsafe { Box::from_raw(self.memory.cast::<[u8; MEMORY]>()) });
     }
 }
 
-/// Two ends, connected.
+/// Returns two connected ends.
 pub fn pair(a: Shape, b: Shape) -> (End, End) {
     let (a, b) = (End::new(a), End::new(b));
     a.connect(a.qp, &b.shape, b.number());

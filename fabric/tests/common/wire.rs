@@ -1,22 +1,21 @@
-//! Whoever sits in the middle of the wire.
+//! A man-in-the-middle TCP proxy for handshake and tampering tests.
 
 use std::io::{ErrorKind, Read, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use distkv_fabric::Address;
 
-/// Whoever sits in the middle of the wire: hands on what it hears, keeps it,
-/// and turns one bit of it.
+/// Forwards one connection, records its traffic, and can flip one bit. Side 0 is the client; side 1 is the server.
 pub struct Wire {
     listener: TcpListener,
-    /// `scheme://host:port`.
+    /// The server's address, as `scheme://host:port`.
     to: String,
     ends: Option<[TcpStream; 2]>,
-    /// What each side has said, the one that connects first.
+    /// The bytes that each side has sent.
     pub heard: [Vec<u8>; 2],
-    /// Turn the lowest bit of that byte of that side.
+    /// `(side, offset)` of the byte whose lowest bit is flipped in transit.
     pub turn: Option<(usize, usize)>,
-    /// Bytes handed on in one go.
+    /// Maximum bytes forwarded per direction in one call of `forward`.
     pub piece: usize,
 }
 

@@ -1,5 +1,4 @@
-//! The host that strangers knock at, and a member of its cluster that speaks to
-//! it byte by byte.
+//! Fixtures for handshake tests: a listening TCP transport, and a cluster member that the test drives by hand.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -9,15 +8,15 @@ use distkv_fabric::secure::{Bootstrap, Greeting, Heard, Kind, Purpose, Sealer, S
 use distkv_fabric::tcp::{TcpConfig, TcpTransport, handshake};
 use distkv_fabric::{Error, Event, PeerId, Stats, Transport, frame};
 
-/// A tcp transport and what became of its connections.
+/// A listening TCP transport and a summary of its events.
 pub struct Host {
     pub transport: TcpTransport,
     pub accepted: usize,
     pub messages: usize,
     pub closed: Vec<Error>,
-    /// Who was accepted last.
+    /// The most recently accepted peer.
     pub peer: Option<PeerId>,
-    /// Its secret, if it has one.
+    /// The cluster key, if the transport is encrypted.
     pub sealed: Option<Secret>,
 }
 
@@ -51,7 +50,7 @@ impl Host {
             .unwrap();
     }
 
-    /// Polls, asleep in between, until the counts say so.
+    /// Polls, sleeping in between, until `done` returns true.
     pub fn until(&mut self, done: impl Fn(&Self, Stats) -> bool) {
         while !done(self, self.transport.stats()) {
             self.poll();
@@ -59,7 +58,7 @@ impl Host {
         }
     }
 
-    /// It still serves a peer.
+    /// Checks that the transport still accepts a valid peer and receives its message.
     pub fn is_well(&mut self) {
         let messages = self.messages;
         let words = [&frame::message_header(2)[..], b"hi"].concat();
@@ -81,12 +80,12 @@ impl Host {
         self.until_gone(peer);
     }
 
-    /// Says something to the peer that was accepted last.
+    /// Sends a message to the most recently accepted peer.
     pub fn answer(&mut self, words: &[u8]) {
-        self.transport.send(self.peer.expect("a peer"), words).unwrap();
+        self.transport.send(self.peer.expect("a peer has been accepted"), words).unwrap();
     }
 
-    /// `peer` hangs up; an accepted connection ends as closed.
+    /// Closes `peer` and checks that the transport reports `PeerGone`.
     pub fn until_gone(&mut self, peer: TcpStream) {
         let closed = self.closed.len();
         drop(peer);
@@ -95,22 +94,22 @@ impl Host {
     }
 }
 
-/// Reads to the end that the transport makes.
+/// Blocks until the transport has closed the connection.
 pub fn hung_up(mut stream: TcpStream) {
-    // A reset is an end too: it has not read all that we sent.
+    // Ignore errors: the connection is reset if the transport closes it with unread data.
     let _ = stream.read_to_end(&mut Vec::new());
 }
 
-/// A member of the cluster, made by hand.
+/// A cluster member that uses a raw socket, so that tests can send arbitrary encrypted records.
 pub struct Member {
     pub stream: TcpStream,
     pub sealer: Sealer,
 }
 
 impl Member {
-    /// Through the bootstrap, while the host polls.
+    /// Connects and completes the handshake, polling the host meanwhile.
     pub fn join(host: &mut Host) -> Self {
-        let secret = host.sealed.clone().expect("a sealed host");
+        let secret = host.sealed.clone().expect("the host has a cluster key");
         let mut stream = host.knock();
         stream.set_nonblocking(true).unwrap();
         let greeting = Greeting { incarnation: 1, hello: b"me".to_vec() };
@@ -123,10 +122,10 @@ impl Member {
                 bootstrap.sent(sent);
             }
             host.poll();
-            // No byte too many: what follows are records.
+            // Read one byte at a time, so as not to consume the records that follow the handshake.
             let mut byte = [0];
             match stream.read(&mut byte) {
-                Ok(0) => panic!("the host hung up"),
+                Ok(0) => panic!("the host closed the connection during the handshake"),
                 Ok(_) => {
                     let (taken, heard) = bootstrap.feed(&byte).unwrap();
                     assert_eq!(taken, 1);
@@ -144,7 +143,7 @@ impl Member {
         Self { stream, sealer }
     }
 
-    /// A record.
+    /// Encrypts `content` and sends it as one record.
     pub fn says(&mut self, kind: Kind, content: &[u8]) {
         let mut record = Vec::new();
         self.sealer.seal(kind, &[content], &mut record).unwrap();

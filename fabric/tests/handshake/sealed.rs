@@ -1,5 +1,4 @@
-//! Strangers at a sealed transport: without the key, with what they recorded,
-//! in the middle of the wire.
+//! Attacks on the encrypted TCP transport: wrong cluster keys, replayed traffic and tampering in transit.
 
 use std::io::{Read, Write as _};
 use std::sync::Arc;
@@ -22,13 +21,13 @@ fn sealed() -> TcpConfig {
     TcpConfig::new(Security::Sealed(secret()))
 }
 
-/// A transport that connects, with what it sees.
+/// Creates a client transport.
 fn node(security: Security) -> Node {
     let transport = TcpTransport::bind(([127, 0, 0, 1], 0).into(), TcpConfig::new(security)).unwrap();
     Node { transport: Box::new(transport), seen: Vec::new() }
 }
 
-/// Polls both, asleep in between, until it is done.
+/// Polls both sides, sleeping in between, until `done` returns true.
 fn until(host: &mut Host, node: &mut Node, mut done: impl FnMut(&Host, &Node) -> bool) {
     while !done(host, node) {
         host.poll();
@@ -37,12 +36,12 @@ fn until(host: &mut Host, node: &mut Node, mut done: impl FnMut(&Host, &Node) ->
     }
 }
 
-/// What a node's connection ended with.
+/// Returns the reason why the node's first closed connection was closed.
 fn ended(node: &Node) -> Option<Error> {
     node.closed().first().map(|(_, reason)| reason.clone())
 }
 
-/// A node and the host, joined over the wire.
+/// Connects a new node to the host through the proxy.
 fn joined(host: &mut Host, wire: &mut Wire) -> (Node, PeerId) {
     let mut node = node(Security::Sealed(secret()));
     let peer = node.transport.connect(&wire.address(), b"hello").unwrap();
@@ -70,8 +69,8 @@ fn a_foreign_protocol_is_turned_away_unanswered() {
         drop(host.knock());
     }
     host.until(|_, stats| stats.half_open_dropped == 24);
-    assert_eq!(host.transport.stats().protocol_errors, 4, "a port scanner breaks no protocol");
-    assert_eq!((host.accepted, host.closed.len()), (0, 0), "the owner hears nothing of strangers");
+    assert_eq!(host.transport.stats().protocol_errors, 4, "closing without sending is not a protocol error");
+    assert_eq!((host.accepted, host.closed.len()), (0, 0), "failed handshakes produce no events");
     host.is_well();
 }
 
@@ -85,7 +84,7 @@ fn a_node_without_the_key_is_turned_away_unanswered() {
         wire.hand_on();
         ended(node).is_some()
     });
-    assert_eq!(wire.heard[1], b"", "whoever has no key is told nothing");
+    assert_eq!(wire.heard[1], b"", "a client with the wrong key gets no reply");
     let told = stranger.closed();
     assert!(
         matches!(&told[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("another cluster key"))
@@ -131,11 +130,11 @@ fn what_was_recorded_is_worth_nothing_again() {
         host.until(|_, stats| stats.tampered == i + 1);
         let mut answer = Vec::new();
         let _ = again.read_to_end(&mut answer);
-        assert!(answer.is_empty() || answer.len() == 60, "one handshake message at most");
+        assert!(answer.is_empty() || answer.len() == 60, "a replay gets at most one handshake message");
     }
     assert_eq!((host.accepted, host.messages, host.closed.len()), (1, 1, 0));
     assert_eq!(host.transport.stats().protocol_errors, 3);
-    // The true one goes on.
+    // The original connection is unaffected.
     node.transport.send(peer, b"twice").unwrap();
     until(&mut host, &mut node, |host, _| {
         wire.hand_on();
@@ -144,8 +143,8 @@ fn what_was_recorded_is_worth_nothing_again() {
     host.is_well();
 }
 
-/// A bit turned anywhere in a record, on either way, ends the connection before
-/// anything of the record counts.
+/// A flipped bit anywhere in a record, in either direction, closes the connection before any of the record's content is
+/// delivered.
 #[test]
 fn a_tampered_record_closes_the_connection() {
     const MESSAGE: usize = 4 + 16 + 5 + 16;
@@ -155,7 +154,7 @@ fn a_tampered_record_closes_the_connection() {
             let mut wire = Wire::to(&host.transport.address());
             let (mut node, peer) = joined(&mut host, &mut wire);
             wire.turn = Some((side, wire.heard[side].len() + at));
-            // A record that seems longer for the turned bit is completed.
+            // Send extra records, so that the read completes even if the flipped bit increases the length field.
             for _ in 0..3 {
                 match side {
                     0 => node.transport.send(peer, b"bytes").unwrap(),
@@ -170,7 +169,7 @@ fn a_tampered_record_closes_the_connection() {
                 host.poll();
                 node.poll();
             }
-            assert_eq!((host.messages, node.messages_len()), (0, 0), "byte {at} of {side}");
+            assert_eq!((host.messages, node.messages_len()), (0, 0), "byte {at} from side {side}");
             let mut reasons = [host.closed[0].clone(), node.closed()[0].1.clone()];
             reasons.rotate_left(side);
             assert_eq!(reasons, [Error::Refused(Refused::Tampered), Error::PeerGone]);
@@ -191,7 +190,7 @@ fn a_tampered_write_does_not_land() {
     let source = Memory::new(1 << 20).unwrap();
     source.write(0, &[7; 1 << 20]).unwrap();
     let local = node.transport.register(&source, Access::LocalOnly).unwrap();
-    // In the middle of the fourth of the records it is cut into.
+    // The write is split into records; corrupt the middle of the fourth.
     wire.turn = Some((0, wire.heard[0].len() + (224 << 10)));
     let write =
         distkv_fabric::Write { local, local_offset: 0, len: 1 << 20, remote: &key, remote_offset: 0, notify: None };
@@ -204,8 +203,8 @@ fn a_tampered_write_does_not_land() {
     let mut landed = vec![0; 1 << 20];
     landing.read(0, &mut landed).unwrap();
     let whole = landed.iter().position(|byte| *byte == 0).unwrap();
-    assert!((190 << 10..224 << 10).contains(&whole), "what came before has landed: {whole}");
-    assert!(landed[whole..].iter().all(|byte| *byte == 0), "nothing of a record that does not open");
+    assert!((190 << 10..224 << 10).contains(&whole), "only the earlier records are applied: {whole} bytes");
+    assert!(landed[whole..].iter().all(|byte| *byte == 0), "the corrupted record is not applied");
 }
 
 #[test]
@@ -227,7 +226,7 @@ fn a_sealed_connection_may_come_byte_by_byte() {
 fn half_open_handshakes_are_bounded_in_number_and_time() {
     let config = TcpConfig { max_half_open: 4, handshake_timeout: Duration::from_secs(1), ..sealed() };
     let mut host = Host::new(config);
-    // Each as far as a recorded first message gets it: it has its answer.
+    // Each client replays a valid first handshake message, which earns a reply but cannot complete the handshake.
     let first = Session::connect(&secret(), Purpose::Tcp).unwrap();
     let crowd: Vec<_> = (0..20)
         .map(|_| {
@@ -238,13 +237,13 @@ fn half_open_handshakes_are_bounded_in_number_and_time() {
         .collect();
     host.until(|_, stats| stats.half_open_dropped >= 16);
     host.is_well();
-    assert_eq!(host.accepted, 1, "none of them is a peer");
+    assert_eq!(host.accepted, 1, "only the valid peer was accepted");
     host.until(|_, stats| stats.half_open_dropped == 20);
     assert!(host.transport.stats().timeouts > 0);
     crowd.into_iter().for_each(hung_up);
 }
 
-/// A member of the cluster that does not keep to the protocol.
+/// A peer that has the cluster key sends invalid records.
 #[test]
 fn a_member_that_breaks_the_protocol_loses_its_connection() {
     let mut host = Host::new(sealed());
@@ -266,7 +265,7 @@ fn a_member_that_breaks_the_protocol_loses_its_connection() {
     host.is_well();
 }
 
-/// Counts what is logged.
+/// A subscriber that counts log events.
 struct Counter(Arc<AtomicUsize>);
 
 impl tracing::Subscriber for Counter {

@@ -1,4 +1,4 @@
-//! `ofi::sys` against libfabric's headers.
+//! Checks `ofi::sys` against the libfabric headers.
 
 use distkv_fabric::ofi::sys::*;
 
@@ -88,6 +88,6 @@ fn constant_values() -> Vec<(&'static str, u64)> {
 #[test]
 fn structs_and_constants_are_those_of_the_headers() {
     let claims = claims(structs(), constant_values());
-    assert!(claims.len() > 250, "only {} claims: the lists have shrunk", claims.len());
+    assert!(claims.len() > 250, "only {} checks: entries are missing from the lists", claims.len());
     assert_eq!(differences(&claims), Vec::<String>::new());
 }

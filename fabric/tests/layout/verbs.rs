@@ -1,4 +1,4 @@
-//! `verbs::sys` against rdma-core's headers.
+//! Checks `verbs::sys` against the rdma-core headers.
 
 use std::mem::offset_of;
 
@@ -6,7 +6,7 @@ use distkv_fabric::verbs::sys::*;
 
 use super::{Layout, claims, differences};
 
-/// Members of the unions in a send request: the path here and the one in C.
+/// Pairs the Rust offset of each union member of `ibv_send_wr` with its member designator in C.
 macro_rules! paths {
     ($($a:ident $(. $b:ident)* = $path:literal),* $(,)?) => {
         vec![$((offset_of!(ibv_send_wr, $a $(. $b)*), $path)),*]
@@ -250,6 +250,6 @@ fn structs_and_constants_are_those_of_the_headers() {
     for (offset, path) in union_members() {
         claims.push((format!("offsetof(struct ibv_send_wr, {path})"), offset as u64));
     }
-    assert!(claims.len() > 600, "only {} claims: the lists have shrunk", claims.len());
+    assert!(claims.len() > 600, "only {} checks: entries are missing from the lists", claims.len());
     assert_eq!(differences(&claims), Vec::<String>::new());
 }

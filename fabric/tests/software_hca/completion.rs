@@ -20,7 +20,7 @@ unsafe extern "C" fn ibv_create_comp_channel(context: *mut ibv_context) -> *mut 
     let Some(events) = mailbox::Mailbox::new() else { return ptr::null_mut() };
     let fd = events.fd();
     let made = hca.channels.insert(|number| {
-        // The count of its users is the library's own; here it is the number.
+        // `refcnt` is private to libibverbs, so this library stores the channel's handle in it.
         let raw = Box::into_raw(Box::new(ibv_comp_channel { context, fd, refcnt: number as c_int }));
         Channel { raw, events, users: 0 }
     });
@@ -31,7 +31,7 @@ unsafe extern "C" fn ibv_create_comp_channel(context: *mut ibv_context) -> *mut 
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_destroy_comp_channel(channel: *mut ibv_comp_channel) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `channel`.
     let (context, number) = unsafe { ((*channel).context, (*channel).refcnt as u32) };
     let mut hca = lock();
     match hca.channels.get(number) {
@@ -41,7 +41,7 @@ unsafe extern "C" fn ibv_destroy_comp_channel(channel: *mut ibv_comp_channel) ->
     }
     hca.channels.remove(number);
     hca.count(context, -1);
-    // SAFETY: made by `ibv_create_comp_channel`.
+    // SAFETY: `ibv_create_comp_channel` allocated this box.
     drop(unsafe { Box::from_raw(channel) });
     0
 }
@@ -59,7 +59,7 @@ unsafe extern "C" fn ibv_create_cq(
     {
         return refuse(libc::EINVAL);
     }
-    // SAFETY: alive if there is one.
+    // SAFETY: the caller passes a null or live `channel`.
     let number = (!channel.is_null()).then(|| unsafe { (*channel).refcnt as u32 });
     if number.is_some_and(|number| hca.channels.get(number).is_none()) {
         return refuse(libc::EINVAL);
@@ -98,7 +98,7 @@ unsafe extern "C" fn ibv_create_cq(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_destroy_cq(cq: *mut ibv_cq) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `cq`.
     let (context, number) = unsafe { ((*cq).context, (*cq).handle) };
     let mut hca = lock();
     let channel = match hca.cqs.get_mut(number) {
@@ -118,14 +118,14 @@ unsafe extern "C" fn ibv_destroy_cq(cq: *mut ibv_cq) -> c_int {
     let mut hca = until_settled(hca, settled);
     hca.cqs.remove(number);
     hca.count(context, -1);
-    // SAFETY: made by `ibv_create_cq`.
+    // SAFETY: `ibv_create_cq` allocated this box.
     drop(unsafe { Box::from_raw(cq) });
     0
 }
 
-/// Of a completion queue's event.
+/// Returns the completion queue that a CQ event refers to.
 fn cq_of(event: &ibv_async_event) -> *mut ibv_cq {
-    // SAFETY: every pattern of bits is a pointer; it is only compared.
+    // SAFETY: any bit pattern is a valid raw pointer, and it is only compared.
     unsafe { event.element.cq }
 }
 
@@ -135,7 +135,7 @@ unsafe extern "C" fn ibv_get_cq_event(
     cq: *mut *mut ibv_cq,
     cq_context: *mut *mut c_void,
 ) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `channel`.
     let (fd, number) = unsafe { ((*channel).fd, (*channel).refcnt as u32) };
     let taken = mailbox::next(fd, |hca| {
         let event = hca.channels.get_mut(number)?.events.pop()?;
@@ -144,7 +144,7 @@ unsafe extern "C" fn ibv_get_cq_event(
         Some(cq.raw)
     });
     let Some(taken) = taken else { return -1 };
-    // SAFETY: the caller's; the queue is alive until the event is acknowledged.
+    // SAFETY: the caller passes writable output pointers. The CQ stays alive until the event is acknowledged.
     unsafe {
         *cq = taken;
         *cq_context = (*taken).cq_context;
@@ -154,17 +154,17 @@ unsafe extern "C" fn ibv_get_cq_event(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_ack_cq_events(cq: *mut ibv_cq, count: c_uint) {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `cq`.
     let number = unsafe { (*cq).handle };
     if let Some(cq) = lock().cqs.get_mut(number) {
         cq.told.acknowledged += count;
-        assert!(cq.told.acknowledged <= cq.told.taken, "software HCA: more completion events acknowledged than taken");
+        assert!(cq.told.acknowledged <= cq.told.taken, "software HCA: more CQ events acknowledged than were read");
     }
     ACKNOWLEDGED.notify_all();
 }
 
 pub unsafe extern "C" fn poll(cq: *mut ibv_cq, room: c_int, into: *mut ibv_wc) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `cq`.
     let number = unsafe { (*cq).handle };
     let mut guard = lock();
     let hca = &mut *guard;
@@ -173,7 +173,7 @@ pub unsafe extern "C" fn poll(cq: *mut ibv_cq, room: c_int, into: *mut ibv_wc) -
     while taken < room
         && let Some(completion) = cq.queue.pop_front()
     {
-        // SAFETY: the caller has room for so many.
+        // SAFETY: the caller provides space for `capacity` entries, and `taken < capacity`.
         unsafe { into.add(taken as usize).write(completion.wc) };
         taken += 1;
         let qp = hca.qps.get_mut(completion.wc.qp_num);
@@ -192,7 +192,7 @@ pub unsafe extern "C" fn poll(cq: *mut ibv_cq, room: c_int, into: *mut ibv_wc) -
     hca.counts.empty_polls += u64::from(taken == 0);
     hca.counts.completions += taken as u64;
     if taken == 0 && !hca.runnable.is_empty() {
-        // Whoever spins here must not keep the thread from its turn.
+        // Yield, so that a caller that busy-polls does not starve the background thread.
         drop(guard);
         std::thread::yield_now();
     }
@@ -200,12 +200,12 @@ pub unsafe extern "C" fn poll(cq: *mut ibv_cq, room: c_int, into: *mut ibv_wc) -
 }
 
 pub unsafe extern "C" fn arm(cq: *mut ibv_cq, solicited_only: c_int) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `cq`.
     let number = unsafe { (*cq).handle };
     let mut hca = lock();
     hca.counts.arms += 1;
     let Some(cq) = hca.cqs.get_mut(number) else { return libc::EINVAL };
-    // Of two the one that tells of more counts.
+    // A request for any completion takes precedence over a request for solicited ones.
     if solicited_only == 0 {
         cq.armed = Some(Arm::Any);
     } else {
@@ -215,13 +215,13 @@ pub unsafe extern "C" fn arm(cq: *mut ibv_cq, solicited_only: c_int) -> c_int {
 }
 
 impl Hca {
-    /// Something is done.
+    /// Adds a completion to a CQ and raises a completion event if the CQ is armed for it. A full CQ overruns.
     pub fn complete(&mut self, cq: u32, completion: Completion, solicited: bool) {
         let Some(queue) = self.cqs.get_mut(cq) else { return };
         if queue.queue.len() == queue.depth {
             if !std::mem::replace(&mut queue.overrun, true) {
                 let raw = queue.raw;
-                // SAFETY: alive: it is in the table.
+                // SAFETY: the object is in the table, so it has not been destroyed.
                 let context = unsafe { (*raw).context };
                 self.tell(context, IBV_EVENT_CQ_ERR, ibv_async_element { cq: raw });
             }
@@ -238,7 +238,7 @@ impl Hca {
         }
     }
 
-    /// Takes the completions of a queue pair out of a queue.
+    /// Removes the unpolled completions of a queue pair from a CQ.
     pub fn purge(&mut self, cq: u32, qp: u32) {
         let Some(queue) = self.cqs.get_mut(cq) else { return };
         let srqs = &mut self.srqs;
@@ -253,17 +253,17 @@ impl Hca {
         });
     }
 
-    /// Drops the events of an object that nobody has taken.
+    /// Discards the unread asynchronous events of a context that satisfy `matches`.
     pub fn forget_events(&mut self, context: *mut ibv_context, of_it: impl Fn(&ibv_async_event) -> bool) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
             context.events.retain(|event| !of_it(event));
         }
     }
 
-    /// The account of the object that an event is about.
+    /// Returns the event counters of the object that an asynchronous event refers to.
     pub fn told(&mut self, event: &ibv_async_event) -> Option<&mut Told> {
-        // SAFETY: the kind of event says which pointer it is; the object is alive
-        // while an event of it is not acknowledged.
+        // SAFETY: the event type determines which union member is valid, and an object stays alive while it has
+        // unacknowledged events.
         unsafe {
             match event.event_type {
                 IBV_EVENT_CQ_ERR => self.cqs.get_mut((*event.element.cq).handle).map(|cq| &mut cq.incidents),

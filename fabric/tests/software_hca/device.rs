@@ -20,9 +20,9 @@ pub const VECTORS: c_int = 4;
 
 struct Devices(Vec<ibv_device>);
 
-// SAFETY: never written after they were made.
+// SAFETY: the devices are never modified after initialization.
 unsafe impl Send for Devices {}
-// SAFETY: as above.
+// SAFETY: the devices are never modified after initialization.
 unsafe impl Sync for Devices {}
 
 fn put(into: &mut [c_char], text: &str) {
@@ -31,17 +31,17 @@ fn put(into: &mut [c_char], text: &str) {
     }
 }
 
-/// `soft0`, `soft1`, … for as long as the process runs.
+/// Returns the devices `soft0`, `soft1`, ..., which live until the process exits.
 fn devices() -> &'static [ibv_device] {
     static DEVICES: OnceLock<Devices> = OnceLock::new();
     let make = |i: usize| {
-        // SAFETY: all zeroes is a value of every field.
+        // SAFETY: all zeros is a valid value for every field.
         let mut device: ibv_device = unsafe { MaybeUninit::zeroed().assume_init() };
         device.node_type = IBV_NODE_CA;
         device.transport_type = IBV_TRANSPORT_IB;
         put(&mut device.name, &format!("soft{i}"));
         put(&mut device.dev_name, &format!("software-hca{i}"));
-        // It has no files: whoever looks there finds nothing.
+        // These sysfs paths do not exist, so lookups under them find nothing.
         put(&mut device.dev_path, &format!("/sys/class/infiniband_verbs/software-hca{i}"));
         put(&mut device.ibdev_path, &format!("/sys/class/infiniband/soft{i}"));
         device
@@ -55,7 +55,7 @@ unsafe extern "C" fn ibv_get_device_list(count: *mut c_int) -> *mut *mut ibv_dev
     let pointers = devices.iter().map(|d| ptr::from_ref(d).cast_mut()).chain([ptr::null_mut()]);
     let list: Box<[*mut ibv_device]> = pointers.collect();
     if !count.is_null() {
-        // SAFETY: the caller's.
+        // SAFETY: the caller passes a writable output pointer.
         unsafe { *count = devices.len() as c_int };
     }
     Box::into_raw(list).cast()
@@ -64,13 +64,13 @@ unsafe extern "C" fn ibv_get_device_list(count: *mut c_int) -> *mut *mut ibv_dev
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_free_device_list(list: *mut *mut ibv_device) {
     let list = ptr::slice_from_raw_parts_mut(list, devices().len() + 1);
-    // SAFETY: made by `ibv_get_device_list`, with this length.
+    // SAFETY: `ibv_get_device_list` allocated this box with this length.
     drop(unsafe { Box::from_raw(list) });
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_get_device_name(device: *mut ibv_device) -> *const c_char {
-    // SAFETY: one of ours.
+    // SAFETY: the caller passes a device from `ibv_get_device_list`, and those are never freed.
     unsafe { (*device).name.as_ptr() }
 }
 
@@ -78,7 +78,7 @@ unsafe extern "C" fn ibv_get_device_name(device: *mut ibv_device) -> *const c_ch
 unsafe extern "C" fn ibv_open_device(device: *mut ibv_device) -> *mut ibv_context {
     let Some(at) = devices().iter().position(|d| ptr::eq(d, device)) else { return refuse(libc::ENODEV) };
     let Some(events) = mailbox::Mailbox::new() else { return ptr::null_mut() };
-    // SAFETY: all zeroes is a value of every field.
+    // SAFETY: all zeros is a valid value for every field.
     let mut whole: Box<verbs_context> = Box::new(unsafe { MaybeUninit::zeroed().assume_init() });
     whole.sz = size_of::<verbs_context>();
     whole.query_port = Some(query_port);
@@ -99,7 +99,7 @@ unsafe extern "C" fn ibv_open_device(device: *mut ibv_device) -> *mut ibv_contex
         context.ops.dealloc_mw = Some(memory::dealloc_mw);
     }
     let whole = Box::into_raw(whole);
-    // SAFETY: just made.
+    // SAFETY: `extended` was just allocated.
     let raw = unsafe { &raw mut (*whole).context };
     lock().contexts.push(Context { raw, device: at, events, objects: 0 });
     raw
@@ -115,7 +115,7 @@ unsafe extern "C" fn ibv_close_device(context: *mut ibv_context) -> c_int {
     }
     hca.contexts.swap_remove(at);
     let whole = context.wrapping_byte_sub(std::mem::offset_of!(verbs_context, context)).cast::<verbs_context>();
-    // SAFETY: made by `ibv_open_device`; nothing refers to it any more.
+    // SAFETY: `ibv_open_device` allocated this box, and nothing refers to it any more.
     drop(unsafe { Box::from_raw(whole) });
     0
 }
@@ -123,7 +123,7 @@ unsafe extern "C" fn ibv_close_device(context: *mut ibv_context) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_query_device(context: *mut ibv_context, attr: *mut ibv_device_attr) -> c_int {
     let Some(device) = lock().device_of(context) else { return libc::EINVAL };
-    // SAFETY: all zeroes is a value of every field.
+    // SAFETY: all zeros is a valid value for every field.
     let mut limits: ibv_device_attr = unsafe { MaybeUninit::zeroed().assume_init() };
     put(&mut limits.fw_ver, "1.0");
     limits.node_guid = (0x0200_5eff_fe00_0001 + device as u64).to_be();
@@ -149,7 +149,7 @@ unsafe extern "C" fn ibv_query_device(context: *mut ibv_context, attr: *mut ibv_
         limits.max_mw = 1 << 15;
         limits.device_cap_flags = IBV_DEVICE_MEM_WINDOW | IBV_DEVICE_MEM_WINDOW_TYPE_2B;
     }
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     unsafe { attr.write(limits) };
     0
 }
@@ -159,7 +159,7 @@ unsafe extern "C" fn ibv_query_port(context: *mut ibv_context, port: u8, attr: *
     let hca = lock();
     let Some(device) = hca.device_of(context).filter(|_| port == 1) else { return libc::EINVAL };
     let Device { up, names, .. } = hca.devices[device];
-    // SAFETY: all zeroes is a value of every field.
+    // SAFETY: all zeros is a valid value for every field.
     let mut told: ibv_port_attr = unsafe { MaybeUninit::zeroed().assume_init() };
     told.state = if up { IBV_PORT_ACTIVE } else { IBV_PORT_DOWN };
     told.max_mtu = IBV_MTU_4096;
@@ -170,22 +170,22 @@ unsafe extern "C" fn ibv_query_port(context: *mut ibv_context, port: u8, attr: *
     told.lid = names.lid;
     told.active_width = 2;
     told.active_speed = 32;
-    // Link up, or disabled.
+    // Physical port states: 5 is LinkUp, 3 is Disabled.
     told.phys_state = if up { 5 } else { 3 };
     told.link_layer = if names.lid == 0 { IBV_LINK_LAYER_ETHERNET } else { IBV_LINK_LAYER_INFINIBAND };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     unsafe { attr.write(told) };
     0
 }
 
-/// As [`ibv_query_port`], for a struct of `len` bytes.
+/// The extended form of [`ibv_query_port`], which writes at most `len` bytes.
 unsafe extern "C" fn query_port(context: *mut ibv_context, port: u8, attr: *mut ibv_port_attr, len: usize) -> c_int {
     let mut told = MaybeUninit::<ibv_port_attr>::zeroed();
-    // SAFETY: the struct is ours.
+    // SAFETY: `port_attr` is a writable local.
     let errno = unsafe { ibv_query_port(context, port, told.as_mut_ptr()) };
     if errno == 0 {
         let len = len.min(size_of::<ibv_port_attr>());
-        // SAFETY: the caller has `len` bytes.
+        // SAFETY: the caller's struct has at least `len` bytes.
         unsafe { ptr::copy_nonoverlapping(told.as_ptr().cast::<u8>(), attr.cast::<u8>(), len) };
     }
     errno
@@ -193,26 +193,26 @@ unsafe extern "C" fn query_port(context: *mut ibv_context, port: u8, attr: *mut 
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_query_gid(context: *mut ibv_context, port: u8, index: c_int, into: *mut ibv_gid) -> c_int {
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     unsafe { entry(context, port, index, |names| &names.gids, into) }
 }
 
-/// In network order.
+/// Writes the P_Key in network byte order.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_query_pkey(context: *mut ibv_context, port: u8, index: c_int, into: *mut u16) -> c_int {
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     let answer = unsafe { entry(context, port, index, |names| &names.pkeys, into) };
     if answer == 0 {
-        // SAFETY: as above; written just now.
+        // SAFETY: `into` is writable and was just initialized.
         unsafe { into.write(into.read().to_be()) };
     }
     answer
 }
 
-/// Copies an entry of one of a port's tables.
+/// Copies an entry of the port's GID table or P_Key table.
 ///
 /// # Safety
-/// `into` can be written.
+/// `into` is writable.
 unsafe fn entry<T: Copy>(
     context: *mut ibv_context,
     port: u8,
@@ -227,7 +227,7 @@ unsafe fn entry<T: Copy>(
         set_errno(libc::EINVAL);
         return -1;
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { into.write(*entry) };
     0
 }
@@ -247,9 +247,9 @@ unsafe extern "C" fn _ibv_query_gid_ex(
     let names = &hca.devices[device].names;
     let Some(gid) = names.gid(index as u8) else { return libc::ENODATA };
     let gid_type = if names.lid == 0 { IBV_GID_TYPE_ROCE_V2 } else { IBV_GID_TYPE_IB };
-    // The loopback interface, which every machine has.
+    // Interface index 1 is the loopback interface, which exists on every machine.
     let found = ibv_gid_entry { gid, gid_index: index, port_num: 1, gid_type, ndev_ifindex: 1 };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     unsafe { entry.write(found) };
     0
 }
@@ -268,7 +268,7 @@ unsafe extern "C" fn ibv_alloc_pd(context: *mut ibv_context) -> *mut ibv_pd {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_dealloc_pd(pd: *mut ibv_pd) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `pd`.
     let (context, number) = unsafe { ((*pd).context, (*pd).handle) };
     let mut hca = lock();
     match hca.pds.get(number) {
@@ -278,14 +278,14 @@ unsafe extern "C" fn ibv_dealloc_pd(pd: *mut ibv_pd) -> c_int {
     }
     hca.pds.remove(number);
     hca.count(context, -1);
-    // SAFETY: made by `ibv_alloc_pd`.
+    // SAFETY: `ibv_alloc_pd` allocated this box.
     drop(unsafe { Box::from_raw(pd) });
     0
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_get_async_event(context: *mut ibv_context, event: *mut ibv_async_event) -> c_int {
-    // SAFETY: open.
+    // SAFETY: the caller passes a live `context`.
     let fd = unsafe { (*context).async_fd };
     let taken = mailbox::next(fd, |hca| {
         let context = hca.contexts.iter_mut().find(|c| c.raw == context)?;
@@ -296,14 +296,14 @@ unsafe extern "C" fn ibv_get_async_event(context: *mut ibv_context, event: *mut 
         Some(event)
     });
     let Some(taken) = taken else { return -1 };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes a writable output pointer.
     unsafe { event.write(taken) };
     0
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_ack_async_event(event: *mut ibv_async_event) {
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes an event from `ibv_get_async_event`.
     let event = unsafe { *event };
     if let Some(told) = lock().told(&event) {
         told.acknowledged += 1;

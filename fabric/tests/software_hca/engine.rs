@@ -1,4 +1,4 @@
-//! Carries requests out: one at a time of each queue pair, in order.
+//! Executes work requests, one at a time and in order for each queue pair.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_void};
@@ -13,15 +13,15 @@ use crate::memory::Run;
 use crate::names::talk;
 use crate::state::{Completion, Hca, MAX_SGE, Qp, Receive, Request, Settings, Slot, Stall, Why, lock};
 
-/// What became of a request.
+/// The result of one attempt to execute a work request.
 enum Outcome {
-    /// It is done: its status.
+    /// The request finished with this completion status.
     Done(ibv_enum),
     Waits(Why),
 }
 use Outcome::{Done, Waits};
 
-/// Ranges of memory, one after the other.
+/// A scatter/gather list resolved to host addresses.
 #[derive(Clone, Copy)]
 struct Runs {
     runs: [Run; MAX_SGE],
@@ -45,7 +45,7 @@ impl Runs {
     }
 }
 
-/// Copies all of `from` to the front of `into`, which is as long at least.
+/// Copies all of `from` to the start of `into`, which must be at least as long.
 ///
 /// # Safety
 /// All ranges are mapped, and `into` is writable.
@@ -60,26 +60,25 @@ unsafe fn copy(from: &Runs, into: &Runs) {
             }
             let len = left.min(room);
             let (source, target) = (ptr::with_exposed_provenance::<u8>(at), ptr::with_exposed_provenance_mut(to));
-            // SAFETY: the caller's promise. A device copies without a lock of
-            // those who read and write meanwhile, and so does this.
+            // SAFETY: the caller guarantees that both ranges are mapped. Like DMA by a real device, the copy is not
+            // synchronized with concurrent readers and writers.
             unsafe { ptr::copy::<u8>(source, target, len) };
             (at, left, to, room) = (at + len, left - len, to + len, room - len);
         }
     }
 }
 
-/// How long a responder without a receive asks to wait, in units of 10 µs, by
-/// the number that stands for it.
+/// RNR (receiver not ready) retry delays in units of 10 µs, indexed by the responder's `min_rnr_timer`.
 const RNR_TIMERS: [u32; 32] = [
     65536, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1536, 2048, 3072, 4096,
     6144, 8192, 12288, 16384, 24576, 32768, 49152,
 ];
 
-/// Wakes the thread.
+/// Wakes the background thread.
 static WORK: Condvar = Condvar::new();
 
 impl Hca {
-    /// A queue pair may have something that can go on.
+    /// Adds a queue pair to the run queue unless it is already there.
     pub fn may_run(&mut self, number: u32) {
         if let Some(qp) = self.qps.get_mut(number)
             && !std::mem::replace(&mut qp.runnable, true)
@@ -88,7 +87,7 @@ impl Hca {
         }
     }
 
-    /// Whatever waits looks again.
+    /// Moves all stalled queue pairs back to the run queue.
     fn stir(&mut self) {
         self.stirred = false;
         while let Some(number) = self.waiting.pop_front() {
@@ -110,7 +109,7 @@ impl Hca {
         Some(number)
     }
 
-    /// Carries out what can be, or has the thread do so.
+    /// Executes all runnable requests or, in async mode, wakes the background thread to execute them.
     pub fn settle(&mut self) {
         if Settings::get().with_thread {
             if self.stirred || !self.runnable.is_empty() {
@@ -129,7 +128,7 @@ impl Hca {
         }
     }
 
-    /// Carries out a queue pair's first request; false if it cannot go on.
+    /// Executes the queue pair's oldest request. Returns false if there is none or it cannot make progress.
     fn step(&mut self, number: u32) -> bool {
         let Some(qp) = self.qps.get_mut(number) else { return false };
         if qp.state != IBV_QPS_RTS || self.devices[qp.device].held {
@@ -161,7 +160,7 @@ impl Hca {
         }
     }
 
-    /// How long a queue pair tries.
+    /// Returns how long the queue pair retries a stalled request, or `None` if it retries forever.
     fn patience(&self, number: u32, why: Why) -> Option<Duration> {
         let attr = &self.qps.get(number)?.attr;
         match why {
@@ -176,7 +175,7 @@ impl Hca {
         }
     }
 
-    /// A request is done; a failed one ends its queue pair.
+    /// Completes a request. A failed request moves its queue pair to the error state.
     fn finish(&mut self, number: u32, request: &Request, status: ibv_enum) {
         let Some(qp) = self.qps.get_mut(number) else { return };
         qp.stall = None;
@@ -189,7 +188,7 @@ impl Hca {
         }
     }
 
-    /// Ends a queue pair: nothing that is queued will be done.
+    /// Moves a queue pair to the error state and flushes its outstanding work requests.
     pub fn fail(&mut self, number: u32) {
         let Some(qp) = self.qps.get_mut(number) else { return };
         if qp.state == IBV_QPS_ERR {
@@ -203,7 +202,7 @@ impl Hca {
         }
     }
 
-    /// Completes all that is queued as not done.
+    /// Completes all outstanding work requests with `IBV_WC_WR_FLUSH_ERR`.
     pub fn flush(&mut self, number: u32) {
         while let Some(qp) = self.qps.get_mut(number) {
             qp.stall = None;
@@ -225,10 +224,10 @@ impl Hca {
         }
     }
 
-    /// An event of a queue pair.
+    /// Raises an asynchronous event for a queue pair.
     pub fn tell_of(&mut self, number: u32, event: ibv_enum) {
         let Some(raw) = self.qps.get(number).map(|qp| qp.raw) else { return };
-        // SAFETY: alive: it is in the table.
+        // SAFETY: the object is in the table, so it has not been destroyed.
         let context = unsafe { (*raw).context };
         self.tell(context, event, ibv_async_element { qp: raw });
     }
@@ -252,7 +251,7 @@ impl Hca {
         self.deliver(number, peer, request, &bytes)
     }
 
-    /// The queue pair that packets of `qp` arrive at and that takes them.
+    /// Returns the destination queue pair of `qp` if it is reachable and accepts the packets of `qp`.
     fn peer(&self, number: u32, qp: &Qp) -> Option<u32> {
         let to = qp.attr.dest_qp_num;
         let peer = self.qps.get(to)?;
@@ -264,7 +263,7 @@ impl Hca {
         (carried && named && takes).then_some(to)
     }
 
-    /// Are packets of `from` for `to`, and of its partition?
+    /// Returns true if the address vector of `from` points to `to` and their P_Keys match.
     fn reaches(&self, from: &Qp, to: &Qp) -> bool {
         let [here, there] = [from, to].map(|qp| &self.devices[qp.device].names);
         let ah = &from.attr.ah_attr;
@@ -273,7 +272,7 @@ impl Hca {
         addressed && keys.is_some_and(|(ours, theirs)| talk(ours, theirs))
     }
 
-    /// The bytes of a request; `None` if it may not read them.
+    /// Resolves the payload of a request. Returns `None` on a local protection error.
     fn gather(&self, qp: &Qp, request: &Request) -> Option<Runs> {
         if let Some(len) = request.inline {
             let at = (request.number % u64::from(qp.cap.max_send_wr)) as usize * qp.cap.max_inline_data as usize;
@@ -286,7 +285,7 @@ impl Hca {
         Some(runs)
     }
 
-    /// At the responder.
+    /// Executes the responder's side of a request.
     fn deliver(&mut self, from: u32, to: u32, request: &Request, bytes: &Runs) -> Outcome {
         let write = matches!(request.opcode, IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM);
         let with_immediate = matches!(request.opcode, IBV_WR_SEND_WITH_IMM | IBV_WR_RDMA_WRITE_WITH_IMM);
@@ -294,7 +293,7 @@ impl Hca {
         let (Some(sender), Some(peer)) = (self.qps.get(from), self.qps.get(to)) else { return Waits(Why::Silence) };
         let mtus = (sender.attr.path_mtu, peer.attr.path_mtu);
         let writable = peer.attr.qp_access_flags & IBV_ACCESS_REMOTE_WRITE != 0;
-        // Packets of another length than the path's, or a kind that is not taken.
+        // Invalid request: remote writes are disabled, or the path MTUs differ and the payload exceeds the smaller one.
         if (write && !writable) || (mtus.0 != mtus.1 && bytes.bytes > 128 << mtus.0.min(mtus.1)) {
             self.fail_by_peer(to, IBV_EVENT_QP_REQ_ERR);
             return Done(IBV_WC_REM_INV_REQ_ERR);
@@ -322,8 +321,8 @@ impl Hca {
                 }
             }
         }
-        // SAFETY: both sides were looked up in their registrations, whose owners
-        // keep the memory while they are.
+        // SAFETY: both sides were resolved through memory regions (or the inline buffer), and the owner of a region
+        // keeps its memory mapped while it is registered.
         unsafe { copy(bytes, &into) };
         if let Some((taken, slot)) = receive {
             self.received(to, from, (taken.id, slot), request, (IBV_WC_SUCCESS, bytes.bytes as u32));
@@ -349,7 +348,7 @@ impl Hca {
         Some((taken, Slot::Shared(srq)))
     }
 
-    /// Where `len` bytes of a SEND go; or the statuses of both sides.
+    /// Resolves the receive buffer for a SEND of `len` bytes. An error is `(responder status, requester status)`.
     fn scatter(&self, number: u32, receive: &Receive, len: u64) -> Result<Runs, (ibv_enum, ibv_enum)> {
         let qp = self.qps.get(number);
         let pd = qp.map(|qp| qp.srq.and_then(|srq| self.srqs.get(srq)).map_or(qp.pd, |srq| srq.pd)).unwrap_or(0);
@@ -363,7 +362,6 @@ impl Hca {
         if runs.bytes < len { Err((IBV_WC_LOC_LEN_ERR, IBV_WC_REM_INV_REQ_ERR)) } else { Ok(runs) }
     }
 
-    /// Completes a receive.
     fn received(
         &mut self,
         to: u32,
@@ -389,7 +387,7 @@ impl Hca {
         self.complete(cq, Completion { wc, slot }, request.solicited);
     }
 
-    /// Fails what has waited too long; when that is to be looked at again.
+    /// Fails the requests whose retries are exhausted. Returns the next deadline.
     fn expire(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let mut next: Option<Instant> = None;
@@ -408,7 +406,7 @@ impl Hca {
     }
 }
 
-/// The completion of a send request.
+/// Builds the work completion of a send queue request.
 fn sent(number: u32, request: &Request, status: ibv_enum) -> Completion {
     let opcode = match request.opcode {
         IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM => IBV_WC_RDMA_WRITE,
@@ -419,14 +417,14 @@ fn sent(number: u32, request: &Request, status: ibv_enum) -> Completion {
     Completion { wc, slot: Slot::Send(request.number) }
 }
 
-/// The thread that fails what waits too long, and carries requests out where
-/// that is asked for. It runs as long as the process.
+/// Starts the background thread once. It times out stalled requests and, in async mode, executes requests. It runs
+/// until the process exits.
 fn start_thread() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         keep_loaded();
         let made = std::thread::Builder::new().name("software-hca".into()).spawn(run);
-        assert!(made.is_ok(), "software HCA: no thread: {made:?}");
+        assert!(made.is_ok(), "software HCA: cannot spawn the background thread: {made:?}");
     });
 }
 
@@ -438,7 +436,7 @@ fn run() {
             if hca.step(number) {
                 hca.may_run(number);
             }
-            // Others take turns with it.
+            // Let other threads take the lock between requests.
             drop(hca);
             std::thread::yield_now();
             hca = lock();
@@ -454,12 +452,12 @@ fn run() {
     }
 }
 
-/// The thread's code has to stay though the library is closed.
+/// Prevents `dlclose` from unmapping this library while the background thread runs.
 fn keep_loaded() {
-    // SAFETY: all zeroes is a value of every field.
+    // SAFETY: all zeros is a valid value for every field.
     let mut found: libc::Dl_info = unsafe { std::mem::zeroed() };
     let here = keep_loaded as fn() as *const c_void;
-    // SAFETY: writes the struct; the name in it is a C string.
+    // SAFETY: `found` is writable, and a successful `dladdr` sets `dli_fname` to a C string.
     let opened = unsafe {
         let known = libc::dladdr(here, &mut found) != 0 && !CStr::from_ptr(found.dli_fname).is_empty();
         known && !libc::dlopen(found.dli_fname, libc::RTLD_NOW | libc::RTLD_NOLOAD | libc::RTLD_NODELETE).is_null()

@@ -1,6 +1,5 @@
-//! What a test does to the devices: functions found by name in the library. A
-//! device is named by its number; all of them return -1 for one that there is
-//! not, and 0.
+//! Fault injection and counters, exported as C symbols that tests look up by name. The fault functions take a device
+//! index or a queue pair number, and return 0, or -1 if it does not exist.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -27,13 +26,13 @@ fn set(hca: &mut Hca, device: usize, set: impl FnOnce(&mut Device)) {
     set(&mut hca.devices[device]);
 }
 
-/// Packets from and to the device are lost, or no more.
+/// While `on`, drops all packets from and to the device, as if its cable were cut.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_cut(device: c_int, on: c_int) -> c_int {
     change(device, |hca, at| set(hca, at, |device| device.cut = on != 0))
 }
 
-/// The device carries nothing out, or goes on with what is queued.
+/// While `on`, the device executes no work requests. Queued requests resume afterwards.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_hold(device: c_int, on: c_int) -> c_int {
     change(device, |hca, at| {
@@ -45,21 +44,20 @@ extern "C" fn software_hca_hold(device: c_int, on: c_int) -> c_int {
     })
 }
 
-/// The device does not tell whose queue pair a peer has broken (rxe does not), or
-/// tells it again.
+/// While `on`, the device raises no asynchronous event when a peer's request puts a queue pair into the error state.
+/// rxe (Soft-RoCE) behaves this way.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_silent(device: c_int, on: c_int) -> c_int {
     change(device, |hca, at| set(hca, at, |device| device.silent = on != 0))
 }
 
-/// The device registers no more memory, as over the limit on what a process may lock; or
-/// it does again.
+/// While `on`, memory registration fails with `ENOMEM`, as it does above `RLIMIT_MEMLOCK`.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_full(device: c_int, on: c_int) -> c_int {
     change(device, |hca, at| set(hca, at, |device| device.full = on != 0))
 }
 
-/// The device's port goes down or comes up; its contexts are told.
+/// Takes the device's port down or brings it up, and raises the port event on all its contexts.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_port(device: c_int, up: c_int) -> c_int {
     change(device, |hca, at| {
@@ -71,20 +69,20 @@ extern "C" fn software_hca_port(device: c_int, up: c_int) -> c_int {
     })
 }
 
-/// The port gets this LID: it is on InfiniBand. With 0 it is on Ethernet.
+/// Sets the port's LID. A nonzero LID makes the link layer InfiniBand; 0 makes it Ethernet.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_lid(device: c_int, lid: c_int) -> c_int {
     rename(device, IBV_EVENT_LID_CHANGE, |names, _| names.lid = lid as u16)
 }
 
-/// The port has one GID, at this place of its table; at another it is another.
+/// Replaces the port's GID table with a single GID at `index`. Each index yields a different GID.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_gid(device: c_int, place: c_int) -> c_int {
     rename(device, IBV_EVENT_GID_CHANGE, |names, at| names.move_gid(at, place as usize % GIDS))
 }
 
-/// The port is in a partition beside the default one: the lower 16 bits are the
-/// P_Key, the upper ones its place in the table.
+/// Sets the P_Key table to the default key plus one more. The low 16 bits of `pkey` are the key, and the high 16 bits
+/// are its table index.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_pkey(device: c_int, pkey: c_int) -> c_int {
     rename(device, IBV_EVENT_PKEY_CHANGE, |names, _| names.add_pkey((pkey >> 16) as usize % PKEYS, pkey as u16))
@@ -97,7 +95,7 @@ fn rename(device: c_int, event: ibv_enum, to: impl FnOnce(&mut Names, usize)) ->
     })
 }
 
-/// The device breaks: its queue pairs end and its contexts are told.
+/// Simulates a fatal device error: fails all of the device's queue pairs and raises `IBV_EVENT_DEVICE_FATAL`.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_break(device: c_int) -> c_int {
     change(device, |hca, at| {
@@ -109,7 +107,7 @@ extern "C" fn software_hca_break(device: c_int) -> c_int {
     })
 }
 
-/// A queue pair, by its number, breaks, and its context is told.
+/// Raises `IBV_EVENT_QP_FATAL` for a queue pair and moves it to the error state.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_break_qp(number: u32) -> c_int {
     let mut hca = lock();
@@ -128,7 +126,7 @@ fn tell_all(hca: &mut Hca, device: usize, event_type: ibv_enum) {
     }
 }
 
-/// How many objects there are in this process, contexts among them.
+/// Returns the number of live verbs objects in this process, including contexts.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_living() -> u64 {
     let hca = lock();
@@ -136,12 +134,12 @@ extern "C" fn software_hca_living() -> u64 {
     (hca.contexts.len() + tables.iter().sum::<usize>()) as u64
 }
 
-/// What was done so far in this process.
+/// Copies the process-wide operation counters to `counts`.
 ///
 /// # Safety
-/// `counts` can be written.
+/// `counts` is writable.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn software_hca_counts(counts: *mut Counts) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { counts.write(lock().counts) };
 }

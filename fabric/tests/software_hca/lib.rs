@@ -1,38 +1,33 @@
-//! A software HCA: a `libibverbs` whose devices exist in this process alone and
-//! carry out reliable connections between its queue pairs, for tests on machines
-//! without RDMA. Open it by path (`DISTKV_LIBIBVERBS`) in place of the real one.
+//! A software HCA (host channel adapter): a `libibverbs` replacement that emulates reliable connections (RC) between
+//! the queue pairs (QPs) of one process, for tests on machines without RDMA. Load it by path with `DISTKV_LIBIBVERBS`.
 //!
-//! It is strict where real devices differ: a program that runs over it has not
-//! relied on what only some of them do.
+//! Where real devices differ, it implements the strictest behavior, so that code tested on it stays portable:
 //!
-//! - A slot of a send queue is free when a completion of it or of a later
-//!   request has been *polled*; one of a receive queue when its own has (mlx5).
-//! - Queues are exactly as deep as asked for. A full completion queue loses what
-//!   comes and says `CQ_ERR`.
-//! - Arming a completion queue tells of what comes afterwards, not of what is
-//!   there.
-//! - Destroying a queue pair takes its completions out of the queues unpolled, of
-//!   receives too (mlx5).
-//! - A peer that is not there is silence: the request fails when its retries are
-//!   used up, in real time. A peer without a receive is waited for.
-//! - Memory windows: a bind of a freed window, or of a freed region, ends the
-//!   queue pair. A region with bound windows cannot be freed.
-//! - Objects in use cannot be destroyed (`EBUSY`); destroying one waits until its
-//!   events are acknowledged.
+//! - A send queue slot is freed only when the completion of its work request, or of a later one, has been *polled*. A
+//!   receive queue slot is freed when its own completion has been polled (as on mlx5).
+//! - Queues have exactly the requested depth. A full completion queue (CQ) drops new completions and raises `CQ_ERR`.
+//! - Arming a CQ requests an event for future completions only, not for those already queued.
+//! - Destroying a QP removes its unpolled send and receive completions from the CQs (as on mlx5).
+//! - A request to an unreachable peer fails once its retries are exhausted, in real time. A request to a peer with no
+//!   posted receive is retried (RNR, receiver not ready).
+//! - Binding a freed memory window, or binding to a deregistered memory region, moves the QP to the error state. A
+//!   region with bound windows cannot be deregistered.
+//! - Destroying an object that is in use fails with `EBUSY`. Destruction blocks until the object's events have been
+//!   acknowledged.
 //!
-//! Requests are carried out while they are posted, or with
-//! `SOFTWARE_HCA_ASYNC=1` by a thread, one by one. Further variables, read when
-//! the library is used first: `SOFTWARE_HCA_DEVICES` (2), `SOFTWARE_HCA_INLINE`
-//! (220, bytes), `SOFTWARE_HCA_WINDOWS` (1; 0: no memory windows),
-//! `SOFTWARE_HCA_DMABUFS` (1; 0: it takes none; those of the GPU in software only),
-//! `SOFTWARE_HCA_KEEP_COMPLETIONS` (0; 1: completions outlive their queue pair,
-//! as with rxe).
+//! Environment variables, read on first use:
 //!
-//! What real devices do only when something breaks is done by the functions in
-//! `knobs`.
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `SOFTWARE_HCA_ASYNC` | 0 | 1: a background thread executes requests one by one, instead of the posting call |
+//! | `SOFTWARE_HCA_DEVICES` | 2 | number of devices |
+//! | `SOFTWARE_HCA_INLINE` | 220 | maximum inline data, in bytes |
+//! | `SOFTWARE_HCA_WINDOWS` | 1 | 0: no memory windows |
+//! | `SOFTWARE_HCA_DMABUFS` | 1 | 0: no dmabuf support; 1: accepts only dmabufs of the software GPU |
+//! | `SOFTWARE_HCA_KEEP_COMPLETIONS` | 0 | 1: completions outlive their QP, as on rxe (Soft-RoCE) |
 //!
-//! A panic in here ends the process with a message: no function of a C interface
-//! unwinds.
+//! Tests inject faults through the functions in `knobs`. A panic in this library aborts the process with a message,
+//! because `extern "C"` functions do not unwind.
 
 mod completion;
 mod device;

@@ -1,4 +1,4 @@
-//! Events behind a file: it is readable while there are some.
+//! An event queue with a file descriptor that is readable while events are pending.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -7,19 +7,19 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use crate::state::{Hca, lock, set_errno};
 
-/// Events that wait, and an eventfd whose counter is not zero while they do. All
-/// is done under the global lock, so that no read of the counter ever blocks.
+/// Pending events, and an eventfd whose counter is nonzero exactly while there are any. All access is under the global
+/// lock, so reading the counter never blocks.
 pub struct Mailbox<T> {
     fd: OwnedFd,
     queue: VecDeque<T>,
 }
 
 impl<T> Mailbox<T> {
-    /// `None`, with errno set, without a file.
+    /// Returns `None`, with errno set, if the eventfd cannot be created.
     pub fn new() -> Option<Self> {
-        // SAFETY: no pointers.
+        // SAFETY: the call takes no pointers.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-        // SAFETY: a file that nobody else has.
+        // SAFETY: the descriptor was just created and has no other owner.
         (fd >= 0).then(|| Self { fd: unsafe { OwnedFd::from_raw_fd(fd) }, queue: VecDeque::with_capacity(64) })
     }
 
@@ -27,14 +27,13 @@ impl<T> Mailbox<T> {
         self.fd.as_raw_fd()
     }
 
-    /// Each event is written to the file, so that those who are told of edges
-    /// hear of all.
+    /// Writes to the eventfd for every event, so that edge-triggered pollers wake up for each one.
     pub fn push(&mut self, event: T) {
         self.queue.push_back(event);
         let one = 1u64.to_ne_bytes();
-        // SAFETY: eight readable bytes.
+        // SAFETY: `one` is eight readable bytes.
         let written = unsafe { libc::write(self.fd(), one.as_ptr().cast(), one.len()) };
-        assert_eq!(written, 8, "software HCA: an eventfd takes no event");
+        assert_eq!(written, 8, "software HCA: eventfd write failed");
     }
 
     pub fn pop(&mut self) -> Option<T> {
@@ -43,7 +42,7 @@ impl<T> Mailbox<T> {
         Some(event)
     }
 
-    /// Drops events unseen.
+    /// Discards the pending events for which `keep` returns false.
     pub fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
         if !self.queue.is_empty() {
             self.queue.retain(keep);
@@ -54,22 +53,22 @@ impl<T> Mailbox<T> {
     fn quieten(&mut self) {
         if self.queue.is_empty() {
             let mut count = [0u8; 8];
-            // SAFETY: eight writable bytes. The counter is not zero, for there
-            // was an event.
+            // SAFETY: `count` is eight writable bytes. The read does not block: an event was queued, so the counter is
+            // nonzero.
             let read = unsafe { libc::read(self.fd(), count.as_mut_ptr().cast(), count.len()) };
-            assert_eq!(read, 8, "software HCA: an eventfd lost its events");
+            assert_eq!(read, 8, "software HCA: eventfd read failed");
         }
     }
 }
 
-/// Takes the next event as a read of `fd` would: waits for one, or sets errno to
-/// `EAGAIN` if the file is set not to block. `take` looks for one.
+/// Returns the next event with the semantics of `read(fd)`: blocks until `take` yields one, or fails with `EAGAIN` if
+/// `fd` is non-blocking.
 pub fn next<T>(fd: c_int, mut take: impl FnMut(&mut Hca) -> Option<T>) -> Option<T> {
     loop {
         if let Some(event) = take(&mut lock()) {
             return Some(event);
         }
-        // SAFETY: no pointers.
+        // SAFETY: the call takes no pointers.
         let flags = unsafe { libc::fcntl(fd, libc::F_GETFL) };
         if flags < 0 {
             return None;
@@ -79,7 +78,7 @@ pub fn next<T>(fd: c_int, mut take: impl FnMut(&mut Hca) -> Option<T>) -> Option
             return None;
         }
         let mut file = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-        // SAFETY: one writable struct. Interrupted like a blocking read.
+        // SAFETY: `file` is one writable `pollfd`. A signal interrupts the call, as it would a blocking read.
         if unsafe { libc::poll(&mut file, 1, -1) } < 0 {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Memory regions, memory windows, and what their keys allow.
+//! Memory regions, memory windows, and lkey and rkey checks.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_uint, c_void};
@@ -12,9 +12,9 @@ use distkv_fabric::verbs::sys::*;
 
 use crate::state::{Bind, Bound, Hca, Key, Region, Settings, Window, lock, refuse};
 
-/// Flags that a device may ignore.
+/// Access flags that a device may ignore (`IBV_ACCESS_OPTIONAL_RANGE`).
 const OPTIONAL: c_uint = 0x3ff0_0000;
-/// Flags that are understood.
+/// Supported access flags.
 const KNOWN: c_uint = IBV_ACCESS_LOCAL_WRITE
     | IBV_ACCESS_REMOTE_WRITE
     | IBV_ACCESS_REMOTE_READ
@@ -22,17 +22,17 @@ const KNOWN: c_uint = IBV_ACCESS_LOCAL_WRITE
     | IBV_ACCESS_MW_BIND;
 const REMOTE_CHANGES: c_uint = IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_REMOTE_ATOMIC;
 
-/// A range of this process's memory.
+/// A range of this process's memory, as `(address, length)`.
 pub type Run = (usize, usize);
 
-/// Can the whole range be pinned?
+/// Returns true if the whole range is mapped, so that a real device could pin it.
 fn mapped(address: usize, len: usize) -> bool {
     const PAGE: usize = 4096;
     let mut there = [0u8; PAGE];
     let end = address + len;
     (address & !(PAGE - 1)..end).step_by(PAGE * there.len()).all(|start| {
         let len = (end - start).min(PAGE * there.len());
-        // SAFETY: a byte for each page; the range need not be mapped.
+        // SAFETY: `residency` has one byte per page of the range. `mincore` accepts unmapped ranges.
         unsafe { libc::mincore(ptr::without_provenance_mut(start), len, there.as_mut_ptr()) == 0 }
     })
 }
@@ -54,7 +54,7 @@ unsafe extern "C" fn ibv_reg_mr_iova2(
     if !mapped(address.addr(), length) {
         return refuse(libc::EFAULT);
     }
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `pd`.
     let (context, domain) = unsafe { ((*pd).context, (*pd).handle) };
     let mut hca = lock();
     if hca.pds.get(domain).is_none() {
@@ -77,14 +77,13 @@ unsafe extern "C" fn ibv_reg_mr_iova2(
     raw
 }
 
-/// What a dmabuf of the GPU in software (`tests/fake_cuda.c`) begins with; then come where its
-/// memory is in this process, and how long it is.
+/// Magic number at the start of a dmabuf from the software GPU (`tests/fake_cuda.c`). The host address and the length
+/// of the memory follow it.
 const GPU_MEMORY: &[u8; 8] = b"gpu-mem\0";
 
-/// The memory that a dmabuf stands for; an errno where it is none.
+/// Returns the address and length of the memory behind a dmabuf, or an errno if `fd` is not such a dmabuf.
 fn of_dmabuf(fd: c_int) -> Result<(usize, usize), c_int> {
-    // SAFETY: only read while the caller has it open, and not closed here; the kernel says
-    // whether it is a file.
+    // SAFETY: the descriptor is only read during this call and is not closed here. If it is invalid, the read fails.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
     let mut said = [0; 24];
     file.read_exact_at(&mut said, 0).map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))?;
@@ -110,10 +109,10 @@ unsafe extern "C" fn ibv_reg_dmabuf_mr(
     let access = access as c_uint;
     match of_dmabuf(fd) {
         Err(errno) => refuse(errno),
-        // A window on such memory is what no device has.
+        // Real devices do not support memory windows on dmabuf regions.
         Ok(_) if access & IBV_ACCESS_MW_BIND != 0 => refuse(libc::EOPNOTSUPP),
         Ok((_, size)) if offset.checked_add(length as u64).is_none_or(|end| end > size as u64) => refuse(libc::EINVAL),
-        // SAFETY: the caller's promise; the range is the GPU's.
+        // SAFETY: the caller passes a live `pd`, and the range is within the software GPU's allocation.
         Ok((start, _)) => unsafe {
             ibv_reg_mr_iova2(pd, ptr::with_exposed_provenance_mut(start + offset as usize), length, iova, access)
         },
@@ -122,7 +121,7 @@ unsafe extern "C" fn ibv_reg_dmabuf_mr(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_dereg_mr(mr: *mut ibv_mr) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `mr`.
     let (pd, number) = unsafe { ((*mr).pd, (*mr).handle) };
     let mut hca = lock();
     match hca.keys.get(number) {
@@ -132,7 +131,7 @@ unsafe extern "C" fn ibv_dereg_mr(mr: *mut ibv_mr) -> c_int {
     }
     hca.keys.remove(number);
     hca.hold(pd, -1);
-    // SAFETY: made by `ibv_reg_mr_iova2`.
+    // SAFETY: `ibv_reg_mr_iova2` allocated this box.
     drop(unsafe { Box::from_raw(mr) });
     0
 }
@@ -141,7 +140,7 @@ pub unsafe extern "C" fn alloc_mw(pd: *mut ibv_pd, kind: ibv_enum) -> *mut ibv_m
     if kind != IBV_MW_TYPE_2 {
         return refuse(libc::EOPNOTSUPP);
     }
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `pd`.
     let (context, domain) = unsafe { ((*pd).context, (*pd).handle) };
     let mut hca = lock();
     let made = hca.keys.insert(|handle| {
@@ -158,7 +157,7 @@ pub unsafe extern "C" fn alloc_mw(pd: *mut ibv_pd, kind: ibv_enum) -> *mut ibv_m
 }
 
 pub unsafe extern "C" fn dealloc_mw(mw: *mut ibv_mw) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `mw`.
     let (pd, number) = unsafe { ((*mw).pd, (*mw).handle) };
     let mut hca = lock();
     let bound = match hca.keys.get(number) {
@@ -170,12 +169,12 @@ pub unsafe extern "C" fn dealloc_mw(mw: *mut ibv_mw) -> c_int {
         region.windows -= 1;
     }
     hca.hold(pd, -1);
-    // SAFETY: made by `alloc_mw`.
+    // SAFETY: `alloc_mw` allocated this box.
     drop(unsafe { Box::from_raw(mw) });
     0
 }
 
-/// Is `address`, `len` within?
+/// Returns true if the range `address`, `len` is contained in the range `start`, `size`.
 fn within(address: u64, len: u64, (start, size): (u64, u64)) -> bool {
     address >= start && address.checked_add(len).is_some_and(|end| end <= start + size)
 }
@@ -188,9 +187,9 @@ impl Region {
 }
 
 impl Hca {
-    /// One object of a protection domain, and of its context, more or less.
+    /// Adjusts the number of objects that belong to a protection domain and to its context.
     pub fn hold(&mut self, pd: *mut ibv_pd, change: isize) {
-        // SAFETY: alive: objects of it are.
+        // SAFETY: a protection domain stays alive while it has objects.
         let (context, number) = unsafe { ((*pd).context, (*pd).handle) };
         if let Some(pd) = self.pds.get_mut(number) {
             pd.objects = pd.objects.wrapping_add_signed(change);
@@ -198,7 +197,7 @@ impl Hca {
         self.count(context, change);
     }
 
-    /// Memory that the owner of `pd` names by a local key.
+    /// Resolves a scatter/gather entry through its lkey. Returns `None` on a protection error.
     pub fn local(&self, pd: u32, run: &ibv_sge, write: bool) -> Option<Run> {
         match self.keys.get(run.lkey >> 8) {
             Some(Key::Region(region))
@@ -212,7 +211,7 @@ impl Hca {
         }
     }
 
-    /// Memory that a peer of the queue pair `qp` names to write it.
+    /// Resolves the target of an RDMA WRITE that arrives on queue pair `qp`. Returns `None` if the rkey forbids it.
     pub fn remote(&self, qp: u32, rkey: u32, address: u64, len: u64) -> Option<Run> {
         let pd = self.qps.get(qp)?.pd;
         match self.keys.get(rkey >> 8)? {
@@ -233,7 +232,7 @@ impl Hca {
         }
     }
 
-    /// Binds a window on a queue pair; `None` if that cannot be.
+    /// Binds a memory window to a queue pair. Returns `None` if the bind is invalid.
     pub fn bind(&mut self, qp: u32, bind: &Bind) -> Option<()> {
         let pd = self.qps.get(qp)?.pd;
         let Some(Key::Region(region)) = self.keys.get(bind.region) else { return None };
@@ -244,7 +243,7 @@ impl Hca {
             && bind.len > 0
             && within(bind.address, bind.len, (region.iova, region.len));
         let Some(Key::Window(window)) = self.keys.get_mut(bind.window) else { return None };
-        // A window of type 2 is bound once, under a key that it did not have.
+        // A type 2 window can be bound only once, and the new rkey must differ from the old one in its tag.
         let fresh = window.bound.is_none() && window.key >> 8 == bind.rkey >> 8 && window.key != bind.rkey;
         if !allowed || window.pd != pd || !fresh {
             return None;

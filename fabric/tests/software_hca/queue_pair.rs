@@ -1,4 +1,4 @@
-//! Queue pairs: their states, and what is posted to send.
+//! Queue pairs: creation, state transitions, and posting of send work requests.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use crate::state::{Bind, Hca, MAX_SGE, Qp, Request, Settings, Told, lock, refuse
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr) -> *mut ibv_qp {
-    // SAFETY: alive; the caller's.
+    // SAFETY: the caller passes a live `pd` and valid attributes.
     let (context, domain, init) = unsafe { ((*pd).context, (*pd).handle, &mut *init) };
     if init.qp_type != IBV_QPT_RC {
         return refuse(libc::EOPNOTSUPP);
@@ -33,9 +33,9 @@ unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr)
     if !fits || init.send_cq.is_null() || init.recv_cq.is_null() {
         return refuse(libc::EINVAL);
     }
-    // SAFETY: alive.
+    // SAFETY: both CQ pointers are non-null, and the caller passes live CQs.
     let (send_cq, recv_cq) = unsafe { ((*init.send_cq).handle, (*init.recv_cq).handle) };
-    // SAFETY: alive if there is one.
+    // SAFETY: the caller passes a null or live SRQ.
     let srq = (!init.srq.is_null()).then(|| unsafe { (*init.srq).handle });
     let Some(device) = hca.device_of(context) else { return refuse(libc::EINVAL) };
     let known = hca.pds.get(domain).is_some()
@@ -94,11 +94,11 @@ unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr)
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `qp`.
     let (context, pd, number) = unsafe { ((*qp).context, (*qp).pd, (*qp).qp_num) };
     let mut hca = lock();
     let Some(this) = hca.qps.get_mut(number) else { return libc::EINVAL };
-    // Nothing arrives any more, and nothing goes out.
+    // Stop sending and receiving before waiting for event acknowledgments.
     this.state = IBV_QPS_RESET;
     this.requests.clear();
     let (send_cq, recv_cq, srq) = (this.send_cq, this.recv_cq, this.srq);
@@ -114,7 +114,7 @@ unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
             IBV_EVENT_COMM_EST,
             IBV_EVENT_QP_LAST_WQE_REACHED,
         ];
-        // SAFETY: every pattern of bits is a pointer; it is only compared.
+        // SAFETY: any bit pattern is a valid raw pointer, and it is only compared.
         kinds.contains(&event.event_type) && unsafe { event.element.qp } == qp
     };
     hca.forget_events(context, of_it);
@@ -126,7 +126,7 @@ unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
     hca.runnable.retain(|runnable| *runnable != number);
     hca.stirred = true;
     hca.settle();
-    // SAFETY: made by `ibv_create_qp`.
+    // SAFETY: `ibv_create_qp` allocated this box.
     drop(unsafe { Box::from_raw(qp) });
     0
 }
@@ -136,8 +136,7 @@ const TO_RTR: c_int =
     IBV_QP_AV | IBV_QP_PATH_MTU | IBV_QP_DEST_QPN | IBV_QP_RQ_PSN | IBV_QP_MAX_DEST_RD_ATOMIC | IBV_QP_MIN_RNR_TIMER;
 const TO_RTS: c_int = IBV_QP_TIMEOUT | IBV_QP_RETRY_CNT | IBV_QP_RNR_RETRY | IBV_QP_SQ_PSN | IBV_QP_MAX_QP_RD_ATOMIC;
 
-/// What a change of state asks for and what else it may change; `None` if there
-/// is no such change.
+/// Returns the required and the optional attribute masks of a state transition, or `None` if it is illegal.
 fn masks(from: ibv_enum, to: ibv_enum) -> Option<(c_int, c_int)> {
     match (from, to) {
         (_, IBV_QPS_RESET | IBV_QPS_ERR) => Some((0, 0)),
@@ -150,7 +149,7 @@ fn masks(from: ibv_enum, to: ibv_enum) -> Option<(c_int, c_int)> {
     }
 }
 
-/// Are the values that `mask` names possible ones at a port with these names?
+/// Returns true if the attributes selected by `mask` are valid on a port with these addresses.
 fn possible(attr: &ibv_qp_attr, mask: c_int, names: &Names) -> bool {
     let ah = &attr.ah_attr;
     let checks = [
@@ -173,7 +172,7 @@ fn possible(attr: &ibv_qp_attr, mask: c_int, names: &Names) -> bool {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask: c_int) -> c_int {
-    // SAFETY: alive; the caller's.
+    // SAFETY: the caller passes a live `qp` and valid attributes.
     let (number, new) = unsafe { ((*qp).qp_num, *attr) };
     let mut hca = lock();
     let Some(names) = hca.qps.get(number).map(|qp| hca.devices[qp.device].names) else { return libc::EINVAL };
@@ -233,7 +232,7 @@ unsafe extern "C" fn ibv_query_qp(
     _mask: c_int,
     init: *mut ibv_qp_init_attr,
 ) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `qp`.
     let raw = unsafe { &*qp };
     let hca = lock();
     let Some(this) = hca.qps.get(raw.qp_num) else { return libc::EINVAL };
@@ -248,7 +247,7 @@ unsafe extern "C" fn ibv_query_qp(
         qp_type: IBV_QPT_RC,
         sq_sig_all: c_int::from(this.signal_all),
     };
-    // SAFETY: the caller's.
+    // SAFETY: the caller passes writable output pointers.
     unsafe {
         attr.write(told);
         init.write(made);
@@ -256,12 +255,12 @@ unsafe extern "C" fn ibv_query_qp(
     0
 }
 
-/// A request as it is kept, its inline bytes copied; or an errno.
+/// Validates a send work request and copies it, including any inline payload. An error is an errno.
 ///
 /// # Safety
-/// `wr`, its list and its inline bytes are readable.
+/// `wr`, its scatter/gather list and its inline payload are readable.
 unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let wr = unsafe { &*wr };
     if matches!(qp.state, IBV_QPS_RESET | IBV_QPS_INIT | IBV_QPS_RTR) {
         return Err(libc::EINVAL);
@@ -290,18 +289,18 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
     match wr.opcode {
         IBV_WR_SEND | IBV_WR_SEND_WITH_IMM => {}
         IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM => {
-            // SAFETY: what these requests fill in.
+            // SAFETY: RDMA WRITE opcodes use the `rdma` member of the union.
             let target = unsafe { wr.wr.rdma };
             (request.address, request.rkey) = (target.remote_addr, target.rkey);
         }
         IBV_WR_BIND_MW => {
-            // SAFETY: what this request fills in.
+            // SAFETY: this opcode uses the `bind_mw` member of the union.
             let bind = unsafe { wr.extra.bind_mw };
             let info = bind.bind_info;
             if bind.mw.is_null() || info.mr.is_null() || wr.num_sge != 0 {
                 return Err(libc::EINVAL);
             }
-            // SAFETY: both are alive while the request is posted.
+            // SAFETY: the caller keeps the window and the region alive during the post.
             let (window, region) = unsafe { ((*bind.mw).handle, (*info.mr).handle) };
             let (rkey, address, len, access) = (bind.rkey, info.addr, info.length, info.mw_access_flags);
             request.bind = Bind { window, rkey, region, address, len, access };
@@ -312,7 +311,7 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
     let mut at = (qp.posted % u64::from(qp.cap.max_send_wr)) as usize * most;
     let mut total = 0;
     for (i, kept) in request.runs.iter_mut().enumerate().take(len) {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let run = unsafe { *wr.sg_list.add(i) };
         *kept = run;
         if wr.send_flags & IBV_SEND_INLINE != 0 {
@@ -321,9 +320,8 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
                 return Err(libc::ENOMEM);
             }
             let from = ptr::with_exposed_provenance::<u8>(run.addr as usize);
-            // SAFETY: the caller's promise; the slot of this request has room for
-            // `most` bytes. Inline bytes may be written by others meanwhile, as
-            // with a device that copies them.
+            // SAFETY: the caller guarantees that the payload is readable, and this request's slot holds `max_inline`
+            // bytes. As with a real device, the copy is not synchronized with concurrent writers.
             unsafe { ptr::copy_nonoverlapping(from, qp.inline.as_mut_ptr().add(at), run.length as usize) };
             at += run.length as usize;
         }
@@ -335,7 +333,7 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
 }
 
 pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, bad: *mut *mut ibv_send_wr) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `qp`.
     let number = unsafe { (*qp).qp_num };
     let mut hca = lock();
     hca.counts.posts += 1;
@@ -343,7 +341,7 @@ pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, ba
     while !wr.is_null() {
         let hca = &mut *hca;
         let Some(this) = hca.qps.get_mut(number) else { return libc::EINVAL };
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         match unsafe { keep(this, wr) } {
             Ok(request) => {
                 this.posted += 1;
@@ -351,13 +349,13 @@ pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, ba
                 hca.counts.requests += 1;
             }
             Err(why) => {
-                // SAFETY: the caller's.
+                // SAFETY: the caller passes a writable output pointer.
                 unsafe { *bad = wr };
                 errno = why;
                 break;
             }
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         wr = unsafe { (*wr).next };
     }
     if hca.qps.get(number).is_some_and(|qp| qp.state == IBV_QPS_ERR) {
@@ -369,7 +367,7 @@ pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, ba
 }
 
 impl Hca {
-    /// A queue pair more or less uses these.
+    /// Adjusts the number of queue pairs that use these CQs and this SRQ.
     fn count_users(&mut self, send_cq: u32, recv_cq: u32, srq: Option<u32>, change: isize) {
         for cq in [send_cq, recv_cq] {
             if let Some(cq) = self.cqs.get_mut(cq) {
@@ -381,11 +379,11 @@ impl Hca {
         }
     }
 
-    /// A queue pair is in another state; others may have waited for that.
+    /// Sets a queue pair's state, which may unblock requests that are stalled on it.
     pub fn enter(&mut self, number: u32, state: ibv_enum) {
         if let Some(qp) = self.qps.get_mut(number) {
             qp.state = state;
-            // SAFETY: alive: it is in the table.
+            // SAFETY: the object is in the table, so it has not been destroyed.
             unsafe { (*qp.raw).state = state };
             self.stirred = true;
         }

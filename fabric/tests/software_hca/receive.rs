@@ -1,4 +1,4 @@
-//! Receives: shared receive queues, and those of queue pairs.
+//! Shared receive queues (SRQs), and posting of receive work requests.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ const SRQ_LIMIT: c_int = 2;
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_create_srq(pd: *mut ibv_pd, init: *mut ibv_srq_init_attr) -> *mut ibv_srq {
-    // SAFETY: alive; the caller's.
+    // SAFETY: the caller passes a live `pd` and valid attributes.
     let (context, domain, srq_context, attr) =
         unsafe { ((*pd).context, (*pd).handle, (*init).srq_context, (*init).attr) };
     let mut hca = lock();
@@ -55,11 +55,11 @@ unsafe extern "C" fn ibv_create_srq(pd: *mut ibv_pd, init: *mut ibv_srq_init_att
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_modify_srq(srq: *mut ibv_srq, attr: *mut ibv_srq_attr, mask: c_int) -> c_int {
-    // SAFETY: alive; the caller's.
+    // SAFETY: the caller passes a live `srq` and valid attributes.
     let (number, limit) = unsafe { ((*srq).handle, (*attr).srq_limit) };
     let mut hca = lock();
     match hca.srqs.get_mut(number) {
-        // It keeps its size, as with most devices.
+        // Like most devices, this one cannot resize an SRQ.
         Some(_) if mask & SRQ_MAX_WR != 0 => libc::EINVAL,
         Some(srq) if mask == SRQ_LIMIT && limit as usize <= srq.depth => {
             srq.limit = limit;
@@ -72,7 +72,7 @@ unsafe extern "C" fn ibv_modify_srq(srq: *mut ibv_srq, attr: *mut ibv_srq_attr, 
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_destroy_srq(srq: *mut ibv_srq) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `srq`.
     let (context, pd, number) = unsafe { ((*srq).context, (*srq).pd, (*srq).handle) };
     let mut hca = lock();
     match hca.srqs.get_mut(number) {
@@ -80,7 +80,7 @@ unsafe extern "C" fn ibv_destroy_srq(srq: *mut ibv_srq) -> c_int {
         Some(srq) if srq.users > 0 => return libc::EBUSY,
         Some(srq) => srq.limit = 0,
     }
-    // SAFETY: every pattern of bits is a pointer; it is only compared.
+    // SAFETY: any bit pattern is a valid raw pointer, and it is only compared.
     let of_it = |event: &ibv_async_event| unsafe {
         event.event_type == IBV_EVENT_SRQ_LIMIT_REACHED && event.element.srq == srq
     };
@@ -88,31 +88,31 @@ unsafe extern "C" fn ibv_destroy_srq(srq: *mut ibv_srq) -> c_int {
     let mut hca = until_settled(hca, |hca| hca.srqs.get(number).is_none_or(|srq| srq.incidents.settled()));
     hca.srqs.remove(number);
     hca.hold(pd, -1);
-    // SAFETY: made by `ibv_create_srq`.
+    // SAFETY: `ibv_create_srq` allocated this box.
     drop(unsafe { Box::from_raw(srq) });
     0
 }
 
-/// A request as it is kept; `None` if it has more runs than it may.
+/// Copies a receive work request. Returns `None` if it has more than `max_sge` scatter/gather entries.
 ///
 /// # Safety
-/// `wr` and its list are readable.
+/// `wr` and its scatter/gather list are readable.
 unsafe fn keep(wr: *mut ibv_recv_wr, most: usize) -> Option<Receive> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let (id, list, count) = unsafe { ((*wr).wr_id, (*wr).sg_list, (*wr).num_sge) };
     let len = usize::try_from(count).ok().filter(|len| *len <= most)?;
     let mut runs = [ibv_sge::default(); MAX_SGE];
     for (i, run) in runs.iter_mut().enumerate().take(len) {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         *run = unsafe { *list.add(i) };
     }
     Some(Receive { id, runs, len })
 }
 
-/// Walks a chain; stops at the first request that `post` refuses.
+/// Posts a linked list of receives, stopping at the first one that fails.
 ///
 /// # Safety
-/// The chain is readable and `bad` can be written.
+/// The list is readable and `bad` is writable.
 unsafe fn post_chain(
     hca: &mut Hca,
     mut wr: *mut ibv_recv_wr,
@@ -122,25 +122,25 @@ unsafe fn post_chain(
 ) -> c_int {
     hca.counts.receive_posts += 1;
     while !wr.is_null() {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let errno = match unsafe { keep(wr, most) } {
             Some(receive) => post(hca, receive),
             None => libc::EINVAL,
         };
         if errno != 0 {
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             unsafe { *bad = wr };
             return errno;
         }
         hca.counts.receives += 1;
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         wr = unsafe { (*wr).next };
     }
     0
 }
 
 pub unsafe extern "C" fn post_srq_recv(srq: *mut ibv_srq, wr: *mut ibv_recv_wr, bad: *mut *mut ibv_recv_wr) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `srq`.
     let number = unsafe { (*srq).handle };
     let mut hca = lock();
     let Some(most) = hca.srqs.get(number).map(|srq| srq.runs) else { return libc::EINVAL };
@@ -152,7 +152,7 @@ pub unsafe extern "C" fn post_srq_recv(srq: *mut ibv_srq, wr: *mut ibv_recv_wr, 
         }
         _ => libc::ENOMEM,
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let errno = unsafe { post_chain(&mut hca, wr, bad, most, post) };
     hca.stirred = true;
     hca.settle();
@@ -160,7 +160,7 @@ pub unsafe extern "C" fn post_srq_recv(srq: *mut ibv_srq, wr: *mut ibv_recv_wr, 
 }
 
 pub unsafe extern "C" fn post_recv(qp: *mut ibv_qp, wr: *mut ibv_recv_wr, bad: *mut *mut ibv_recv_wr) -> c_int {
-    // SAFETY: alive.
+    // SAFETY: the caller passes a live `qp`.
     let number = unsafe { (*qp).qp_num };
     let mut hca = lock();
     let Some(most) = hca.qps.get(number).map(|qp| qp.cap.max_recv_sge as usize) else { return libc::EINVAL };
@@ -173,7 +173,7 @@ pub unsafe extern "C" fn post_recv(qp: *mut ibv_qp, wr: *mut ibv_recv_wr, bad: *
         }
         _ => libc::ENOMEM,
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let errno = unsafe { post_chain(&mut hca, wr, bad, most, post) };
     if hca.qps.get(number).is_some_and(|qp| qp.state == IBV_QPS_ERR) {
         hca.flush(number);
@@ -184,13 +184,13 @@ pub unsafe extern "C" fn post_recv(qp: *mut ibv_qp, wr: *mut ibv_recv_wr, bad: *
 }
 
 impl Hca {
-    /// Tells once that a shared receive queue has fewer receives than its limit.
+    /// Raises `IBV_EVENT_SRQ_LIMIT_REACHED` and disarms the limit if the SRQ holds fewer receives than its limit.
     pub fn look_at_limit(&mut self, number: u32) {
         let Some(srq) = self.srqs.get_mut(number) else { return };
         if srq.limit > 0 && srq.queue.len() < srq.limit as usize {
             srq.limit = 0;
             let raw = srq.raw;
-            // SAFETY: alive: it is in the table.
+            // SAFETY: the object is in the table, so it has not been destroyed.
             let context = unsafe { (*raw).context };
             self.tell(context, IBV_EVENT_SRQ_LIMIT_REACHED, ibv_async_element { srq: raw });
         }

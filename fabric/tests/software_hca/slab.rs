@@ -1,17 +1,16 @@
-//! Objects by number.
+//! A generational slab that maps handles to verbs objects.
 
 use std::collections::VecDeque;
 
-/// Numbers of 24 bits, never 0 to 0xff, the low 16 a place and the others how
-/// often it was taken: a number that was given up comes back late.
+/// Handles have 24 bits: a 16-bit slot index and an 8-bit generation above it, which delays the reuse of a freed
+/// handle. Handles 0 to 0xff are never issued.
 pub struct Slab<T> {
     places: Vec<(u8, Option<T>)>,
     free: VecDeque<u16>,
     len: usize,
 }
 
-/// Places that are not used, so that no number looks like a special one (queue
-/// pairs 0 and 1, a key of 0).
+/// Number of unused slots at the start, so that no handle equals a special value (QP 0, QP 1, key 0).
 const RESERVED: usize = 0x100;
 
 fn split(number: u32) -> (usize, u8) {
@@ -25,7 +24,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    /// Takes a place; `None` if there is none. `make` is told the number.
+    /// Inserts the object that `make` builds from the new handle. Returns `None` if the slab is full.
     pub fn insert(&mut self, make: impl FnOnce(u32) -> T) -> Option<u32> {
         let place = match self.free.pop_front() {
             Some(place) => usize::from(place),
@@ -66,7 +65,7 @@ impl<T> Slab<T> {
         self.len
     }
 
-    /// All objects with their numbers.
+    /// Iterates over `(handle, object)` pairs.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
         let number = |place: usize, generation: u8| u32::from(generation) << 16 | place as u32;
         self.places.iter().enumerate().filter_map(move |(i, (g, o))| o.as_ref().map(|o| (number(i, *g), o)))

@@ -1,4 +1,4 @@
-//! All devices and their objects, behind one lock.
+//! The state of all devices and their verbs objects, behind one global lock.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use crate::mailbox::Mailbox;
 use crate::names::Names;
 use crate::slab::Slab;
 
-/// Most runs of memory of a request.
+/// Maximum number of scatter/gather entries per work request.
 pub const MAX_SGE: usize = 8;
 
-/// What the environment says.
+/// Settings from the `SOFTWARE_HCA_*` environment variables.
 #[derive(Clone, Copy)]
 pub struct Settings {
     pub devices: usize,
@@ -43,21 +43,21 @@ impl Settings {
 fn variable(name: &str, default: u32) -> u32 {
     match std::env::var(name) {
         Err(_) => default,
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("software HCA: {name}={text} is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("software HCA: {name}={text} is not a number")),
     }
 }
 
-/// A device's port and what was done to it.
+/// The state of a device's only port, and the faults injected into the device.
 #[derive(Clone, Copy)]
 pub struct Device {
     pub up: bool,
-    /// No packet arrives anywhere.
+    /// All packets from and to the device are dropped.
     pub cut: bool,
-    /// Requests stay queued.
+    /// Execution is paused: posted requests stay queued.
     pub held: bool,
-    /// Nobody is told that a peer has broken its queue pair.
+    /// No asynchronous event is raised when a peer's request puts a local queue pair into the error state.
     pub silent: bool,
-    /// No more memory can be registered.
+    /// Memory registration fails with `ENOMEM`.
     pub full: bool,
     pub names: Names,
 }
@@ -74,8 +74,8 @@ pub struct Pd {
     pub objects: usize,
 }
 
-/// What a key stands for. Regions and windows share their numbers; a key is the
-/// number and eight more bits.
+/// The object that an lkey or rkey refers to. Regions and windows share one handle space; a key is the handle followed
+/// by an 8-bit tag.
 pub enum Key {
     Region(Region),
     Window(Window),
@@ -85,13 +85,13 @@ pub struct Region {
     pub raw: *mut ibv_mr,
     pub pd: u32,
     pub key: u32,
-    /// Where the memory is here.
+    /// Start address in this process.
     pub host: usize,
-    /// What it is called by those who use the key.
+    /// Start address as used in work requests.
     pub iova: u64,
     pub len: u64,
     pub access: u32,
-    /// Windows bound to it.
+    /// Number of memory windows bound to the region.
     pub windows: usize,
 }
 
@@ -111,7 +111,7 @@ pub struct Bound {
     pub access: u32,
 }
 
-/// Events of an object that its owner has taken and has acknowledged.
+/// How many of an object's events the application has read and acknowledged.
 #[derive(Clone, Copy, Default)]
 pub struct Told {
     pub taken: u32,
@@ -130,14 +130,14 @@ pub struct Channel {
     pub users: usize,
 }
 
-/// Whose slot a polled completion gives back.
+/// The queue slots that are freed when a completion is polled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Slot {
-    /// Of a send queue: of all requests up to this one.
+    /// The send queue slots of all requests up to and including this sequence number.
     Send(u64),
-    /// Of the queue pair's receive queue.
+    /// One slot of the queue pair's own receive queue.
     Receive,
-    /// Of a shared receive queue.
+    /// One slot of this shared receive queue.
     Shared(u32),
 }
 
@@ -151,7 +151,7 @@ pub struct Cq {
     pub channel: Option<u32>,
     pub depth: usize,
     pub queue: VecDeque<Completion>,
-    /// The next completion is told of; or the next that is solicited or failed.
+    /// The kind of completion that raises the next completion event; `None` if the queue is not armed.
     pub armed: Option<Arm>,
     pub overrun: bool,
     pub users: usize,
@@ -179,7 +179,7 @@ pub struct Srq {
     pub runs: usize,
     pub limit: u32,
     pub queue: VecDeque<Receive>,
-    /// Slots that are not free.
+    /// Occupied slots: receives that were posted and whose completions have not been polled.
     pub used: usize,
     pub users: usize,
     pub incidents: Told,
@@ -197,12 +197,12 @@ pub struct Request {
     pub rkey: u32,
     pub runs: [ibv_sge; MAX_SGE],
     pub len: usize,
-    /// Bytes that were copied when it was posted.
+    /// Length of the inline payload, which was copied when the request was posted.
     pub inline: Option<u32>,
     pub bind: Bind,
 }
 
-/// What a bind names, by number.
+/// The arguments of a memory window bind, with the window and region as handles.
 #[derive(Clone, Copy, Default)]
 pub struct Bind {
     pub window: u32,
@@ -213,19 +213,18 @@ pub struct Bind {
     pub access: u32,
 }
 
-/// Why a request does not go on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Why {
-    /// Nobody answers.
+    /// The peer is unreachable and sends no ACK.
     Silence,
-    /// The peer has no receive.
+    /// Receiver not ready: the peer has no receive posted.
     NoReceive,
 }
 
 #[derive(Clone, Copy)]
 pub struct Stall {
     pub why: Why,
-    /// When retries are used up; never if `None`.
+    /// The time at which the retries are exhausted; `None` retries forever.
     pub until: Option<Instant>,
 }
 
@@ -240,44 +239,44 @@ pub struct Qp {
     pub signal_all: bool,
     pub cap: ibv_qp_cap,
     pub attr: ibv_qp_attr,
-    /// What it is called on the network, if by a GID: it stays while the queue pair
-    /// does, as the kernel sees to with real devices.
+    /// The source GID, if the queue pair uses one. It stays valid for the queue pair's lifetime even if the GID table
+    /// changes, as the kernel guarantees for real devices.
     pub gid: ibv_gid,
     pub requests: VecDeque<Request>,
     pub posted: u64,
     pub retired: u64,
-    /// As many bytes a request as it may carry itself.
+    /// Inline payloads: `max_inline_data` bytes per send queue slot.
     pub inline: Box<[u8]>,
     pub receives: VecDeque<Receive>,
     pub receives_used: usize,
     pub stall: Option<Stall>,
-    /// It is on the list of those that wait.
+    /// True while the queue pair is in `Hca::waiting`.
     pub waiting: bool,
-    /// It is on the list of those that can go on.
+    /// True while the queue pair is in `Hca::runnable`.
     pub runnable: bool,
-    /// A first packet has arrived.
+    /// True once the first packet has arrived in the RTR state and raised `IBV_EVENT_COMM_EST`.
     pub heard: bool,
     pub incidents: Told,
 }
 
-/// What was done so far.
+/// Process-wide operation counters.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 pub struct Counts {
-    /// Calls of `post_send` and their requests.
+    /// Calls of `post_send`, and the work requests they posted.
     pub posts: u64,
     pub requests: u64,
-    /// Calls of `post_recv` and `post_srq_recv` and their receives.
+    /// Calls of `post_recv` and `post_srq_recv`, and the receives they posted.
     pub receive_posts: u64,
     pub receives: u64,
-    /// Calls of `poll_cq`, those that found nothing, and completions taken.
+    /// Calls of `poll_cq`, calls that returned nothing, and completions returned.
     pub polls: u64,
     pub empty_polls: u64,
     pub completions: u64,
-    /// Calls of `req_notify_cq`, and events that followed.
+    /// Calls of `req_notify_cq`, and completion events raised.
     pub arms: u64,
     pub events: u64,
-    /// Requests that had to wait for a receive.
+    /// Requests that stalled because the peer had no receive posted.
     pub waits: u64,
 }
 
@@ -291,23 +290,23 @@ pub struct Hca {
     pub cqs: Slab<Cq>,
     pub srqs: Slab<Srq>,
     pub qps: Slab<Qp>,
-    /// Queue pairs whose first request waits for something.
+    /// Queue pairs whose oldest request is stalled.
     pub waiting: VecDeque<u32>,
-    /// Queue pairs that may go on.
+    /// Queue pairs that may have a request to execute.
     pub runnable: VecDeque<u32>,
-    /// Something that one of them may wait for has happened.
+    /// Set by any state change that may unblock a stalled queue pair.
     pub stirred: bool,
     pub counts: Counts,
 }
 
-// SAFETY: the pointers are to what the library's user holds; they are followed
-// while the object is alive, under the lock.
+// SAFETY: the raw pointers refer to objects that the application holds. They are dereferenced only under the lock and
+// while the object is alive.
 unsafe impl Send for Hca {}
 
-/// Told when an event is acknowledged.
+/// Notified whenever an event is acknowledged.
 pub static ACKNOWLEDGED: Condvar = Condvar::new();
 
-/// The one lock.
+/// Locks the global state, initializing it on first use.
 pub fn lock() -> MutexGuard<'static, Hca> {
     static HCA: OnceLock<Mutex<Hca>> = OnceLock::new();
     let hca = HCA.get_or_init(|| {
@@ -318,7 +317,7 @@ pub fn lock() -> MutexGuard<'static, Hca> {
     hca.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits on until the events of an object are acknowledged.
+/// Blocks until `all_acked` returns true, checking again after each event acknowledgment.
 pub fn until_settled<'a>(mut hca: MutexGuard<'a, Hca>, settled: impl Fn(&Hca) -> bool) -> MutexGuard<'a, Hca> {
     while !settled(&hca) {
         hca = ACKNOWLEDGED.wait(hca).unwrap_or_else(PoisonError::into_inner);
@@ -327,32 +326,32 @@ pub fn until_settled<'a>(mut hca: MutexGuard<'a, Hca>, settled: impl Fn(&Hca) ->
 }
 
 pub fn set_errno(errno: c_int) {
-    // SAFETY: this thread's errno.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's errno.
     unsafe { *libc::__errno_location() = errno };
 }
 
-/// No object; says why.
+/// Sets errno and returns null, which is how verbs constructors report failure.
 pub fn refuse<T>(errno: c_int) -> *mut T {
     set_errno(errno);
     std::ptr::null_mut()
 }
 
 impl Hca {
-    /// An event of an open context.
+    /// Queues an asynchronous event on a context, if the context is open.
     pub fn tell(&mut self, context: *mut ibv_context, event_type: ibv_enum, element: ibv_async_element) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
             context.events.push(ibv_async_event { element, event_type });
         }
     }
 
-    /// As many objects as a context has one more or less of.
+    /// Adjusts the number of objects that belong to a context.
     pub fn count(&mut self, context: *mut ibv_context, change: isize) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
             context.objects = context.objects.wrapping_add_signed(change);
         }
     }
 
-    /// Which device a context is of; `None` for one that is not open.
+    /// Returns the device index of a context, or `None` if the context is not open.
     pub fn device_of(&self, context: *mut ibv_context) -> Option<usize> {
         self.contexts.iter().find(|c| c.raw == context).map(|c| c.device)
     }

@@ -1,4 +1,4 @@
-//! Names of statuses and events.
+//! Strings for completion statuses and asynchronous event types.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char};

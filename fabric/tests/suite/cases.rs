@@ -1,5 +1,4 @@
-//! What every transport must do. Each case is named for the sentence of the
-//! contract that it holds.
+//! Test cases for the `Transport` contract. Each is named after the guarantee that it checks.
 
 use std::io::{Read, Write as _};
 use std::os::unix::net::UnixStream;
@@ -11,7 +10,7 @@ use distkv_fabric::{Access, Address, Error, Event, MAX_SEND, Notify, QUEUE_LIMIT
 
 use crate::common::node::{Make, Node, Seen, bytes, drive, join, pair, pattern, rounds, write};
 
-pub fn hello_is_handed_over(make: Make) {
+pub fn hello_is_delivered(make: Make) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));
     let hello = pattern(MAX_SEND, 1);
     let to_b = a.transport.connect(&b.transport.address(), &hello).unwrap();
@@ -23,7 +22,7 @@ pub fn hello_is_handed_over(make: Make) {
     assert!(matches!(a.transport.connect(&Address("smoke://signal".into()), b""), Err(Error::BadAddress(..))));
 }
 
-pub fn nobody_at_the_address_ends_in_closed(make: Make) {
+pub fn unreachable_address_is_reported_as_closed(make: Make) {
     let mut a = Node::new(make);
     let gone = make().address();
     let peer = a.transport.connect(&gone, b"").unwrap();
@@ -51,7 +50,7 @@ pub fn posts_before_connected_are_queued(make: Make) {
     assert_eq!(bytes(&landing, 0, 5), b"early");
 }
 
-pub fn what_is_posted_arrives_once_and_in_order(make: Make) {
+pub fn posts_arrive_once_and_in_order(make: Make) {
     const ROUNDS: u32 = 400;
     let (mut a, mut b, to_b, to_a) = pair(make);
     let (landing, _, key) = b.target(ROUNDS as usize * 64);
@@ -64,7 +63,7 @@ pub fn what_is_posted_arrives_once_and_in_order(make: Make) {
         a.transport.send(to_b, &payload).unwrap();
         expected.push(Seen::Message(to_a, payload));
         let at = u64::from(i) * 64;
-        // All 32 bits are the caller's.
+        // All 32 bits of the notification value must be preserved.
         let notify = (i % 3 != 0).then_some(Notify(if i % 2 == 0 { i } else { u32::MAX - i }));
         let write = Write { local, local_offset: at, len: 64, remote: &key, remote_offset: at, notify };
         a.transport.write(to_b, write).unwrap();
@@ -91,7 +90,7 @@ pub fn messages_of_every_length_arrive(make: Make) {
     assert_eq!(a.transport.send(to_b, &vec![0; MAX_SEND + 1]), Err(Error::TooLong(MAX_SEND + 1)));
 }
 
-pub fn a_notification_comes_after_the_data(make: Make) {
+pub fn notification_arrives_after_the_data(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let len = 300 << 10;
     let (landing, _, key) = b.target(len);
@@ -106,7 +105,7 @@ pub fn a_notification_comes_after_the_data(make: Make) {
         });
         drive([&mut a, &mut b], |[a, _]| a.transport.pending(to_b) == 0);
     }
-    // None of its own, but the next one speaks for it too.
+    // A notification also guarantees the delivery of earlier writes that had none.
     source.write(0, &vec![99; len]).unwrap();
     a.transport.write(to_b, write(local, len as u64, &key, None)).unwrap();
     a.transport.write(to_b, write(local, 0, &key, Some(99))).unwrap();
@@ -114,7 +113,7 @@ pub fn a_notification_comes_after_the_data(make: Make) {
     assert!(bytes(&landing, 0, len).iter().all(|byte| *byte == 99));
 }
 
-pub fn small_messages_keep_their_place_behind_big_writes(make: Make) {
+pub fn small_messages_do_not_overtake_large_writes(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     let len = rounds(64) << 20;
     let (landing, _, key) = b.target(len);
@@ -139,7 +138,7 @@ pub fn small_messages_keep_their_place_behind_big_writes(make: Make) {
     drive([&mut a, &mut b], |[a, _]| a.transport.pending(to_b) == 0);
 }
 
-pub fn many_peers_are_told_apart(make: Make) {
+pub fn events_are_attributed_to_the_right_peer(make: Make) {
     let mut hub = Node::new(make);
     let (landing, _, key) = hub.target(4096);
     let mut rim: Vec<_> = (0..48u8)
@@ -169,7 +168,7 @@ pub fn many_peers_are_told_apart(make: Make) {
     }
 }
 
-pub fn a_post_that_cannot_be_is_refused_at_once(make: Make) {
+pub fn invalid_post_is_rejected_immediately(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let (_landing, region, key) = b.target(4096);
     let (_source, local) = a.region(8192, Access::LocalOnly);
@@ -184,14 +183,14 @@ pub fn a_post_that_cannot_be_is_refused_at_once(make: Make) {
     assert_eq!(a.transport.remote_key(local), Err(Error::NotExported(local)));
     assert_eq!(a.transport.remote_key(stranger), Err(Error::UnknownRegion(stranger)));
     assert!(a.transport.remote_key(local).is_err() && b.transport.remote_key(region).is_ok());
-    // Nothing of it reached the peer.
+    // None of the rejected posts reached the peer.
     a.transport.send(to_b, b"still here").unwrap();
     drive([&mut a, &mut b], |[_, b]| b.messages().len() == 1);
     assert!(a.closed().is_empty() && b.closed().is_empty());
 }
 
-/// Posts a write with `key`, which the receiver must answer with a closed
-/// connection; both sides hear of it once and the transports go on.
+/// Posts a write with an invalid `key` and checks that the receiver closes the connection, that each side reports the
+/// close once, and that both transports can connect again.
 fn refused(make: Make, mut b: Node, key: &RemoteKey, offset: u64) -> Node {
     let mut a = Node::new(make);
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
@@ -227,7 +226,7 @@ pub fn the_key_of_another_transport_closes_the_connection(make: Make) {
     assert_eq!(bytes(&landing, 0, 64), [0; 64]);
 }
 
-pub fn a_deregistered_region_is_closed_to_writes(make: Make) {
+pub fn deregistered_region_rejects_writes(make: Make) {
     let mut b = Node::new(make);
     let (_landing, region, key) = b.target(4096);
     b.transport.deregister(region).unwrap();
@@ -236,7 +235,7 @@ pub fn a_deregistered_region_is_closed_to_writes(make: Make) {
     refused(make, b, &key, 0);
 }
 
-pub fn a_region_deregistered_after_use_is_closed_to_writes(make: Make) {
+pub fn region_deregistered_after_use_rejects_writes(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     let (landing, region, key) = b.target(4096);
     let (source, local) = a.region(4096, Access::LocalOnly);
@@ -264,7 +263,7 @@ impl WriteGuard for Fence {
     }
 }
 
-pub fn the_guard_decides(make: Make) {
+pub fn write_guard_is_enforced(make: Make) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));
     let (to_b, _) = join(&mut a, &mut b, b"friend");
     let fence = Arc::new(Fence { asked: AtomicUsize::new(0) });
@@ -281,15 +280,15 @@ pub fn the_guard_decides(make: Make) {
     assert_eq!(bytes(&landing, 2048, 64), [0; 64]);
     assert!(matches!(b.closed()[0].1, Error::Protocol(_)));
     assert_eq!(fence.asked.load(Ordering::Relaxed), 2);
-    // `refused` greets as "a", whom the guard does not know.
+    // `assert_write_rejected` connects with the hello "a", which the guard rejects.
     let mut b = b;
     b.seen.clear();
     refused(make, b, &key, 0);
 }
 
-/// Where peers share memory, one that has a region's key reaches the region itself, and is handed
-/// files that are offered; elsewhere both is refused.
-pub fn who_has_a_key_reaches_what_is_shared(make: Make) {
+/// If the transport shares memory, a peer with a region's key can map the region and receive offered file descriptors.
+/// Other transports reject both operations.
+pub fn key_grants_access_to_shared_memory_and_files(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let (landing, _, key) = b.target(4096);
     let (mut ours, theirs) = UnixStream::pair().unwrap();
@@ -314,7 +313,7 @@ pub fn who_has_a_key_reaches_what_is_shared(make: Make) {
     ours.read_exact(&mut heard).unwrap();
     assert_eq!(&heard, b"handed over");
 
-    // Nobody writes into a file, and one that is withdrawn is not handed over any more.
+    // An offered descriptor cannot be the target of a write, and cannot be taken after it has been deregistered.
     let (_source, local) = a.region(4096, Access::LocalOnly);
     let written = a.transport.write(to_b, write(local, 1, &file_key, None));
     assert!(matches!(written, Err(Error::OutOfRange { size: 0, .. })), "{written:?}");
@@ -323,7 +322,7 @@ pub fn who_has_a_key_reaches_what_is_shared(make: Make) {
     drive([&mut a, &mut b], |[a, b]| !a.closed().is_empty() && !b.closed().is_empty());
 }
 
-pub fn disconnect_is_seen_once_and_only_by_the_other(make: Make) {
+pub fn disconnect_is_reported_once_and_only_to_the_peer(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     a.transport.send(to_b, b"last words").unwrap();
     drive([&mut a, &mut b], |[_, b]| b.messages().len() == 1);
@@ -352,11 +351,10 @@ pub fn a_dropped_transport_closes_its_connections(make: Make) {
     assert_eq!(b.closed(), [(to_a, Error::PeerGone)]);
 }
 
-pub fn a_waker_ends_a_wait(make: Make) {
+pub fn waker_interrupts_a_wait(make: Make) {
     let mut a = Node::new(make);
     let waker = a.transport.waker();
-    // Used before the wait: it returns at once. A transport that forgot would
-    // sleep for an hour.
+    // A wake before the wait makes the wait return immediately. If the wake were lost, this would sleep for an hour.
     for _ in 0..3 {
         waker.wake();
         a.transport.wait(Duration::from_secs(3600)).unwrap();
@@ -375,7 +373,7 @@ pub fn a_waker_ends_a_wait(make: Make) {
     waiting.join().unwrap();
 }
 
-pub fn a_wait_ends_by_itself(make: Make) {
+pub fn wait_times_out(make: Make) {
     let (mut a, mut b, _, _) = pair(make);
     drive([&mut a, &mut b], |[a, b]| {
         a.transport.wait(Duration::from_millis(1)).unwrap();
@@ -384,8 +382,7 @@ pub fn a_wait_ends_by_itself(make: Make) {
     });
 }
 
-/// Two threads answer each other and sleep whenever nothing is there: one lost
-/// wakeup and the test stands still.
+/// Two threads play ping-pong and sleep whenever they have no event, so a single lost wakeup hangs the test.
 pub fn a_wait_misses_no_wakeup(make: Make) {
     let all = rounds(30_000) as u32;
     let (mut a, mut b, to_b, to_a) = pair(make);
@@ -426,7 +423,7 @@ pub fn a_wait_misses_no_wakeup(make: Make) {
     assert!(last.max(second) >= all);
 }
 
-pub fn a_peer_that_does_not_poll_holds_nobody_up(make: Make) {
+pub fn send_to_a_stalled_peer_returns_full_without_blocking(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let payload = pattern(60_000, 1);
     let mut posted = 0usize;
@@ -435,11 +432,10 @@ pub fn a_peer_that_does_not_poll_holds_nobody_up(make: Make) {
             Ok(()) => posted += 1,
             Err(e) => break e,
         }
-        assert!(posted * payload.len() < 64 * QUEUE_LIMIT, "the queue has no bound");
+        assert!(posted * payload.len() < 64 * QUEUE_LIMIT, "the send queue is unbounded");
     };
     assert!(matches!(full, Error::Full { peer, queued } if peer == to_b && queued <= QUEUE_LIMIT), "{full:?}");
-    // Nothing that was accepted is lost, and what was refused can be posted
-    // when the queue has drained.
+    // No accepted message is lost, and sending succeeds again once the queue has drained.
     drive([&mut a, &mut b], |[a, _]| a.transport.send(to_b, b"at last").is_ok());
     drive([&mut a, &mut b], |[_, b]| b.messages().len() == posted + 1);
     assert!(b.messages()[..posted].iter().all(|m| *m == payload));
@@ -447,7 +443,7 @@ pub fn a_peer_that_does_not_poll_holds_nobody_up(make: Make) {
     assert!(a.closed().is_empty() && b.closed().is_empty());
 }
 
-pub fn writes_to_a_peer_that_does_not_poll_wait_for_it(make: Make) {
+pub fn writes_to_a_stalled_peer_are_queued(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let len = 1 << 20;
     let (landing, _, key) = b.target(len);
@@ -478,9 +474,9 @@ pub fn both_sides_may_flood_at_once(make: Make) {
     });
 }
 
-/// A hub that sleeps between polls answers many connections of a peer that does
-/// the same; then each says a last word and hangs up at once.
-pub fn a_crowd_wakes_its_hub(make: Make) {
+/// A hub echoes messages on many connections while both sides sleep between polls. Each connection then sends a final
+/// message and disconnects immediately.
+pub fn many_connections_wake_a_sleeping_hub(make: Make) {
     const PEERS: usize = 12;
     let all = rounds(2000);
     let (mut hub, mut rim) = (Node::new(make), Node::new(make));
@@ -498,7 +494,7 @@ pub fn a_crowd_wakes_its_hub(make: Make) {
                     Seen::Message(peer, word) => hub.transport.send(peer, &word).unwrap(),
                     Seen::Closed(peer, reason) => {
                         assert_eq!(reason, Error::PeerGone);
-                        assert!(farewells.contains(&peer), "its last word came before its end");
+                        assert!(farewells.contains(&peer), "the final message arrives before the close");
                         closed += 1;
                     }
                     other => panic!("{other:?}"),
@@ -509,7 +505,7 @@ pub fn a_crowd_wakes_its_hub(make: Make) {
     });
     rim.seen.clear();
     for round in 0..all {
-        // Sometimes all speak, sometimes few.
+        // Alternate between sending on all connections and on just one.
         let speakers = if round % 3 == 0 { &to_hub[..] } else { &to_hub[round % PEERS..][..1] };
         let word = pattern(1 + (round * 97) % 3000, round);
         for peer in speakers {

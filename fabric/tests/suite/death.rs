@@ -1,5 +1,5 @@
-//! The death of a peer's process. The test starts its own binary again as the
-//! peer (the ignored test `child`), and kills it while it writes.
+//! Detection of a peer process's death. Each test runs this binary again as the peer (the ignored test `child`) and
+//! kills it while it is writing.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use distkv_fabric::{Access, Address, Error, RemoteKey};
 
 use crate::common::node::{Node, Seen, drive, join, rounds, write};
 
-/// Tells the child what to do: kind, address and key.
+/// Environment variable that passes the transport kind, address and remote key to the child.
 const ORDERS: &str = "DISTKV_TEST_PEER";
 const LEN: usize = 256 << 10;
 
@@ -20,7 +20,7 @@ fn make(kind: Kind) -> Node {
     Node { transport: kind.bind(([127, 0, 0, 1], 0).into(), &options).unwrap(), seen: Vec::new() }
 }
 
-/// Ends the child even if the test fails.
+/// Kills and reaps the child on drop, even if the test fails.
 struct Reaped(Child);
 
 impl Drop for Reaped {
@@ -42,11 +42,11 @@ fn a_killed_peer_is_seen_as_closed(kind: Kind) {
             .spawn()
             .unwrap(),
     );
-    // It writes and writes.
+    // Wait until the child is writing continuously.
     drive([&mut node], |[node]| node.notified().len() > rounds(1000));
     child.0.kill().unwrap();
     child.0.wait().unwrap();
-    // Asleep whenever nothing is there: the death itself has to wake it.
+    // Sleep between polls, so that the peer's death itself must end the wait.
     while node.closed().is_empty() {
         node.transport.wait(Duration::from_secs(3600)).unwrap();
         node.poll();
@@ -58,12 +58,12 @@ fn a_killed_peer_is_seen_as_closed(kind: Kind) {
     let closed = node.closed();
     let [(gone, reason)] = &closed[..] else { panic!("closed {closed:?}") };
     assert_eq!(*gone, peer);
-    // With libfabric a message under way may fail before the socket tells of the death.
+    // With libfabric, an in-flight message may fail before the control socket reports the death.
     let lost = kind == Kind::Ofi && matches!(reason, Error::Lost(_));
     assert!(*reason == Error::PeerGone || lost, "{reason}");
-    assert!(matches!(node.seen.last(), Some(Seen::Closed(..))), "and nothing after it");
+    assert!(matches!(node.seen.last(), Some(Seen::Closed(..))), "no event follows the close");
     assert_eq!(node.transport.send(peer, b""), Err(Error::UnknownPeer(peer)));
-    // It goes on, and a spinning owner sees a death too.
+    // The transport still accepts peers, and also detects a lost peer when it busy-polls.
     let mut other = make(kind);
     join(&mut other, &mut node, b"next");
     drop(other);
@@ -86,13 +86,13 @@ fn ofi() {
 }
 
 #[test]
-#[ignore = "needs an RDMA device: scripts/softroce brings one"]
+#[ignore = "needs an RDMA device: run under scripts/softroce"]
 fn rdma() {
     a_killed_peer_is_seen_as_closed(Kind::Verbs);
 }
 
 #[test]
-#[ignore = "the peer that the tests beside it start and kill"]
+#[ignore = "child process that the other tests in this module start and kill"]
 fn child() {
     let Ok(orders) = std::env::var(ORDERS) else { return };
     let [kind, address, hex] = orders.split(' ').collect::<Vec<_>>().try_into().unwrap();
@@ -102,7 +102,7 @@ fn child() {
     let (_source, local) = node.region(LEN, Access::LocalOnly);
     let peer = node.transport.connect(&Address(address.into()), b"child").unwrap();
     drive([&mut node], |[node]| {
-        // Until the parent kills it, or is gone itself.
+        // Write until the parent kills this process or exits.
         while node.transport.pending(peer) < 8 {
             if node.transport.write(peer, write(local, LEN as u64, &key, Some(1))).is_err() {
                 return true;

@@ -1,4 +1,4 @@
-//! Verbs transports: over the software HCA, and over devices of the kernel's.
+//! Constructors for verbs transports, over the software HCA and over the kernel's RDMA devices.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,13 +10,12 @@ use distkv_fabric::verbs::{Config, VerbsTransport, sys::Lib};
 
 use crate::common::hca_path;
 
-/// RDMA devices that the transports of a test take in turn, `rxe0,rxe1`; all
-/// take all there are where it is not set.
+/// Environment variable that lists RDMA devices, such as `rxe0,rxe1`, to assign to transports round-robin. If it is
+/// unset, every transport may use any device.
 const DEVICES: &str = "DISTKV_TEST_VERBS_DEVICES";
 
-/// A verbs transport's configuration: the devices in turn. On a slow machine a pause
-/// of the machine's own must not be taken for a peer that is gone, neither by a
-/// handshake nor by a device that waits for an acknowledgement.
+/// Configures a verbs transport on the next of `devices`. The handshake and ACK timeouts grow with the slowdown factor,
+/// so that a stall of a slow machine is not mistaken for a dead peer.
 fn verbs(devices: &str) -> (std::net::SocketAddr, Secret, Config) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let turn = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -26,12 +25,12 @@ fn verbs(devices: &str) -> (std::net::SocketAddr, Secret, Config) {
     config.ports = VerbsConfig { devices: device.into_iter().collect(), ..config.ports };
     let slow = crate::common::node::slowness();
     config.handshake_timeout *= slow;
-    // It is the exponent of the wait: half as many times longer, or less.
+    // The ACK timeout is a base-2 exponent, so this multiplies it by at most `slow / 2`.
     config.ports.timeout += slow.ilog2().saturating_sub(1) as u8;
     (([127, 0, 0, 1], 0).into(), Secret::new([7; 32]), config)
 }
 
-/// Makes a verbs transport over the devices of the software HCA.
+/// Creates a verbs transport over the software HCA.
 pub fn make_verbs() -> Box<dyn Transport> {
     static LIB: OnceLock<Lib> = OnceLock::new();
     let lib = LIB.get_or_init(|| Lib::open(&hca_path::path()).unwrap());
@@ -39,7 +38,7 @@ pub fn make_verbs() -> Box<dyn Transport> {
     Box::new(VerbsTransport::over(lib, address, secret, config).unwrap())
 }
 
-/// Makes a verbs transport over devices that the kernel knows.
+/// Creates a verbs transport over the kernel's RDMA devices.
 pub fn make_rdma() -> Box<dyn Transport> {
     let (address, secret, config) = verbs(&std::env::var(DEVICES).unwrap_or_default());
     Box::new(VerbsTransport::bind(address, secret, config).unwrap())

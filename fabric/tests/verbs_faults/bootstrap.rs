@@ -1,4 +1,4 @@
-//! Strangers at the control channel, and handshakes that meet.
+//! The control channel's handshake: invalid clients, tampering, timeouts and simultaneous connects.
 
 use std::io::{Read, Write as _};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ fn knock(host: &Verbs) -> TcpStream {
     TcpStream::connect(host.transport.address().0.strip_prefix("verbs://").unwrap()).unwrap()
 }
 
-/// Polls, asleep in between, until the counts say so.
+/// Polls, sleeping in between, until the transport's counters satisfy `done`.
 #[track_caller]
 fn until(host: &mut Verbs, done: impl Fn(Stats) -> bool) {
     let start = Instant::now();
@@ -28,7 +28,7 @@ fn until(host: &mut Verbs, done: impl Fn(Stats) -> bool) {
     }
 }
 
-/// It heard nothing of strangers, and serves a peer.
+/// Checks that failed handshakes produced no events and that the host still serves a valid peer.
 fn is_well(host: &mut Verbs) {
     assert_eq!(host.seen, []);
     works_anew(&mut node(config()), host);
@@ -53,8 +53,8 @@ fn a_foreign_protocol_is_turned_away_unanswered() {
         drop(knock(&host));
     }
     until(&mut host, |stats| stats.half_open_dropped == 24);
-    assert_eq!(host.transport.stats().protocol_errors, 4, "a port scanner breaks no protocol");
-    assert_eq!(living(), living_before, "nothing of a device is spent on strangers");
+    assert_eq!(host.transport.stats().protocol_errors, 4, "closing without sending is not a protocol error");
+    assert_eq!(living(), living_before, "unauthenticated clients use no verbs objects");
     is_well(&mut host);
 }
 
@@ -69,7 +69,7 @@ fn a_node_without_the_cluster_key_is_turned_away_unanswered() {
         wire.hand_on();
         !stranger.closed().is_empty()
     });
-    assert_eq!(wire.heard[1], b"", "whoever has no key is told nothing");
+    assert_eq!(wire.heard[1], b"", "a client with the wrong key gets no reply");
     let told = stranger.closed();
     assert!(
         matches!(&told[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("another cluster key")),
@@ -97,7 +97,7 @@ fn what_was_recorded_is_worth_nothing_again() {
         again.write_all(&wire.heard[0]).unwrap();
         until(&mut host, |stats| stats.tampered == i + 1);
     }
-    assert_eq!((living(), host.accepted().len()), (before, 1), "no queue pair was made for it");
+    assert_eq!((living(), host.accepted().len()), (before, 1), "a replay creates no queue pair");
     let first = host.accepted()[0];
     member.transport.send(peer, b"and goes on").unwrap();
     host.transport.send(first, b"and answers").unwrap();
@@ -107,8 +107,8 @@ fn what_was_recorded_is_worth_nothing_again() {
 #[test]
 fn a_record_that_was_changed_ends_the_connection() {
     let _devices = devices();
-    // The handshake's message is 60 bytes; the offer's record follows. Of a record
-    // whose length was changed the rest is awaited, until the time is up.
+    // The first handshake message is 60 bytes, and the offer's record follows it. The offsets avoid the record's length
+    // field, because corrupting that makes the host wait for more bytes until the timeout.
     for at in [20, 59, 70, 100] {
         let mut host = node(config());
         let mut wire = Wire::to(&host.transport.address());
@@ -124,7 +124,7 @@ fn a_record_that_was_changed_ends_the_connection() {
         assert_eq!((stats.wrong_key + stats.tampered, stats.protocol_errors), (1, 1), "byte {at}");
         is_well(&mut host);
     }
-    // The accepting side's words, as the connecting side hears them.
+    // Corrupt the other direction, from the host to the connecting node.
     for at in [20, 70, 100] {
         let mut host = node(config());
         let mut wire = Wire::to(&host.transport.address());
@@ -157,7 +157,7 @@ fn a_record_that_is_changed_later_closes_the_connection() {
         member.seen.contains(&Seen::Connected(peer))
     });
     wire.turn = Some((0, wire.heard[0].len() + 3));
-    // A write asks for a region: the next word on the control channel.
+    // The first write sends an open request, which is the next record on the control channel.
     let (_landing, _, key) = host.target(100);
     let (_source, local) = member.region(100, distkv_fabric::Access::LocalOnly);
     member.transport.write(peer, crate::common::node::write(local, 100, &key, Some(1))).unwrap();
@@ -178,14 +178,14 @@ fn handshakes_are_bounded_in_number_and_time() {
     let before = living();
     let crowd: Vec<_> = (0..20).map(|_| knock(&host)).collect();
     until(&mut host, |stats| stats.half_open_dropped >= 16);
-    assert_eq!(living(), before, "nothing of a device is spent on them");
+    assert_eq!(living(), before, "pending handshakes use no verbs objects");
     is_well(&mut host);
-    // The four that stay have their time.
+    // The remaining pending handshakes time out.
     until(&mut host, |stats| stats.half_open_dropped == 20);
     let stats = host.transport.stats();
     assert!(stats.timeouts >= 3 && stats.accepted == 21, "{stats:?}");
     for mut stream in crowd {
-        assert!(matches!(stream.read(&mut [0]), Ok(0) | Err(_)), "hung up");
+        assert!(matches!(stream.read(&mut [0]), Ok(0) | Err(_)), "the host closed the connection");
     }
 }
 
@@ -199,7 +199,7 @@ fn nobody_who_answers_ends_in_unreachable() {
     let peer = node.transport.connect(&address, b"").unwrap();
     drive([&mut node], |[node]| !node.closed().is_empty());
     assert_eq!(node.closed(), [(peer, Error::Unreachable(address, "no answer in time".into()))]);
-    // Receives and their buffers stay with the rail, for the next.
+    // The rail keeps its receive buffers for the next connection.
     assert!(living() <= before + 1);
 }
 

@@ -1,5 +1,5 @@
-//! Receives come back to whoever filled them: on what goes the other way where
-//! something does, by messages of their own otherwise, and in time.
+//! Credit-based flow control. Receive credits return to the sender before it needs them: piggybacked on reverse traffic
+//! if there is any, and in separate messages otherwise.
 
 use distkv_fabric::verbs::wire::MAX_NOTED;
 use distkv_fabric::{Access, Transport};
@@ -18,7 +18,7 @@ fn where_posts_are_answered_nothing_else_is_sent() {
     let (_from_a, of_a) = a.region(64, Access::LocalOnly);
     let (_from_b, of_b) = b.region(64, Access::LocalOnly);
     let mut before = requests();
-    // The regions are opened by the first.
+    // Round 0 opens the regions and is not counted.
     for round in 0..=ROUNDS {
         a.transport.write(to_b, write(of_a, 64, &key_of_b, Some(round))).unwrap();
         drive([&mut a, &mut b], |[_, b]| b.notified().len() as u32 > round);
@@ -37,12 +37,12 @@ fn where_posts_are_answered_nothing_else_is_sent() {
     }
     let after = requests();
     assert_eq!(after.0 - before.0, u64::from(4 * ROUNDS));
-    assert_eq!(after.1, before.1, "an empty queue was met");
+    assert_eq!(after.1, before.1, "a send found no receive posted (RNR)");
     assert!(a.closed().is_empty() && b.closed().is_empty());
 }
 
-/// One way only, or both at once, and with notifications that no immediate holds:
-/// all arrives in order, and nobody within his credits meets an empty queue.
+/// Floods in one direction and in both, including notification values too large for an immediate. Everything must
+/// arrive in order, and no sender may find the receive queue empty.
 #[test]
 fn a_flood_gets_its_receives_back_in_time() {
     const POSTS: u32 = 3000;
@@ -61,7 +61,7 @@ fn a_flood_gets_its_receives_back_in_time() {
             let a_posts = (&mut by_a, &mut **a, to_b, of_a, &key_of_b, POSTS);
             let b_posts = (&mut by_b, &mut **b, to_a, of_b, &key_of_a, all(POSTS));
             for (done, node, to, of, key, most) in [a_posts, b_posts] {
-                // A message and a write in turns, as many as there is room for.
+                // Alternate messages and writes until the send queue is full.
                 while *done < 2 * most {
                     let i = *done / 2;
                     let posted = match done.is_multiple_of(2) {
@@ -78,7 +78,7 @@ fn a_flood_gets_its_receives_back_in_time() {
         });
         assert!(b.notified().into_iter().eq((0..POSTS).map(notify)));
         assert!(a.notified().into_iter().eq((0..all(POSTS)).map(notify)));
-        assert_eq!(requests().1, before, "an empty queue was met");
+        assert_eq!(requests().1, before, "a send found no receive posted (RNR)");
         assert!(a.closed().is_empty() && b.closed().is_empty());
     }
 }

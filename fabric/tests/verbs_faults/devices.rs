@@ -1,4 +1,4 @@
-//! Queue pairs, wires, ports and devices that fail.
+//! Failures of queue pairs, links, ports and devices.
 
 use std::ffi::c_int;
 use std::time::{Duration, Instant};
@@ -38,10 +38,10 @@ fn an_idle_queue_pair_that_breaks_is_noticed() {
     let (mut a, mut b, to_b, to_a) = pair(&config());
     works(&mut a, &mut b, to_b, to_a);
     a.transport.break_queue_pair(to_b).unwrap();
-    // Asleep: the device's word has to wake it.
+    // Sleep between polls, so that the asynchronous event itself must end the wait.
     let start = Instant::now();
     while a.closed().is_empty() {
-        assert!(start.elapsed() < Duration::from_secs(10), "nobody noticed");
+        assert!(start.elapsed() < Duration::from_secs(10), "the queue pair error was not detected");
         a.transport.wait(Duration::from_secs(1)).unwrap();
         a.poll();
     }
@@ -66,7 +66,7 @@ fn a_queue_pair_that_the_device_breaks_under_writes() {
     let (ours, theirs) = ends(&mut a, &mut b, to_b, to_a);
     assert_lost(&ours, "soft0:1");
     assert_eq!(theirs, Error::PeerGone);
-    assert!(b.notified().into_iter().eq(0..b.notified().len() as u32), "up to there all came, in order");
+    assert!(b.notified().into_iter().eq(0..b.notified().len() as u32), "earlier writes arrived in order");
     assert_eq!(a.transport.pending(to_b), 0);
     works_anew(&mut a, &mut b);
 }
@@ -93,7 +93,7 @@ fn a_cut_wire_is_lost_to_the_writer_and_heard_by_the_other() {
 fn a_short_cut_is_survived() {
     let _devices = devices();
     let mut config = config();
-    // Half a minute of retries.
+    // This ACK timeout allows about 30 seconds of retries.
     config.ports.timeout = 20;
     let (mut a, mut b, to_b, to_a) = pair(&config);
     cut(true);
@@ -117,7 +117,7 @@ fn a_port_that_goes_down_closes_its_connections_and_connect_says_so() {
     port(0, false);
     let (ours, theirs) = ends(&mut a, &mut b, to_b, to_a);
     assert_lost(&ours, "soft0:1: the port is down");
-    // Whichever it heard first.
+    // The reason depends on whether the peer sees the port event or the disconnect first.
     assert!(matches!(theirs, Error::Lost(_) | Error::PeerGone));
     ends(&mut a, &mut b, second, second_at_b);
     let refused = a.transport.connect(&b.transport.address(), b"");
@@ -154,7 +154,7 @@ fn the_other_rail_is_taken_when_a_port_is_down() {
     port(1, false);
     ends(&mut a, &mut b, to_b, to_a);
     let (to_b, to_a) = works_anew(&mut a, &mut b);
-    // That it came back has nothing to say to those of the other.
+    // The recovery of one port must not affect connections on the other.
     port(1, true);
     works(&mut a, &mut b, to_b, to_a);
 }
@@ -163,7 +163,7 @@ fn the_other_rail_is_taken_when_a_port_is_down() {
 fn the_next_attempt_takes_the_other_rail() {
     let _devices = devices();
     let (mut a, mut b, to_b, to_a) = pair(&two_rails());
-    // No port says that it is down: only posts find out.
+    // A cut link raises no port event, so only a failed post reveals it.
     cut(true);
     a.transport.send(to_b, b"into the cut").unwrap();
     let (ours, _) = ends(&mut a, &mut b, to_b, to_a);
@@ -178,14 +178,14 @@ fn a_device_that_fails_is_not_used_again() {
     knob("software_hca_break", (0, 0));
     let (ours, _) = ends(&mut a, &mut b, to_b, to_a);
     assert_lost(&ours, "soft0:1");
-    // A port that comes up again does not mend the device.
+    // A port-up event does not make a failed device usable again.
     port(0, false);
     port(0, true);
     let until = Instant::now() + Duration::from_millis(20);
     drive([&mut a, &mut b], |_| Instant::now() > until);
     let refused = a.transport.connect(&b.transport.address(), b"");
     assert!(matches!(&refused, Err(Error::Os { errno, .. }) if errno.contains("device has failed")), "{refused:?}");
-    // Who opens it anew may use it.
+    // New transports reopen the device and can use it.
     drop(a);
     works_anew(&mut node(config()), &mut node(config()));
 }
@@ -212,7 +212,7 @@ fn a_stale_key_is_counted_whether_the_owners_device_tells_of_it_or_not() {
         source.write(0, &pattern(LEN, 1)).unwrap();
         a.transport.write(to_b, write(ours, LEN as u64, &key, Some(1))).unwrap();
         drive([&mut a, &mut b], |[a, b]| b.notified() == [1] && a.transport.pending(to_b) == 0);
-        // The writer's device still has the address and the key.
+        // The writer still has the cached address and rkey after the deregistration.
         b.transport.deregister(theirs).unwrap();
         landing.write(0, &[0; LEN]).unwrap();
         a.transport.write(to_b, write(ours, LEN as u64, &key, Some(2))).unwrap();

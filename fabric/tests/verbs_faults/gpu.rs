@@ -1,6 +1,5 @@
-//! A GPU's memory beside a device of the kernel's that takes no dmabufs: in the
-//! guest of scripts/softroce, by its job `fabric-faults`. There is no GPU there;
-//! in its place stands host memory, which is at least the process's own.
+//! GPU memory registration on a kernel RDMA device without dmabuf support. Runs in the VM of `scripts/softroce` (job
+//! `fabric-faults`). The VM has no GPU, so host memory stands in for GPU memory.
 #![allow(unsafe_code)]
 
 use std::path::Path;
@@ -19,7 +18,7 @@ const BOUNCE: usize = 256 << 10;
 
 struct InItsPlace(Arc<Memory>);
 
-// SAFETY: mapped while it lives, and never lent as bytes.
+// SAFETY: the memory stays mapped while this value lives, and it is never borrowed as a byte slice.
 unsafe impl GpuRange for InItsPlace {
     fn device_address(&self) -> u64 {
         self.0.as_ptr().addr() as u64
@@ -40,15 +39,15 @@ unsafe impl GpuRange for InItsPlace {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_device_without_dmabufs_gets_the_next_way_that_works() {
     let devices = std::env::var(DEVICES).expect("DISTKV_TEST_VERBS_DEVICES=rxe0,rxe1");
-    let name = devices.split(',').next().expect("a device");
+    let name = devices.split(',').next().expect("at least one device is listed");
     let lib = Lib::get().unwrap();
     let found = survey(lib, Path::new(SYSFS)).unwrap();
-    let device = found.devices.iter().find(|device| device.name == name).expect("the device");
-    // What the probe says, and that it is right.
-    let DmabufSupport::No { because } = &device.dmabuf else { panic!("rxe takes dmabufs now: {device:?}") };
+    let device = found.devices.iter().find(|device| device.name == name).expect("the listed device exists");
+    // The probe must report no dmabuf support. The registrations below confirm that.
+    let DmabufSupport::No { because } = &device.dmabuf else { panic!("rxe now supports dmabufs: {device:?}") };
     assert!(because.contains("does not register dmabufs"), "{because}");
     assert!(!peermem_loaded(Path::new(SYSFS)) && !device.peermem);
     assert!(matches!(device.gpu_direct(), GpuDirect::Bounce { .. }));
@@ -60,33 +59,33 @@ fn a_device_without_dmabufs_gets_the_next_way_that_works() {
     let tried =
         |dmabuf: &DmabufSupport, peermem| reach(&pd, name, (dmabuf, peermem), &gpu, MrAccess::RemoteWrite, BOUNCE);
 
-    // As it is: a copy, through memory that is registered indeed.
+    // With the probed capabilities, the fallback is a registered bounce buffer in host memory.
     let reached = tried(&device.dmabuf, device.peermem).unwrap();
-    let host = reached.host.expect("host memory");
+    let host = reached.host.expect("a bounce buffer was allocated");
     assert_eq!((reached.region.address(), reached.region.len()), (host.as_ptr().addr() as u64, BOUNCE));
     assert!(reached.failed.is_empty() && reached.region.rkey() != 0);
     println!("{name}: {}", reached.way);
 
-    // Told that it takes dmabufs, it refuses one, and the next is tried.
+    // If dmabuf support is wrongly assumed, the registration fails and the next method is tried.
     let reached = tried(&DmabufSupport::Yes, false).unwrap();
     let GpuDirect::Bounce { because } = &reached.way else { panic!("{:?}", reached.way) };
-    println!("{name}, told that it takes dmabufs: {because}");
+    println!("{name}, assuming dmabuf support: {because}");
     assert!(because.starts_with("the NIC did not take the dmabuf: registering memory: "), "{because}");
     assert!(because.ends_with(", and the module nvidia_peermem is not loaded"), "{because}");
     assert_eq!(reached.failed.iter().map(|(what, _)| *what).collect::<Vec<_>>(), ["dmabuf"]);
 
-    // With peermem the address is registered like any other, and keeps the memory.
+    // With nvidia-peermem, the address is registered like host memory, and the region keeps the memory alive.
     let reached = tried(&DmabufSupport::Yes, true).unwrap();
     assert_eq!((&reached.way, reached.host.is_none()), (&GpuDirect::PeerMem, true));
     assert_eq!((reached.region.address(), reached.region.len()), (address, LEN));
     drop(gpu);
-    assert!(kept.upgrade().is_some(), "the registration keeps it");
+    assert!(kept.upgrade().is_some(), "the registration keeps the memory alive");
     drop(reached);
     assert!(kept.upgrade().is_none());
 
-    // An address where nothing is mapped is refused, and a copy is left.
+    // An unmapped address cannot be registered, which leaves only the bounce buffer.
     struct Nowhere;
-    // SAFETY: no range: the kernel refuses it.
+    // SAFETY: the range is unmapped, so the kernel rejects its registration and it is never accessed.
     unsafe impl GpuRange for Nowhere {
         fn device_address(&self) -> u64 {
             1 << 46
@@ -104,7 +103,7 @@ fn a_device_without_dmabufs_gets_the_next_way_that_works() {
     let gpu: Arc<dyn GpuRange> = Arc::new(Nowhere);
     let reached = reach(&pd, name, (&DmabufSupport::Yes, true), &gpu, MrAccess::RemoteWrite, BOUNCE).unwrap();
     let GpuDirect::Bounce { because } = &reached.way else { panic!("{:?}", reached.way) };
-    println!("{name}, an address where nothing is: {because}");
+    println!("{name}, unmapped address: {because}");
     assert!(because.contains("nothing is there, and the NIC did not take the GPU's address"), "{because}");
     assert_eq!(reached.failed.iter().map(|(what, _)| *what).collect::<Vec<_>>(), ["dmabuf", "nvidia-peermem"]);
 }

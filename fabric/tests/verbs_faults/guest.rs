@@ -1,6 +1,5 @@
-//! Faults of a wire between devices of the kernel's: in the guest of
-//! scripts/softroce, by its job `fabric-faults`. The control channel is on the
-//! loopback and stays up.
+//! Link faults between two Soft-RoCE devices. Runs in the VM of `scripts/softroce` (job `fabric-faults`). The control
+//! channel uses the loopback interface, so the faults do not affect it.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,18 +11,18 @@ use distkv_fabric::{Access, Address, Error, RemoteKey, Transport};
 use super::world::{Verbs, assert_lost, ends, secret, works, works_anew};
 use crate::common::node::{Node, bytes, drive, join, pattern, write};
 
-/// Two RDMA devices, one on each end of the wire: `rxe0,rxe1`.
+/// Environment variable that names the RDMA devices at the two ends of the link, such as `rxe0,rxe1`.
 pub const DEVICES: &str = "DISTKV_TEST_VERBS_DEVICES";
-/// Tells the peer that is killed what to do: address and key.
+/// Environment variable that passes the address and remote key to the child process.
 const ORDERS: &str = "DISTKV_TEST_PEER";
 const LEN: usize = 64 << 10;
 
 fn at(end: usize) -> Verbs {
     let devices = std::env::var(DEVICES).expect("DISTKV_TEST_VERBS_DEVICES=rxe0,rxe1");
-    over(&[devices.split(',').nth(end).expect("two devices")])
+    over(&[devices.split(',').nth(end).expect("two devices are listed")])
 }
 
-/// A node with a rail over each device.
+/// Creates a node with one rail per device.
 fn over(devices: &[&str]) -> Verbs {
     let names = devices.iter().map(|name| name.to_string()).collect();
     let ports = VerbsConfig { devices: names, max_rails: devices.len(), ..Default::default() };
@@ -32,13 +31,13 @@ fn over(devices: &[&str]) -> Verbs {
     Node { transport: Box::new(transport), seen: Vec::new() }
 }
 
-/// The wire, as new when a test ends.
+/// Runs fault injection commands from the VM's `lib.sh`, and restores the link on drop.
 struct Wire;
 
 impl Wire {
     fn suffers(&self, what: &str) {
         let done = Command::new("bash").args(["-c", &format!("source /host/lib.sh; {what}")]).status();
-        assert!(done.unwrap().success(), "{what}");
+        assert!(done.unwrap().success(), "command failed: {what}");
     }
 }
 
@@ -48,7 +47,7 @@ impl Drop for Wire {
     }
 }
 
-/// Polls both while `a` writes to `b`, until it is done.
+/// Streams writes from `a` to `b` on a new connection until `done` returns true.
 fn stream(a: &mut Verbs, b: &mut Verbs, mut done: impl FnMut(&Verbs, &Verbs) -> bool) {
     let to_b = a.transport.connect(&b.transport.address(), b"writer").unwrap();
     let (_landing, theirs, key) = b.target(LEN);
@@ -62,13 +61,13 @@ fn stream(a: &mut Verbs, b: &mut Verbs, mut done: impl FnMut(&Verbs, &Verbs) -> 
         }
         done(a, b)
     });
-    assert!(b.notified()[before..].iter().copied().eq(0..(b.notified().len() - before) as u32), "in order, once");
+    assert!(b.notified()[before..].iter().copied().eq(0..(b.notified().len() - before) as u32), "lost or reordered");
     a.transport.deregister(ours).unwrap();
     b.transport.deregister(theirs).unwrap();
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_cut_link_is_lost_and_comes_back() {
     let wire = Wire;
     let (mut a, mut b) = (at(0), at(1));
@@ -82,10 +81,10 @@ fn a_cut_link_is_lost_and_comes_back() {
     });
     let took = cut.unwrap().elapsed();
     println!("lost {} ms after the cut", took.as_millis());
-    // Seven times 67 ms, four times that at most.
+    // Expect seven retries of 67 ms each; a device may take up to four times as long.
     assert!(took < Duration::from_secs(10), "{took:?}");
-    // Both had something under way, credits at least; one found out first, and
-    // the other may have heard of it before it did.
+    // Both sides had requests in flight, at least credits. One exhausts its retries first, and the other may see the
+    // disconnect before its own timeout.
     let reasons = [a.closed(), b.closed()].map(|closed| closed[0].1.clone());
     let lost = |reason: &&Error| matches!(reason, Error::Lost(why) if why.contains("retry counter exceeded"));
     assert!(reasons.iter().all(|reason| lost(&reason) || *reason == Error::PeerGone), "{reasons:?}");
@@ -95,7 +94,7 @@ fn a_cut_link_is_lost_and_comes_back() {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn what_a_wire_loses_is_sent_again() {
     const ROUNDS: usize = 300;
     let wire = Wire;
@@ -124,18 +123,18 @@ fn what_a_wire_loses_is_sent_again() {
         assert!(bytes(&landing, 0, LEN / 2) == pattern(LEN / 2, 1));
         assert_eq!((a.closed(), b.closed()), (vec![], vec![]));
     }
-    // Some were lost indeed.
+    // Check that packets were really dropped.
     wire.suffers("for net in $NET_A $NET_B; do tc -s qdisc show dev $net; done | grep 'dropped [1-9]'");
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn another_address_is_told_to_new_peers() {
     const READDRESS: &str = r#"readdress() {
         ip addr add $2/32 dev $NET_A && ip route replace $ADDR_B dev $NET_A src $2 table 100 &&
         ip neigh replace $2 dev $NET_B lladdr "$(cat /sys/class/net/$NET_A/address)" nud permanent &&
         ip route replace $2 dev $NET_B src $ADDR_B table 100 || return
-        # Those of the first address are there already.
+        # The rules for the original address already exist.
         { ip rule add pref 2 from $2 to $ADDR_B lookup 100; ip rule add pref 2 from $ADDR_B to $2 lookup 100; } 2>/dev/null
         ip addr del $1/32 dev $NET_A
     }"#;
@@ -144,7 +143,7 @@ fn another_address_is_told_to_new_peers() {
     works_anew(&mut a, &mut b);
     for change in ["$ADDR_A 10.9.0.3", "10.9.0.3 $ADDR_A"] {
         wire.suffers(&format!("{READDRESS}; readdress {change}"));
-        // The kernel tells of it by and by: attempts before that are in vain.
+        // The kernel reports the address change asynchronously, so retry until a connection succeeds.
         let before = b.accepted().len();
         let mut tried = None;
         drive([&mut a, &mut b], |[a, b]| {
@@ -158,7 +157,7 @@ fn another_address_is_told_to_new_peers() {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_device_whose_link_comes_up_late_becomes_a_rail() {
     let wire = Wire;
     wire.suffers("ip link add late0 type veth peer name late1 && rdma link add late type rxe netdev late0");
@@ -171,7 +170,7 @@ fn a_device_whose_link_comes_up_late_becomes_a_rail() {
     wire.suffers("rdma link delete late && ip link delete late0");
 }
 
-/// Ends the child even if the test fails.
+/// Kills and reaps the child on drop, even if the test fails.
 struct Reaped(Child);
 
 impl Drop for Reaped {
@@ -182,7 +181,7 @@ impl Drop for Reaped {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_killed_peer_is_gone() {
     let mut node = at(0);
     let (_landing, _, key) = node.target(LEN);
@@ -199,19 +198,19 @@ fn a_killed_peer_is_gone() {
     let peer = node.accepted()[0];
     child.0.kill().unwrap();
     let start = Instant::now();
-    // Asleep: the death has to wake it.
+    // Sleep between polls, so that the peer's death itself must end the wait.
     while node.closed().is_empty() {
         node.transport.wait(Duration::from_secs(60)).unwrap();
         node.poll();
     }
-    println!("gone {} ms after the kill", start.elapsed().as_millis());
+    println!("closed {} ms after the kill", start.elapsed().as_millis());
     assert!(start.elapsed() < Duration::from_secs(10));
     assert_eq!(node.closed(), [(peer, Error::PeerGone)]);
     works_anew(&mut at(1), &mut node);
 }
 
 #[test]
-#[ignore = "the peer that a test of the guest starts and kills"]
+#[ignore = "child process that killed_peer_is_reported_as_gone starts and kills"]
 fn peer() {
     let Ok(orders) = std::env::var(ORDERS) else { return };
     let (address, hex) = orders.split_once(' ').unwrap();
@@ -231,14 +230,14 @@ fn peer() {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_broken_queue_pair_ends_its_connection_alone() {
     let (mut a, mut b) = (at(0), at(1));
     let (first, first_at_b) = join(&mut a, &mut b, b"first");
     let (second, second_at_b) = join(&mut a, &mut b, b"second");
     works(&mut a, &mut b, first, first_at_b);
     a.transport.break_queue_pair(first).unwrap();
-    // It may be noticed before.
+    // The send fails if the error has already been detected.
     let _ = a.transport.send(first, b"into the void");
     let (ours, theirs) = ends(&mut a, &mut b, first, first_at_b);
     assert_lost(&ours, "rxe0:1");
@@ -248,7 +247,7 @@ fn a_broken_queue_pair_ends_its_connection_alone() {
 }
 
 #[test]
-#[ignore = "in the guest of scripts/softroce"]
+#[ignore = "needs the VM of scripts/softroce"]
 fn a_stale_key_writes_nothing() {
     let (mut a, mut b) = (at(0), at(1));
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
@@ -257,14 +256,14 @@ fn a_stale_key_writes_nothing() {
     source.write(0, &pattern(LEN, 1)).unwrap();
     a.transport.write(to_b, write(ours, LEN as u64, &key, Some(1))).unwrap();
     drive([&mut a, &mut b], |[a, b]| b.notified() == [1] && a.transport.pending(to_b) == 0);
-    // The writer's device still has the address and the key.
+    // The writer still has the cached address and rkey after the deregistration.
     b.transport.deregister(theirs).unwrap();
     landing.write(0, &[0; LEN]).unwrap();
     a.transport.write(to_b, write(ours, LEN as u64, &key, Some(2))).unwrap();
     let (at_a, at_b) = ends(&mut a, &mut b, to_b, to_a);
     println!("writer: {at_a}; owner: {at_b}");
     assert!(matches!(at_a, Error::Lost(_) | Error::PeerGone), "{at_a:?}");
-    // Its device says nothing of it; the queue pair's state does.
+    // rxe raises no asynchronous event for the access error, so the owner infers it from the queue pair's state.
     assert!(matches!(at_b, Error::Protocol(_)), "{at_b:?}");
     assert_eq!((a.transport.stats().protocol_errors, b.transport.stats().protocol_errors), (0, 1));
     assert_eq!((bytes(&landing, 0, LEN), b.notified()), (vec![0; LEN], vec![1]));

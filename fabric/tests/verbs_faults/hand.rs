@@ -1,5 +1,4 @@
-//! A peer made by hand: it speaks the control channel and has a queue pair of
-//! its own, and keeps to no rule but the test's.
+//! A scripted peer with its own control channel and queue pair, which lets tests violate the verbs wire protocol.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -12,22 +11,22 @@ use distkv_fabric::{PeerId, RemoteKey, Transport};
 use super::world::{Verbs, secret};
 use crate::common::rig::{End, SHAPE, Shape, Wr, gid};
 
-/// Requests under way at most.
+/// Send queue depth.
 const DEPTH: u32 = 64;
-/// Where in its memory the bytes are that it posts; before them are its receives.
+/// Offset of the send buffer in the registered memory. The receive buffers come before it.
 const SOURCE: usize = 2048;
 
 pub struct Hand {
     pub link: Link<Control>,
     pub end: End,
-    /// How the host names it.
+    /// The host's ID for this peer.
     pub peer: PeerId,
     heard: Vec<Control>,
     posted: u64,
 }
 
 impl Hand {
-    /// Knocks and says nothing yet.
+    /// Opens the control channel without sending an offer.
     pub fn knock(host: &Verbs) -> Self {
         let address = host.transport.address();
         let stream = TcpStream::connect(address.0.strip_prefix("verbs://").unwrap()).unwrap();
@@ -39,7 +38,7 @@ impl Hand {
         Self { link, end, peer: PeerId(u64::MAX), heard: Vec::new(), posted: 0 }
     }
 
-    /// Its end, as it tells of it.
+    /// Returns the queue pair parameters that this peer advertises.
     pub fn endpoint(&self) -> Endpoint {
         Endpoint {
             ethernet: true,
@@ -58,7 +57,7 @@ impl Hand {
         Control::Offer { endpoint: self.endpoint(), attempt: 0, hello: hello.to_vec() }
     }
 
-    /// Through the whole handshake, as it should be.
+    /// Connects and completes a valid handshake.
     pub fn join(host: &mut Verbs, hello: &[u8]) -> Self {
         let mut hand = Self::knock(host);
         let before = host.accepted().len();
@@ -77,7 +76,7 @@ impl Hand {
         self.link.flush().unwrap();
     }
 
-    /// Waits for a control message, while the host polls.
+    /// Polls the host until a control message arrives for which `wanted` returns a value.
     pub fn hears<T>(&mut self, host: &mut Verbs, wanted: impl Fn(&Control) -> Option<T>) -> T {
         let start = Instant::now();
         loop {
@@ -88,11 +87,11 @@ impl Hand {
                 self.heard.remove(at);
                 return found;
             }
-            assert!(open.is_ok() && start.elapsed() < Duration::from_secs(20), "{open:?}, heard only {:?}", self.heard);
+            assert!(open.is_ok() && start.elapsed() < Duration::from_secs(20), "{open:?}, received {:?}", self.heard);
         }
     }
 
-    /// Shows the host one of its keys; where it may write then.
+    /// Presents `key` to the host and returns the write target that the host grants.
     pub fn opens(&mut self, host: &mut Verbs, key: &RemoteKey) -> Target {
         let region = region(key);
         self.says(&Control::Open { region, token: key.0[14..].try_into().unwrap() });
@@ -102,7 +101,7 @@ impl Hand {
         })
     }
 
-    /// Posts, and waits for what becomes of it.
+    /// Posts a work request and waits for its completion, whatever the status.
     fn post(&mut self, payload: &[u8], make: impl FnOnce(u64, (usize, u32)) -> Wr) {
         self.end.fill(SOURCE, payload);
         self.end.post(&[make(self.posted, (SOURCE, payload.len() as u32))]).unwrap();
@@ -110,7 +109,7 @@ impl Hand {
         self.end.sent(1);
     }
 
-    /// A SEND with any immediate.
+    /// Posts a SEND with an arbitrary immediate.
     pub fn sends(&mut self, immediate: u32, payload: &[u8]) {
         self.post(payload, |id, from| Wr::send(id, from, immediate.to_be()));
     }
@@ -119,17 +118,17 @@ impl Hand {
         self.sends(said.encode(), payload);
     }
 
-    /// A SEND without an immediate.
+    /// Posts a SEND without an immediate.
     pub fn sends_plainly(&mut self, payload: &[u8]) {
         self.post(payload, |id, from| Wr::new(id, distkv_fabric::verbs::sys::IBV_WR_SEND, from));
     }
 
-    /// Bytes to an address under a key.
+    /// Posts an RDMA WRITE to `(address, rkey)`.
     pub fn writes(&mut self, to: (u64, u32), payload: &[u8]) {
         self.post(payload, |id, from| Wr::write(id, from, to));
     }
 
-    /// A write of nothing that notifies.
+    /// Posts a zero-length RDMA WRITE WITH IMMEDIATE.
     pub fn notifies(&mut self, immediate: u32) {
         self.post(b"", |id, from| Wr {
             opcode: IBV_WR_RDMA_WRITE_WITH_IMM,
@@ -138,13 +137,12 @@ impl Hand {
         });
     }
 
-    /// Tells of bytes in its landing zone.
+    /// Announces a write to the host's receive buffer for guarded regions.
     pub fn tells(&mut self, landed: Landed) {
         self.says_by_send(Said::Landed { receives: 0 }, &landed.encode());
     }
 
-    /// Fills receives of the host, which does not poll, until there is none; how
-    /// many there were.
+    /// Posts SENDs, without polling the host, until the host runs out of receives. Returns how many were consumed.
     pub fn fill_every_receive(&mut self) -> usize {
         for filled in 0.. {
             self.end.post(&[Wr::send(self.posted, (SOURCE, 0), 0)]).unwrap();
@@ -156,11 +154,11 @@ impl Hand {
                 }
             }
         }
-        unreachable!("receives are not without end")
+        unreachable!("the host has a finite number of receives")
     }
 }
 
-/// The region that a key is for.
+/// Extracts the region ID from a remote key.
 pub fn region(key: &RemoteKey) -> u32 {
     u32::from_le_bytes(key.0[2..6].try_into().unwrap())
 }

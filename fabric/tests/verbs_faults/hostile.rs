@@ -1,5 +1,5 @@
-//! Members of the cluster that break the protocol: each loses its connection,
-//! is counted, and has changed nothing but what it may write.
+//! Protocol violations by authenticated peers. The host must close the offender's connection and count the error, and
+//! the offender must not modify memory that it has no right to write.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,9 +12,9 @@ use super::world::{Verbs, config, devices, node, works};
 use crate::common::node::{bytes, drive, join, pattern};
 
 const LEN: usize = 8192;
-/// What the guard lets through: the front.
+/// The guard allows writes to this many bytes at the start of the region.
 const ALLOWED: u64 = 1024;
-/// Bytes of a slot of a landing zone.
+/// Size in bytes of one slot of the receive buffer that stages writes to guarded regions.
 const SLOT: u32 = 256 << 10;
 
 struct Front;
@@ -25,7 +25,7 @@ impl WriteGuard for Front {
     }
 }
 
-/// A host with a region of each kind, a peer that behaves, and one that will not.
+/// A host with an unguarded and a guarded region, a well-behaved peer (`friend`), and a scripted peer (`raw`).
 struct Scene {
     host: Verbs,
     friend: Verbs,
@@ -36,7 +36,7 @@ struct Scene {
     hand: Hand,
 }
 
-/// What the regions hold before a test.
+/// Returns the initial contents of both regions.
 fn before() -> Vec<u8> {
     pattern(LEN, 5)
 }
@@ -55,14 +55,14 @@ impl Scene {
         Self { host, friend, to_host, to_friend, open, guarded, hand }
     }
 
-    /// Opens the guarded region; address and key of the landing zone.
+    /// Opens the guarded region and returns the address and rkey of its receive buffer.
     fn zone(&mut self) -> (u64, u32) {
         let target = self.hand.opens(&mut self.host, &self.guarded.1);
         let Target::Landing { address, rkey, slot: SLOT, slots: 8 } = target else { panic!("{target:?}") };
         (address, rkey)
     }
 
-    /// Opens the other region.
+    /// Opens the unguarded region and returns the address and rkey of its memory window.
     fn window(&mut self) -> (u64, u32) {
         let target = self.hand.opens(&mut self.host, &self.open.1);
         let Target::Region { address, rkey, size } = target else { panic!("{target:?}") };
@@ -74,7 +74,7 @@ impl Scene {
         Landed { region: region(&self.guarded.1), offset, len, notify: Some(1) }
     }
 
-    /// The hand has done it: it alone is closed, for that cause, and counted.
+    /// Checks that only the scripted peer is disconnected, with the protocol error `cause`, and that it is counted.
     fn end_of_the_hand(mut self, cause: &str) {
         let (peer, errors) = (self.hand.peer, self.host.transport.stats().protocol_errors);
         drive([&mut self.host, &mut self.friend], |[host, _]| !host.closed().is_empty());
@@ -90,7 +90,7 @@ impl Scene {
             "{cause}"
         );
         for (memory, _) in [&self.open, &self.guarded] {
-            assert!(bytes(memory, 0, LEN) == before(), "{cause}: a byte was changed");
+            assert!(bytes(memory, 0, LEN) == before(), "{cause}: a region was modified");
         }
         let Self { mut host, mut friend, to_host, to_friend, hand, .. } = self;
         works(&mut friend, &mut host, to_host, to_friend);
@@ -102,15 +102,15 @@ impl Scene {
 
 const LANDED: Said = Said::Landed { receives: 0 };
 
-/// A piece of a message that returns nothing.
+/// Returns the header of a message fragment that `rest` more bytes follow and that returns no credits.
 fn piece(rest: u32) -> Said {
     Said::Piece { rest, receives: 0 }
 }
 
-/// What the hand does.
+/// An action of the scripted peer.
 type Act = fn(&mut Scene);
 
-/// A scene, what the hand does in it, and what it is thrown out for.
+/// Runs each action in a new fixture and checks that it causes the given protocol error.
 fn thrown_out(acts: &[(&str, Act)]) {
     let _devices = devices();
     for (cause, act) in acts {
@@ -147,7 +147,7 @@ fn a_peer_by_hand_that_behaves_is_served() {
 #[test]
 fn whoever_overdraws_its_credits_end_of_the_hand() {
     thrown_out(&[("more posts than there were credits for", |scene| {
-        // Within a message, so that the host has nothing to hand out.
+        // Send fragments of one unfinished message, so that the host delivers no event.
         for rest in (100..133).rev() {
             scene.hand.says_by_send(piece(rest), b"x");
         }
@@ -161,7 +161,7 @@ fn whoever_returns_what_it_has_not_end_of_the_hand() {
         (NOT_FILLED, |s| {
             s.hand.says_by_send(Said::Credits { receives: 1, slots: 0 }, b"");
         }),
-        // Or has it ride on what it says.
+        // Credits can also be piggybacked on other posts.
         (NOT_FILLED, |s| s.hand.says_by_send(Said::Piece { rest: 0, receives: 1 }, b"x")),
         (NOT_FILLED, |s| s.hand.says_by_send(Said::Notified { receives: 1 }, &[7; 4])),
         (NOT_FILLED, |s| s.hand.notifies(Noted { notify: 7, receives: MAX_RIDING }.encode())),
@@ -248,12 +248,12 @@ fn a_false_note_of_what_landed_end_of_the_hand() {
             s.zone();
             s.hand.tells(Landed { region: 12345, ..s.landed(0, 1) });
         }),
-        // One that is there, and is not opened to it.
+        // The region exists, but this peer has not opened it.
         (CLOSED, |s| {
             s.zone();
             s.hand.tells(Landed { region: region(&s.open.1), ..s.landed(0, 1) });
         }),
-        // One that is opened to it by another way.
+        // The peer has opened the region, but for direct writes.
         (CLOSED, |s| {
             s.zone();
             s.window();
@@ -291,7 +291,7 @@ fn a_false_note_of_what_landed_end_of_the_hand() {
 fn a_key_of_another_or_of_nobody_opens_nothing() {
     const NOT_ALLOWED: &str = "a write that its key does not allow";
     thrown_out(&[
-        // Past the end of what it may write.
+        // Writes past the end of the granted range.
         (NOT_ALLOWED, |s| {
             let (address, rkey) = s.window();
             s.hand.writes((address + LEN as u64 - 1, rkey), b"01");
@@ -314,12 +314,12 @@ fn the_window_of_another_connection_opens_nothing() {
     for zone in [false, true] {
         let mut scene = Scene::new();
         let (address, rkey) = if zone { scene.zone() } else { scene.window() };
-        // What one was given is tried by another.
+        // A second peer tries the rkey that was granted to the first.
         let other = Hand::join(&mut scene.host, b"other");
         let first = std::mem::replace(&mut scene.hand, other);
         scene.hand.writes((address, rkey), b"stolen");
         let mut owner = first;
-        // The owner of the window still has it.
+        // The first peer can still use its window.
         owner.writes((address, rkey), &before()[..6]);
         owner.notifies(5);
         drive([&mut scene.host], |[host]| host.notified() == [5]);
@@ -360,7 +360,7 @@ fn a_bye_in_the_middle_ends_the_connection() {
         let mut scene = Scene::new();
         scene.hand.says_by_send(piece(10), b"12345");
         scene.hand.says(&Control::Bye { posts });
-        // Posts that it told of and does not send are not waited for without end.
+        // The host must not wait forever for posts that the bye announced but that never arrive.
         let start = Instant::now();
         drive([&mut scene.host], |[host]| !host.closed().is_empty());
         assert!(start.elapsed() < Duration::from_secs(8));
@@ -389,6 +389,6 @@ fn a_bye_within_the_handshake_ends_it() {
             let _ = hand.link.receive(&mut Vec::new()).and_then(|_| hand.link.flush());
         }
     }
-    assert_eq!((host.accepted(), host.closed()), (vec![], vec![]), "the owner hears nothing of strangers");
+    assert_eq!((host.accepted(), host.closed()), (vec![], vec![]), "failed handshakes produce no events");
     Hand::join(&mut host, b"next");
 }

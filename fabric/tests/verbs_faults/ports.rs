@@ -1,4 +1,4 @@
-//! Ports whose LID, GID or place of their P_Key changes, and ports that come up late.
+//! Ports whose LID, GID or P_Key index changes, and ports that come up after the transport has started.
 
 use std::ffi::c_int;
 
@@ -14,7 +14,7 @@ fn port(device: c_int, up: bool) {
     knob("software_hca_port", (device, c_int::from(up)));
 }
 
-/// The device's port is in the partition of this key, which is at `place` of its table.
+/// Stores `key` at `index` in the P_Key table of the device's port.
 fn pkey(device: c_int, place: c_int, key: u16) {
     knob("software_hca_pkey", (device, place << 16 | c_int::from(key)));
 }
@@ -32,10 +32,10 @@ fn a_new_lid_is_told_from_the_next_connection_on() {
     let (mut a, mut b, to_b, to_a) = pair(&config());
     works(&mut a, &mut b, to_b, to_a);
     knob("software_hca_lid", (0, 9));
-    // Neither has been polled since: the offer must name the new one all the same.
+    // Neither node has polled since the change, but the offer must already carry the new LID.
     let (newer, newer_at_b) = join(&mut a, &mut b, b"after");
     works(&mut a, &mut b, newer, newer_at_b);
-    // Switches know the old one no more.
+    // The old LID is no longer routable, so the old connection fails.
     a.transport.send(to_b, b"to the old one").unwrap();
     let (ours, _) = ends(&mut a, &mut b, to_b, to_a);
     assert_lost(&ours, "retries exceeded");
@@ -69,7 +69,7 @@ fn an_offer_whose_port_has_changed_meanwhile_is_given_up() {
     let _devices = devices();
     let (mut a, mut b, ..) = pair(&config());
     let offered = a.transport.connect(&b.transport.address(), b"offered").unwrap();
-    // The other side hears of the change first, and answers.
+    // The GID changes after the offer has been prepared, and before the peer replies to it.
     knob("software_hca_gid", (0, 4));
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
     let (peer, reason) = a.closed().remove(0);
@@ -97,12 +97,12 @@ fn a_port_that_has_lost_its_address_is_passed_over_until_it_has_one() {
 fn a_partition_is_found_in_the_table_wherever_it_is() {
     let _devices = devices();
     pkey(0, 2, 0x8001);
-    // Full membership or limited: the same partition.
+    // Full (0x8001) and limited (0x0001) membership select the same partition.
     let (mut a, mut b) = (node(in_partition(0x8001)), node(in_partition(0x0001)));
     works_anew(&mut a, &mut b);
     pkey(0, 3, 0x8001);
     works_anew(&mut a, &mut b);
-    // Its places differ between ports.
+    // The same P_Key may have different indices on different ports.
     pkey(1, 1, 0x8001);
     let mut there = in_partition(0x8001);
     there.ports.devices = vec!["soft1".into()];
@@ -139,7 +139,7 @@ fn a_port_that_comes_up_late_is_used_and_knows_the_memory_from_before() {
     source.write(0, &pattern(LEN, 5)).unwrap();
     assert_eq!((rails(&a), rails(&b)), (vec!["soft0:1"], vec!["soft0:1"]));
     port(1, true);
-    // Regions go on to come while those from before are registered.
+    // Keep registering new regions while the existing ones are being registered with the new rail.
     let mut meanwhile = Vec::new();
     drive([&mut a, &mut b], |[a, b]| {
         meanwhile.push(a.region(1, Access::LocalOnly).1);

@@ -1,5 +1,4 @@
-//! Connections that come and go under traffic leave nothing behind and lose
-//! nothing that the next one needs.
+//! Connections that open and close under traffic must leak neither verbs objects nor posted receives.
 
 use distkv_fabric::{Access, Transport};
 
@@ -27,7 +26,7 @@ fn two_hundred_connections_lose_no_receive_and_leave_nothing() {
             b.transport.send(to_a, &pattern(1 + 311 * i, i)).unwrap();
             a.transport.write(to_b, write(local, (LEN * (i % 3) / 2) as u64, &key, Some(i as u32))).unwrap();
         }
-        // It ends while they are on their way, at another point each time.
+        // Close the connection with traffic in flight, at a different point in each round.
         let most = round % 41;
         drive([&mut a, &mut b], |[_, b]| b.notified().len() >= most);
         match round % 4 {
@@ -41,14 +40,14 @@ fn two_hundred_connections_lose_no_receive_and_leave_nothing() {
             1 => !a.closed().is_empty(),
             _ => !a.closed().is_empty() && !b.closed().is_empty(),
         });
-        assert!(b.messages().iter().enumerate().all(|(i, m)| *m == pattern(1 + 523 * i, i)), "in order");
-        assert!(b.notified().into_iter().eq(0..b.notified().len() as u32), "in order");
+        assert!(b.messages().iter().enumerate().all(|(i, m)| *m == pattern(1 + 523 * i, i)), "out of order");
+        assert!(b.notified().into_iter().eq(0..b.notified().len() as u32), "out of order");
     }
     let (to_b, to_a) = join(&mut a, &mut b, b"the last");
     works(&mut a, &mut b, to_b, to_a);
     b.transport.disconnect(to_a);
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
-    // Every receive is there: as many as some number of connections has.
+    // No receive was lost: the total is a multiple of the 40 that are posted per connection.
     let mut hand = Hand::join(&mut b, b"hand");
     let receives = hand.fill_every_receive();
     assert!(receives > 0 && receives.is_multiple_of(40), "{receives} receives");

@@ -1,4 +1,4 @@
-//! Transports over the software HCA, and what a test asks of them.
+//! Constructors and assertions for verbs transports over the software HCA.
 
 use std::sync::MutexGuard;
 
@@ -12,7 +12,7 @@ use crate::common::rig;
 
 pub type Verbs = Node<VerbsTransport>;
 
-/// The devices for one test, as new before and after.
+/// Exclusive use of the software HCA for one test. Dropping it clears the injected faults.
 pub struct Devices {
     _alone: MutexGuard<'static, ()>,
 }
@@ -39,14 +39,13 @@ pub fn secret() -> Secret {
     Secret::new([7; 32])
 }
 
-/// One rail over soft0 unless it is changed; a lost packet is given up after
-/// 31 ms.
+/// One rail (device port) on soft0, with an ACK timeout that exhausts the retries after 34 ms.
 pub fn config() -> Config {
     let ports = VerbsConfig { devices: vec!["soft0".into()], timeout: 10, ..Default::default() };
     Config { ports, ..Default::default() }
 }
 
-/// Both devices, two rails.
+/// One rail on each of soft0 and soft1.
 pub fn two_rails() -> Config {
     let mut config = config();
     config.ports.devices = vec!["soft0".into(), "soft1".into()];
@@ -63,14 +62,14 @@ pub fn node(config: Config) -> Verbs {
     with(secret(), config)
 }
 
-/// Two nodes, connected; and how each names the other.
+/// Returns two connected nodes `a` and `b`, then `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn pair(config: &Config) -> (Verbs, Verbs, PeerId, PeerId) {
     let (mut a, mut b) = (node(config.clone()), node(config.clone()));
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     (a, b, to_b, to_a)
 }
 
-/// A message and a write with notification arrive in both directions.
+/// Checks that a message and a write with a notification arrive in both directions.
 pub fn works(a: &mut Verbs, b: &mut Verbs, to_b: PeerId, to_a: PeerId) {
     one_way(a, b, to_b);
     one_way(b, a, to_a);
@@ -92,14 +91,14 @@ fn one_way(from: &mut Verbs, to: &mut Verbs, peer: PeerId) {
     to.transport.deregister(theirs).unwrap();
 }
 
-/// A new connection between them works.
+/// Opens a new connection between the nodes and checks that it carries traffic.
 pub fn works_anew(a: &mut Verbs, b: &mut Verbs) -> (PeerId, PeerId) {
     let (to_b, to_a) = join(a, b, b"again");
     works(a, b, to_b, to_a);
     (to_b, to_a)
 }
 
-/// Polls until each has lost that connection, once; the reasons.
+/// Polls until both sides have reported the connection closed, exactly once each, and returns their reasons.
 pub fn ends(a: &mut Verbs, b: &mut Verbs, to_b: PeerId, to_a: PeerId) -> (Error, Error) {
     let of = |node: &Verbs, peer| -> Vec<Error> {
         node.closed().into_iter().filter(|(p, _)| *p == peer).map(|(_, reason)| reason).collect()
@@ -115,8 +114,8 @@ pub fn ends(a: &mut Verbs, b: &mut Verbs, to_b: PeerId, to_a: PeerId) -> (Error,
     (of(a, to_b).remove(0), of(b, to_a).remove(0))
 }
 
-/// Is the connection lost, for a reason that contains `what`?
+/// Asserts that `reason` is `Error::Lost` with a message that contains `expected`.
 #[track_caller]
 pub fn assert_lost(reason: &Error, what: &str) {
-    assert!(matches!(reason, Error::Lost(why) if why.contains(what)), "{reason:?}, not lost: {what}");
+    assert!(matches!(reason, Error::Lost(why) if why.contains(what)), "expected Lost({what}), got {reason:?}");
 }

@@ -1,4 +1,4 @@
-//! Counts a thread's allocations, and its system calls by forbidding them.
+//! Counts a thread's allocations with a global allocator, and its system calls with a seccomp filter.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -8,8 +8,8 @@ thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Allocations and reallocations of this thread so far. The software HCA has an
-/// allocator of its own: what it does is not among them.
+/// Returns the number of allocations and reallocations on this thread so far. The software HCA is a separate library
+/// with its own allocator, so its allocations are not counted.
 pub fn allocations() -> u64 {
     ALLOCATIONS.get()
 }
@@ -20,26 +20,26 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 fn count() {
-    // A thread that ends has no count any more.
+    // The thread-local may be unavailable while the thread exits.
     let _ = ALLOCATIONS.try_with(|n| n.set(n.get() + 1));
 }
 
-// SAFETY: all is the system's.
+// SAFETY: every method delegates to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, len: usize) -> *mut u8 {
         count();
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.realloc(at, layout, len) }
     }
 }
@@ -60,14 +60,13 @@ mod forbidden {
     static OTHERS: AtomicU64 = AtomicU64::new(0);
     static LAST: AtomicI64 = AtomicI64::new(-1);
 
-    /// System calls that were tried.
+    /// Handle for reporting the intercepted system calls.
     pub struct Counts(());
 
-    /// From here on this thread makes no system call: one that it tries is
-    /// counted, and answered without being made.
+    /// From now on, traps this thread's system calls (except `write`, `exit_group` and `rt_sigreturn`). Each trapped
+    /// call is counted and gets a fake result.
     pub fn forbid_system_calls() -> Counts {
-        // SAFETY: the handler does only what one may do; the filter is on this
-        // stack for the call.
+        // SAFETY: the signal handler is async-signal-safe, and the filter program outlives the `prctl` call.
         unsafe {
             let mut action: libc::sigaction = zeroed();
             action.sa_sigaction = tried as *const () as usize;
@@ -85,9 +84,9 @@ mod forbidden {
             let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
             assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
             assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &filter), 0);
-            // Freed it might go back to the system by a call.
+            // Leak the program, because freeing it might make a system call.
             std::mem::forget(program);
-            // It works: this call is one, and is not made.
+            // Self-test: this call must be trapped and counted.
             assert_eq!(libc::syscall(libc::SYS_getppid), -1);
             assert_eq!(OTHERS.swap(0, Ordering::Relaxed), 1);
         }
@@ -95,11 +94,11 @@ mod forbidden {
     }
 
     extern "C" fn tried(_: c_int, _: *mut libc::siginfo_t, context: *mut c_void) {
-        // SAFETY: the signal's context, which the return goes by.
+        // SAFETY: the kernel passes a valid `ucontext_t`, and restores the registers from it on return.
         let answer = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs[libc::REG_RAX as usize] };
         let number = *answer;
         *answer = match number {
-            // Nothing is ready.
+            // Report that no descriptor is ready.
             libc::SYS_epoll_wait | libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => {
                 LOOKS.fetch_add(1, Ordering::Relaxed);
                 0
@@ -113,7 +112,7 @@ mod forbidden {
     }
 
     impl Counts {
-        /// Says what was counted and ends the process.
+        /// Prints the counts and exits, with status 1 if any call other than `epoll` was trapped.
         pub fn report_and_exit(self, rounds: usize, took: Duration) -> ! {
             let mut line = [0u8; 200];
             let room = line.len();
@@ -122,10 +121,10 @@ mod forbidden {
             let (last, took) = (LAST.load(Ordering::Relaxed), took.as_millis());
             let _ = writeln!(
                 rest,
-                "\nin {rounds} rounds {looks} looks and {others} other system calls within {took} ms (last:{last})"
+                "\nin {rounds} rounds {looks} epoll calls and {others} other system calls within {took} ms (last:{last})"
             );
             let len = room - rest.len();
-            // SAFETY: the line is there; the process ends.
+            // SAFETY: the first `len` bytes of `line` are initialized, and `_exit` has no preconditions.
             unsafe {
                 libc::write(1, line.as_ptr().cast(), len);
                 libc::_exit(if others == 0 { 0 } else { 1 });

@@ -1,4 +1,4 @@
-//! Two transports over the software HCA, connected, and one round of a post.
+//! Two connected verbs transports over the software HCA, and the three steps of one round: post, deliver, reap.
 #![allow(unsafe_code)]
 
 use distkv_fabric::secure::Secret;
@@ -9,7 +9,7 @@ use distkv_fabric::{Access, Event, Memory, Notify, PeerId, RegionId, RemoteKey, 
 
 use crate::common::hca_path;
 
-/// Bytes of the regions.
+/// Size of each region in bytes.
 const LEN: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Rig {
         let region = b.register(&target, Access::RemoteWrite).unwrap();
         let key = b.remote_key(region).unwrap();
         let mut rig = Self { a, b, to_b, local, key };
-        // The region is opened by the first write to it.
+        // The first write requests access to the region over the control channel. Keep that out of the measurement.
         rig.post(Case::Write(64));
         let mut heard = 0;
         while heard == 0 {
@@ -85,7 +85,7 @@ impl Rig {
         }
     }
 
-    /// The receiver's poll, which finds what was posted.
+    /// Polls the receiver and checks that exactly the posted event arrives.
     #[inline]
     pub fn deliver(&mut self, case: Case) {
         let mut right = 0;
@@ -103,7 +103,7 @@ impl Rig {
         assert!(heard == expected && right == expected);
     }
 
-    /// The sender's poll, which takes completions and credits.
+    /// Polls the sender, which processes completions and returned credits.
     #[inline]
     pub fn reap(&mut self) {
         assert!(self.a.poll(&mut |_| {}).unwrap() == 0);
@@ -118,21 +118,21 @@ impl Rig {
     }
 }
 
-/// As [`Rig::post`], where callgrind finds it.
+/// [`Rig::post`] under a stable symbol name for callgrind.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub fn measured_post(rig: &mut Rig, case: Case) {
     rig.post(case);
 }
 
-/// As [`Rig::deliver`].
+/// [`Rig::deliver`] under a stable symbol name for callgrind.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub fn measured_deliver(rig: &mut Rig, case: Case) {
     rig.deliver(case);
 }
 
-/// As [`Rig::reap`].
+/// [`Rig::reap`] under a stable symbol name for callgrind.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub fn measured_reap(rig: &mut Rig) {
