@@ -121,7 +121,7 @@ mod forbidden {
             let (last, took) = (LAST.load(Ordering::Relaxed), took.as_millis());
             let _ = writeln!(
                 rest,
-                "\nin {rounds} rounds {looks} epoll calls and {others} other system calls within {took} ms (last:{last})"
+                "\nin {rounds} rounds {looks} epoll calls and {others} other calls in {took} ms (last:{last})"
             );
             let len = room - rest.len();
             // SAFETY: the first `len` bytes of `line` are initialized, and `_exit` has no preconditions.
