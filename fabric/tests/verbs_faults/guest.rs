@@ -81,7 +81,7 @@ fn a_cut_link_is_lost_and_comes_back() {
     });
     let took = cut.unwrap().elapsed();
     println!("lost {} ms after the cut", took.as_millis());
-    // Expect seven retries of 67 ms each; a device may take up to four times as long.
+    // Expect seven attempts of 67 ms each; a device may take up to four times as long.
     assert!(took < Duration::from_secs(10), "{took:?}");
     // Both sides had requests in flight, at least credits. One exhausts its retries first, and the other may see the
     // disconnect before its own timeout.

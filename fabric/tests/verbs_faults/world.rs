@@ -39,7 +39,7 @@ pub fn secret() -> Secret {
     Secret::new([7; 32])
 }
 
-/// One rail (device port) on soft0, with an ACK timeout that exhausts the retries after 34 ms.
+/// One rail (device port) on soft0, with an ACK timeout that exhausts the retries after 29 ms.
 pub fn config() -> Config {
     let ports = VerbsConfig { devices: vec!["soft0".into()], timeout: 10, ..Default::default() };
     Config { ports, ..Default::default() }
