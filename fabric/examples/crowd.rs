@@ -1,8 +1,7 @@
-//! What a tcp hub pays to hear from many peers at once, with io_uring's batched
-//! receives and without.
+//! Measures the time for a tcp hub to receive from many peers, with and without io_uring batching.
 //!
-//! Every peer posts one 64-byte message; then the hub polls until it has heard
-//! them all, and only that is timed. Also: a poll that finds nothing.
+//! Each peer posts one 64-byte message, then the hub polls until it has received them all; only the polling is timed.
+//! The cost of an idle poll is measured too.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,7 @@ fn bind(io_uring: bool) -> TcpTransport {
 fn main() {
     println!(
         "{:>6} {:>24} {:>24}   µs, min of 300 rounds",
-        "peers", "all heard (plain, uring)", "empty poll (plain, uring)"
+        "peers", "received (plain, uring)", "empty poll (plain, uring)"
     );
     for peers in [1, 4, 8, 16, 64, 256] {
         let [plain, uring] = [false, true].map(|io_uring| round(peers, io_uring));
@@ -32,22 +31,24 @@ fn round(peers: usize, io_uring: bool) -> (f64, f64) {
     let to_hub: Vec<_> = (0..peers).map(|_| rim.connect(&hub.address(), b"").expect("cannot connect")).collect();
     let mut connected = 0;
     while connected < peers {
-        rim.poll(&mut |event| connected += usize::from(matches!(event, Event::Connected { .. }))).expect("rim");
-        hub.poll(&mut |_| {}).expect("hub");
+        rim.poll(&mut |event| connected += usize::from(matches!(event, Event::Connected { .. })))
+            .expect("client poll failed");
+        hub.poll(&mut |_| {}).expect("hub poll failed");
     }
     let (mut all, mut empty) = (Duration::MAX, Duration::MAX);
     for _ in 0..300 {
         for peer in &to_hub {
-            rim.send(*peer, &[7; 64]).expect("send");
+            rim.send(*peer, &[7; 64]).expect("cannot send");
         }
         let mut heard = 0;
         let start = Instant::now();
         while heard < peers {
-            hub.poll(&mut |event| heard += usize::from(matches!(event, Event::Message { .. }))).expect("hub");
+            hub.poll(&mut |event| heard += usize::from(matches!(event, Event::Message { .. })))
+                .expect("hub poll failed");
         }
         all = all.min(start.elapsed());
         let start = Instant::now();
-        hub.poll(&mut |_| {}).expect("hub");
+        hub.poll(&mut |_| {}).expect("hub poll failed");
         empty = empty.min(start.elapsed());
     }
     (all.as_secs_f64() * 1e6, empty.as_secs_f64() * 1e6)

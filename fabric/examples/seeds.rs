@@ -1,5 +1,5 @@
-//! Writes first inputs for the fuzz targets of `secure`, where cargo-fuzz looks
-//! for them: a fuzzer does not come by a handshake by chance.
+//! Writes seed corpora for the `secure` and verbs fuzz targets, since a fuzzer would not find a valid handshake by
+//! chance.
 //!
 //!     cargo run -p distkv-fabric --example seeds fuzz/corpus
 
@@ -12,7 +12,8 @@ fn main() -> std::io::Result<()> {
     let folder = std::env::args().nth(1).unwrap_or_else(|| "fuzz/corpus".into());
     let secret = Secret::new([7; 32]);
     let session = |purpose| Session::connect(&secret, purpose).map_err(std::io::Error::other);
-    // A stranger: 0, cut, bytes. A member: 1, cut, then kind, length, content.
+    // Unauthenticated peer: 0, chunk size, raw bytes. Authenticated peer: 1, chunk size, then records as kind, length,
+    // content.
     let mut bootstrap = Vec::new();
     for purpose in [Purpose::Tcp, Purpose::Verbs] {
         bootstrap.push([&[0, 59], session(purpose)?.output()].concat());
@@ -22,10 +23,9 @@ fn main() -> std::io::Result<()> {
     bootstrap.push([&[1, 255], &greeting[..], &greeting, &[2, 1, 9]].concat());
     let cut = [&[0, 14], &7u64.to_le_bytes()[..], &5u32.to_le_bytes(), b"he", &[0, 3], b"llo", &[1, 0]].concat();
     bootstrap.push([&[1, 9], &cut[..]].concat());
-    // Where, what is done there, bytes a record, content.
+    // Position to tamper with, type of tampering, bytes per record, content.
     let record = (0..4u8).map(|change| [&[40, 0, change, 9], &b"thirty bytes in three records."[..]].concat());
-    // Verbs: an endpoint in an offer and in an answer, a key shown, the two kinds
-    // of target, a bye, and a note of what landed.
+    // Verbs: an offer, a reply, a region request, both kinds of target, a bye, and a staged write descriptor.
     let endpoint = [&[1, 1], &[0; 18][..], &[9, 0, 0, 0, 7, 0, 0, 0, 0, 16, 32, 0, 0, 32, 0, 0], &[5; 8]].concat();
     let verbs = vec![
         [&[1], &endpoint[..], &[0; 4], b"hello"].concat(),

@@ -1,12 +1,12 @@
-//! What it costs to open memory to one peer and to close it again: a registration
-//! of its own, or a memory window of type 2 on one that is there; beside what the
-//! transport does now, a copy out of a landing zone.
+//! Measures the cost of granting and revoking one peer's access to memory, either with a dedicated memory region or
+//! with a type 2 memory window on an existing one. The baseline is the transport's method: a copy out of a staging
+//! buffer.
 //!
 //!     cargo run --release -p distkv-fabric --example window_cost -- [DEVICE [ROUNDS]]
 //!
-//! `scripts/verbs-perf --windows` runs it in a guest with a software device, whose
-//! times mean something beside each other only. A device without windows of type 2
-//! says so. First it is shown that a window lets the peer in, and out again.
+//! `benches/verbs-perf --windows` runs this in a VM with a software device, where the times are meaningful only
+//! relative to each other. The device must support type 2 windows. The program first checks that binding a window
+//! grants access and invalidating it revokes access.
 #![allow(unsafe_code)]
 
 use std::path::Path;
@@ -21,12 +21,12 @@ use distkv_fabric::verbs::device::{
 };
 use distkv_fabric::verbs::sys::*;
 
-/// Bytes that are opened at once: one layer of one rBlock of an 8B model, and of 32.
+/// Sizes of the exposed range: one layer of an 8B model, for 1 and for 32 rBlocks.
 const SIZES: [usize; 2] = [64 << 10, 2 << 20];
-/// Windows of one rBlock, a range a layer.
+/// Windows needed to expose one rBlock: one per layer.
 const LAYERS: usize = 32;
 const PSN: u32 = 77;
-/// What follows is given up when a completion takes longer.
+/// Maximum wait for a completion.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 type Outcome<T> = Result<T, String>;
@@ -60,11 +60,11 @@ fn run(device: Option<String>, rounds: usize) -> Outcome<()> {
     let pair = Pair::new(lib, &rail)?;
     let limits = pair.context.attributes().map_err(text)?;
     if limits.device_cap_flags & IBV_DEVICE_MEM_WINDOW_TYPE_2B == 0 {
-        return Err(format!("{} has no memory windows of type 2B", rail.device));
+        return Err(format!("{} does not support type 2B memory windows", rail.device));
     }
     Pair::new(lib, &rail)?.shows()?;
     let memory = Memory::new(LAYERS * SIZES[1]).map_err(text)?;
-    // Every page is there before anything is timed.
+    // Fault in every page before timing.
     (0..memory.len()).step_by(4096).try_for_each(|at| memory.write(at, &[1])).map_err(text)?;
     println!("{}:{}, {rounds} rounds, memory on {}", rail.device, rail.port, memory.pages());
     println!("{:46} {:>9} {:>9}", "microseconds", "min", "median");
@@ -84,7 +84,7 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// The time of each of `rounds`.
+/// Times each of `rounds` calls of `act`.
 fn times(rounds: usize, mut act: impl FnMut(usize) -> Outcome<()>) -> Outcome<Vec<Duration>> {
     (0..rounds)
         .map(|round| {
@@ -95,7 +95,7 @@ fn times(rounds: usize, mut act: impl FnMut(usize) -> Outcome<()>) -> Outcome<Ve
         .collect()
 }
 
-/// Minimum and median of one of `each` things that were done at once.
+/// Prints the minimum and median time per operation, where each sample covers `each` operations.
 fn tell(what: &str, mut times: Vec<Duration>, each: usize) {
     times.sort_unstable();
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / each as f64;
@@ -106,7 +106,7 @@ fn registrations(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, 
     let (mut made, mut gone) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let start = Instant::now();
-        // SAFETY: the range is of `memory`, which is the owner.
+        // SAFETY: the range is inside `memory`, which is passed as the owner.
         let region = unsafe {
             Mr::register_raw(&pair.pd, memory.as_ptr(), size, MrAccess::RemoteWrite, Arc::new(memory.clone()))
         };
@@ -124,7 +124,7 @@ fn registrations(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, 
 fn windows(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: &str) -> Outcome<()> {
     let region = Mr::register(&pair.pd, memory, MrAccess::Windows).map_err(text)?;
     let allocations = times(rounds, |_| Window::new(&pair.pd).map(drop))?;
-    tell(&format!("{name}: make and free a window"), allocations, 1);
+    tell(&format!("{name}: allocate and free a window"), allocations, 1);
     for count in [1, LAYERS] {
         let mut windows = (0..count).map(|_| Window::new(&pair.pd)).collect::<Outcome<Vec<_>>>()?;
         let (mut bound, mut gone) = (Vec::new(), Vec::new());
@@ -140,14 +140,14 @@ fn windows(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: 
             pair.does(ends)?;
             gone.push(start.elapsed());
         }
-        let many = if count == 1 { String::new() } else { format!(", one of {count} posted at once") };
+        let many = if count == 1 { String::new() } else { format!(", per window in a batch of {count}") };
         tell(&format!("{name}: bind{many}"), bound, count);
         tell(&format!("{name}: invalidate{many}"), gone, count);
     }
     Ok(())
 }
 
-/// A request without bytes.
+/// A work request with no payload.
 fn request(opcode: ibv_enum) -> ibv_send_wr {
     ibv_send_wr {
         wr_id: 0,
@@ -171,16 +171,16 @@ struct Window {
 
 impl Window {
     fn new(pd: &Arc<Pd>) -> Outcome<Self> {
-        // SAFETY: the domain is alive.
+        // SAFETY: the protection domain is alive.
         let raw = unsafe { alloc_mw(pd.raw(), IBV_MW_TYPE_2) };
         if raw.is_null() {
-            return Err(format!("making a window: {}", std::io::Error::last_os_error()));
+            return Err(format!("allocating a memory window: {}", std::io::Error::last_os_error()));
         }
-        // SAFETY: alive.
+        // SAFETY: `raw` is a live window.
         Ok(Self { raw, rkey: unsafe { (*raw).rkey }, _pd: pd.clone() })
     }
 
-    /// To a part of `region`, under the next of its keys.
+    /// Returns a work request that binds the window to a range of `region` with a new rkey.
     fn bind(&mut self, region: &Mr, at: usize, len: usize) -> ibv_send_wr {
         self.rkey = (self.rkey & !0xff) | (self.rkey.wrapping_add(1) & 0xff);
         let bind_info = ibv_mw_bind_info {
@@ -193,27 +193,26 @@ impl Window {
         ibv_send_wr { extra: ibv_wr_extra { bind_mw }, ..request(IBV_WR_BIND_MW) }
     }
 
-    /// It is bound under its new key: a driver that looks a window up by the key in
-    /// the library's object finds it by no other from now on.
+    /// Records the new rkey in the `ibv_mw` after a bind, because some drivers look the window up by that field.
     fn is_bound(&mut self) {
-        // SAFETY: alive.
+        // SAFETY: the window is alive.
         unsafe { (*self.raw).rkey = self.rkey };
     }
 
     fn invalidate(&self) -> ibv_send_wr {
-        // The key lies where other requests have their immediate.
+        // `invalidate_rkey` shares a union with `imm_data`.
         ibv_send_wr { imm_data: self.rkey, ..request(IBV_WR_LOCAL_INV) }
     }
 }
 
 impl Drop for Window {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; no request names it any more.
+        // SAFETY: allocated by `new`, and no work request refers to it any more.
         unsafe { dealloc_mw(self.raw) };
     }
 }
 
-/// Two queue pairs of one device, connected: `owner` opens memory to `peer`.
+/// Two connected queue pairs on one device. `owner` exposes memory to `peer`.
 struct Pair {
     owner: *mut ibv_qp,
     peer: *mut ibv_qp,
@@ -228,10 +227,10 @@ impl Pair {
         let context = Context::open(lib, &rail.device).map_err(text)?;
         let pd = Pd::new(&context).map_err(text)?;
         let failed = |what: &str| format!("{what}: {}", std::io::Error::last_os_error());
-        // SAFETY: the context is open; no channel.
+        // SAFETY: the context is open, and the completion channel may be null.
         let cq = unsafe { (lib.ibv_create_cq)(context.raw(), 2 * LAYERS as i32, ptr::null_mut(), ptr::null_mut(), 0) };
         if cq.is_null() {
-            return Err(failed("making a completion queue"));
+            return Err(failed("creating a completion queue"));
         }
         let mut pair = Self { owner: ptr::null_mut(), peer: ptr::null_mut(), cq, pd, context, lib };
         let cap = ibv_qp_cap {
@@ -245,10 +244,10 @@ impl Pair {
         for qp in [&mut pair.owner, &mut pair.peer] {
             let mut init =
                 ibv_qp_init_attr { qp_context, send_cq: cq, recv_cq: cq, srq, cap, qp_type: IBV_QPT_RC, sq_sig_all: 0 };
-            // SAFETY: all parts are alive.
+            // SAFETY: the protection domain and completion queue are alive.
             *qp = unsafe { (lib.ibv_create_qp)(pair.pd.raw(), &mut init) };
             if qp.is_null() {
-                return Err(failed("making a queue pair"));
+                return Err(failed("creating a queue pair"));
             }
         }
         pair.join(pair.owner, pair.peer, rail)?;
@@ -258,7 +257,7 @@ impl Pair {
 
     fn join(&self, qp: *mut ibv_qp, to: *mut ibv_qp, rail: &Rail) -> Outcome<()> {
         let modify = |mut attr: ibv_qp_attr, mask| {
-            // SAFETY: alive; `attr` is read during the call only.
+            // SAFETY: `qp` is alive, and `attr` is read only during the call.
             check("connecting a queue pair", unsafe { (self.lib.ibv_modify_qp)(qp, &mut attr, mask) }).map_err(text)
         };
         let attr = ibv_qp_attr {
@@ -274,8 +273,8 @@ impl Pair {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTR,
             ah_attr: ibv_ah_attr { grh, dlid: rail.lid, is_global, port_num: rail.port, ..Default::default() },
-            path_mtu: mtu_number(rail.mtu).ok_or("no such MTU")?,
-            // SAFETY: alive.
+            path_mtu: mtu_number(rail.mtu).ok_or("invalid path MTU")?,
+            // SAFETY: `to` is alive.
             dest_qp_num: unsafe { (*to).qp_num },
             rq_psn: PSN,
             min_rnr_timer: 12,
@@ -295,42 +294,42 @@ impl Pair {
         modify(attr, mask | IBV_QP_RNR_RETRY | IBV_QP_MAX_QP_RD_ATOMIC)
     }
 
-    /// The owner posts all with one call and waits for the last.
+    /// Posts `requests` on the owner's queue pair in one call and waits for the last.
     fn does(&self, requests: Vec<ibv_send_wr>) -> Outcome<()> {
         match self.status(self.owner, requests)? {
             0 => Ok(()),
-            status => Err(format!("a request of the owner's ended with status {status}")),
+            status => Err(format!("a work request on the owner's queue pair failed with status {status}")),
         }
     }
 
-    /// The status of the last of some requests, or of the first that failed.
+    /// Posts `requests` and returns the completion status of the last one, or of the first that failed.
     fn status(&self, qp: *mut ibv_qp, mut requests: Vec<ibv_send_wr>) -> Outcome<u32> {
         let (first, last) = (requests.as_mut_ptr(), requests.len() - 1);
         for i in 0..last {
-            // SAFETY: both are in the vector.
+            // SAFETY: `i` and `i + 1` are in bounds.
             unsafe { (*first.add(i)).next = first.add(i + 1) };
         }
-        // SAFETY: in the vector.
+        // SAFETY: `last` is in bounds.
         unsafe { (*first.add(last)).send_flags |= IBV_SEND_SIGNALED };
         let mut bad = ptr::null_mut();
-        // SAFETY: alive; the chain lives during the call.
-        check("posting", unsafe { post_send(qp, first, &mut bad) }).map_err(text)?;
+        // SAFETY: `qp` is alive, and the chain outlives the call.
+        check("posting work requests", unsafe { post_send(qp, first, &mut bad) }).map_err(text)?;
         let start = Instant::now();
         loop {
             let mut completion = std::mem::MaybeUninit::<ibv_wc>::uninit();
-            // SAFETY: alive; there is room for one.
+            // SAFETY: the completion queue is alive, and `completion` holds one entry.
             match unsafe { poll_cq(self.cq, 1, completion.as_mut_ptr()) } {
-                0 if start.elapsed() > PATIENCE => return Err("a request does not complete".into()),
+                0 if start.elapsed() > PATIENCE => return Err("timed out waiting for a completion".into()),
                 0 => std::hint::spin_loop(),
-                // SAFETY: it was filled.
+                // SAFETY: `poll_cq` initialized it.
                 1 => return Ok(unsafe { completion.assume_init() }.status),
                 error => return Err(format!("polling failed: {error}")),
             }
         }
     }
 
-    /// A write of the peer's lands through a window that is bound, and is refused
-    /// once it is invalidated. Ends both queue pairs' use, so on a pair of its own.
+    /// Checks that the peer's write succeeds through a bound window and fails after invalidation. The failure breaks
+    /// both queue pairs, so use a dedicated `Pair`.
     fn shows(&self) -> Outcome<()> {
         let (source, target) = (Memory::new(4096).map_err(text)?, Memory::new(4096).map_err(text)?);
         source.write(0, b"let in").map_err(text)?;
@@ -354,13 +353,12 @@ impl Pair {
         }
         self.does(vec![window.invalidate()])?;
         target.write(1024, b"closed").map_err(text)?;
-        // Status 10: remote access error.
         let refused = self.status(self.peer, vec![write(1024, &mut run)])?;
         target.read(1024, &mut bytes).map_err(text)?;
         if refused != IBV_WC_REM_ACCESS_ERR || &bytes != b"closed" {
             return Err(format!("a write through an invalidated window ended with status {refused}, {bytes:?}"));
         }
-        println!("a bound window lets the peer write, an invalidated one does not");
+        println!("verified: a bound window accepts the peer's write, an invalidated window rejects it");
         Ok(())
     }
 }
@@ -369,11 +367,11 @@ impl Drop for Pair {
     fn drop(&mut self) {
         for qp in [self.owner, self.peer] {
             if !qp.is_null() {
-                // SAFETY: made in `new`; nothing refers to it.
+                // SAFETY: created in `new`, and nothing refers to it.
                 unsafe { (self.lib.ibv_destroy_qp)(qp) };
             }
         }
-        // SAFETY: made in `new`; its queue pairs are gone.
+        // SAFETY: created in `new`, and its queue pairs are destroyed.
         unsafe { (self.lib.ibv_destroy_cq)(self.cq) };
     }
 }

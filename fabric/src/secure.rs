@@ -1,70 +1,63 @@
-//! The bootstrap that the transports share: two nodes prove to each other that
-//! they hold the cluster's secret, and whatever they say after is sealed.
+//! Authentication and encryption for the network transports: two nodes prove that they hold the cluster key, then
+//! exchange AEAD-encrypted records.
 //!
-//! Nothing here owns a socket, a clock or a thread: bytes come in by `feed` and
-//! leave by `output`. [`Session`] is the handshake and the records after it;
-//! [`Bootstrap`] exchanges on top of them what a transport has to know of its
-//! peer (an incarnation and a hello each), and ends when each side knows that
-//! the other is ready.
+//! This module does no I/O and reads no clock: bytes enter through `feed` and leave through `output`. [`Session`]
+//! implements the handshake and the record layer. [`Bootstrap`] runs on top of it, exchanges each side's incarnation
+//! and hello, and completes when both sides have announced that they are ready.
 //!
-//! **The handshake** is Noise `NNpsk0` over X25519, AES-256-GCM and SHA-256
-//! (crate `snow`). The secret goes into the *first* message, so that whoever
-//! does not have it is turned away by one hash chain and one tag, before any
-//! Diffie-Hellman and without an answer. The ephemeral keys of both sides go
-//! into the second, so that a secret that leaks later opens no recorded
-//! connection. Nodes have no keys of their own: the secret admits to the
-//! cluster and does not tell its members apart, hence no pattern with static
-//! keys.
+//! **The handshake** is Noise `NNpsk0` with X25519, AES-256-GCM and SHA-256 (the `snow` crate). The cluster key is the
+//! pre-shared key (PSK) and is mixed into the *first* message, so a peer without it is rejected after one hash chain
+//! and one tag check, with no Diffie-Hellman and no reply. The second message mixes in both ephemeral keys, which gives
+//! forward secrecy. There are no static keys: the cluster key proves membership and does not identify individual nodes.
 //!
-//! | bytes | first message (by the side that connects) | second (by the other) |
+//! | bytes | first message (initiator) | second message (responder) |
 //! |---|---|---|
-//! | 0..8 | `d1 6b 76 66 61 62 0d 0a`: no text protocol begins so | same |
+//! | 0..8 | `d1 6b 76 66 61 62 0d 0a`, a magic number that no text protocol starts with | same |
 //! | 8..10 | version, u16 little-endian | same |
-//! | 10 | 1: sealed (0 is the plain greeting of an insecure transport) | same |
+//! | 10 | 1: encrypted (0 is the plaintext greeting of an insecure transport) | same |
 //! | 11 | [`Purpose`] | same |
 //! | 12..44 | ephemeral key | ephemeral key |
-//! | 44..60 | tag, under the secret | tag, under the secret and both keys |
+//! | 44..60 | tag, keyed by the PSK | tag, keyed by the PSK and both ephemeral keys |
 //!
-//! The first twelve bytes are the prologue of the handshake too: who changes
-//! them on the way breaks it.
+//! The first 12 bytes are also the Noise prologue, so modifying them in transit fails the handshake.
 //!
-//! **Records** follow, each under the next nonce of its direction (Noise's
-//! transport keys, its AES-GCM nonces and its rekey, every
-//! [2^20](record::REKEY) records):
+//! **Records** follow the handshake. They use Noise's transport keys, its AES-GCM nonce format with one counter per
+//! direction, and its rekey function every [2^20](record::REKEY) records:
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 0..3 | `n`, u24 little-endian, 1 to [`MAX_PLAIN`]; 0 in a ready record |
 //! | 3 | kind: 1 greeting, 2 ready, 3 data |
-//! | 4..4+n | sealed content |
-//! | 4+n..20+n | tag, over the first four bytes too |
+//! | 4..4+n | ciphertext |
+//! | 4+n..20+n | tag; the first four bytes are the associated data |
 //!
-//! A record that was changed, left out, doubled or moved does not open, and a
-//! session that has refused one opens no other.
+//! A modified, dropped, duplicated or reordered record fails authentication, after which the session rejects all
+//! records.
 //!
-//! **The bootstrap** is, in each direction, one greeting in as many greeting
-//! records as it takes, then one ready record. The side that accepts answers
-//! the first handshake message with the second and says nothing more until the
-//! peer's greeting has opened under the session's keys: a recorded handshake
-//! that is played again gets that one answer, and its records do not open.
+//! **The bootstrap** sends, in each direction, one greeting (in one or more greeting records) and then one ready
+//! record. After the second handshake message, the responder sends nothing until it has authenticated the initiator's
+//! greeting. A replayed handshake therefore gets only that message, and its records fail authentication.
 //!
-//! | bytes of a greeting | what |
+//! | bytes of a greeting | field |
 //! |---|---|
-//! | 0..8 | incarnation, u64 little-endian: one life of the transport that speaks |
+//! | 0..8 | incarnation, u64 little-endian: identifies one run of the sending transport |
 //! | 8..12 | length of the hello, u32, at most [`MAX_SEND`](crate::MAX_SEND) |
 //! | 12.. | the hello |
 //!
-//! **Why ring, and in place.** Measured here (AMD EPYC with VAES, one core, the
-//! best of 60 short runs): sealing 64 B takes 94 ns and 64 KiB 9.0 µs with
-//! ring's AES-256-GCM in place, 145 ns and 16.4 µs with aws-lc-rs, 178 ns and
-//! 26.7 µs with ring's ChaCha20-Poly1305, 109 ns and 15.8 µs through snow's own
-//! transport over ring (it copies), 1.6 µs and 343 µs with snow's own AES. So
-//! snow does the handshake and hands over its two keys (what it calls a risky
-//! split: the keys go nowhere else), and [`record`] seals with ring.
+//! **Records are encrypted in place with `ring`** because that was the fastest option. `snow` runs the handshake and
+//! exports the two transport keys (its "risky raw split"), which only [`record`] uses. Time to encrypt one record (AMD
+//! EPYC with VAES, one core, best of 60 short runs):
 //!
-//! What a stranger costs the side that accepts, there: 0.05 µs if it speaks
-//! something else, 5 µs with another secret, 113 µs with a recorded first
-//! message (both sides' keys are agreed on before it can be known for one).
+//! | implementation | 64 B | 64 KiB |
+//! |---|---|---|
+//! | ring, AES-256-GCM in place | 94 ns | 9.0 µs |
+//! | aws-lc-rs | 145 ns | 16.4 µs |
+//! | ring, ChaCha20-Poly1305 | 178 ns | 26.7 µs |
+//! | snow's transport mode over ring (copies) | 109 ns | 15.8 µs |
+//! | snow's own AES | 1.6 µs | 343 µs |
+//!
+//! On the same machine, rejecting a peer costs the responder 0.05 µs for another protocol, 5 µs for a wrong key, and
+//! 113 µs for a replayed first message (the key agreement runs before the replay can be detected).
 
 mod bootstrap;
 #[doc(hidden)]
@@ -79,19 +72,19 @@ pub use session::Session;
 
 use zeroize::Zeroize;
 
-/// What every greeting on a byte stream begins with, sealed or plain.
+/// The first bytes of every connection, encrypted or not.
 pub(crate) const MAGIC: [u8; 8] = [0xd1, b'k', b'v', b'f', b'a', b'b', b'\r', b'\n'];
-/// Version of the fabric's protocol, sealed and plain.
+/// The fabric protocol version, for both encrypted and plaintext connections.
 pub(crate) const VERSION: u16 = 1;
-/// Byte 10 of a greeting: sealed.
+/// The value of byte 10 on an encrypted connection.
 pub(crate) const SEALED: u8 = 1;
 
-/// What the members of a cluster share and nobody else has. Wiped when dropped.
+/// The cluster key, shared by all nodes. Zeroized on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// 32 bytes that are as hard to guess as they must be.
+    /// `bytes` must be unpredictable: they are used directly as the Noise PSK.
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -109,19 +102,17 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// How a transport's connections are protected. Both sides must have the same.
+/// How a transport's connections are protected. Both sides must use the same setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Security {
-    /// Authenticated and encrypted under the secret.
+    /// Authenticated and encrypted with the cluster key.
     Sealed(Secret),
-    /// Plain bytes, and whoever reaches the port is a peer: trusted networks
-    /// only.
+    /// No encryption or authentication: any host that reaches the port is accepted. For trusted networks only.
     Insecure,
 }
 
 impl Security {
-    /// The secret of channels that are sealed in any case: insecure, one that
-    /// everybody knows.
+    /// The key for channels that are always encrypted. For `Insecure` it is all zeros, and so not secret.
     pub fn secret(&self) -> Secret {
         match self {
             Self::Sealed(secret) => secret.clone(),
@@ -130,55 +121,47 @@ impl Security {
     }
 }
 
-/// What a session is opened for. A handshake of one purpose is refused by the
-/// others.
+/// The transport that a session belongs to. A handshake for a different transport is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Purpose {
     /// A connection of the tcp transport.
     Tcp = 2,
-    /// The exchange of queue pairs before RDMA.
+    /// The control channel of the verbs transport.
     Verbs = 4,
-    /// The exchange of endpoints before messages of libfabric.
+    /// The control channel of the ofi transport.
     Ofi = 5,
 }
 
-/// Why a peer was refused: what a transport counts.
+/// The reason that a peer was rejected. Transports count rejections by reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// It speaks something else: a scanner, a browser, a mistaken address.
-    #[error("not the DistKV fabric protocol")]
+    /// The peer uses another protocol, such as a port scanner or a browser.
+    #[error("the peer does not use the DistKV fabric protocol")]
     Foreign,
-    /// Another version of the protocol.
-    #[error("another version of the fabric protocol")]
+    #[error("fabric protocol version mismatch")]
     Version,
-    /// It speaks the protocol without encryption and we do not.
-    #[error("its fabric is insecure and ours is sealed: start both sides in the same way")]
+    #[error("the peer's fabric is insecure but this node's is encrypted: use the same setting on both")]
     Insecure,
-    /// It speaks the protocol sealed and we do not.
-    #[error("its fabric is sealed and ours is insecure: start both sides in the same way")]
+    #[error("the peer's fabric is encrypted but this node's is insecure: use the same setting on both")]
     Sealed,
-    /// It was meant for another transport.
-    #[error("a handshake for another transport")]
+    #[error("the handshake is for another transport")]
     Purpose,
-    /// It has another secret, or its handshake was changed on the way.
-    #[error("another cluster key, or a handshake changed on the way")]
+    #[error("the peer has another cluster key, or the handshake was modified in transit")]
     Key,
-    /// A record that does not open: changed, left out, doubled, moved, or
-    /// played again from another connection.
-    #[error("a record that does not open: tampered with or replayed")]
+    /// A record was modified, dropped, duplicated, reordered, or replayed from another connection.
+    #[error("a record failed authentication: it was tampered with or replayed")]
     Tampered,
-    /// A peer with the secret that does not keep to the protocol.
+    /// The peer has the cluster key but violated the protocol.
     #[error("{0}")]
     Protocol(&'static str),
-    /// Our own side: nonces are used up, long after any use.
-    #[error("a session has sealed all it may")]
+    /// A local failure that cannot occur in practice: all nonces have been used.
+    #[error("the session has exhausted its nonces")]
     Exhausted,
-    /// Our own side: the system gives no random bytes.
-    #[error("the system gave no random bytes")]
+    /// A local failure.
+    #[error("the system's random number generator failed")]
     Random,
-    /// The session has refused its peer before.
-    #[error("the session is over")]
+    #[error("the session was closed by an earlier error")]
     Over,
 }

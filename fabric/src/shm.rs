@@ -1,22 +1,18 @@
-//! The shm transport: peers on one host, through memory that both map.
+//! The shm transport: connects processes on one host through shared memory.
 //!
-//! Two processes share one link: a lane of ring entries each way (see
-//! [`entry`]) with a byte ring for messages. A write is a copy straight into
-//! the peer's region, which the key's holder gets mapped at its first use, and
-//! a ring entry if it notifies. Posting and polling make no system call, take
-//! no lock and allocate nothing, unless the peer sleeps or its rings are full.
+//! Two processes share a *link*: in each direction, a ring of fixed-size entries (see [`entry`]) and a byte ring for
+//! message payloads. A write copies directly into the peer's region, which is mapped on first use of its key, and adds
+//! a ring entry if it carries a notification. Posting and polling make no system call, take no lock and allocate
+//! nothing, unless the peer is asleep or the rings are full.
 //!
-//! Everything is shared with processes of the same user only: the listening
-//! socket lies in a folder of mode 0700, both sides check the other's user, and
-//! a region's file is handed only to a peer that shows its key. The receiver
-//! believes nothing in a ring: entries are copied out, then checked. It cannot
-//! be asked before a write lands, so an [`Access::Guarded`] region is, here,
-//! open to every holder of its key.
+//! Memory is shared only with processes of the same user: the listening socket is in a directory with mode 0700, both
+//! sides check the peer's uid, and a region's file descriptor is passed only to a peer that presents its key. Ring
+//! contents are untrusted: entries are copied out, then validated. The receiver cannot inspect a write before it
+//! happens, so an [`Access::Guarded`] region is writable by every holder of its key.
 //!
-//! Nothing here is sealed under the cluster's secret, as tcp is: the kernel says
-//! who the peer is, no other user can open the socket, and a process of the same
-//! user could as well read the secret out of our memory. What seals records
-//! would have nothing to protect: the data lies in memory that both map.
+//! Unlike tcp, this transport does not use the cluster key. The kernel authenticates the peer, no other user can open
+//! the socket, and a process of the same user could read the key from this process's memory anyway. Encryption would
+//! protect nothing, since the data is in memory that both sides map.
 
 pub(crate) mod bell;
 mod connection;
@@ -48,27 +44,26 @@ use socket::{Packet, Received};
 
 const SCHEME: &str = "shm://";
 
-/// Tokens of the epoll that are no connection.
+/// The epoll tokens that do not belong to a connection.
 const WAKER: u64 = u64::MAX;
 const LISTENER: u64 = u64::MAX - 1;
-/// Set in the tokens of strangers.
+/// Set in the epoll tokens of pending handshakes.
 const STRANGER: u64 = 1 << 63;
 
-/// A spinning owner looks at the clock this often, in polls, and at the sockets
-/// (a peer's death, new peers) once this time has passed.
+/// A busy-polling thread reads the clock once per this many polls, and checks the sockets (for dead and new peers) once
+/// per `CHECK_INTERVAL`.
 const CLOCK: u32 = 16;
 const LOOK: Duration = Duration::from_millis(1);
 
-/// The part of a handshake's time that is sure even when others wait.
+/// The fraction of the handshake timeout during which a pending handshake cannot be evicted.
 const GRACE: f64 = 0.02;
 
-/// How an shm transport treats strangers.
+/// Limits on the handshakes of an shm transport.
 #[derive(Clone, Debug)]
 pub struct ShmConfig {
-    /// How long a handshake may take.
     pub handshake_timeout: Duration,
-    /// How many accepted connections may be in their handshake; others wait,
-    /// and push the oldest out when it has had a fiftieth of its time.
+    /// Maximum number of pending incoming handshakes. Further connections wait in the backlog, and evict the oldest
+    /// handshake once it has used 2% of its timeout.
     pub max_half_open: usize,
 }
 
@@ -85,16 +80,16 @@ pub struct ShmTransport {
     config: ShmConfig,
     regions: Regions,
     peers: Peers<Connection>,
-    /// Accepted sockets that have not said which memory, oldest first.
+    /// Accepted sockets that have not sent their link memory yet, oldest first.
     strangers: Vec<Stranger>,
     met: u64,
     epoll: OwnedFd,
     wake: Arc<OwnedFd>,
-    /// Tokens that the epoll reported and no poll has looked at.
+    /// Tokens that epoll reported and no poll has handled yet.
     ready: Vec<u64>,
     polls: u32,
     looked: Instant,
-    /// The next poll looks at handshakes' deadlines.
+    /// Forces the next poll to check the handshake deadlines.
     late: bool,
     incidents: Incidents,
 }
@@ -106,13 +101,14 @@ struct Stranger {
 }
 
 impl ShmTransport {
-    /// Listens at a path of its own.
+    /// Listens on a new Unix socket with a random name.
     pub fn bind(config: ShmConfig) -> Result<Self> {
         let path = place::choose()?;
         let listener = socket::listen(&path)?;
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("making an epoll", e))?;
+        let epoll =
+            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("creating an epoll instance", e))?;
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
-        let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("making an eventfd", e))?);
+        let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("creating an eventfd", e))?);
         watch(&epoll, &wake, WAKER)?;
         watch(&epoll, &listener, LISTENER)?;
         Ok(Self {
@@ -133,14 +129,14 @@ impl ShmTransport {
         })
     }
 
-    /// Counts since the transport was made.
+    /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
         self.incidents.stats
     }
 
-    /// Sees which sockets have something; sleeps for at most `timeout`.
+    /// Waits up to `timeout` for epoll events and records their tokens.
     fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("waiting", e))?;
+        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("converting the epoll timeout", e))?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
         let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
             Ok((events, _)) => events,
@@ -158,7 +154,7 @@ impl ShmTransport {
         Ok(())
     }
 
-    /// Attends to the sockets that are ready, and to handshakes that are late.
+    /// Services the ready sockets and drops handshakes that have timed out.
     fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         while let Some(token) = self.ready.pop() {
             if token == LISTENER {
@@ -193,20 +189,20 @@ impl ShmTransport {
     fn accept(&mut self) {
         let now = Instant::now();
         loop {
-            // Those beyond the limit wait in the kernel, but not for long: the
-            // slow must not keep the others out.
+            // Connections beyond the limit wait in the kernel's backlog, but only briefly: slow peers must not lock out
+            // the others.
             if self.strangers.len() >= self.config.max_half_open.max(1) {
                 if self.strangers[0].until > now + self.config.handshake_timeout.mul_f64(1.0 - GRACE) {
                     return;
                 }
                 self.strangers.remove(0);
                 self.incidents.stats.half_open_dropped += 1;
-                self.incidents.protocol("shm", "too many handshakes at once");
+                self.incidents.protocol("shm", "too many pending handshakes");
             }
             let Ok(socket) = socket::accept(&self.listener) else { return };
             self.incidents.stats.accepted += 1;
             let Some(socket) = socket else {
-                self.incidents.protocol("shm", "a process of another user");
+                self.incidents.protocol("shm", "peer process belongs to another user");
                 continue;
             };
             self.met += 1;
@@ -214,23 +210,23 @@ impl ShmTransport {
             if watch(&self.epoll, &socket, token).is_ok() {
                 let until = now + self.config.handshake_timeout;
                 self.strangers.push(Stranger { socket, token, until });
-                // What it has to say is mostly there already.
+                // The peer's first packet has usually arrived already.
                 self.ready.push(token);
             }
         }
     }
 
-    /// Hears which memory a stranger brings.
+    /// Receives the link memory of a pending handshake and turns it into a connection.
     fn meet(&mut self, token: u64) {
         let Some(at) = self.strangers.iter().position(|s| s.token == token) else { return };
         let made = match socket::receive(&self.strangers[at].socket) {
             Ok(Received::Nothing) => return,
             Ok(Received::End) => Err(Error::PeerGone),
             Ok(Received::Packet(Packet::Link { size }, Some(file))) => usize::try_from(size)
-                .map_err(|_| Error::Protocol("a link's size".into()))
+                .map_err(|_| Error::Protocol("link size exceeds the address space".into()))
                 .and_then(|size| Memory::from_peer(file, size))
-                .and_then(|memory| LinkMemory::new(memory).ok_or(Error::Protocol("a link too small".into()))),
-            Ok(Received::Packet(..)) => Err(Error::Protocol("an unexpected packet".into())),
+                .and_then(|memory| LinkMemory::new(memory).ok_or(Error::Protocol("link memory is too small".into()))),
+            Ok(Received::Packet(..)) => Err(Error::Protocol("first packet is not a link".into())),
             Err(e) => Err(e),
         };
         let Stranger { socket, until, .. } = self.strangers.remove(at);
@@ -254,12 +250,12 @@ impl ShmTransport {
         };
         if let Err(e) = result {
             self.peers.remove(peer);
-            return Err(Error::os("watching a socket", e));
+            return Err(Error::os("registering a socket with epoll", e));
         }
         Ok(peer)
     }
 
-    /// Drops a connection and tells whoever may know of it.
+    /// Drops a connection and emits `Closed` if the caller knows about it.
     fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
         let Some(connection) = self.peers.remove(peer) else { return };
         if let Error::Protocol(cause) = &reason {
@@ -275,7 +271,7 @@ impl ShmTransport {
 
 fn watch(epoll: &OwnedFd, fd: &OwnedFd, token: u64) -> Result<()> {
     epoll::add(epoll, fd.as_fd(), epoll::EventData::new_u64(token), epoll::EventFlags::IN)
-        .map_err(|e| Error::os("watching a socket", e))
+        .map_err(|e| Error::os("registering a socket with epoll", e))
 }
 
 impl Transport for ShmTransport {
@@ -309,7 +305,7 @@ impl Transport for ShmTransport {
         }
         let path = match address.0.strip_prefix(SCHEME) {
             Some(path) if path.starts_with('/') => Path::new(path),
-            _ => return Err(Error::BadAddress(address.clone(), "not shm:///path/of/socket")),
+            _ => return Err(Error::BadAddress(address.clone(), "expected shm:///path/of/socket")),
         };
         let memory = Memory::new(LINK)?;
         let packet = Packet::Link { size: memory.len() as u64 };
@@ -318,11 +314,12 @@ impl Transport for ShmTransport {
         let (socket, failed) = match connected {
             Ok(socket) => (socket, None),
             Err(e) => {
-                let socket = socket::plain().map_err(|e| Error::os("making a socket", e))?;
+                let socket = socket::plain().map_err(|e| Error::os("creating a socket", e))?;
                 (socket, Some(Error::Unreachable(address.clone(), e.to_string())))
             }
         };
-        let link = LinkMemory::new(memory).ok_or_else(|| Error::os("making a link", "its memory is too small"))?;
+        let link = LinkMemory::new(memory)
+            .ok_or_else(|| Error::os("creating an shm link", "the shared memory is too small"))?;
         let until = Instant::now() + self.config.handshake_timeout;
         let mut connection = Connection::new(socket, link, Some(address.clone()), until);
         match failed {
@@ -434,7 +431,7 @@ impl Transport for ShmTransport {
     fn waker(&self) -> Waker {
         let wake = Arc::clone(&self.wake);
         Waker::new(move || {
-            // A full counter has woken already.
+            // The write fails only if the counter is full, in which case a wake-up is already pending.
             let _ = rustix::io::write(&*wake, &1u64.to_ne_bytes());
         })
     }
@@ -447,5 +444,4 @@ impl Drop for ShmTransport {
 }
 
 #[cfg(test)]
-#[path = "shm/hostile.rs"]
-mod hostile;
+mod tests;

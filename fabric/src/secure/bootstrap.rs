@@ -1,61 +1,60 @@
-//! The bootstrap: what two transports tell each other before data flows.
+//! The bootstrap: the exchange of greetings and ready records that precedes data.
 
 use super::record::{HEADER, Kind, MAX_PLAIN, Opener, Sealer};
 use super::session::Session;
 use super::{Purpose, Refused, Secret};
 use crate::MAX_SEND;
 
-/// Bytes of a greeting before the hello.
+/// Size of a greeting's header in bytes.
 const HEAD: usize = 12;
 
-/// What a side says of itself.
+/// The information that each side sends about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// One life of the transport that speaks.
+    /// Identifies one run of the sending transport.
     pub incarnation: u64,
-    /// For the owner of the other transport; at most [`MAX_SEND`] bytes.
+    /// Delivered to the caller of the peer's transport; at most [`MAX_SEND`] bytes.
     pub hello: Vec<u8>,
 }
 
-/// What the peer was heard to say.
+/// A complete bootstrap message from the peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Its greeting. It has the secret and is alive: this came under the keys
-    /// of this session. A side that accepted now [answers](Bootstrap::answer).
+    /// The peer's greeting. It was encrypted with this session's keys, which proves that the peer has the cluster key
+    /// and is not a replay. The responder must now [reply](Bootstrap::reply).
     Greeting(Greeting),
-    /// It can be sent data.
+    /// The peer is ready to receive data.
     Ready,
 }
 
 /// One side of a bootstrap.
 pub struct Bootstrap {
     session: Session,
-    /// A greeting that waits for the session.
+    /// The local greeting, held until the session is established.
     greeting: Option<Greeting>,
-    /// `ready` was called before the greeting was said.
+    /// `ready` has been called; the ready record is sent after the greeting.
     ready: bool,
     said_ready: bool,
     said_greeting: bool,
     heard_greeting: bool,
     heard_ready: bool,
-    /// The record that is coming in.
+    /// The partially received record.
     record: Vec<u8>,
-    /// The peer's greeting that is coming in.
+    /// The partially received greeting.
     got: Vec<u8>,
-    /// Records to be sent, after the session's output.
+    /// Records to send after the session's handshake output.
     out: Vec<u8>,
     over: bool,
 }
 
 impl Bootstrap {
-    /// The side that connects. A hello over the limit is the caller's mistake
-    /// and refused as such.
+    /// Starts the initiator. Fails if the hello exceeds [`MAX_SEND`].
     pub fn connect(secret: &Secret, purpose: Purpose, greeting: Greeting) -> Result<Self, Refused> {
         check(&greeting)?;
         Ok(Self::new(Session::connect(secret, purpose)?, Some(greeting)))
     }
 
-    /// The side that is connected to.
+    /// Starts the responder.
     pub fn accept(secret: &Secret, purpose: Purpose) -> Self {
         Self::new(Session::accept(secret, purpose), None)
     }
@@ -76,10 +75,8 @@ impl Bootstrap {
         }
     }
 
-    /// Takes from the front of `bytes` what belongs to the bootstrap, up to the
-    /// first thing heard. Returns how many bytes that were; they are all unless
-    /// something was heard or the bootstrap is complete. The first error is the
-    /// last word.
+    /// Consumes a prefix of `bytes`, up to the end of the first complete message. Returns the number of bytes consumed,
+    /// which is all of them unless a message was completed or the bootstrap is over. Any error is permanent.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Heard>), Refused> {
         if self.over {
             return Err(Refused::Over);
@@ -126,20 +123,20 @@ impl Bootstrap {
                 self.heard_ready = true;
                 return Ok(Some(Heard::Ready));
             }
-            Kind::Ready => return Err(Refused::Protocol("ready before the greeting")),
-            Kind::Greeting => return Err(Refused::Protocol("a second greeting")),
-            Kind::Data => return Err(Refused::Protocol("data before ready")),
+            Kind::Ready => return Err(Refused::Protocol("ready record before the greeting")),
+            Kind::Greeting => return Err(Refused::Protocol("duplicate greeting")),
+            Kind::Data => return Err(Refused::Protocol("data record before the ready record")),
         }
         let Some((head, hello)) = self.got.split_first_chunk::<HEAD>() else {
-            return Err(Refused::Protocol("a greeting that is cut in its head"));
+            return Err(Refused::Protocol("greeting header is truncated"));
         };
         let [i0, i1, i2, i3, i4, i5, i6, i7, l0, l1, l2, l3] = *head;
         let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if len > MAX_SEND {
-            return Err(Refused::Protocol("a hello over the limit"));
+            return Err(Refused::Protocol("hello exceeds the size limit"));
         }
         if hello.len() > len {
-            return Err(Refused::Protocol("a greeting that is longer than it says"));
+            return Err(Refused::Protocol("greeting is longer than its declared length"));
         }
         if hello.len() < len {
             return Ok(None);
@@ -151,23 +148,23 @@ impl Bootstrap {
         Ok(Some(Heard::Greeting(Greeting { incarnation, hello })))
     }
 
-    /// The greeting of the side that accepted, once it has heard the peer's.
+    /// Sends the responder's greeting. Call once, after the initiator's greeting has been received.
     pub fn answer(&mut self, greeting: Greeting) -> Result<(), Refused> {
         check(&greeting)?;
         if !self.heard_greeting || self.said_greeting {
-            return Err(Refused::Protocol("an answer out of turn"));
+            return Err(Refused::Protocol("reply before the peer's greeting, or a second reply"));
         }
         self.greeting = Some(greeting);
         self.say()
     }
 
-    /// We can be sent data: told to the peer behind our greeting.
+    /// Announces that this side can receive data. The ready record is sent after the greeting.
     pub fn ready(&mut self) -> Result<(), Refused> {
         self.ready = true;
         self.say()
     }
 
-    /// Seals what can be said now.
+    /// Encrypts the pending greeting and ready record if the session is established.
     fn say(&mut self) -> Result<(), Refused> {
         if !self.session.is_established() {
             return Ok(());
@@ -190,13 +187,12 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Bytes to be sent; [`sent`](Self::sent) takes them away. More may follow
-    /// behind them.
+    /// The next bytes to send. Call [`sent`](Self::sent) to consume them, after which more may be available.
     pub fn output(&self) -> &[u8] {
         if self.session.output().is_empty() { &self.out } else { self.session.output() }
     }
 
-    /// `n` bytes of the output are on their way.
+    /// Consumes the first `n` bytes of the output.
     pub fn sent(&mut self, n: usize) {
         if self.session.output().is_empty() {
             self.out.drain(..n.min(self.out.len()));
@@ -205,18 +201,17 @@ impl Bootstrap {
         }
     }
 
-    /// Has each side told the other that it is ready? There may be output left.
+    /// Returns true if both sides have announced that they are ready. Output may remain to be sent.
     pub fn is_complete(&self) -> bool {
         !self.over && self.said_ready && self.heard_ready
     }
 
-    /// The keys, for the data. None before the bootstrap is complete, or while
-    /// its output is not taken.
+    /// Returns the keys for data records, or `None` if the bootstrap is incomplete or has unsent output.
     pub fn finish(self) -> Option<(Sealer, Opener)> {
         (self.is_complete() && self.output().is_empty()).then_some(self.session)?.split()
     }
 }
 
 fn check(greeting: &Greeting) -> Result<(), Refused> {
-    if greeting.hello.len() > MAX_SEND { Err(Refused::Protocol("a hello over the limit")) } else { Ok(()) }
+    if greeting.hello.len() > MAX_SEND { Err(Refused::Protocol("hello exceeds the size limit")) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! Records: what is said once the handshake has given each direction its key.
+//! The record layer: AES-256-GCM with one key and nonce counter per direction.
 
 use std::ops::Range;
 
@@ -7,38 +7,37 @@ use zeroize::Zeroize;
 
 use super::Refused;
 
-/// Most content of a record, bytes: 64 KiB and the header of a frame.
+/// Maximum plaintext per record in bytes: 64 KiB plus a frame header.
 pub const MAX_PLAIN: usize = (64 << 10) + 64;
-/// Bytes before the content.
+/// Size of the record header in bytes.
 pub const HEADER: usize = 4;
-/// Bytes behind it.
+/// Size of the authentication tag in bytes.
 pub const TAG: usize = 16;
-/// Bytes by which a record is longer than its content.
+/// Bytes that a record adds to its plaintext.
 pub const OVERHEAD: usize = HEADER + TAG;
 
-/// Records under one key; then the key is changed. 2^32 blocks of AES at most:
-/// far below where chance would begin to favour a forger.
+/// Records per key before rekeying. This is about 2^32 AES blocks at most, far below the AES-GCM forgery bound.
 pub const REKEY: u64 = 1 << 20;
 
-/// The nonce that Noise keeps for changing the key.
+/// The nonce that Noise reserves for rekeying.
 const LAST: u64 = u64::MAX;
 
-/// What a record carries.
+/// The content type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// A piece of a greeting.
+    /// A fragment of a greeting.
     Greeting = 1,
-    /// The speaker can be sent data.
+    /// The sender is ready to receive data.
     Ready = 2,
-    /// The transport's own bytes.
+    /// Transport data.
     Data = 3,
 }
 
-/// A direction's key and how far it is used.
+/// The key and nonce counter of one direction (Noise's `CipherState`).
 struct Chain {
     key: LessSafeKey,
-    /// Of the next record.
+    /// The nonce of the next record.
     nonce: u64,
     rekey: u64,
 }
@@ -50,7 +49,7 @@ impl Chain {
         Ok(Self { key: key?, nonce: 0, rekey })
     }
 
-    /// The nonce of the next record.
+    /// Returns the nonce for the next record, rekeying first if that is due.
     fn next(&mut self) -> Result<Nonce, Refused> {
         let nonce = self.nonce;
         if nonce == LAST {
@@ -70,11 +69,11 @@ impl Chain {
 }
 
 fn key(bytes: &[u8; 32]) -> Result<LessSafeKey, Refused> {
-    // The length is the algorithm's: it does not fail.
+    // Cannot fail: 32 bytes is the key length of AES-256.
     UnboundKey::new(&AES_256_GCM, bytes).map(LessSafeKey::new).map_err(|_| Refused::Exhausted)
 }
 
-/// A nonce as Noise has it for AES-GCM.
+/// Encodes a nonce in Noise's format for AES-GCM.
 fn wire(nonce: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&nonce.to_be_bytes());
@@ -86,7 +85,7 @@ fn header(kind: Kind, len: usize) -> [u8; HEADER] {
     [a, b, c, kind as u8]
 }
 
-/// What a header says: (kind, bytes of content).
+/// Returns the record's kind and plaintext length.
 fn read_header(bytes: [u8; HEADER]) -> Result<(Kind, usize), Refused> {
     let len = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]) as usize;
     let kind = match bytes[3] {
@@ -95,18 +94,18 @@ fn read_header(bytes: [u8; HEADER]) -> Result<(Kind, usize), Refused> {
         3 => Kind::Data,
         _ => return Err(Refused::Tampered),
     };
-    // Whoever sealed it kept to these: it was changed.
+    // `Sealer` never produces such a header, so it was modified.
     if len > MAX_PLAIN || (len == 0) != (kind == Kind::Ready) {
         return Err(Refused::Tampered);
     }
     Ok((kind, len))
 }
 
-/// Seals what this side says.
+/// Encrypts outgoing records.
 pub struct Sealer(Chain);
 
 impl Sealer {
-    /// Under a key that this direction of this session alone has.
+    /// `key` must be unique to this session and direction.
     pub fn new(key: [u8; 32]) -> Result<Self, Refused> {
         Self::with_rekey(key, REKEY)
     }
@@ -115,8 +114,8 @@ impl Sealer {
         Chain::new(key, rekey).map(Self)
     }
 
-    /// Appends a record with the parts as its content, together at most
-    /// [`MAX_PLAIN`] bytes, and none only in a ready record.
+    /// Appends one record whose plaintext is the concatenation of `parts`: at most [`MAX_PLAIN`] bytes, and empty only
+    /// for a ready record.
     pub fn seal(&mut self, kind: Kind, parts: &[&[u8]], out: &mut Vec<u8>) -> Result<(), Refused> {
         let at = out.len();
         let len: usize = parts.iter().map(|part| part.len()).sum();
@@ -133,12 +132,12 @@ impl Sealer {
         }
     }
 
-    /// Makes a record of the `len` bytes that lie at [`HEADER`] in `room`, which
-    /// has [`TAG`] bytes more behind them. Returns the record's length.
+    /// Encrypts the `len` bytes at offset [`HEADER`] of `buffer` in place, and writes the header before and the [`TAG`]
+    /// after them. Returns the record's length.
     pub fn seal_in_place(&mut self, kind: Kind, len: usize, room: &mut [u8]) -> Result<usize, Refused> {
         let head = header(kind, len);
         if read_header(head) != Ok((kind, len)) || room.len() < len + OVERHEAD {
-            return Err(Refused::Protocol("a record of no valid length"));
+            return Err(Refused::Protocol("invalid record length"));
         }
         let nonce = self.0.next()?;
         room[..HEADER].copy_from_slice(&head);
@@ -155,25 +154,24 @@ impl Sealer {
     }
 }
 
-/// A record that opened.
+/// An authenticated and decrypted record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// What it carries.
     pub kind: Kind,
-    /// Where its content lies in the bytes that were given.
+    /// The position of the plaintext in the input buffer.
     pub content: Range<usize>,
-    /// Bytes of the record.
+    /// The record's total length in bytes.
     pub taken: usize,
 }
 
-/// Opens what the other side sealed.
+/// Authenticates and decrypts incoming records.
 pub struct Opener {
     chain: Chain,
     over: bool,
 }
 
 impl Opener {
-    /// Under a key that this direction of this session alone has.
+    /// `key` must be unique to this session and direction.
     pub fn new(key: [u8; 32]) -> Result<Self, Refused> {
         Self::with_rekey(key, REKEY)
     }
@@ -182,9 +180,8 @@ impl Opener {
         Ok(Self { chain: Chain::new(key, rekey)?, over: false })
     }
 
-    /// How long the record is that `bytes` begin with, if its header is there.
-    /// The length is what somebody claims, and at most [`MAX_PLAIN`] +
-    /// [`OVERHEAD`].
+    /// Returns the length of the record at the start of `bytes`, or `None` if its header is incomplete. The length is
+    /// not authenticated yet, but is at most [`MAX_PLAIN`] + [`OVERHEAD`].
     pub fn length(&mut self, bytes: &[u8]) -> Result<Option<usize>, Refused> {
         if self.over {
             return Err(Refused::Over);
@@ -199,8 +196,8 @@ impl Opener {
         }
     }
 
-    /// Opens the record at the front of `bytes` where it lies, if all of it is
-    /// there. The first error is the last word.
+    /// Decrypts the record at the start of `bytes` in place, or returns `None` if it is incomplete. Any error is
+    /// permanent.
     pub fn open(&mut self, bytes: &mut [u8]) -> Result<Option<Opened>, Refused> {
         let Some(taken) = self.length(bytes)? else { return Ok(None) };
         let Some(record) = bytes.get_mut(..taken) else { return Ok(None) };

@@ -1,38 +1,38 @@
-//! A session: the Noise handshake, then its two keys.
+//! A session: the Noise handshake and the two transport keys that it produces.
 
 use super::record::{Kind, Opened, Opener, Sealer};
 use super::{MAGIC, Purpose, Refused, SEALED, Secret, VERSION};
 
 const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 
-/// Bytes in the clear before a handshake message.
+/// Size of the cleartext preface of a handshake message, in bytes.
 const PREFACE: usize = 12;
-/// Bytes of either handshake message: an ephemeral key and a tag.
+/// Size of a Noise handshake message in bytes: an ephemeral key and a tag.
 const NOISE: usize = 32 + 16;
-/// Bytes of the preface and the message.
+/// Total size of a handshake message on the wire.
 pub(super) const MESSAGE: usize = PREFACE + NOISE;
 
 /// One side of a session.
 pub struct Session {
     purpose: Purpose,
     state: State,
-    /// The peer's handshake message as far as it has come.
+    /// The partially received handshake message.
     got: Vec<u8>,
-    /// Handshake bytes that are to be sent.
+    /// Handshake bytes to send.
     out: Vec<u8>,
 }
 
 enum State {
-    /// We have spoken; the answer is to come.
+    /// The initiator waits for the second handshake message.
     Connecting(Box<snow::HandshakeState>),
-    /// The peer has to speak. Nothing is computed before it has.
+    /// The responder waits for the first handshake message, and computes nothing until it has arrived.
     Accepting(Secret),
     Established(Box<(Sealer, Opener)>),
     Over,
 }
 
 impl Session {
-    /// The side that speaks first.
+    /// Starts the initiator.
     pub fn connect(secret: &Secret, purpose: Purpose) -> Result<Self, Refused> {
         let preface = preface(purpose);
         let mut noise = builder(secret, &preface)?.build_initiator().map_err(ours)?;
@@ -42,14 +42,13 @@ impl Session {
         Ok(Self { purpose, state: State::Connecting(Box::new(noise)), got: Vec::new(), out })
     }
 
-    /// The side that is spoken to.
+    /// Starts the responder.
     pub fn accept(secret: &Secret, purpose: Purpose) -> Self {
         Self { purpose, state: State::Accepting(secret.clone()), got: Vec::new(), out: Vec::new() }
     }
 
-    /// Takes from the front of `bytes` what belongs to the handshake; returns
-    /// how many bytes that were. What follows are records. The first error is
-    /// the last word.
+    /// Consumes the handshake bytes at the start of `bytes` and returns their number; the remaining bytes are records.
+    /// Any error is permanent.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<usize, Refused> {
         match self.state {
             State::Over => return Err(Refused::Over),
@@ -97,19 +96,18 @@ impl Session {
         Ok(())
     }
 
-    /// Handshake bytes to be sent; [`sent`](Self::sent) takes them away.
+    /// Handshake bytes to send. Call [`sent`](Self::sent) to consume them.
     pub fn output(&self) -> &[u8] {
         &self.out
     }
 
-    /// `n` bytes of the output are on their way.
+    /// Consumes the first `n` bytes of the output.
     pub fn sent(&mut self, n: usize) {
         self.out.drain(..n.min(self.out.len()));
     }
 
-    /// Are the session's keys there? Then records may be sealed. That the
-    /// *other* side lives is known to the side that connected at this point,
-    /// and to the side that accepted with the first record that opens.
+    /// Returns true once the transport keys are available. At this point the initiator knows that the peer is not a
+    /// replay; the responder knows it only after authenticating the first record.
     pub fn is_established(&self) -> bool {
         matches!(self.state, State::Established(_))
     }
@@ -119,11 +117,11 @@ impl Session {
         match &mut self.state {
             State::Established(keys) => keys.0.seal(kind, parts, out),
             State::Over => Err(Refused::Over),
-            _ => Err(Refused::Protocol("a record before the handshake")),
+            _ => Err(Refused::Protocol("cannot encrypt a record before the handshake completes")),
         }
     }
 
-    /// Opens a record: see [`Opener::open`].
+    /// Decrypts a record: see [`Opener::open`].
     pub fn open(&mut self, bytes: &mut [u8]) -> Result<Option<Opened>, Refused> {
         let State::Established(keys) = &mut self.state else { return Err(Refused::Over) };
         let opened = keys.1.open(bytes);
@@ -133,7 +131,7 @@ impl Session {
         opened
     }
 
-    /// How long the record is that `bytes` begin with: see [`Opener::length`].
+    /// Returns the length of the record at the start of `bytes`: see [`Opener::length`].
     pub fn length(&mut self, bytes: &[u8]) -> Result<Option<usize>, Refused> {
         let State::Established(keys) = &mut self.state else { return Err(Refused::Over) };
         let length = keys.1.length(bytes);
@@ -143,13 +141,12 @@ impl Session {
         length
     }
 
-    /// Ends the session for good.
+    /// Closes the session permanently.
     pub(super) fn end(&mut self) {
         self.state = State::Over;
     }
 
-    /// The two halves, to be used apart; none before the session is
-    /// established, or when it is over.
+    /// Splits the session into its sending and receiving halves. Returns `None` unless it is established.
     pub fn split(self) -> Option<(Sealer, Opener)> {
         match self.state {
             State::Established(keys) => Some(*keys),
@@ -167,7 +164,7 @@ fn preface(purpose: Purpose) -> [u8; PREFACE] {
     bytes
 }
 
-/// Says what is wrong with a preface as soon as one byte of it shows it.
+/// Checks a possibly incomplete preface, and fails at the first wrong byte.
 fn check_preface(got: &[u8], wanted: &[u8; PREFACE]) -> Result<(), Refused> {
     let Some(at) = got.iter().zip(wanted).position(|(got, wanted)| got != wanted) else { return Ok(()) };
     Err(match at {
@@ -184,13 +181,13 @@ fn builder<'a>(secret: &'a Secret, preface: &'a [u8]) -> Result<snow::Builder<'a
     snow::Builder::new(pattern).psk(0, &secret.0).and_then(|b| b.prologue(preface)).map_err(ours)
 }
 
-/// An error of our own side. The pattern and the lengths are constants, so
-/// chance is the one thing that can be missing.
+/// Maps an error of a local operation. The pattern and all lengths are constants, so only the random number generator
+/// can fail.
 fn ours(_: snow::Error) -> Refused {
     Refused::Random
 }
 
-/// An error with a message of the peer.
+/// Maps an error that occurred while processing the peer's handshake message.
 fn theirs(error: snow::Error) -> Refused {
     match error {
         snow::Error::Rng => Refused::Random,

@@ -1,4 +1,4 @@
-//! Two sides of a session, and who sits between them.
+//! Tests of the handshake, bootstrap and record layer, including tampering in transit.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ fn greeting(incarnation: u64, hello: &[u8]) -> Greeting {
     Greeting { incarnation, hello: hello.to_vec() }
 }
 
-/// A side and what it heard.
+/// One side of a bootstrap and the messages that it has received.
 struct Side {
     bootstrap: Bootstrap,
     heard: Vec<Greeting>,
@@ -35,7 +35,7 @@ impl Side {
         Self { bootstrap, heard: Vec::new(), readies: 0, answer: Some(greeting(2, hello)) }
     }
 
-    /// All that it has to say now.
+    /// Drains the pending output.
     fn says(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         while !self.bootstrap.output().is_empty() {
@@ -46,7 +46,7 @@ impl Side {
         bytes
     }
 
-    /// Hears bytes in pieces; returns how many it took.
+    /// Feeds `bytes` in chunks of `cut` and returns the number consumed.
     fn hears(&mut self, bytes: &[u8], cut: usize) -> Result<usize, Refused> {
         let mut at = 0;
         while at < bytes.len() && !self.bootstrap.is_complete() {
@@ -70,7 +70,7 @@ impl Side {
     }
 }
 
-/// Both through their bootstrap; returns the bytes that went each way.
+/// Runs the bootstrap to completion and returns the bytes sent in each direction.
 fn meet(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
     let (mut there, mut back) = (Vec::new(), Vec::new());
     while !(a.bootstrap.is_complete() && b.bootstrap.is_complete()) {
@@ -78,14 +78,14 @@ fn meet(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
         assert_eq!(b.hears(&said, cut), Ok(said.len()));
         let answered = b.says();
         assert_eq!(a.hears(&answered, cut), Ok(answered.len()));
-        assert!(!said.is_empty() || !answered.is_empty(), "both wait");
+        assert!(!said.is_empty() || !answered.is_empty(), "deadlock: neither side has output");
         there.extend(said);
         back.extend(answered);
     }
     (there, back)
 }
 
-/// The halves of a finished session: (a's, b's).
+/// Returns the keys of both sides of a completed bootstrap.
 fn session() -> ((Sealer, Opener), (Sealer, Opener)) {
     let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::accept(&secret(), b"b"));
     meet(&mut a, &mut b, usize::MAX >> 1);
@@ -94,7 +94,7 @@ fn session() -> ((Sealer, Opener), (Sealer, Opener)) {
 
 fn opens(opener: &mut Opener, record: &[u8]) -> Result<Vec<u8>, Refused> {
     let mut bytes = record.to_vec();
-    let opened = opener.open(&mut bytes)?.expect("a whole record");
+    let opened = opener.open(&mut bytes)?.expect("the record is complete");
     assert_eq!((opened.taken, opened.kind), (record.len(), Kind::Data));
     Ok(bytes[opened.content].to_vec())
 }
@@ -103,7 +103,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn both_hear_each_other_however_the_bytes_are_cut(
+    fn bootstrap_and_records_work_with_any_chunk_size(
         hello in prop::collection::vec(any::<u8>(), 0..300),
         answer in prop::collection::vec(any::<u8>(), 0..300),
         cut in 1usize..100,
@@ -119,7 +119,7 @@ proptest! {
             let half = part.len() / 2;
             a.0.seal(Kind::Data, &[&part[..half], &part[half..]], &mut stream).unwrap();
         }
-        // However much of the stream is there: only whole records open.
+        // A record is decrypted only once it is complete.
         let (mut window, mut got) = (Vec::new(), Vec::new());
         for piece in stream.chunks(cut) {
             window.extend(piece);
@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_by_either_side(bytes in prop::collection::vec(any::<u8>(), 60..200), proper: bool) {
+    fn garbage_handshake_is_rejected(bytes in prop::collection::vec(any::<u8>(), 60..200), proper: bool) {
         for mut side in [Side::accept(&secret(), b""), Side::connect(&secret(), b"")] {
             let mut bytes = bytes.clone();
             if proper {
@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn records_of_garbage_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn garbage_records_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut opener = Opener::new([1; 32]).unwrap();
         if let Some(opened) = opener.open(&mut bytes.clone()).unwrap_or(None) {
             panic!("{opened:?}");
@@ -169,8 +169,7 @@ fn any_changed_bit_is_refused_wherever_it_is() {
     let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
     let (there, back) = meet(&mut a, &mut b, usize::MAX >> 1);
     let (greeted, answered) = (there.len(), back.len());
-    // The bytes of the first message, then those of the records behind it; the
-    // same of the answers.
+    // Flip a bit in each byte of the initiator's handshake message and records, then do the same for the responder.
     for at in 0..greeted {
         let bit = 1 << (at % 8);
         let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
@@ -178,15 +177,15 @@ fn any_changed_bit_is_refused_wherever_it_is() {
         if at < MESSAGE {
             first[at] ^= bit;
             assert!(b.hears(&first, 9).is_err(), "byte {at} of the first message");
-            assert_eq!(b.says(), b"", "a stranger is told nothing");
+            assert_eq!(b.says(), b"", "an unauthenticated peer must get no reply");
         } else {
             b.hears(&first, 9).unwrap();
             a.hears(&b.says(), 9).unwrap();
             let mut records = a.says();
             records[at - MESSAGE] ^= bit;
-            // A length may grow, and the record then never be complete.
+            // Pad the input: the flip may increase the length field, which would leave the record incomplete.
             let refused = b.hears(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
-            assert_eq!(refused, Err(Refused::Tampered), "byte {at} of what connects");
+            assert_eq!(refused, Err(Refused::Tampered), "byte {at} from the initiator");
             assert_eq!(b.bootstrap.feed(b"x"), Err(Refused::Over));
         }
         assert!(!b.bootstrap.is_complete());
@@ -198,14 +197,14 @@ fn any_changed_bit_is_refused_wherever_it_is() {
         if at < MESSAGE {
             second[at] ^= 1 << (at % 8);
             assert!(a.hears(&second, 9).is_err(), "byte {at} of the second message");
-            assert_eq!(a.says(), b"", "a stranger is told nothing");
+            assert_eq!(a.says(), b"", "an unauthenticated peer must get no reply");
         } else {
             a.hears(&second, 9).unwrap();
             b.hears(&a.says(), 9).unwrap();
             let mut records = b.says();
             records[at - MESSAGE] ^= 1 << (at % 8);
             let refused = a.hears(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
-            assert_eq!(refused, Err(Refused::Tampered), "byte {at} of what accepts");
+            assert_eq!(refused, Err(Refused::Tampered), "byte {at} from the responder");
         }
         assert!(!a.bootstrap.is_complete());
     }
@@ -220,7 +219,7 @@ fn a_handshake_played_again_gets_one_answer_and_is_nobody() {
     assert_eq!(again.says().len(), MESSAGE);
     assert_eq!(again.hears(&recorded[MESSAGE..], 99), Err(Refused::Tampered));
     assert_eq!((again.heard.len(), again.says().len()), (0, 0));
-    // Whoever connects is not fooled by its own echo or by another's answer.
+    // The initiator rejects an echo of its own message, and a reply from another handshake.
     let mut echoed = Side::connect(&secret(), b"hello");
     let said = echoed.says();
     assert_eq!(echoed.hears(&said, 99), Err(Refused::Key));
@@ -252,7 +251,7 @@ fn two_that_open_at_once_have_two_sessions() {
     let mut record = Vec::new();
     ab.0.seal(Kind::Data, &[b"mine"], &mut record).unwrap();
     assert_eq!(opens(&mut cd.1, &record), Err(Refused::Tampered));
-    // Two that both connect over one stream are no pair.
+    // Two initiators on one stream cannot complete a handshake.
     let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::connect(&secret(), b"b"));
     assert_eq!(a.hears(&b.says(), 99), Err(Refused::Key));
 }
@@ -271,7 +270,7 @@ fn the_first_bytes_tell_who_is_no_peer() {
     }
     let verbs = Session::connect(&secret(), Purpose::Verbs).unwrap();
     assert_eq!(refused(&verbs.output()[..12]), Refused::Purpose);
-    // A purpose changed on the way is another prologue.
+    // Changing the purpose in transit changes the Noise prologue.
     let mut bent = verbs.output().to_vec();
     bent[11] = Purpose::Tcp as u8;
     assert_eq!(refused(&bent), Refused::Key);
@@ -296,7 +295,7 @@ fn a_record_left_out_doubled_or_moved_ends_the_session() {
         assert_eq!(opens(&mut opener, &records[*last]), Err(Refused::Tampered), "{order:?}");
         assert_eq!(opens(&mut opener, &records[well.len()]), Err(Refused::Over), "{order:?}");
     }
-    // A record of the other direction.
+    // A record from the opposite direction is rejected.
     let ((mut sealer, mut opener), _) = session();
     let mut record = Vec::new();
     sealer.seal(Kind::Data, &[b"x"], &mut record).unwrap();
@@ -312,7 +311,7 @@ fn keys_change_in_step_and_nonces_end() {
         sealer.seal(Kind::Data, &[&[i; 100]], &mut record).unwrap();
         assert_eq!(opens(&mut opener, &record).unwrap(), [i; 100]);
         if i <= 4 {
-            assert_eq!(opens(&mut never, &record).is_ok(), i < 4, "the key is another after four");
+            assert_eq!(opens(&mut never, &record).is_ok(), i < 4, "the key must change after four records");
         }
     }
     const { assert!(REKEY.is_power_of_two()) };
@@ -320,7 +319,7 @@ fn keys_change_in_step_and_nonces_end() {
     sealer.skip_to(u64::MAX);
     let mut record = Vec::new();
     assert_eq!(sealer.seal(Kind::Data, &[b"x"], &mut record), Err(Refused::Exhausted));
-    assert_eq!(record, b"", "nothing half done is left");
+    assert_eq!(record, b"", "a failed seal must leave no output");
 }
 
 #[test]
@@ -335,24 +334,23 @@ fn records_have_their_limits() {
     assert_eq!(out.len(), MAX_PLAIN + OVERHEAD);
     assert_eq!(opener.length(&out[..HEADER - 1]), Ok(None));
     assert_eq!(opener.length(&out), Ok(Some(out.len())));
-    assert_eq!(opener.open(&mut out.clone()[..MAX_PLAIN]), Ok(None), "a part is not yet wrong");
+    assert_eq!(opener.open(&mut out.clone()[..MAX_PLAIN]), Ok(None), "an incomplete record is not an error");
     assert_eq!(opens(&mut opener, &out).unwrap(), vec![5; MAX_PLAIN]);
 }
 
-/// What a peer with the secret must not say.
 #[test]
 fn a_member_that_breaks_the_order_is_refused() {
     let head = |len: u32| [&9u64.to_le_bytes()[..], &len.to_le_bytes()].concat();
     let whole = [head(2), b"hi".to_vec()].concat();
     type Said<'a> = &'a [(Kind, Vec<u8>)];
     let cases: [(Said, &str); 7] = [
-        (&[(Kind::Ready, vec![])], "ready before the greeting"),
-        (&[(Kind::Data, vec![1])], "data before ready"),
-        (&[(Kind::Greeting, whole.clone()), (Kind::Data, vec![1])], "data before ready"),
-        (&[(Kind::Greeting, whole.clone()), (Kind::Greeting, whole.clone())], "a second greeting"),
-        (&[(Kind::Greeting, vec![1; 11])], "a greeting that is cut in its head"),
-        (&[(Kind::Greeting, [head(1), b"hi".to_vec()].concat())], "a greeting that is longer than it says"),
-        (&[(Kind::Greeting, head(MAX_SEND as u32 + 1))], "a hello over the limit"),
+        (&[(Kind::Ready, vec![])], "ready record before the greeting"),
+        (&[(Kind::Data, vec![1])], "data record before the ready record"),
+        (&[(Kind::Greeting, whole.clone()), (Kind::Data, vec![1])], "data record before the ready record"),
+        (&[(Kind::Greeting, whole.clone()), (Kind::Greeting, whole.clone())], "duplicate greeting"),
+        (&[(Kind::Greeting, vec![1; 11])], "greeting header is truncated"),
+        (&[(Kind::Greeting, [head(1), b"hi".to_vec()].concat())], "greeting is longer than its declared length"),
+        (&[(Kind::Greeting, head(MAX_SEND as u32 + 1))], "hello exceeds the size limit"),
     ];
     for (records, why) in cases {
         let mut member = Session::connect(&secret(), Purpose::Tcp).unwrap();
@@ -366,7 +364,7 @@ fn a_member_that_breaks_the_order_is_refused() {
         assert_eq!(side.hears(&bytes, 99), Err(Refused::Protocol(why)));
     }
     let mut early = Bootstrap::accept(&secret(), Purpose::Tcp);
-    assert!(early.answer(greeting(1, b"")).is_err(), "nobody has spoken yet");
+    assert!(early.answer(greeting(1, b"")).is_err(), "a reply requires the peer's greeting");
     assert!(early.finish().is_none());
 }
 

@@ -1,21 +1,18 @@
-//! How a sleeper is woken, and only a sleeper.
+//! The doorbell protocol: a poster makes a wake-up system call only if the peer is asleep.
 //!
-//! Each side of a link has a bell word in shared memory: 0 while it runs, and
-//! what it waits for while it sleeps. The protocol is Dekker's:
+//! Each side of a link has a doorbell word in shared memory. It is 0 while the side runs, and holds the wake-up
+//! condition while the side sleeps. The protocol follows Dekker's algorithm:
 //!
 //! | sleeper | poster |
 //! |---|---|
-//! | sets its bell | publishes an entry (or frees one) |
+//! | sets its doorbell word | publishes (or frees) an entry |
 //! | full fence | full fence |
-//! | looks at the rings once more; sleeps only if there is nothing | looks at the bell; rings if it is set |
+//! | checks the rings again; sleeps only if there is no work | reads the doorbell word; rings if it is set |
 //!
-//! Of the two fences one comes first. If the sleeper's does, the poster sees
-//! the bell; if the poster's does, the sleeper sees the entry. So an entry is
-//! never left to a sleeper that nobody wakes. `tests/loom_bell.rs` walks every
-//! interleaving of this file's code.
+//! One of the two fences comes first. If it is the sleeper's, the poster sees the doorbell word; otherwise the sleeper
+//! sees the entry. So no wake-up is lost. `tests/loom_bell.rs` model-checks every interleaving of this code.
 
-/// A shared word, as far as the protocol needs one. A trait so that the model
-/// checker can put its own in its place.
+/// The atomic operations that the protocol needs. A trait so that loom can substitute its own atomics.
 pub trait Word {
     /// Relaxed load.
     fn load(&self) -> u64;
@@ -27,15 +24,14 @@ pub trait Word {
     fn fence();
 }
 
-/// Runs.
 pub const AWAKE: u64 = 0;
-/// Sleeps until entries arrive.
+/// Asleep until entries arrive.
 pub const FOR_ENTRIES: u64 = 1;
-/// Sleeps until entries arrive or space for its own is freed.
+/// Asleep until entries arrive or space is freed in the outgoing ring.
 pub const FOR_ENTRIES_OR_SPACE: u64 = 2;
 
-/// The sleeper's side: says that it is about to sleep. It must then look once
-/// more for what it waits for, and sleep only if that is not there.
+/// Announces that this side is about to sleep. The caller must then check its wake-up condition once more, and sleep
+/// only if it does not hold.
 pub fn lie_down<W: Word>(bells: impl Iterator<Item = (W, u64)>) {
     for (bell, why) in bells {
         bell.store(why);
@@ -43,17 +39,16 @@ pub fn lie_down<W: Word>(bells: impl Iterator<Item = (W, u64)>) {
     W::fence();
 }
 
-/// The sleeper's side: it is up again.
+/// Clears the doorbell word after a sleep.
 pub fn get_up<W: Word>(bell: &W) {
     bell.store(AWAKE);
 }
 
-/// The poster's side, after something was published: does the sleeper have to
-/// be woken? `least` is what was published: [`FOR_ENTRIES`] wakes every
-/// sleeper, [`FOR_ENTRIES_OR_SPACE`] only one that waits for space.
+/// Called by the poster after publishing; returns true if the peer must be woken. A `threshold` of [`FOR_ENTRIES`]
+/// wakes any sleeper, [`FOR_ENTRIES_OR_SPACE`] only a sleeper that waits for space.
 pub fn must_ring<W: Word>(bell: &W, least: u64) -> bool {
     W::fence();
-    // Taken down by whoever rings, so that one sleep costs one system call.
+    // The poster that rings also clears the word, so that one sleep costs one system call.
     bell.load() >= least && bell.swap(AWAKE) >= least
 }
 

@@ -1,5 +1,4 @@
-//! One connection: posts into the outgoing lane, entries out of the incoming
-//! one, and the peer's regions that we have mapped.
+//! One shm connection: its outgoing and incoming channels, and the peer's regions that are mapped here.
 
 use std::collections::{HashSet, VecDeque};
 use std::os::fd::OwnedFd;
@@ -15,35 +14,33 @@ use crate::key::{Key, Maker, Token};
 use crate::regions::Regions;
 use crate::{Address, Error, Event, MAX_SEND, Memory, Notify, PeerId, QUEUE_LIMIT, RegionId, Result};
 
-/// Entries taken from one connection in one poll, so that it does not keep the
-/// others waiting.
+/// Maximum entries consumed per connection and poll, so that one connection cannot starve the others.
 const BATCH: usize = 512;
 
-/// Regions whose files a peer may have asked for and not yet taken.
+/// Maximum outstanding requests of a peer for region file descriptors.
 const GRANTS: usize = 1024;
 
-/// What a queued entry or descriptor counts, bytes.
+/// Bytes that a queued entry or write counts toward [`QUEUE_LIMIT`].
 const ENTRY_COST: usize = super::ring::ENTRY;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The side that connected waits for the welcome, the other for the hello,
-    /// until the instant.
+    /// The connecting side waits for the welcome and the accepting side for the hello, until the deadline.
     Greeting {
         until: Instant,
     },
     Open,
 }
 
-/// Something that the rings had no room for, or that waits for a region.
+/// A post that is queued because the rings are full or its target region is not mapped yet.
 enum Post {
     Payload { hello: bool, bytes: Vec<u8>, done: usize },
     Entry(Entry),
     Copy(Copy),
 }
 
-/// A write whose source range was checked: `len` bytes from `source` at `at` to
-/// the region behind `key` at `to`.
+/// A write with a validated source range: `len` bytes from offset `at` of `source` to offset `to` of the region that
+/// `key` identifies.
 pub(super) struct Copy {
     pub key: Key,
     pub source: Arc<Memory>,
@@ -59,54 +56,53 @@ impl Copy {
     }
 }
 
-/// A region of the peer.
+/// A mapped region of the peer.
 struct Mapped {
     region: u32,
     token: Token,
     memory: Arc<Memory>,
 }
 
-/// A region whose file we have asked for.
+/// A region whose file descriptor has been requested from the peer.
 struct Asked {
     region: u32,
     token: Token,
-    /// It is handed over as it is, not mapped.
+    /// The descriptor is returned to the caller instead of being mapped.
     is_file: bool,
 }
 
 pub(super) struct Connection {
     pub socket: OwnedFd,
     pub phase: Phase,
-    /// Where we connected to; none if the peer connected to us.
+    /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
     link: LinkMemory,
     side: usize,
     sender: Sender,
     receiver: Receiver,
     hello: Vec<u8>,
-    /// The parts so far of the payload that is being received.
+    /// The parts received so far of a multi-part payload.
     partial: Vec<u8>,
     scratch: Box<[u8]>,
     queue: VecDeque<Post>,
-    /// What the queue counts, and the writes in it.
+    /// The queue's size in bytes, and the number of writes in it.
     queued: usize,
     writes: usize,
     mapped: Vec<Mapped>,
-    /// Index of the mapped region used last: mostly the one used next.
+    /// Index in `mapped` of the most recently used region, which is likely to be used next.
     recent: usize,
     asked: Vec<Asked>,
-    /// Files that have come and were not taken yet.
+    /// Received file descriptors that the caller has not taken yet.
     files: Vec<(u32, Token, OwnedFd)>,
-    /// Regions of ours whose files the peer was granted, and those of them that
-    /// its socket had no room for.
+    /// Local regions that the peer has been granted. `unsent_grants` lists the ones whose descriptors are not sent yet.
     granted: HashSet<u32>,
     grants: VecDeque<u32>,
-    /// Why the connection ends, once the entries that are there are consumed.
+    /// The reason for closing the connection, reported once the remaining entries are consumed.
     pub ended: Option<Error>,
 }
 
 impl Connection {
-    /// A connection over a link. `target` if it is we who connect.
+    /// `target` is set for an outgoing connection; `until` is the handshake deadline.
     pub fn new(socket: OwnedFd, link: LinkMemory, target: Option<Address>, until: Instant) -> Self {
         let side = usize::from(target.is_none());
         Self {
@@ -133,20 +129,19 @@ impl Connection {
         }
     }
 
-    /// May the owner of the transport know of it? Not of a stranger that has
-    /// not greeted.
+    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
         self.target.is_some() || self.phase == Phase::Open
     }
 
-    /// Writes whose source is still needed.
+    /// The number of writes whose source bytes are still in use.
     pub fn pending(&self) -> usize {
         self.writes
     }
 
-    // ---- out ----
+    // ---- sending ----
 
-    /// Is there room for `cost` bytes more in the queue?
+    /// Fails with [`Error::Full`] if the queue cannot take `cost` more bytes.
     fn reserve(&mut self, peer: PeerId, cost: usize) -> Result<()> {
         if self.queued > 0 && self.queued + cost > QUEUE_LIMIT {
             return Err(Error::Full { peer, queued: self.queued });
@@ -160,14 +155,14 @@ impl Connection {
         self.queue.push_back(post);
     }
 
-    /// What our own rings refuse is the peer's doing: it shows as `Closed`.
+    /// Drops the queue and schedules a `Closed` event. Errors on the outgoing ring are caused by the peer, so they are
+    /// not returned to the caller.
     fn fail(&mut self, error: Error) {
         self.queue.clear();
         (self.queued, self.writes) = (0, 0);
         self.ended.get_or_insert(error);
     }
 
-    /// Says hello.
     pub fn greet(&mut self, hello: &[u8]) {
         self.enqueue(Post::Payload { hello: true, bytes: hello.to_vec(), done: 0 });
         self.flush();
@@ -214,7 +209,7 @@ impl Connection {
         if !self.queue.is_empty() {
             self.reserve(peer, ENTRY_COST)?;
         }
-        // Not past a write that waits for its region.
+        // A write must not overtake an earlier one that waits for its region.
         let mapped = if self.writes == 0 { self.find(&copy.key) } else { None };
         let Some(mapped) = mapped else {
             self.enqueue(Post::Copy(copy));
@@ -240,7 +235,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The region behind a key, once its file has come.
+    /// Returns the mapping of the peer's region, or requests it and returns `None`.
     pub fn map(&mut self, key: Key) -> Result<Option<Arc<Memory>>> {
         if let Some(at) = self.find(&key) {
             return Ok(Some(self.mapped[at].memory.clone()));
@@ -248,7 +243,8 @@ impl Connection {
         self.ask_now(key, false)
     }
 
-    /// The file behind a key, once it has come; the next call asks for it anew.
+    /// Returns the peer's file descriptor for `key`, or requests it and returns `None`. Once it has been returned, the
+    /// next call requests it again.
     pub fn take_file(&mut self, key: Key) -> Result<Option<OwnedFd>> {
         match self.files.iter().position(|(region, token, _)| (*region, *token) == (key.region, key.token)) {
             Some(at) => Ok(Some(self.files.swap_remove(at).2)),
@@ -263,7 +259,7 @@ impl Connection {
         Ok(None)
     }
 
-    /// Tells the peer that a region is gone, if it has it.
+    /// Notifies the peer that a region was deregistered, if the peer had been granted it.
     pub fn revoke(&mut self, region: RegionId) {
         if self.granted.remove(&region.0) {
             self.enqueue(Post::Entry(Entry::Revoke(region.0)));
@@ -279,7 +275,7 @@ impl Connection {
         Some(self.recent)
     }
 
-    /// Publishes what is queued, as far as there is room.
+    /// Publishes as many queued posts as fit in the rings.
     pub fn flush(&mut self) {
         match self.try_flush() {
             Ok(true) => self.ring(bell::FOR_ENTRIES),
@@ -288,7 +284,7 @@ impl Connection {
         }
     }
 
-    /// True: something was published.
+    /// Returns true if anything was published.
     fn try_flush(&mut self) -> Result<bool> {
         let mut published = false;
         while let Some(mut front) = self.queue.pop_front() {
@@ -330,7 +326,7 @@ impl Connection {
         Ok(published)
     }
 
-    /// Asks for the file of a region, once. True: an entry was published.
+    /// Requests a region's file descriptor unless a request is outstanding. Returns true if an entry was published.
     fn ask(&mut self, key: Key, is_file: bool) -> Result<bool> {
         if self.asked.iter().any(|asked| asked.region == key.region && asked.token == key.token) {
             return Ok(false);
@@ -344,27 +340,26 @@ impl Connection {
         Ok(true)
     }
 
-    /// Wakes the peer, if it sleeps for this.
+    /// Wakes the peer if its doorbell word is at least `threshold`.
     fn ring(&self, least: u64) {
         if bell::must_ring(&self.link.bell(1 - self.side), least) {
-            // A full socket holds bells that will wake it; a broken one shows
-            // when we receive from it.
+            // Errors can be ignored: a full socket already holds doorbells that will wake the peer, and a broken socket
+            // is detected on receive.
             let _ = socket::send(&self.socket, &Packet::Bell, None);
         }
     }
 
-    // ---- sleep ----
+    // ---- sleeping ----
 
-    /// Our bell, and what we would sleep for.
+    /// This side's doorbell word, and the wake-up condition to store in it.
     pub fn bell(&self) -> (&std::sync::atomic::AtomicU64, u64) {
         let stuck = !self.queue.is_empty();
         (self.link.bell(self.side), if stuck { bell::FOR_ENTRIES_OR_SPACE } else { bell::FOR_ENTRIES })
     }
 
-    /// Is there something to do without any packet coming in?
+    /// Returns true if there is work that does not depend on a packet from the socket.
     pub fn is_ready(&self) -> bool {
-        // What is queued had no room, or waits for a region's file, which comes
-        // by the socket.
+        // A queued post waits either for ring space or for a region's descriptor, which arrives on the socket.
         self.ended.is_some() || self.receiver.is_ready() || (!self.queue.is_empty() && self.sender.is_freed())
     }
 
@@ -372,17 +367,17 @@ impl Connection {
         self.phase != Phase::Open
     }
 
-    // ---- in ----
+    // ---- receiving ----
 
-    /// Does the socket need a look in every poll?
+    /// Returns true if the socket must be serviced in every poll.
     pub fn expects_packets(&self) -> bool {
         !self.asked.is_empty() || !self.grants.is_empty()
     }
 
-    /// Takes in what the socket brought, and hands out files.
+    /// Sends the granted file descriptors and processes received packets.
     pub fn exchange(&mut self, regions: &Regions) -> Result<()> {
         while let Some(&region) = self.grants.front() {
-            // Deregistered meanwhile: the peer is told so by the ring.
+            // A region that was deregistered in the meantime is skipped; the peer gets a `Revoke` entry.
             if let Ok((file, size)) = regions.file(region) {
                 match socket::send(&self.socket, &Packet::Region { region, size }, Some(file)) {
                     Ok(()) => {}
@@ -402,19 +397,20 @@ impl Connection {
                 }
                 Received::Packet(Packet::Bell, None) => {}
                 Received::Packet(Packet::Region { region, size }, Some(file)) => {
-                    // Not asked for, or no longer: dropped.
+                    // A descriptor without an outstanding request is dropped.
                     if let Some(at) = self.asked.iter().position(|asked| asked.region == region) {
                         let Asked { token, is_file, .. } = self.asked.swap_remove(at);
                         if is_file {
                             self.files.push((region, token, file));
                             continue;
                         }
-                        let size = usize::try_from(size).map_err(|_| Error::Protocol("a region's size".into()))?;
+                        let size = usize::try_from(size)
+                            .map_err(|_| Error::Protocol("region size exceeds the address space".into()))?;
                         let memory = Memory::from_peer(file, size)?;
                         self.mapped.push(Mapped { region, token, memory });
                     }
                 }
-                Received::Packet(..) => return Err(Error::Protocol("an unexpected packet".into())),
+                Received::Packet(..) => return Err(Error::Protocol("unexpected shm packet".into())),
             }
         }
         Ok(())
@@ -429,10 +425,9 @@ impl Connection {
         }
     }
 
-    /// Consumes entries. Events go to `sink`; the error is why the connection
-    /// has to be closed.
+    /// Consumes entries and passes their events to `sink`. An error is the reason to close the connection.
     pub fn receive(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        // First: what was published before the peer's end is seen below.
+        // Read before the entries, so that everything the peer published before closing is still delivered.
         let ended = self.ended.is_some();
         for _ in 0..BATCH {
             let Some((entry, words)) = self.receiver.next()? else {
@@ -449,7 +444,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Tells the peer what was consumed; wakes it if it waits for that.
+    /// Publishes the consumed position, and wakes the peer if it waits for ring space.
     fn tell(&mut self, now: bool) {
         if self.receiver.tell(now) {
             self.ring(bell::FOR_ENTRIES_OR_SPACE);
@@ -480,7 +475,7 @@ impl Connection {
                 sink(Event::Connected { peer });
             }
             Entry::Message(part) if !greeting => match part {
-                // The usual case: nothing to put together.
+                // Fast path: a single-part message needs no reassembly.
                 Part { last: true, len, at } if self.partial.is_empty() => {
                     let payload = match at {
                         None => &words[..len],
@@ -500,33 +495,33 @@ impl Connection {
             },
             Entry::Notify(notify) if !greeting => sink(Event::Notified { peer, notify }),
             Entry::Ask(bytes) if !greeting => {
-                let refused = |_| Error::Protocol("a malformed key".into());
+                let refused = |_| Error::Protocol("malformed region key".into());
                 let key = Key::decode(&bytes, Maker::Shm).map_err(refused)?;
                 regions.may_have(key.region, &key.token)?;
                 if self.grants.len() >= GRANTS {
-                    return Err(Error::Protocol("too many regions asked for at once".into()));
+                    return Err(Error::Protocol("too many outstanding region requests".into()));
                 }
                 self.granted.insert(key.region);
                 self.grants.push_back(key.region);
                 self.exchange(regions)?;
             }
             Entry::Revoke(region) if !greeting => {
-                // A file that is still under way is not taken; the next write
-                // asks again and is refused.
+                // A descriptor that is still in flight will be dropped. The next write requests the region again and is
+                // rejected.
                 self.asked.retain(|asked| asked.region != region);
                 self.files.retain(|(offered, ..)| *offered != region);
                 self.mapped.retain(|m| m.region != region);
                 self.recent = 0;
             }
-            _ => return Err(Error::Protocol("a ring entry out of its turn".into())),
+            _ => return Err(Error::Protocol("ring entry is invalid in this connection state".into())),
         }
         Ok(())
     }
 
-    /// Adds a part to the payload under way. True: it is complete.
+    /// Appends a part to the partial payload. Returns true if the payload is complete.
     fn collect(&mut self, part: Part, words: &[u8; INLINE]) -> Result<bool> {
         if self.partial.len() + part.len > MAX_SEND {
-            return Err(Error::Protocol("a message over the limit".into()));
+            return Err(Error::Protocol("message exceeds the size limit".into()));
         }
         match part.at {
             None => self.partial.extend(&words[..part.len]),

@@ -1,22 +1,22 @@
-//! The ring entry: 64 bytes, of which the first word publishes the others.
+//! The ring entry format: 64 bytes, as eight u64 words. Storing word 0 publishes the entry.
 //!
-//! | bits of word 0 | what |
+//! | bits of word 0 | field |
 //! |---|---|
-//! | 0..32 | sequence: the entry's index + 1, so that a slot's old content is never taken for new |
+//! | 0..32 | sequence number: the entry's index + 1, which distinguishes new from stale slot contents |
 //! | 32..40 | kind |
-//! | 40..48 | flags: bit 0, the payload's last part; bit 1, the payload is in the byte ring |
-//! | 48..56 | bytes of a payload that is in the entry itself |
+//! | 40..48 | flags: bit 0, last part of the payload; bit 1, the payload is in the byte ring |
+//! | 48..56 | length of an inline payload |
 //! | 56..64 | 0 |
 //!
-//! Words 1 to 7 hold the payload, or (offset u32, length u32) of it in the byte
-//! ring, or a notification, region or key.
+//! Words 1 to 7 hold an inline payload, the u32 offset and u32 length of a payload in the byte ring, a notification, a
+//! region id or a key.
 
 use crate::Notify;
 use crate::key;
 
-/// Payload bytes an entry holds itself.
+/// Maximum inline payload of an entry, in bytes.
 pub const INLINE: usize = 56;
-/// Most payload bytes of one entry; what is longer goes in several parts.
+/// Maximum payload of one entry, in bytes. Longer payloads are split into parts.
 pub const PART: usize = super::ring::BYTES / 4;
 
 const HELLO: u8 = 1;
@@ -29,36 +29,34 @@ const REVOKE: u8 = 6;
 const LAST: u8 = 1;
 const IN_RING: u8 = 2;
 
-/// A decoded entry. Nothing in it was checked against any region.
+/// A decoded entry, not yet validated against any region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Part of the hello of the side that connected; comes first.
+    /// Part of the hello, which is the connecting side's first payload.
     Hello(Part),
-    /// The answer of the side that accepted; comes first.
+    /// The accepting side's first entry, in reply to the hello.
     Welcome,
     /// Part of a message.
     Message(Part),
-    /// What was written before is in place.
+    /// A write notification: all earlier writes are complete.
     Notify(Notify),
-    /// The peer holds this key and asks for the region's file.
+    /// Requests the file descriptor of the region with this key.
     Ask([u8; key::LEN]),
     /// A region was deregistered.
     Revoke(u32),
 }
 
-/// Where a payload, or a part of it, is.
+/// The location of a payload or of one part of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Nothing follows it.
+    /// True for the final part of the payload.
     pub last: bool,
-    /// Bytes.
     pub len: usize,
-    /// First byte in the byte ring; none if the entry holds it.
+    /// Offset in the byte ring; `None` for an inline payload.
     pub at: Option<usize>,
 }
 
-/// The upper half of word 0 and the payload words of an entry, from what the
-/// writer of a ring puts in.
+/// Encodes an entry as the upper half of word 0 and the payload words. `inline` is the inline payload, if any.
 pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
     let mut payload = [0; INLINE];
     let control = |kind: u8, flags: u8, len: usize| u32::from_le_bytes([kind, flags, len as u8, 0]);
@@ -95,8 +93,8 @@ pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
     (control, payload)
 }
 
-/// Reads an entry that was copied out of the ring: the upper half of word 0
-/// and the payload words. The error names what is wrong with it.
+/// Decodes the upper half of word 0 and the payload words, which the caller has copied out of the ring. The error
+/// describes how the entry is malformed.
 pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static str> {
     let [kind, flags, len, zero] = control.to_le_bytes();
     if zero != 0 {
@@ -108,7 +106,7 @@ pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static st
         return Ok(if kind == HELLO { Entry::Hello(part) } else { Entry::Message(part) });
     }
     if flags != 0 || len != 0 {
-        return Err("a ring entry with flags that its kind does not have");
+        return Err("ring entry has flags that are invalid for its kind");
     }
     match kind {
         WELCOME => Ok(Entry::Welcome),
@@ -127,16 +125,16 @@ fn part(flags: u8, len: u8, at: u32, ring_len: u32) -> Result<Part, &'static str
     let last = flags & LAST != 0;
     match flags & !LAST {
         0 if usize::from(len) <= INLINE => Ok(Part { last, len: len.into(), at: None }),
-        0 => Err("a payload longer than its ring entry"),
-        IN_RING if len != 0 => Err("a ring entry with a payload in two places"),
+        0 => Err("inline payload is longer than a ring entry"),
+        IN_RING if len != 0 => Err("ring entry has both an inline and a byte ring payload"),
         IN_RING => {
             let (at, len) = (at as usize, ring_len as usize);
             if len > PART || at > super::ring::BYTES - len {
-                return Err("a payload outside the byte ring");
+                return Err("payload is outside the byte ring");
             }
             Ok(Part { last, len, at: Some(at) })
         }
-        _ => Err("unknown flags of a ring entry"),
+        _ => Err("ring entry has unknown flags"),
     }
 }
 
@@ -147,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_decodes_encodes_to_the_same_meaning(control: u32, small in 0u32..8, payload: [u8; 32]) {
+        fn decoded_entries_round_trip(control: u32, small in 0u32..8, payload: [u8; 32]) {
             let mut words = [0; INLINE];
             words[..32].copy_from_slice(&payload);
             for control in [control, control & 0x0000_0307, small | (control & 0x003f_0100)] {
@@ -173,6 +171,6 @@ mod tests {
         let (control, payload) = place(100);
         assert!(decode(control, &payload).is_ok());
         let (control, payload) = place(101);
-        assert_eq!(decode(control, &payload), Err("a payload outside the byte ring"));
+        assert_eq!(decode(control, &payload), Err("payload is outside the byte ring"));
     }
 }

@@ -1,5 +1,5 @@
-//! The two ends of a lane: the sender that fills its rings and the receiver
-//! that empties them. Neither makes a system call, takes a lock or allocates.
+//! The two ends of a channel (one direction of a link): the sender fills the rings and the receiver drains them.
+//! Neither makes a system call, takes a lock or allocates.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
@@ -7,21 +7,19 @@ use super::entry::{self, Entry, INLINE, PART, Part};
 use super::ring::{BYTES, ENTRIES, LinkMemory};
 use crate::{Error, Result};
 
-/// Entries a receiver consumes before it tells the sender.
+/// The receiver publishes its head after consuming this many entries.
 const TELL: u32 = ENTRIES / 4;
 
-/// The end that fills.
 pub(super) struct Sender {
     link: LinkMemory,
     lane: usize,
-    /// Entries published, and of those the ones known to be consumed.
+    /// Entries published (`tail`) and entries known to be consumed (`head`).
     tail: u32,
     head: u32,
-    /// Bytes ever reserved in the byte ring, and of those the ones freed.
-    /// Modulo the ring's size they are places.
+    /// Total bytes reserved and freed in the byte ring. Taken modulo the ring size, these are offsets.
     bytes_tail: u64,
     bytes_head: u64,
-    /// `bytes_tail` behind each published entry.
+    /// The value of `bytes_tail` when each entry was published.
     ends: Box<[u64]>,
 }
 
@@ -31,27 +29,26 @@ impl Sender {
         Self { link, lane, tail: 0, head: 0, bytes_tail: 0, bytes_head: 0, ends }
     }
 
-    /// Learns how far the receiver is.
+    /// Reads the receiver's head and frees the consumed space.
     fn refresh(&mut self) -> Result<()> {
         let head = self.link.head(self.lane).load(Acquire) as u32;
         let consumed = head.wrapping_sub(self.head);
         if consumed > self.tail.wrapping_sub(self.head) {
-            return Err(Error::Protocol("a ring's head is beyond its tail".into()));
+            return Err(Error::Protocol("ring head is beyond the tail".into()));
         }
         if consumed > 0 {
             self.head = head;
-            // An entry published before a jump to the start knows an older end.
+            // `max`: an entry published before `reserve` skipped to the ring's start records an older end.
             self.bytes_head = self.bytes_head.max(self.ends[(head.wrapping_sub(1) % ENTRIES) as usize]);
         }
         Ok(())
     }
 
-    /// Has the receiver freed something since we last looked?
+    /// Returns true if the receiver has consumed entries since the last `refresh`.
     pub fn is_freed(&self) -> bool {
         self.link.head(self.lane).load(Acquire) as u32 != self.head
     }
 
-    /// Is there room for an entry?
     fn has_room(&mut self) -> Result<bool> {
         if self.tail.wrapping_sub(self.head) < ENTRIES {
             return Ok(true);
@@ -60,7 +57,7 @@ impl Sender {
         Ok(self.tail.wrapping_sub(self.head) < ENTRIES)
     }
 
-    /// Publishes an entry that carries no payload. False: there is no room.
+    /// Publishes an entry without a payload. Returns false if the ring is full.
     pub fn push(&mut self, entry: &Entry) -> Result<bool> {
         if !self.has_room()? {
             return Ok(false);
@@ -69,9 +66,8 @@ impl Sender {
         Ok(true)
     }
 
-    /// Publishes as much of a payload as there is room for, from `done` on.
-    /// Returns how many of its bytes are published, or `None` if all of it
-    /// (which for an empty one is more than 0 bytes).
+    /// Publishes as much of `payload[done..]` as fits. Returns `None` if the payload is complete, otherwise the offset
+    /// to resume from. An empty payload also needs an entry, so it can return `Some(0)`.
     pub fn push_payload(&mut self, hello: bool, payload: &[u8], mut done: usize) -> Result<Option<usize>> {
         let wrap = if hello { Entry::Hello } else { Entry::Message };
         loop {
@@ -95,12 +91,12 @@ impl Sender {
         }
     }
 
-    /// A contiguous place in the byte ring.
+    /// Reserves `len` contiguous bytes in the byte ring and returns their offset.
     fn reserve(&mut self, len: usize) -> Result<Option<usize>> {
         const SIZE: u64 = BYTES as u64;
         let place = |tail: u64, head: u64| {
             let wraps = tail % SIZE + len as u64 > SIZE;
-            // With nothing outstanding, back to the start: it is in the cache.
+            // If the ring is empty, skip to its start, which is likely to be in cache.
             let start = if wraps || tail == head { tail.next_multiple_of(SIZE) } else { tail };
             let head = if tail == head { start } else { head };
             (start + len as u64 - head <= SIZE).then_some((start, head))
@@ -119,7 +115,7 @@ impl Sender {
         Ok(Some((start % SIZE) as usize))
     }
 
-    /// There is room.
+    /// The caller has checked that the ring has a free entry.
     fn publish(&mut self, entry: &Entry, inline: &[u8]) {
         let (control, payload) = entry::encode(entry, inline);
         let used = match entry {
@@ -131,19 +127,17 @@ impl Sender {
             self.link.entry(self.lane, self.tail, i + 1).store(u64::from_le_bytes(*word), Relaxed);
         }
         let sequence = u64::from(self.tail.wrapping_add(1));
-        // Release: whoever sees the sequence sees the payload, and every byte
-        // copied to a region before.
+        // Release: a receiver that sees the sequence number also sees the payload and all earlier region writes.
         self.link.entry(self.lane, self.tail, 0).store(u64::from(control) << 32 | sequence, Release);
         self.ends[(self.tail % ENTRIES) as usize] = self.bytes_tail;
         self.tail = self.tail.wrapping_add(1);
     }
 }
 
-/// The end that empties.
 pub(super) struct Receiver {
     link: LinkMemory,
     lane: usize,
-    /// Entries consumed, and how many of them the sender was told of.
+    /// Entries consumed, and the last value of `head` published to the sender.
     head: u32,
     told: u32,
 }
@@ -153,13 +147,12 @@ impl Receiver {
         Self { link, lane, head: 0, told: 0 }
     }
 
-    /// Is there an entry?
     pub fn is_ready(&self) -> bool {
         let word = self.link.entry(self.lane, self.head, 0).load(Acquire);
         word as u32 == self.head.wrapping_add(1)
     }
 
-    /// Takes the next entry: a checked copy of it and of its words.
+    /// Consumes the next entry. Returns the validated entry and a copy of its payload words.
     pub fn next(&mut self) -> Result<Option<(Entry, [u8; INLINE])>> {
         let word = self.link.entry(self.lane, self.head, 0).load(Acquire);
         if word as u32 != self.head.wrapping_add(1) {
@@ -179,8 +172,7 @@ impl Receiver {
         self.link.take(self.lane, at, into)
     }
 
-    /// Tells the sender what was consumed, if it is worth it or `now`.
-    /// True: it was told.
+    /// Publishes the head if enough entries were consumed or `now` is set. Returns true if it was published.
     pub fn tell(&mut self, now: bool) -> bool {
         let untold = self.head.wrapping_sub(self.told);
         if untold == 0 || (!now && untold < TELL) {
@@ -221,17 +213,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn payloads_come_out_as_they_went_in(steps in prop::collection::vec((0usize..100_000, 0usize..4), 1..400)) {
+        fn payloads_arrive_intact_and_in_order(steps in prop::collection::vec((0usize..100_000, 0usize..4), 1..400)) {
             let (mut sender, mut receiver, _) = lane();
             let (mut sent, mut got, mut partial) = (Vec::new(), Vec::new(), Vec::new());
             for (i, (len, reads)) in steps.into_iter().enumerate() {
-                // Small ones mostly, or the ring would wrap by bytes only.
+                // Mostly small payloads; otherwise only the byte ring would wrap, and never the entry ring.
                 let payload: Vec<u8> = (0..if i % 3 == 0 { len } else { len % 300 }).map(|b| (b ^ i) as u8).collect();
                 let mut done = Some(0);
                 while let Some(at) = done {
                     done = sender.push_payload(false, &payload, at).unwrap();
                     if done.is_some() {
-                        // Full: then there is something to read or to tell.
+                        // A full ring implies an entry to read or a head to publish.
                         let read = receive(&mut receiver, &mut got, &mut partial);
                         prop_assert!(receiver.tell(true) || read);
                     }

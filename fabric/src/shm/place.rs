@@ -1,4 +1,4 @@
-//! Where the listening socket lies: a folder that only its user may enter.
+//! The path of the listening socket, in a directory that only the current user can access.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -8,8 +8,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use crate::key::Token;
 use crate::{Error, Result};
 
-/// A path for a socket, in the first folder of these that there is:
-/// `$XDG_RUNTIME_DIR`, `/dev/shm`, `/tmp`.
+/// Returns a new socket path under the first usable directory of `$XDG_RUNTIME_DIR`, `/dev/shm` and `/tmp`.
 pub(super) fn choose() -> Result<PathBuf> {
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let candidates = runtime.into_iter().chain(["/dev/shm", "/tmp"].map(PathBuf::from));
@@ -24,29 +23,29 @@ pub(super) fn choose() -> Result<PathBuf> {
             Err(e) => last = Some(e),
         }
     }
-    Err(last.unwrap_or_else(|| Error::os("finding a folder for a socket", "set XDG_RUNTIME_DIR to one of yours")))
+    Err(last.unwrap_or_else(|| Error::os("finding a socket directory", "set XDG_RUNTIME_DIR to a directory you own")))
 }
 
-/// The user's own folder in `base`, made if need be.
+/// Returns the user's private directory in `base`, creating it if necessary.
 fn private(base: &Path) -> Result<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     let folder = base.join(format!("distkv-{user}"));
     match std::fs::DirBuilder::new().mode(0o700).create(&folder) {
         Ok(()) => {}
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
-        Err(e) => return Err(Error::os("making a folder for a socket", e)),
+        Err(e) => return Err(Error::os("creating the socket directory", e)),
     }
-    // Someone else may have made it before us, in a folder like /tmp.
-    let found = std::fs::symlink_metadata(&folder).map_err(|e| Error::os("looking at the folder of sockets", e))?;
+    // In a shared location such as /tmp, another user may have created the directory first.
+    let found = std::fs::symlink_metadata(&folder).map_err(|e| Error::os("checking the socket directory", e))?;
     if !found.is_dir() || found.uid() != user || found.mode() & 0o077 != 0 {
-        let why = format!("{} is not a folder that only its owner may enter", folder.display());
-        return Err(Error::os("looking at the folder of sockets", why));
+        let why = format!("{} must be a directory owned by this user with mode 0700", folder.display());
+        return Err(Error::os("checking the socket directory", why));
     }
     Ok(folder)
 }
 
-/// Removes the sockets of processes that are gone. A socket gets its `.sock`
-/// name only once it listens, so a refusal means that nobody ever will again.
+/// Removes the sockets of dead processes. A socket gets its `.sock` name only after `listen`, so `ECONNREFUSED` means
+/// that it is stale.
 fn sweep(folder: &Path) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for path in entries.flatten().map(|entry| entry.path()) {
@@ -71,7 +70,7 @@ mod tests {
     fn a_folder_that_others_may_enter_is_refused() {
         let base = tempfile::tempdir().unwrap();
         let folder = private(base.path()).unwrap();
-        assert!(private(base.path()).is_ok(), "it is there already");
+        assert!(private(base.path()).is_ok(), "an existing directory is reused");
         std::fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         assert!(private(base.path()).is_err());
     }

@@ -1,14 +1,14 @@
-//! The unix socket beside a link: it carries the files of shared memory, wakes
-//! a sleeping peer, and its end is the peer's end.
+//! The Unix socket that accompanies a link. It passes shared memory file descriptors, wakes a sleeping peer, and
+//! signals the peer's exit by closing.
 //!
-//! A packet is 24 bytes, little-endian, with at most one file:
+//! A packet is 24 bytes, little-endian, with at most one file descriptor attached:
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 0..8 | `dkvshm` and the version, u16 |
-//! | 8..12 | kind: 1 link (with its file), 2 region (with its file), 3 bell |
+//! | 8..12 | kind: 1 link (with its file), 2 region (with its file), 3 doorbell |
 //! | 12..16 | region, or 0 |
-//! | 16..24 | bytes of the file, or 0 |
+//! | 16..24 | size of the file in bytes, or 0 |
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -25,29 +25,19 @@ use crate::{Error, Result};
 
 const MAGIC: [u8; 8] = [b'd', b'k', b'v', b's', b'h', b'm', 1, 0];
 const LEN: usize = 24;
-/// Strangers that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
 /// A decoded packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet {
     /// The memory of a new link.
-    Link {
-        /// Bytes of it.
-        size: u64,
-    },
-    /// The memory of a region that was asked for.
-    Region {
-        /// Its number.
-        region: u32,
-        /// Bytes of it.
-        size: u64,
-    },
-    /// Wake up.
+    Link { size: u64 },
+    /// The memory of a requested region.
+    Region { region: u32, size: u64 },
+    /// Wakes the peer.
     Bell,
 }
 
-/// A packet's bytes.
 pub fn encode(packet: &Packet) -> [u8; LEN] {
     let (kind, region, size) = match *packet {
         Packet::Link { size } => (1u32, 0, size),
@@ -62,11 +52,11 @@ pub fn encode(packet: &Packet) -> [u8; LEN] {
     bytes
 }
 
-/// Reads a packet. The error names what is wrong with it.
+/// The error describes how the packet is malformed.
 pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
-    let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| "a packet of another length")?;
+    let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| "shm packet has the wrong length")?;
     if bytes[..8] != MAGIC {
-        return Err("not this version of the DistKV shared-memory protocol");
+        return Err("shm packet has the wrong magic number or protocol version");
     }
     let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let size = u64::from(word(16)) | u64::from(word(20)) << 32;
@@ -74,11 +64,11 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
         (1, 0, size) => Ok(Packet::Link { size }),
         (2, region, size) => Ok(Packet::Region { region, size }),
         (3, 0, 0) => Ok(Packet::Bell),
-        _ => Err("unknown kind of packet"),
+        _ => Err("unknown kind of shm packet"),
     }
 }
 
-/// A socket that listens at `path`, and has the name only once it does.
+/// Listens at `path`. The socket is renamed to `path` only after `listen`, so it never looks stale.
 pub(super) fn listen(path: &Path) -> Result<OwnedFd> {
     let os = |e| Error::os("listening for peers on this host", e);
     let hidden = path.with_extension("new");
@@ -89,20 +79,20 @@ pub(super) fn listen(path: &Path) -> Result<OwnedFd> {
     Ok(socket)
 }
 
-/// A socket connected to the one at `path`, which must be of our own user.
+/// Connects to `path`. Fails with `EPERM` if the listener belongs to another user.
 pub(super) fn connect(path: &Path) -> std::result::Result<OwnedFd, Errno> {
     let socket = plain()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     if is_ours(&socket) { Ok(socket) } else { Err(Errno::PERM) }
 }
 
-/// A socket that is connected to nobody.
+/// Creates an unconnected socket.
 pub(super) fn plain() -> std::result::Result<OwnedFd, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
 }
 
-/// The next stranger, if one is there and of our own user.
+/// Accepts a connection. Returns `None` if the peer belongs to another user.
 pub(super) fn accept(listener: &OwnedFd) -> std::result::Result<Option<OwnedFd>, Errno> {
     let socket = rustix::net::accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
     Ok(is_ours(&socket).then_some(socket))
@@ -124,7 +114,7 @@ pub(super) fn send(socket: &OwnedFd, packet: &Packet, file: Option<BorrowedFd<'_
     rustix::net::sendmsg(socket, &[IoSlice::new(&encode(packet))], &mut control, flags).map(drop)
 }
 
-/// What a look at a socket found.
+/// The result of a non-blocking receive.
 pub(super) enum Received {
     Nothing,
     End,
@@ -163,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_decodes_encodes_to_the_same_bytes(kind in 0u8..5, tail: [u8; 15], raw in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn decoded_packets_round_trip(kind in 0u8..5, tail: [u8; 15], raw in prop::collection::vec(any::<u8>(), 0..40)) {
             let mut bytes = MAGIC.to_vec();
             bytes.push(kind);
             bytes.extend([0; 3]);

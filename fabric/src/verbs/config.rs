@@ -1,4 +1,4 @@
-//! How a verbs transport is set up, and which of its devices can be used.
+//! The configuration of the verbs transport, and the opening of its rails.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,20 +9,17 @@ use super::rail::Rail;
 use super::sys::Lib;
 use crate::{Error, Result};
 
-/// How a verbs transport uses devices and treats strangers.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Which devices and ports, and how.
+    /// Port selection and path attributes.
     pub ports: device::VerbsConfig,
-    /// How long a connection may take to be made.
     pub handshake_timeout: Duration,
-    /// How many accepted connections may be in their handshake; others wait,
-    /// and push the oldest out when it has had a fiftieth of its time.
+    /// Maximum number of pending incoming handshakes. Further connections wait in the backlog, and evict the oldest
+    /// handshake once it has used 2% of its timeout.
     pub max_half_open: usize,
-    /// Connections at once over one port. Each has 320 KiB of receives here.
+    /// Maximum concurrent connections per port. Each uses 320 KiB of receive buffers.
     pub peers: usize,
-    /// `host:port` told to others instead of the bound address, where that is
-    /// not how they reach us.
+    /// The `host:port` to advertise if peers cannot reach the bound address.
     pub advertise: Option<String>,
 }
 
@@ -38,14 +35,12 @@ impl Default for Config {
     }
 }
 
-/// The transport cannot be used, because …
 pub fn unavailable(because: String) -> Error {
     Error::Unavailable { transport: "verbs", because }
 }
 
-/// Opens the ports that the configuration lets through, best first, for a transport in
-/// this life; an error where there is none. If they are fewer than allowed, those that
-/// may follow.
+/// Opens the selected ports as rails, best first. If there are fewer than `max_rails`, also returns the standby ports.
+/// Fails if no port is usable, unless standby ports are allowed and exist.
 pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Result<(Vec<Rail>, Vec<Later>)> {
     config.ports.check()?;
     let sysfs = Path::new(device::SYSFS);
@@ -57,7 +52,7 @@ pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Resul
         rails.push(Rail::open(lib, port, config, incarnation)?);
     }
     let missing = rails.len() < config.ports.max_rails;
-    // A device that cannot be opened a second time is no reason to go without the others.
+    // A standby device that fails to open is skipped, so that the others remain usable.
     let later = chosen.later.into_iter().filter(|_| missing).filter_map(|port| Later::open(lib, port).ok());
     let later: Vec<_> = later.collect();
     if rails.is_empty() {
@@ -65,12 +60,12 @@ pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Resul
         let because: Vec<_> = passed.map(|(name, because)| format!("{name}: {because}")).collect();
         let because = because.join("; ");
         if because.is_empty() {
-            return Err(unavailable("there is no RDMA device".into()));
+            return Err(unavailable("no RDMA device found".into()));
         }
         if later.is_empty() || !config.ports.may_follow {
             return Err(unavailable(because));
         }
-        tracing::info!("no RDMA port is up; one that comes up is used from then on ({because})");
+        tracing::info!("no RDMA port is up yet; ports will be used as they come up ({because})");
     }
     Ok((rails, later))
 }

@@ -1,14 +1,12 @@
-//! One connection: the control channel, the queue pair, and how far they are.
+//! One verbs connection: its control channel, queue pair and state machine.
 //!
-//! 1. The connecting side makes a queue pair and offers it with its hello.
-//! 2. The accepting side makes its own, connects it and answers.
-//! 3. The connecting side connects its own: *ready*. The accepting side's owner
-//!    hears of the connection and may post.
-//! 4. *Ready-ack*: the connecting side's owner hears of it, and posts go out.
+//! 1. *Offer*: the connecting side creates a queue pair and sends its parameters with the hello.
+//! 2. *Reply*: the accepting side creates and connects its own queue pair and sends its parameters.
+//! 3. *Ready*: the connecting side connects its queue pair. The accepting side emits `Accepted` and may post.
+//! 4. *Ready-ack*: the connecting side emits `Connected` and starts posting.
 //!
-//! It ends by a *bye*, which says how many posts have gone out before, so that
-//! the last of them are still handed over; by the control channel's end; by a
-//! failed request; or by the device's word.
+//! A connection ends with a *bye* (which carries the number of posts sent, so that the last ones are still delivered),
+//! the end of the control channel, a failed work request, or an async event from the device.
 
 use std::time::{Duration, Instant};
 
@@ -27,60 +25,62 @@ use crate::link::Link;
 use crate::regions::Regions;
 use crate::{Address, Error, Event, PeerId, RegionId, Result};
 
-/// How long the last posts of a peer that said bye may take.
+/// How long to wait for a peer's in-flight posts after its bye.
 pub const LAST_POSTS: Duration = Duration::from_secs(2);
 
-/// What may have happened where the peer closed without a word.
-const CLOSED: &str = "closed during the handshake: has it another cluster key, or no RDMA port that is up?";
+/// The error text for a peer that closes the control channel during the handshake.
+const CLOSED: &str = "closed during the handshake: the peer may have another cluster key or no active RDMA port";
 
-/// What breaks a queue pair from the other side.
-const DENIED: &str = "a request that our device refused: a write that its key does not allow, or a malformed one";
+/// The error text for a peer's request that moved the local queue pair to the error state.
+const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
 
-/// How far a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It is being made, until the instant.
-    Greeting { until: Instant },
-    /// Posts may flow.
+    /// The handshake is in progress, with a deadline.
+    Greeting {
+        until: Instant,
+    },
     Open,
-    /// The peer has ended it; its last posts are awaited until the instant.
-    Ending { posts: u64, until: Instant },
+    /// The peer has sent a bye. Waits until `posts` posts have arrived in total, or until the deadline.
+    Ending {
+        posts: u64,
+        until: Instant,
+    },
 }
 
-/// Both ends of a connection and what flows between them.
 pub struct Connection {
     pub link: Link<Control>,
     pub phase: Phase,
-    /// Where we connected to; none if the peer connected to us.
+    /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
-    /// Which rail it goes over.
+    /// Index of the connection's rail.
     pub rail: usize,
-    /// Before the sender: windows go before the queue pair that they are bound
-    /// on, whose destruction may wait for them (rxe's does, for a minute).
+    /// Declared before `sender` so that memory windows are dropped before the queue pair they are bound to. Destroying
+    /// a queue pair may wait for its windows (for a minute on rxe).
     pub receiver: Receiver,
-    /// There once the queue pair is.
+    /// `None` until the queue pair is created.
     pub sender: Option<Sender>,
-    /// The first packet's number that we told the peer.
+    /// The initial PSN sent to the peer.
     first_psn: u32,
-    /// How often the port had changed when we told the peer of it.
+    /// The rail's change count when its address was sent to the peer.
     changes: u32,
-    /// The life of the peer's transport, once it has told it.
+    /// The incarnation of the peer's transport, once received.
     pub incarnation: Option<u64>,
-    /// What the peer said of itself.
+    /// The peer's hello.
     hello: Vec<u8>,
-    /// The peer's *ready-ack* was read.
+    /// The peer's *ready-ack* has been received.
     acknowledged: bool,
-    /// On the list of those with something to do.
+    /// The connection is on the transport's active list.
     pub listed: bool,
-    /// The control channel may hold something.
+    /// The control channel may be readable.
     pub ready: bool,
-    /// Why it ends, found where it could not be told.
+    /// A failure found where no event could be emitted; reported by the next `advance`.
     pub broken: Option<Error>,
-    /// The socket is watched for room.
+    /// The socket is registered for `EPOLLOUT`.
     pub told_writable: bool,
 }
 
-/// What a control message was the end of.
+/// The state change that a control message caused.
 enum Became {
     Same,
     Accepted,
@@ -88,8 +88,7 @@ enum Became {
 }
 
 impl Connection {
-    /// A connection of which nothing is exchanged yet; `target` if it is we who
-    /// connect.
+    /// `target` is set for an outgoing connection; `until` is the handshake deadline.
     pub fn new(link: Link<Control>, target: Option<Address>, rail: usize, until: Instant) -> Self {
         Self {
             link,
@@ -110,12 +109,12 @@ impl Connection {
         }
     }
 
-    /// May the owner of the transport know of it? Not of a stranger.
+    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
         self.target.is_some() || !matches!(self.phase, Phase::Greeting { .. })
     }
 
-    /// Makes the queue pair and offers it.
+    /// Creates the queue pair and queues the offer.
     pub fn offer(&mut self, peer: PeerId, rail: &mut Rail, attempt: u32, hello: &[u8]) -> Result<()> {
         let endpoint = self.make_queue(peer, rail)?;
         self.link.send(&Control::Offer { endpoint, attempt, hello: hello.to_vec() })
@@ -130,7 +129,7 @@ impl Connection {
         Ok(endpoint)
     }
 
-    /// Gives its part of the rail back.
+    /// Releases the connection's memory windows, queue pair and receives.
     pub fn leave(&mut self, rail: &mut Rail) {
         self.receiver.close();
         if let Some(sender) = self.sender.take() {
@@ -138,7 +137,7 @@ impl Connection {
         }
     }
 
-    /// The sending half, to post.
+    /// Fails if the queue pair does not exist yet.
     #[inline]
     pub fn sender(&mut self, peer: PeerId) -> Result<&mut Sender> {
         match &mut self.sender {
@@ -147,9 +146,8 @@ impl Connection {
         }
     }
 
-    /// What a post came to: what the caller can mend is told, all else ends the
-    /// connection. Put on the list if there is something to do for it; whatever
-    /// else needs attention was listed when it came up.
+    /// Handles the outcome of a post: errors that the caller can fix are returned, and all others break the connection.
+    /// Marks the connection active if the post left work to do; other work does so when it arises.
     #[inline]
     pub fn posted(&mut self, peer: PeerId, outcome: Result<()>, active: &mut Vec<PeerId>) -> Result<()> {
         match outcome {
@@ -164,20 +162,20 @@ impl Connection {
         Ok(())
     }
 
-    /// Is there something to do even if nothing arrives?
+    /// Returns true if the connection must be serviced even if nothing arrives.
     #[inline]
     pub fn needs_attention(&self) -> bool {
         let posts = self.sender.as_ref().is_some_and(Sender::needs_attention);
         posts || self.ready || self.broken.is_some() || self.receiver.is_opening() || self.link.has_output()
     }
 
-    /// Would a poll move it along at once?
+    /// Returns true if a poll would make progress immediately, so the transport must not sleep.
     pub fn has_moves(&self) -> bool {
         let posts = self.sender.as_ref().is_some_and(|s| !s.asks.is_empty() || !s.bound.is_empty() || s.owed.holds());
         posts || self.ready || self.broken.is_some()
     }
 
-    /// Completions of its posts end a wait; true if there are some already.
+    /// Arms the send completion queue if work requests are in flight. Returns true if completions have already arrived.
     pub fn arm_completions(&mut self) -> Result<bool> {
         let Some(sender) = &mut self.sender else { return Ok(false) };
         if !sender.queue.busy() {
@@ -185,13 +183,12 @@ impl Connection {
         }
         sender.queue.arm()?;
         let under_way = sender.queue.room();
-        // A failure is found again by the next poll.
+        // The next poll finds the failure again and reports it.
         let failed = sender.reap()?.is_err();
         Ok(failed || sender.queue.room() != under_way)
     }
 
-    /// Handles a completed receive; the error is why the connection has to be
-    /// closed.
+    /// Handles a receive completion. An error is the reason to close the connection.
     #[inline]
     pub fn receive(
         &mut self,
@@ -218,16 +215,16 @@ impl Connection {
             IBV_WC_RECV if completion.wc_flags & IBV_WC_WITH_IMM != 0 => {
                 let said = Said::decode(immediate).map_err(|what| Error::Protocol(what.into()))?;
                 let payload = rail.receives.read(completion.wr_id, completion.byte_len, buffer);
-                let absent = || Error::Lost("the device filled a buffer that there is not".into());
+                let absent = || Error::Lost("receive completion has an invalid buffer id or length".into());
                 let sender = self.sender.as_mut().ok_or_else(out_of_turn)?;
                 let whose = (sender, regions, &self.hello[..]);
                 self.receiver.said(peer, said, payload.ok_or_else(absent)?, whose, sink)
             }
-            _ => Err(Error::Protocol("a post that says nothing".into())),
+            _ => Err(Error::Protocol("received a post without an immediate".into())),
         }
     }
 
-    /// Moves it along; the error is why it has to be closed.
+    /// Services the control channel and the send queue. An error is the reason to close the connection.
     pub fn advance(
         &mut self,
         peer: PeerId,
@@ -244,13 +241,13 @@ impl Connection {
         }
         match self.phase {
             Phase::Ending { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
-            // The peer takes nothing any more.
+            // The peer accepts no more posts.
             Phase::Ending { .. } => Ok(()),
             Phase::Greeting { .. } | Phase::Open => self.move_posts(&rails[self.rail]),
         }
     }
 
-    /// Takes completions, posts what waits, returns credits, binds windows.
+    /// Reaps send completions, posts queued work, returns credits and binds memory windows.
     pub fn move_posts(&mut self, rail: &Rail) -> Result<()> {
         let Some(sender) = &mut self.sender else { return self.link.flush() };
         if let Err(failed) = sender.reap()? {
@@ -273,7 +270,7 @@ impl Connection {
         self.link.flush()
     }
 
-    /// Takes what the control channel has.
+    /// Reads and handles control messages.
     fn listen(
         &mut self,
         peer: PeerId,
@@ -295,22 +292,22 @@ impl Connection {
                 self.ready = more;
                 Ok(())
             }
-            // A bye was the last word: the posts before it are still awaited.
+            // The channel is expected to close after a bye; keep waiting for the earlier posts.
             Err(_) if matches!(self.phase, Phase::Ending { .. }) => Ok(()),
             Err(Error::PeerGone) if self.is_broken_by_peer() => Err(Error::Protocol(DENIED.into())),
             Err(e) => Err(self.gone(e)),
         }
     }
 
-    /// Has the peer closed after its request had broken our queue pair? Not every
-    /// device tells of that (rxe does not).
+    /// Returns true if a request from the peer moved the queue pair to the error state. Not every device raises an
+    /// async event for this (rxe does not).
     fn is_broken_by_peer(&mut self) -> bool {
         let Some(sender) = self.sender.as_mut().filter(|_| self.phase == Phase::Open) else { return false };
         matches!(sender.reap(), Ok(Ok(()))) && sender.queue.was_ended_by_peer()
     }
 
-    /// The reason as the owner is to hear it: nobody was reached while the
-    /// connection was being made.
+    /// Converts a failure into the close reason for the caller: a network failure during an outgoing handshake becomes
+    /// `Unreachable`.
     pub fn gone(&self, reason: Error) -> Error {
         match (&self.target, self.phase) {
             (Some(address), Phase::Greeting { .. })
@@ -346,7 +343,7 @@ impl Connection {
                 let Some(sender) = &mut self.sender else { return Err(out_of_turn()) };
                 let rail = &mut rails[self.rail];
                 if !rail.is_usable() || rail.changes != self.changes {
-                    return Err(Error::Lost(format!("{}: the port has changed meanwhile", rail.name)));
+                    return Err(Error::Lost(format!("{}: the port changed during the handshake", rail.name)));
                 }
                 rail.join(sender, &endpoint, self.first_psn)?;
                 self.incarnation = Some(endpoint.incarnation);
@@ -386,15 +383,15 @@ impl Connection {
         }
     }
 
-    /// Posts may flow.
+    /// Opens the connection for posts.
     fn start(&mut self) -> Result<()> {
         self.phase = Phase::Open;
         self.sender.as_mut().ok_or_else(out_of_turn)?.open = true;
         Ok(())
     }
 
-    /// A post of the peer has come in before its *ready-ack* was read: the peer
-    /// posts only when it knows that we are ready.
+    /// Opens an outgoing connection if a post overtakes the *ready-ack*, and returns true if it did. This is safe
+    /// because the peer posts only after receiving *ready*.
     #[inline]
     pub fn heard_early(&mut self) -> Result<bool> {
         if !matches!(self.phase, Phase::Greeting { .. }) || self.target.is_none() {
@@ -404,18 +401,18 @@ impl Connection {
         Ok(true)
     }
 
-    /// Says bye: how many posts have gone out. They stay under way.
+    /// Drops queued posts and sends a bye with the number of posts made. Posts in flight continue.
     pub fn say_bye(&mut self) {
         let Some(sender) = &mut self.sender else { return };
         sender.forget_queued();
         let posts = sender.posts;
-        // Whoever cannot be told sees the channel end.
+        // Errors can be ignored: a peer that misses the bye sees the channel close.
         let _ = sender.queue.settle();
         let _ = self.link.send(&Control::Bye { posts });
         let _ = self.link.flush();
     }
 
-    /// Is something that was posted still under way, to a peer that is there?
+    /// Returns true if output is still in flight and the peer is still connected.
     pub fn is_leaving(&mut self) -> bool {
         let mut last_words = Vec::new();
         let ended = self.link.receive(&mut last_words).is_err();
@@ -429,11 +426,10 @@ impl Connection {
 }
 
 fn out_of_turn() -> Error {
-    Error::Protocol("a control message out of turn".into())
+    Error::Protocol("control message is invalid in this connection state".into())
 }
 
-/// The rail for a connection that was tried `attempt` times: the next one at
-/// each attempt, of those that work; or why none does.
+/// Selects a usable rail, round-robin by `attempt`. The error explains why no rail is usable.
 pub fn choose(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, String> {
     if rails.is_empty() {
         return Err("no RDMA port has come up yet".into());
@@ -446,18 +442,18 @@ pub fn choose(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, St
     Ok(up[attempt as usize % up.len()])
 }
 
-/// A failed request, as the owner is to hear it.
+/// Converts a failed work request into a close reason.
 fn cause(failed: Failed, rail: &Rail) -> Error {
     let text = super::objects::status_text(&rail.context, failed.0);
     match failed.0 {
         IBV_WC_RETRY_EXC_ERR => Error::Lost(format!("{}: {text}", rail.name)),
-        IBV_WC_REM_ACCESS_ERR => Error::Lost(format!("{}: the peer's device refused a write: {text}", rail.name)),
-        _ if is_flush(failed) => Error::Lost(format!("{}: the queue pair was ended", rail.name)),
+        IBV_WC_REM_ACCESS_ERR => Error::Lost(format!("{}: the peer's NIC rejected a write: {text}", rail.name)),
+        _ if is_flush(failed) => Error::Lost(format!("{}: the queue pair entered the error state", rail.name)),
         _ => Error::Lost(format!("{}: {text}", rail.name)),
     }
 }
 
-/// 24 random bits.
+/// A random 24-bit packet sequence number.
 fn random_psn() -> Result<u32> {
     let [a, b, c, ..] = Token::random()?.0;
     Ok(u32::from_le_bytes([a, b, c, 0]))

@@ -1,51 +1,47 @@
-//! What a side owes its peer: receives of its own and slots of its landing zone
-//! that the peer has filled and that are free again.
+//! Credit-based flow control: tracks the receives and staging slots that the peer has used and may use again.
 //!
-//! They ride on the next post that goes the peer's way, which costs nothing: where
-//! posts are answered no message ever tells of receives. Only where none goes the
-//! other way, and so many are owed that the peer could run short, a message of its
-//! own returns them.
+//! Receive credits are piggybacked on the next post to the peer, so request-reply traffic needs no extra messages. An
+//! explicit credit message is sent only when traffic is one-way and the peer could run out, or to return staging slots.
 
 use super::landing::{SLOTS, SLOTS_DUE};
 use super::receives::{CREDITS, LATE, SPARE};
 
-/// So many receives are worth a message.
+/// This many returnable receives trigger a credit message.
 const RECEIVES_DUE: u16 = CREDITS / 2;
 
-/// Of one connection.
+/// The credits that one connection owes its peer.
 #[derive(Debug, Default)]
 pub struct Owed {
     receives: u16,
     slots: u16,
-    /// Something was handed over since credits were last looked at.
+    /// A receive has been delivered since the last call of `message`.
     handed: bool,
-    /// A message is due, and waits for the next look.
+    /// A credit message is due but deferred to the next poll.
     holds: bool,
 }
 
 impl Owed {
-    /// One of the peer's receives is used up.
+    /// Records that the peer consumed a receive.
     #[inline]
     pub fn receive(&mut self) -> Result<(), &'static str> {
         self.receives += 1;
         self.handed = true;
-        // What is owed was filled and not yet returned: no more can be filled.
-        if self.receives > CREDITS { Err("more posts than there were credits for") } else { Ok(()) }
+        // Owed credits have not been returned yet, so the peer cannot have spent more than its grant.
+        if self.receives > CREDITS { Err("peer exceeded its receive credits") } else { Ok(()) }
     }
 
-    /// One slot of its landing zone is copied.
+    /// Records that a staging slot has been copied out.
     pub fn slot(&mut self) {
         self.slots += 1;
     }
 
-    /// Receives that surely lie in the device's queue again: of all that were taken
-    /// at most [`LATE`] do not.
+    /// The owed receives that have certainly been reposted to the SRQ; up to [`MAX_DEFERRED`] may not have been.
     #[inline]
     fn free(&self) -> u16 {
         self.receives.saturating_sub(LATE as u16)
     }
 
-    /// Receives that go back with a post that is being made.
+    /// Takes the credits to piggyback on a post.
     #[inline]
     pub fn ride(&mut self) -> u16 {
         let free = self.free();
@@ -53,20 +49,19 @@ impl Owed {
         free
     }
 
-    /// Is what the peer may use again worth a message?
+    /// Returns true if enough is owed to justify a credit message.
     #[inline]
     pub fn is_due(&self) -> bool {
         self.free() >= RECEIVES_DUE || self.slots >= SLOTS_DUE
     }
 
-    /// Is a message due that the next poll sends?
+    /// Returns true if the next poll will send a deferred credit message.
     pub fn holds(&self) -> bool {
         self.holds
     }
 
-    /// The receives and slots that a message should return now. Behind what was just
-    /// handed over an answer may follow, for which somebody waits and on which
-    /// receives ride: it goes first, and the message with the next poll.
+    /// Returns the receives and slots to send in a credit message now, if any. Right after a delivery the message is
+    /// deferred by one poll, because the caller may post a latency-critical reply that piggybacks the credits.
     pub fn message(&mut self) -> Option<(u16, u16)> {
         let handed = std::mem::take(&mut self.handed);
         let due = self.is_due();
@@ -74,18 +69,17 @@ impl Owed {
         (due && !self.holds).then(|| (self.free(), self.slots))
     }
 
-    /// That message has gone out.
+    /// Records that the credit message was posted.
     pub fn returned(&mut self, (receives, slots): (u16, u16)) {
         self.receives -= receives;
         self.slots -= slots;
     }
 }
 
-const _: () = assert!(SLOTS_DUE <= SLOTS / 2, "slots have to come back before the last is taken");
-const _: () = assert!(RECEIVES_DUE + LATE as u16 <= CREDITS * 3 / 4, "receives have to come back before the last");
-// Messages with credits that can be under way before the peer has taken one:
-// each answers so many receives or slots, and no more can be filled meanwhile. Of
-// those that were taken LATE may not be posted again.
+const _: () = assert!(SLOTS_DUE <= SLOTS / 2, "slots must return before the peer runs out");
+const _: () = assert!(RECEIVES_DUE + LATE as u16 <= CREDITS * 3 / 4, "credits must return before they run out");
+// `SPARE` must cover every credit message that can be in flight, plus the receives that are not reposted yet. Each
+// message returns at least a threshold of receives or slots, which the peer cannot reuse before processing it.
 const _: () = assert!(CREDITS / RECEIVES_DUE + SLOTS / SLOTS_DUE + LATE as u16 <= SPARE);
 
 #[cfg(test)]
@@ -110,21 +104,21 @@ mod tests {
         let mut owed = Owed::default();
         (0..RECEIVES_DUE + LATE as u16).for_each(|_| owed.receive().unwrap());
         assert_eq!((owed.message(), owed.holds()), (None, true));
-        // The answer takes them all along.
+        // The reply piggybacks all returnable credits.
         assert_eq!(owed.ride(), RECEIVES_DUE);
         assert_eq!((owed.message(), owed.holds()), (None, false));
         (0..RECEIVES_DUE).for_each(|_| owed.receive().unwrap());
         assert_eq!((owed.message(), owed.holds()), (None, true));
-        // None comes, and more is handed over.
+        // No reply follows, and another receive is delivered.
         owed.receive().unwrap();
         assert_eq!((owed.message(), owed.holds()), (Some((RECEIVES_DUE + 1, 0)), false));
     }
 
     proptest! {
-        /// A peer within its credits is never found out to be beyond them, is never
-        /// left without any, and never gets one back that may not lie in the queue.
+        /// A peer that stays within its credits is never rejected, never starves, and is never credited a receive that
+        /// may not be reposted yet.
         #[test]
-        fn a_peer_within_its_credits_always_gets_on(acts in prop::collection::vec(0u8..4, 0..400)) {
+        fn peer_within_its_credits_always_makes_progress(acts in prop::collection::vec(0u8..4, 0..400)) {
             let (mut owed, mut credits, mut slots) = (Owed::default(), CREDITS, SLOTS);
             for act in acts {
                 match act {
@@ -137,7 +131,7 @@ mod tests {
                         }
                     }
                     2 => credits += owed.ride(),
-                    // Two looks: the first may wait for an answer.
+                    // Two polls, since the first may defer the message.
                     3 => for _ in 0..2 {
                         if let Some(message) = owed.message() {
                             prop_assert!(message != (0, 0));
@@ -155,7 +149,7 @@ mod tests {
         }
 
         #[test]
-        fn whoever_overdraws_is_found_out(rides in prop::collection::vec(any::<bool>(), 200)) {
+        fn exceeding_the_credits_is_detected(rides in prop::collection::vec(any::<bool>(), 200)) {
             let (mut owed, mut credits) = (Owed::default(), i32::from(CREDITS));
             for ride in rides {
                 if ride {

@@ -1,5 +1,4 @@
-//! The machine's RDMA devices: what there is, which ports can be used and under
-//! which name, and in which order they are taken as rails.
+//! RDMA device discovery, and the selection and ordering of ports as rails.
 
 pub mod gid;
 mod gpu_direct;
@@ -21,49 +20,44 @@ pub use topology::{Distance, Near, Place};
 use crate::verbs::sys::{self, Lib};
 use crate::{Error, Result};
 
-/// Where the kernel shows its devices.
+/// The sysfs mount point.
 pub const SYSFS: &str = "/sys";
 
-/// Which devices are used and how.
+/// Port selection and path attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerbsConfig {
-    /// Only these: `mlx5_0`, or one port of it, `mlx5_0:1`. Empty: any.
+    /// Restricts use to these devices (`mlx5_0`) or ports (`mlx5_0:1`). Empty allows all.
     pub devices: Vec<String>,
-    /// The GID to use on every port, where the choice of [`gid::choose`] is not
-    /// right.
+    /// The GID index for every port, overriding the default of [`gid::select`].
     pub gid_index: Option<u8>,
-    /// The partition to talk in, by its P_Key; the first of each port's table if none
-    /// is given. Whether the key says full or limited membership does not matter.
+    /// The P_Key of the partition to use; by default the first in each port's table. The membership bit is ignored.
     pub pkey: Option<Pkey>,
-    /// RoCE and routed InfiniBand: the IP traffic class of all packets; on RoCE
-    /// its upper six bits are the DSCP that switches look at.
+    /// The traffic class of all packets on RoCE and routed InfiniBand. On RoCE its upper six bits are the DSCP.
     pub traffic_class: u8,
-    /// InfiniBand's service level, 0 to 15.
+    /// The InfiniBand service level, 0 to 15.
     pub service_level: u8,
-    /// Largest path MTU, bytes: 256, 512, 1024, 2048 or 4096.
+    /// Maximum path MTU in bytes: 256, 512, 1024, 2048 or 4096.
     pub mtu_cap: u32,
-    /// How often a packet is sent again before the connection fails, 0 to 7.
+    /// Retransmissions before the connection fails, 0 to 7.
     pub retry_count: u8,
-    /// Wait for an acknowledgement, 1 to 31: 4.096 µs × 2^timeout.
+    /// The ACK timeout exponent, 1 to 31: the timeout is 4.096 µs × 2^timeout.
     pub timeout: u8,
-    /// Most ports to use at once, 1 at least.
+    /// Maximum number of ports in use, at least 1.
     pub max_rails: usize,
-    /// What the rails should be close to.
+    /// The PCI device or NUMA node that rails should be close to.
     pub near: Near,
-    /// Which of rails that are as close and as fast comes first, counted round:
-    /// engines of one host say their rank on it, and begin with different ones.
+    /// The engine's rank on this host. Rotates the order of equally good rails, so that engines start on different
+    /// ones.
     pub local_rank: u32,
-    /// Only devices that reach a GPU's memory themselves, by dmabuf or
-    /// nvidia-peermem.
+    /// Use only devices with GPUDirect RDMA, through dmabuf or nvidia-peermem.
     pub require_gpu_direct: bool,
-    /// Where no port can be used yet, one that may come up later will do.
+    /// Start even if no port is usable yet, provided that one may come up later.
     pub may_follow: bool,
 }
 
 impl Default for VerbsConfig {
-    /// Any device, its best GID, one rail; a packet that stays unanswered fails
-    /// the connection after half a second (6 times 67 ms) to two, since the
-    /// hardware may wait up to four times the timeout.
+    /// Any device, its best GID, and one rail. An unacknowledged packet fails the connection after about 0.5 s (6
+    /// retries of 67 ms) to 2 s, since the hardware may wait up to four times the timeout.
     fn default() -> Self {
         Self {
             devices: Vec::new(),
@@ -84,27 +78,27 @@ impl Default for VerbsConfig {
 }
 
 impl VerbsConfig {
-    /// Refuses values that the hardware has no field for.
+    /// Rejects values outside the ranges that the hardware supports.
     pub fn check(&self) -> Result<()> {
         let fault = if self.service_level > 15 {
-            format!("service level {} is over 15", self.service_level)
+            format!("invalid service level {}: the maximum is 15", self.service_level)
         } else if mtu_number(self.mtu_cap).is_none() {
-            format!("an MTU of {} bytes: it must be 256, 512, 1024, 2048 or 4096", self.mtu_cap)
+            format!("invalid MTU of {} bytes: it must be 256, 512, 1024, 2048 or 4096", self.mtu_cap)
         } else if self.retry_count > 7 {
-            format!("{} retries: 7 at most", self.retry_count)
+            format!("invalid retry count {}: the maximum is 7", self.retry_count)
         } else if !(1..=31).contains(&self.timeout) {
-            format!("timeout {}: it must be between 1 and 31", self.timeout)
+            format!("invalid ACK timeout {}: it must be between 1 and 31", self.timeout)
         } else if let Some(pkey) = self.pkey.filter(|pkey| pkey.partition() == 0) {
-            format!("P_Key {pkey} names no partition")
+            format!("invalid P_Key {pkey}: the partition number must not be 0")
         } else if self.max_rails == 0 {
-            "no rail may be used: allow 1 at least".to_string()
+            "the number of rails must be at least 1".to_string()
         } else {
             return Ok(());
         };
         Err(Error::Unavailable { transport: "verbs", because: fault })
     }
 
-    /// Does the filter let this port through?
+    /// Returns true if the `devices` filter allows this port.
     fn lets(&self, device: &str, port: u8) -> bool {
         let names = |name: &String| match name.rsplit_once(':') {
             Some((of, number)) => of == device && number.parse() == Ok(port),
@@ -114,14 +108,13 @@ impl VerbsConfig {
     }
 }
 
-/// How a device talks.
+/// A device's transport type (`ibv_transport_type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// InfiniBand or RoCE: what this program speaks.
+    /// InfiniBand or RoCE, the only supported type.
     InfiniBand,
-    /// RDMA over TCP; its connections are made in another way.
+    /// RDMA over TCP, which needs a different connection setup.
     Iwarp,
-    /// Another.
     Other(i32),
 }
 
@@ -135,21 +128,19 @@ impl Transport {
     }
 }
 
-/// What is under the packets.
+/// A port's link layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// InfiniBand.
     InfiniBand,
-    /// Ethernet, so RoCE.
+    /// RoCE.
     Ethernet,
-    /// A number that is not known here.
     Unknown(u8),
 }
 
 impl Link {
     fn of_number(number: u8) -> Self {
         match number {
-            // Of old, when there was nothing else.
+            // Old kernels report no link layer, and support only InfiniBand.
             sys::IBV_LINK_LAYER_UNSPECIFIED | sys::IBV_LINK_LAYER_INFINIBAND => Self::InfiniBand,
             sys::IBV_LINK_LAYER_ETHERNET => Self::Ethernet,
             other => Self::Unknown(other),
@@ -167,18 +158,15 @@ impl fmt::Display for Link {
     }
 }
 
-/// A port's state.
+/// A port's logical state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortState {
-    /// Carries traffic.
     Active,
-    /// No link.
     Down,
-    /// Linked; the subnet manager has not configured it.
+    /// The link is up, but the subnet manager has not configured the port.
     Init,
     /// Configured, not yet active.
     Armed,
-    /// Another.
     Other(u32),
 }
 
@@ -209,61 +197,53 @@ impl fmt::Display for PortState {
 /// A port of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// Its number, from 1.
+    /// Port numbers start at 1.
     pub number: u8,
-    /// Its state.
     pub state: PortState,
-    /// What it is plugged into.
     pub link: Link,
-    /// MTU in use, bytes; 0 where the device tells none.
+    /// The active MTU in bytes; 0 if the device reports none.
     pub mtu: u32,
-    /// Its address within an InfiniBand subnet; 0 on Ethernet.
+    /// The address within an InfiniBand subnet; 0 on Ethernet.
     pub lid: u16,
-    /// Must every packet carry a GID, though the link is InfiniBand?
+    /// Every packet needs a global routing header (GRH), even on InfiniBand.
     pub grh_required: bool,
-    /// Speed, Gbit/s, rounded down, where the kernel tells it.
+    /// The link speed in Gbit/s, rounded down, if the kernel reports it.
     pub gigabits: Option<u32>,
-    /// The GIDs in use.
+    /// The non-empty entries of the GID table.
     pub gids: Vec<Gid>,
-    /// Its table of P_Keys, empty places among them.
+    /// The P_Key table, including empty entries.
     pub pkeys: Vec<Pkey>,
 }
 
 /// A device that could be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// `mlx5_0`.
+    /// For example `mlx5_0`.
     pub name: String,
-    /// How it talks.
     pub transport: Transport,
-    /// Where it sits.
     pub place: Place,
-    /// Its ports.
     pub ports: Vec<Port>,
-    /// Does it register dmabufs?
     pub dmabuf: DmabufSupport,
-    /// Is a module loaded that lets GPU addresses be registered?
+    /// A peer memory module is loaded, so GPU addresses can be registered.
     pub peermem: bool,
 }
 
 impl Device {
-    /// How it reaches a GPU's memory.
+    /// The best method for this device to access GPU memory.
     pub fn gpu_direct(&self) -> GpuDirect {
         GpuDirect::choose(&self.dmabuf, self.peermem)
     }
 }
 
-/// All of the machine's devices.
+/// The result of device discovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
-    /// Those that could be looked into.
     pub devices: Vec<Device>,
-    /// The others by name, with the reason.
+    /// The names of devices that could not be opened or queried, with the reason.
     pub failed: Vec<(String, String)>,
 }
 
-/// Looks at every device. An error where there is no way to list them; that
-/// there are none is not one.
+/// Queries every RDMA device. Fails if the devices cannot be listed; an empty list is not an error.
 pub fn survey(lib: &'static Lib, sysfs: &Path) -> Result<Survey> {
     let mut survey = Survey::default();
     for (name, transport) in names(lib)? {
@@ -284,33 +264,30 @@ fn look(lib: &'static Lib, sysfs: &Path, name: &str, transport: Transport) -> Re
     Ok(Device { name: name.to_string(), transport, place, ports, dmabuf, peermem })
 }
 
-/// A port to be used.
+/// A usable port, with its selected GID, P_Key and MTU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rail {
-    /// The device's name.
     pub device: String,
-    /// The port's number.
     pub port: u8,
-    /// What it is plugged into.
     pub link: Link,
-    /// Its name on the network.
     pub gid: Gid,
-    /// Place of the P_Key in the port's table.
+    /// Index in the port's P_Key table.
     pub pkey_index: u16,
-    /// Path MTU to offer, bytes.
+    /// The path MTU to offer, in bytes.
     pub mtu: u32,
-    /// Its address within an InfiniBand subnet.
+    /// The address within an InfiniBand subnet.
     pub lid: u16,
-    /// Must packets carry a GID? Always so on Ethernet.
+    /// Packets carry a GRH. Always true on Ethernet.
     pub global: bool,
-    /// Speed, Gbit/s, where known.
+    /// The link speed in Gbit/s, if known.
     pub gigabits: Option<u32>,
-    /// How far it is from what it should be close to.
+    /// The distance from [`VerbsConfig::near`].
     pub distance: Distance,
 }
 
 impl Rail {
-    /// As the port is now; or why it cannot be used now, which may change.
+    /// Builds a rail from the port's current attributes. The error explains why the port is unusable, which may change
+    /// later.
     pub fn of(
         device: &str,
         port: &Port,
@@ -326,7 +303,7 @@ impl Rail {
         }
         let mtu = port.mtu.min(config.mtu_cap);
         if mtu_number(mtu).is_none() {
-            return Err(format!("an MTU of {mtu} bytes"));
+            return Err(format!("unsupported MTU of {mtu} bytes"));
         }
         Ok(Self {
             device: device.to_string(),
@@ -342,39 +319,35 @@ impl Rail {
         })
     }
 
-    /// Rails of one class can stand for each other. Those of another link layer
-    /// reach other peers.
+    /// Rails of one class are interchangeable. The link layer is part of the class because it determines the reachable
+    /// peers.
     fn class(&self) -> (Distance, std::cmp::Reverse<Option<u32>>, bool) {
         (self.distance, std::cmp::Reverse(self.gigabits), self.link != Link::InfiniBand)
     }
 }
 
-/// Which ports are used, and why the others are not.
+/// The result of rail selection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rails {
-    /// Closest first, then fastest, InfiniBand before Ethernet, first ports before
-    /// second ones, then by name; of those alike in the first three the one of
-    /// our [local rank](VerbsConfig::local_rank) first and those before it last.
-    /// At most as many as the configuration allows.
+    /// At most `max_rails`, ordered by distance, speed, link layer (InfiniBand first), port number and name. Rails that
+    /// tie on the first three are rotated by the [local rank](VerbsConfig::local_rank).
     pub chosen: Vec<Rail>,
-    /// `mlx5_0:1` or the name of a device that the filter asks for, and why not.
+    /// Unused ports (`mlx5_0:1`) and unmatched filter entries, with the reason.
     pub passed_over: Vec<(String, String)>,
-    /// Those passed over that may be used once they are up, closest first.
+    /// Skipped ports that may become usable later, closest first.
     pub later: Vec<Later>,
 }
 
-/// A port that cannot be used yet.
+/// A port that is not usable yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Later {
-    /// The device's name.
     pub device: String,
-    /// The port's number.
     pub port: u8,
-    /// How far it is from what it should be close to.
+    /// The distance from [`VerbsConfig::near`].
     pub distance: Distance,
 }
 
-/// Chooses the rails among `devices`; `near` is the configuration's, as a place.
+/// Selects the rails among `devices`. `near` is the resolved location of [`VerbsConfig::near`].
 pub fn rails(devices: &[Device], near: &Place, config: &VerbsConfig) -> Rails {
     let mut rails = Rails::default();
     for device in devices {
@@ -395,7 +368,7 @@ pub fn rails(devices: &[Device], near: &Place, config: &VerbsConfig) -> Rails {
         }
     }
     rails.later.sort_by_key(|later| (later.distance, later.port, natural(&later.device)));
-    // The second port of an adapter shares the bus with the first.
+    // First ports come first, because an adapter's ports share its PCIe link.
     rails.chosen.sort_by_key(|rail| (rail.class(), rail.port, natural(&rail.device), rail.device.clone()));
     for alike in rails.chosen.chunk_by_mut(|a, b| a.class() == b.class()) {
         alike.rotate_left(config.local_rank as usize % alike.len());
@@ -407,37 +380,37 @@ pub fn rails(devices: &[Device], near: &Place, config: &VerbsConfig) -> Rails {
     for name in &config.devices {
         let alone = VerbsConfig { devices: vec![name.clone()], ..VerbsConfig::default() };
         if !devices.iter().any(|device| device.ports.iter().any(|port| alone.lets(&device.name, port.number))) {
-            rails.passed_over.push((name.clone(), "there is no such device or port".into()));
+            rails.passed_over.push((name.clone(), "no such device or port".into()));
         }
     }
     rails
 }
 
-/// May a port of the device be used, if it is up? That does not change.
+/// Checks the conditions for using a port that cannot change at run time.
 fn serves(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), String> {
     if !config.lets(&device.name, port) {
-        return Err("not among the devices asked for".into());
+        return Err("excluded by the device filter".into());
     }
     match device.transport {
         Transport::InfiniBand => {}
-        Transport::Iwarp => return Err("iWARP: only InfiniBand and RoCE are spoken here".into()),
-        Transport::Other(number) => return Err(format!("transport {number}: it lacks InfiniBand's queue pairs")),
+        Transport::Iwarp => return Err("iWARP is not supported, only InfiniBand and RoCE".into()),
+        Transport::Other(number) => return Err(format!("transport {number} has no InfiniBand queue pairs")),
     }
     if config.require_gpu_direct
         && let GpuDirect::Bounce { because } = device.gpu_direct()
     {
-        return Err(format!("it reaches a GPU's memory by a copy through host memory only ({because})"));
+        return Err(format!("GPUDirect RDMA is not available ({because})"));
     }
     Ok(())
 }
 
-/// So that `mlx5_10` comes after `mlx5_9`: the text up to a last number, and it.
+/// A natural sort key (prefix, trailing number), so that `mlx5_10` sorts after `mlx5_9`.
 fn natural(name: &str) -> (String, u64) {
     let text = name.trim_end_matches(|c: char| c.is_ascii_digit());
     (text.to_string(), name[text.len()..].parse().unwrap_or(0))
 }
 
-/// Bytes of an MTU as the library numbers them; 0 for a number unknown here.
+/// Converts an `ibv_mtu` value to bytes; 0 for an unknown value.
 pub fn mtu_bytes(number: u32) -> u32 {
     match number {
         sys::IBV_MTU_256..=sys::IBV_MTU_4096 => 128 << number,
@@ -445,12 +418,12 @@ pub fn mtu_bytes(number: u32) -> u32 {
     }
 }
 
-/// The library's number of an MTU in bytes.
+/// Converts an MTU in bytes to its `ibv_mtu` value.
 pub fn mtu_number(bytes: u32) -> Option<u32> {
     (sys::IBV_MTU_256..=sys::IBV_MTU_4096).find(|number| mtu_bytes(*number) == bytes)
 }
 
-/// Gbit/s of sysfs's `400 Gb/sec (4X NDR)`, rounded down.
+/// Parses a sysfs rate such as `400 Gb/sec (4X NDR)` into Gbit/s, rounded down.
 fn parse_rate(text: &str) -> Option<u32> {
     let (number, rest) = text.trim().split_once(' ')?;
     let whole = number.split('.').next()?;

@@ -1,10 +1,8 @@
-//! The landing zone: where a peer's writes to guarded regions come down.
+//! The staging buffer: a per-peer ring of slots that receives writes to guarded regions.
 //!
-//! A guard decides write by write, and a device cannot ask it. So the peer gets
-//! no key to the region; it writes into slots of its own zone, in order, and
-//! tells of each with a SEND. The owner checks, copies, and returns the slot.
-//! A slot's life: free (the writer counts it) → filled by an RDMA WRITE → told
-//! → checked and copied → due → returned with the next credits.
+//! A write guard authorizes each write individually, which a NIC cannot do, so the peer never gets an rkey for a
+//! guarded region. Instead it fills the next free slot with an RDMA WRITE and describes it with a SEND. The region's
+//! owner validates the write, copies the data to the region, and returns the slot with its next credit message.
 
 use std::sync::Arc;
 
@@ -14,27 +12,26 @@ use super::receiver::Bound;
 use super::wire::Target;
 use crate::{Memory, Result};
 
-/// Bytes of a slot.
+/// Size of a slot in bytes.
 pub const SLOT: u32 = 256 << 10;
 
-/// Slots of a zone.
+/// Slots per staging buffer.
 pub const SLOTS: u16 = 8;
 
-/// So many consumed slots are worth a message.
+/// This many consumed slots trigger a credit message.
 pub const SLOTS_DUE: u16 = 2;
 
-/// The receiving side of a zone.
+/// The owner's side of a staging buffer.
 pub struct Landing {
     pub memory: Arc<Memory>,
     pub mr: Arc<Mr>,
-    /// The peer's key, where the device has windows.
+    /// Restricts access to this peer, if the device supports memory windows.
     pub window: Option<Window>,
     pub bound: Bound,
     next: u16,
 }
 
 impl Landing {
-    /// A zone for one peer.
     pub fn new(pd: &Arc<Pd>, windows: bool) -> Result<Self> {
         let memory = Memory::new(SLOT as usize * SLOTS as usize)?;
         let mr = Arc::new(Mr::register(pd, &memory, writable(windows))?);
@@ -43,13 +40,13 @@ impl Landing {
         Ok(Self { memory, mr, window, bound, next: 0 })
     }
 
-    /// As the writer has to know it.
+    /// The address and rkey to send to the writer.
     pub fn target(&self) -> Target {
         let rkey = self.window.as_ref().map_or(self.mr.rkey(), Window::rkey);
         Target::Landing { address: self.mr.address(), rkey, slot: SLOT, slots: SLOTS }
     }
 
-    /// First byte of the slot that is filled next.
+    /// Consumes the next slot and returns its offset.
     pub fn take(&mut self) -> usize {
         let at = usize::from(self.next) * SLOT as usize;
         self.next = (self.next + 1) % SLOTS;
@@ -57,13 +54,12 @@ impl Landing {
     }
 }
 
-/// The access with which memory that peers may write is registered: by windows
-/// bound to one queue pair each, or by its own key.
+/// The access flags for memory that peers write: through per-queue-pair memory windows, or with the region's own rkey.
 pub fn writable(windows: bool) -> MrAccess {
     if windows { MrAccess::Windows } else { MrAccess::RemoteWrite }
 }
 
-/// The writing side of a zone.
+/// The writer's view of the peer's staging buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Zone {
     pub address: u64,
@@ -75,12 +71,12 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// All of whose slots are free.
+    /// All slots start out free.
     pub fn new(address: u64, rkey: u32, slot: u32, slots: u16) -> Self {
         Self { address, rkey, slot, slots, next: 0, free: slots }
     }
 
-    /// Takes the next slot; its address.
+    /// Claims the next slot and returns its address, or `None` if no slot is free.
     pub fn take(&mut self) -> Option<u64> {
         self.free = self.free.checked_sub(1)?;
         let address = self.address + u64::from(self.next) * u64::from(self.slot);
@@ -88,9 +84,13 @@ impl Zone {
         Some(address)
     }
 
-    /// The owner has returned slots.
+    /// Frees slots that the owner has returned.
     pub fn give_back(&mut self, slots: u16) -> std::result::Result<(), &'static str> {
-        self.free = self.free.checked_add(slots).filter(|free| *free <= self.slots).ok_or("slots that were not out")?;
+        self.free = self
+            .free
+            .checked_add(slots)
+            .filter(|free| *free <= self.slots)
+            .ok_or("more staging slots returned than were in use")?;
         Ok(())
     }
 }

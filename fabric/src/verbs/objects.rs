@@ -1,8 +1,8 @@
-//! The objects of a device that a connection uses, freed in the right order:
-//! completion channels and queues, the shared receive queue, queue pairs,
-//! memory windows. Safe to use as far as memory goes: the device reaches only
-//! what is registered, a registration keeps its memory, and an object keeps
-//! what it was made from.
+//! RAII wrappers for completion channels, completion queues, the shared receive queue (SRQ), queue pairs and memory
+//! windows.
+//!
+//! They are memory-safe because the NIC accesses only registered memory, a memory region keeps its memory alive, and
+//! each object keeps its parents alive, which also orders their destruction.
 #![allow(unsafe_code)]
 
 use std::mem::MaybeUninit;
@@ -18,48 +18,47 @@ use super::sys::*;
 use super::wire::Endpoint;
 use crate::{Error, Result};
 
-/// The error that a call left in `errno`.
+/// Builds an error from `errno`.
 fn last(what: &'static str) -> Error {
     Error::os(what, std::io::Error::last_os_error())
 }
 
-/// A completion channel: a file that becomes readable when an armed completion
-/// queue gets something.
+/// A completion channel: a file descriptor that becomes readable when an armed completion queue gets a completion.
 pub struct Channel {
     raw: *mut ibv_comp_channel,
     context: Arc<Context>,
 }
 
-// SAFETY: libibverbs locks what threads could share; only the owner uses it.
+// SAFETY: libibverbs locks its shared state internally, and only the transport's thread uses the channel.
 unsafe impl Send for Channel {}
-// SAFETY: as above.
+// SAFETY: as for `Send`.
 unsafe impl Sync for Channel {}
 
 impl Channel {
-    /// A channel that never blocks its reader.
+    /// Creates a non-blocking channel.
     pub fn new(context: &Arc<Context>) -> Result<Self> {
         // SAFETY: the context is open.
         let raw = unsafe { (context.lib().ibv_create_comp_channel)(context.raw()) };
         if raw.is_null() {
-            return Err(last("making a completion channel"));
+            return Err(last("creating a completion channel"));
         }
         let channel = Self { raw, context: Arc::clone(context) };
         let flags = rustix::fs::OFlags::NONBLOCK;
-        rustix::fs::fcntl_setfl(channel.fd(), flags).map_err(|e| Error::os("making a completion channel", e))?;
+        rustix::fs::fcntl_setfl(channel.fd(), flags).map_err(|e| Error::os("creating a completion channel", e))?;
         Ok(channel)
     }
 
-    /// Readable while there are events.
+    /// Readable while events are pending.
     pub fn fd(&self) -> BorrowedFd<'_> {
-        // SAFETY: the channel's file is open while the channel is.
+        // SAFETY: the descriptor stays open as long as the channel.
         unsafe { BorrowedFd::borrow_raw((*self.raw).fd) }
     }
 
-    /// Takes all events there are.
+    /// Reads and acknowledges all pending events.
     pub fn drain(&self) {
         let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
-        // SAFETY: the channel is open and not blocking; an event's queue is
-        // alive, for its destruction takes back the events of it.
+        // SAFETY: the channel is open and non-blocking. An event's completion queue is alive, because destroying a
+        // queue removes its pending events.
         unsafe {
             while (self.context.lib().ibv_get_cq_event)(self.raw, &mut cq, &mut context) == 0 {
                 (self.context.lib().ibv_ack_cq_events)(cq, 1);
@@ -70,7 +69,7 @@ impl Channel {
 
 impl Drop for Channel {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; queues that use it keep it alive.
+        // SAFETY: created by `new`. Completion queues keep the channel alive, so none is left.
         unsafe { (self.context.lib().ibv_destroy_comp_channel)(self.raw) };
     }
 }
@@ -87,27 +86,26 @@ unsafe impl Send for Cq {}
 unsafe impl Sync for Cq {}
 
 impl Cq {
-    /// A queue of at least `entries`.
+    /// Creates a queue with at least `entries` entries.
     pub fn new(channel: &Arc<Channel>, entries: u32) -> Result<Self> {
         let context = &channel.context;
-        let entries = i32::try_from(entries).map_err(|e| Error::os("making a completion queue", e))?;
+        let entries = i32::try_from(entries).map_err(|e| Error::os("creating a completion queue", e))?;
         // SAFETY: context and channel are open.
         let raw = unsafe { (context.lib().ibv_create_cq)(context.raw(), entries, ptr::null_mut(), channel.raw, 0) };
         if raw.is_null() {
-            return Err(last("making a completion queue"));
+            return Err(last("creating a completion queue"));
         }
         Ok(Self { raw, channel: Arc::clone(channel) })
     }
 
-    /// Takes completions in place of what is in `into`, without blocking.
+    /// Replaces the contents of `into` with the available completions, without blocking.
     #[inline]
     pub fn poll<const N: usize>(&self, into: &mut ArrayVec<ibv_wc, N>) -> Result<()> {
         into.clear();
         let room = N.min(i32::MAX as usize) as i32;
-        // SAFETY: the queue is alive and the room is there.
+        // SAFETY: the queue is alive, and `into` has space for `capacity` entries.
         let got = unsafe { poll_cq(self.raw, room, into.as_mut_ptr()) };
-        // SAFETY: the device has filled as many as it says, of so much room; an
-        // error is below 0.
+        // SAFETY: `poll_cq` initialized `got` entries, at most `capacity`. A negative error code is clamped to 0.
         unsafe { into.set_len(got.clamp(0, room) as usize) };
         if got < 0 {
             return Err(Error::os("polling a completion queue", format!("error {got}")));
@@ -115,7 +113,7 @@ impl Cq {
         Ok(())
     }
 
-    /// The next completion makes the channel readable.
+    /// Requests an event on the channel for the next completion.
     pub fn arm(&self) -> Result<()> {
         // SAFETY: the queue is alive.
         check("arming a completion queue", unsafe { req_notify_cq(self.raw, false) })
@@ -124,22 +122,19 @@ impl Cq {
 
 impl Drop for Cq {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; what uses it keeps it alive; every event was
-        // acknowledged where it was taken.
+        // SAFETY: created by `new`. Queue pairs keep it alive, so none is left, and `Channel::drain` has acknowledged
+        // every event that it read.
         unsafe { (self.channel.context.lib().ibv_destroy_cq)(self.raw) };
     }
 }
 
-/// A receive to post: where a message may land.
+/// A receive work request.
 #[derive(Clone, Copy)]
 pub struct Receive {
-    /// Comes back with its completion.
+    /// The `wr_id`, returned in the completion.
     pub id: u64,
-    /// Address of the first byte.
     pub address: u64,
-    /// Bytes.
     pub len: u32,
-    /// Registration of the memory.
     pub lkey: u32,
 }
 
@@ -154,32 +149,31 @@ unsafe impl Send for Srq {}
 // SAFETY: as for `Channel`.
 unsafe impl Sync for Srq {}
 
-/// Most receives or requests posted with one call.
+/// Maximum work requests chained in one post call (one doorbell).
 pub const CHAIN: usize = 32;
 
 impl Srq {
-    /// A queue for `depth` receives of one run of memory each.
+    /// Creates an SRQ for `depth` receives with one scatter/gather entry each.
     pub fn new(pd: &Arc<Pd>, depth: u32) -> Result<Self> {
         let attr = ibv_srq_attr { max_wr: depth, max_sge: 1, srq_limit: 0 };
         let mut init = ibv_srq_init_attr { srq_context: ptr::null_mut(), attr };
-        // SAFETY: the protection domain is alive; `init` is read and written
-        // during the call only.
+        // SAFETY: the protection domain is alive, and `init` is accessed only during the call.
         let raw = unsafe { (pd.context().lib().ibv_create_srq)(pd.raw(), &mut init) };
         if raw.is_null() {
-            return Err(last("making a shared receive queue"));
+            return Err(last("creating a shared receive queue"));
         }
         Ok(Self { raw, pd: Arc::clone(pd) })
     }
 
-    /// Posts receives. Their memory has to stay registered while the queue is.
+    /// Posts receives. Their memory must stay registered as long as the SRQ exists.
     pub fn post(&self, receives: &[Receive]) -> Result<()> {
         for receives in receives.chunks(CHAIN) {
             let mut runs = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
             let mut requests = [const { MaybeUninit::<ibv_recv_wr>::uninit() }; CHAIN];
             let (run, first) = (runs.as_mut_ptr().cast::<ibv_sge>(), requests.as_mut_ptr().cast::<ibv_recv_wr>());
             for (i, receive) in receives.iter().enumerate() {
-                // SAFETY: `i` is below CHAIN, the length of both arrays, and
-                // neither is reached in another way until the call is over.
+                // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
+                // until the post returns.
                 unsafe {
                     run.add(i).write(ibv_sge { addr: receive.address, length: receive.len, lkey: receive.lkey });
                     let next = if i + 1 < receives.len() { first.add(i + 1) } else { ptr::null_mut() };
@@ -187,8 +181,8 @@ impl Srq {
                 }
             }
             let mut bad = ptr::null_mut();
-            // SAFETY: the queue is alive, the chain is on this stack; the
-            // device checks each run against its registration.
+            // SAFETY: the SRQ is alive and the chain outlives the call. The NIC checks each scatter/gather entry
+            // against its memory region.
             check("posting receives", unsafe { post_srq_recv(self.raw, first, &mut bad) })?;
         }
         Ok(())
@@ -197,13 +191,13 @@ impl Srq {
 
 impl Drop for Srq {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; queue pairs that use it keep it alive.
+        // SAFETY: created by `new`. Queue pairs keep the SRQ alive, so none is left.
         unsafe { (self.pd.context().lib().ibv_destroy_srq)(self.raw) };
     }
 }
 
-/// A memory window of type 2: a key to a part of a registration that only the
-/// queue pair it was bound on accepts. Gone when dropped.
+/// A type 2 memory window: an rkey for a memory region that works only on the queue pair it was bound on. Dropping the
+/// window revokes the rkey.
 pub struct Window {
     raw: *mut ibv_mw,
     mr: Arc<Mr>,
@@ -216,26 +210,26 @@ unsafe impl Send for Window {}
 unsafe impl Sync for Window {}
 
 impl Window {
-    /// A window that is to be bound to the whole of `mr`.
+    /// Allocates a window, to be bound to all of `mr`.
     pub fn new(mr: &Arc<Mr>) -> Result<Self> {
         // SAFETY: the protection domain is alive.
         let raw = unsafe { alloc_mw(mr.pd().raw(), IBV_MW_TYPE_2) };
         if raw.is_null() {
-            return Err(last("making a memory window"));
+            return Err(last("allocating a memory window"));
         }
-        // SAFETY: alive.
+        // SAFETY: `raw` is a live window.
         let unbound = unsafe { (*raw).rkey };
-        // The low eight bits are the user's; what they were before is void.
+        // The application chooses the low 8 bits of the rkey; incrementing them invalidates the previous value.
         let rkey = (unbound & !0xff) | (unbound.wrapping_add(1) & 0xff);
         Ok(Self { raw, mr: Arc::clone(mr), rkey })
     }
 
-    /// The key that it has once it is bound.
+    /// The rkey that is valid once the window is bound.
     pub fn rkey(&self) -> u32 {
         self.rkey
     }
 
-    /// What a request binds.
+    /// The parameters of the bind work request.
     pub(super) fn bind(&self) -> ibv_wr_bind_mw {
         let bind_info = ibv_mw_bind_info {
             mr: self.mr.raw(),
@@ -249,41 +243,40 @@ impl Window {
 
 impl Drop for Window {
     fn drop(&mut self) {
-        // SAFETY: made by `new`. A bind of it that is still queued fails.
+        // SAFETY: allocated by `new`. A bind that is still queued fails with an error completion.
         unsafe { dealloc_mw(self.raw) };
     }
 }
 
-/// How packets find the peer.
+/// The local path attributes of a queue pair.
 #[derive(Clone, Copy, Debug)]
 pub struct Path {
-    /// Our port.
     pub port: u8,
-    /// Index of our GID.
+    /// Index of the source GID.
     pub gid_index: u8,
-    /// Bytes of a packet's payload.
+    /// Path MTU in bytes.
     pub mtu: u32,
-    /// Packets carry GIDs.
+    /// Packets carry a global routing header (GRH).
     pub global: bool,
     /// The IP header's traffic class (DSCP and ECN bits).
     pub traffic_class: u8,
     /// InfiniBand service level.
     pub service_level: u8,
-    /// How often a packet is sent again.
+    /// Retransmissions before the connection fails.
     pub retries: u8,
-    /// The wait before, 4.096 µs × 2^timeout.
+    /// The ACK timeout is 4.096 µs × 2^timeout.
     pub timeout: u8,
 }
 
-/// A reliable connection's queue pair.
+/// A reliable connected (RC) queue pair.
 pub struct Qp {
     raw: *mut ibv_qp,
     pd: Arc<Pd>,
     _srq: Arc<Srq>,
     _cqs: [Arc<Cq>; 2],
-    /// Bytes that a request may carry itself.
+    /// Maximum inline payload in bytes.
     pub inline: u32,
-    /// Requests that the send queue holds.
+    /// Send queue depth.
     pub depth: u32,
 }
 
@@ -292,11 +285,11 @@ unsafe impl Send for Qp {}
 // SAFETY: as for `Channel`.
 unsafe impl Sync for Qp {}
 
-/// Inline bytes asked for, until one is granted.
+/// Values of `max_inline_data` to try, in order, until the device accepts one.
 const INLINE: [u32; 5] = [512, 220, 128, 64, 0];
 
 impl Qp {
-    /// A queue pair whose send queue holds `depth` requests.
+    /// Creates a queue pair with a send queue of `depth` work requests.
     pub fn new(pd: &Arc<Pd>, srq: &Arc<Srq>, send_cq: &Arc<Cq>, recv_cq: &Arc<Cq>, depth: u32) -> Result<Self> {
         for inline in INLINE {
             let cap = ibv_qp_cap {
@@ -315,8 +308,8 @@ impl Qp {
                 qp_type: IBV_QPT_RC,
                 sq_sig_all: 0,
             };
-            // SAFETY: all parts are alive; `init` is read and written during
-            // the call only.
+            // SAFETY: the protection domain, completion queues and SRQ are alive, and `init` is accessed only during
+            // the call.
             let raw = unsafe { (pd.context().lib().ibv_create_qp)(pd.raw(), &mut init) };
             if !raw.is_null() {
                 let cqs = [Arc::clone(send_cq), Arc::clone(recv_cq)];
@@ -324,21 +317,20 @@ impl Qp {
                 return Ok(Self { raw, pd: Arc::clone(pd), _srq: Arc::clone(srq), _cqs: cqs, inline, depth });
             }
         }
-        Err(last("making a queue pair"))
+        Err(last("creating a queue pair"))
     }
 
-    /// Its number.
     pub fn number(&self) -> u32 {
-        // SAFETY: alive.
+        // SAFETY: the queue pair is alive.
         unsafe { (*self.raw).qp_num }
     }
 
     fn modify(&self, what: &'static str, mut attr: ibv_qp_attr, mask: i32) -> Result<()> {
-        // SAFETY: alive; `attr` is read during the call only.
+        // SAFETY: the queue pair is alive, and `attr` is read only during the call.
         check(what, unsafe { (self.pd.context().lib().ibv_modify_qp)(self.raw, &mut attr, mask) })
     }
 
-    /// RESET → INIT.
+    /// Transitions RESET → INIT.
     pub fn initialise(&self, port: u8, pkey_index: u16) -> Result<()> {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_INIT,
@@ -348,10 +340,10 @@ impl Qp {
             ..Default::default()
         };
         let mask = IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS;
-        self.modify("preparing a queue pair", attr, mask)
+        self.modify("moving a queue pair to INIT", attr, mask)
     }
 
-    /// INIT → ready to receive from `peer` → ready to send, with `first_psn`.
+    /// Connects to `peer`: transitions INIT → RTR → RTS, sending from `first_psn`.
     pub fn join(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
         let grh = ibv_global_route {
             dgid: ibv_gid { raw: peer.gid },
@@ -372,11 +364,11 @@ impl Qp {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTR,
             ah_attr,
-            path_mtu: mtu_number(path.mtu.min(peer.mtu.into())).ok_or_else(|| Error::Protocol("no such MTU".into()))?,
+            path_mtu: mtu_number(path.mtu.min(peer.mtu.into())).ok_or_else(|| Error::Protocol("invalid MTU".into()))?,
             dest_qp_num: peer.queue_pair,
             rq_psn: peer.first_psn,
             max_dest_rd_atomic: 0,
-            // 0.64 ms; credits see to it that it is never needed.
+            // 0.64 ms. Credits prevent RNR NAKs, so this is only a fallback.
             min_rnr_timer: 12,
             ..Default::default()
         };
@@ -387,15 +379,14 @@ impl Qp {
             | IBV_QP_RQ_PSN
             | IBV_QP_MAX_DEST_RD_ATOMIC
             | IBV_QP_MIN_RNR_TIMER;
-        self.modify("readying a queue pair to receive", attr, mask)?;
+        self.modify("moving a queue pair to RTR", attr, mask)?;
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTS,
             sq_psn: first_psn,
             timeout: path.timeout,
             retry_cnt: path.retries,
-            // Without end: a third peer that overdraws its credits at the
-            // receiver must not break this connection. Whether the receiver
-            // lives is for the control channel and for gossip to say.
+            // 7 retries forever: another peer that exceeds its credits can drain the receiver's SRQ, which must not
+            // break this connection. The control channel and gossip detect a dead receiver.
             rnr_retry: 7,
             max_rd_atomic: 0,
             ..Default::default()
@@ -406,28 +397,27 @@ impl Qp {
             | IBV_QP_RETRY_CNT
             | IBV_QP_RNR_RETRY
             | IBV_QP_MAX_QP_RD_ATOMIC;
-        self.modify("readying a queue pair to send", attr, mask)
+        self.modify("moving a queue pair to RTS", attr, mask)
     }
 
-    /// Whatever is queued fails from now on.
+    /// Moves the queue pair to the error state, which flushes all outstanding work requests.
     pub fn fail(&self) -> Result<()> {
         let attr = ibv_qp_attr { qp_state: IBV_QPS_ERR, ..Default::default() };
-        self.modify("ending a queue pair", attr, IBV_QP_STATE)
+        self.modify("moving a queue pair to the error state", attr, IBV_QP_STATE)
     }
 
-    /// Is it in the error state?
     pub fn has_ended(&self) -> bool {
         let mut attr = ibv_qp_attr::default();
         let mut init = MaybeUninit::<ibv_qp_init_attr>::uninit();
         let query = self.pd.context().lib().ibv_query_qp;
-        // SAFETY: alive; both are written during the call only, and the second is
-        // not read.
+        // SAFETY: the queue pair is alive. `attr` and `init` are written only during the call, and `init` is never
+        // read.
         let told = unsafe { query(self.raw, &mut attr, IBV_QP_STATE, init.as_mut_ptr()) };
         told == 0 && attr.qp_state == IBV_QPS_ERR
     }
 
-    /// Posts up to [`CHAIN`] requests with one call. The caller has made sure
-    /// that the queue has room, and ranges are inside their registrations.
+    /// Posts up to [`CHAIN`] work requests in one call. The caller ensures that the send queue has space and that all
+    /// ranges are inside their memory regions.
     pub fn post(&self, requests: &[Request<'_>]) -> Result<()> {
         debug_assert!(requests.len() <= CHAIN);
         if requests.is_empty() {
@@ -437,8 +427,8 @@ impl Qp {
         let mut chain = [const { MaybeUninit::<ibv_send_wr>::uninit() }; CHAIN];
         let (run, first) = (runs.as_mut_ptr().cast::<ibv_sge>(), chain.as_mut_ptr().cast::<ibv_send_wr>());
         for (i, request) in requests.iter().take(CHAIN).enumerate() {
-            // SAFETY: `i` is below CHAIN, the length of both arrays, and
-            // neither is reached in another way until the call is over.
+            // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
+            // until the post returns.
             unsafe {
                 let next = if i + 1 < requests.len().min(CHAIN) { first.add(i + 1) } else { ptr::null_mut() };
                 request.lay_out(run.add(i), first.add(i), next);
@@ -447,12 +437,12 @@ impl Qp {
         self.post_chain(first)
     }
 
-    /// As [`post`](Self::post), one.
+    /// Like [`post`](Self::post), for a single work request.
     #[inline(always)]
     pub fn post_one(&self, request: &Request<'_>) -> Result<()> {
         let mut run = MaybeUninit::<ibv_sge>::uninit();
         let mut first = MaybeUninit::<ibv_send_wr>::uninit();
-        // SAFETY: neither is reached in another way until the call is over.
+        // SAFETY: both locals are writable, and are accessed only through these pointers until the post returns.
         unsafe { request.lay_out(run.as_mut_ptr(), first.as_mut_ptr(), ptr::null_mut()) };
         self.post_chain(first.as_mut_ptr())
     }
@@ -460,62 +450,56 @@ impl Qp {
     #[inline(always)]
     fn post_chain(&self, first: *mut ibv_send_wr) -> Result<()> {
         let mut bad = ptr::null_mut();
-        // SAFETY: alive; the chain and inline bytes are there for the call; all
-        // else the device reads through its registrations, which check it.
+        // SAFETY: the queue pair is alive, and the chain and inline data outlive the call. The NIC checks all other
+        // accesses against their memory regions.
         check("posting to a queue pair", unsafe { post_send(self.raw, first, &mut bad) })
     }
 }
 
 impl Drop for Qp {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; nothing refers to it.
+        // SAFETY: created by `new`, and nothing refers to it any more.
         unsafe { (self.pd.context().lib().ibv_destroy_qp)(self.raw) };
     }
 }
 
-/// What the library calls a completion's status.
+/// The libibverbs description of a completion status.
 pub fn status_text(context: &Context, status: u32) -> String {
-    // SAFETY: returns a static string for every number.
+    // SAFETY: the function accepts any value and returns a static string.
     let text = unsafe { (context.lib().ibv_wc_status_str)(status) };
     if text.is_null() {
         return format!("status {status}");
     }
-    // SAFETY: a static C string.
+    // SAFETY: `text` is a non-null, static C string.
     unsafe { std::ffi::CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }
 
-/// What happened to a device, a port or a queue pair outside its queues.
+/// An asynchronous event of a device, port or queue pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incident {
-    /// A queue pair can go on no more; with its number and whether the peer
-    /// reached for what it may not.
+    /// A queue pair entered the error state.
     QueuePair {
-        /// Its number.
         number: u32,
-        /// The peer's fault.
+        /// Caused by an invalid request or access violation from the peer.
         by_peer: bool,
     },
-    /// The port is down.
     PortDown(u8),
-    /// The port is up.
     PortUp(u8),
-    /// The port's LID, GIDs or P_Keys may be others.
+    /// The port's LID, GIDs or P_Keys may have changed.
     PortChanged(u8),
-    /// The device or a shared queue is broken.
+    /// A fatal error of the device, a completion queue or the SRQ.
     Device,
 }
 
-/// Takes the incidents of a device that there are. Its asynchronous file is set
-/// not to block.
+/// Passes all pending async events to `handle`. Call [`nonblocking_async_fd`] first, or this blocks.
 pub fn incidents(context: &Context, mut tell: impl FnMut(Incident)) {
     let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
-    // SAFETY: the context is open, its file does not block; a queue pair's
-    // pointer is read before the event is acknowledged, until when the queue
-    // pair's destruction waits.
+    // SAFETY: the context is open and its async descriptor is non-blocking. An event's queue pair pointer is read
+    // before the event is acknowledged, and `ibv_destroy_qp` waits for that acknowledgment.
     unsafe {
         while (context.lib().ibv_get_async_event)(context.raw(), &mut event) == 0 {
             let incident = match event.event_type {
-                // The second is all that is said of an idle queue pair that ended.
+                // `LAST_WQE_REACHED` is the only event raised when an idle queue pair enters the error state.
                 IBV_EVENT_QP_FATAL | IBV_EVENT_QP_LAST_WQE_REACHED => {
                     Some(Incident::QueuePair { number: (*event.element.qp).qp_num, by_peer: false })
                 }
@@ -524,7 +508,7 @@ pub fn incidents(context: &Context, mut tell: impl FnMut(Incident)) {
                 }
                 IBV_EVENT_PORT_ERR => Some(Incident::PortDown(event.element.port_num as u8)),
                 IBV_EVENT_PORT_ACTIVE => Some(Incident::PortUp(event.element.port_num as u8)),
-                // With another subnet manager, or one that has forgotten us, all may change.
+                // A new or restarted subnet manager may change any port attribute.
                 IBV_EVENT_LID_CHANGE
                 | IBV_EVENT_GID_CHANGE
                 | IBV_EVENT_PKEY_CHANGE
@@ -541,11 +525,11 @@ pub fn incidents(context: &Context, mut tell: impl FnMut(Incident)) {
     }
 }
 
-/// Makes the device's asynchronous file one that does not block.
+/// Makes the device's async event descriptor non-blocking and returns it.
 pub fn unblock_incidents(context: &Context) -> Result<BorrowedFd<'_>> {
-    // SAFETY: the file is open while the context is.
+    // SAFETY: the descriptor stays open as long as the context.
     let fd = unsafe { BorrowedFd::borrow_raw((*context.raw()).async_fd as RawFd) };
     let flags = rustix::fs::OFlags::NONBLOCK;
-    rustix::fs::fcntl_setfl(fd, flags).map_err(|e| Error::os("watching a device", e))?;
+    rustix::fs::fcntl_setfl(fd, flags).map_err(|e| Error::os("making the async event descriptor non-blocking", e))?;
     Ok(fd)
 }

@@ -1,9 +1,7 @@
-//! A connection's send queue: how many requests are under way, and what each of
-//! them holds until it completes.
+//! A connection's send queue: tracks in-flight work requests and the resources that each holds until it completes.
 //!
-//! Not every request is signalled; a completion speaks for all before it. The
-//! queue never holds more than its depth, and every completion has room in the
-//! queue's own completion queue, even when all fail at once.
+//! Signaling is selective: a completion also covers all earlier work requests. The send queue never exceeds its depth,
+//! and its private completion queue is large enough even if every work request fails at once.
 
 use std::sync::Arc;
 
@@ -15,69 +13,66 @@ use super::sys::{IBV_WC_SUCCESS, IBV_WC_WR_FLUSH_ERR, ibv_wc};
 use super::wire::Endpoint;
 use crate::Result;
 
-/// At most so many requests follow each other without a completion.
+/// At least one in this many work requests is signaled.
 const SIGNAL_EVERY: u32 = 16;
 
-/// Completions taken with one call.
+/// Completions read per `ibv_poll_cq` call.
 const TAKE: usize = 16;
 
-/// What a request holds until it is done.
+/// The resources that a work request holds until it completes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Holds {
-    /// A write of the caller's ends with it: its source is free afterwards.
+    /// The last work request of a caller's write, whose source is free after the completion.
     pub write: bool,
     /// A slot of the send ring.
     pub slot: bool,
-    /// A window: the peer is told of this region once it is bound.
+    /// A window bind for this region, which is announced to the peer after the completion.
     pub window: Option<u32>,
 }
 
-/// A request that failed: the device's status.
+/// The completion status of a failed work request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failed(pub u32);
 
-/// A queue pair's sending half.
+/// A queue pair with its send completion queue.
 pub struct SendQueue {
     qp: Qp,
     cq: Arc<Cq>,
-    /// By the request's number, modulo its length, a power of two that is not below
-    /// the depth.
+    /// Indexed by `wr_id` modulo the length, which is a power of two and at least the queue depth.
     held: Box<[Holds]>,
     posted: u64,
     done: u64,
-    /// Requests since the last signalled one.
+    /// Work requests since the last signaled one.
     quiet: u32,
     failed: Option<Failed>,
-    /// It was we who ended it.
+    /// This side moved the queue pair to the error state.
     ended: bool,
 }
 
-/// Several requests that are posted with one call.
+/// Work requests that are posted in one call.
 pub struct Batch<'a> {
     requests: ArrayVec<Request<'a>, CHAIN>,
     holds: ArrayVec<Holds, CHAIN>,
 }
 
 impl<'a> Batch<'a> {
-    /// Without requests.
     pub fn new() -> Self {
         Self { requests: ArrayVec::new(), holds: ArrayVec::new() }
     }
 
-    /// Adds a request, of [`CHAIN`] at most.
+    /// A batch holds at most [`CHAIN`] work requests.
     pub fn push(&mut self, work: Work<'a>, source: Source<'a>, holds: Holds) {
         self.requests.push(Request { id: 0, work, source, signalled: false });
         self.holds.push(holds);
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.requests.len()
     }
 }
 
 impl SendQueue {
-    /// A queue of `depth` requests on a new queue pair.
+    /// Creates a queue pair with a send queue of `depth` work requests.
     pub fn new(
         pd: &Arc<super::device::Pd>,
         channel: &Arc<Channel>,
@@ -85,7 +80,7 @@ impl SendQueue {
         recv_cq: &Arc<Cq>,
         depth: u32,
     ) -> Result<Self> {
-        // One more: a queue that is exactly full has been taken for overrun.
+        // One spare entry: an exactly full completion queue has been seen to be reported as overrun.
         let cq = Arc::new(Cq::new(channel, depth + 1)?);
         let qp = Qp::new(pd, srq, &cq, recv_cq, depth)?;
         let held = vec![Holds::default(); (qp.depth as usize).next_power_of_two()].into();
@@ -97,52 +92,52 @@ impl SendQueue {
         self.qp.number()
     }
 
-    /// Bytes that a request may carry itself.
+    /// Maximum inline payload in bytes.
     pub fn inline(&self) -> usize {
         self.qp.inline as usize
     }
 
-    /// Prepares the queue pair for `port`.
+    /// Moves the queue pair to INIT on `port`.
     pub fn initialise(&self, port: u8, pkey_index: u16) -> Result<()> {
         self.qp.initialise(port, pkey_index)
     }
 
-    /// Connects it.
+    /// Moves the queue pair to RTS, connected to `peer`.
     pub fn join(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
         self.qp.join(path, peer, first_psn)
     }
 
-    /// Ends it: what is queued fails.
+    /// Moves the queue pair to the error state, which flushes all outstanding work requests.
     pub fn fail(&mut self) -> Result<()> {
         self.ended = true;
         self.qp.fail()
     }
 
-    /// Has the device ended it for what the peer asked of it? Nothing of ours has
-    /// failed, as far as [`reap`](Self::reap) has seen, and we have not ended it.
+    /// Returns true if the queue pair is in the error state although [`reap`](Self::reap) saw no failure and `fail` was
+    /// not called, which points to an invalid request from the peer.
     pub fn was_ended_by_peer(&self) -> bool {
         self.failed.is_none() && !self.ended && self.qp.has_ended()
     }
 
-    /// Requests that may be posted now.
+    /// The number of work requests that may be posted now.
     #[inline]
     pub fn room(&self) -> usize {
         self.qp.depth as usize - (self.posted - self.done) as usize
     }
 
-    /// Was a request found to have failed?
+    /// Returns true if `reap` has seen a failed work request.
     #[inline]
     pub fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Is a request under way?
+    /// Returns true if any work request is in flight.
     #[inline]
     pub fn busy(&self) -> bool {
         self.posted > self.done
     }
 
-    /// Posts a batch with one call; it fits the [`room`](Self::room).
+    /// Posts a batch in one call. It must fit in [`free_entries`](Self::free_entries).
     pub fn post(&mut self, batch: &mut Batch<'_>) -> Result<()> {
         debug_assert!(batch.len() <= self.room());
         for (request, holds) in batch.requests.iter_mut().zip(&batch.holds) {
@@ -151,8 +146,8 @@ impl SendQueue {
         self.qp.post(&batch.requests)
     }
 
-    /// Posts one request; there is [`room`](Self::room) for it. In line with its
-    /// caller, who knows what it is: nothing is asked of it then.
+    /// Posts one work request; the queue must have a free entry. Always inlined, so that the branches on `work` and
+    /// `source` fold away.
     #[inline(always)]
     pub fn post_one(&mut self, work: Work<'_>, source: Source<'_>, holds: Holds) -> Result<()> {
         debug_assert!(self.room() > 0);
@@ -160,12 +155,11 @@ impl SendQueue {
         self.qp.post_one(&Request { id, work, source, signalled })
     }
 
-    /// The next request holds this: its number, and whether it is signalled.
+    /// Records the resources of the next work request. Returns its `wr_id` and whether to signal it.
     #[inline(always)]
     fn hold(&mut self, holds: Holds) -> (u64, bool) {
         self.quiet += 1;
-        // What somebody waits for is signalled, and every so often another,
-        // so that the queue's slots come back.
+        // Signal work requests whose completion is awaited, and others periodically to free send queue entries.
         let signalled = holds.write || holds.window.is_some() || self.quiet >= SIGNAL_EVERY;
         if signalled {
             self.quiet = 0;
@@ -177,14 +171,14 @@ impl SendQueue {
         (id, signalled)
     }
 
-    /// Where a request's holds are.
+    /// The index in `held` for a `wr_id`.
     #[inline]
     fn place(&self, id: u64) -> usize {
         id as usize & (self.held.len() - 1)
     }
 
-    /// Sees to it that the last request will be known to be done: where it was
-    /// not signalled, an empty write follows that is.
+    /// Ensures that a completion will cover the last work request: if it was unsignaled, posts a signaled zero-length
+    /// write.
     pub fn settle(&mut self) -> Result<()> {
         if self.quiet == 0 || self.room() == 0 {
             return Ok(());
@@ -193,8 +187,8 @@ impl SendQueue {
         self.post_one(Work::Write { address: 0, rkey: 0, immediate: None }, Source::Nothing, Holds::default())
     }
 
-    /// Takes the completions there are and tells what was held and is free now.
-    /// After a failure nothing is told any more, only the first cause.
+    /// Polls completions and passes the resources of each completed work request to `free`. After a failure, every call
+    /// returns that first failure.
     pub fn reap(&mut self, mut free: impl FnMut(Holds)) -> Result<std::result::Result<(), Failed>> {
         if self.posted == self.done {
             return Ok(Ok(()));
@@ -211,8 +205,7 @@ impl SendQueue {
                     self.failed = Some(failed);
                     return Ok(Err(failed));
                 }
-                // The number is ours; a device that made one up would only be
-                // believed as far as what was posted.
+                // Bound `wr_id` by `posted`, in case a faulty device reports an id that was never posted.
                 while self.done <= completion.wr_id && self.done < self.posted {
                     let at = self.place(self.done);
                     free(std::mem::take(&mut self.held[at]));
@@ -225,13 +218,13 @@ impl SendQueue {
         }
     }
 
-    /// The next completion makes the channel readable.
+    /// Requests an event on the channel for the next completion.
     pub fn arm(&self) -> Result<()> {
         self.cq.arm()
     }
 }
 
-/// Was the request only swept away by what ended the queue pair before it?
+/// Returns true if the work request was flushed because the queue pair was already in the error state.
 pub fn is_flush(failed: Failed) -> bool {
     failed.0 == IBV_WC_WR_FLUSH_ERR
 }

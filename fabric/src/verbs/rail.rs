@@ -1,4 +1,4 @@
-//! A rail: one port of one device, with what all connections over it share.
+//! A rail: one port of an RDMA device, with the resources that its connections share.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -19,14 +19,14 @@ use super::wire::Endpoint;
 use crate::regions::{Bytes, Regions};
 use crate::{Access, Error, PeerId, RegionId, Result};
 
-/// Requests of a connection's send queue.
+/// Depth of each connection's send queue.
 const SEND_DEPTH: u32 = 128;
 
-/// Things by numbers that we or our device gave them: no peer can choose them to
-/// collide, so they need no hash that withstands it.
+/// A map keyed by locally assigned numbers. Peers cannot choose the keys, so the hash need not resist collision
+/// attacks.
 pub type ByNumber<T> = HashMap<u32, T, BuildHasherDefault<Spread>>;
 
-/// Spreads numbers over all bits.
+/// A fast multiplicative (Fibonacci) hasher.
 #[derive(Clone, Copy, Default)]
 pub struct Spread(u64);
 
@@ -41,12 +41,11 @@ impl Hasher for Spread {
 
     #[inline]
     fn write_u32(&mut self, number: u32) {
-        // 2^64 over the golden ratio.
+        // 2^64 divided by the golden ratio.
         self.0 = (self.0.rotate_left(5) ^ u64::from(number)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 }
 
-/// A port that is open.
 pub struct Rail {
     pub name: String,
     pub context: Arc<Context>,
@@ -59,31 +58,29 @@ pub struct Rail {
     ports: VerbsConfig,
     max_message: u64,
     path: Path,
-    /// Keys can be bound to one queue pair.
+    /// The device supports type 2B memory windows, which restrict an rkey to one queue pair.
     pub windows: bool,
     regions: Registrations,
-    /// The connections by their queue pairs' numbers; see [`enter`](Self::enter).
+    /// Connections by queue pair number. Insert through [`add_peer`](Self::add_peer), which resets the lookup cache.
     pub peers: ByNumber<PeerId>,
-    /// On whose queue pair something came last: often it is the next one too.
+    /// Caches the latest lookup in `peers`, since consecutive completions often share a queue pair.
     last: Option<(u32, PeerId)>,
-    /// Nothing goes over it until the port is up again.
+    /// The port is down; the rail is unusable until it comes back up.
     pub down: bool,
-    /// The port may have changed: it is looked at before the next connection.
+    /// The port's attributes may have changed, and are queried again before the next connection.
     pub stale: bool,
-    /// Why the port could not be used when it was looked at last.
+    /// The reason that the port was unusable at the last query.
     fault: Option<String>,
-    /// How often the port was found changed. What was told to a peer before is void.
+    /// The number of port changes seen. A change invalidates the endpoints already sent to peers.
     pub changes: u32,
-    /// Why nothing will ever go over it. It may work again for a transport that
-    /// opens it anew.
+    /// The reason that the rail failed permanently. A new transport may be able to use the port again.
     pub dead: Option<String>,
-    /// Completed receives that were taken and are not handled yet.
+    /// Receive completions that were polled but are not handled yet.
     taken: Vec<ibv_wc>,
     pub incarnation: u64,
 }
 
 impl Rail {
-    /// Opens a port.
     pub fn open(lib: &'static Lib, port: device::Rail, config: &Config, incarnation: u64) -> Result<Self> {
         let context = Context::open(lib, &port.device)?;
         let limits = context.attributes()?;
@@ -91,7 +88,7 @@ impl Rail {
         let pd = Pd::new(&context)?;
         let channel = Arc::new(Channel::new(&context)?);
         let (max_srq_wr, max_cqe) = (limits.max_srq_wr.max(0) as usize, limits.max_cqe.max(1) as usize);
-        // Every receive that is out has room for its completion.
+        // The completion queue must have an entry for every posted receive.
         let most = (max_srq_wr.min(max_cqe - 1) / PER_CONNECTION).max(1);
         let connections = config.peers.clamp(1, most);
         let depth = (connections * PER_CONNECTION) as u32;
@@ -115,7 +112,7 @@ impl Rail {
             peers: ByNumber::default(),
             last: None,
             down: false,
-            // Nobody was told of what has changed since the devices were surveyed.
+            // Changes between device discovery and now raised no event on this context.
             stale: true,
             fault: None,
             changes: 0,
@@ -125,8 +122,7 @@ impl Rail {
         })
     }
 
-    /// Can a connection be made over it now? If the port may have changed it is looked
-    /// at again.
+    /// Returns true if a new connection can use this rail. Queries the port again if it may have changed.
     pub fn is_usable(&mut self) -> bool {
         if self.down || self.dead.is_some() {
             return false;
@@ -135,7 +131,7 @@ impl Rail {
             Ok(true) => {}
             Ok(false) => return false,
             Err(error) => {
-                tracing::warn!(rail = self.name, %error, "the port came up and cannot be used");
+                tracing::warn!(rail = self.name, %error, "cannot register memory with an RDMA port that came up");
                 self.dead = Some(error.to_string());
                 return false;
             }
@@ -146,7 +142,7 @@ impl Rail {
         !self.stale
     }
 
-    /// Why no connection can be made over it.
+    /// The reason that [`is_usable`](Self::is_usable) returned false.
     pub fn fault(&self) -> &str {
         match (&self.dead, &self.fault) {
             (Some(dead), _) => dead,
@@ -162,7 +158,7 @@ impl Rail {
         match seen {
             Ok(port) => {
                 if port != self.port {
-                    tracing::info!(rail = self.name, gid = %port.gid, lid = port.lid, "the port has changed");
+                    tracing::info!(rail = self.name, gid = %port.gid, lid = port.lid, "RDMA port attributes changed");
                     self.changes += 1;
                 }
                 self.path = path(&port, &self.ports);
@@ -170,20 +166,20 @@ impl Rail {
             }
             Err(fault) => {
                 if self.fault.as_ref() != Some(&fault) {
-                    tracing::warn!(rail = self.name, "no new connection over this port: {fault}");
+                    tracing::warn!(rail = self.name, "RDMA port cannot take new connections: {fault}");
                 }
                 self.fault = Some(fault);
             }
         }
     }
 
-    /// A queue pair is a connection's.
+    /// Associates a queue pair number with a connection.
     pub fn enter(&mut self, number: u32, peer: PeerId) {
         self.last = None;
         self.peers.insert(number, peer);
     }
 
-    /// Whose the queue pair is on which something has come.
+    /// Returns the connection that owns queue pair `number`.
     #[inline]
     pub fn from(&mut self, number: u32) -> Option<PeerId> {
         match self.last {
@@ -196,36 +192,33 @@ impl Rail {
         }
     }
 
-    /// Makes a region known to the device.
+    /// Registers a region with the device.
     pub fn register(&mut self, region: RegionId, bytes: Bytes, access: &Access) -> Result<()> {
         let access = flags(self.windows, &bytes, access);
         self.regions.add(region, bytes, access)
     }
 
-    /// Makes all regions known to the device of a port that came up later. No connection
-    /// goes over it before that is done.
+    /// Starts registering all existing regions, for a port that came up late. The rail is unusable until that finishes.
     pub fn catch_up(&mut self, regions: &Regions) -> Result<()> {
         let windows = self.windows;
         self.regions.catch_up(regions.iter().map(|(id, bytes, a)| (id, bytes.clone(), flags(windows, bytes, a))))
     }
 
-    /// Are all regions known to the device?
+    /// Returns true if no background registration is running.
     pub fn is_complete(&self) -> bool {
         self.regions.are_complete()
     }
 
-    /// Forgets a region.
     pub fn deregister(&mut self, region: RegionId) {
         self.regions.remove(region);
     }
 
-    /// A region's registration, if there is such a region.
     #[inline]
     pub fn registered(&self, region: RegionId) -> Option<&Arc<Mr>> {
         self.regions.get(region)
     }
 
-    /// The registration of a source range, if there is such a range.
+    /// Returns the memory region of a write's source, after checking the range.
     #[inline]
     pub fn source(&self, region: RegionId, offset: u64, len: u64) -> Result<&Arc<Mr>> {
         let Some(registered) = self.registered(region) else { return Err(Error::UnknownRegion(region)) };
@@ -236,7 +229,7 @@ impl Rail {
         Ok(registered)
     }
 
-    /// A queue pair for a new connection, and our end of it.
+    /// Creates the queue pair of a new connection and posts its receives. Returns the endpoint to send to the peer.
     pub fn sender(&mut self, first_psn: u32) -> Result<(Sender, Endpoint)> {
         let queue = SendQueue::new(&self.pd, &self.channel, &self.srq, &self.recv_cq, SEND_DEPTH)?;
         queue.initialise(self.port.port, self.port.pkey_index)?;
@@ -259,26 +252,25 @@ impl Rail {
     /// Connects a queue pair to the peer's.
     pub fn join(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
         if peer.ethernet != (self.port.link == Link::Ethernet) {
-            return Err(Error::Protocol("the peer's port is of another link layer".into()));
+            return Err(Error::Protocol("link layer mismatch between InfiniBand and Ethernet".into()));
         }
         sender.queue.join(&self.path, peer, first_psn)?;
         sender.grant(peer.credits, peer.buffer);
         Ok(())
     }
 
-    /// Ends a connection's queue pair. What it has received is not lost with it:
-    /// a device takes back its completions, and would keep the receives.
+    /// Destroys a connection's queue pair. Drains the completion queue first: destroying a queue pair discards its
+    /// completions, which would leak their receive buffers.
     pub fn leave(&mut self, mut sender: Sender) {
         let number = sender.queue.number();
         self.peers.remove(&number);
         self.last = None;
-        // Only a device that is broken refuses.
+        // This fails only if the device is broken.
         let _ = sender.queue.fail();
         let _ = self.take_all();
         drop(sender);
         let receives = &mut self.receives;
-        // None of these may be taken for those of a later queue pair that gets
-        // the same number.
+        // Recycle this queue pair's completions now, because a later queue pair may reuse its number.
         self.taken.retain(|completion| {
             let other = completion.qp_num != number;
             if !other {
@@ -286,12 +278,12 @@ impl Rail {
             }
             other
         });
-        // A queue that takes them no more will tell of itself.
+        // A broken SRQ is reported by an async event.
         let _ = self.receives.leave();
     }
 
-    /// Takes completed receives off the device, to be handed out by
-    /// [`poll`](Self::poll); true if there are some.
+    /// Drains the receive completion queue into a backlog for [`poll`](Self::poll). Returns true if the backlog is not
+    /// empty.
     pub fn take_all(&mut self) -> Result<bool> {
         let mut completions = ArrayVec::<ibv_wc, CHAIN>::new();
         loop {
@@ -303,7 +295,7 @@ impl Rail {
         }
     }
 
-    /// Hands out completed receives, oldest first, in place of what is in `into`.
+    /// Replaces the contents of `into` with receive completions, oldest first.
     #[inline]
     pub fn poll<const N: usize>(&mut self, into: &mut ArrayVec<ibv_wc, N>) -> Result<()> {
         if self.taken.is_empty() {
@@ -315,33 +307,30 @@ impl Rail {
         Ok(())
     }
 
-    /// Were some taken and not handed out?
     pub fn has_taken(&self) -> bool {
         !self.taken.is_empty()
     }
 
-    /// The next completed receive ends a wait.
+    /// Requests an event for the next receive completion.
     pub fn arm(&self) -> Result<()> {
         self.recv_cq.arm()
     }
 
-    /// Port number.
     pub fn port(&self) -> u8 {
         self.port.port
     }
 }
 
-/// What a region's registration allows.
+/// The access flags for a region's registration.
 fn flags(windows: bool, bytes: &Bytes, access: &Access) -> MrAccess {
     match access {
-        // A window cannot be bound to a dmabuf.
+        // A memory window cannot be bound to a dmabuf.
         Access::RemoteWrite => writable(windows && matches!(bytes, Bytes::Host(_))),
-        // The landing zone stands before a guarded region.
+        // Peers reach a guarded region only through the staging buffer.
         Access::LocalOnly | Access::Guarded(_) => MrAccess::Local,
     }
 }
 
-/// How packets leave by a port.
 fn path(port: &device::Rail, config: &VerbsConfig) -> Path {
     Path {
         port: port.port,

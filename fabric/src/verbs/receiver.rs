@@ -1,5 +1,5 @@
-//! What a connection receives: pieces of messages, notifications, bytes in the
-//! landing zone; and what the peer may write.
+//! The receiving half of a connection: reassembles messages, delivers notifications, applies staged writes, and manages
+//! the peer's write access.
 
 use std::sync::Arc;
 
@@ -12,46 +12,45 @@ use crate::key::Token;
 use crate::regions::Regions;
 use crate::{Error, Event, MAX_SEND, Notify, PeerId, Result};
 
-/// A region that the peer may write, directly or through its landing zone.
+/// A region that the peer may write, directly or through the staging buffer.
 struct Grant {
     region: u32,
     token: Token,
-    /// The region's guard is asked: the way is through the landing zone.
+    /// The region has a write guard, so writes go through the staging buffer.
     guarded: bool,
-    /// Its key, where the device has windows.
+    /// `None` for guarded regions, GPU memory, and devices without memory windows.
     window: Option<Window>,
     target: Target,
     bound: Bound,
-    /// The peer knows the target.
+    /// The `Opened` reply has been sent.
     told: bool,
-    /// The region is no more. The grant stays until its window's bind is done:
-    /// a bind of a window that is gone ends the queue pair.
+    /// The region was deregistered. The grant is kept until a pending bind completes, because binding a freed window
+    /// breaks the queue pair.
     revoked: bool,
 }
 
-/// How far a window has come.
+/// The state of a memory window's bind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// It waits for room in the send queue.
+    /// Waiting for space in the send queue.
     No,
-    /// The request is under way.
+    /// The bind work request is in flight.
     Underway,
-    /// The peer may use it; or there is no window to bind.
+    /// The window is bound, or there is none to bind.
     Yes,
 }
 
-/// Names the landing zone's window among those of regions.
+/// The pseudo region id of the staging buffer's window.
 const ZONE: u32 = u32::MAX;
 
-/// The receiving half of a connection.
 #[derive(Default)]
 pub struct Receiver {
     message: Vec<u8>,
-    /// Bytes of the message that are to come.
+    /// Bytes still missing from the current message.
     rest: usize,
     grants: Vec<Grant>,
     landing: Option<Landing>,
-    /// SENDs and notifying writes that arrived.
+    /// Total SENDs and WRITEs WITH IMMEDIATE received.
     pub posts: u64,
 }
 
@@ -60,7 +59,7 @@ fn violation(what: &'static str) -> Error {
 }
 
 impl Receiver {
-    /// A write with notification has landed.
+    /// Handles an RDMA WRITE WITH IMMEDIATE.
     #[inline]
     pub fn notified(
         &mut self,
@@ -76,13 +75,13 @@ impl Receiver {
     #[inline]
     fn notify(&mut self, peer: PeerId, notify: u32, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if self.rest > 0 {
-            return Err(violation("a notification within a message"));
+            return Err(violation("notification between the fragments of a message"));
         }
         sink(Event::Notified { peer, notify: Notify(notify) });
         Ok(())
     }
 
-    /// A SEND has arrived. `hello` is the peer's.
+    /// Handles a SEND. `hello` is the peer's hello, which write guards use to identify it.
     pub fn said(
         &mut self,
         peer: PeerId,
@@ -95,11 +94,11 @@ impl Receiver {
             Said::Credits { receives, slots } => {
                 self.posts += 1;
                 if !payload.is_empty() {
-                    return Err(violation("credits with a payload"));
+                    return Err(violation("credit message has a payload"));
                 }
-                // Each is worth something, or there would be no end to them.
+                // Credit messages cost no credit, so empty ones could be sent without limit.
                 if (receives, slots) == (0, 0) {
-                    return Err(violation("credits that return nothing"));
+                    return Err(violation("credit message returns no credits"));
                 }
                 sender.give_back(receives, slots).map_err(violation)
             }
@@ -110,7 +109,7 @@ impl Receiver {
             Said::Landed { receives } => {
                 self.consumed(sender, receives)?;
                 let landed = Landed::decode(payload).map_err(violation)?;
-                self.landed(&landed, regions, hello)?;
+                self.apply_staged_write(&landed, regions, hello)?;
                 sender.owed.slot();
                 if let Some(notify) = landed.notify {
                     sink(Event::Notified { peer, notify: Notify(notify) });
@@ -119,14 +118,13 @@ impl Receiver {
             }
             Said::Notified { receives } => {
                 self.consumed(sender, receives)?;
-                let notify = payload.try_into().map_err(|_| violation("a notification of another length"))?;
+                let notify = payload.try_into().map_err(|_| violation("notification payload is not 4 bytes"))?;
                 self.notify(peer, u32::from_le_bytes(notify), sink)
             }
         }
     }
 
-    /// One of the peer's receives is used up; on what filled it rode others that
-    /// were ours to fill.
+    /// Accounts for one consumed receive and for the credits piggybacked on it.
     #[inline]
     fn consumed(&mut self, sender: &mut Sender, riding: u16) -> Result<()> {
         self.posts += 1;
@@ -143,43 +141,43 @@ impl Receiver {
             return Ok(());
         }
         if self.rest == 0 && bytes.len() + rest > MAX_SEND {
-            return Err(violation("a message over the limit"));
+            return Err(violation("message exceeds the size limit"));
         }
-        // An empty piece would let a message go on for ever.
+        // Empty fragments would let a message continue forever.
         if bytes.is_empty() || (self.rest > 0 && bytes.len() + rest != self.rest) {
-            return Err(violation("pieces that do not make a message"));
+            return Err(violation("inconsistent message fragment lengths"));
         }
         self.message.extend(bytes);
         self.rest = rest;
         if rest == 0 {
             sink(Event::Message { peer, payload: &self.message });
             self.message.clear();
-            // One long message must not keep its memory for ever.
+            // Do not retain the allocation of a large message.
             self.message.shrink_to(MAX_SEND / 16);
         }
         Ok(())
     }
 
-    fn landed(&mut self, landed: &Landed, regions: &Regions, hello: &[u8]) -> Result<()> {
+    fn apply_staged_write(&mut self, write: &Landed, regions: &Regions, hello: &[u8]) -> Result<()> {
         if self.rest > 0 {
-            return Err(violation("a write within a message"));
+            return Err(violation("write between the fragments of a message"));
         }
         let Some(landing) = &mut self.landing else {
-            return Err(violation("a write to a landing zone that there is not"));
+            return Err(violation("staged write without a staging buffer"));
         };
-        if landed.len > super::landing::SLOT {
-            return Err(violation("a write longer than its slot"));
+        if write.len > super::landing::SLOT {
+            return Err(violation("staged write is longer than a slot"));
         }
-        let grant = self.grants.iter().find(|g| g.region == landed.region && g.guarded && !g.revoked);
-        let grant = grant.ok_or_else(|| violation("write to a region that is not, or no longer, open"))?;
+        let grant = self.grants.iter().find(|g| g.region == write.region && g.guarded && !g.revoked);
+        let grant = grant.ok_or_else(|| violation("staged write to a region that is not open"))?;
         let from = landing.take();
-        let into = regions.target(grant.region, &grant.token, landed.offset, u64::from(landed.len), hello)?;
-        landing.memory.copy_to(from, into, landed.offset as usize, landed.len as usize)?;
+        let into = regions.target(grant.region, &grant.token, write.offset, u64::from(write.len), hello)?;
+        landing.memory.copy_to(from, into, write.offset as usize, write.len as usize)?;
         Ok(())
     }
 
-    /// The peer shows a region's key. What it may do with it is told by
-    /// [`attend`](Self::attend), when a window is bound.
+    /// Handles the peer's `Open` request. [`advance_grants`](Self::advance_grants) sends the reply once the memory
+    /// window is bound.
     pub fn open(
         &mut self,
         region: u32,
@@ -189,7 +187,7 @@ impl Receiver {
     ) -> Result<()> {
         let size = regions.exported_len(region, &token)?;
         if self.grants.iter().any(|g| g.region == region) {
-            return Err(violation("a region that was opened before"));
+            return Err(violation("duplicate request to open a region"));
         }
         let guarded = regions.is_guarded(region);
         let (window, target) = if guarded {
@@ -199,7 +197,7 @@ impl Receiver {
             };
             (None, landing.target())
         } else {
-            let mr = registered.ok_or_else(|| violation("write to a region that this device does not know"))?;
+            let mr = registered.ok_or_else(|| violation("write to a region that is not registered with this NIC"))?;
             let window = if windows && !mr.is_on_gpu() { Some(Window::new(mr)?) } else { None };
             let rkey = window.as_ref().map_or(mr.rkey(), Window::rkey);
             (window, Target::Region { address: mr.address(), rkey, size })
@@ -209,13 +207,13 @@ impl Receiver {
         Ok(())
     }
 
-    /// Binds windows and tells the peer of those that are bound.
+    /// Posts pending window binds, and passes an `Opened` message to `reply` for each grant that is ready.
     pub fn attend(&mut self, sender: &mut Sender, mut tell: impl FnMut(Control)) -> Result<()> {
         for region in std::mem::take(&mut sender.bound) {
             let grant = self.grants.iter_mut().find(|g| g.region == region);
             match grant {
                 Some(grant) => grant.bound = Bound::Yes,
-                // Of the landing zone, if of anything.
+                // The staging buffer's window has no grant.
                 None => {
                     if let (ZONE, Some(landing)) = (region, &mut self.landing) {
                         landing.bound = Bound::Yes;
@@ -247,18 +245,18 @@ impl Receiver {
         Ok(())
     }
 
-    /// Is a region asked for and not yet told?
+    /// Returns true if an `Open` request has not been replied to yet.
     pub fn is_opening(&self) -> bool {
         self.grants.iter().any(|g| !g.told)
     }
 
-    /// The peer may write nothing any more.
+    /// Revokes all of the peer's write access.
     pub fn close(&mut self) {
         self.grants.clear();
         self.landing = None;
     }
 
-    /// The region is no more: its key is void from now on.
+    /// Revokes the peer's access to a deregistered region.
     pub fn revoke(&mut self, region: u32) {
         self.grants.retain_mut(|g| {
             g.revoked |= g.region == region;

@@ -1,9 +1,7 @@
-//! The receives that a rail's peers fill: buffers of one length behind one
-//! shared receive queue.
+//! A rail's receive buffers: a pool of fixed-size buffers posted to one shared receive queue (SRQ).
 //!
-//! Each connection adds as many as it may fill ([`CREDITS`] and a few for the
-//! return of credits), so that a peer within its credits always meets one. When
-//! the connection is gone they stay for the next.
+//! Each connection adds [`CREDITS`] buffers plus a few for credit messages, so a peer that stays within its credits
+//! never causes an RNR NAK. The buffers of a closed connection are reused by the next.
 
 use std::sync::Arc;
 
@@ -11,21 +9,20 @@ use super::device::{Mr, MrAccess, Pd};
 use super::objects::{CHAIN, Receive, Srq};
 use crate::{Error, Memory, Result};
 
-/// Bytes of a buffer: the longest piece of a message.
+/// Size of a receive buffer in bytes, and so the maximum size of a message fragment.
 pub const BUFFER: usize = 8 << 10;
 
-/// Receives that a peer may fill before it is told that some are free again.
+/// Receive credits granted to each peer.
 pub const CREDITS: u16 = 32;
 
-/// Receives kept for messages that return credits; how many can be under way at
-/// most follows from what makes one due (see `credit.rs`).
+/// Extra receives per connection for credit messages; `credit.rs` checks that they suffice.
 pub const SPARE: u16 = 8;
 
-/// At most so many free receives, of all connections together, wait until nothing
-/// has arrived: an answer to what was just handed over goes before them.
+/// Maximum free receives, over all connections, whose reposting is deferred until an idle poll. Deferring lets the
+/// caller post its reply first.
 pub const LATE: usize = 2;
 
-/// Receives of a connection.
+/// Receives posted per connection.
 pub const PER_CONNECTION: usize = (CREDITS + SPARE) as usize;
 
 struct Slab {
@@ -33,28 +30,29 @@ struct Slab {
     mr: Mr,
 }
 
-/// Buffers, and which of them the device has.
+/// The buffer pool, with one slab per connection.
 pub struct Receives {
     srq: Arc<Srq>,
     slabs: Vec<Slab>,
-    /// Most slabs.
+    /// Maximum number of connections, and so of slabs.
     limit: usize,
-    /// Connections that use some.
+    /// Current number of connections.
     users: usize,
-    /// Free ones that are to be posted.
+    /// Free buffers that are not posted yet.
     idle: Vec<Receive>,
 }
 
 impl Receives {
-    /// Without buffers; for at most `connections`.
+    /// Creates an empty pool for at most `connections` connections.
     pub fn new(srq: &Arc<Srq>, connections: usize) -> Self {
         Self { srq: Arc::clone(srq), slabs: Vec::new(), limit: connections, users: 0, idle: Vec::new() }
     }
 
-    /// One more connection: its buffers are posted.
+    /// Adds a connection, allocating a slab if necessary, and posts the free buffers.
     pub fn join(&mut self, pd: &Arc<Pd>) -> Result<()> {
         if self.users == self.limit {
-            let what = format!("{} connections have all receives of this device; raise the peers limit", self.limit);
+            let what =
+                format!("this RDMA port already has its maximum of {} connections; raise the peers limit", self.limit);
             return Err(Error::os("adding a connection", what));
         }
         if self.users == self.slabs.len() {
@@ -74,14 +72,13 @@ impl Receives {
         self.post()
     }
 
-    /// A connection is gone.
+    /// Removes a connection. Its buffers stay posted.
     pub fn leave(&mut self) -> Result<()> {
         self.users -= 1;
         self.post()
     }
 
-    /// Copies the bytes of a filled buffer to the front of `into`. `None` if
-    /// there is no such buffer or it is not that long.
+    /// Copies `len` received bytes to the start of `into`. Returns `None` if `id` or `len` is out of range.
     pub fn read<'a>(&self, id: u64, len: u32, into: &'a mut [u8; BUFFER]) -> Option<&'a [u8]> {
         let (slab, at) = (id as usize / PER_CONNECTION, id as usize % PER_CONNECTION);
         let bytes = into.get_mut(..len as usize)?;
@@ -89,8 +86,7 @@ impl Receives {
         Some(bytes)
     }
 
-    /// A buffer is free again; the device gets it with the next
-    /// [`post`](Self::post).
+    /// Frees a buffer, to be reposted by the next [`post`](Self::post).
     #[inline]
     pub fn give_back(&mut self, id: u64) {
         let (slab, at) = (id as usize / PER_CONNECTION, id as usize % PER_CONNECTION);
@@ -100,15 +96,14 @@ impl Receives {
         }
     }
 
-    /// Posts what is free, unless it is so few that they can wait and something
-    /// `arrived`.
+    /// Reposts the free buffers, unless something just `arrived` and at most [`MAX_DEFERRED`] are free.
     #[inline]
     pub fn follow(&mut self, arrived: bool) -> Result<()> {
         let free = self.idle.len();
         if free > LATE || (free > 0 && !arrived) { self.post() } else { Ok(()) }
     }
 
-    /// Posts what is free.
+    /// Posts all free buffers.
     pub fn post(&mut self) -> Result<()> {
         while !self.idle.is_empty() {
             let from = self.idle.len().saturating_sub(CHAIN);

@@ -1,8 +1,7 @@
-//! A rail's registrations of the transport's regions.
+//! A rail's memory regions, one per region of the transport.
 //!
-//! A port that comes up later has to know the regions that there are by then. That pins
-//! their memory, which takes seconds where it is much, so a thread does it while the
-//! transport goes on over its other ports.
+//! A port that comes up late must register all existing regions. Pinning a large pool takes seconds, so a background
+//! thread does it while the transport keeps running on its other ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,34 +11,31 @@ use super::device::{self, Mr, MrAccess, Pd};
 use crate::regions::Bytes;
 use crate::{Error, RegionId, Result};
 
-/// What is to be registered.
+/// Regions that still have to be registered.
 type Wanted = BTreeMap<RegionId, (Bytes, MrAccess)>;
-/// What the thread has registered.
+/// The result of the background thread.
 type Made = Vec<(RegionId, Mr)>;
 
-/// Registrations by their regions' numbers.
+/// Memory regions indexed by [`RegionId`].
 pub struct Registrations {
     pd: Arc<Pd>,
     made: Vec<Option<Arc<Mr>>>,
-    /// Not registered yet.
     wanted: Wanted,
-    /// Registers what was wanted when it began.
+    /// Registers the regions that were pending when it started.
     thread: Option<JoinHandle<Result<Made>>>,
 }
 
 impl Registrations {
-    /// None yet.
     pub fn new(pd: &Arc<Pd>) -> Self {
         Self { pd: Arc::clone(pd), made: Vec::new(), wanted: Wanted::new(), thread: None }
     }
 
-    /// A region's registration, if there is such a region.
     #[inline]
     pub fn get(&self, region: RegionId) -> Option<&Arc<Mr>> {
         self.made.get(region.0 as usize)?.as_ref()
     }
 
-    /// Registers a region; later, if the thread is at those from before.
+    /// Registers a region, or defers it if the background thread is running.
     pub fn add(&mut self, region: RegionId, bytes: Bytes, access: MrAccess) -> Result<()> {
         if self.thread.is_some() {
             self.wanted.insert(region, (bytes, access));
@@ -49,7 +45,6 @@ impl Registrations {
         Ok(())
     }
 
-    /// Forgets a region.
     pub fn remove(&mut self, region: RegionId) {
         self.wanted.remove(&region);
         if let Some(made) = self.made.get_mut(region.0 as usize) {
@@ -57,12 +52,12 @@ impl Registrations {
         }
     }
 
-    /// Has the thread registered all regions from before?
+    /// Returns true if no background registration is running.
     pub fn are_complete(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Begins to register regions from before.
+    /// Starts registering the existing regions on a background thread.
     pub fn catch_up(&mut self, regions: impl Iterator<Item = (RegionId, Bytes, MrAccess)>) -> Result<()> {
         self.wanted = regions.map(|(region, bytes, access)| (region, (bytes, access))).collect();
         let (pd, wanted) = (Arc::clone(&self.pd), self.wanted.clone());
@@ -71,23 +66,23 @@ impl Registrations {
             wanted.into_iter().map(each).collect()
         };
         let thread = std::thread::Builder::new().name("rdma-register".into()).spawn(register_all);
-        self.thread = Some(thread.map_err(|e| Error::os("starting a thread", e))?);
+        self.thread = Some(thread.map_err(|e| Error::os("starting the memory registration thread", e))?);
         Ok(())
     }
 
-    /// Takes what the thread has done; true if there is nothing left to do.
+    /// Collects the background thread's results if it has finished. Returns true if all regions are registered.
     pub fn settle(&mut self) -> Result<bool> {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
             return Ok(self.thread.is_none());
         };
         let made = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "the thread panicked")));
         for (region, registered) in made? {
-            // Unless it was forgotten meanwhile.
+            // Skip regions that were deregistered in the meantime.
             if self.wanted.remove(&region).is_some() {
                 self.put(region, registered);
             }
         }
-        // Those that came meanwhile.
+        // Register the regions that were added in the meantime.
         for (region, (bytes, access)) in std::mem::take(&mut self.wanted) {
             self.put(region, register(&self.pd, &bytes, access)?);
         }

@@ -1,5 +1,4 @@
-//! A request for a send queue: what it does, of which bytes, and how the library
-//! takes it.
+//! Send queue work requests, and their conversion to `ibv_send_wr`.
 #![allow(unsafe_code)]
 
 use std::ptr;
@@ -8,72 +7,58 @@ use super::device::Mr;
 use super::objects::Window;
 use super::sys::*;
 
-/// What a request does.
+/// The operation of a work request.
 #[derive(Clone, Copy)]
 pub enum Work<'a> {
-    /// Places bytes at the peer.
+    /// RDMA WRITE.
     Write {
-        /// Where.
         address: u64,
-        /// With which key.
         rkey: u32,
-        /// Takes one of the peer's receives and tells it this.
+        /// If set, the write consumes a receive at the peer and delivers this value.
         immediate: Option<u32>,
     },
-    /// Fills one of the peer's receives and tells it this.
-    Send {
-        /// The immediate.
-        immediate: u32,
-    },
-    /// Makes a window usable by the peer.
+    /// SEND WITH IMMEDIATE, which consumes a receive at the peer.
+    Send { immediate: u32 },
+    /// Binds a memory window, which lets the peer use its rkey.
     Bind(&'a Window),
 }
 
-/// Where a request's bytes are.
+/// The payload of a work request.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
-    /// No bytes.
     Nothing,
     /// Copied during the call; at most [`Qp::inline`](super::objects::Qp::inline) bytes.
     Inline(&'a [u8]),
-    /// As `Inline`, of memory that others may write meanwhile.
+    /// Like `Inline`, for registered memory that may be modified concurrently and so cannot be borrowed as a slice.
     InlineFrom {
-        /// Its registration.
         mr: &'a Mr,
-        /// First byte.
         offset: u64,
-        /// Bytes.
         len: u32,
     },
-    /// Read by the device until the completion.
+    /// Read by the NIC until the work request completes.
     Registered {
-        /// The registration.
         mr: &'a Mr,
-        /// First byte.
         offset: u64,
-        /// Bytes.
         len: u32,
     },
 }
 
-/// A request for the send queue.
+/// A send queue work request.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// Comes back with its completion.
+    /// The `wr_id`, returned in the completion.
     pub id: u64,
-    /// What.
     pub work: Work<'a>,
-    /// Of which bytes.
     pub source: Source<'a>,
-    /// Completes even if nothing goes wrong.
+    /// Generates a completion on success too.
     pub signalled: bool,
 }
 
 impl Request<'_> {
-    /// As the library takes it.
+    /// Writes the `ibv_send_wr` to `to` and its scatter/gather entry to `sg_list`.
     ///
     /// # Safety
-    /// `run` and `to` can be written.
+    /// `sg_list` and `to` are valid for writes.
     #[inline(always)]
     pub(super) unsafe fn lay_out(&self, run: *mut ibv_sge, to: *mut ibv_send_wr, next: *mut ibv_send_wr) {
         let mut send_flags = if self.signalled { IBV_SEND_SIGNALED } else { 0 };
@@ -92,7 +77,7 @@ impl Request<'_> {
             }
         };
         let nowhere = ibv_wr_target { rdma: ibv_wr_rdma { remote_addr: 0, rkey: 0 } };
-        // Not every request has it, and all zeroes is a value of it.
+        // Only binds use this union; all zeros is a valid value for the other opcodes.
         let mut extra = ibv_wr_extra { tso: ibv_wr_tso { hdr: ptr::null_mut(), hdr_sz: 0, mss: 0 } };
         let (opcode, imm_data, wr) = match self.work {
             Work::Write { address, rkey, immediate } => {
@@ -108,7 +93,7 @@ impl Request<'_> {
                 (IBV_WR_BIND_MW, 0, nowhere)
             }
         };
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that both pointers are valid for writes.
         unsafe {
             run.write(sge);
             to.write(ibv_send_wr {

@@ -1,6 +1,5 @@
-//! What a connection sends: messages and writes, as far as the peer's receives,
-//! the peer's landing zone and the send queue have room; the rest waits, in
-//! order.
+//! The sending half of a connection. Messages and writes are posted while there are receive credits, staging slots and
+//! send queue entries; the rest are queued in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,27 +15,26 @@ use super::wire::{Landed, MAX_NOTED, Noted, Said, Target};
 use crate::key::{self, Key, Maker, Token};
 use crate::{Error, Memory, Notify, PeerId, QUEUE_LIMIT, Result, Write};
 
-/// Pieces of messages that can be under way: slots of the send ring.
+/// Slots of the send ring, the registered buffer that holds non-inline SEND payloads while they are in flight.
 const RING: usize = 32;
 
-/// Requests that posts leave free in the send queue, for the return of credits
-/// and the binding of windows.
+/// Send queue entries reserved for credit returns and memory window binds.
 const KEPT: usize = 8;
 
-/// Longest request of a write: a long one lets others take turns.
+/// Maximum bytes per RDMA WRITE. Longer writes are split, so that other connections get a share of the link.
 const LONGEST: u64 = 1 << 20;
 
-/// What a queued post costs beside its payload.
+/// Bytes that a queued post counts toward [`QUEUE_LIMIT`] in addition to its payload.
 const COST: usize = 64;
 
-/// A write, checked as far as the writer can.
+/// A write that has passed the sender's range checks.
 #[derive(Clone, Copy)]
 pub struct Outgoing {
     pub offset: u64,
     pub len: u64,
     pub region: u32,
     pub token: Token,
-    /// As its key tells it.
+    /// The region size encoded in the key.
     pub region_size: u64,
     pub remote_offset: u64,
     pub notify: Option<Notify>,
@@ -47,16 +45,16 @@ enum Post {
     Write { source: Arc<Mr>, write: Outgoing, sent: u64 },
 }
 
-/// How far a post got.
+/// The result of trying to post a message or write.
 enum Progress<N> {
     Done,
-    /// It has to go on from here.
+    /// Blocked; resume at this offset.
     At(N),
 }
 
-/// A region of the peer's, as far as it was opened.
+/// A region of the peer for which access was requested. `target` is set once access is granted.
 struct Opening {
-    /// Its key, as the peer exported it.
+    /// The encoded key, as the peer exported it.
     key: [u8; key::LEN],
     region: u32,
     token: Token,
@@ -76,34 +74,34 @@ pub struct Sender {
     ring_mr: Mr,
     ring_next: usize,
     ring_used: usize,
-    /// Receives of the peer that may be filled.
+    /// Receive credits available.
     credits: u32,
-    /// All that the peer has for us.
+    /// The peer's total grant of receive credits.
     most_credits: u32,
-    /// Bytes of each.
+    /// Maximum payload per SEND in bytes.
     buffer: usize,
-    /// What goes back to the peer.
+    /// Credits to return to the peer.
     pub owed: Owed,
     longest: u64,
     openings: Vec<Opening>,
     zone: Option<Zone>,
     outbox: VecDeque<Post>,
-    /// What the outbox costs.
+    /// The size of the outbox, counted toward [`QUEUE_LIMIT`].
     bytes: usize,
     queued_writes: usize,
     flying_writes: usize,
-    /// Receives of the peer that were filled.
+    /// Total receives consumed at the peer.
     pub posts: u64,
-    /// Posts may go out: the peer is ready.
+    /// True once the peer is ready for posts.
     pub open: bool,
-    /// Regions to ask the peer for.
+    /// Regions for which an `Open` control message must be sent.
     pub asks: Vec<(u32, Token)>,
-    /// Regions whose windows were bound.
+    /// Regions whose window binds have completed.
     pub bound: Vec<u32>,
 }
 
 impl Sender {
-    /// A sender that waits for its peer.
+    /// The sender posts nothing until it has been granted credits and opened.
     pub fn new(queue: SendQueue, pd: &Arc<Pd>, max_message: u64) -> Result<Self> {
         let ring = Memory::new(RING * BUFFER)?;
         let ring_mr = Mr::register(pd, &ring, MrAccess::Local)?;
@@ -131,28 +129,28 @@ impl Sender {
         })
     }
 
-    /// The peer has receives.
+    /// Records the peer's initial credits and receive buffer size.
     pub fn grant(&mut self, credits: u16, buffer: u32) {
         self.credits = u32::from(credits);
         self.most_credits = self.credits;
         self.buffer = (buffer as usize).min(BUFFER);
     }
 
-    /// The peer has receives and slots free again.
+    /// Adds receive credits and staging slots that the peer has returned.
     #[inline]
     pub fn give_back(&mut self, receives: u16, slots: u16) -> std::result::Result<(), &'static str> {
         self.credits += u32::from(receives);
         if self.credits > self.most_credits {
-            return Err("receives returned that were not filled");
+            return Err("more receive credits returned than were spent");
         }
         match &mut self.zone {
             Some(zone) => zone.give_back(slots),
             None if slots == 0 => Ok(()),
-            None => Err("slots of a landing zone that there is not"),
+            None => Err("staging slots returned without a staging buffer"),
         }
     }
 
-    /// The peer has opened a region.
+    /// Handles the peer's `Opened` reply.
     pub fn opened(&mut self, region: u32, target: Target) -> std::result::Result<(), &'static str> {
         let place = match target {
             Target::Region { address, rkey, size } => Place::Region { address, rkey, size },
@@ -161,30 +159,30 @@ impl Sender {
                 Place::Landing
             }
         };
-        // The oldest question about this region is the one that is answered.
+        // A reply belongs to the oldest outstanding request for its region.
         let asked = self.openings.iter_mut().find(|o| o.region == region && o.target.is_none());
-        asked.ok_or("an answer that was not asked for")?.target = Some(place);
+        asked.ok_or("region access granted without a request")?.target = Some(place);
         Ok(())
     }
 
-    /// Writes whose source bytes are still needed.
+    /// The number of writes whose source bytes are still in use.
     pub fn pending(&self) -> usize {
         self.queued_writes + self.flying_writes
     }
 
-    /// Is there something that could not be posted?
+    /// Returns true if posts are waiting in the outbox.
     #[inline]
     pub fn has_output(&self) -> bool {
         !self.outbox.is_empty()
     }
 
-    /// Drops what could not be posted: the owner has ended the connection.
+    /// Drops the outbox after a local disconnect.
     pub fn forget_queued(&mut self) {
         self.outbox.clear();
         (self.bytes, self.queued_writes) = (0, 0);
     }
 
-    /// Takes completions.
+    /// Polls the send completion queue and releases the resources of completed work requests.
     pub fn reap(&mut self) -> Result<std::result::Result<(), Failed>> {
         let (flying, used, bound) = (&mut self.flying_writes, &mut self.ring_used, &mut self.bound);
         self.queue.reap(|holds| {
@@ -194,7 +192,7 @@ impl Sender {
         })
     }
 
-    /// Room for `cost` more?
+    /// Fails with [`Error::Full`] if the outbox cannot take `cost` more bytes, even after a flush.
     fn reserve(&mut self, peer: PeerId, cost: usize) -> Result<()> {
         if self.outbox.is_empty() || self.bytes + cost <= QUEUE_LIMIT {
             return Ok(());
@@ -206,7 +204,7 @@ impl Sender {
         }
     }
 
-    /// Posts a message, or queues what there is no room for.
+    /// Posts a message and queues any part that cannot be posted yet.
     pub fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         let mut from = 0;
         if self.open && self.outbox.is_empty() {
@@ -221,8 +219,8 @@ impl Sender {
         Ok(())
     }
 
-    /// Posts a write in one request, if the peer's region is open and there is
-    /// room. False: it has not done anything, and [`write`](Self::write) has to.
+    /// Fast path: posts a write as one work request if the peer's region is directly writable and nothing blocks the
+    /// write. Returns false, having posted nothing, if the caller must use [`write`](Self::write).
     #[inline]
     pub fn write_at_once(&mut self, mr: &Mr, write: &Write<'_>) -> Result<bool> {
         let Ok(key) = <&[u8; key::LEN]>::try_from(&write.remote.0[..]) else { return Ok(false) };
@@ -255,7 +253,7 @@ impl Sender {
         Ok(true)
     }
 
-    /// Posts a write, or queues what there is no room for.
+    /// Posts a write and queues any part that cannot be posted yet.
     pub fn write(&mut self, peer: PeerId, source: &Arc<Mr>, write: Outgoing) -> Result<()> {
         let mut sent = 0;
         if self.open && self.outbox.is_empty() {
@@ -271,7 +269,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Posts what waits, as far as there is room.
+    /// Posts from the outbox until it is empty or blocked.
     pub fn flush(&mut self) -> Result<()> {
         while self.open
             && let Some(post) = self.outbox.pop_front()
@@ -299,9 +297,8 @@ impl Sender {
         Ok(())
     }
 
-    /// Requests that may be posted. Completions that nobody waits for are taken
-    /// when their room is needed; a failure among them is told by the next
-    /// [`reap`](Self::reap).
+    /// The number of work requests that may be posted now. Reaps completions only when the send queue or send ring runs
+    /// low; a failure found here is reported by the next [`reap`](Self::reap).
     #[inline(always)]
     fn room(&mut self) -> usize {
         if self.queue.room() < KEPT + CHAIN || self.ring_used == RING {
@@ -310,7 +307,7 @@ impl Sender {
         self.queue.room().saturating_sub(KEPT)
     }
 
-    /// Is there something to post, or to be taken for somebody who waits?
+    /// Returns true if there is something to post or report, or the caller is waiting for a write to complete.
     #[inline]
     pub fn needs_attention(&self) -> bool {
         let waits = self.flying_writes > 0 || !self.asks.is_empty() || !self.bound.is_empty();
@@ -377,7 +374,7 @@ impl Sender {
             None => Ok(Progress::At(at)),
             Some(Place::Region { address, rkey, size }) => {
                 if write.remote_offset.checked_add(write.len).is_none_or(|end| end > size) {
-                    return Err(Error::Protocol("a region that is smaller than its key says".into()));
+                    return Err(Error::Protocol("region is smaller than the size in its key".into()));
                 }
                 self.write_direct(source, write, at, (address + write.remote_offset, rkey))
             }
@@ -385,7 +382,7 @@ impl Sender {
         }
     }
 
-    /// Straight into the region.
+    /// Writes directly into the peer's region.
     fn write_direct(
         &mut self,
         mr: &Mr,
@@ -426,14 +423,14 @@ impl Sender {
         }
     }
 
-    /// Whether a request takes these bytes with it: what the host can read, and few.
+    /// Returns true if the bytes can be sent inline: they are few enough and in host memory.
     #[inline]
     fn may_carry(&self, mr: &Mr, len: u64) -> bool {
         len <= self.queue.inline() as u64 && !mr.is_on_gpu()
     }
 
-    /// The part of a write that one request carries, and what it takes: a credit
-    /// if the last part notifies.
+    /// Builds the immediate, source and held resources for one fragment of a write. The last fragment spends a credit
+    /// if it carries the notification.
     fn piece<'a>(&mut self, mr: &'a Mr, write: &Outgoing, at: u64, len: u64) -> (Option<u32>, Source<'a>, Holds) {
         let whole = at + len == write.len;
         let immediate = match write.notify {
@@ -456,8 +453,8 @@ impl Sender {
         (immediate, source, holds)
     }
 
-    /// Puts bytes that no request carries itself into the next slot of the send ring;
-    /// where that is. There is one free.
+    /// Copies `bytes` into the next slot of the send ring, which must be free, and returns its offset. Returns `None`
+    /// if they can be sent inline.
     fn stage(&mut self, bytes: &[u8]) -> Result<Option<u64>> {
         if bytes.len() <= self.queue.inline() {
             return Ok(None);
@@ -469,13 +466,13 @@ impl Sender {
         Ok(Some(offset as u64))
     }
 
-    /// The immediate of a write that notifies, and what rides on it.
+    /// Encodes the immediate of a notifying write, with piggybacked credits.
     #[inline]
     fn note(&mut self, notify: u32) -> u32 {
         Noted { notify, receives: self.owed.ride() }.encode()
     }
 
-    /// Notifies by a SEND; false if there is no room.
+    /// Sends a notification as a separate SEND. Returns false if it is blocked.
     fn notify(&mut self, notify: u32) -> Result<bool> {
         if self.room() == 0 || self.credits == 0 || self.ring_used == RING {
             return Ok(false);
@@ -490,7 +487,7 @@ impl Sender {
         Ok(true)
     }
 
-    /// Into slots of the landing zone, each told of by a SEND.
+    /// Writes through the peer's staging buffer: one RDMA WRITE and one SEND per slot.
     fn write_landing(&mut self, mr: &Mr, write: &Outgoing, mut at: u64) -> Result<Progress<u64>> {
         loop {
             if self.room() < 2 || self.credits == 0 || self.ring_used == RING {
@@ -524,8 +521,7 @@ impl Sender {
         }
     }
 
-    /// Returns receives and slots to the peer by a message of their own, if they are
-    /// worth one and the queue is not full.
+    /// Sends an explicit credit return if one is due and the send queue is not full.
     pub fn return_credits(&mut self) -> Result<()> {
         if let Some((receives, slots)) = self.owed.message()
             && self.queue.room() > 0
@@ -538,7 +534,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Binds a window for `region`; false if the queue is full.
+    /// Posts the bind of the memory window for `region`. Returns false if the send queue is full.
     pub fn bind(&mut self, window: &super::objects::Window, region: u32) -> Result<bool> {
         if self.queue.room() == 0 {
             return Ok(false);
@@ -549,8 +545,7 @@ impl Sender {
     }
 }
 
-/// The source of bytes that a request carries itself or, staged, from the send ring;
-/// and what the request holds for it.
+/// The source and held resources for a SEND payload: inline, or at offset `at` of the send ring.
 fn staged<'a>(ring: &'a Mr, bytes: &'a [u8], at: Option<u64>) -> (Source<'a>, Holds) {
     match at {
         None => (Source::Inline(bytes), Holds::default()),

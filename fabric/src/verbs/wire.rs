@@ -1,38 +1,36 @@
-//! What two verbs transports say to each other: messages of the control channel
-//! (Noise over tcp; the only place where addresses and rkeys travel) and the 32
-//! bits that come with a SEND on the queue pair.
+//! The wire format of the verbs transport: control channel messages and the 32-bit immediates on the queue pair.
+//! Addresses and rkeys travel only over the control channel (Noise over TCP).
 //!
-//! Control messages, all little-endian; the first byte is the kind.
+//! Control messages are little-endian, and their first byte is the kind.
 //!
-//! | kind | who | what follows |
+//! | kind | sender | fields |
 //! |---|---|---|
-//! | 1 offer | connecting side | [`Endpoint`], attempt u32, the hello to the end |
-//! | 2 answer | accepting side | [`Endpoint`]; its queue pair may receive and send |
-//! | 3 ready | connecting side | nothing; its queue pair may receive and send |
-//! | 4 ready-ack | accepting side | nothing; posts may follow |
-//! | 5 open | a writer | region u32, token 16 |
-//! | 6 opened | the region's owner | region u32, [`Target`] |
-//! | 7 bye | who ends it | u64: how many receives its posts will have consumed |
+//! | 1 offer | connecting side | [`Endpoint`], attempt u32, then the hello |
+//! | 2 reply | accepting side | [`Endpoint`]; its queue pair is ready to send (RTS) |
+//! | 3 ready | connecting side | none; its queue pair is RTS |
+//! | 4 ready-ack | accepting side | none; posts may follow |
+//! | 5 open | writer | region u32, 16-byte token |
+//! | 6 opened | region owner | region u32, [`Target`] |
+//! | 7 bye | closing side | u64: the total number of receives that its posts consume |
 //!
-//! A write with notification is an RDMA WRITE WITH IMMEDIATE whose immediate is
-//! the caller's [`Notify`](crate::Notify) ([`Noted`]); one that is too long for it
-//! follows its bytes in a SEND. A SEND WITH IMMEDIATE says in its two top bits what
-//! it carries ([`Said`]). In six bits of either ride receives that the peer may fill
-//! again.
+//! A write with a notification is an RDMA WRITE WITH IMMEDIATE that carries the caller's [`Notify`](crate::Notify)
+//! ([`WriteImmediate`]). A notification that needs more than 26 bits follows the data in a separate SEND. The top two
+//! bits of a SEND's immediate give its kind ([`SendImmediate`]). Both formats use six bits to piggyback receive
+//! credits.
 //!
-//! | bits of an immediate | 31, 30 | 29 … 26 | 25, 24 | 23 … 12 | 11 … 0 |
+//! | immediate bits | 31, 30 | 29 … 26 | 25, 24 | 23 … 12 | 11 … 0 |
 //! |---|---|---|---|---|---|
-//! | of a write | receives | receives | notify | notify | notify |
-//! | piece of a message | 0 | receives | receives | what is to come | what is to come |
-//! | credits | 1 | 0 | 0 | slots | receives |
-//! | landed | 2 | receives | receives | 0 | 0 |
-//! | notification | 3 | receives | receives | 0 | 0 |
+//! | write | credits | credits | notify | notify | notify |
+//! | message fragment | 0 | credits | credits | bytes remaining | bytes remaining |
+//! | credit return | 1 | 0 | 0 | staging slots | credits |
+//! | staged write | 2 | credits | credits | 0 | 0 |
+//! | notification | 3 | credits | credits | 0 | 0 |
 
 use crate::fields::Fields;
 use crate::link::Words;
 use crate::secure::Purpose;
 
-/// Version of what is said here, in every offer and answer.
+/// The protocol version, sent in every offer and reply.
 const VERSION: u8 = 2;
 
 const OFFER: u8 = 1;
@@ -43,56 +41,49 @@ const OPEN: u8 = 5;
 const OPENED: u8 = 6;
 const BYE: u8 = 7;
 
-/// Bytes of an encoded endpoint.
+/// Size of an encoded [`Endpoint`] in bytes.
 const ENDPOINT: usize = 44;
-/// Bytes of an encoded target.
+/// Upper bound on the size of an encoded [`Target`] in bytes.
 const TARGET: usize = 37;
 
-/// One end of a queue pair, as the other end has to know it.
+/// The parameters that the peer needs to connect to a queue pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The port speaks Ethernet (RoCE): peers are addressed by GID. Otherwise
-    /// InfiniBand: by LID.
+    /// True for RoCE, where ports are addressed by GID; false for InfiniBand, where they are addressed by LID.
     pub ethernet: bool,
-    /// The port's GID.
     pub gid: [u8; 16],
     /// The port's LID; 0 on Ethernet.
     pub lid: u16,
     /// Queue pair number, 24 bits.
     pub queue_pair: u32,
-    /// Number of the first packet that it sends, 24 bits, random.
+    /// The initial packet sequence number (PSN): 24 random bits.
     pub first_psn: u32,
-    /// The port's active MTU, bytes: a power of two from 256 to 4096.
+    /// The port's active MTU in bytes: a power of two from 256 to 4096.
     pub mtu: u16,
-    /// Receives that wait for the peer's posts.
+    /// The peer's initial credits: the number of receives posted for it.
     pub credits: u16,
-    /// Bytes of each of them.
+    /// Size of each receive buffer in bytes.
     pub buffer: u32,
-    /// One life of the transport that speaks, random.
+    /// A random id for this run of the sending transport.
     pub incarnation: u64,
 }
 
-/// Where a writer's bytes go.
+/// The destination of a peer's RDMA WRITEs to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Straight into the region.
+    /// Directly into the region.
     Region {
-        /// Address of the region's first byte.
         address: u64,
-        /// Key of the window on it.
+        /// The rkey of the memory window, or of the memory region if there is no window.
         rkey: u32,
-        /// Bytes of the region.
         size: u64,
     },
-    /// Into the writer's landing zone, since the region has a guard.
+    /// Into the writer's staging buffer, because the region has a write guard.
     Landing {
-        /// Address of the zone's first byte.
         address: u64,
-        /// Key of the window on it.
         rkey: u32,
-        /// Bytes of a slot.
+        /// Size of a slot in bytes.
         slot: u32,
-        /// How many slots.
         slots: u16,
     },
 }
@@ -102,37 +93,25 @@ pub enum Target {
 pub enum Control {
     /// The connecting side's queue pair and hello.
     Offer {
-        /// Its end.
         endpoint: Endpoint,
-        /// How often this peer was tried before: the accepting side takes
-        /// another rail then.
+        /// The number of earlier attempts to reach this peer. The accepting side uses it to select a different rail.
         attempt: u32,
         /// Untrusted.
         hello: Vec<u8>,
     },
     /// The accepting side's queue pair.
     Answer(Endpoint),
-    /// The connecting side can receive.
+    /// The connecting side's queue pair is ready.
     Ready,
-    /// Both can.
+    /// Both queue pairs are ready.
     ReadyAck,
-    /// A writer shows the key of a region.
-    Open {
-        /// Which.
-        region: u32,
-        /// The key's token.
-        token: [u8; 16],
-    },
-    /// It may write.
-    Opened {
-        /// Which.
-        region: u32,
-        /// Where to.
-        target: Target,
-    },
-    /// The connection ends when so many posts have arrived.
+    /// A writer presents a region's key to request write access.
+    Open { region: u32, token: [u8; 16] },
+    /// Grants write access in reply to `Open`.
+    Opened { region: u32, target: Target },
+    /// Closes the connection once `posts` posts have arrived.
     Bye {
-        /// SENDs and notifying writes since the beginning.
+        /// Total SENDs and WRITEs WITH IMMEDIATE on this connection.
         posts: u64,
     },
 }
@@ -154,10 +133,10 @@ impl Endpoint {
     fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
         let (version, ethernet) = (fields.u8()?, fields.u8()?);
         if version != VERSION {
-            return Err("another version of the verbs transport");
+            return Err("verbs protocol version mismatch");
         }
         if ethernet > 1 {
-            return Err("an endpoint with unknown flags");
+            return Err("endpoint has unknown flags");
         }
         let endpoint = Self {
             ethernet: ethernet == 1,
@@ -171,13 +150,13 @@ impl Endpoint {
             incarnation: fields.u64()?,
         };
         if endpoint.queue_pair >= 1 << 24 || endpoint.first_psn >= 1 << 24 {
-            return Err("an endpoint with a number of more than 24 bits");
+            return Err("endpoint's queue pair number or PSN exceeds 24 bits");
         }
         if !endpoint.mtu.is_power_of_two() || !(256..=4096).contains(&endpoint.mtu) {
-            return Err("an endpoint with an MTU that there is not");
+            return Err("endpoint has an invalid MTU");
         }
         if endpoint.credits == 0 || !(256..=1 << 20).contains(&endpoint.buffer) {
-            return Err("an endpoint that can receive nothing");
+            return Err("endpoint has no credits or an invalid receive buffer size");
         }
         Ok(endpoint)
     }
@@ -209,20 +188,22 @@ impl Target {
             0 => Self::Region { address, rkey, size: fields.u64()? },
             1 => {
                 let (slot, slots) = (fields.u32()?, fields.u32()?);
-                let slots = u16::try_from(slots).map_err(|_| "a landing zone with too many slots")?;
+                let slots = u16::try_from(slots).map_err(|_| "staging buffer has too many slots")?;
                 Self::Landing { address, rkey, slot, slots }
             }
-            _ => return Err("an unknown kind of target"),
+            _ => return Err("unknown kind of write target"),
         };
         match target {
-            Self::Region { address, size, .. } if address.checked_add(size).is_none() => Err("a region past the end"),
-            Self::Landing { slot: 0, .. } | Self::Landing { slots: 0, .. } => Err("a landing zone without room"),
-            // A piece's length has to fit its header.
-            Self::Landing { slot, .. } if slot > 1 << 30 => Err("a landing zone with too long slots"),
+            Self::Region { address, size, .. } if address.checked_add(size).is_none() => {
+                Err("region address overflows")
+            }
+            Self::Landing { slot: 0, .. } | Self::Landing { slots: 0, .. } => Err("staging buffer has no capacity"),
+            // A fragment's length must fit in the `len` field of `StagedWrite`.
+            Self::Landing { slot, .. } if slot > 1 << 30 => Err("staging buffer slots are too large"),
             Self::Landing { address, slot, slots, .. }
                 if address.checked_add(u64::from(slot) * u64::from(slots)).is_none() =>
             {
-                Err("a landing zone past the end")
+                Err("staging buffer address overflows")
             }
             target => Ok(target),
         }
@@ -242,7 +223,6 @@ impl Words for Control {
 }
 
 impl Control {
-    /// The message's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + ENDPOINT.max(TARGET) + 4);
         match self {
@@ -276,7 +256,7 @@ impl Control {
         out
     }
 
-    /// Reads a message; the error names what is wrong with it.
+    /// The error describes how the message is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut fields = Fields(bytes);
         let message = match fields.u8()? {
@@ -284,7 +264,7 @@ impl Control {
                 let endpoint = Endpoint::read(&mut fields)?;
                 let attempt = fields.u32()?;
                 if fields.0.len() > crate::MAX_SEND {
-                    return Err("a hello over the limit");
+                    return Err("hello exceeds the size limit");
                 }
                 Self::Offer { endpoint, attempt, hello: fields.rest().to_vec() }
             }
@@ -294,87 +274,77 @@ impl Control {
             OPEN => Self::Open { region: fields.u32()?, token: fields.take()? },
             OPENED => Self::Opened { region: fields.u32()?, target: Target::read(&mut fields)? },
             BYE => Self::Bye { posts: fields.u64()? },
-            _ => return Err("an unknown kind of control message"),
+            _ => return Err("unknown kind of control message"),
         };
         if !fields.rest().is_empty() {
-            return Err("a control message that is too long");
+            return Err("control message has trailing bytes");
         }
         Ok(message)
     }
 }
 
-/// What a write tells with its immediate.
+/// The immediate of an RDMA WRITE WITH IMMEDIATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Noted {
-    /// At most [`MAX_NOTED`].
+    /// At most [`MAX_IMMEDIATE_NOTIFY`].
     pub notify: u32,
-    /// Receives that the peer may fill again, at most [`MAX_RIDING`].
+    /// Piggybacked receive credits, at most [`MAX_PIGGYBACK`].
     pub receives: u16,
 }
 
 const RIDING: u32 = 6;
 const NOTED: u32 = 32 - RIDING;
 
-/// Most receives that ride on a post.
+/// Maximum receive credits piggybacked on one post.
 pub const MAX_RIDING: u16 = (1 << RIDING) - 1;
 
-/// The largest notification that an immediate has room for.
+/// The largest notification that fits in an immediate.
 pub const MAX_NOTED: u32 = (1 << NOTED) - 1;
 
 impl Noted {
-    /// As an immediate.
     #[inline]
     pub fn encode(self) -> u32 {
         debug_assert!(self.notify <= MAX_NOTED && self.receives <= MAX_RIDING);
         u32::from(self.receives) << NOTED | self.notify
     }
 
-    /// From an immediate; each says something.
+    /// Every 32-bit value is valid.
     #[inline]
     pub fn decode(immediate: u32) -> Self {
         Self { notify: immediate & MAX_NOTED, receives: (immediate >> NOTED) as u16 }
     }
 }
 
-/// What a SEND carries, told by its immediate. `receives` may be filled again by
-/// whom it is for; they ride on it, [`MAX_RIDING`] at most.
+/// The immediate of a SEND, which identifies its payload. `receives` is the number of receive credits returned to the
+/// peer: at most [`MAX_PIGGYBACK`], except in `Credits`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Said {
-    /// A piece of a message, after which `rest` bytes of it are to come.
+    /// A message fragment, followed by `rest` more bytes in later fragments.
     Piece {
         /// At most [`MAX_SEND`](crate::MAX_SEND).
         rest: u32,
-        /// Receives.
         receives: u16,
     },
-    /// Nothing but what was consumed and may be used again.
+    /// An explicit credit return, with no payload.
     Credits {
-        /// Receives.
         receives: u16,
-        /// Slots of the landing zone.
+        /// Freed slots of the staging buffer.
         slots: u16,
     },
-    /// A [`Landed`]: bytes lie in the next slot of the landing zone.
-    Landed {
-        /// Receives.
-        receives: u16,
-    },
-    /// The notification of the write before it, u32 little-endian.
-    Notified {
-        /// Receives.
-        receives: u16,
-    },
+    /// The payload is a [`StagedWrite`] that describes the next slot of the staging buffer.
+    Landed { receives: u16 },
+    /// The payload is the notification of the preceding write, as a little-endian u32.
+    Notified { receives: u16 },
 }
 
 const SAID: u32 = 30;
 const REST: u32 = 24;
 const COUNT: u32 = 12;
 
-/// Most receives or slots that one message can return.
+/// Maximum receives or slots in one explicit credit return.
 pub const MAX_CREDITS: u16 = (1 << COUNT) - 1;
 
 impl Said {
-    /// As an immediate.
     pub fn encode(self) -> u32 {
         let of = |kind: u32, receives: u16| kind << SAID | u32::from(receives) << REST;
         match self {
@@ -385,7 +355,6 @@ impl Said {
         }
     }
 
-    /// From an immediate.
     pub fn decode(immediate: u32) -> Result<Self, &'static str> {
         let value = immediate & ((1 << REST) - 1);
         let receives = (immediate >> REST) as u16 & MAX_RIDING;
@@ -397,32 +366,29 @@ impl Said {
             }
             2 if value == 0 => Ok(Self::Landed { receives }),
             3 if value == 0 => Ok(Self::Notified { receives }),
-            _ => Err("an immediate that says nothing known"),
+            _ => Err("invalid SEND immediate"),
         }
     }
 }
 
 const _: () = assert!(REST + RIDING == SAID && 2 * COUNT == REST);
 
-/// Bytes of an encoded [`Landed`].
+/// Size of an encoded [`StagedWrite`] in bytes.
 pub const LANDED: usize = 24;
 
-/// A piece of a write that lies in the landing zone: the payload of the SEND
-/// that tells of it. The slot is the next in order.
+/// Describes a write fragment in the staging buffer. Slots are used in order, so the slot index is implicit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Landed {
-    /// The region it is for.
     pub region: u32,
-    /// First target byte.
+    /// Destination offset in the region.
     pub offset: u64,
-    /// Bytes.
     pub len: u32,
-    /// Told to the owner, with the last piece of a write.
+    /// The write's notification; set only on its last fragment.
     pub notify: Option<u32>,
 }
 
 impl Landed {
-    /// region u32, len u32, offset u64, notifies u32 (0 or 1), notify u32.
+    /// Layout: region u32, len u32, offset u64, has-notification u32 (0 or 1), notification u32.
     pub fn encode(&self) -> [u8; LANDED] {
         let mut out = [0; LANDED];
         out[..4].copy_from_slice(&self.region.to_le_bytes());
@@ -433,13 +399,13 @@ impl Landed {
         out
     }
 
-    /// Nothing in it is checked against any region.
+    /// The result is not yet validated against any region.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut fields = Fields(bytes);
         let (region, len, offset) = (fields.u32()?, fields.u32()?, fields.u64()?);
         let (notifies, notify) = (fields.u32()?, fields.u32()?);
         if !fields.rest().is_empty() || notifies > 1 || (notifies == 0 && notify != 0) {
-            return Err("a malformed note of what landed");
+            return Err("malformed staged write descriptor");
         }
         Ok(Self { region, offset, len, notify: (notifies == 1).then_some(notify) })
     }
@@ -489,7 +455,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_control_message_survives_its_encoding(message in control()) {
+        fn control_messages_round_trip(message in control()) {
             let bytes = message.encode();
             prop_assert_eq!(Control::decode(&bytes), Ok(message.clone()));
             let hello_may_be_shorter = matches!(message, Control::Offer { .. });
@@ -497,43 +463,43 @@ mod tests {
         }
 
         #[test]
-        fn whatever_decodes_encodes_to_the_same_bytes(bytes in prop::collection::vec(0u8..8, 0..64)) {
+        fn decoded_control_messages_encode_to_the_same_bytes(bytes in prop::collection::vec(0u8..8, 0..64)) {
             if let Ok(message) = Control::decode(&bytes) {
                 prop_assert_eq!(message.encode(), bytes);
             }
         }
 
         #[test]
-        fn an_immediate_says_one_thing(immediate: u32) {
-            if let Ok(said) = Said::decode(immediate) {
-                prop_assert_eq!(said.encode(), immediate);
+        fn send_immediate_encoding_is_unique(immediate: u32) {
+            if let Ok(decoded) = Said::decode(immediate) {
+                prop_assert_eq!(decoded.encode(), immediate);
             }
         }
 
         #[test]
-        fn what_is_said_survives_its_immediate(
+        fn send_immediates_round_trip(
             rest in 0..=crate::MAX_SEND as u32,
             receives in 0..=MAX_RIDING,
             slots in 0..=MAX_CREDITS,
         ) {
             let credits = Said::Credits { receives, slots };
-            for said in [Said::Piece { rest, receives }, credits, Said::Landed { receives }, Said::Notified { receives }] {
-                prop_assert_eq!(Said::decode(said.encode()), Ok(said));
+            for send in [Said::Piece { rest, receives }, credits, Said::Landed { receives }, Said::Notified { receives }] {
+                prop_assert_eq!(Said::decode(send.encode()), Ok(send));
             }
         }
 
         #[test]
-        fn what_is_noted_survives_its_immediate(notify in 0..=MAX_NOTED, receives in 0..=MAX_RIDING, immediate: u32) {
-            let noted = Noted { notify, receives };
-            prop_assert_eq!(Noted::decode(noted.encode()), noted);
+        fn write_immediates_round_trip(notify in 0..=MAX_NOTED, receives in 0..=MAX_RIDING, immediate: u32) {
+            let write = Noted { notify, receives };
+            prop_assert_eq!(Noted::decode(write.encode()), write);
             prop_assert_eq!(Noted::decode(immediate).encode(), immediate);
         }
 
         #[test]
-        fn what_landed_survives_its_encoding(region: u32, offset: u64, len: u32, notify: Option<u32>) {
-            let landed = Landed { region, offset, len, notify };
-            prop_assert_eq!(Landed::decode(&landed.encode()), Ok(landed));
-            prop_assert!(Landed::decode(&landed.encode()[1..]).is_err());
+        fn staged_writes_round_trip(region: u32, offset: u64, len: u32, notify: Option<u32>) {
+            let staged = Landed { region, offset, len, notify };
+            prop_assert_eq!(Landed::decode(&staged.encode()), Ok(staged));
+            prop_assert!(Landed::decode(&staged.encode()[1..]).is_err());
         }
     }
 }

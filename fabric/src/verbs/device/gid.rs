@@ -1,4 +1,4 @@
-//! GIDs: what a port is called on its network, and which of its names to use.
+//! GIDs (a port's network addresses) and the selection of the one to use.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -7,10 +7,9 @@ use crate::verbs::sys::{self, ibv_gid};
 
 use super::Link;
 
-/// What a GID stands for, and so which packets are sent under it.
+/// The GID type, which determines the packet format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GidKind {
-    /// InfiniBand.
     InfiniBand,
     /// RoCE version 1: Ethernet frames, not routable.
     RoceV1,
@@ -19,7 +18,7 @@ pub enum GidKind {
 }
 
 impl GidKind {
-    /// Of the library's number; `None` for one that is unknown here.
+    /// Converts an `ibv_gid_type` value; `None` if it is unknown.
     pub(super) fn of_number(number: u32) -> Option<Self> {
         match number {
             sys::IBV_GID_TYPE_IB => Some(Self::InfiniBand),
@@ -29,8 +28,7 @@ impl GidKind {
         }
     }
 
-    /// Of what sysfs says in `gid_attrs/types`, where InfiniBand and RoCE
-    /// version 1 share a name.
+    /// Parses a sysfs `gid_attrs/types` entry, which uses one name for InfiniBand and RoCE v1.
     pub(super) fn of_sysfs(text: &str, link: Link) -> Option<Self> {
         match (text.trim(), link) {
             ("RoCE v2", _) => Some(Self::RoceV2),
@@ -51,20 +49,17 @@ impl fmt::Display for GidKind {
     }
 }
 
-/// One entry of a port's GID table that is in use.
+/// A non-empty entry of a port's GID table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gid {
-    /// Its place in the table; queue pairs name it by this.
+    /// The index in the GID table.
     pub index: u8,
-    /// The GID.
     pub raw: ibv_gid,
-    /// What it stands for.
     pub kind: GidKind,
 }
 
 impl Gid {
-    /// How far its address reaches: 0 an IPv4 address, 1 a global (or unique
-    /// local) IPv6 address, 2 one that is valid on its link only.
+    /// The address's preference rank: 0 for IPv4, 1 for global or unique local IPv6, 2 for link-local or loopback.
     fn reach(&self) -> u8 {
         let address = Ipv6Addr::from(self.raw.raw);
         match address.to_ipv4_mapped() {
@@ -75,7 +70,7 @@ impl Gid {
         }
     }
 
-    /// In words: `RoCE v2, IPv4`.
+    /// A description such as `RoCE v2, IPv4`.
     pub fn describe(&self) -> String {
         match (self.kind, self.reach()) {
             (GidKind::InfiniBand, _) => self.kind.to_string(),
@@ -86,7 +81,7 @@ impl Gid {
     }
 }
 
-/// As an IP address: `10.1.2.3`, `fe80::1`.
+/// Formats as an IP address, such as `10.1.2.3` or `fe80::1`.
 impl fmt::Display for Gid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = Ipv6Addr::from(self.raw.raw);
@@ -97,16 +92,14 @@ impl fmt::Display for Gid {
     }
 }
 
-/// The GID to use of those a port has: the one at `wanted` if given; else on
-/// InfiniBand the first, on Ethernet RoCE v2 before v1 and, within a version,
-/// IPv4 before global IPv6 before link-local, the lowest index of equals. The
-/// error says what to do.
+/// Selects a port's GID: index `wanted` if given, otherwise index 0 on InfiniBand. On Ethernet it prefers RoCE v2 over
+/// v1, then IPv4 over global IPv6 over link-local, then the lowest index.
 pub fn choose(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
     if let Some(index) = wanted {
         return gids.iter().find(|gid| gid.index == index).copied().ok_or_else(|| {
             let used: Vec<String> = gids.iter().map(|gid| format!("{} ({gid}, {})", gid.index, gid.kind)).collect();
             match used.is_empty() {
-                true => format!("GID index {index} is empty, and so are all others"),
+                true => format!("GID index {index} is empty; the port has no GIDs"),
                 false => format!("GID index {index} is empty; in use: {}", used.join(", ")),
             }
         });
@@ -120,7 +113,7 @@ pub fn choose(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, Strin
             let best = gids.iter().min_by_key(|gid| (gid.kind != GidKind::RoceV2, gid.reach(), gid.index)).copied();
             best.ok_or_else(|| "no GID: give the network interface an IP address and bring it up".to_string())
         }
-        Link::Unknown(number) => Err(format!("link layer {number} is unknown: name a GID index to use it")),
+        Link::Unknown(number) => Err(format!("unknown link layer {number}: set a GID index to use this port")),
     }
 }
 
@@ -129,7 +122,7 @@ mod tests {
     use super::*;
 
     fn gid(index: u8, address: &str, kind: GidKind) -> Gid {
-        let address: std::net::IpAddr = address.parse().expect("an address");
+        let address: std::net::IpAddr = address.parse().expect("a valid IP address");
         let raw = match address {
             std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
             std::net::IpAddr::V6(v6) => v6.octets(),
@@ -137,7 +130,7 @@ mod tests {
         Gid { index, raw: ibv_gid { raw }, kind }
     }
 
-    /// A port as mlx5 shows one with an IPv6 and an IPv4 address.
+    /// The GID table of an mlx5 port with IPv6 and IPv4 addresses.
     fn table() -> Vec<Gid> {
         use GidKind::{RoceV1, RoceV2};
         vec![
@@ -163,7 +156,7 @@ mod tests {
             (2, "RoCE v1, IPv6"),
             (0, "RoCE v1, link-local"),
         ] {
-            let chosen = choose(Link::Ethernet, &gids, None).expect("a GID");
+            let chosen = choose(Link::Ethernet, &gids, None).expect("a GID is selected");
             assert_eq!((chosen.index, chosen.describe().as_str()), (index, words));
             gids.retain(|gid| gid.index != index);
         }

@@ -1,20 +1,19 @@
-//! How a NIC reaches a GPU's memory.
+//! Detection of GPUDirect RDMA support.
 
 use std::fmt;
 use std::path::Path;
 
-/// How bytes come from the NIC into a GPU's memory and out of it. This is the
-/// NIC's side; whether the GPU's driver exports its memory is known when it is
-/// asked to.
+/// The method by which a NIC accesses GPU memory. This reflects only the NIC's support; whether the GPU driver can
+/// export its memory is known only after trying.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GpuDirect {
     /// The GPU exports its memory as a dmabuf, which the NIC registers.
     Dmabuf,
-    /// A kernel module of NVIDIA lets GPU addresses be registered like others.
+    /// NVIDIA's peer memory kernel module lets GPU addresses be registered like host addresses.
     PeerMem,
-    /// By a copy through pinned host memory.
+    /// No GPUDirect: data is copied through a pinned bounce buffer in host memory.
     Bounce {
-        /// Why neither of the others.
+        /// The reason that dmabuf and nvidia-peermem are unavailable.
         because: String,
     },
 }
@@ -29,34 +28,29 @@ impl fmt::Display for GpuDirect {
     }
 }
 
-/// Whether a device registers dmabufs.
+/// A device's support for registering dmabufs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DmabufSupport {
-    /// It does.
     Yes,
-    /// It does not.
-    No {
-        /// What says so.
-        because: String,
-    },
+    No { because: String },
 }
 
 impl DmabufSupport {
-    /// What the answer to a registration of file descriptor −1 means. A driver
-    /// that knows dmabufs looks the descriptor up and finds it bad.
+    /// Interprets the errno from registering file descriptor −1. A driver with dmabuf support looks the descriptor up
+    /// and fails with `EBADF`.
     pub(super) fn of_errno(errno: i32) -> Self {
         let because = match errno {
             libc::EBADF => return Self::Yes,
             libc::EOPNOTSUPP | libc::EPROTONOSUPPORT => {
-                "the NIC's driver or the kernel (before 5.12) does not register dmabufs".to_string()
+                "the NIC driver or the kernel (before 5.12) does not support dmabuf".to_string()
             }
-            other => format!("the probe for dmabufs failed: {}", std::io::Error::from_raw_os_error(other)),
+            other => format!("the dmabuf probe failed: {}", std::io::Error::from_raw_os_error(other)),
         };
         Self::No { because }
     }
 }
 
-/// Is a module loaded that lets GPU addresses be registered?
+/// Returns true if a GPU peer memory kernel module is loaded.
 pub fn peermem_loaded(sysfs: &Path) -> bool {
     ["module/nvidia_peermem", "module/nv_peer_mem", "kernel/mm/memory_peers/nv_mem/version"]
         .iter()
@@ -64,13 +58,12 @@ pub fn peermem_loaded(sysfs: &Path) -> bool {
 }
 
 impl GpuDirect {
-    /// The best way there is.
+    /// Selects the best available method.
     pub fn choose(dmabuf: &DmabufSupport, peermem: bool) -> Self {
         Self::choose_but(dmabuf, if peermem { Ok(()) } else { Err("the module nvidia_peermem is not loaded") })
     }
 
-    /// As [`choose`](Self::choose), where it is known what speaks against
-    /// nvidia-peermem.
+    /// Like [`select`](Self::select), with the reason that nvidia-peermem is unusable.
     pub(super) fn choose_but(dmabuf: &DmabufSupport, peermem: std::result::Result<(), &str>) -> Self {
         match (dmabuf, peermem) {
             (DmabufSupport::Yes, _) => Self::Dmabuf,
@@ -94,7 +87,7 @@ mod tests {
         assert_eq!(GpuDirect::choose(&yes, false), GpuDirect::Dmabuf);
         assert_eq!(GpuDirect::choose(&no, true), GpuDirect::PeerMem);
         let bounce = GpuDirect::choose(&no, false).to_string();
-        assert!(bounce.contains("does not register dmabufs, and the module nvidia_peermem is not loaded"), "{bounce}");
+        assert!(bounce.contains("does not support dmabuf, and the module nvidia_peermem is not loaded"), "{bounce}");
         let odd = GpuDirect::choose(&DmabufSupport::of_errno(libc::ENODEV), false).to_string();
         assert!(odd.contains("No such device"), "{odd}");
     }
@@ -102,9 +95,9 @@ mod tests {
     #[test]
     fn the_module_is_seen_under_each_of_its_names() {
         for name in ["module/nvidia_peermem", "module/nv_peer_mem"] {
-            let folder = tempfile::tempdir().expect("a folder");
+            let folder = tempfile::tempdir().expect("create a temporary directory");
             assert!(!peermem_loaded(folder.path()));
-            std::fs::create_dir_all(folder.path().join(name)).expect("a folder");
+            std::fs::create_dir_all(folder.path().join(name)).expect("create a directory");
             assert!(peermem_loaded(folder.path()), "{name}");
         }
     }

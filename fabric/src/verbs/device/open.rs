@@ -1,5 +1,5 @@
-//! What is opened and registered, each freed when the last that needs it goes:
-//! a region holds its protection domain and memory, that its context.
+//! RAII wrappers for device contexts, protection domains and memory regions. A memory region keeps its memory and
+//! protection domain alive, and a protection domain keeps its context alive.
 #![allow(unsafe_code)]
 
 use std::any::Any;
@@ -18,7 +18,7 @@ use super::gid::{Gid, GidKind};
 use super::gpu_direct::DmabufSupport;
 use super::{Link, Pkey, Port, PortState, Transport, mtu_bytes};
 
-/// A list of the machine's devices, valid while it lives.
+/// The result of `ibv_get_device_list`. Its device pointers are valid until it is dropped.
 struct List {
     lib: &'static Lib,
     first: NonNull<*mut ibv_device>,
@@ -28,14 +28,14 @@ struct List {
 impl List {
     fn new(lib: &'static Lib) -> Result<Self> {
         let mut len = 0;
-        // SAFETY: `len` can be written.
+        // SAFETY: `len` is valid for writes.
         let first = unsafe { (lib.ibv_get_device_list)(&raw mut len) };
         match NonNull::new(first) {
             Some(first) => Ok(Self { lib, first, len: usize::try_from(len).unwrap_or(0) }),
             None => {
                 let error = io::Error::last_os_error();
                 let because = match error.raw_os_error() {
-                    Some(libc::ENOSYS) => "the kernel offers no RDMA: load the module ib_uverbs".to_string(),
+                    Some(libc::ENOSYS) => "the kernel has no RDMA support: load the ib_uverbs module".to_string(),
                     _ => format!("listing the RDMA devices: {error}"),
                 };
                 Err(unavailable(because))
@@ -43,7 +43,7 @@ impl List {
         }
     }
 
-    /// Name, device and transport of each.
+    /// Each device's name, pointer and transport type.
     fn devices(&self) -> impl Iterator<Item = (String, *mut ibv_device, Transport)> + '_ {
         (0..self.len).filter_map(|i| {
             // SAFETY: the list has `len` entries.
@@ -51,12 +51,12 @@ impl List {
             if device.is_null() {
                 return None;
             }
-            // SAFETY: the device is of this list, which is alive.
+            // SAFETY: the device belongs to this list, which is alive.
             let (name, kind) = unsafe { ((self.lib.ibv_get_device_name)(device), (*device).transport_type) };
             if name.is_null() {
                 return None;
             }
-            // SAFETY: a string of the device, which the list keeps.
+            // SAFETY: `name` is a C string that lives as long as the list.
             let name = unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned();
             Some((name, device, Transport::of_number(kind)))
         })
@@ -65,63 +65,60 @@ impl List {
 
 impl Drop for List {
     fn drop(&mut self) {
-        // SAFETY: made by `ibv_get_device_list`; opened devices outlive it.
+        // SAFETY: returned by `ibv_get_device_list`. Opened devices stay valid after the list is freed.
         unsafe { (self.lib.ibv_free_device_list)(self.first.as_ptr()) };
     }
 }
 
-/// The names of the machine's RDMA devices and how they talk.
+/// The name and transport type of each RDMA device.
 pub fn names(lib: &'static Lib) -> Result<Vec<(String, Transport)>> {
     Ok(List::new(lib)?.devices().map(|(name, _, transport)| (name, transport)).collect())
 }
 
-/// An opened device.
+/// An open RDMA device.
 pub struct Context {
     lib: &'static Lib,
     raw: NonNull<ibv_context>,
     name: String,
 }
 
-// SAFETY: libibverbs may be called from any thread, on one object at a time or
-// on many at once.
+// SAFETY: libibverbs is thread-safe, including for concurrent calls on one object.
 unsafe impl Send for Context {}
-// SAFETY: as above.
+// SAFETY: as for `Send`.
 unsafe impl Sync for Context {}
 
 impl Context {
-    /// Opens the device of this name.
     pub fn open(lib: &'static Lib, name: &str) -> Result<Arc<Self>> {
         let list = List::new(lib)?;
         let found = list.devices().find(|(other, ..)| other == name);
-        let (_, device, _) = found.ok_or_else(|| unavailable(format!("there is no RDMA device {name}")))?;
-        // SAFETY: the device is of a living list.
+        let (_, device, _) = found.ok_or_else(|| unavailable(format!("RDMA device {name} not found")))?;
+        // SAFETY: the device belongs to `list`, which is alive.
         let raw = unsafe { (lib.ibv_open_device)(device) };
         let raw = NonNull::new(raw).ok_or_else(|| {
             let error = io::Error::last_os_error();
-            unavailable(format!("opening {name}: {error}; may this user open /dev/infiniband/uverbs*?"))
+            unavailable(format!("cannot open {name}: {error}; check the permissions of /dev/infiniband/uverbs*"))
         })?;
         Ok(Arc::new(Self { lib, raw, name: name.to_string() }))
     }
 
-    /// Its name, e.g. `mlx5_0`.
+    /// The device name, such as `mlx5_0`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The library it was opened with.
     pub fn lib(&self) -> &'static Lib {
         self.lib
     }
 
-    /// For calls to the library. Valid while `self` lives.
+    /// The raw pointer, valid while `self` lives.
     pub fn raw(&self) -> *mut ibv_context {
         self.raw.as_ptr()
     }
 
-    /// What the device can do.
+    /// The device's capabilities and limits.
     pub fn attributes(&self) -> Result<sys::ibv_device_attr> {
         let mut attributes = MaybeUninit::zeroed();
-        // SAFETY: open; `attributes` can be written.
+        // SAFETY: the context is open, and `attributes` is valid for writes.
         let answer = unsafe { (self.lib.ibv_query_device)(self.raw(), attributes.as_mut_ptr()) };
         check("querying an RDMA device", answer)?;
         // SAFETY: all fields are integers, zeroed and then filled.
@@ -130,24 +127,24 @@ impl Context {
 
     fn port_attributes(&self, number: u8) -> Result<sys::ibv_port_attr> {
         let mut attributes = MaybeUninit::zeroed();
-        // SAFETY: open; `attributes` can be written.
+        // SAFETY: the context is open, and `attributes` is valid for writes.
         let answer = unsafe { sys::query_port(self.lib, self.raw(), number, attributes.as_mut_ptr()) };
         check("querying a port", answer)?;
         // SAFETY: all fields are integers, zeroed and then filled.
         Ok(unsafe { attributes.assume_init() })
     }
 
-    /// Bytes of the longest request that a port carries.
+    /// The port's maximum message size in bytes.
     pub fn max_message(&self, number: u8) -> Result<u64> {
         Ok(self.port_attributes(number)?.max_msg_sz.into())
     }
 
-    /// The state of a port, the first being 1, with the GIDs it has in use.
+    /// Queries a port (numbered from 1), including its GID and P_Key tables.
     pub fn port(&self, number: u8, sysfs: &Path) -> Result<Port> {
         let attributes = self.port_attributes(number)?;
         let link = Link::of_number(attributes.link_layer);
         let folder = sysfs.join("class/infiniband").join(&self.name).join("ports").join(number.to_string());
-        // A queue pair names a GID with eight bits.
+        // A queue pair's `sgid_index` has 8 bits.
         let entries = attributes.gid_tbl_len.clamp(0, 256);
         let gids = (0..=u8::MAX).take(entries as usize).filter_map(|index| self.gid(number, index, link, &folder));
         let pkeys = (0..attributes.pkey_tbl_len.into()).map(|index| self.pkey(number, index));
@@ -165,35 +162,35 @@ impl Context {
         })
     }
 
-    /// The P_Key at an index; 0, which is none, where it cannot be read.
+    /// Returns the P_Key at `index`, or the invalid P_Key 0 if the query fails.
     fn pkey(&self, port: u8, index: i32) -> Pkey {
         let mut pkey = 0;
-        // SAFETY: open; `pkey` can be written.
+        // SAFETY: the context is open, and `pkey` is valid for writes.
         match unsafe { (self.lib.ibv_query_pkey)(self.raw(), port, index, &raw mut pkey) } {
             0 => Pkey(u16::from_be(pkey)),
             _ => Pkey(0),
         }
     }
 
-    /// The GID at an index, if there is one of a known kind.
+    /// Returns the GID at `index`, unless the entry is empty or of an unknown type.
     fn gid(&self, port: u8, index: u8, link: Link, folder: &Path) -> Option<Gid> {
         if let Some(query) = self.lib._ibv_query_gid_ex {
             let mut entry = sys::ibv_gid_entry::default();
             let size = size_of::<sys::ibv_gid_entry>();
-            // SAFETY: open; `entry` can be written and has this size.
+            // SAFETY: the context is open, and `entry` is valid for writes of `size` bytes.
             let answer = unsafe { query(self.raw(), port.into(), index.into(), &raw mut entry, 0, size) };
             if answer == 0 {
                 let kind = GidKind::of_number(entry.gid_type)?;
                 return Some(Gid { index, raw: entry.gid, kind }).filter(in_use);
             }
-            // No entry there. Another error: a kernel without this call, which
-            // sysfs serves.
+            // `ENODATA` means an empty entry. Any other error means that the kernel lacks this call, so fall back to
+            // sysfs.
             if answer == libc::ENODATA {
                 return None;
             }
         }
         let mut raw = sys::ibv_gid::default();
-        // SAFETY: open; `raw` can be written.
+        // SAFETY: the context is open, and `raw` is valid for writes.
         if unsafe { (self.lib.ibv_query_gid)(self.raw(), port, index.into(), &raw mut raw) } != 0 {
             return None;
         }
@@ -208,10 +205,10 @@ fn in_use(gid: &Gid) -> bool {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: opened by us; what was made of it holds it and is gone.
-        let answer = unsafe { (self.lib.ibv_close_device)(self.raw()) };
-        if answer != 0 {
-            tracing::warn!(device = self.name, answer, "closing an RDMA device failed");
+        // SAFETY: opened by `open`. Child objects keep the context alive, so none is left.
+        let status = unsafe { (self.lib.ibv_close_device)(self.raw()) };
+        if status != 0 {
+            tracing::warn!(device = self.name, status, "closing an RDMA device failed");
         }
     }
 }
@@ -228,38 +225,36 @@ unsafe impl Send for Pd {}
 unsafe impl Sync for Pd {}
 
 impl Pd {
-    /// A new one.
     pub fn new(context: &Arc<Context>) -> Result<Arc<Self>> {
-        // SAFETY: open.
+        // SAFETY: the context is open.
         let raw = unsafe { (context.lib.ibv_alloc_pd)(context.raw()) };
-        let raw = NonNull::new(raw).ok_or_else(|| last_error("making a protection domain"))?;
+        let raw = NonNull::new(raw).ok_or_else(|| last_error("allocating a protection domain"))?;
         Ok(Arc::new(Self { context: Arc::clone(context), raw }))
     }
 
-    /// Its device.
     pub fn context(&self) -> &Arc<Context> {
         &self.context
     }
 
-    /// For calls to the library. Valid while `self` lives.
+    /// The raw pointer, valid while `self` lives.
     pub fn raw(&self) -> *mut ibv_pd {
         self.raw.as_ptr()
     }
 
-    /// Does the device register dmabufs?
+    /// Probes for dmabuf support by registering an invalid descriptor.
     pub fn dmabuf(&self) -> DmabufSupport {
         match self.register_dmabuf_raw(-1, 0, 4096, 0, sys::IBV_ACCESS_LOCAL_WRITE) {
-            Err(None) => DmabufSupport::No { because: "this libibverbs is older than dmabufs (rdma-core 34)".into() },
+            Err(None) => DmabufSupport::No { because: "dmabuf needs libibverbs from rdma-core 34 or later".into() },
             Err(Some(error)) => DmabufSupport::of_errno(error.raw_os_error().unwrap_or(0)),
             Ok(mr) => {
-                // SAFETY: registered just now, and unused.
+                // SAFETY: `mr` was just registered and is unused.
                 unsafe { (self.context.lib.ibv_dereg_mr)(mr.as_ptr()) };
-                DmabufSupport::No { because: "the driver registered a dmabuf that does not exist".into() }
+                DmabufSupport::No { because: "the driver accepted an invalid dmabuf descriptor".into() }
             }
         }
     }
 
-    /// `Err(None)`: the library cannot.
+    /// `Err(None)` means that libibverbs lacks `ibv_reg_dmabuf_mr`.
     fn register_dmabuf_raw(
         &self,
         fd: RawFd,
@@ -277,29 +272,29 @@ impl Pd {
 
 impl Drop for Pd {
     fn drop(&mut self) {
-        // SAFETY: made by us; what was made of it holds it and is gone.
-        let answer = unsafe { (self.context.lib.ibv_dealloc_pd)(self.raw()) };
-        if answer != 0 {
-            tracing::warn!(device = self.context.name, answer, "freeing a protection domain failed");
+        // SAFETY: allocated by `new`. Child objects keep the protection domain alive, so none is left.
+        let status = unsafe { (self.context.lib.ibv_dealloc_pd)(self.raw()) };
+        if status != 0 {
+            tracing::warn!(device = self.context.name, status, "freeing a protection domain failed");
         }
     }
 }
 
-/// What a registered region may be used for.
+/// The access rights of a memory region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MrAccess {
-    /// As a source of our own writes, and for messages received.
+    /// The source of local writes, or a receive buffer.
     Local,
-    /// Peers that hold its key may write to it, too.
+    /// Also writable by any peer that has the rkey.
     RemoteWrite,
-    /// Windows on it may be opened to peers; its own key is not for them.
+    /// Writable by peers only through memory windows, not with the region's own rkey.
     Windows,
 }
 
 impl MrAccess {
     fn flags(self) -> u32 {
-        // Nothing here waits for the order in which bytes of one write land:
-        // completions tell that all are there.
+        // Relaxed ordering is safe because receivers wait for completions and never depend on the order in which a
+        // write's bytes arrive.
         let base = sys::IBV_ACCESS_LOCAL_WRITE | sys::IBV_ACCESS_RELAXED_ORDERING;
         match self {
             Self::Local => base,
@@ -309,7 +304,7 @@ impl MrAccess {
     }
 }
 
-/// A registered region of memory.
+/// A memory region.
 pub struct Mr {
     pd: Arc<Pd>,
     raw: NonNull<ibv_mr>,
@@ -325,20 +320,18 @@ unsafe impl Send for Mr {}
 unsafe impl Sync for Mr {}
 
 impl Mr {
-    /// Registers all of `memory`, under its own addresses. Its pages stay in
-    /// memory until this is dropped.
+    /// Registers all of `memory` at its virtual address. The pages stay pinned until the region is dropped.
     pub fn register(pd: &Arc<Pd>, memory: &Arc<Memory>, access: MrAccess) -> Result<Self> {
         let owner: Arc<dyn Any + Send + Sync> = Arc::clone(memory) as _;
-        // SAFETY: mapped for `len` bytes while `owner` lives.
+        // SAFETY: the memory is mapped for `len` bytes while `owner` lives.
         unsafe { Self::register_raw(pd, memory.as_ptr(), memory.len(), access, owner) }
     }
 
-    /// Registers `len` bytes at `start`, of the host or, with nvidia-peermem, of
-    /// a GPU.
+    /// Registers `len` bytes at `start`: host memory or, with nvidia-peermem, GPU memory.
     ///
     /// # Safety
-    /// The range is valid, and nothing of it is lent to code that expects it
-    /// unchanged, for as long as `owner` lives.
+    /// For as long as `owner` lives, the range stays valid and no part of it is borrowed by code that expects it not to
+    /// change.
     pub unsafe fn register_raw(
         pd: &Arc<Pd>,
         start: *mut u8,
@@ -347,14 +340,14 @@ impl Mr {
         owner: Arc<dyn Any + Send + Sync>,
     ) -> Result<Self> {
         let address = start.addr() as u64;
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that the range stays valid, and the `Mr` keeps `owner` alive.
         let raw = unsafe { (pd.context.lib.ibv_reg_mr_iova2)(pd.raw(), start.cast(), len, address, access.flags()) };
         let raw = NonNull::new(raw).ok_or_else(|| registration(&io::Error::last_os_error(), len))?;
         Ok(Self { pd: Arc::clone(pd), raw, address, len, on_gpu: false, _owner: owner })
     }
 
-    /// Registers `len` bytes of a dmabuf from `offset`; work requests and peers
-    /// name the first by `address`.
+    /// Registers `len` bytes of a dmabuf from `offset`. `address` is the IOVA that work requests use for the first
+    /// byte.
     pub fn register_dmabuf(
         pd: &Arc<Pd>,
         dmabuf: BorrowedFd<'_>,
@@ -364,64 +357,61 @@ impl Mr {
         access: MrAccess,
         owner: Arc<dyn Any + Send + Sync>,
     ) -> Result<Self> {
-        // This call passes flags on as they are, so an old kernel would refuse
-        // the optional one.
+        // `ibv_reg_dmabuf_mr` does not drop optional flags that an old kernel rejects, so retry without relaxed
+        // ordering.
         let flags = access.flags() & !sys::IBV_ACCESS_RELAXED_ORDERING;
         let registered = pd
             .register_dmabuf_raw(dmabuf.as_raw_fd(), offset, len, address, access.flags())
             .or_else(|_| pd.register_dmabuf_raw(dmabuf.as_raw_fd(), offset, len, address, flags));
         let raw = registered.map_err(|error| match error {
             Some(error) => registration(&error, len),
-            None => unavailable("this libibverbs cannot register dmabufs; it is older than rdma-core 34".into()),
+            None => unavailable("dmabuf needs libibverbs from rdma-core 34 or later".into()),
         })?;
         Ok(Self { pd: Arc::clone(pd), raw, address, len, on_gpu: true, _owner: owner })
     }
 
-    /// It is a GPU's memory, also where it was registered by its address.
+    /// Marks a region that was registered by address as GPU memory.
     pub fn of_gpu(mut self) -> Self {
         self.on_gpu = true;
         self
     }
 
-    /// Whether it is memory that this process must not touch.
+    /// Returns true for GPU memory, which the CPU must not access.
     #[inline]
     pub fn is_on_gpu(&self) -> bool {
         self.on_gpu
     }
 
-    /// Names the region in our own work requests.
+    /// The key for local work requests.
     pub fn lkey(&self) -> u32 {
-        // SAFETY: alive.
+        // SAFETY: the memory region is alive.
         unsafe { (*self.raw.as_ptr()).lkey }
     }
 
-    /// Names the region in a peer's work requests.
+    /// The key for a peer's work requests.
     pub fn rkey(&self) -> u32 {
-        // SAFETY: alive.
+        // SAFETY: the memory region is alive.
         unsafe { (*self.raw.as_ptr()).rkey }
     }
 
-    /// The first byte's address, as work requests give it.
+    /// The address of the first byte, as used in work requests.
     pub fn address(&self) -> u64 {
         self.address
     }
 
-    /// Bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Has it no bytes?
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The domain it is registered in.
     pub fn pd(&self) -> &Arc<Pd> {
         &self.pd
     }
 
-    /// For calls to the library. Valid while `self` lives.
+    /// The raw pointer, valid while `self` lives.
     pub fn raw(&self) -> *mut ibv_mr {
         self.raw.as_ptr()
     }
@@ -429,10 +419,10 @@ impl Mr {
 
 impl Drop for Mr {
     fn drop(&mut self) {
-        // SAFETY: registered by us. Its owner is dropped after this.
-        let answer = unsafe { (self.pd.context.lib.ibv_dereg_mr)(self.raw()) };
-        if answer != 0 {
-            tracing::warn!(device = self.pd.context.name, answer, "deregistering memory failed");
+        // SAFETY: registered by this value's constructor. The memory's owner is dropped afterwards.
+        let status = unsafe { (self.pd.context.lib.ibv_dereg_mr)(self.raw()) };
+        if status != 0 {
+            tracing::warn!(device = self.pd.context.name, status, "deregistering memory failed");
         }
     }
 }
@@ -445,8 +435,7 @@ fn last_error(what: &'static str) -> Error {
     Error::os(what, io::Error::last_os_error())
 }
 
-/// The error in the answer of a function of the library that returns 0, an
-/// errno, or −1 with errno set.
+/// Converts the return value of a libibverbs function: 0, an errno, or −1 with `errno` set.
 #[inline]
 pub fn check(what: &'static str, answer: i32) -> Result<()> {
     match answer {
@@ -456,7 +445,7 @@ pub fn check(what: &'static str, answer: i32) -> Result<()> {
     }
 }
 
-/// Why memory could not be registered: most often, the limit on locked memory.
+/// Builds the error for a failed registration, with a hint about the usual cause, `RLIMIT_MEMLOCK`.
 fn registration(error: &io::Error, len: usize) -> Error {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     let hint = match (error.raw_os_error(), limit) {

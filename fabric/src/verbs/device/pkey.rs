@@ -1,16 +1,14 @@
-//! P_Keys: the partitions of a port's network that it is in. Ports without one in
-//! common do not hear each other.
+//! P_Keys (partition keys). Two ports can communicate only if they share a partition.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// A partition's key: 15 bits of number, and one that says whether its holder is a
-/// full member.
+/// A P_Key: a 15-bit partition number and a top bit for full membership.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Pkey(pub u16);
 
 impl Pkey {
-    /// The partition's number. 0 is none.
+    /// The partition number; 0 is invalid.
     pub fn partition(self) -> u16 {
         self.0 & 0x7fff
     }
@@ -20,7 +18,7 @@ impl Pkey {
     }
 }
 
-/// As administrators write it: `0x8001`.
+/// Formats in the conventional hexadecimal form, such as `0x8001`.
 impl fmt::Display for Pkey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:#06x}", self.0)
@@ -37,17 +35,16 @@ impl FromStr for Pkey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // Without the prefix, 8001 could be meant either way.
+        // The prefix is required, because 8001 could be decimal or hexadecimal.
         let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
         let number = digits.filter(|digits| !digits.starts_with('+')).and_then(|d| u16::from_str_radix(d, 16).ok());
         let pkey = number.map(Self).filter(|pkey| pkey.partition() != 0);
-        pkey.ok_or_else(|| format!("`{text}` is no P_Key: write it in hexadecimal, from 0x0001 to 0xffff"))
+        pkey.ok_or_else(|| format!("invalid P_Key `{text}`: expected a hexadecimal value from 0x0001 to 0xffff"))
     }
 }
 
-/// The place in a port's table that queue pairs name. Without a wish the first, which
-/// holds the default partition; else that of the partition, as a full member where the
-/// port is both, for two limited members do not hear each other.
+/// Returns the index in the port's P_Key table for `wanted`, or 0 (the default partition) for `None`. Prefers a
+/// full-member entry, because two limited members cannot communicate.
 pub fn choose(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, String> {
     let Some(wanted) = wanted else { return Ok(0) };
     let places = (0..=u16::MAX).zip(table).filter(|(_, pkey)| pkey.partition() == wanted.partition());
@@ -58,7 +55,7 @@ pub fn choose(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, String> {
     })
 }
 
-/// The entries of a table that hold a key.
+/// The non-empty entries of a P_Key table.
 pub fn used(table: &[Pkey]) -> impl Iterator<Item = Pkey> {
     table.iter().copied().filter(|pkey| pkey.partition() != 0)
 }
@@ -87,6 +84,6 @@ mod tests {
         assert_eq!(choose(&table, Some(Pkey(0x7fff))), Ok(0));
         let why = choose(&table[..2], Some(Pkey(0x8003))).unwrap_err();
         assert_eq!(why, "the port is not in partition 0x8003; its P_Keys: 0xffff");
-        assert_eq!(choose(&[], None), Ok(0), "as it ever was");
+        assert_eq!(choose(&[], None), Ok(0), "the default index needs no table");
     }
 }

@@ -1,5 +1,5 @@
-//! Making a GPU's memory known to a NIC: as a dmabuf, by its address with
-//! nvidia-peermem, or not at all, and then host memory to copy through.
+//! Registers GPU memory with a NIC: as a dmabuf, by address through nvidia-peermem, or failing both, with a bounce
+//! buffer in host memory.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -11,15 +11,13 @@ use super::gpu_direct::{DmabufSupport, GpuDirect, peermem_loaded};
 use super::open::{Mr, MrAccess, Pd};
 use crate::{Dmabuf, Error, GpuRange, Memory, Result};
 
-/// Makes memory known to one NIC.
+/// Registers memory with one NIC. A trait so that tests can substitute a mock.
 pub trait Registrar {
-    /// What it has then.
+    /// The resulting memory region.
     type Region;
-    /// By a dmabuf of `gpu`.
     fn take_dmabuf(&self, gpu: &Arc<dyn GpuRange>, dmabuf: &Dmabuf, access: MrAccess) -> Result<Self::Region>;
-    /// By the GPU's address.
+    /// Registers `gpu` by its device address, which needs nvidia-peermem.
     fn take_address(&self, gpu: &Arc<dyn GpuRange>, access: MrAccess) -> Result<Self::Region>;
-    /// The host's.
     fn take_host(&self, memory: &Arc<Memory>, access: MrAccess) -> Result<Self::Region>;
 }
 
@@ -34,7 +32,7 @@ impl Registrar for Arc<Pd> {
 
     fn take_address(&self, gpu: &Arc<dyn GpuRange>, access: MrAccess) -> Result<Mr> {
         let start = std::ptr::without_provenance_mut(gpu.device_address() as usize);
-        // SAFETY: what every `GpuRange` promises; the owner is one.
+        // SAFETY: `GpuRange` guarantees that the range stays valid while it lives, and it is passed as the owner.
         let registered = unsafe { Mr::register_raw(self, start, gpu.bytes(), access, Arc::new(Arc::clone(gpu))) };
         registered.map(Mr::of_gpu)
     }
@@ -44,22 +42,20 @@ impl Registrar for Arc<Pd> {
     }
 }
 
-/// How a NIC reaches a GPU's memory, tried and working.
+/// A successful registration of GPU memory, or of a bounce buffer in its place.
 pub struct Reached<R> {
-    /// The way.
     pub way: GpuDirect,
-    /// The GPU's memory as the NIC has it; where the way is a copy, `host`.
+    /// The registered GPU memory, or `host` if the method is `Bounce`.
     pub region: R,
-    /// Host memory to copy through, where the way is a copy.
+    /// The bounce buffer, if the method is `Bounce`.
     pub host: Option<Arc<Memory>>,
-    /// The better ways that were tried, and what failed of each.
+    /// The preferred methods that were tried first, each with its error.
     pub failed: Vec<(&'static str, String)>,
 }
 
-/// Makes `gpu` known to the NIC called `name`, whose support is known: by the way
-/// that [`GpuDirect::choose`] takes, and where that fails by the next. The last
-/// is host memory of `bounce` bytes to copy through; an error only where that
-/// cannot be registered either. What failed is logged, once.
+/// Registers `gpu` with the NIC `name`, starting with the method from [`GpuDirect::select`] and falling back to the
+/// next on failure. The last resort is a bounce buffer of `bounce` bytes; only its failure is an error. The outcome is
+/// logged once.
 pub fn reach<R: Registrar>(
     nic: &R,
     name: &str,
@@ -78,28 +74,27 @@ pub fn reach<R: Registrar>(
     Ok(Reached { way, region, host: Some(memory), failed })
 }
 
-/// Whether a NIC, as far as it says, reaches a GPU's own memory.
+/// Returns true if the NIC reports support for GPUDirect RDMA. Registration may still fail.
 pub fn may_reach(pd: &Pd) -> bool {
     !matches!(GpuDirect::choose(&pd.dmabuf(), peermem_loaded(Path::new(super::SYSFS))), GpuDirect::Bounce { .. })
 }
 
-/// As [`reach`], for who has a way of its own through the host's memory: an error where it is
-/// needed.
+/// Like [`register_gpu_or_bounce`], for callers with their own host memory fallback: fails if GPUDirect does not work.
 pub fn reach_directly(pd: &Arc<Pd>, gpu: &Arc<dyn GpuRange>, access: MrAccess) -> Result<Mr> {
     let support = (&pd.dmabuf(), peermem_loaded(Path::new(super::SYSFS)));
     let Tried { way, region, .. } = directly(pd, support, gpu, access);
     let way = said(pd.context().name(), way);
-    let because = || format!("{} reaches the GPU's memory by {way}", pd.context().name());
+    let because = || format!("{} can access GPU memory only through {way}", pd.context().name());
     region.ok_or_else(|| Error::Unavailable { transport: "verbs", because: because() })
 }
 
-/// What came of the ways without a copy.
+/// The outcome of trying the GPUDirect methods.
 struct Tried<R> {
-    /// The way that is left.
+    /// The method that succeeded, or `Bounce` if none did.
     way: GpuDirect,
-    /// The GPU's memory as the NIC has it; `None` where the way is a copy.
+    /// `None` if the method is `Bounce`.
     region: Option<R>,
-    /// See [`Reached`].
+    /// See [`GpuRegistration::failed`].
     failed: Vec<(&'static str, String)>,
 }
 
@@ -139,9 +134,9 @@ fn by_dmabuf<R: Registrar>(
     gpu: &Arc<dyn GpuRange>,
     access: MrAccess,
 ) -> std::result::Result<R::Region, String> {
-    gpu.prepare().map_err(|e| format!("the GPU's driver did not ready its memory for a NIC: {e}"))?;
-    let dmabuf = gpu.export().map_err(|e| format!("the GPU's memory was not exported as a dmabuf: {e}"))?;
-    nic.take_dmabuf(gpu, &dmabuf, access).map_err(|e| format!("the NIC did not take the dmabuf: {e}"))
+    gpu.prepare().map_err(|e| format!("the GPU driver cannot prepare the memory for RDMA: {e}"))?;
+    let dmabuf = gpu.export().map_err(|e| format!("cannot export the GPU memory as a dmabuf: {e}"))?;
+    nic.take_dmabuf(gpu, &dmabuf, access).map_err(|e| format!("the NIC rejected the dmabuf: {e}"))
 }
 
 fn by_address<R: Registrar>(
@@ -149,14 +144,14 @@ fn by_address<R: Registrar>(
     gpu: &Arc<dyn GpuRange>,
     access: MrAccess,
 ) -> std::result::Result<R::Region, String> {
-    gpu.prepare().map_err(|e| format!("the GPU's driver did not ready its memory for a NIC: {e}"))?;
-    nic.take_address(gpu, access).map_err(|e| format!("the NIC did not take the GPU's address: {e}"))
+    gpu.prepare().map_err(|e| format!("the GPU driver cannot prepare the memory for RDMA: {e}"))?;
+    nic.take_address(gpu, access).map_err(|e| format!("the NIC rejected the GPU address: {e}"))
 }
 
-/// Logs a way, once for each NIC and reason.
+/// Logs the method once per NIC and reason.
 fn said(name: &str, way: GpuDirect) -> GpuDirect {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let line = format!("{name} reaches the GPU's memory by {way}");
+    let line = format!("{name} accesses GPU memory through {way}");
     if SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(line.clone()) {
         match way {
             GpuDirect::Bounce { .. } => tracing::warn!("{line}"),
@@ -172,13 +167,13 @@ mod tests {
 
     use super::*;
 
-    /// A GPU's memory of which the driver says what a test wants.
+    /// Mock GPU memory with configurable driver failures.
     struct Gpu {
         prepares: bool,
         exports: bool,
     }
 
-    // SAFETY: no range: nothing here reads or writes it.
+    // SAFETY: the range is fictitious, and these tests never access it.
     unsafe impl GpuRange for Gpu {
         fn device_address(&self) -> u64 {
             0x7f00_0000_0000
@@ -201,7 +196,7 @@ mod tests {
         }
     }
 
-    /// A NIC that takes what it is told to, and notes what it was asked.
+    /// A mock NIC that accepts the configured methods and records every attempt.
     #[derive(Default)]
     struct Nic {
         takes: [bool; 3],
@@ -254,7 +249,7 @@ mod tests {
         ];
         for (support, peermem, takes, asked, way) in cases {
             let nic = Nic { takes, ..Nic::default() };
-            let reached = tried(&nic, support, peermem, WILLING).expect("a way");
+            let reached = tried(&nic, support, peermem, WILLING).expect("registration succeeds");
             assert_eq!((&nic.asked.borrow()[..], &reached.way), (asked, &way));
             assert_eq!((Some(&reached.region), reached.host.is_none()), (asked.last(), true));
             assert_eq!(reached.failed.len(), asked.len() - 1);
@@ -264,14 +259,8 @@ mod tests {
     #[test]
     fn a_copy_comes_last_and_names_all_that_failed_before() {
         let cases = [
-            // Claimed by the NIC, and refused when it came to it.
-            (
-                DmabufSupport::Yes,
-                true,
-                WILLING,
-                "dmabuf,address,host",
-                "dmabuf refused, and the NIC did not take the GPU",
-            ),
+            // The NIC reports dmabuf support but rejects the registration.
+            (DmabufSupport::Yes, true, WILLING, "dmabuf,address,host", "dmabuf refused, and the NIC rejected the GPU"),
             (
                 DmabufSupport::Yes,
                 false,
@@ -279,9 +268,9 @@ mod tests {
                 "dmabuf,host",
                 "dmabuf refused, and the module nvidia_peermem is not loaded",
             ),
-            (no(), true, WILLING, "address,host", "the kernel is old, and the NIC did not take the GPU's address"),
+            (no(), true, WILLING, "address,host", "the kernel is old, and the NIC rejected the GPU address"),
             (no(), false, WILLING, "host", "the kernel is old, and the module nvidia_peermem is not loaded"),
-            // The GPU's own driver refuses: the NIC is not asked.
+            // If the GPU driver fails, the NIC is not tried with that method.
             (
                 DmabufSupport::Yes,
                 true,
@@ -294,12 +283,12 @@ mod tests {
                 true,
                 Gpu { prepares: false, ..WILLING },
                 "host",
-                "not now, and the GPU's driver did not ready",
+                "not now, and the GPU driver cannot prepare",
             ),
         ];
         for (support, peermem, gpu, asked, told) in cases {
             let nic = Nic { takes: [false, false, true], ..Nic::default() };
-            let reached = tried(&nic, support.clone(), peermem, gpu).expect("a copy");
+            let reached = tried(&nic, support.clone(), peermem, gpu).expect("the bounce buffer is registered");
             assert_eq!(nic.asked.borrow().join(","), asked);
             assert_eq!((reached.region, reached.host.map(|memory| memory.len())), ("host", Some(64 << 10)));
             let GpuDirect::Bounce { because } = reached.way else { panic!("{:?}", reached.way) };
@@ -311,7 +300,8 @@ mod tests {
 
     #[test]
     fn where_not_even_host_memory_is_registered_it_is_an_error() {
-        let error = tried(&Nic::default(), DmabufSupport::Yes, true, WILLING).err().expect("nothing works").to_string();
+        let error =
+            tried(&Nic::default(), DmabufSupport::Yes, true, WILLING).err().expect("every method fails").to_string();
         assert!(error.contains("host refused"), "{error}");
     }
 }

@@ -1,11 +1,11 @@
-//! The choice of rails on recorded machines.
+//! Tests of rail selection on synthetic topologies.
 
 use super::topology::tests::Tree;
 use super::*;
 
 fn port(number: u8, link: Link, address: &str) -> Port {
     let kind = if link == Link::InfiniBand { GidKind::InfiniBand } else { GidKind::RoceV2 };
-    let raw = match address.parse().expect("an address") {
+    let raw = match address.parse().expect("a valid IP address") {
         std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         std::net::IpAddr::V6(v6) => v6.octets(),
     };
@@ -61,7 +61,7 @@ fn chosen(rails: &Rails) -> Vec<String> {
 fn the_closest_come_first_then_the_fastest_then_by_name() {
     let (tree, devices) = machine();
     let config = VerbsConfig { max_rails: 9, near: Near::Pci("0000:18:00.0".into()), ..VerbsConfig::default() };
-    let near = config.near.place(tree.root()).expect("the GPU");
+    let near = config.near.place(tree.root()).expect("the GPU exists");
     let order = rails(&devices, &near, &config);
     assert_eq!(chosen(&order), ["mlx5_10:1", "mlx5_2:1", "mlx5_0:1", "mlx5_9:1", "roce_0:1", "roce_0:2"]);
     assert_eq!(order.chosen[0].distance, Distance::Bridge(2));
@@ -72,8 +72,8 @@ fn the_closest_come_first_then_the_fastest_then_by_name() {
     assert_eq!(chosen(&nowhere), ["mlx5_0:1", "mlx5_2:1", "mlx5_9:1", "mlx5_10:1", "roce_0:1", "roce_0:2"]);
 }
 
-/// A host as built for GPUs: two sockets, on each two switches with two GPUs and
-/// two NICs of two ports, and an Ethernet NIC on the first socket.
+/// A typical GPU host: two sockets with two PCIe switches each, two GPUs and two dual-port NICs per switch, and an
+/// Ethernet NIC on the first socket.
 fn gpu_host() -> (Tree, Vec<Device>) {
     let tree = Tree::new();
     let mut devices = Vec::new();
@@ -94,28 +94,28 @@ fn gpu_host() -> (Tree, Vec<Device>) {
     (tree, devices)
 }
 
-/// What the engine of a local rank uses.
+/// The rails selected for the engine with `local_rank`.
 fn of_rank(machine: &(Tree, Vec<Device>), near: &Near, local_rank: u32, max_rails: usize) -> Vec<String> {
     let (tree, devices) = machine;
     let config = VerbsConfig { max_rails, local_rank, near: near.clone(), ..VerbsConfig::default() };
-    chosen(&rails(devices, &near.place(tree.root()).expect("a place"), &config))
+    chosen(&rails(devices, &near.place(tree.root()).expect("the affinity target exists"), &config))
 }
 
 #[test]
 fn engines_of_one_host_begin_with_different_rails() {
     let machine = gpu_host();
     let first = |near: &Near, rank| of_rank(&machine, near, rank, 1).remove(0);
-    // Nowhere in particular: all adapters' first ports, then their second ones.
+    // Without affinity: the first ports of all adapters, then their second ports.
     let anywhere: Vec<String> = (0..17).map(|rank| first(&Near::Anywhere, rank)).collect();
     let expected: Vec<String> = [1, 2].iter().flat_map(|p| (0..8).map(move |nic| format!("mlx5_{nic}:{p}"))).collect();
-    assert_eq!((&anywhere[..16], &anywhere[16]), (&expected[..], &expected[0]), "round and round");
-    // Near a GPU: the two under its switch.
+    assert_eq!((&anywhere[..16], &anywhere[16]), (&expected[..], &expected[0]), "ranks wrap around");
+    // Near a GPU: the two adapters under its switch.
     let near = Near::Pci("0000:27:10.0".into());
     assert_eq!(
         (0..5).map(|rank| first(&near, rank)).collect::<Vec<_>>(),
         ["mlx5_2:1", "mlx5_3:1", "mlx5_2:2", "mlx5_3:2", "mlx5_2:1"]
     );
-    // On a NUMA node: its four.
+    // On a NUMA node: its four adapters.
     let node: Vec<String> = (0..4).map(|rank| first(&Near::Node(1), rank)).collect();
     assert_eq!(node, ["mlx5_4:1", "mlx5_5:1", "mlx5_6:1", "mlx5_7:1"]);
 }
@@ -125,8 +125,8 @@ fn a_rail_is_never_passed_by_for_one_that_is_further_slower_or_of_another_networ
     let machine = gpu_host();
     let near = Near::Pci("0000:15:10.0".into());
     for rank in 0..9 {
-        // Those under the switch, in whichever order; the socket's others; the
-        // Ethernet port, which is no further; and those of the other socket.
+        // Expected order: the ports under the GPU's switch in any order, the socket's other InfiniBand ports, its
+        // equally distant Ethernet port, then the other socket's ports.
         let all = of_rank(&machine, &near, rank, 99);
         let sorted = |range: std::ops::Range<usize>| {
             let mut names = all[range].to_vec();
@@ -138,7 +138,7 @@ fn a_rail_is_never_passed_by_for_one_that_is_further_slower_or_of_another_networ
         assert_eq!((all[8].as_str(), all.len()), ("roce_0:1", 17), "rank {rank}");
     }
     let (tree, mut devices) = gpu_host();
-    // A port that has come up at half its speed is nobody's first.
+    // A port that runs at half speed is no rank's first choice.
     devices[1].ports.iter_mut().for_each(|port| port.gigabits = Some(200));
     let machine = (tree, devices);
     let firsts: Vec<String> = (0..4).map(|rank| of_rank(&machine, &near, rank, 1).remove(0)).collect();
@@ -158,7 +158,7 @@ fn the_rails_after_the_first_go_on_from_there() {
 fn only_as_many_as_allowed_and_the_others_are_told() {
     let (tree, devices) = machine();
     let config = VerbsConfig { max_rails: 2, near: Near::Node(1), ..VerbsConfig::default() };
-    let near = config.near.place(tree.root()).expect("a node");
+    let near = config.near.place(tree.root()).expect("a NUMA node always resolves");
     let two = rails(&devices, &near, &config);
     assert_eq!(chosen(&two), ["mlx5_0:1", "mlx5_9:1"]);
     assert_eq!(two.passed_over.len(), 4);
@@ -173,9 +173,9 @@ fn a_filter_takes_devices_and_ports_and_names_those_that_are_missing() {
     let some = rails(&devices, &Place::default(), &config);
     assert_eq!(chosen(&some), ["mlx5_2:1", "roce_0:2"]);
     for name in ["mlx5_7", "roce_0:3"] {
-        assert!(some.passed_over.contains(&(name.into(), "there is no such device or port".into())), "{name}");
+        assert!(some.passed_over.contains(&(name.into(), "no such device or port".into())), "{name}");
     }
-    assert!(some.passed_over.contains(&("roce_0:1".into(), "not among the devices asked for".into())));
+    assert!(some.passed_over.contains(&("roce_0:1".into(), "excluded by the device filter".into())));
 }
 
 #[test]
@@ -243,5 +243,5 @@ fn where_gpu_memory_must_be_reached_a_device_that_copies_is_passed_over() {
     assert_eq!(name, "mlx5_10:1");
     assert!(because.contains("the driver is old, and the module nvidia_peermem is not loaded"), "{because}");
     devices.iter_mut().for_each(|device| device.peermem = true);
-    assert_eq!(rails(&devices, &Place::default(), &config).chosen.len(), 6, "the module serves every device");
+    assert_eq!(rails(&devices, &Place::default(), &config).chosen.len(), 6, "nvidia-peermem works for every device");
 }

@@ -1,45 +1,42 @@
-//! Where a NIC sits in the machine, read from sysfs, and how far that is from a
-//! GPU or a processor.
+//! PCI and NUMA topology from sysfs: a NIC's location and its distance from a GPU or NUMA node.
 
 use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// What the rails should be close to.
+/// The affinity target for rail selection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Near {
-    /// A PCI device by its address, e.g. a GPU: `0000:17:00.0`.
+    /// A PCI device, such as a GPU, by its address: `0000:17:00.0`.
     Pci(String),
     /// A NUMA node.
     Node(u32),
-    /// Nothing in particular.
+    /// No preference.
     #[default]
     Anywhere,
 }
 
-/// A device's place: the bridges above it, outermost first and itself last, and
-/// its NUMA node; empty and `None` for a software device.
+/// A device's position in the PCI and NUMA topology. Empty for a software device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// `pci0000:15`, `0000:15:01.0`, …, `0000:17:00.0`.
+    /// The PCI path from the host bridge to the device: `pci0000:15`, `0000:15:01.0`, …, `0000:17:00.0`.
     pub pci: Vec<String>,
-    /// NUMA node, where the firmware tells one.
+    /// The NUMA node, if the firmware reports one.
     pub node: Option<u32>,
 }
 
-/// How far two devices are apart; less is closer.
+/// The distance between two devices, ordered from closest to farthest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
-    /// Under one bridge, so that traffic between them need not pass the
-    /// processor; the number of links up and down.
+    /// Under a common PCI bridge, so traffic bypasses the CPU. Holds the number of hops between the devices.
     Bridge(usize),
-    /// Under one host bridge.
+    /// Under the same host bridge.
     HostBridge,
-    /// On one NUMA node.
+    /// On the same NUMA node.
     Node,
     /// On different NUMA nodes.
     System,
-    /// Not known of at least one of them, or not asked.
+    /// At least one location is unknown, or no affinity was requested.
     Unknown,
 }
 
@@ -56,13 +53,12 @@ impl fmt::Display for Distance {
 }
 
 impl Place {
-    /// Of an RDMA device, by its name under `class/infiniband`.
+    /// Locates an RDMA device by its name under `class/infiniband`.
     pub fn of_nic(sysfs: &Path, name: &str) -> Self {
         Self::of_folder(&sysfs.join("class/infiniband").join(name).join("device"))
     }
 
-    /// Of a PCI device, by its address; capital letters, and an address without
-    /// its domain, are taken as well.
+    /// Locates a PCI device by its address. Accepts upper case and a missing domain.
     pub fn of_pci(sysfs: &Path, address: &str) -> Self {
         let address = address.to_ascii_lowercase();
         let full = if address.matches(':').count() == 1 { format!("0000:{address}") } else { address };
@@ -76,7 +72,7 @@ impl Place {
         Self::of_folder(&sysfs.join("bus/pci/devices").join(full))
     }
 
-    /// Of a device's folder, or a link to it.
+    /// Locates a device by its sysfs directory, or a symlink to it.
     fn of_folder(folder: &Path) -> Self {
         let Ok(real) = fs::canonicalize(folder) else { return Self::default() };
         let parts = real.components().map(|part| part.as_os_str().to_string_lossy().into_owned());
@@ -85,12 +81,11 @@ impl Place {
         Self { pci, node }
     }
 
-    /// The address of the device itself.
+    /// The device's own PCI address.
     pub fn address(&self) -> Option<&str> {
         self.pci.last().filter(|part| !is_host_bridge(part)).map(String::as_str)
     }
 
-    /// How far `self` is from `other`.
     pub fn distance(&self, other: &Self) -> Distance {
         let common = self.pci.iter().zip(&other.pci).take_while(|(a, b)| a == b).count();
         match (common, self.node, other.node) {
@@ -104,7 +99,7 @@ impl Place {
 }
 
 impl Near {
-    /// The place meant; the error names a PCI device that is not there.
+    /// Resolves the target to a location. Fails if the PCI device does not exist.
     pub fn place(&self, sysfs: &Path) -> Result<Place, String> {
         match self {
             Self::Anywhere => Ok(Place::default()),
@@ -117,7 +112,7 @@ impl Near {
     }
 }
 
-/// `pci0000:15`.
+/// Matches a path component such as `pci0000:15`.
 fn is_host_bridge(part: &str) -> bool {
     part.strip_prefix("pci").is_some_and(|rest| {
         rest.split_once(':').is_some_and(|(domain, bus)| {
@@ -133,14 +128,14 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A machine's sysfs, as far as it is read here.
+    /// A minimal fake sysfs tree.
     pub struct Tree(tempfile::TempDir);
 
     impl Tree {
         pub fn new() -> Self {
-            let tree = Self(tempfile::tempdir().expect("a folder"));
+            let tree = Self(tempfile::tempdir().expect("create a temporary directory"));
             for folder in ["bus/pci/devices", "class/infiniband"] {
-                fs::create_dir_all(tree.root().join(folder)).expect("a folder");
+                fs::create_dir_all(tree.root().join(folder)).expect("create a directory");
             }
             tree
         }
@@ -149,22 +144,22 @@ pub(super) mod tests {
             self.0.path()
         }
 
-        /// A PCI device below `path`, e.g. `pci0000:15/0000:15:01.0/0000:16:00.0`.
+        /// Adds a PCI device at `path`, such as `pci0000:15/0000:15:01.0/0000:16:00.0`.
         pub fn pci(&self, path: &str, node: i32) {
             let folder = self.root().join("devices").join(path);
-            fs::create_dir_all(&folder).expect("a folder");
-            fs::write(folder.join("numa_node"), format!("{node}\n")).expect("a file");
-            let address = path.rsplit('/').next().expect("an address");
-            symlink(&folder, self.root().join("bus/pci/devices").join(address)).expect("a link");
+            fs::create_dir_all(&folder).expect("create a directory");
+            fs::write(folder.join("numa_node"), format!("{node}\n")).expect("write numa_node");
+            let address = path.rsplit('/').next().expect("the path ends in an address");
+            symlink(&folder, self.root().join("bus/pci/devices").join(address)).expect("create a symlink");
         }
 
-        /// An RDMA device, on a PCI device or, without a path, in software.
+        /// Adds an RDMA device: a PCI device, or a software device if `path` is `None`.
         pub fn nic(&self, name: &str, path: Option<(&str, i32)>) {
             let class = self.root().join("class/infiniband").join(name);
-            fs::create_dir_all(class.join("ports/1/gid_attrs/types")).expect("a folder");
+            fs::create_dir_all(class.join("ports/1/gid_attrs/types")).expect("create a directory");
             if let Some((path, node)) = path {
                 self.pci(path, node);
-                symlink(self.root().join("devices").join(path), class.join("device")).expect("a link");
+                symlink(self.root().join("devices").join(path), class.join("device")).expect("create a symlink");
             }
         }
     }
@@ -185,7 +180,7 @@ pub(super) mod tests {
     #[test]
     fn distances_from_a_gpu() {
         let tree = machine();
-        let gpu = Near::Pci("00000000:18:00.0".into()).place(tree.root()).expect("the GPU");
+        let gpu = Near::Pci("00000000:18:00.0".into()).place(tree.root()).expect("the GPU exists");
         let far = |name| Place::of_nic(tree.root(), name).distance(&gpu);
         assert_eq!(far("mlx5_0"), Distance::Bridge(4));
         assert_eq!(far("mlx5_1"), Distance::HostBridge);
@@ -200,7 +195,7 @@ pub(super) mod tests {
     #[test]
     fn distances_from_a_numa_node() {
         let tree = machine();
-        let node = Near::Node(1).place(tree.root()).expect("a node");
+        let node = Near::Node(1).place(tree.root()).expect("a NUMA node always resolves");
         assert_eq!(Place::of_nic(tree.root(), "mlx5_3").distance(&node), Distance::Node);
         assert_eq!(Place::of_nic(tree.root(), "mlx5_0").distance(&node), Distance::System);
     }

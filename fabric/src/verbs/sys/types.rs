@@ -1,26 +1,22 @@
-//! The structs and constants of `infiniband/verbs.h`, field for field and
-//! under their names there (`man 3 ibv_create_qp` and its neighbours describe
-//! them). `tests/layout.rs` compares every size, offset and constant with
-//! the C headers.
+//! The structs and constants of `infiniband/verbs.h`, with the same names and layout; see the `ibv_*` man pages.
+//! `tests/layout.rs` compares every size, offset and constant with the C headers.
 //!
-//! Where C has an anonymous union one field stands for all its members of that
-//! size: `imm_data` for `invalidate_rkey` and `invalidated_rkey`, and
-//! `bind_mw` and `tso` are [`ibv_wr_extra`]. `__be32` and `__be64` fields are in
-//! network byte order.
+//! An anonymous C union of equally sized members is represented by one of them: `imm_data` also serves as
+//! `invalidate_rkey` and `invalidated_rkey`. The union of `bind_mw` and `tso` is [`ibv_wr_extra`]. `__be32` and
+//! `__be64` fields are in network byte order.
 #![allow(non_camel_case_types, non_snake_case, missing_docs)]
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
 use super::work::{ibv_recv_wr, ibv_send_wr};
 
-/// A C enum whose values the headers give; an integer here, since the library
-/// or a driver newer than these constants may use values unknown to us.
+/// A C enum, represented as an integer because a newer library or driver may use values not listed here.
 pub type ibv_enum = c_uint;
 
-/// A slot of a table of functions that is not called from here.
+/// An unused entry of a function table.
 pub type unused_fn = Option<unsafe extern "C" fn()>;
 
-/// 16 bytes that name a port: on RoCE an IPv6 address, or an IPv4 one mapped.
+/// A port's 16-byte GID. On RoCE it is an IPv6 or IPv4-mapped address.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ibv_gid {
@@ -113,9 +109,8 @@ pub struct ibv_context {
     pub abi_compat: *mut c_void,
 }
 
-/// What surrounds an [`ibv_context`] whose `abi_compat` is all ones, as far up
-/// as `query_port`. It grows at its top: only the distance of a field from
-/// `context` is fixed, and `sz` tells which fields there are.
+/// The tail, from `query_port` on, of the struct that contains an [`ibv_context`] whose `abi_compat` is all ones. New
+/// fields are added at the front, so only offsets relative to `context` are stable; `sz` shows which fields exist.
 #[repr(C)]
 pub struct verbs_context {
     pub query_port: Option<unsafe extern "C" fn(*mut ibv_context, u8, *mut ibv_port_attr, usize) -> c_int>,
@@ -341,7 +336,7 @@ pub const IBV_ACCESS_MW_BIND: c_uint = 1 << 4;
 pub const IBV_ACCESS_ZERO_BASED: c_uint = 1 << 5;
 pub const IBV_ACCESS_ON_DEMAND: c_uint = 1 << 6;
 pub const IBV_ACCESS_HUGETLB: c_uint = 1 << 7;
-/// Ignored by `ibv_reg_mr_iova2` where the kernel does not know it.
+/// Ignored by `ibv_reg_mr_iova2` if the kernel does not support it.
 pub const IBV_ACCESS_RELAXED_ORDERING: c_uint = 1 << 20;
 
 #[repr(C)]

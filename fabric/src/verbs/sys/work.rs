@@ -1,5 +1,4 @@
-//! Work requests: what is posted to a queue pair. As in `types.rs`, names and
-//! layout are those of `infiniband/verbs.h`.
+//! Work request structs, with the names and layout of `infiniband/verbs.h`.
 #![allow(non_camel_case_types, missing_docs)]
 
 use std::ffi::{c_int, c_uint, c_void};
@@ -19,7 +18,7 @@ pub const IBV_SEND_SIGNALED: c_uint = 1 << 1;
 pub const IBV_SEND_SOLICITED: c_uint = 1 << 2;
 pub const IBV_SEND_INLINE: c_uint = 1 << 3;
 
-/// A run of registered memory.
+/// A scatter/gather entry: a contiguous range of registered memory.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ibv_sge {
@@ -52,7 +51,7 @@ pub struct ibv_wr_ud {
     pub remote_qkey: u32,
 }
 
-/// Where a send request goes to.
+/// The remote target of a send work request.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub union ibv_wr_target {
@@ -77,7 +76,7 @@ pub struct ibv_wr_tso {
     pub mss: u16,
 }
 
-/// What only some opcodes use.
+/// Opcode-specific fields.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub union ibv_wr_extra {
@@ -85,7 +84,7 @@ pub union ibv_wr_extra {
     pub tso: ibv_wr_tso,
 }
 
-/// A request for the send queue.
+/// A send work request.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct ibv_send_wr {
@@ -101,7 +100,7 @@ pub struct ibv_send_wr {
     pub extra: ibv_wr_extra,
 }
 
-/// A request for a receive queue.
+/// A receive work request.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct ibv_recv_wr {

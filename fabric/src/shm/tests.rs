@@ -1,5 +1,4 @@
-//! Tests with peers that follow no rule: what they write into shared memory or
-//! send over the socket must cost them their connection, and us nothing.
+//! Tests with misbehaving peers: invalid data in shared memory or on the socket must close only that peer's connection.
 
 use std::sync::atomic::Ordering::Release;
 
@@ -8,7 +7,7 @@ use rustix::net::SendFlags;
 
 use super::*;
 
-/// A transport and what became of its connections.
+/// A transport and the events that it has emitted.
 struct Host {
     transport: ShmTransport,
     accepted: usize,
@@ -44,7 +43,7 @@ impl Host {
         }
     }
 
-    /// It still serves a peer.
+    /// Checks that the transport still serves a well-behaved peer.
     fn is_well(&mut self) {
         let (messages, closed) = (self.messages, self.closed.len());
         let mut peer = ShmTransport::bind(ShmConfig::default()).unwrap();
@@ -56,7 +55,7 @@ impl Host {
     }
 }
 
-/// A link of the stranger's own making, whose memory it can scribble on.
+/// Connects with a hand-made link, whose memory the test can corrupt.
 fn link(host: &Host) -> (OwnedFd, LinkMemory) {
     let socket = host.knock();
     let memory = Memory::new(LINK).unwrap();
@@ -64,7 +63,7 @@ fn link(host: &Host) -> (OwnedFd, LinkMemory) {
     (socket, LinkMemory::new(memory).unwrap())
 }
 
-/// Publishes an entry with any content.
+/// Publishes an entry with arbitrary content.
 fn publish(link: &LinkMemory, index: u32, control: u32, words: &[u64]) {
     for (i, word) in words.iter().enumerate() {
         link.entry(0, index, i + 1).store(*word, Release);
@@ -80,15 +79,14 @@ fn strangers_at_the_socket_are_turned_away() {
     let good = socket::encode(&Packet::Link { size: LINK as u64 });
     let mut foreign = good;
     foreign[0] ^= 1;
-    // Garbage, too long, a foreign version, no file, a bell before any link.
+    // Garbage, an oversized packet, a wrong magic number, a link without a file, a doorbell before the link.
     for (i, words) in [&b"hello"[..], &[7; 60], &foreign, &good, &socket::encode(&Packet::Bell)].into_iter().enumerate()
     {
         let socket = host.knock();
         rustix::net::send(&socket, words, SendFlags::empty()).unwrap();
         host.until(|_, stats| stats.protocol_errors == i as u64 + 1);
     }
-    // A file that is too short for what it says, too short for a link, or no
-    // memory at all.
+    // A file shorter than its declared size, a file too short for a link, and a file that is not memory.
     for (i, (size, file)) in [(LINK, small.file()), (4096, small.file()), (LINK, pipe.as_fd())].into_iter().enumerate()
     {
         let socket = host.knock();
@@ -99,7 +97,7 @@ fn strangers_at_the_socket_are_turned_away() {
         drop(host.knock());
     }
     host.until(|_, stats| stats.half_open_dropped >= 13);
-    assert_eq!((host.accepted, host.closed.len()), (0, 0), "the owner hears nothing of strangers");
+    assert_eq!((host.accepted, host.closed.len()), (0, 0), "failed handshakes must emit no events");
     host.is_well();
 }
 
@@ -118,7 +116,7 @@ fn memory_that_could_shrink_is_refused() {
 fn handshakes_have_bounded_time() {
     let mut host = Host::new(ShmConfig { handshake_timeout: Duration::from_millis(20), ..ShmConfig::default() });
     let _silent = host.knock();
-    // A link without a hello is a handshake too.
+    // A link without a hello also counts as a pending handshake.
     let _link = link(&host);
     host.until(|_, stats| stats.half_open_dropped >= 2);
     assert_eq!((host.accepted, host.closed.len()), (0, 0));
@@ -128,12 +126,12 @@ fn handshakes_have_bounded_time() {
 fn handshakes_are_bounded_in_number() {
     let mut host = Host::new(ShmConfig { max_half_open: 2, ..ShmConfig::default() });
     let _crowd: Vec<_> = (0..6).map(|_| host.knock()).collect();
-    // The newcomer is served all the same.
+    // A new peer is still served.
     host.is_well();
-    assert!(host.transport.stats().half_open_dropped >= 5, "the crowd stays within its bound");
+    assert!(host.transport.stats().half_open_dropped >= 5, "excess handshakes must be evicted");
 }
 
-/// Entry words of a hello, which a stranger has to say first.
+/// Publishes an empty hello, which must be a peer's first entry.
 fn hello(link: &LinkMemory) {
     let part = entry::Part { last: true, len: 0, at: None };
     publish(link, 0, entry::encode(&entry::Entry::Hello(part), &[]).0, &[]);
@@ -147,7 +145,7 @@ fn a_head_that_runs_ahead_closes_the_connection() {
     host.until(|host, _| host.accepted == 1);
     link.head(1).store(u64::from(ring::ENTRIES) * 3, Release);
     let peer = host.transport.peers.at(0).unwrap().0;
-    // It looks at the head once its ring seems full.
+    // The sender reads the head only when its ring appears full.
     for _ in 0..=ring::ENTRIES {
         host.transport.send(peer, b"x").unwrap();
     }
@@ -159,7 +157,7 @@ fn a_head_that_runs_ahead_closes_the_connection() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn scribbled_entries_do_no_harm(
+    fn corrupt_entries_affect_only_their_connection(
         entries in prop::collection::vec((0u8..9, 0u8..5, 0u8..60, prop::array::uniform7(any::<u64>()), 0u32..300_000), 1..40),
     ) {
         let mut host = Host::new(ShmConfig::default());
@@ -167,7 +165,7 @@ proptest! {
         hello(&link);
         for (i, (kind, flags, len, mut words, small)) in entries.into_iter().enumerate() {
             if flags & 2 != 0 {
-                // A place that could almost be.
+                // A nearly valid offset and length in the byte ring.
                 words[0] = u64::from(small) | u64::from(small % 70_000) << 32;
             }
             publish(&link, i as u32 + 1, u32::from_le_bytes([kind, flags, len, 0]), &words);
