@@ -1,12 +1,12 @@
-//! `distkv doctor`, run as people run it: without a libibverbs, without RDMA in
-//! the kernel, and with a libibverbs of two made-up devices.
+//! Runs `distkv doctor` without libibverbs, without kernel RDMA support, and with a fake libibverbs that has two
+//! devices.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
-/// A doctor that looks for this library.
+/// A `distkv doctor` command that loads `library` as libibverbs.
 fn doctor(library: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     command.arg("doctor").env("DISTKV_LIBIBVERBS", library).env("FAKE_VERBS_LOCKS", "0x40000000");
@@ -23,12 +23,12 @@ fn json(command: &mut Command) -> Value {
     serde_json::from_str(&text(&command.arg("--json").output().unwrap())).unwrap()
 }
 
-/// The line of one transport.
+/// The report's entry for one transport.
 fn transport<'a>(report: &'a Value, name: &str) -> &'a Value {
     report["transports"].as_array().unwrap().iter().find(|line| line["name"] == name).unwrap()
 }
 
-/// A libibverbs of two devices that are not there: the fabric's tests have it.
+/// Compiles the fabric tests' fake libibverbs, which reports two devices.
 fn made_up(folder: &Path) -> PathBuf {
     let library = folder.join("libfake.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/fabric/tests/fake_verbs.c");
@@ -138,7 +138,7 @@ fn a_place_that_is_not_there_is_an_error() {
 fn where_gpu_memory_must_be_reached_nothing_starts_that_cannot() {
     let folder = tempfile::tempdir().unwrap();
     let library = made_up(folder.path());
-    // The second device registers no dmabufs.
+    // The second device does not support dmabuf registration.
     let device = |name| ["--require-gpudirect", "--verbs-devices", name];
     let sysfs = folder.path().join("sys");
     let report = json(doctor(&library).arg("--sysfs").arg(&sysfs).args(device("fake_1")));
@@ -152,12 +152,12 @@ fn where_gpu_memory_must_be_reached_nothing_starts_that_cannot() {
         let mut node = Command::new(env!("CARGO_BIN_EXE_distkv"));
         node.args(["serve", "--no-model", "--kv-memory", "1MiB", "--listen", "127.0.0.1:0"]);
         let output = node.args(device("fake_1")).env("DISTKV_LIBIBVERBS", library).output().unwrap();
-        assert!(!output.status.success(), "it started");
+        assert!(!output.status.success(), "the node started without GPUDirect");
         String::from_utf8(output.stderr).unwrap()
     };
     let stderr = refused(Path::new("/nonexistent/libibverbs.so.1"));
     assert!(stderr.contains("/nonexistent/libibverbs.so.1 cannot be opened"), "{stderr}");
-    // A machine that has the module can do more than is asked here.
+    // With the module loaded the device supports GPUDirect, and the node would start.
     if !["nvidia_peermem", "nv_peer_mem"].iter().any(|module| Path::new("/sys/module").join(module).exists()) {
         let stderr = refused(&library);
         assert!(stderr.contains("the module nvidia_peermem is not loaded"), "{stderr}");
@@ -173,7 +173,7 @@ fn a_host_tier_without_a_gpu_is_refused_before_anything_starts() {
         assert!(!output.status.success());
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    // The model is not there: that it is never looked for shows in the message.
+    // The model does not exist, so the expected message proves that the check precedes loading.
     let said = serve(&["--model", "/nonexistent", "--host-kv-memory", "1GiB"]);
     assert!(said.contains("--host-kv-memory is for a model on a GPU"), "{said}");
     let said = serve(&["--model", "/nonexistent", "--device", "tpu:0"]);

@@ -1,5 +1,5 @@
-//! Nodes as launchers start them: how ranks find each other, what they do when their
-//! launcher dies, and where their log goes. No model: all lend memory.
+//! Nodes under job launchers: rendezvous of ranks, launcher death, and log output. No node runs a model; all lend
+//! memory.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -16,7 +16,7 @@ use serde_json::Value;
 /// Long enough that only a hang reaches it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Variables of launchers, which may have started the tests.
+/// Removed from the environment, because the tests themselves may run under a launcher.
 const FOREIGN: [&str; 8] = [
     "RANK",
     "OMPI_COMM_WORLD_RANK",
@@ -39,7 +39,7 @@ fn serve(log: impl Into<Stdio>, more: &[&str]) -> Command {
     command
 }
 
-/// A process that dies with the test.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -55,7 +55,7 @@ impl Running {
     }
 
     fn code(&mut self) -> Option<i32> {
-        until("the process to end", || self.0.try_wait().unwrap().is_some());
+        until("the process to exit", || self.0.try_wait().unwrap().is_some());
         self.0.wait().unwrap().code()
     }
 }
@@ -63,7 +63,7 @@ impl Running {
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(begun.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -72,7 +72,7 @@ fn says(log: &Path, what: &str) -> bool {
     fs::read_to_string(log).is_ok_and(|text| text.contains(what))
 }
 
-/// The status line of an answer.
+/// Sends a GET request and returns the status line of the response.
 fn get(http: &str, path: &str) -> String {
     let mut socket = TcpStream::connect(http).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -82,7 +82,7 @@ fn get(http: &str, path: &str) -> String {
     text.lines().next().unwrap_or_default().to_string()
 }
 
-/// The address behind `http://` in what a node says first.
+/// Extracts the address after `http://` from a node's startup line.
 fn http(line: &str) -> String {
     line.split("http://").nth(1).unwrap().split([' ', '"']).next().unwrap().to_string()
 }
@@ -93,7 +93,7 @@ fn ranks_of_several_hosts_meet_by_a_file_where_the_launcher_names_no_host() {
     let file = folder.path().join("ranks");
     let rendezvous = format!("file:{}", file.display());
     let log = |rank: u32| folder.path().join(format!("log.{rank}"));
-    // What OpenMPI sets for one rank a host. The last one comes first.
+    // OpenMPI's environment for one rank per host. Rank 0 starts last.
     let ranks = [2, 1, 0].into_iter().map(|rank| {
         let mut command = serve(File::create(log(rank)).unwrap(), &["--rendezvous", &rendezvous]);
         command.env("OMPI_COMM_WORLD_RANK", rank.to_string()).env("OMPI_COMM_WORLD_SIZE", "3");
@@ -104,12 +104,12 @@ fn ranks_of_several_hosts_meet_by_a_file_where_the_launcher_names_no_host() {
     for rank in 0..3 {
         until("all ranks to be ready", || says(&log(rank), "distkv: ready"));
     }
-    until("the file to go", || !file.exists());
+    until("the rendezvous file to be removed", || !file.exists());
     ranks.iter().for_each(|rank| rank.signal(Signal::TERM));
     assert!(ranks.iter_mut().all(|rank| rank.code() == Some(0)));
     for rank in 0..3 {
         let said = fs::read_to_string(log(rank)).unwrap();
-        assert!(!said.contains("WARN") && !said.contains('\u{1b}'), "a planned end is no warning:\n{said}");
+        assert!(!said.contains("WARN") && !said.contains('\u{1b}'), "warnings or escape codes in the log:\n{said}");
     }
 }
 
@@ -117,7 +117,7 @@ fn ranks_of_several_hosts_meet_by_a_file_where_the_launcher_names_no_host() {
 fn a_rank_whose_launcher_has_died_ends() {
     let folder = tempfile::tempdir().unwrap();
     let (launcher, log) = (folder.path().join("mpirun"), folder.path().join("log"));
-    // Starts the rank, says its number and waits for it, as launchers do.
+    // A minimal launcher: starts the rank, prints its PID and waits for it.
     fs::write(&launcher, "#!/bin/sh\n\"$@\" &\necho $! >&3\nwait\n").unwrap();
     fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755)).unwrap();
     let pid = folder.path().join("pid");
@@ -134,26 +134,26 @@ fn a_rank_whose_launcher_has_died_ends() {
     let pid = fs::read_to_string(&pid).unwrap().trim().parse().ok().and_then(Pid::from_raw).unwrap();
     assert!(test_kill_process(pid).is_ok());
     drop(started);
-    until("the rank to end", || test_kill_process(pid).is_err());
+    until("the rank to exit", || test_kill_process(pid).is_err());
     assert!(says(&log, "has died"));
 }
 
 #[test]
 fn a_log_that_nobody_takes_ends_no_node() {
-    // A reader that goes.
+    // The reader closes the pipe.
     let mut node = Running(serve(Stdio::piped(), &["--log", "info"]).spawn().unwrap());
     let mut lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map_while(Result::ok);
     let address = http(&lines.find(|line| line.contains("http://")).unwrap());
     drop(lines);
     for _ in 0..3 {
-        assert!(get(&address, "/health").contains("200"), "each request wants a line in the log");
+        assert!(get(&address, "/health").contains("200"), "the node must serve although its log is closed");
     }
     node.signal(Signal::TERM);
     assert_eq!(node.code(), Some(0));
     // A full disk.
     let mut node = Running(serve(File::create("/dev/full").unwrap(), &["--log", "info"]).spawn().unwrap());
     std::thread::yield_now();
-    until("its signals to be watched", || {
+    until("the SIGTERM handler to be installed", || {
         let status = fs::read_to_string(format!("/proc/{}/status", node.0.id())).unwrap_or_default();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
         caught.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask >> 14 & 1 == 1))
@@ -166,7 +166,7 @@ fn a_log_that_nobody_takes_ends_no_node() {
 fn a_log_in_json_is_json_and_has_a_line_for_each_request() {
     let mut node = Running(serve(Stdio::piped(), &["--log", "info", "--log-format", "json"]).spawn().unwrap());
     let lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let mut lines = lines.map(|line| serde_json::from_str::<Value>(&line).expect("a JSON object a line"));
+    let mut lines = lines.map(|line| serde_json::from_str::<Value>(&line).expect("each log line is JSON"));
     let first = lines.find(|line| line["message"].as_str().unwrap().contains("http://")).unwrap();
     assert!(first["timestamp"].as_str().unwrap().ends_with('Z'));
     assert!(get(&http(first["message"].as_str().unwrap()), "/nothing?key=secret").contains("404"));
@@ -188,7 +188,7 @@ fn a_socket_in_the_file_system_serves_too() {
     command.args(["serve", "--no-model", "--kv-memory", "1MiB", "--fabric-listen", "127.0.0.1:0", "--listen"]);
     command.arg(format!("unix:{}", path.display())).stdout(Stdio::null()).stderr(Stdio::null());
     let mut node = Running(command.spawn().unwrap());
-    until("the node to answer", || {
+    until("the node to respond", || {
         let Ok(mut socket) = UnixStream::connect(&path) else { return false };
         let mut answer = String::new();
         write!(socket, "GET /ready HTTP/1.0\r\n\r\n").is_ok()
@@ -199,11 +199,11 @@ fn a_socket_in_the_file_system_serves_too() {
     assert_eq!(node.code(), Some(0));
 }
 
-/// `distkv launch` over three hosts whose agent runs everything here.
+/// A `distkv launch` command for three ranks on two hosts, with an agent that runs them all locally.
 fn launch(folder: &Path, more: &[&str]) -> Command {
     let (hosts, agent) = (folder.join("hosts"), folder.join("agent"));
     fs::write(&hosts, "one slots=2\ntwo:1\n").unwrap();
-    // As ssh does: the host, then a command line for a shell.
+    // Takes arguments like ssh: the host, then a shell command line.
     fs::write(&agent, "#!/bin/sh\nexport HOST=$1\nshift\nexec sh -c \"$*\"\n").unwrap();
     fs::set_permissions(&agent, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -229,7 +229,7 @@ fn launched_ranks_say_who_they_are_and_the_first_failure_is_the_launchers() {
     let status = launch(folder.path(), &["--output", files.to_str().unwrap(), "--", "--version"]).status().unwrap();
     assert!(status.success() && fs::read_to_string(files.join("rank.2")).unwrap().trim() == version);
     let output = launch(folder.path(), &["--", "no-such-command"]).output().unwrap();
-    assert_eq!(output.status.code(), Some(2), "clap's code");
+    assert_eq!(output.status.code(), Some(2), "clap's exit code for usage errors");
 }
 
 #[test]
@@ -249,6 +249,6 @@ fn launched_ranks_get_signals_and_end_with_their_launcher() {
             assert!(lines.any(|line| line.ends_with("draining")));
             assert_eq!(launcher.code(), Some(0));
         }
-        until("the rank to end", || TcpStream::connect(&address).is_err());
+        until("the rank to exit", || TcpStream::connect(&address).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! A device that breaks down in the middle of a step: its requests fail, what was
-//! borrowed is given back, and the node says that it ends.
+//! A device fails in the middle of a step: its requests fail, borrowed memory is returned, and the node reports itself
+//! unhealthy.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,10 +24,10 @@ use distkv::node::{ModelParts, Node, NodeError};
 use distkv::server::{ServerState, serve};
 use serde_json::{Value, json};
 
-/// Steps that the device computes before it breaks down.
+/// Number of steps that succeed before the device fails.
 const STEPS: usize = 8;
 
-/// The CPU, until it breaks down.
+/// A CPU device that fails after `STEPS` steps.
 struct Failing {
     cpu: CpuDevice,
     left: usize,
@@ -49,7 +49,7 @@ impl Device for Failing {
     type Buffer = Buffer;
 
     fn describe(&self) -> String {
-        "cpu that breaks down".into()
+        "failing cpu".into()
     }
 
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
@@ -196,7 +196,7 @@ impl Device for Failing {
 fn its_requests_fail_and_what_was_borrowed_goes_back() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
-    // Not all of the first request's KV has room here.
+    // The first request's KV does not fit on node 0, so it has to borrow.
     let setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[64, 256]);
     let cluster = setup.start_by(&files, Node::engine_on::<Failing>).unwrap();
     assert_eq!(cluster.node.lost().reason(), None);

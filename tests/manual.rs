@@ -1,5 +1,5 @@
-//! The manual agrees with the program: links lead somewhere, commands can be typed as
-//! they stand, and every option is on a page.
+//! Checks the documentation against the program: links resolve, example commands use existing options, and every option
+//! is documented.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 use clap::Command;
 
-/// Every page, with its path from the project's root.
+/// Returns the path (relative to the repository root) and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| Path::new("docs").join(entry.unwrap().file_name()));
     let pages = docs.chain(["README.md", "cuda/README.md", "tests/golden/README.md"].map(PathBuf::from));
     let mut pages: Vec<_> = pages.filter(|page| page.extension().is_some_and(|kind| kind == "md")).collect();
     pages.sort();
-    assert!(pages.len() > 10, "the manual is here");
+    assert!(pages.len() > 10, "too few documentation pages were found");
     pages.into_iter().map(|page| (page.clone(), fs::read_to_string(root.join(page)).unwrap())).collect()
 }
 
-/// What a link to a heading is called.
+/// The Markdown anchor of a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().to_lowercase();
     let kept = kept.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
@@ -50,14 +50,14 @@ fn links_lead_somewhere() {
                 heading => fs::read_to_string(&file).is_ok_and(|page| has_heading(&page, heading)),
             };
             if !found {
-                faults.push(format!("{}: {target} leads nowhere", path.display()));
+                faults.push(format!("{}: broken link to {target}", path.display()));
             }
         }
     }
     report(faults);
 }
 
-/// The subcommand that `words` begin with, and how many words it takes.
+/// The subcommand, up to two levels deep, that `words` begin with.
 fn subcommand<'a>(program: &'a Command, words: &[&str]) -> Option<&'a Command> {
     let first = program.find_subcommand(words.first()?)?;
     Some(words.get(1).and_then(|second| first.find_subcommand(second)).unwrap_or(first))
@@ -82,7 +82,7 @@ fn commands_can_be_typed_as_they_stand() {
             let Some(at) = words.iter().position(|word| *word == "distkv" || word.ends_with("/distkv")) else {
                 continue;
             };
-            // Pictures and trees name the program too.
+            // Diagrams and directory trees mention `distkv` too.
             let Some(command) = subcommand(&program, &words[at + 1..]) else { continue };
             seen += 1;
             let own = words[at + 1..].iter().take_while(|word| !["|", "&&", ";", "--"].contains(word));
@@ -99,7 +99,7 @@ fn commands_can_be_typed_as_they_stand() {
             }
         }
     }
-    assert!(seen > 20, "{seen} commands were found");
+    assert!(seen > 20, "only {seen} example commands were found");
     report(faults);
 }
 
@@ -112,7 +112,7 @@ fn scripts_that_are_named_exist() {
             let part = |c: char| c.is_alphanumeric() || "-_./".contains(c);
             let name = text[at..].split(|c| !part(c)).next().unwrap().trim_end_matches('.');
             if !root.join(name).exists() {
-                faults.insert(format!("{}: there is no {name}", path.display()));
+                faults.insert(format!("{}: {name} does not exist", path.display()));
             }
         }
     }
@@ -135,14 +135,14 @@ fn every_option_is_on_a_page() {
     report(all.iter().filter(|option| !told.contains(option.as_str())).cloned().collect());
 }
 
-/// The first text of each line of a table in the source, such as `("llama", …`.
+/// Returns the first string of each row, such as `("llama", …`, of the constant `table` in a source file.
 fn first_names(file: &str, table: &str) -> Vec<String> {
     let source = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
     let (_, rest) = source.split_once(&format!("const {table}: ")).expect(table);
     let (rows, _) = rest.split_once("];\n").unwrap();
     let names = rows.split("(\"").skip(1).map(|row| row.split('"').next().unwrap().to_owned());
     let names: Vec<String> = names.collect();
-    assert!(names.len() > 1, "{table} was not understood");
+    assert!(names.len() > 1, "cannot parse the table {table}");
     names
 }
 

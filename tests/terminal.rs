@@ -1,4 +1,4 @@
-//! `distkv run`, `serve` and `generate` as people type them.
+//! End-to-end tests of the command line: `distkv run`, `serve`, `generate`, `status` and `bench serve`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -18,14 +18,14 @@ fn distkv(args: &[&str]) -> Command {
     command
 }
 
-/// Gives a command its whole input.
+/// Runs `command` to completion with `input` on stdin.
 fn given(command: &mut Command, input: &[u8]) -> Output {
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap()
 }
 
-/// A process that dies with the test.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -35,7 +35,7 @@ impl Drop for Running {
     }
 }
 
-/// A model that has learnt nothing, with tokenizer and chat template.
+/// Writes a model with random weights, a tokenizer and a chat template.
 fn write_model(folder: &Path) {
     let config = json!({
         "model_type": "qwen2", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "head_dim": 8,
@@ -62,7 +62,7 @@ fn exchange(mut stream: &TcpStream, answer: &str) -> Value {
     serde_json::from_slice(&body).unwrap_or_default()
 }
 
-/// An OpenAI server that never ends its first answer; the requests' bodies.
+/// Starts a mock OpenAI server whose first completion never ends. Returns its address and the request bodies.
 fn server() -> (String, Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -118,7 +118,7 @@ fn ctrl_c_ends_a_benchmark_with_what_was_measured() {
         let accept = || listener.accept().unwrap().0;
         exchange(&accept(), r#"{"data": [{"id": "toy"}]}"#);
         let answer = format!("data: {}\n\ndata: [DONE]\n\n", json!({"choices": [{"text": "one"}]}));
-        // The first one finds out which fields are taken.
+        // The first request probes which fields the server accepts; the other three are measured.
         (0..4).for_each(|_| drop(exchange(&accept(), &answer)));
         let endless = accept();
         exchange(&endless, "data: ");
@@ -224,7 +224,7 @@ fn what_is_not_understood_ends_with_code_2() {
     assert!(missing.status.code() == Some(1) && stderr.contains("hf download org/none"), "{stderr}");
 }
 
-/// A node with a certificate of its own is asked as one without, once it is trusted.
+/// The client commands work against a node with a self-signed certificate once they are told to trust it.
 #[test]
 fn a_node_that_speaks_tls_is_asked_for_its_state_and_for_answers() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The tree's rules, held by reading it as text: who may import whom, what the
-//! control plane may not touch, where unsafe code lives, how long a file is.
+//! Enforces the repository's rules by scanning the source text: module layering, purity of the control plane, where
+//! unsafe code is allowed, and the length of files and functions.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,96 +7,96 @@ use std::path::{Path, PathBuf};
 
 /// The files that may contain unsafe code. A new one needs a reason.
 const UNSAFE: &[&str] = &[
-    "fabric/src/gpu.rs",                           // who promises that a range of a GPU's memory stays
-    "fabric/src/memory.rs",                        // mapping shared memory
-    "fabric/src/nccl/library.rs",                  // NCCL, opened at run time
-    "fabric/src/nccl/pair.rs",                     // its copies without a transport around them
-    "fabric/src/nccl/wires.rs",                    // copies between ranges of GPUs' memory, which it holds
-    "fabric/src/nccl/wires/tests.rs",              // a queue of no GPU
-    "fabric/src/ofi/endpoint.rs",                  // calls of libfabric, which reads and writes messages
-    "fabric/src/ofi/survey.rs",                    // what libfabric lists
-    "fabric/src/ofi/sys.rs",                       // libfabric, opened at run time
-    "fabric/src/shm/ring.rs",                      // atomics in memory that two processes map
-    "fabric/src/tcp/batch.rs",                     // io_uring submissions point into registered regions
-    "fabric/src/tcp/io.rs",                        // sending from and receiving into registered regions
-    "fabric/src/verbs/device/open.rs",             // calls of libibverbs, freed in order
-    "fabric/src/verbs/device/reach.rs",            // registers what it was promised to stay
-    "fabric/src/verbs/objects.rs",                 // calls of libibverbs; chains of requests on the stack
-    "fabric/src/verbs/request.rs",                 // requests as the library takes them, written in place
-    "fabric/src/verbs/sys.rs",                     // libibverbs, opened at run time
-    "fabric/src/verbs/sys/types.rs",               // pointers to functions of libibverbs and its drivers
-    "fabric/tests/hca_conformance.rs",             // calls the software HCA as C programs do
-    "fabric/tests/common/rig.rs",                  // as above
-    "fabric/tests/software_hca/",                  // implements the C interface of libibverbs
-    "fabric/tests/verbs_device.rs",                // a range that stands for a GPU's
-    "fabric/tests/verbs_faults/gpu.rs",            // host memory that stands for a GPU's
-    "fabric/tests/verbs_hot_path/rig.rs",          // functions that callgrind finds by name
-    "tests/dist/mod.rs",                           // names libibverbs for the process, before it has threads
-    "fabric/tests/verbs_hot_path/quiet.rs",        // a seccomp filter that counts system calls
-    "compute/src/device/cpu/activations.rs",       // instruction sets
-    "compute/src/device/cpu/amx.rs",               // tile instructions; asking the kernel for them
-    "compute/src/device/cpu/attention.rs",         // threads write disjoint rows; instruction sets
-    "compute/src/device/cpu/attention_few.rs",     // instruction sets
-    "compute/src/device/cpu/attention_many.rs",    // instruction sets
-    "compute/src/device/cpu/bandwidth.rs",         // instruction sets
-    "compute/src/device/cpu/buffer.rs",            // aligned memory that threads share by rows
-    "compute/src/device/cpu/dot.rs",               // instruction sets
-    "compute/src/device/cpu/experts.rs",           // threads write disjoint rows
-    "compute/src/device/cpu/format.rs",            // instruction sets
-    "compute/src/device/cpu/format_blocks.rs",     // instruction sets
-    "compute/src/device/cpu/format_dots.rs",       // instruction sets
-    "compute/src/device/cpu/gemm.rs",              // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/gemv.rs",              // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/gemv_dots.rs",         // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/kv_view.rs",           // the pool's bytes as keys and values
-    "compute/src/device/cpu/matrix.rs",            // threads pack disjoint panels
-    "compute/src/device/cpu/product.rs",           // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/reference.rs",         // the pool's bytes as keys and values
-    "compute/src/device/cpu/row_kernels.rs",       // instruction sets
-    "compute/src/device/cpu/rows.rs",              // threads write disjoint rows
-    "compute/src/device/cpu/simd.rs",              // instruction sets
-    "compute/src/device/cpu/spread.rs",            // instruction sets; threads write disjoint columns
-    "compute/src/device/cpu/threads.rs",           // a loop's closure lent to the workers while its caller waits
-    "compute/src/device/cuda/attention/paged.rs",  // launches of kernels over addresses
-    "compute/src/device/cuda/driver/bandwidth.rs", // as above
-    "compute/src/device/cuda/gemm/cublaslt.rs",    // calls of cuBLASLt
-    "compute/src/device/cuda/gemm/chain.rs",       // launches of kernels over addresses
-    "compute/src/device/cuda/gemm/sm90.rs",        // launches of kernels over addresses
-    "compute/src/device/cuda/sampling/sampler.rs", // as above
-    "compute/src/device/cuda/exchange/batched_copy.rs", // launches of a kernel over addresses
-    "compute/src/device/cuda/driver/mod.rs",       // calls of the CUDA driver
-    "compute/src/device/cuda/moe/experts.rs",      // launches of kernels over addresses
-    "compute/src/device/cuda/moe/gemv.rs",         // launches of kernels over addresses
-    "compute/src/device/cuda/gemm/fp8.rs",         // launches of kernels over addresses
-    "compute/src/device/cuda/exchange/holder.rs",  // launches; words that a GPU and its host both write
-    "compute/src/device/cuda/exchange/inbox.rs",   // memory of GPUs that several processes map
-    "compute/src/device/cuda/driver/kernels.rs",   // launches of kernels; tensor maps
-    "compute/src/device/cuda/exchange/lanes.rs",   // launches; words that a GPU and its host both write
-    "compute/src/device/cuda/gemm/linear.rs",      // launches of kernels over addresses
-    "compute/src/device/cuda/gemm/load.rs",        // as above
-    "compute/src/device/cuda/moe/gemm_sm90.rs",    // launches of kernels over addresses
-    "compute/src/device/cuda/driver/memory.rs",    // the GPU's memory, and the host's that it reaches
-    "compute/src/device/cuda/gemm/quantized.rs",   // launches of kernels over addresses
-    "compute/src/device/cuda/driver/deferred_free.rs", // asks after streams of others
-    "compute/src/device/cuda/rows.rs",             // launches of kernels over addresses
-    "compute/src/device/cuda/attention/short.rs",  // launches of kernels over addresses
-    "compute/src/device/cuda/driver/symbols.rs",   // looks functions of libraries up
-    "compute/src/device/cuda/exchange/host_tier.rs", // launches of a kernel over addresses
-    "compute/src/device/cuda/attention/head512.rs", // likewise
-    "compute/src/device/cuda/attention/dequantize_kv.rs", // launches of kernels over addresses
-    "compute/src/device/disk/block.rs",            // threads and the kernel write to disjoint memory
-    "compute/src/device/disk/cached.rs",           // a system call that no crate has
-    "compute/src/device/disk/reader.rs",           // a ring of memory that is read into
-    "compute/src/device/disk/tests.rs",            // memory to read into
-    "compute/src/device/disk/uring.rs",            // reads that io_uring is given
-    "compute/src/device/mailbox.rs",               // slots while the peer does not write them; words that both write
-    "compute/src/device/nvtx.rs",                  // a library for profilers, opened at run time
-    "src/cli/pmi.rs",                              // a socket of the launcher's, by its number
-    "src/main.rs",                                 // sets a variable of the CUDA driver before there are threads
-    "src/model/mapping.rs",                        // mapping files of weights
-    "tests/gpu/check.rs",                          // as src/main.rs
-    "tests/gpu/exchange.rs",                       // holds a stream back until a word is written
-    "compute/tests/cpu_allocations.rs",            // an allocator that counts
+    "fabric/src/gpu.rs",                                  // unsafe trait: a GPU memory range stays valid
+    "fabric/src/memory.rs",                               // mapping shared memory
+    "fabric/src/nccl/library.rs",                         // NCCL, loaded at run time
+    "fabric/src/nccl/pair.rs",                            // raw NCCL copies, without a transport
+    "fabric/src/nccl/wires.rs",                           // copies between GPU memory ranges that it keeps alive
+    "fabric/src/nccl/wires/tests.rs",                     // a mock GPU queue
+    "fabric/src/ofi/endpoint.rs",                         // libfabric calls that read and write message buffers
+    "fabric/src/ofi/survey.rs",                           // walks libfabric's list of providers
+    "fabric/src/ofi/sys.rs",                              // libfabric, loaded at run time
+    "fabric/src/shm/ring.rs",                             // atomics in memory that two processes map
+    "fabric/src/tcp/batch.rs",                            // io_uring submissions point into registered regions
+    "fabric/src/tcp/io.rs",                               // sending from and receiving into registered regions
+    "fabric/src/verbs/device/open.rs",                    // libibverbs calls; objects are freed in order
+    "fabric/src/verbs/device/reach.rs",                   // registers GPU memory that is guaranteed to stay valid
+    "fabric/src/verbs/objects.rs",                        // libibverbs calls; work request chains on the stack
+    "fabric/src/verbs/request.rs",                        // builds work requests in place, in libibverbs' layout
+    "fabric/src/verbs/sys.rs",                            // libibverbs, loaded at run time
+    "fabric/src/verbs/sys/types.rs",                      // function pointers of libibverbs and its providers
+    "fabric/tests/hca_conformance.rs",                    // calls the software HCA as C programs do
+    "fabric/tests/common/rig.rs",                         // calls the software HCA as C programs do
+    "fabric/tests/software_hca/",                         // implements the C interface of libibverbs
+    "fabric/tests/verbs_device.rs",                       // a mock GPU memory range
+    "fabric/tests/verbs_faults/gpu.rs",                   // host memory that poses as GPU memory
+    "fabric/tests/verbs_hot_path/rig.rs",                 // functions that callgrind finds by name
+    "tests/dist/mod.rs",                                  // sets an environment variable before threads start
+    "fabric/tests/verbs_hot_path/quiet.rs",               // a seccomp filter that counts system calls
+    "compute/src/device/cpu/activations.rs",              // SIMD intrinsics
+    "compute/src/device/cpu/amx.rs",                      // AMX instructions, and the system call that enables them
+    "compute/src/device/cpu/attention.rs",                // threads write disjoint rows; SIMD intrinsics
+    "compute/src/device/cpu/attention_few.rs",            // SIMD intrinsics
+    "compute/src/device/cpu/attention_many.rs",           // SIMD intrinsics
+    "compute/src/device/cpu/bandwidth.rs",                // SIMD intrinsics
+    "compute/src/device/cpu/buffer.rs",                   // aligned memory shared between threads by rows
+    "compute/src/device/cpu/dot.rs",                      // SIMD intrinsics
+    "compute/src/device/cpu/experts.rs",                  // threads write disjoint rows
+    "compute/src/device/cpu/format.rs",                   // SIMD intrinsics
+    "compute/src/device/cpu/format_blocks.rs",            // SIMD intrinsics
+    "compute/src/device/cpu/format_dots.rs",              // SIMD intrinsics
+    "compute/src/device/cpu/gemm.rs",                     // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/gemv.rs",                     // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/gemv_dots.rs",                // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/kv_view.rs",                  // casts pool bytes to keys and values
+    "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
+    "compute/src/device/cpu/product.rs",                  // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/reference.rs",                // casts pool bytes to keys and values
+    "compute/src/device/cpu/row_kernels.rs",              // SIMD intrinsics
+    "compute/src/device/cpu/rows.rs",                     // threads write disjoint rows
+    "compute/src/device/cpu/simd.rs",                     // SIMD intrinsics
+    "compute/src/device/cpu/spread.rs",                   // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/threads.rs",                  // workers borrow a closure while its caller waits
+    "compute/src/device/cuda/attention/paged.rs",         // kernel launches with raw pointers
+    "compute/src/device/cuda/driver/bandwidth.rs",        // kernel launches with raw pointers
+    "compute/src/device/cuda/gemm/cublaslt.rs",           // cuBLASLt calls
+    "compute/src/device/cuda/gemm/chain.rs",              // kernel launches with raw pointers
+    "compute/src/device/cuda/gemm/sm90.rs",               // kernel launches with raw pointers
+    "compute/src/device/cuda/sampling/sampler.rs",        // kernel launches with raw pointers
+    "compute/src/device/cuda/exchange/batched_copy.rs",   // kernel launches with raw pointers
+    "compute/src/device/cuda/driver/mod.rs",              // CUDA driver calls
+    "compute/src/device/cuda/moe/experts.rs",             // kernel launches with raw pointers
+    "compute/src/device/cuda/moe/gemv.rs",                // kernel launches with raw pointers
+    "compute/src/device/cuda/gemm/fp8.rs",                // kernel launches with raw pointers
+    "compute/src/device/cuda/exchange/holder.rs",         // kernel launches; words shared by the GPU and the host
+    "compute/src/device/cuda/exchange/inbox.rs",          // GPU memory mapped by several processes
+    "compute/src/device/cuda/driver/kernels.rs",          // kernel launches; TMA tensor maps
+    "compute/src/device/cuda/exchange/lanes.rs",          // kernel launches; words shared by the GPU and the host
+    "compute/src/device/cuda/gemm/linear.rs",             // kernel launches with raw pointers
+    "compute/src/device/cuda/gemm/load.rs",               // kernel launches with raw pointers
+    "compute/src/device/cuda/moe/gemm_sm90.rs",           // kernel launches with raw pointers
+    "compute/src/device/cuda/driver/memory.rs",           // device memory and pinned host memory
+    "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
+    "compute/src/device/cuda/driver/deferred_free.rs",    // queries streams owned by other threads
+    "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/short.rs",         // kernel launches with raw pointers
+    "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries
+    "compute/src/device/cuda/exchange/host_tier.rs",      // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/head512.rs",       // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers
+    "compute/src/device/disk/block.rs",                   // threads and the OS write to disjoint memory
+    "compute/src/device/disk/cached.rs",                  // a system call that no crate wraps
+    "compute/src/device/disk/reader.rs",                  // a ring of read buffers
+    "compute/src/device/disk/tests.rs",                   // read buffers
+    "compute/src/device/disk/uring.rs",                   // io_uring reads into raw buffers
+    "compute/src/device/mailbox.rs",                      // slots and flag words shared with a peer
+    "compute/src/device/nvtx.rs",                         // NVTX, loaded at run time
+    "src/cli/pmi.rs",                                     // adopts the launcher's socket by file descriptor
+    "src/main.rs",                                        // sets a CUDA environment variable before threads start
+    "src/model/mapping.rs",                               // memory-maps weight files
+    "tests/gpu/check.rs",                                 // sets a CUDA environment variable before threads start
+    "tests/gpu/exchange.rs",                              // blocks a stream until a word is written
+    "compute/tests/cpu_allocations.rs",                   // a counting allocator
 ];
 
 /// For each module of the library: the modules it may import. `main` and `lib`
@@ -143,7 +143,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Modules that may import the fabric.
 const ON_THE_FABRIC: &[&str] = &["attention", "engine", "node", "server", "args", "bench", "cli"];
-/// What `kv` and `device` may know of it: memory to register, and its errors.
+/// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory and errors.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
     "distkv_fabric::GpuRange",
@@ -153,53 +153,52 @@ const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Error",
 ];
 
-/// What `lane` and `sim` may know of it: the names of things that travel.
+/// The only fabric items that `lane` and `sim` may use: plain values that appear in messages.
 const NAMES_ONLY: &[&str] = &["distkv_fabric::Address", "distkv_fabric::Notify", "distkv_fabric::RemoteKey"];
 
-/// Words that would make the control plane impure, beside what they mean.
+/// Identifiers that would make the control plane impure, each with the reason.
 const IMPURE: &[(&str, &str)] = &[
     ("std::net", "a socket"),
-    ("std::os::", "the system"),
+    ("std::os::", "system calls"),
     ("std::fs", "the file system"),
     ("std::io", "input or output"),
     ("std::env", "the environment"),
     ("std::thread", "a thread"),
     ("std::process", "a process"),
     ("tokio", "a runtime"),
-    ("rustix", "the system"),
-    ("libc", "the system"),
+    ("rustix", "system calls"),
+    ("libc", "system calls"),
     ("Instant", "a clock"),
     ("SystemTime", "a clock"),
-    ("HashMap", "iteration in an order of chance"),
-    ("HashSet", "iteration in an order of chance"),
-    ("RandomState", "chance without a seed"),
-    ("thread_rng", "chance without a seed"),
-    ("rand::rng(", "chance without a seed"),
-    ("rand::random", "chance without a seed"),
-    ("from_os_rng", "chance without a seed"),
-    ("from_entropy", "chance without a seed"),
-    ("OsRng", "chance without a seed"),
+    ("HashMap", "nondeterministic iteration order"),
+    ("HashSet", "nondeterministic iteration order"),
+    ("RandomState", "unseeded randomness"),
+    ("thread_rng", "unseeded randomness"),
+    ("rand::rng(", "unseeded randomness"),
+    ("rand::random", "unseeded randomness"),
+    ("from_os_rng", "unseeded randomness"),
+    ("from_entropy", "unseeded randomness"),
+    ("OsRng", "unseeded randomness"),
 ];
 
 const MAX_LINES: usize = 700;
-/// Most lines of a function.
+/// Maximum number of lines in a function.
 const MAX_FUNCTION: usize = 100;
-/// Functions that are longer; none is added.
+/// Exceptions to `MAX_FUNCTION`. Do not add to this list.
 const LONG_FUNCTIONS: &[(&str, &str)] = &[
-    ("compute/src/device/cpu/attention.rs", "run"), // two parallel loops and what they share
+    ("compute/src/device/cpu/attention.rs", "run"), // two parallel loops with shared state
     ("compute/src/device/cuda/attention/paged.rs", "run"), // the arguments of four kernels
     ("kv/src/tests.rs", "apply"),                   // a match over every operation
     ("fabric/tests/layout/verbs.rs", "constant_values"), // a table
-    ("tests/gpu/partials.rs", "partials"),          // a check, step by step
+    ("tests/gpu/partials.rs", "partials"),          // a long sequential check
 ];
-/// What may stand before `fn`.
+/// Tokens that may precede `fn`.
 const MODIFIERS: &[&str] = &["const", "async", "unsafe", "extern", "\"C\"", "super)", "crate)"];
 
 struct File {
     path: String,
-    /// As it stands.
     text: String,
-    /// Without comments.
+    /// `text` without comments.
     code: String,
 }
 
@@ -212,7 +211,7 @@ fn tree() -> Vec<File> {
         collect(&root.join(folder), &mut paths);
     }
     paths.sort();
-    assert!(paths.len() > 20, "the tree is here");
+    assert!(paths.len() > 20, "too few source files were found");
     let file = |path: &PathBuf| {
         let text = fs::read_to_string(path).unwrap();
         let path = path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
@@ -234,8 +233,7 @@ fn collect(folder: &Path, into: &mut Vec<PathBuf>) {
 
 fn without_comments(text: &str) -> String {
     let code = |line: &str| line.find("//").map_or(line, |at| &line[..at]).to_owned() + "\n";
-    // `//` inside a string (an address) cuts the rest of a line off, which may
-    // hide a fault but invents none.
+    // A `//` inside a string (a URL) also truncates the line. That can hide a violation but never causes a false one.
     text.lines().map(code).collect()
 }
 
@@ -249,7 +247,7 @@ fn module(path: &str) -> Option<&str> {
     (!["main", "lib"].contains(&name)).then_some(name)
 }
 
-/// Is `word` in `text` as a whole word at its two ends?
+/// Returns true if `text` contains `word` other than as part of a longer identifier.
 fn has(text: &str, word: &str) -> bool {
     let part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     text.match_indices(word).any(|(at, _)| {
@@ -260,8 +258,8 @@ fn has(text: &str, word: &str) -> bool {
     })
 }
 
-/// Paths that begin with `crate::` in `code`, groups at the first level
-/// resolved: `crate::{kv::x, control}` gives `kv` and `control`.
+/// Returns the first segment of every `crate::` path in `code`. Top-level groups are expanded: `crate::{kv::x,
+/// control}` gives `kv` and `control`.
 fn imported(code: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (at, _) in code.match_indices("crate::") {
@@ -307,13 +305,13 @@ fn modules_import_downwards_only() {
     for file in tree() {
         if let Some(module) = module(&file.path) {
             let Some((_, allowed)) = IMPORTS.iter().find(|(name, _)| *name == module) else {
-                faults.push(format!("{}: the module {module} has no line in IMPORTS", file.path));
+                faults.push(format!("{}: the module {module} has no entry in IMPORTS", file.path));
                 continue;
             };
             for name in imported(&file.code) {
                 let known = IMPORTS.iter().any(|(module, _)| *module == name);
                 if known && name != module && !allowed.contains(&name.as_str()) {
-                    faults.push(format!("{}: {module} imports {name}, which lies above it or beside it", file.path));
+                    faults.push(format!("{}: {module} imports {name}, which is not in a lower layer", file.path));
                 }
             }
             if !ON_THE_FABRIC.contains(&module) {
@@ -322,11 +320,11 @@ fn modules_import_downwards_only() {
                 known.iter().for_each(|name| rest = rest.replace(name, ""));
                 let tests = file.path.contains("tests");
                 if rest.contains("distkv_fabric") && !tests {
-                    faults.push(format!("{}: {module} knows of the fabric more than its memory", file.path));
+                    faults.push(format!("{}: {module} uses fabric items outside its allowlist", file.path));
                 }
             }
         } else if file.path.starts_with("fabric/") && has(&file.code, "distkv::") {
-            faults.push(format!("{}: the fabric knows nothing of the engine", file.path));
+            faults.push(format!("{}: the fabric must not depend on distkv", file.path));
         }
     }
     report(faults);
@@ -335,7 +333,7 @@ fn modules_import_downwards_only() {
 #[test]
 fn the_control_plane_and_its_simulation_are_pure() {
     let mut faults = Vec::new();
-    // Its tests drive it from outside and may read the environment.
+    // Tests of these modules are exempt: they may read the environment.
     let pure = |path: &str| {
         ["cluster/src/control/", "cluster/src/lane/", "cluster/src/sim/"].iter().any(|folder| path.starts_with(folder))
     };
@@ -366,14 +364,14 @@ fn unsafe_code_lives_where_it_is_named() {
         }
     }
     let unused = UNSAFE.iter().filter(|path| !found.contains(**path));
-    faults.extend(unused.map(|path| format!("{path}: listed in tests/tidy.rs, without unsafe code")));
+    faults.extend(unused.map(|path| format!("{path}: listed in tests/tidy.rs but has no unsafe code")));
     report(faults);
 }
 
 #[test]
 fn a_file_is_about_one_noun() {
     let long = tree().into_iter().map(|f| (f.text.lines().count(), f.path)).filter(|(lines, _)| *lines > MAX_LINES);
-    report(long.map(|(lines, path)| format!("{path}: {lines} lines, at most {MAX_LINES}")).collect());
+    report(long.map(|(lines, path)| format!("{path}: {lines} lines, the limit is {MAX_LINES}")).collect());
 }
 
 #[test]
@@ -383,22 +381,22 @@ fn a_function_fits_a_screen_or_two() {
         let lines: Vec<&str> = file.text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
             let Some(name) = function(line) else { continue };
-            // As rustfmt writes it, its end is the first brace below its own column.
+            // In rustfmt's layout, a function ends at the first closing brace with the same indentation.
             let end = format!("{}}}", &line[..line.len() - line.trim_start().len()]);
             let len = lines[at..].iter().position(|line| *line == end).map_or(0, |len| len + 1);
             if len > MAX_FUNCTION && !LONG_FUNCTIONS.contains(&(file.path.as_str(), name)) {
-                long.push(format!("{}:{}: `{name}` has {len} lines, at most {MAX_FUNCTION}", file.path, at + 1));
+                long.push(format!("{}:{}: `{name}` has {len} lines, the limit is {MAX_FUNCTION}", file.path, at + 1));
             }
         }
     }
     report(long);
 }
 
-/// The name of the function whose body begins on this line or below it.
+/// Returns the function's name if `line` starts a function with a multi-line body.
 fn function(line: &str) -> Option<&str> {
     let before = |text: &str| text.split_whitespace().all(|word| word.starts_with("pub") || MODIFIERS.contains(&word));
     let (modifiers, rest) = line.split_once("fn ")?;
-    // A macro's functions are as long as what it is given.
+    // Functions generated by macros (`fn $name`) are skipped.
     let one_line = line.ends_with([';', '}']) || rest.starts_with('$');
     (before(modifiers) && !one_line).then(|| rest.split(['(', '<']).next()).flatten()
 }
@@ -421,13 +419,12 @@ fn nothing_is_left_undone() {
     report(faults);
 }
 
-/// A test that binds a port which it did not ask the system for fails beside
-/// another of its kind.
+/// A test that binds a fixed port fails when another such test runs concurrently.
 #[test]
 fn tests_use_ephemeral_ports() {
     let mut faults = Vec::new();
     for file in tree().iter().filter(|f| f.path != "tests/tidy.rs") {
-        // Unit tests stand at the end of their files.
+        // Unit tests are at the end of their files.
         let tests = if file.path.contains("tests") { 0 } else { file.text.find("#[cfg(test)]").unwrap_or(usize::MAX) };
         let Some(text) = file.text.get(tests..) else { continue };
         for host in ["127.0.0.1:", "localhost:", "0.0.0.0:", "[::1]:"] {
@@ -437,7 +434,7 @@ fn tests_use_ephemeral_ports() {
                     ["bind", "listen", "tcp://"].iter().any(|word| line.to_lowercase().contains(word))
                 });
                 if bound && !["", "0", "1"].contains(&port.as_str()) {
-                    faults.push(format!("{}: a fixed port, {host}{port}", file.path));
+                    faults.push(format!("{}: binds the fixed port {host}{port}", file.path));
                 }
             }
         }

@@ -1,15 +1,13 @@
-//! The rBlock table under loom: the interleavings of two or three threads, in
-//! the C11 memory model. A block's bytes are a cell that loom watches: whoever
-//! holds the block touches it, so a block with two holders, or one handed over
-//! without the memory of its last holder, is found as a data race.
+//! Model-checks the rBlock table with loom: interleavings of two or three threads in the C11 memory model. A block's
+//! contents are a loom cell that every holder writes, so a block with two holders, or one handed over without a
+//! happens-before edge from its last holder, shows up as a data race.
 //!
-//! Every model runs twice. Once with loads as they are, which may then see
-//! old values. Once with every access made a read-modify-write: loom 0.7 looks
-//! for a race only with the last access to an atomic, so in "load, then
-//! compare-and-swap" a thread's own load hides another's from it and most
-//! orders are never tried; among read-modify-writes nothing is hidden.
+//! Every model runs twice: once with plain loads, which may return stale values, and once with every access turned into
+//! a read-modify-write. The second run is needed because loom 0.7 checks for a race only against the last access to an
+//! atomic: in "load, then compare-and-swap" a thread's own load hides another thread's, and most orders are never
+//! explored. Read-modify-writes hide nothing.
 //!
-//! The table is compiled here a second time, against these atomics.
+//! The table's source is compiled again here, against these atomics.
 #![allow(dead_code)]
 
 #[path = "../src/entry.rs"]
@@ -24,8 +22,7 @@ mod sync {
     pub use loom::sync::atomic::{Ordering, fence};
 
     thread_local! {
-        /// Loads and stores are read-modify-writes. (loom runs all threads of a model on
-        /// one.)
+        /// Turns loads and stores into read-modify-writes. loom runs all threads of a model on one OS thread.
         pub static STRONG: Cell<bool> = const { Cell::new(false) };
     }
 
@@ -81,7 +78,7 @@ mod sync {
     pub const SHARDS: usize = 2;
 
     loom::thread_local! {
-        /// The stack that a model's thread begins at.
+        /// The free-list shard that a model thread tries first.
         pub static HOME: Cell<usize> = Cell::new(0);
     }
 
@@ -96,7 +93,7 @@ use loom::thread;
 use rblock::LoanId;
 use table::{BlockRef, Owner, RBlockTable, State};
 
-/// A table and its blocks' bytes.
+/// A table and the contents of its blocks.
 struct Pool {
     table: RBlockTable,
     bytes: Vec<Cell<u32>>,
@@ -107,15 +104,15 @@ impl Pool {
         Arc::new(Self { table: RBlockTable::new(blocks), bytes: (0..blocks).map(|_| Cell::new(0)).collect() })
     }
 
-    /// Uses a block that nobody else may be using.
+    /// Writes and reads a block to which the caller must have exclusive access.
     fn touch(&self, block: u32, value: u32) {
         self.bytes[block as usize].set(value);
         assert_eq!(self.bytes[block as usize].get(), value);
     }
 }
 
-/// Runs `model` in every order that `preemptions` allow, both ways; says how
-/// many there were.
+/// Runs `model` in every interleaving with at most `preemptions` preemptions, with weak and then strong accesses, and
+/// prints the number of interleavings.
 fn explore(name: &str, preemptions: Option<usize>, model: impl Fn() + Sync + Send + Copy + 'static) {
     use std::sync::atomic::{AtomicU64, Ordering};
     for strong in [false, true] {
@@ -180,8 +177,7 @@ fn a_head_that_comes_back_is_not_the_same_head() {
     explore("aba", Some(3), || {
         let pool = Pool::new(3);
         let other = pool.clone();
-        // While we are about to take block 0, the other takes 0 and 1 and puts
-        // 0 back on top of 2.
+        // While this thread is about to pop block 0, the other thread pops 0 and 1 and pushes 0 back on top of 2.
         let thread = thread::spawn(move || {
             let first = other.table.alloc(Owner::Sequence(1)).unwrap();
             let second = other.table.alloc(Owner::Sequence(1)).unwrap();
@@ -209,7 +205,7 @@ fn a_reservation_is_all_or_nothing() {
         let thread = thread::spawn(move || reserve(&other, 1));
         let mine = reserve(&pool, 2);
         let theirs = thread.join().unwrap();
-        assert!(mine.is_some() != theirs.is_some(), "three blocks are enough for one of the two");
+        assert!(mine.is_some() != theirs.is_some(), "exactly one of the two reservations must succeed");
         let counts = pool.table.check_invariants().unwrap();
         assert_eq!((counts.free, counts.reserved), (1, 2));
     });
@@ -224,14 +220,14 @@ fn a_loan_that_lapses_while_it_is_repaid_is_freed_once() {
         pool.table.begin_fill(blocks[0], loan).unwrap();
         let (other, same) = (pool.clone(), blocks.clone());
         let thread = thread::spawn(move || other.table.free_loan(loan, &same[..1]).is_ok());
-        // Somebody waits for the memory meanwhile.
+        // Meanwhile a third thread tries to allocate the block.
         let (third, taken) = (pool.clone(), 7);
         let waiting = thread::spawn(move || {
             let block = third.table.alloc(Owner::Sequence(taken));
             block.inspect(|block| third.touch(block.index, taken))
         });
         let first = pool.table.free_loan(loan, &blocks[..1]).is_ok();
-        assert!(first != thread.join().unwrap(), "exactly one of them frees it");
+        assert!(first != thread.join().unwrap(), "exactly one thread must free the block");
         let taken = waiting.join().unwrap();
         assert!(!pool.table.may_write(blocks[0], loan) && pool.table.may_write(blocks[1], loan));
         let counts = pool.table.check_invariants().unwrap();
@@ -265,7 +261,7 @@ fn what_is_live_is_complete() {
 fn eviction_and_reuse_never_both_get_the_block() {
     explore("evict/retain", None, || {
         let pool = Pool::new(1);
-        // The cache's own hold.
+        // The prefix cache's own reference.
         let block = pool.table.alloc(Owner::PrefixCache).unwrap();
         pool.touch(block.index, 5);
         let other = pool.clone();
@@ -278,8 +274,8 @@ fn eviction_and_reuse_never_both_get_the_block() {
         });
         let reused = pool.table.retain(block).is_ok();
         if reused {
-            assert_eq!(pool.bytes[0].get(), 5, "what is retained stays as it was");
-            assert_eq!(pool.table.release(block), Ok(false), "the cache still holds it or the eviction failed");
+            assert_eq!(pool.bytes[0].get(), 5, "a retained block must keep its contents");
+            assert_eq!(pool.table.release(block), Ok(false), "the cache must still hold its reference");
         }
         let evicted = evict.join().unwrap();
         assert!(!(reused && evicted) || pool.table.entry(0).unwrap().generation > 0);
@@ -300,7 +296,7 @@ fn the_last_of_two_holders_frees() {
         });
         let _ = pool.bytes[0].get();
         let mine = pool.table.release(block).unwrap();
-        assert!(mine != thread.join().unwrap(), "exactly one of them is the last");
+        assert!(mine != thread.join().unwrap(), "exactly one release must free the block");
         let next = pool.table.alloc(Owner::Sequence(2)).unwrap();
         pool.touch(next.index, 2);
         let stale = BlockRef { generation: 0, ..next };
@@ -320,7 +316,7 @@ fn what_was_visible_after_reading_was_the_loans() {
         table.begin_fill(block, loan).unwrap();
         bytes.store(1, Ordering::Relaxed);
         let (other, its) = (table.clone(), bytes.clone());
-        // The loan lapses and a local sequence takes the block.
+        // The loan expires and a local sequence reuses the block.
         let thread = thread::spawn(move || {
             other.free_loan(loan, &[block]).unwrap();
             other.alloc(Owner::Sequence(1)).unwrap();
@@ -328,7 +324,7 @@ fn what_was_visible_after_reading_was_the_loans() {
         });
         let seen = bytes.load(Ordering::Relaxed);
         if table.was_visible(block, loan) {
-            assert_eq!(seen, 1, "attended to another's bytes");
+            assert_eq!(seen, 1, "read data of the block's next owner");
         }
         thread.join().unwrap();
     });

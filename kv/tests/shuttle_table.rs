@@ -1,8 +1,7 @@
-//! The rBlock table under shuttle: more threads and longer programs than loom
-//! can exhaust, thousands of random and priority-driven schedules. A failing
-//! schedule is printed and can be replayed.
+//! Tests the rBlock table with shuttle: more threads and longer programs than loom can explore exhaustively, under
+//! thousands of random and PCT (priority-based) schedules. A failing schedule is printed and can be replayed.
 //!
-//! The table is compiled here a second time, against shuttle's atomics.
+//! The table's source is compiled again here, against shuttle's atomics.
 #![allow(dead_code)]
 
 #[path = "../src/entry.rs"]
@@ -20,7 +19,7 @@ mod sync {
 
     pub const SHARDS: usize = 3;
 
-    /// Another stack each time: a thread may free where it never allocates.
+    /// Picks a random shard on every call, so a thread may free to a shard that it never allocates from.
     pub fn home() -> usize {
         use shuttle::rand::{Rng, thread_rng};
         thread_rng().gen_range(0..SHARDS)
@@ -38,7 +37,7 @@ use table::{BlockRef, Owner, RBlockTable};
 const BLOCKS: u32 = 7;
 const THREADS: u32 = 4;
 
-/// Who uses which block, in plain atomics that shuttle does not schedule.
+/// Tracks the owner of each block, in std atomics that shuttle does not schedule.
 struct Pool {
     table: RBlockTable,
     user: Vec<AtomicU32>,
@@ -136,10 +135,10 @@ fn threads_at_work() {
         .collect();
     threads.into_iter().for_each(|t| t.join().unwrap());
     let counts = pool.table.check_invariants().unwrap();
-    assert_eq!(counts.free, BLOCKS, "every block comes back");
+    assert_eq!(counts.free, BLOCKS, "all blocks must be free again");
 }
 
-/// One block shared by all: each holds and lets go, one evicts whenever it can.
+/// All threads share one block: thread 0 tries to evict it, and the others retain and release it.
 fn sharing() {
     let table = Arc::new(RBlockTable::new(2));
     let block = table.alloc(Owner::PrefixCache).unwrap();

@@ -1,6 +1,5 @@
-//! A small cluster inside the test's process: node 0 runs a model, the others
-//! lend memory to it.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! A small in-process cluster: node 0 runs a model, and the other nodes lend it memory.
+#![allow(dead_code, reason = "each test binary uses a subset")]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -21,13 +20,12 @@ use distkv::schedule::scheduler::SchedulerConfig;
 use distkv_fabric::ofi;
 use serde_json::{Value, json};
 
-/// A small llama with a long context. `changes` replace fields of its
-/// configuration.
+/// Writes a small random Llama with a long context to `dir`. `changes` overrides fields of its config.
 pub fn model(dir: &Path, changes: Value) -> ModelFiles {
     model_of(dir, changes, DType::F32)
 }
 
-/// The same with weights of another type.
+/// Like [`model`], with weights of type `dtype`.
 pub fn model_of(dir: &Path, changes: Value, dtype: DType) -> ModelFiles {
     let mut config = json!({
         "architectures": ["LlamaForCausalLM"],
@@ -53,44 +51,44 @@ pub fn model_of(dir: &Path, changes: Value, dtype: DType) -> ModelFiles {
     load::open(dir).unwrap()
 }
 
-/// Every row of logits of a run, by position.
+/// All logit rows of a run, each with its token position.
 pub type Logits = Arc<Mutex<Vec<(usize, Vec<f32>)>>>;
 
 pub struct Cluster {
-    /// As other processes join it.
+    /// The `--cluster` name with which other processes can join.
     pub name: String,
     pub node: Node,
     pub lenders: Vec<Node>,
     pub logits: Logits,
 }
 
-/// How a cluster is made.
+/// Configuration of a test cluster.
 #[derive(Clone)]
 pub struct Setup {
     pub device: DeviceName,
     pub fabric: FabricChoice,
     pub kv_dtype: KvDtype,
-    /// KV tokens of node 0, then of each lender.
+    /// KV capacity in tokens of node 0, then of each lender.
     pub tokens: Vec<usize>,
     pub chunk: usize,
-    /// Most sequences of a step.
+    /// Maximum number of sequences per step.
     pub sequences: usize,
-    /// All logits are seen (`Cluster::logits`).
+    /// Records all logits in `Cluster::logits`.
     pub taps: bool,
     pub threads: usize,
     pub math: Math,
     pub batch_invariant: bool,
     pub tuning: Tuning,
     pub replicas: usize,
-    /// Most rBlocks that planned moves take in a step.
+    /// Maximum number of rBlocks that planned moves transfer per step.
     pub move_blocks: usize,
-    /// From what length on a prompt is shared with idle nodes.
+    /// Minimum prompt length at which idle nodes help with attention; 0 disables this.
     pub share_prompts: usize,
-    /// Node 0's pool is as large as its device has room for, whatever `tokens` say.
+    /// Node 0's pool takes all free device memory instead of `tokens[0]`.
     pub whole_device: bool,
-    /// The others run the model too, and lend their device's memory.
+    /// The lenders run the model too, and lend device memory.
     pub device_lends: bool,
-    /// KV tokens of a host tier beside node 0's GPU, the last lender.
+    /// KV capacity in tokens of a host-memory tier for node 0's GPU, which becomes the last lender.
     pub host_tier: usize,
 }
 
@@ -121,7 +119,7 @@ impl Setup {
         self.start_by(files, Node::engine).unwrap()
     }
 
-    /// As [`start`](Self::start), with node 0 made by `engine`.
+    /// Like [`start`](Self::start), but node 0 is constructed by `engine`.
     pub fn start_by(
         &self,
         files: &ModelFiles,
@@ -134,7 +132,7 @@ impl Setup {
             key: None,
             insecure_fabric: false,
             rdma: Default::default(),
-            // As good as any network: every machine has it.
+            // libfabric's tcp provider is available on every machine.
             ofi: ofi::Choice { provider: Some("tcp".into()), ..Default::default() },
             require_rdma: false,
             rank: 0,
@@ -200,12 +198,12 @@ impl Setup {
         }
         let cluster = Cluster { name, node, lenders, logits };
         let members = cluster.lenders.len();
-        until("all members to be seen", || {
+        until("all members to appear in the ledger", || {
             cluster.node.view().ledger().instances.iter().filter(|i| !i.me && i.row.is_some()).count() == members
         });
-        // The engine hears of what they lend a moment later.
+        // The engine learns about the lenders' capacity slightly later.
         let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
-        until("all memory to be in reach", || cluster.node.stats().reach_tokens >= reach);
+        until("the engine to see all lendable memory", || cluster.node.stats().reach_tokens >= reach);
         Ok(cluster)
     }
 }
@@ -218,7 +216,7 @@ impl Cluster {
         self.node.handle().unwrap().submit(request).unwrap()
     }
 
-    /// Checks that every block everywhere is free again, and the tables whole.
+    /// Waits until every block on every node is free again, then checks the tables' invariants.
     pub fn assert_all_returned(&self) {
         until("all memory to be returned", || {
             let stats = self.node.stats();
@@ -236,12 +234,12 @@ impl Cluster {
     }
 }
 
-/// The tokens of a stream that must end well.
+/// Collects the tokens of a stream that must finish successfully.
 pub fn tokens(stream: Stream) -> Vec<u32> {
     outcome(stream).unwrap()
 }
 
-/// The tokens of a stream, or the message it failed with.
+/// Collects the tokens of a stream, or returns its error message.
 pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
     let mut tokens = Vec::new();
     loop {
@@ -253,22 +251,22 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
             }
             Some(Output::Failed { message }) => return Err(message),
             Some(Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_)) => {}
-            None => return Err("the stream ended without a last word".into()),
+            None => return Err("the stream closed without `Finished` or `Failed`".into()),
         }
     }
 }
 
-/// Waits for something that other threads bring about.
+/// Polls `condition` until it is true; panics after 60 s.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !holds() {
-        assert!(Instant::now() < deadline, "waited 60 s for {what}");
+        assert!(Instant::now() < deadline, "timed out after 60 s waiting for {what}");
         std::thread::yield_now();
         std::thread::park_timeout(Duration::from_millis(2));
     }
 }
 
-/// Tokens that repeat nowhere in an obvious way: a linear congruential walk.
+/// A pseudo-random prompt from a linear congruential generator.
 pub fn prompt(seed: u64, len: usize) -> Vec<u32> {
     let mut state = seed.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(3_037_000_493);
     (0..len)

@@ -1,4 +1,4 @@
-//! Answers alone, and the same ones in a crowd.
+//! Batch invariance: compares completions generated alone with the same requests in a large batch.
 
 use distkv::engine::{Output, Request, Stream};
 use distkv::model::load::ModelFiles;
@@ -6,23 +6,24 @@ use distkv::model::sampler::SamplingParams;
 
 use super::cluster::{Cluster, Setup, prompt};
 
-/// Requests that are sent at once.
+/// A set of requests that are submitted at once.
 pub struct Crowd {
     pub requests: usize,
-    /// Tokens of the first prompt; the others have a half of it, a third, and so on.
+    /// Length of the first prompt in tokens; the other prompts have a half of that, a third, and so on.
     pub longest: usize,
-    /// Tokens of an answer.
+    /// Output tokens per request.
     pub answer: usize,
 }
 
-/// Each token, and the bits of the largest logprobs in its place.
+/// Each output token, with the bit patterns of the top logprobs at its position.
 type Answer = Vec<(u32, Vec<u32>)>;
 
-/// The first so many are compared.
+/// Only this many requests, the first ones, are compared.
 const COMPARED: usize = 6;
 
 impl Crowd {
-    /// Every other one is greedy. Tokens that the answer has `begun` with are a part of the prompt.
+    /// Submits request `number`; even numbers are greedy. `generated` holds earlier output tokens, which are appended
+    /// to the prompt.
     fn ask(&self, cluster: &Cluster, number: usize, begun: &[u32]) -> Stream {
         let (temperature, seed) = ((number % 2) as f32, Some(number as u64));
         let sampling = SamplingParams { temperature, seed, logprobs: Some(5), ..SamplingParams::default() };
@@ -36,21 +37,22 @@ impl Crowd {
             prompt_logprobs: false,
             resume: Vec::new(),
         };
-        cluster.node.handle().expect("it runs a model").submit(request).expect("there is room")
+        cluster.node.handle().expect("node 0 runs a model").submit(request).expect("the queue is not full")
     }
 
-    /// Answers that differ in any bit from what they are alone, with other chunks: in the crowd; in the crowd
-    /// again, when their prompts are cached; and when their tokens are computed as a prompt, as after a preemption.
+    /// Counts the completions that differ in any bit from a run alone with a different prefill chunk size. The three
+    /// counts are: in the batch; in the batch again, with cached prompts; and with the output tokens recomputed by
+    /// prefill, as after a preemption.
     pub fn others(&self, setup: &Setup, files: &ModelFiles) -> [usize; 3] {
         let tokens = vec![8 * self.longest + self.requests * (self.answer + 32)];
         let setup = Setup { taps: false, sequences: self.requests, tokens, ..setup.clone() };
         let one = Setup { chunk: 37, ..setup.clone() }.start(files);
         let alone: Vec<_> = (0..COMPARED).map(|number| hear(self.ask(&one, number, &[]))).collect();
-        assert!(alone.iter().all(|answer| answer.len() == self.answer), "answers were cut short");
+        assert!(alone.iter().all(|answer| answer.len() == self.answer), "completions ended early");
         one.stop();
         let all = setup.start(files);
         let [among, cached] = [(); 2].map(|()| {
-            // Those that are compared come last, when the others have begun.
+            // The compared requests are submitted last, when the others have already started.
             let streams: Vec<_> = (0..self.requests).rev().map(|number| self.ask(&all, number, &[])).collect();
             let answers: Vec<_> = streams.into_iter().rev().map(hear).collect();
             answers.iter().zip(&alone).filter(|(among, alone)| among != alone).count()
@@ -64,9 +66,10 @@ impl Crowd {
 
 fn hear(mut stream: Stream) -> Answer {
     let token = |output| match output {
-        Output::Token { id, logprobs } => {
-            Some((id, logprobs.expect("asked for").top.iter().map(|(_, logprob)| logprob.to_bits()).collect()))
-        }
+        Output::Token { id, logprobs } => Some((
+            id,
+            logprobs.expect("logprobs were requested").top.iter().map(|(_, logprob)| logprob.to_bits()).collect(),
+        )),
         Output::Failed { message } => panic!("{message}"),
         _ => None,
     };

@@ -1,6 +1,4 @@
-//! A `distkv serve` of a test.
-//!
-//! Use it as `#[path = "common/server.rs"] mod server;`.
+//! Runs `distkv serve` as a child process of a test.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStderr, Command, Stdio};
@@ -9,25 +7,29 @@ use std::time::{Duration, Instant};
 /// Long enough that only a hang reaches it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A server that is killed when the test is over, and what it writes to stderr.
+/// A server process that is killed on drop.
 pub struct Server {
     child: Child,
     stderr: BufReader<ChildStderr>,
-    /// Where it answers.
+    /// Base URL of the HTTP API.
     pub url: String,
-    /// What it has written.
+    /// The server's stderr, as far as it has been read.
     pub said: String,
 }
 
 impl Server {
-    /// Starts it, and waits until it is ready.
+    /// Spawns `command` and waits for the `distkv: ready` line.
     pub fn start(mut command: Command) -> Self {
         let mut child = command.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let mut server = Self { child, stderr, url: String::new(), said: String::new() };
         while !server.said.contains("distkv: ready") {
             let mut line = String::new();
-            assert!(server.stderr.read_line(&mut line).unwrap() > 0, "it ended: {}", server.said);
+            assert!(
+                server.stderr.read_line(&mut line).unwrap() > 0,
+                "the server exited during startup: {}",
+                server.said
+            );
             if let Some((_, rest)) = line.split_once("; http://") {
                 server.url = format!("http://{}", rest.split(' ').next().unwrap());
             }
@@ -36,13 +38,13 @@ impl Server {
         server
     }
 
-    /// Waits until it ends by itself: its exit code.
+    /// Waits for the server to exit by itself and returns its exit code.
     pub fn end(&mut self) -> Option<i32> {
         let begun = Instant::now();
         let status = loop {
             match self.child.try_wait().unwrap() {
                 Some(status) => break status,
-                None => assert!(begun.elapsed() < PATIENCE, "it does not end"),
+                None => assert!(begun.elapsed() < PATIENCE, "the server did not exit"),
             }
             std::thread::sleep(Duration::from_millis(5));
         };

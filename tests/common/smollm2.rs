@@ -1,7 +1,4 @@
-//! The real model of our tests: SmolLM2-135M-Instruct as a GGUF, which
-//! `scripts/setup` fetches.
-//!
-//! Use it as `#[path = "common/smollm2.rs"] mod smollm2;`.
+//! The real model used in tests: SmolLM2-135M-Instruct as a GGUF file, which `scripts/setup` downloads.
 
 use std::path::{Path, PathBuf};
 
@@ -10,70 +7,65 @@ use serde::Deserialize;
 /// `tests/golden/smollm2.json`.
 #[derive(Debug, Deserialize)]
 pub struct Golden {
-    /// Texts and llama.cpp's tokens for them.
     pub tokens: Vec<Tokens>,
-    /// Prompts and their greedy continuations.
     pub greedy: Vec<Greedy>,
 }
 
-/// A text and its tokens.
+/// A text and its tokenization by llama.cpp.
 #[derive(Debug, Deserialize)]
 pub struct Tokens {
-    /// Text.
     pub text: String,
-    /// llama.cpp's ids.
     pub ids: Vec<u32>,
 }
 
 /// A prompt and its greedy continuations.
 #[derive(Debug, Deserialize)]
 pub struct Greedy {
-    /// Text; its special tokens are spelt out.
+    /// Prompt text, with special tokens written out.
     pub prompt: String,
-    /// Its tokens.
+    /// Token IDs of the prompt.
     pub ids: Vec<u32>,
-    /// llama.cpp's continuation, the end of text included.
+    /// llama.cpp's continuation, including the EOS token.
     pub llama_cpp: Vec<u32>,
-    /// Whether both continuations are the same.
+    /// True if `llama_cpp` and `float32` agree.
     pub exact: bool,
     /// The continuation in float32 arithmetic.
     pub float32: Vec<u32>,
-    /// The lead of the best logit at each step of it.
+    /// The gap between the two largest logits at each step of `float32`.
     pub float32_margins: Vec<f32>,
     /// The largest logits after the prompt, in float32.
     pub float32_top_logits: Vec<(u32, f32)>,
 }
 
-/// Below this lead of the best logit arithmetic of fewer bits than f32's may decide
-/// otherwise, as llama.cpp's does: see `golden/README.md`.
+/// Below this gap between the two largest logits, arithmetic less precise than f32 may pick a different token, as
+/// llama.cpp does; see `golden/README.md`.
 const SMALL_LEAD: f32 = 0.3;
 
 impl Greedy {
-    /// How many of `found`'s tokens are the float32 continuation's before they part,
-    /// and how many that has before the end of the text.
+    /// Returns the length of the common prefix of `found` and the float32 continuation, and the length of that
+    /// continuation before EOS.
     ///
     /// # Errors
     ///
-    /// A step at which they part though the best logit has more than a small lead.
+    /// If they diverge at a step whose logit margin is at least `SMALL_MARGIN`.
     pub fn common(&self, found: &[u32], eos: &[u32]) -> Result<(usize, usize), String> {
         let end = self.float32.iter().position(|t| eos.contains(t)).unwrap_or(self.float32.len());
         let same = found.iter().zip(&self.float32[..end]).take_while(|(a, b)| a == b).count();
         if same < end && self.float32_margins[same] >= SMALL_LEAD {
             let lead = self.float32_margins[same];
-            return Err(format!("{:?}: another token at step {same}, where one leads by {lead}", self.prompt));
+            return Err(format!("{:?}: tokens diverge at step {same} despite a logit margin of {lead}", self.prompt));
         }
         Ok((same, end))
     }
 }
 
-/// Reads the goldens.
 pub fn golden() -> Golden {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/smollm2.json");
-    serde_json::from_slice(&std::fs::read(path).expect("readable")).expect("a golden")
+    serde_json::from_slice(&std::fs::read(path).expect("the golden file is readable"))
+        .expect("the golden file is valid")
 }
 
-/// Where the model is: `DISTKV_TEST_MODEL`, or a .gguf file in or below
-/// `.cache/`.
+/// Path of the model: `DISTKV_TEST_MODEL`, or else the GGUF file found under `.cache/`.
 pub fn path() -> PathBuf {
     if let Some(path) = std::env::var_os("DISTKV_TEST_MODEL") {
         return path.into();

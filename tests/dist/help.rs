@@ -1,5 +1,5 @@
-//! Nodes without work attend to a part of a long prompt: its answer is the same, all of its KV
-//! stays where it runs, and nothing is lost with them.
+//! Idle nodes help with the attention over a long prompt. The completion is unchanged, and the runner keeps all KV, so
+//! losing a helper loses nothing.
 
 use distkv::kv::rblock::KvDtype;
 use distkv::node::transports::FabricChoice;
@@ -22,9 +22,9 @@ fn same_as_one_node(fabric: FabricChoice, dtype: KvDtype, tolerance: f32) {
     let (found, helped) = run(&files, &setup(fabric, dtype), PROMPT);
     assert_eq!(found, expected);
     let apart = difference(&one.logits, &helped.logits);
-    assert!(apart <= tolerance, "logits differ by {apart} of their spread");
+    assert!(apart <= tolerance, "logits differ by {apart} of their range");
     let exchanges: Vec<_> = helped.node.exchange().histograms().iter().map(|(_, h)| h.len()).collect();
-    // Three layers, in some steps of the prompt and all 63 of the answer.
+    // One exchange per layer (3), in some prefill steps and all 63 decode steps.
     let most = exchanges.iter().copied().max().unwrap_or(0);
     assert!(most > 3 * 63 + 30, "{exchanges:?} exchanges");
     assert_eq!(helped.node.stats().partials_rejected, 0);
@@ -51,7 +51,7 @@ fn nothing_is_lost_with_whoever_helps() {
     one.stop();
     let mut cluster = setup(FabricChoice::Shm, KvDtype::F32).start(&files);
     let mut stream = cluster.submit(prompt(1, PROMPT), 64, false);
-    until("a helper to hold some", || cluster.lenders.iter().any(|lender| held(lender) > 200));
+    until("a helper to hold KV", || cluster.lenders.iter().any(|lender| held(lender) > 200));
     let victim = cluster.lenders.iter().position(|lender| held(lender) > 0).unwrap_or(0);
     cluster.lenders.remove(victim).vanish();
     let found: Vec<u32> = std::iter::from_fn(|| next(&mut stream)).collect();

@@ -1,4 +1,4 @@
-//! DistAttention end to end: a cluster's answers are one big node's answers.
+//! DistAttention end to end: a cluster produces the same completions as one large node.
 
 mod help;
 mod moves;
@@ -13,8 +13,7 @@ use distkv::node::transports::FabricChoice;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-/// Largest difference of two runs' logits, as a share of the spread (largest
-/// minus smallest) of the first run's.
+/// Largest difference between the logits of two runs, relative to the range (max - min) of the row in `a`.
 fn difference(a: &Logits, b: &Logits) -> f32 {
     let (a, b) = (a.lock().unwrap(), b.lock().unwrap());
     let mut b: Vec<_> = b.iter().collect();
@@ -31,8 +30,7 @@ fn difference(a: &Logits, b: &Logits) -> f32 {
     worst
 }
 
-/// Prefill and decode of one prompt: greedy tokens, and all logits in the
-/// cluster's tap.
+/// Runs prefill and decode for one prompt. Returns the greedy tokens and the cluster, which has recorded all logits.
 fn run(files: &ModelFiles, setup: &Setup, prompt_len: usize) -> (Vec<u32>, Cluster) {
     let cluster = setup.start(files);
     let tokens = tokens(cluster.submit(prompt(1, prompt_len), 64, true));
@@ -48,11 +46,11 @@ fn same_as_one_node(fabric: FabricChoice, dtype: KvDtype, nodes: &[usize], promp
     assert_eq!(expected.len(), 64);
     assert_eq!(found, expected);
     let apart = difference(&one.logits, &many.logits);
-    println!("{fabric:?} {dtype:?} {nodes:?}: logits within {apart:.1e} of their spread");
-    assert!(apart <= tolerance, "logits differ by {apart} of their spread");
-    // What devices alone can time there is not.
+    println!("{fabric:?} {dtype:?} {nodes:?}: logits within {apart:.1e} of their range");
+    assert!(apart <= tolerance, "logits differ by {apart} of their range");
+    // `Stage::Device` is timed only on GPUs, so its histogram stays empty here.
     let timed = |(stage, h): &(Stage, Histogram<u64>)| (h.len() > 64) == (*stage != Stage::Device);
-    assert!(many.node.exchange().histograms().iter().all(timed), "nothing was exchanged");
+    assert!(many.node.exchange().histograms().iter().all(timed), "exchange timings are missing");
     assert_eq!(many.node.stats().partials_rejected, 0);
     one.stop();
     many.stop();
@@ -60,8 +58,8 @@ fn same_as_one_node(fabric: FabricChoice, dtype: KvDtype, nodes: &[usize], promp
 
 const FOUR_NODES: [usize; 4] = [2048; 4];
 
-/// RDMA in this process: no other test of it may have looked for libibverbs
-/// before (each test is a process of its own where nextest runs them).
+/// Makes this process use the software HCA for RDMA. No other test in the process may have loaded libibverbs before;
+/// nextest runs each test in its own process.
 #[allow(unsafe_code)]
 fn with_software_hca() {
     static ONCE: std::sync::Once = std::sync::Once::new();
@@ -97,13 +95,13 @@ fn a_prompt_over_four_nodes_over_shm_fp8() {
     let files = model(dir.path(), json!({}));
     let (_, one) = run(&files, &Setup::new(FabricChoice::Shm, KvDtype::Fp8, &[6_228]), 6_100);
     let (_, many) = run(&files, &Setup::new(FabricChoice::Shm, KvDtype::Fp8, &FOUR_NODES), 6_100);
-    // Sums in another order round some elements the other way, an eighth of them
-    // apart: the likeliest token may change, and what follows it.
+    // A different summation order rounds some FP8 values the other way, a change of up to 1/8. That can change the
+    // greedy token and everything after it, so only the prompt's logits are compared.
     one.logits.lock().unwrap().retain(|(position, _)| *position < 6_100);
     many.logits.lock().unwrap().retain(|(position, _)| *position < 6_100);
     let apart = difference(&one.logits, &many.logits);
-    println!("fp8: logits within {apart:.1e} of their spread");
-    assert!(apart <= 5e-2, "logits differ by {apart} of their spread");
+    println!("fp8: logits within {apart:.1e} of their range");
+    assert!(apart <= 5e-2, "logits differ by {apart} of their range");
     one.stop();
     many.stop();
 }
@@ -139,7 +137,7 @@ fn a_sliding_window_reaches_over_the_wire_as_far_as_at_home() {
     let (found, many) = run(&files, &Setup::new(FabricChoice::Shm, KvDtype::F32, &[512, 512, 512]), 1_200);
     assert_eq!(found, expected);
     let apart = difference(&one.logits, &many.logits);
-    assert!(apart <= 1e-4, "logits differ by {apart} of their spread");
+    assert!(apart <= 1e-4, "logits differ by {apart} of their range");
     one.stop();
     many.stop();
 }
@@ -194,13 +192,13 @@ fn an_answer_that_outgrows_the_cluster_ends_there() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[256, 512]).start(&files);
-    // A second long request beside the first has to wait, not to fail.
+    // A second long request must wait for the first, not fail.
     let first = cluster.submit(prompt(1, 600), 8, false);
     let second = cluster.submit(prompt(2, 600), 8, false);
     assert_eq!((tokens(first).len(), tokens(second).len()), (8, 8));
-    // What was generated until then is kept.
+    // The completion is truncated, and the tokens generated so far are kept.
     let cut = outcome(cluster.submit(prompt(3, 700), 4000, false)).unwrap();
-    assert!((1..100).contains(&cut.len()), "{} tokens beyond a prompt of 700, in memory for 768", cut.len());
+    assert!((1..100).contains(&cut.len()), "{} output tokens after a prompt of 700, with capacity for 768", cut.len());
     cluster.assert_all_returned();
     cluster.stop();
 }

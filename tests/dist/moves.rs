@@ -1,4 +1,4 @@
-//! KV of running requests moves by plan, and their clients notice nothing.
+//! Planned moves of the KV of running requests are invisible to clients.
 
 use distkv::engine::Stream;
 use distkv::kv::rblock::KvDtype;
@@ -15,18 +15,18 @@ fn lent(lender: &Node) -> bool {
     lender.lent_pool().is_some_and(|pool| pool.table().counts().free < pool.blocks())
 }
 
-/// Nothing was computed again, and the plan said why it moved what.
+/// Asserts that rBlocks were moved for one of the `reasons`, and that nothing was recomputed.
 fn moved_only(cluster: &Cluster, why: &[&str]) {
     let stats = cluster.node.stats();
     let view = cluster.node.view().ledger();
-    assert!(stats.running == 1, "the request was over first: {stats:?}, {:?}, {:?}", view.decisions, view.control);
+    assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
     assert!(stats.blocks_fetched > 0);
     assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
     assert!(view.decisions.iter().any(|d| why.contains(&d.why.as_str())), "{:?}", view.decisions);
     println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);
 }
 
-/// Reads on for a while, then ends it all; the tokens are those of one node.
+/// Reads 300 tokens, stops the cluster, and compares the tokens with those of a single node.
 fn ended(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
     let found: Vec<_> = (0..300).map_while(|_| next(&mut stream)).collect();
     assert_eq!(found.len(), 300);
@@ -38,8 +38,7 @@ fn ended(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
     assert_eq!(found, alone(&files, 8192, requests, 300).remove(0));
 }
 
-/// A long answer whose creditors drain one after the other, the others having
-/// room for what lies with them.
+/// Drains `drains` creditors in turn during a long completion. The remaining creditors have capacity for their rBlocks.
 fn drained(fabric: FabricChoice, drains: usize) {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
@@ -51,7 +50,7 @@ fn drained(fabric: FabricChoice, drains: usize) {
         let most = (0..left.len()).max_by_key(|&i| held(left[i])).unwrap();
         let leaving = left.remove(most);
         leaving.drain();
-        until("what lies there to be elsewhere", || leaving.view().drained() && !lent(leaving));
+        until("the creditor's rBlocks to move away", || leaving.view().drained() && !lent(leaving));
         moved_only(&cluster, &["creditor_leaves"]);
     }
     ended(cluster, stream, &[(1, PROMPT)]);
@@ -74,12 +73,12 @@ fn what_lies_with_the_only_creditor_comes_home_when_it_drains_and_there_is_room(
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[8_192, 4_096]).start(&files);
     let first = cluster.submit(prompt(2, 6_000), 40, false);
     let stream = cluster.submit(prompt(1, PROMPT), 4_000, false);
-    until("its KV to lie away", || held(&cluster.lenders[0]) > 0);
+    until("the creditor to hold KV", || held(&cluster.lenders[0]) > 0);
     tokens(first);
-    // By now there is room here; nobody else could take it.
+    // The debtor now has free blocks, and there is no other creditor to move the KV to.
     cluster.lenders[0].drain();
-    until("its KV to be here", || !lent(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0);
-    // Or it had come before, where the model says that it is faster so.
+    until("the KV to return to the debtor", || !lent(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0);
+    // The KV may have returned before the drain, if the cost model predicted higher throughput.
     moved_only(&cluster, &["creditor_leaves", "throughput"]);
     ended(cluster, stream, &[(1, PROMPT)]);
 }

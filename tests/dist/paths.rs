@@ -1,4 +1,4 @@
-//! Which transport a lane takes when the preferred one does not open it.
+//! Lanes against a mock creditor: fallback to the next transport, and lease changes during a step.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn transport(kind: Kind) -> Box<dyn Transport> {
     kind.bind(SocketAddr::from(([127, 0, 0, 1], 0)), &options).unwrap()
 }
 
-/// A creditor over one transport, which opens lanes and hears how many came.
+/// A mock creditor on one transport that accepts lanes and counts them.
 struct Lender {
     transport: Box<dyn Transport>,
     key: distkv_fabric::RemoteKey,
@@ -89,13 +89,13 @@ fn debtor_of(kinds: &[Kind], deadline: Duration, leases: Leases) -> Debtor {
     Debtor::new(config, Arc::new(KvPool::new(SHAPE, 4).unwrap()), transports, Arc::default()).unwrap()
 }
 
-/// An address of a transport where nobody is.
+/// An address on which nothing listens.
 fn nobody(scheme: &str) -> Address {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     Address(format!("{scheme}://{free}"))
 }
 
-/// Somebody who is there and says nothing.
+/// An address that accepts TCP connections but never replies.
 fn mute(scheme: &str) -> (Address, std::net::TcpListener) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     (Address(format!("{scheme}://{}", listener.local_addr().unwrap())), listener)
@@ -110,8 +110,8 @@ fn opens_over_tcp(debtor: &mut Debtor, lender: &mut Lender, first: &Address) {
             debtor.poll();
             debtor.debtor().state(CREDITOR) == LaneState::Open
         });
-        assert_eq!(debtor.debtor().take_lost(), [], "nothing was lost that anybody would have to mend");
-        // Later lanes to it take the path that has not failed at once.
+        assert_eq!(debtor.debtor().take_lost(), [], "a fallback must not report a lost creditor");
+        // The second lane goes straight to the transport that worked.
         assert_eq!(lender.lanes, opened);
         debtor.debtor().close(CREDITOR);
         debtor.carry_out();
@@ -130,17 +130,17 @@ fn a_renewal_that_comes_during_a_step_counts() {
     });
     let placement = Placement { loan: LoanId(1), block: 0, position: 0, tokens: 16 };
     let moved = [BlockMove { creditor: CREDITOR, local: 0, placement }];
-    // All that the engine was told between two steps: it is over now.
+    // The lease that the engine was given between steps has expired, but the shared table has a renewal.
     debtor.lease_until(CREDITOR, Instant::now());
     leases.renew(CREDITOR, Instant::now() + Duration::from_secs(600));
     debtor.write(&moved);
     assert_eq!(debtor.debtor().take_lost(), []);
     leases.renew(CREDITOR, Instant::now());
     debtor.write(&moved);
-    assert_eq!(debtor.debtor().take_lost().len(), 1, "what is over is not written to");
+    assert_eq!(debtor.debtor().take_lost().len(), 1, "a write after the lease expired must fail");
 }
 
-/// The deadline is far: only the control plane's word can end the wait.
+/// The exchange deadline is long, so only the control plane's failure notice can end the wait.
 #[test]
 fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     let (leases, mut lender) = (Leases::default(), Lender::new(Kind::Tcp));
@@ -202,7 +202,7 @@ fn where_every_transport_fails_the_creditor_is_lost_once_and_may_be_tried_again(
     for _ in 0..2 {
         debtor.open(CREDITOR, &addresses, false, true);
         let mut lost = Vec::new();
-        until("the lane to be given up", || {
+        until("the lane to fail", || {
             debtor.poll();
             lost.append(&mut debtor.debtor().take_lost());
             !lost.is_empty()

@@ -1,5 +1,5 @@
-//! A creditor goes without a word while requests run whose keys it holds: the
-//! clients see the tokens of an undisturbed run.
+//! A creditor fails without notice while it holds KV of running requests. Clients must still get the tokens of an
+//! undisturbed run.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
@@ -19,10 +19,10 @@ use crate::common::cluster::{Cluster, Setup, model, outcome, prompt, tokens, unt
 const FOUR_NODES: [usize; 4] = [1024; 4];
 const PROMPT: usize = 2_700;
 
-/// The next token; `None` at the stream's good end.
+/// Returns the next token, or `None` when the stream finishes successfully.
 pub fn next(stream: &mut Stream) -> Option<u32> {
     loop {
-        match stream.blocking_next().expect("a last word") {
+        match stream.blocking_next().expect("a stream ends with `Finished` or `Failed`") {
             Output::Token { id, .. } => return Some(id),
             Output::Finished { reason } => {
                 assert_eq!(reason, FinishReason::Length);
@@ -34,14 +34,14 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
     }
 }
 
-/// Tokens whose KV a lender holds, as far as it has been told.
+/// Number of tokens in the lender's published (`Live`) rBlocks.
 pub fn held(lender: &Node) -> usize {
     let Some(pool) = lender.lent_pool() else { return 0 };
     let live = |&block: &u32| pool.table().entry(block).is_some_and(|e| e.state == State::Live);
     (0..pool.blocks()).filter(live).count() * 16
 }
 
-/// Kills the lender with most of the node's rBlocks; how many tokens it held.
+/// Kills the lender that holds the most rBlocks and returns the number of tokens it held.
 fn kill(cluster: &mut Cluster) -> usize {
     let victim = (0..cluster.lenders.len()).max_by_key(|&i| held(&cluster.lenders[i])).unwrap();
     let victim = cluster.lenders.remove(victim);
@@ -57,13 +57,13 @@ pub fn alone(files: &ModelFiles, tokens_of: usize, requests: &[(u64, usize)], co
     found
 }
 
-/// One long request over four nodes; `when` says when a creditor is killed.
+/// Runs one long request on four nodes and kills a creditor once `wait` returns the tokens it has read.
 fn killed(fabric: FabricChoice, when: impl Fn(&Cluster, &mut Stream) -> Vec<u32>) {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let expected = alone(&files, 4096, &[(1, PROMPT)], 64).remove(0);
-    // An rBlock that a planned move has brought home is for a moment the lender's too, and is
-    // not lost with it.
+    // Planned moves are off: an rBlock just moved back to the debtor is briefly still counted on the lender, although
+    // it is not lost with the lender.
     let setup = Setup { move_blocks: 0, ..Setup::new(fabric, KvDtype::F32, &FOUR_NODES) };
     let mut cluster = setup.start(&files);
     let mut stream = cluster.submit(prompt(1, PROMPT), 64, false);
@@ -74,7 +74,7 @@ fn killed(fabric: FabricChoice, when: impl Fn(&Cluster, &mut Stream) -> Vec<u32>
     }
     assert_eq!(found, expected);
     let stats = cluster.node.stats();
-    println!("{fabric:?}: {lost} tokens lost, {} computed again, {stats:?}", stats.recomputed_tokens);
+    println!("{fabric:?}: {lost} tokens lost, {} recomputed, {stats:?}", stats.recomputed_tokens);
     assert!(lost > 0 && stats.recoveries >= 1);
     assert!(stats.recomputed_tokens >= lost as u64 && stats.recomputed_tokens < PROMPT as u64);
     assert_eq!((stats.preemptions, stats.partials_rejected), (0, 0));
@@ -87,7 +87,7 @@ fn while_decoding(_: &Cluster, stream: &mut Stream) -> Vec<u32> {
 }
 
 fn while_prefilling(cluster: &Cluster, _: &mut Stream) -> Vec<u32> {
-    until("the prompt to be half computed", || cluster.node.stats().prompt_tokens as usize > PROMPT / 2);
+    until("half of the prompt to be prefilled", || cluster.node.stats().prompt_tokens as usize > PROMPT / 2);
     Vec::new()
 }
 
@@ -126,7 +126,7 @@ fn twelve_requests_at_once_outlive_a_creditor() {
     for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
         let mut cluster = Setup::new(fabric, KvDtype::F32, &FOUR_NODES).start(&files);
         let streams: Vec<_> = requests.iter().map(|&(i, len)| cluster.submit(prompt(i, len), 64, false)).collect();
-        until("creditors to hold something", || cluster.lenders.iter().map(held).sum::<usize>() >= 500);
+        until("creditors to hold KV", || cluster.lenders.iter().map(held).sum::<usize>() >= 500);
         let lost = kill(&mut cluster);
         let found: Vec<_> = streams.into_iter().map(tokens).collect();
         assert_eq!(found, expected, "{fabric:?}");
@@ -142,7 +142,7 @@ fn twelve_requests_at_once_outlive_a_creditor() {
 fn creditors_are_killed_one_after_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
-    // Long enough that it still runs when the second is killed.
+    // Long enough to still be running when the second creditor is killed.
     let expected = alone(&files, 4096, &[(1, 1_500)], 400).remove(0);
     let mut cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[1024, 1024, 1024, 1024]).start(&files);
     let mut stream = cluster.submit(prompt(1, 1_500), 400, false);
@@ -170,7 +170,7 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         let mut stream = cluster.submit(prompt(1, 2_000), 64, false);
         let mut found: Vec<_> = (0..20).map(|_| next(&mut stream).unwrap()).collect();
         assert_eq!(cluster.node.stats().unreplicated_blocks, 0);
-        // The one that is asked, not the one that holds the copy.
+        // Kill the creditor that serves the queries, not the one that holds the replica.
         let asked = |l: &Node| l.creditor_stats().answered.load(Ordering::Relaxed);
         let victim = (0..3).max_by_key(|&i| asked(&cluster.lenders[i])).unwrap();
         cluster.lenders.remove(victim).vanish();
@@ -195,7 +195,7 @@ fn a_request_that_nobody_can_hold_any_more_ends_and_takes_nobody_along() {
         assert!(next(&mut long).is_some());
         let short = cluster.submit(prompt(2, 30), 60, false);
         cluster.lenders.pop().unwrap().vanish();
-        // It keeps what it has.
+        // The long request is truncated and keeps the tokens generated so far.
         assert!(outcome(long).unwrap().len() < 2999);
         assert_eq!(tokens(short).len(), 60);
         cluster.assert_all_returned();
@@ -203,7 +203,7 @@ fn a_request_that_nobody_can_hold_any_more_ends_and_takes_nobody_along() {
     }
 }
 
-/// A lender in a process of its own, which can be stopped as if it were cut off.
+/// A lender in its own process, so that SIGSTOP can simulate a network partition.
 struct Process(Child);
 
 impl Process {
@@ -227,7 +227,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may be dead, and the test is over.
+        // Errors are ignored: the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -235,7 +235,7 @@ impl Drop for Process {
 
 #[test]
 fn a_creditor_that_falls_silent_is_done_without_and_frees_what_it_lent_when_it_is_back() {
-    // Long enough for the ledger to hear of the loan while it is in force.
+    // Long enough for the loan to appear in the ledger while it is active.
     const TOKENS: usize = 700;
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
@@ -250,8 +250,7 @@ fn a_creditor_that_falls_silent_is_done_without_and_frees_what_it_lent_when_it_i
             let known = ledger.instances.iter().filter(|i| !i.me);
             known.filter_map(|i| Some((i.id.clone(), i.row.as_ref()?.lent))).collect()
         };
-        // Either has room for all: the one that is chosen falls silent, the other
-        // takes its place.
+        // Either lender can hold all the KV. The selected one is stopped, and the other replaces it.
         let mut lenders: Vec<(String, Process)> = Vec::new();
         for count in 1..=2 {
             let process = Process::lender(&cluster, name, 128 * block);
@@ -259,10 +258,10 @@ fn a_creditor_that_falls_silent_is_done_without_and_frees_what_it_lent_when_it_i
             let new = others().into_iter().find(|(id, _)| lenders.iter().all(|(known, _)| known != id)).unwrap();
             lenders.push((new.0, process));
         }
-        until("their memory to be in reach", || cluster.node.stats().reach_tokens >= 4_096);
+        until("the engine to see the lenders' memory", || cluster.node.stats().reach_tokens >= 4_096);
         let mut stream = cluster.submit(prompt(1, 1_500), TOKENS, false);
         let mut found: Vec<_> = (0..20).map(|_| next(&mut stream).unwrap()).collect();
-        until("one to say what it lends", || others().iter().any(|(_, lent)| *lent > 0));
+        until("a lender to report its loan", || others().iter().any(|(_, lent)| *lent > 0));
         let chosen = others().into_iter().max_by_key(|(_, lent)| *lent).unwrap().0;
         let lent = || others().into_iter().find(|(id, _)| *id == chosen).map(|(_, lent)| lent);
         let silent = &lenders.iter().find(|(id, _)| *id == chosen).unwrap().1;
