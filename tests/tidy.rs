@@ -77,7 +77,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/moe/gemm_sm90.rs",           // kernel launches with raw pointers
     "compute/src/device/cuda/driver/memory.rs",           // device memory and pinned host memory
     "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
-    "compute/src/device/cuda/driver/deferred_free.rs",    // queries streams owned by other threads
+    "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/attention/short.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries

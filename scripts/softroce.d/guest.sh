@@ -1,51 +1,49 @@
-# Makes the guest of scripts/softroce, which sources this: a kernel and an
-# initramfs out of Debian's packages. They are fetched and unpacked under
-# $STORE, never installed; apt works on lists and a cache of its own there, so
-# that no root is needed and the host's apt is left alone.
+# Builds the guest of scripts/softroce, which sources this file: a kernel and an initramfs from Debian packages. The
+# packages are downloaded and unpacked under $STORE, never installed. apt uses private lists and a private cache there,
+# so root is not needed and the host's apt state is untouched.
 
-# What the guest is made of; apt adds what these depend on.
+# Packages of the guest; apt adds their dependencies.
 GUEST_PACKAGES=(bash busybox-static kmod iproute2 iputils-ping ibverbs-utils ibverbs-providers rdmacm-utils perftest
     libgcc-s1 libstdc++6)
-# What of it goes in, as patterns of file names; busybox is the rest of the user space.
+# File name patterns of the programs to include; busybox provides the rest of user space.
 GUEST_PROGRAMS=(bash kmod ip ss tc bridge rdma ping 'ibv_*' 'ib_write_*' 'ib_read_*' 'ib_send_*' 'ib_atomic_*' rping ucmatose)
-# Beside the libraries that the programs name: what a Rust or C++ program links to.
+# Libraries that Rust and C++ programs link to, in addition to those that GUEST_PROGRAMS need.
 GUEST_LIBRARIES=(libc.so.6 libm.so.6 libdl.so.2 libpthread.so.0 librt.so.1 libutil.so.1 libresolv.so.2 libgcc_s.so.1
     libstdc++.so.6 libibverbs.so.1 librdmacm.so.1)
-# Loaded at boot, each after what it depends on.
+# Loaded at boot, each after its dependencies.
 GUEST_MODULES=(virtio_pci virtio_console 9pnet_virtio 9p dummy veth sch_netem ib_core ib_uverbs rdma_cm rdma_ucm rdma_rxe)
-# Not every kernel has these apart, or needs them: rxe's checksum is found by name
-# when a device is made, which depmod does not see.
+# Optional: not every kernel builds these as modules or needs them. rxe looks up its checksum algorithm by name when a
+# device is created, so depmod does not see the dependency.
 GUEST_MODULES_IF_ANY=(crc32_generic crc32_pclmul crc32c_generic crc32c_intel)
 
-# apt TOOL ARGUMENTS...: on lists, a cache and a (void) list of installed packages of our own.
+# apt_apart TOOL ARGUMENTS...: runs an apt tool with private lists, a private cache and an empty package status.
 apt_apart() {
     local tool="$1" at="$STORE/apt"
     shift
     mkdir -p "$at/state/lists/partial" "$at/cache/archives/partial"
     [ -e "$at/status" ] || : >"$at/status"
-    # The sandbox user could not read a checkout in somebody's home.
+    # apt's sandbox user may be unable to read a checkout in a home directory.
     "$tool" -q -o Dir::State="$at/state" -o Dir::State::status="$at/status" -o Dir::Cache="$at/cache" \
         -o Dir::Log="$at" -o APT::Sandbox::User=root -o Acquire::Languages=none -o Acquire::Retries=3 \
         -o Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false "$@"
 }
 
-# Kernels for whole machines that apt offers, newest first; the cloud and
-# real-time builds are others, and two numbers are a package without a kernel.
+# Lists the generic kernels that apt offers, newest first. Skips cloud and real-time builds, and packages with a
+# two-part version, which contain no kernel.
 kernels_offered() {
     apt_apart apt-cache search --names-only '^linux-image-[0-9]+[.][0-9]+[.].*-amd64$' | sed 's/ .*//' |
         grep -v -e -cloud- -e -rt- | sort -rV
 }
 
-# Which of them to take, best first. In 6.1 rxe's work is done in softirqs; in
-# newer ones by workqueues, for which a process that polls leaves no time: 64
-# bytes take 50 us to 100 us there and 1 ms to 7 ms here.
+# Sorts kernels by preference, 6.1 first. Its rxe runs in softirqs; newer kernels use workqueues, which a polling
+# process starves: 64 bytes take 50 to 100 us on 6.1, and 1 to 7 ms on newer kernels.
 kernels_wanted() { awk '/-6[.]1[.]/ {print; next} {later[++n] = $0} END {for (i = 1; i <= n; i++) print later[i]}'; }
 
-# The first whose rxe knows network namespaces, if there is any.
+# Prints the first kernel whose rxe supports network namespaces, if any.
 kernel_for_namespaces() { grep -m1 -E '^linux-image-(7[.][1-9]|7[.][1-9][0-9]|[89][.]|[1-9][0-9])' || true; }
 
 # has_rxe DEB...
-# (Not grep -q: dpkg-deb would complain of a pipe that closes early.)
+# Avoids grep -q, because dpkg-deb would report a broken pipe.
 has_rxe() {
     local deb
     for deb in "$@"; do
@@ -54,17 +52,17 @@ has_rxe() {
     return 1
 }
 
-# Asks apt and downloads $STORE/debs: user/ is the user space, kernel/ the usual
-# kernel, kernel-netns/ one for namespaces if apt has it.
+# Downloads packages to $STORE/debs: user/ for user space, kernel/ for the default kernel, and kernel-netns/ for one
+# with namespace support, if apt has it.
 guest_fetch() {
     local name log="$STORE/apt.log" into="$STORE/debs.part"
     command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null ||
-        die "the guest is made of Debian's packages, and there is no apt-get and dpkg-deb here: run this on Debian or Ubuntu"
-    say "softroce: Debian's packages for the guest (about 100 MiB, kept in .cache/softroce)"
+        die "building the guest needs apt-get and dpkg-deb: run this on Debian or Ubuntu"
+    say "softroce: downloading Debian packages for the guest (about 100 MiB, kept in .cache/softroce)"
     apt_apart apt-get update >"$log" 2>&1 || { cat "$log" >&2; die "apt-get update failed: see above; is the Debian mirror reachable?"; }
     rm -rf "$into"
     mkdir -p "$into/user" "$into/kernel" "$into/kernel-netns"
-    # fetch_kernel NAME FOLDER: newer ones are in several packages.
+    # fetch_kernel NAME FOLDER: newer kernels are split into several packages.
     fetch_kernel() {
         local names=("$1") part
         rm -f "$2"/*.deb
@@ -82,7 +80,7 @@ guest_fetch() {
     done
     name="$(kernel_for_namespaces <"$STORE/kernels")"
     if [ -n "$name" ]; then fetch_kernel "$name" "$into/kernel-netns" || rm -f "$into"/kernel-netns/*.deb; fi
-    # With nothing installed, apt names all that the packages need.
+    # With an empty package status, apt downloads all dependencies.
     apt_apart apt-get clean
     apt_apart apt-get install --download-only --no-install-recommends -y "${GUEST_PACKAGES[@]}" >"$log" 2>&1 ||
         { cat "$log" >&2; die "the guest's packages could not be downloaded: see above"; }
@@ -91,8 +89,8 @@ guest_fetch() {
     mv "$into" "$STORE/debs"
 }
 
-# What the guest is made of: the kernel, which is --kernel's, or one for
-# namespaces if the wire wants it and apt had one, or the usual one; and the rest.
+# Lists the guest's package files. The kernel comes from --kernel; otherwise it is the one with namespace support if the
+# wire needs it and it is available; otherwise the default.
 guest_parts() {
     local kernel=("${KERNEL[@]}")
     if [ "${#kernel[@]}" -eq 0 ] && [ "$WIRE" = netns ]; then kernel=("$STORE"/debs/kernel-netns/*.deb); fi
@@ -100,16 +98,16 @@ guest_parts() {
     printf '%s\n' "${kernel[@]}" "$STORE"/debs/user/*.deb
 }
 
-# That and what makes it, as a name. Packages carry their versions in their names.
+# Cache key of the guest: a hash of the package file names, which include versions, and of the build scripts.
 guest_key() {
     { guest_parts | sed 's|.*/||'; cat "$PARTS/guest.sh" "$PARTS/init"; } | sha256sum | head -c 16
 }
 
-# uncompressed BZIMAGE: the ELF kernel within, to stdout. The guest's own
-# decompression takes seconds under emulation.
+# uncompressed BZIMAGE: writes the embedded ELF kernel to stdout. Decompressing in the guest takes seconds under
+# emulation.
 uncompressed() {
     local setup offset length magic
-    # Linux' boot protocol: sectors of set-up code, then the payload's place and length.
+    # Linux boot protocol: the number of setup sectors, then the payload's offset and length.
     setup="$(od -An -tu1 -j $((0x1f1)) -N 1 "$1")"
     read -r offset length < <(od -An -tu4 -j $((0x248)) -N 8 "$1")
     [ "$setup" -ne 0 ] || setup=4
@@ -121,7 +119,7 @@ uncompressed() {
         fd377a58) payload "$1" $((length - 4)) | xz -dc ;;
         28b52ffd) payload "$1" $((length - 4)) | zstd -qdc ;;
         1f8b*) payload "$1" "$length" | gzip -dc ;;
-        *) die "the kernel's compression ($magic) is not known here" ;;
+        *) die "unknown kernel compression format ($magic)" ;;
     esac
 }
 
@@ -137,10 +135,10 @@ guest_build() {
 
     # The kernel.
     for file in "$root"/boot/vmlinuz-* "$root"/usr/lib/modules/*/vmlinuz; do [ ! -f "$file" ] || kernel="$file"; done
-    [ -n "$kernel" ] || die "the kernel's packages brought no vmlinuz"
+    [ -n "$kernel" ] || die "the kernel packages contain no vmlinuz"
     for file in "$root"/lib/modules/*/kernel "$root"/usr/lib/modules/*/kernel; do [ ! -d "$file" ] || release="$(basename "$(dirname "$file")")"; done
     uncompressed "$kernel" >"$work/guest/kernel"
-    [ "$(head -c 4 "$work/guest/kernel" | od -An -c | tr -d ' ')" = '177ELF' ] || die "no ELF kernel came out of $kernel"
+    [ "$(head -c 4 "$work/guest/kernel" | od -An -c | tr -d ' ')" = '177ELF' ] || die "cannot extract an ELF kernel from $kernel"
     printf '%s\n' "$release" >"$work/guest/release"
 
     mkdir -p "$tree"/{bin,lib64,usr/lib/x86_64-linux-gnu/libibverbs,etc/libibverbs.d,proc,sys,dev,tmp,run,root,host,out,modules,var}
@@ -149,11 +147,11 @@ guest_build() {
     ln -s ../bin "$tree/usr/sbin"
     ln -s ../run "$tree/var/run"
 
-    # The user space. The packages' own loader resolves their own libraries.
+    # User space. Libraries are resolved with the packages' own dynamic loader.
     libs="$root/lib/x86_64-linux-gnu:$root/usr/lib/x86_64-linux-gnu"
     loader="$(readlink -f "$root/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" || true)"
     [ -x "$loader" ] || loader="$root/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
-    [ -x "$loader" ] || die "libc6 brought no loader"
+    [ -x "$loader" ] || die "libc6 contains no dynamic loader"
     cp -L "$loader" "$tree/lib64/ld-linux-x86-64.so.2"
     guest_library() { [ -e "$tree/usr/lib/$(basename "$1")" ] || cp -L "$1" "$tree/usr/lib/"; }
     guest_libraries_of() {
@@ -171,7 +169,7 @@ guest_build() {
         done
     done
     for name in bash kmod ip tc rdma ping ibv_devinfo ib_write_lat ib_write_bw; do
-        [ -x "$tree/bin/$name" ] || die "no package brought $name"
+        [ -x "$tree/bin/$name" ] || die "no package provides $name"
     done
     ln -sf bash "$tree/bin/sh"
     for name in "${GUEST_LIBRARIES[@]}"; do
@@ -185,11 +183,11 @@ guest_build() {
     done
     cp "$root/etc/libibverbs.d/rxe.driver" "$tree/etc/libibverbs.d/"
     for file in "$root"/{bin,usr/bin}/busybox; do if [ -e "$file" ]; then cp "$file" "$tree/bin/busybox"; fi; done
-    # Not over a program that is there already.
+    # Do not overwrite existing programs.
     for name in $("$tree/bin/busybox" --list); do [ -e "$tree/bin/$name" ] || ln -s busybox "$tree/bin/$name"; done
     ls "$tree/usr/lib" >"$work/guest/libraries"
 
-    # The modules, in the order of loading.
+    # Kernel modules, in load order.
     base="$root"
     [ -d "$base/lib/modules/$release" ] || base="$root/usr"
     guest_kmod() { "$loader" --library-path "$libs" --argv0 "$1" "$tree/bin/kmod" "${@:2}"; }
@@ -224,18 +222,18 @@ guest_build() {
     BUILDING=""
 }
 
-# Sets GUEST to a guest that is ready, and holds it (shared lock on descriptor
-# 5) against the clearing below. One at a time fetches and builds.
+# Sets GUEST to a built guest, and takes a shared lock on it (descriptor 5) against the cleanup below. Only one run at a
+# time downloads and builds.
 guest_ready() {
     mkdir -p "$STORE"
     exec 6>"$STORE/lock"
     flock -n 6 || { echo "another run is building the guest; waiting for it" >&2; flock 6; }
-    # Of a build that was killed.
+    # Remove leftovers of a killed build.
     rm -rf "$STORE"/build.*
     if [ "$REFRESH" = 1 ] || [ ! -d "$STORE/debs" ]; then guest_fetch; REFRESH=0; fi
     if [ ! -d "$STORE/guest-$(guest_key)" ]; then
         if [ "${#KERNEL[@]}" -gt 0 ] && ! has_rxe "${KERNEL[@]}"; then
-            die "there is no module rdma_rxe in ${KERNEL[*]}; a newer kernel is in several packages (linux-base-*, linux-binary-*, linux-modules-*): name each with --kernel"
+            die "there is no module rdma_rxe in ${KERNEL[*]}; newer kernels are split into several packages (linux-base-*, linux-binary-*, linux-modules-*): pass each with --kernel"
         fi
         guest_build "$STORE/guest-$(guest_key)"
     fi
@@ -243,7 +241,7 @@ guest_ready() {
     touch "$GUEST/in-use"
     exec 5<"$GUEST/in-use"
     flock -s 5
-    # Others that nobody has used for a week.
+    # Remove other guests that have not been used for a week.
     find "$STORE" -maxdepth 2 -path "$STORE/guest-*/in-use" -mtime +7 | while read -r old; do
         if flock -n -x "$old" true; then rm -rf "$(dirname "$old")"; fi
     done

@@ -1,19 +1,19 @@
 # For jobs in the guest: source /host/lib.sh
 #
-# The wire's variables are set already: see wires.sh.
+# The variables that describe the wire are already set; see wires.sh.
 
 say() { printf '== %s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-# at A|B COMMAND...: on that side's host; both are one unless the wire is netns.
+# at A|B COMMAND...: runs COMMAND on that side. Both sides share a network namespace unless the wire is netns.
 at() {
     local side="$1"
     shift
     if [ "$WIRE" = netns ]; then ip netns exec "$side" "$@"; else "$@"; fi
 }
 
-# gid DEVICE: the index of its GID with an IPv4 address (RoCE v2), for ibv_modify_qp
-# and perftest's -x. Within the device's namespace.
+# gid DEVICE: prints the index of the device's IPv4 (RoCE v2) GID, for ibv_modify_qp and perftest's -x. Run it in the
+# device's namespace.
 gid() {
     local at="/sys/class/infiniband/$1/ports/1" index value kind
     for index in {0..15}; do
@@ -25,26 +25,25 @@ gid() {
     return 1
 }
 
-# packets A|B: how many that side has put on the wire so far.
+# packets A|B: prints the number of packets that the side has sent.
 packets() {
     local net="NET_$1"
     at "$1" cat "/sys/class/net/${!net}/statistics/tx_packets"
 }
 
-# netem SIDES ARGUMENTS...: what leaves those sides (A, B or AB) suffers so; see tc-netem(8).
+# netem SIDES ARGUMENTS...: applies tc-netem(8) to the packets that SIDES (A, B or AB) send.
 netem() {
     local sides="$1" side net
     shift
-    [ "$WIRE" != lo ] || die "the wire lo has no wire: rxe hands packets to itself. Use --wire veth or netns"
+    [ "$WIRE" != lo ] || die "netem has no effect with --wire lo, where rxe loops packets back internally; use --wire veth or netns"
     for side in A B; do
         net="NET_$side"
         case "$sides" in *$side*) at $side tc qdisc replace dev "${!net}" root netem limit 100000 "$@" || return 1 ;; esac
     done
 }
 
-# cut [SIDES]: nothing arrives any more; with A or B only, what leaves that side is
-# lost. A connection with a retry_cnt of 7 waits for ever then, as rxe has it; with
-# fewer it ends in an error. With options this is the tool of that name.
+# cut [SIDES]: drops all packets, or only those that side A or B sends. rxe then retries forever if retry_cnt is 7; with
+# a lower count the connection fails. If called with options, runs cut(1) instead.
 cut() {
     case "${1:-}" in -*) command cut "$@" ;; *) netem "${1:-AB}" loss 100% ;; esac
 }
@@ -52,7 +51,7 @@ cut() {
 loss() { netem "${2:-AB}" loss "$1%"; }
 # delay TIME [SIDES]: 5ms, 200us
 delay() { netem "${2:-AB}" delay "$1"; }
-# heal: as new.
+# heal: removes all netem rules.
 heal() {
     local side net
     for side in A B; do
@@ -62,7 +61,7 @@ heal() {
     return 0
 }
 
-# await SECONDS COMMAND...: until it succeeds.
+# await SECONDS COMMAND...: retries COMMAND until it succeeds or the time is up.
 await() {
     local deadline=$((SECONDS + $1))
     shift
@@ -73,8 +72,8 @@ await() {
 }
 listening() { at "$1" ss -Hltn "sport = :$2" | grep -q .; }
 
-# perftest TOOL ARGUMENTS...: its server on B, its client on A, each for at most
-# $PERFTEST_SECONDS (60). Shows the client's output; its exit code.
+# perftest TOOL ARGUMENTS...: runs the tool's server on B and its client on A, each for at most $PERFTEST_SECONDS (60).
+# Prints the client's output and returns its exit code.
 perftest() {
     local tool="$1" seconds="${PERFTEST_SECONDS:-60}" server code=0 index
     shift
