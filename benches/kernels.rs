@@ -66,8 +66,8 @@ fn main() {
         let part = RawTensor { dtype, rows: outs, cols, bytes: &raw, stored: None, scales: None };
         // Rotate through copies of the weights that together exceed the cache.
         let copies = (1 << 29) / raw.len();
-        let few: Vec<_> = (0..copies.max(2)).map(|_| device.load_matrix(&[part]).unwrap()).collect();
-        let bytes = few[0].bytes() as f64;
+        let matrices: Vec<_> = (0..copies.max(2)).map(|_| device.load_matrix(&[part]).unwrap()).collect();
+        let bytes = matrices[0].bytes() as f64;
         for rows in [1usize, 2, 4, 8, 16, 128, 512] {
             let mut x = device.buffer(rows, cols).unwrap();
             x.as_mut_slice().iter_mut().enumerate().for_each(|(i, x)| *x = (i % 17) as f32 * 0.1 - 0.8);
@@ -75,8 +75,8 @@ fn main() {
             let mut rates = Vec::new();
             let mut times = Vec::new();
             for round in 0..if rows > 16 { 3 } else { 5 } {
-                let weights = &few[round % few.len()..][..1];
-                let all = if rows > 16 { weights } else { &few[..] };
+                let weights = &matrices[round % matrices.len()..][..1];
+                let all = if rows > 16 { weights } else { &matrices[..] };
                 if rows <= 16 {
                     rates.push(sweep.sweep());
                 } else {
@@ -89,15 +89,15 @@ fn main() {
                 times.push(start.elapsed().as_secs_f64() / all.len() as f64);
             }
             let time = median(times);
-            let floor = median(rates);
+            let roofline = median(rates);
             if rows <= 16 {
                 let rate = bytes / time;
                 println!(
                     "{dtype} rows {rows:3}: {:8.3} ms  {:6.2} GB/s of {:6.2} read: {:.2}",
                     time * 1e3,
                     rate / 1e9,
-                    floor / 1e9,
-                    rate / floor
+                    roofline / 1e9,
+                    rate / roofline
                 );
             } else {
                 let rate = 2.0 * (rows * outs * cols) as f64 / time;
@@ -105,8 +105,8 @@ fn main() {
                     "{dtype} rows {rows:3}: {:8.3} ms  {:6.1} GF/s of {:6.1} f32 peak: {:.2}",
                     time * 1e3,
                     rate / 1e9,
-                    floor / 1e9,
-                    rate / floor
+                    roofline / 1e9,
+                    rate / roofline
                 );
             }
         }

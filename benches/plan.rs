@@ -8,7 +8,7 @@ use std::time::Instant;
 use distkv::control::ledger::Ledger;
 use distkv::control::message::{Role, Service};
 use distkv::control::perf::PerfModel;
-use distkv::control::plan::{Held, Limits, Own, plan};
+use distkv::control::plan::{Held, Limits, LocalState, plan};
 use distkv::control::row::{Debt, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape};
 use hdrhistogram::Histogram;
@@ -71,7 +71,7 @@ fn main() {
                 let away: u32 = remote.values().sum();
                 Held { request, tokens: (local + away) * 16 + 3, local, remote }
             });
-            let own = Own {
+            let own = LocalState {
                 instance: InstanceId(1),
                 shape,
                 total: BLOCKS,

@@ -220,10 +220,10 @@ fn program(mix: Mix, seed: u64) -> Vec<Op> {
 }
 
 /// Executes `op` and returns the number of table operations it took.
-fn apply<T: Table>(table: &T, op: Op, me: u32, held: &mut Vec<BlockRef>) -> u64 {
+fn apply<T: Table>(table: &T, op: Op, thread_id: u32, held: &mut Vec<BlockRef>) -> u64 {
     match op {
         Op::Alloc => {
-            held.extend(table.alloc(me));
+            held.extend(table.alloc(thread_id));
             1
         }
         Op::Release => {
@@ -251,9 +251,9 @@ fn round<T: Table + 'static>(mix: Mix, histogram: Option<&Mutex<Histogram<u64>>>
     let start = Barrier::new(THREADS);
     let done: Vec<(u64, Duration)> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS as u32)
-            .map(|me| {
+            .map(|thread_id| {
                 let (table, start) = (table.clone(), &start);
-                let program = program(mix, me.into());
+                let program = program(mix, thread_id.into());
                 scope.spawn(move || {
                     let mut held = Vec::with_capacity(BLOCKS as usize);
                     let mut local = Histogram::<u64>::new(3).expect("3 digits are allowed");
@@ -265,11 +265,11 @@ fn round<T: Table + 'static>(mix: Mix, histogram: Option<&Mutex<Histogram<u64>>>
                             for op in chunk {
                                 if histogram.is_some() {
                                     let before = Instant::now();
-                                    let done = apply(&*table, *op, me, &mut held);
+                                    let done = apply(&*table, *op, thread_id, &mut held);
                                     let nanos = before.elapsed().as_nanos() as u64;
                                     nanos.checked_div(done).into_iter().for_each(|n| local.saturating_record(n));
                                 } else {
-                                    ops += apply(&*table, *op, me, &mut held);
+                                    ops += apply(&*table, *op, thread_id, &mut held);
                                 }
                             }
                         }
@@ -328,7 +328,7 @@ fn main() {
         );
         let names = [<RBlockTable as Table>::NAME, Mutexed::NAME, Dashed::NAME];
         for (i, name) in names.into_iter().enumerate() {
-            let ratio = median(rates[0].iter().zip(&rates[i]).map(|(ours, theirs)| ours / theirs).collect());
+            let ratio = median(rates[0].iter().zip(&rates[i]).map(|(ours, other)| ours / other).collect());
             let histogram = hists[i].lock().unwrap();
             let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|q| histogram.value_at_quantile(q));
             let rate = median(rates[i].clone()) / 1e6;

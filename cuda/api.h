@@ -78,12 +78,12 @@ struct Prefill {
     uint32_t window;       // sliding window, including the row's own position; 0: none
     float scale;           // softmax scale, > 0
     uint32_t gathered;     // sm_90: `kv` holds contiguous pages starting with this one; or NOT_GATHERED
-    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
 };
 constexpr uint32_t NOT_GATHERED = 0xffffffff; // pages are addressed by their KV block
 
 // Kernel `widen_pages_<T>`: dequantizes the E4M3 KV of the prefilling sequences into contiguous pages of T.
-struct WidenPages {
+struct DequantizeKv {
     const void *kv;          // e4m3, the layer's pool
     void *out;               // T [pages, 2, kv_heads, block_tokens, head_dim]
     const Seq *seqs;         // [gridDim.y]
@@ -91,7 +91,7 @@ struct WidenPages {
     uint32_t first;          // the page that is written at the start of `out`
     uint32_t group;          // query heads per KV head
     uint32_t block_elements; // elements per KV block and layer, a multiple of 16
-    uint32_t spread;         // KV block size of the pool, in blocks of this layer's shape
+    uint32_t block_stride;   // KV block size of the pool, in blocks of this layer's shape
 };
 
 // Kernel `read_sweep`: the memory bandwidth probe. Writes to `sink` only if a thread's checksum is `impossible`.
@@ -104,7 +104,7 @@ struct ReadSweep {
 };
 
 // Kernel `attention_plain_<T>`: untiled MicroAttention of all sequences of a step, for any head_dim up to 256.
-struct AttentionPlain {
+struct AttentionGeneric {
     const void *qkv;       // T [rows, q_stride]; each row starts with heads * head_dim query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
     void *o;               // T [rows, heads * head_dim]
@@ -119,12 +119,12 @@ struct AttentionPlain {
     uint32_t block_tokens; // tokens per KV block
     uint32_t window;       // sliding window, including the row's own position; 0: none
     float scale;           // softmax scale
-    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
 };
 
 // Kernels `attention_wide_decode_<T>` and `attention_wide_prefill_<T>`: MicroAttention for head_dim 512. If `shares` >
 // 1, `attention_wide_join_<T>` follows the decode kernel and merges the parts.
-struct AttentionWide {
+struct AttentionHead512 {
     const void *qkv;       // T [rows, q_stride]; each row starts with heads * 512 query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
     void *o;               // T [rows, heads * 512]
@@ -139,7 +139,7 @@ struct AttentionWide {
     uint32_t block_tokens; // tokens per KV block
     uint32_t window;       // sliding window, including the row's own position; 0: none
     float scale;           // softmax scale, > 0
-    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
     uint32_t shares;       // KV splits per decoding sequence; 0: all sequences go to the prefill kernel
 };
 
@@ -148,7 +148,7 @@ struct AttentionWide {
 // `rows` points to the number of active rows: a field of the `Step` in device memory, which no kernel writes. Padding
 // rows are not touched.
 
-constexpr uint32_t CHOSEN = 0x80000000; // marks a token as an index into the previous step's sampled tokens
+constexpr uint32_t SAMPLED_TOKEN = 0x80000000; // marks a token as an index into the previous step's sampled tokens
 
 // Kernel `embed_<T>`: out[r] = table[tokens[r]]. An out-of-range token gives a row of NaN.
 struct Embed {
@@ -164,16 +164,16 @@ struct Embed {
 // Quantized weights; gemm/quantized.cuh has the layout of `codes` and `scales`. One launch covers features that share a
 // format.
 
-constexpr uint32_t PACKED_WORKING = 0; // epilogue: store as T
-constexpr uint32_t PACKED_ADDED = 1;   // epilogue: add to the f32 output
-constexpr uint32_t PACKED_SINGLE = 2;  // epilogue: store as f32
+constexpr uint32_t QUANT_OUT_STORE = 0;     // epilogue: store as T
+constexpr uint32_t QUANT_OUT_ADD_F32 = 1;   // epilogue: add to the f32 output
+constexpr uint32_t QUANT_OUT_STORE_F32 = 2; // epilogue: store as f32
 
-constexpr uint32_t PACKED_NIBBLES = 0; // 4-bit codes
-constexpr uint32_t PACKED_BYTES = 1;   // 8-bit codes
-constexpr uint32_t PACKED_TABLE = 2;   // 4-bit indices into a lookup table
+constexpr uint32_t QUANT_INT4 = 0; // 4-bit codes
+constexpr uint32_t QUANT_INT8 = 1; // 8-bit codes
+constexpr uint32_t QUANT_LUT4 = 2; // 4-bit indices into a lookup table
 
 // The format of quantized weights.
-struct Coding {
+struct QuantFormat {
     uint32_t form;       // QUANT_INT4, QUANT_INT8 or QUANT_LUT4
     uint32_t halves;     // 1: quantization groups of 16 elements; 0: of 32
     uint32_t floats;     // 1: the table holds 2 * value + 16 for the E2M1 (FP4) values
@@ -183,36 +183,36 @@ struct Coding {
 };
 
 // Kernel `packed_few_<T>`: GEMV with quantized weights, out = x . W^T + bias.
-struct PackedLinear {
+struct QuantizedGemv {
     const uint32_t *codes;
     const uint32_t *scales;
-    const void *x;         // T [rows, x_stride]
-    const float *bias;     // [out_features], or null
-    void *out;             // [rows, out_stride]
-    const uint32_t *rows;  // active rows
-    float unit;            // factor on scales and offsets
-    uint32_t in_features;  // a multiple of 4, as is x_stride
+    const void *x;          // T [rows, x_stride]
+    const float *bias;      // [out_features], or null
+    void *out;              // [rows, out_stride]
+    const uint32_t *rows;   // active rows
+    float unit;             // factor on scales and offsets
+    uint32_t in_features;   // a multiple of 4, as is x_stride
     uint32_t out_features;
-    uint32_t x_stride;     // row stride in elements
-    uint32_t out_stride;   // row stride in elements
-    Coding coding;
-    uint32_t end;          // QUANT_OUT_STORE, QUANT_OUT_ADD_F32 or QUANT_OUT_STORE_F32
+    uint32_t x_stride;      // row stride in elements
+    uint32_t out_stride;    // row stride in elements
+    QuantFormat coding;
+    uint32_t epilogue;      // QUANT_OUT_STORE, QUANT_OUT_ADD_F32 or QUANT_OUT_STORE_F32
 };
 
 // Kernel `widen_packed_<T>`: dequantizes a weight matrix to T.
-struct WidenPacked {
+struct DequantizeWeights {
     const uint32_t *codes;
     const uint32_t *scales;
-    void *out;             // T [out_features, in_features]
-    float unit;            // factor on scales and offsets
+    void *out;              // T [out_features, in_features]
+    float unit;             // factor on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
-    Coding coding;
-    uint32_t reserved;     // 0
+    QuantFormat coding;
+    uint32_t reserved;      // 0
 };
 
 // Kernel `embed_packed`: `embed` with a quantized table of `out_features` tokens.
-struct EmbedPacked {
+struct EmbedQuantized {
     const uint32_t *codes;
     const uint32_t *scales;
     const uint32_t *tokens; // as in Embed
@@ -222,7 +222,7 @@ struct EmbedPacked {
     float unit;             // factor on scales and offsets
     uint32_t in_features;
     uint32_t out_features;
-    Coding coding;
+    QuantFormat coding;
     uint32_t reserved;      // 0
 };
 
@@ -264,7 +264,7 @@ struct AddNormed {
 };
 
 // Kernel `narrow_<T>`: converts f32 rows to T.
-struct Narrow {
+struct Downcast {
     const float *x;       // [rows, cols]
     void *out;            // T [rows, cols]
     const uint32_t *rows; // active rows
@@ -291,7 +291,7 @@ struct Scale {
 };
 
 // Kernel `cap`: logit soft-capping, x[r] = limit * tanh(x[r] / limit).
-struct Cap {
+struct SoftCap {
     float *x;             // [rows, cols]
     const uint32_t *rows; // active rows
     uint32_t cols;
@@ -300,7 +300,7 @@ struct Cap {
 
 // Kernel `grow_<T>`: position-dependent query scaling (Llama 4 style), x[r] *= 1 + by * ln(1 + floor(position /
 // every)).
-struct Grow {
+struct ScaleQueries {
     void *x;              // T [rows, stride]; the first `cols` elements are used
     const Slot *slots;    // [rows]
     const uint32_t *rows; // active rows
@@ -385,7 +385,7 @@ struct Route {
 };
 
 // Kernel `place`: sorts the picks by expert.
-struct PlacePicks {
+struct MoePermute {
     const uint32_t *picked; // [rows, chosen]
     uint32_t *first;        // [experts + 1]: each expert's first sorted row, then the total
     uint32_t *source;       // [rows * chosen]: sorted row to pick
@@ -396,7 +396,7 @@ struct PlacePicks {
 };
 
 // Kernel `experts_linear_<T>`: grouped GEMM, which applies each expert's linear layer to its sorted rows.
-struct ExpertsLinear {
+struct MoeGemm {
     const void *x;           // T [rows, in_features]
     const uint32_t *source;  // sorted row i reads x[source[i] / chosen]; null: x[i]
     const uint64_t *weights; // [experts, 2] addresses: T [out_features, in_features]; f32 bias or 0
@@ -408,18 +408,18 @@ struct ExpertsLinear {
     uint32_t experts;
     uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
+    QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
 // Kernel `experts_many_<T>`: the grouped GEMM on Hopper, optionally fused with the gated activation.
-struct ExpertsMany {
+struct MoeGemmSm90 {
     const void *x;           // T [rows, in_features]
     const uint32_t *source;  // sorted row i reads x[source[i] / chosen]; null: x[i]
     const void *maps;        // [experts] tensor maps of the weights: box (64, 128), 128-byte swizzle; null if quantized
     const uint64_t *weights; // as in MoeGemm
     void *out;               // T [sorted rows, out_features], or out_features / 2 if gated
     const uint32_t *first;   // [experts + 1]
-    uint32_t *drawn;         // [2] for the tile scheduler; 0 between launches
+    uint32_t *tile_counters; // [2] for the tile scheduler; 0 between launches
     uint32_t in_features;    // a multiple of 8
     uint32_t out_features;   // a multiple of 8; of 16 if gated
     uint32_t chosen;
@@ -428,20 +428,20 @@ struct ExpertsMany {
     uint32_t gating;         // GATING_...
     uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
+    QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-constexpr uint32_t EXPERTS_FEW_PLACES = 1024; // most picks per launch of the MoE GEMV
-constexpr uint32_t EXPERTS_FEW_ROWS = 128;    // most rows per launch
-constexpr uint32_t EXPERTS_FEW_WARPS = 12;    // consumer warps per thread block
-constexpr uint32_t EXPERTS_FEW_CHOICES = 128; // limit of the fused kernel `experts_both`: experts
-constexpr uint32_t EXPERTS_FEW_CHOOSERS = 8;  // limit of the fused kernel: rows
-constexpr uint32_t EXPERTS_FEW_CHOSEN = 64;   // limit of the fused kernel: picks
+constexpr uint32_t MOE_GEMV_MAX_PICKS = 1024;   // most picks per launch of the MoE GEMV
+constexpr uint32_t MOE_GEMV_MAX_ROWS = 128;     // most rows per launch
+constexpr uint32_t MOE_GEMV_WARPS = 12;         // consumer warps per thread block
+constexpr uint32_t MOE_FUSED_MAX_EXPERTS = 128; // limit of the fused kernel `experts_both`: experts
+constexpr uint32_t MOE_FUSED_MAX_ROWS = 8;      // limit of the fused kernel: rows
+constexpr uint32_t MOE_FUSED_MAX_PICKS = 64;    // limit of the fused kernel: picks
 
 // MoE GEMV. Kernel `experts_gate_<T>`: gate/up projection and activation for each sorted row. Kernel
 // `experts_down_<T>`: down projection, out[r] += the weighted sum over the row's experts. `experts_both_<T>` takes one
 // of these structs for each and also does the routing.
-struct ExpertsFew {
+struct MoeGemv {
     const void *x;           // T [rows, in_features]; down: [sorted rows, in_features]
     const float *squares;    // [rows, in_features / 32] sums of squares, to divide x by its rms; or null
     const uint32_t *places;  // gate: sorted row to pick; down: pick to sorted row
@@ -450,7 +450,7 @@ struct ExpertsFew {
     const float *shares;     // down: [rows, chosen] routing weights; gate: null
     const uint32_t *first;   // [experts + 1]
     const uint32_t *rows;    // active rows
-    uint32_t *meeting;       // [1], initially 0; this and the next four fields are for `experts_both` only
+    uint32_t *grid_barrier;  // [1], initially 0; this and the next four fields are for `experts_both` only
     const float *scores;     // as in Route, like the next three; `places`, `shares` and `first` are then unused
     const float *bias;
     const float *correction;
@@ -469,16 +469,16 @@ struct ExpertsFew {
     float scale;
     uint32_t feature_bytes;  // bytes of weights per output feature
     uint32_t reserved;       // 0
-    Coding coding;           // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
+    QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
 // Kernel `combine_<T>`: out[r] += the weighted sum of the outputs of the row's experts.
 struct Combine {
-    const void *made;      // T [sorted rows, cols]
-    const float *weights;  // [rows, chosen]
-    const uint32_t *place; // [rows, chosen]
-    float *out;            // [rows, cols]
-    const uint32_t *rows;  // active rows
+    const void *expert_out; // T [sorted rows, cols]
+    const float *weights;   // [rows, chosen]
+    const uint32_t *place;  // [rows, chosen]
+    float *out;             // [rows, cols]
+    const uint32_t *rows;   // active rows
     uint32_t cols;
     uint32_t chosen;
 };
@@ -513,7 +513,7 @@ struct RopeAppend {
     uint32_t interleaved;  // 1: pairs are (2i, 2i + 1); 0: (i, i + pairs)
     float eps;             // of the norms
     uint32_t fp8;          // 1: the pool's elements are e4m3
-    uint32_t spread;       // KV block size of the pool, in blocks of this layer's shape
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
     uint32_t reserved;     // 0
 };
 
@@ -550,37 +550,37 @@ struct Argmax {
 //   epilogue 2: out f32 [rows, out] += y; with `next`, also next = T(out * next_norm), squares = sums of out^2
 //   epilogue 3: out f32 [rows, out] = y
 struct Linear {
-    const float *x_squares;  // [rows, in / 32] sums of squares of 32 elements each, or null
-    const float *bias;       // [out] or null
-    void *out;               // see above
-    void *next;              // T [rows, out] or null
-    const float *next_norm;  // [out], with `next`
-    float *squares;          // [rows, out / 32], with `next`; out must then be a multiple of 64
-    const uint32_t *rows;    // [1] active rows
-    uint32_t in_features;    // a multiple of 64; of 128 with FP8 weights
-    uint32_t out_features;   // a multiple of 4; of 32 with epilogue 1
-    uint32_t end;            // see above
-    uint32_t tile_units;     // units of 32 features per tile, 1 ..= 8
-    uint32_t depth;          // K-tiles per stage: 1, 2, 4 or 8; tile_units * depth <= 8
-    uint32_t splits;         // split-K factor: 1 or the cluster size; at most the number of stages in K
-    float eps;               // of the norm, with `x_squares`
-    uint32_t pace;           // minimum picoseconds per KiB of weights that a thread block loads
-    const float *scales;     // FP8 weights only; see "FP8 weights" below
-    uint32_t scale_shift;    // FP8 weights only
-    uint32_t scale_cols;     // FP8 weights only
-    float unit;              // quantized weights only: factor on scales and offsets
-    uint32_t numbers[8];     // as in QuantFormat
-    uint32_t reserved;       // 0
+    const float *x_squares; // [rows, in / 32] sums of squares of 32 elements each, or null
+    const float *bias;      // [out] or null
+    void *out;              // see above
+    void *next;             // T [rows, out] or null
+    const float *next_norm; // [out], with `next`
+    float *squares;         // [rows, out / 32], with `next`; out must then be a multiple of 64
+    const uint32_t *rows;   // [1] active rows
+    uint32_t in_features;   // a multiple of 64; of 128 with FP8 weights
+    uint32_t out_features;  // a multiple of 4; of 32 with epilogue 1
+    uint32_t epilogue;      // see above
+    uint32_t tile_units;    // units of 32 features per tile, 1 ..= 8
+    uint32_t depth;         // K-tiles per stage: 1, 2, 4 or 8; tile_units * depth <= 8
+    uint32_t splits;        // split-K factor: 1 or the cluster size; at most the number of stages in K
+    float eps;              // of the norm, with `x_squares`
+    uint32_t pace;          // minimum picoseconds per KiB of weights that a thread block loads
+    const float *scales;    // FP8 weights only; see "FP8 weights" below
+    uint32_t scale_shift;   // FP8 weights only
+    uint32_t scale_cols;    // FP8 weights only
+    float unit;             // quantized weights only: factor on scales and offsets
+    uint32_t numbers[8];    // as in QuantFormat
+    uint32_t reserved;      // 0
 };
 
 // Launch-wide arguments of a GEMM chain.
 struct LinearChain {
-    uint32_t *relay; // private to this kernel: a zeroed 128-byte header, two halves of 0xff (gemm/chain_relay.cuh)
-    uint32_t count;  // GEMMs, 1 ..= 4; each but the first reads the previous one's output
-    uint32_t stages; // pipeline depth
-    uint32_t stage;  // bytes per stage: the maximum over the GEMMs
-    uint32_t half;   // bytes per half of the relay
-    uint32_t fenced; // 1: rows are passed in `out` and `next`, with a fence; 0: through the relay
+    uint32_t *relay;   // private to this kernel: a zeroed 128-byte header, two halves of 0xff (gemm/chain_relay.cuh)
+    uint32_t count;    // GEMMs, 1 ..= 4; each but the first reads the previous one's output
+    uint32_t stages;   // pipeline depth
+    uint32_t stage;    // bytes per stage: the maximum over the GEMMs
+    uint32_t half;     // bytes per half of the relay
+    uint32_t fenced;   // 1: rows are passed in `out` and `next`, with a fence; 0: through the relay
     uint32_t reserved; // 0
 };
 
@@ -591,27 +591,27 @@ struct LinearChain {
 //   epilogue 2: out f32 [rows, results] += y
 //   epilogue 3: out f32 [splits, most_rows, results] = the split-K partial sums of y
 // Only active rows are written. `results` and `stride` must be multiples of 8 unless N = 32.
-struct LinearMany {
-    const float *bias;    // [features]; or null
-    void *out;            // see above
-    const uint32_t *rows; // active rows
-    uint32_t most_rows;   // rows computed, including padding
+struct GemmSm90 {
+    const float *bias;         // [features]; or null
+    void *out;                 // see above
+    const uint32_t *rows;      // active rows
+    uint32_t most_rows;        // rows computed, including padding
     uint32_t in_features;
-    uint32_t results;     // output columns
-    uint32_t stride;      // row stride of out in elements
-    uint32_t end;
-    uint32_t tile_rows;   // a multiple of 8, up to 128
-    uint32_t splits;      // split-K factor; above 1 only with epilogue 3
-    uint32_t paired;      // 1: clusters of two thread blocks that multicast their weights
-    uint32_t stages;      // pipeline depth, 2 ..= 32
-    uint32_t band;        // rasterization: row tiles (or pairs of them) that traverse the weights together
-    uint32_t widened;     // 1: the previous kernel writes (dequantizes) the weights
-    uint32_t reserved;    // 0
+    uint32_t results;          // output columns
+    uint32_t stride;           // row stride of out in elements
+    uint32_t epilogue;
+    uint32_t tile_rows;        // a multiple of 8, up to 128
+    uint32_t splits;           // split-K factor; above 1 only with epilogue 3
+    uint32_t paired;           // 1: clusters of two thread blocks that multicast their weights
+    uint32_t stages;           // pipeline depth, 2 ..= 32
+    uint32_t band;             // rasterization: row tiles (or pairs of them) that traverse the weights together
+    uint32_t wait_for_weights; // 1: the previous kernel writes (dequantizes) the weights
+    uint32_t reserved;         // 0
 };
 
 // Kernel `sum_splits_<T>`: split-K reduction, x[r] += sums[0, r] + sums[1, r] + ...; then, if `weight` is given, out[r]
 // = x[r] / sqrt(mean(x[r]^2) + eps) * weight.
-struct SumSplits {
+struct SplitKReduce {
     float *x;             // [rows, cols], the residual stream
     const float *sums;    // [splits, most_rows, cols]
     const float *weight;  // [cols]; or null
@@ -635,69 +635,69 @@ struct SumSplits {
 //   epilogue 2: out f32 [rows, out] += y
 //   epilogue 3: out f32 [rows, out] = y
 // With epilogue 1, out / 2 must be a multiple of 16. Only active rows are written.
-struct LinearFp8 {
-    const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
-    const float *scales;    // see above
-    const void *x;          // T [rows, x_stride], 16-byte aligned
-    const float *bias;      // [out] or null
-    void *out;              // see above
-    const uint32_t *rows;   // [1] active rows of the step
-    uint32_t first;         // the step's row at which x and out start
-    uint32_t x_stride;      // row stride of x in elements, a multiple of 8
-    uint32_t in_features;   // a multiple of 16
+struct GemvFp8 {
+    const void *weights;   // [out, in] (gemm/fp8.cuh), 16-byte aligned
+    const float *scales;   // see above
+    const void *x;         // T [rows, x_stride], 16-byte aligned
+    const float *bias;     // [out] or null
+    void *out;             // see above
+    const uint32_t *rows;  // [1] active rows of the step
+    uint32_t first;        // the step's row at which x and out start
+    uint32_t x_stride;     // row stride of x in elements, a multiple of 8
+    uint32_t in_features;  // a multiple of 16
     uint32_t out_features;
-    uint32_t scale_shift;   // see above
-    uint32_t scale_cols;    // 1, or at least ceil(in / 128)
-    uint32_t end;           // see above
-    uint32_t bricks;        // groups of 16 features per thread block
+    uint32_t scale_shift;  // see above
+    uint32_t scale_cols;   // 1, or at least ceil(in / 128)
+    uint32_t epilogue;     // see above
+    uint32_t bricks;       // groups of 16 features per thread block
 };
 
 // Kernel `pack_fp8`: repacks part of a matrix from file order. Does not write the rows' padding.
 struct PackFp8 {
-    const void *codes;      // e4m3 [elements], 16-byte aligned
-    void *weights;          // [out, in] (gemm/fp8.cuh), 16-byte aligned
-    uint32_t *flag;         // [1] set to 1 if a code is NaN
-    uint64_t first;         // row-major index of the first element; a multiple of 16
-    uint64_t elements;      // a multiple of 16
-    uint32_t in_features;   // a multiple of 16
-    uint32_t reserved;      // 0
+    const void *codes;    // e4m3 [elements], 16-byte aligned
+    void *weights;        // [out, in] (gemm/fp8.cuh), 16-byte aligned
+    uint32_t *flag;       // [1] set to 1 if a code is NaN
+    uint64_t first;       // row-major index of the first element; a multiple of 16
+    uint64_t elements;    // a multiple of 16
+    uint32_t in_features; // a multiple of 16
+    uint32_t reserved;    // 0
 };
 
 // Kernel `widen_fp8_<T>`: dequantizes FP8 weights, out = T(W * scales).
-struct WidenFp8 {
-    const void *weights;    // [out, in] (gemm/fp8.cuh), 16-byte aligned
-    const float *scales;    // see above
-    void *out;              // T [out, in], 16-byte aligned
-    uint32_t in_features;   // a multiple of 16
+struct DequantizeFp8 {
+    const void *weights;   // [out, in] (gemm/fp8.cuh), 16-byte aligned
+    const float *scales;   // see above
+    void *out;             // T [out, in], 16-byte aligned
+    uint32_t in_features;  // a multiple of 16
     uint32_t out_features;
-    uint32_t scale_shift;   // see above
-    uint32_t scale_cols;    // 1, or at least ceil(in / 128)
+    uint32_t scale_shift;  // see above
+    uint32_t scale_cols;   // 1, or at least ceil(in / 128)
 };
 
 // Kernel `narrow_rows_<T>`: quantizes activations to FP8, so that x = codes * scales. There is one scale per row or per
 // 128 elements, which maps the largest magnitude to 448.
-struct NarrowRows {
-    const void *x;          // T [rows, x_stride], 16-byte aligned
-    void *codes;            // e4m3 [rows, in] in the weights' layout (gemm/fp8.cuh), 16-byte aligned
-    float *scales;          // [rows], or [ceil(in / 128), all_rows]
-    const uint32_t *rows;   // [1] active rows
-    uint32_t x_stride;      // row stride of x in elements, a multiple of 8
-    uint32_t in_features;   // a multiple of 16
-    uint32_t all_rows;      // row count of the block scales' layout; 0: one scale per row
-    uint32_t reserved;      // 0
+struct QuantizeRowsFp8 {
+    const void *x;        // T [rows, x_stride], 16-byte aligned
+    void *codes;          // e4m3 [rows, in] in the weights' layout (gemm/fp8.cuh), 16-byte aligned
+    float *scales;        // [rows], or [ceil(in / 128), all_rows]
+    const uint32_t *rows; // [1] active rows
+    uint32_t x_stride;    // row stride of x in elements, a multiple of 8
+    uint32_t in_features; // a multiple of 16
+    uint32_t all_rows;    // row count of the block scales' layout; 0: one scale per row
+    uint32_t reserved;    // 0
 };
 
 // Kernel `scale_sums_<T>`: epilogue of an unscaled FP8 GEMM, out (+)= sums * row_scales * feature_scales.
 struct ScaleSums {
-    const float *sums;      // [rows, out]
-    const float *of_rows;   // [rows]
-    const float *of_outs;   // [out], 16-byte aligned
-    void *out;              // T or f32 [rows, out_stride], 16-byte aligned
-    const uint32_t *rows;   // [1] active rows
-    uint32_t out_features;  // a multiple of 4, as is the stride
+    const float *sums;           // [rows, out]
+    const float *row_scales;     // [rows]
+    const float *feature_scales; // [out], 16-byte aligned
+    void *out;                   // T or f32 [rows, out_stride], 16-byte aligned
+    const uint32_t *rows;        // [1] active rows
+    uint32_t out_features;       // a multiple of 4, as is the stride
     uint32_t out_stride;
-    uint32_t single;        // 1: out is f32
-    uint32_t adds;          // 1: adds to the f32 out
+    uint32_t single;             // 1: out is f32
+    uint32_t adds;               // 1: adds to the f32 out
 };
 
 // --- Decode attention ---
@@ -714,16 +714,16 @@ constexpr uint32_t DECODE_NONE = 0xffffffff; // ends a list of items
 // A work item of one thread block: a range of cells of one sequence and `heads_per_box` KV heads. Cell c is cell c % n
 // of page c / n, with n = block_tokens * heads_per_box / box_rows.
 struct DecodeItem {
-    uint32_t row;      // first query row
-    uint32_t columns;  // query rows * (heads / kv_heads), at most 16; 0: the thread block has no work
-    uint32_t position; // of the first query row
-    uint32_t head;     // first KV head
-    uint32_t page;     // the page that contains cell 0
-    uint32_t begin;    // first cell
-    uint32_t end;      // one past the last cell; may equal `begin`
-    uint32_t parts;    // thread blocks that share this sequence and these heads
-    uint32_t first;    // the first of those thread blocks; they are consecutive
-    uint32_t next;     // this thread block's next item, or DECODE_NONE
+    uint32_t row;       // first query row
+    uint32_t columns;   // query rows * (heads / kv_heads), at most 16; 0: the thread block has no work
+    uint32_t position;  // of the first query row
+    uint32_t head;      // first KV head
+    uint32_t page;      // the page that contains cell 0
+    uint32_t begin;     // first cell
+    uint32_t end;       // one past the last cell; may equal `begin`
+    uint32_t parts;     // thread blocks that share this sequence and these heads
+    uint32_t first;     // the first of those thread blocks; they are consecutive
+    uint32_t next;      // this thread block's next item, or DECODE_NONE
     uint32_t reserved0;
     uint32_t reserved1;
 };
@@ -737,7 +737,7 @@ struct DecodeSpan {
 };
 
 // A sequence and group of KV heads that is split over several thread blocks.
-struct DecodeCut {
+struct DecodeSplit {
     uint32_t row;     // first query row; in cuts[0], the number of entries that follow
     uint32_t columns; // as in DecodeItem
     uint32_t head;    // first KV head
@@ -748,20 +748,20 @@ struct DecodeCut {
 // Kernel `decode_plan`: divides a step's decoding sequences (see `is_decode`) into work items.
 struct DecodePlan {
     const Step *step;
-    const Seq *seqs;       // [step.seqs]
-    const Page *pages; // all pages of the sequences
-    void *items;           // DecodeItem [grid + max_seqs * kv_heads / heads_per_box]
-    void *spans;           // DecodeSpan [max_seqs + 1]
-    void *cuts;            // DecodeSplit [grid + 1]
+    const Seq *seqs;        // [step.seqs]
+    const Page *pages;      // all pages of the sequences
+    void *items;            // DecodeItem [grid + max_seqs * kv_heads / heads_per_box]
+    void *spans;            // DecodeSpan [max_seqs + 1]
+    void *cuts;             // DecodeSplit [grid + 1]
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t head_dim;
-    uint32_t block_tokens; // a multiple of 16
-    uint32_t window;       // 0: none
-    uint32_t box_rows;     // pool rows per box; see attention/decode.cuh
-    uint32_t together;     // KV heads that a thread block processes at once
-    uint32_t grid;         // thread blocks of the attention kernel
-    uint32_t least;        // minimum units per thread block
+    uint32_t block_tokens;  // a multiple of 16
+    uint32_t window;        // 0: none
+    uint32_t box_rows;      // pool rows per box; see attention/decode.cuh
+    uint32_t heads_per_box; // KV heads that a thread block processes at once
+    uint32_t grid;          // thread blocks of the attention kernel
+    uint32_t min_units;     // minimum units per thread block
     uint32_t reserved;
 };
 
@@ -784,24 +784,24 @@ struct Decode {
     uint32_t block_tokens;   // a multiple of 16
     uint32_t window;         // 0: none; as planned
     uint32_t box_rows;       // as planned
-    uint32_t together;       // as planned
+    uint32_t heads_per_box;  // as planned
     uint32_t slots;          // ring size, 2 ..= DECODE_SLOTS
     float scale;
     uint32_t q_stride;       // row stride of qkv in elements
-    uint32_t spread;         // KV block size of the pool, in blocks of this layer's shape
-    uint32_t beside;         // 1: the previous kernel handles other rows and has waited for the inputs
+    uint32_t block_stride;   // KV block size of the pool, in blocks of this layer's shape
+    uint32_t skip_wait;      // 1: the previous kernel handles other rows and has waited for the inputs
 };
 
 // Kernel `decode_join_<T>`: merges the parts of split sequences into (o, lse).
-struct DecodeJoin {
-    const DecodeCut *cuts; // as planned
-    float *parts;          // written by the decode kernel
-    void *o;               // T [rows, heads * head_dim]
-    float *lse;            // [rows, heads]
+struct DecodeMerge {
+    const DecodeSplit *cuts; // as planned
+    float *parts;            // written by the decode kernel
+    void *o;                 // T [rows, heads * head_dim]
+    float *lse;              // [rows, heads]
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t head_dim;
-    uint32_t together;     // as planned
+    uint32_t heads_per_box;  // as planned
 };
 
 // Kernel `decode_short_d<head_dim>_g<g>_<T>`: fused `rope_append` and attention for one-row sequences with short
@@ -840,28 +840,28 @@ struct DecodeShort {
 // Kernel `send_queries_<T>`: packs the listed rows' queries into a mailbox, then sets `sent` to the number of launches
 // so far, which is kept in `counts[1]`.
 struct SendQueries {
-    const void *qkv;       // T [rows, q_stride]; each row starts with `width` query elements
-    const uint32_t *rows;  // [1 + count], see above
-    void *out;             // T [count, width], 16-byte aligned
-    uint32_t *sent;        // [1]
-    uint32_t *counts;      // [2], private to this lane; [0] is 0 between launches
-    uint32_t *gate;        // [1] a peer's gate, opened together with `sent`; or null
-    uint32_t *left;        // [1] receives the send time in GPU nanoseconds; or null
-    uint32_t q_stride;     // row stride of qkv in elements, a multiple of 8
-    uint32_t width;        // heads * head_dim, a multiple of 8
+    const void *qkv;      // T [rows, q_stride]; each row starts with `width` query elements
+    const uint32_t *rows; // [1 + count], see above
+    void *out;            // T [count, width], 16-byte aligned
+    uint32_t *sent;       // [1]
+    uint32_t *counts;     // [2], private to this lane; [0] is 0 between launches
+    uint32_t *gate;       // [1] a peer's gate, opened together with `sent`; or null
+    uint32_t *left;       // [1] receives the send time in GPU nanoseconds; or null
+    uint32_t q_stride;    // row stride of qkv in elements, a multiple of 8
+    uint32_t width;       // heads * head_dim, a multiple of 8
 };
 
 // Kernel `merge_<T>`: merges the partials in a mailbox into (o, lse) in place (attention/partial.cuh). The stream must
 // have waited on `gate`, which this kernel closes again.
 struct Merge {
-    const void *remote_o;    // T [count, heads * head_dim], 16-byte aligned
-    const uint32_t *rows;    // [1 + count] rows of o and lse, each at most once; see above
-    uint32_t *gate;          // [1]
-    uint32_t *begun;         // [1] receives the start time in GPU nanoseconds; or null
-    void *o;                 // T [rows, heads * head_dim]
-    float *lse;              // [rows, heads]
+    const void *remote_o; // T [count, heads * head_dim], 16-byte aligned
+    const uint32_t *rows; // [1 + count] rows of o and lse, each at most once; see above
+    uint32_t *gate;       // [1]
+    uint32_t *start_time; // [1] receives the start time in GPU nanoseconds; or null
+    void *o;              // T [rows, heads * head_dim]
+    float *lse;           // [rows, heads]
     uint32_t heads;
-    uint32_t head_dim;       // a multiple of 4
+    uint32_t head_dim;    // a multiple of 4
 };
 
 constexpr uint32_t COPIES = 128; // most buffers per launch of `copy_parts`; limited by the argument size
@@ -883,7 +883,7 @@ struct OpenGate {
 
 // Kernel `await_gate`: returns when the gate is open.
 struct AwaitGate {
-    const uint32_t *gate;   // 0: closed
+    const uint32_t *gate; // 0: closed
 };
 
 // Bias and penalty inputs for one logit. A row's entries must name distinct, in-range tokens.
@@ -896,17 +896,17 @@ struct SampleEntry {
 
 // One row's sampling parameters; mirrors `SamplingParams`.
 struct SampleRow {
-    uint64_t unit;       // the uniform random number is unit / 2^53; below 2^53
-    uint32_t entry;      // index of the row's first SampleEntry
-    uint32_t entries;    // may be 0
-    float temperature;   // below 1e-5: greedy
-    float top_p;         // 1: disabled
-    float min_p;         // 0: disabled
-    uint32_t top_k;      // 0: disabled
-    float repetition;    // repetition penalty; 1: disabled
+    uint64_t unit;     // the uniform random number is unit / 2^53; below 2^53
+    uint32_t entry;    // index of the row's first SampleEntry
+    uint32_t entries;  // may be 0
+    float temperature; // below 1e-5: greedy
+    float top_p;       // 1: disabled
+    float min_p;       // 0: disabled
+    uint32_t top_k;    // 0: disabled
+    float repetition;  // repetition penalty; 1: disabled
     float presence;
     float frequency;
-    uint32_t mask;       // index of the row's token mask, starting at 1; 0: no mask
+    uint32_t mask;     // index of the row's token mask, starting at 1; 0: no mask
 };
 
 // Kernels `sample` and, if a row does not fit in a cluster's shared memory, `sample_global`: samples one token per row,

@@ -7,8 +7,8 @@ template <uint32_t W, class T>
 __device__ __forceinline__ void embed_vec(const Embed &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
-        if (token & CHOSEN) {
-            token = p.chosen[token & ~CHOSEN];
+        if (token & SAMPLED_TOKEN) {
+            token = p.chosen[token & ~SAMPLED_TOKEN];
         }
         float x[W];
         if (token < p.vocab) {

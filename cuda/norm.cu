@@ -223,7 +223,7 @@ __device__ __forceinline__ void scale_vec(const Scale &p) {
     });
 }
 
-__device__ __forceinline__ void cap(const Cap &p) {
+__device__ __forceinline__ void cap(const SoftCap &p) {
     for_each_vec<1>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         float *at = p.x + uint64_t(row) * p.cols + c;
         *at = p.limit * tanhf(*at / p.limit);
@@ -231,7 +231,7 @@ __device__ __forceinline__ void cap(const Cap &p) {
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void downcast_vec(const Narrow &p) {
+__device__ __forceinline__ void downcast_vec(const Downcast &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         const uint64_t at = uint64_t(row) * p.cols + c;
         float x[W];
@@ -241,7 +241,7 @@ __device__ __forceinline__ void downcast_vec(const Narrow &p) {
 }
 
 template <class T>
-__device__ __forceinline__ void narrow(const Narrow &p) {
+__device__ __forceinline__ void narrow(const Downcast &p) {
     if (p.cols % VEC == 0 && is_aligned(p.x) && is_aligned(p.out)) {
         downcast_vec<VEC, T>(p);
     } else {
@@ -250,7 +250,7 @@ __device__ __forceinline__ void narrow(const Narrow &p) {
 }
 
 template <uint32_t W, class T>
-__device__ __forceinline__ void scale_queries_vec(const Grow &p) {
+__device__ __forceinline__ void scale_queries_vec(const ScaleQueries &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         const uint32_t periods = p.slots[row].position / p.every;
         if (periods == 0) {
@@ -269,7 +269,7 @@ __device__ __forceinline__ void scale_queries_vec(const Grow &p) {
 }
 
 template <class T>
-__device__ __forceinline__ void grow(const Grow &p) {
+__device__ __forceinline__ void grow(const ScaleQueries &p) {
     if (p.cols % VEC == 0 && p.stride % VEC == 0 && is_aligned(p.x)) {
         scale_queries_vec<VEC, T>(p);
     } else {
@@ -302,11 +302,11 @@ extern "C" __global__ void __launch_bounds__(1024) add_normed_single(const __gri
 }
 // Any grid.
 DISTKV_KERNELS(add, Add, 256)
-DISTKV_KERNELS(narrow, Narrow, 256)
+DISTKV_KERNELS(narrow, Downcast, 256)
 DISTKV_KERNELS(add_bias, AddBias, 256)
 DISTKV_KERNELS(sink, Sink, 256)
-DISTKV_KERNELS(grow, Grow, 256)
-extern "C" __global__ void __launch_bounds__(256) cap(const __grid_constant__ distkv::Cap p) { distkv::cap(p); }
+DISTKV_KERNELS(grow, ScaleQueries, 256)
+extern "C" __global__ void __launch_bounds__(256) cap(const __grid_constant__ distkv::SoftCap p) { distkv::cap(p); }
 extern "C" __global__ void __launch_bounds__(256) scale(const __grid_constant__ distkv::Scale p) {
     if (p.cols % 4 == 0 && distkv::is_aligned(p.x)) {
         distkv::scale_vec<4>(p);

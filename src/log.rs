@@ -27,7 +27,7 @@ pub enum LogFormat {
 static IN_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Installs the global log subscriber.
-pub fn begin(filter: EnvFilter, format: LogFormat) {
+pub fn init(filter: EnvFilter, format: LogFormat) {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Stderr).log_internal_errors(false);
     match format {
         LogFormat::Text => {
@@ -42,12 +42,13 @@ pub fn begin(filter: EnvFilter, format: LogFormat) {
 }
 
 /// Prints a status line, `distkv: …`, regardless of the log filter.
-pub fn say(what: fmt::Arguments<'_>) {
+pub fn status_line(message: fmt::Arguments<'_>) {
     let line = match IN_JSON.load(Ordering::Relaxed) {
-        false => format!("distkv: {what}\n"),
+        false => format!("distkv: {message}\n"),
         true => {
-            let said = json!({"timestamp": now(), "level": "INFO", "target": "distkv", "message": what.to_string()});
-            format!("{said}\n")
+            let object =
+                json!({"timestamp": now(), "level": "INFO", "target": "distkv", "message": message.to_string()});
+            format!("{object}\n")
         }
     };
     let _ = Stderr.write_all(line.as_bytes());
@@ -85,8 +86,9 @@ where
         let mut fields = Fields(Map::new());
         event.record(&mut fields);
         let meta = event.metadata();
-        let own = [("timestamp", now()), ("level", meta.level().to_string()), ("target", meta.target().to_string())];
-        fields.0.extend(own.map(|(name, value)| (name.to_string(), Value::String(value))));
+        let standard =
+            [("timestamp", now()), ("level", meta.level().to_string()), ("target", meta.target().to_string())];
+        fields.0.extend(standard.map(|(name, value)| (name.to_string(), Value::String(value))));
         writeln!(writer, "{}", Value::Object(fields.0))
     }
 }

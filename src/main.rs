@@ -9,7 +9,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet, so changing the environment cannot race.
     unsafe {
-        distkv::device::cuda::driver::have_queues();
+        distkv::device::cuda::driver::set_max_connections();
         if let Some(own) = distkv::node::device::own_mig(|name| std::env::var(name).ok()) {
             std::env::set_var("CUDA_VISIBLE_DEVICES", own);
         }

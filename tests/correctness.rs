@@ -19,7 +19,7 @@ use half::bf16;
 /// Maximum logit difference, as a fraction of the logits' spread.
 const TOLERANCE: f32 = 1e-3;
 
-fn holds(model: &GoldenModel, nodes: &[usize]) {
+fn assert_matches_golden(model: &GoldenModel, nodes: &[usize]) {
     let dir = tempfile::tempdir().unwrap();
     let files = model.open(dir.path(), DType::F32);
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
@@ -34,8 +34,8 @@ fn holds(model: &GoldenModel, nodes: &[usize]) {
             assert_eq!(*position, model.prompt.len() + model.greedy.len() - 1);
             continue;
         };
-        let apart = model.difference(i, row);
-        assert!(apart <= TOLERANCE, "{} on {nodes:?}: position {position} differs by {apart}", model.name);
+        let diff = model.difference(i, row);
+        assert!(diff <= TOLERANCE, "{} on {nodes:?}: position {position} differs by {diff}", model.name);
     }
     drop(logits);
     cluster.assert_all_returned();
@@ -43,18 +43,18 @@ fn holds(model: &GoldenModel, nodes: &[usize]) {
 }
 
 #[test]
-fn every_family_and_option_computes_what_transformers_computes() {
+fn every_family_and_option_matches_transformers() {
     let models = GoldenModel::all();
     assert!(models.len() >= 10, "goldens are missing");
     for model in &models {
-        holds(model, &[256]);
+        assert_matches_golden(model, &[256]);
     }
 }
 
 #[test]
-fn every_family_and_option_does_so_with_most_of_its_kv_elsewhere() {
+fn every_family_and_option_matches_transformers_with_remote_kv() {
     for model in &GoldenModel::all() {
-        holds(model, &[64, 64, 128]);
+        assert_matches_golden(model, &[64, 64, 128]);
     }
 }
 
@@ -70,7 +70,7 @@ fn run(files: &ModelFiles, model: &GoldenModel) -> (Vec<u32>, Vec<(usize, Vec<f3
 }
 
 /// Writes a copy of the model in `dir` to `to`, with its weights dequantized to f32, and opens the copy.
-fn as_plain_floats(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
+fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
     let mut tensors = Vec::new();
     for (param, (rows, cols)) in files.params.all(&files.config) {
         let tensor = files.weights.get(param).unwrap();
@@ -79,7 +79,7 @@ fn as_plain_floats(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
         let values = values.iter().map(|v| if tensor.scales.is_some() { bf16::from_f32(*v).to_f32() } else { *v });
         let bytes: Vec<u8> = values.flat_map(f32::to_le_bytes).collect();
         let shape = if rows == 1 { vec![cols] } else { vec![rows, cols] };
-        tensors.push((tensor_name(Naming::Plain, param), shape, bytes));
+        tensors.push((tensor_name(Naming::Llama, param), shape, bytes));
     }
     let views = tensors.iter().map(|(name, shape, bytes)| {
         (name, safetensors::tensor::TensorView::new(safetensors::Dtype::F32, shape.clone(), bytes).unwrap())
@@ -94,7 +94,7 @@ fn as_plain_floats(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
 }
 
 #[test]
-fn fp8_models_compute_what_models_of_their_values_do() {
+fn fp8_models_match_their_dequantized_copies() {
     let models = GoldenModel::all();
     let mut checked = 0;
     for model in models.iter().filter(|m| ["llama-biases", "qwen2", "qwen3"].contains(&m.name.as_str())) {
@@ -102,15 +102,15 @@ fn fp8_models_compute_what_models_of_their_values_do() {
             let (dir, plain_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
             synth_fp8_to(dir.path(), &model.config, model.seed, scaling).unwrap();
             let files = load::open(dir.path()).unwrap();
-            let plain = as_plain_floats(&files, dir.path(), plain_dir.path());
+            let plain = dequantized_copy(&files, dir.path(), plain_dir.path());
             let ((found, logits), (want, plain)) = (run(&files, model), run(&plain, model));
             assert_eq!(found, want, "{} {scaling:?}: greedy tokens", model.name);
             assert_eq!(logits.len(), plain.len());
             for ((position, got), (_, want)) in logits.iter().zip(&plain) {
                 let spread = want.iter().fold(0f32, |a, b| a.max(b.abs()));
-                let apart = got.iter().zip(want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+                let diff = got.iter().zip(want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
                 // Only the summation order differs.
-                assert!(apart <= 1e-4 * spread, "{} {scaling:?}: position {position}: {apart}", model.name);
+                assert!(diff <= 1e-4 * spread, "{} {scaling:?}: position {position}: {diff}", model.name);
             }
             checked += 1;
         }
@@ -119,7 +119,7 @@ fn fp8_models_compute_what_models_of_their_values_do() {
 }
 
 #[test]
-fn quantised_blocks_are_read_as_llama_cpp_reads_them() {
+fn dequantization_matches_llama_cpp() {
     let text = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/gguf.json")).unwrap();
     let golden: BTreeMap<String, BTreeMap<String, String>> = serde_json::from_slice(&text).unwrap();
     let bytes = |hex: &str| -> Vec<u8> {
@@ -166,7 +166,7 @@ type Rows = Vec<(usize, Vec<u32>)>;
 
 /// On the CPU with a small decode batch, neither the prefix cache nor concurrent requests change any bit of the logits.
 #[test]
-fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
+fn output_is_independent_of_prefix_cache_and_batch() {
     let goldens = GoldenModel::all();
     for (name, dtype) in [("llama3-scaled-tied", DType::Bf16), ("qwen3-moe", DType::F32)] {
         let model = goldens.iter().find(|m| m.name == name).expect("the golden exists");
@@ -190,10 +190,10 @@ fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
 
         let others: Vec<_> =
             (2..9).map(|i| cluster.submit(crate::common::cluster::prompt(i, 30 * i as usize), 40, false)).collect();
-        let among = tokens(cluster.submit(prompt, 24, false));
+        let batched = tokens(cluster.submit(prompt, 24, false));
         others.into_iter().for_each(|stream| drop(tokens(stream)));
         let all = rows();
-        assert_eq!(first, among, "{name}: tokens differ with concurrent requests");
+        assert_eq!(first, batched, "{name}: tokens differ with concurrent requests");
         assert!(alone.iter().all(|row| all.contains(row)), "{name}: logits differ with concurrent requests");
         cluster.stop();
     }
@@ -201,34 +201,34 @@ fn an_answer_does_not_depend_on_what_is_cached_or_who_else_runs() {
 
 /// Checkpoints that differ only in one FP8 scale must have different fingerprints.
 #[test]
-fn a_scale_is_part_of_what_a_model_is() {
+fn fingerprint_covers_fp8_scales() {
     let models = GoldenModel::all();
     let model = models.iter().find(|m| m.name == "qwen3").expect("the golden exists");
     let dir = tempfile::tempdir().unwrap();
     synth_fp8_to(dir.path(), &model.config, model.seed, Scaling::Tensor).unwrap();
-    let identity = || {
+    let fingerprint = || {
         let cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[256]).start(&load::open(dir.path()).unwrap());
         let found = cluster.node.model().expect("the node runs a model");
         cluster.stop();
         found
     };
-    let before = identity();
-    assert_eq!(identity(), before);
+    let before = fingerprint();
+    assert_eq!(fingerprint(), before);
     let path = dir.path().join("model.safetensors");
     let mut bytes = std::fs::read(&path).unwrap();
-    let place = {
+    let offset = {
         let tensors = safetensors::SafeTensors::deserialize(&bytes).unwrap();
         let scale = tensors.tensor("model.layers.0.mlp.down_proj.weight_scale").unwrap();
         scale.data().as_ptr().addr() - bytes.as_ptr().addr()
     };
     // Flip the lowest mantissa bit of the scale.
-    bytes[place] ^= 1;
+    bytes[offset] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    assert_ne!(identity(), before);
+    assert_ne!(fingerprint(), before);
 }
 
 #[test]
-fn smollm2_answers_as_llama_cpp_does_where_rounding_does_not_decide() {
+fn smollm2_matches_llama_cpp_except_at_near_ties() {
     let files = distkv::model::load::open(&crate::common::smollm2::path()).unwrap();
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]);
     setup.threads = 2;
@@ -253,7 +253,7 @@ fn smollm2_answers_as_llama_cpp_does_where_rounding_does_not_decide() {
 }
 
 #[test]
-fn smollm2_with_fast_products_parts_from_float32_only_where_rounding_decides() {
+fn smollm2_fast_math_matches_float32_except_at_near_ties() {
     let files = distkv::model::load::open(&crate::common::smollm2::path()).unwrap();
     for nodes in [&[512][..], &[64, 64, 64, 64]] {
         let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
@@ -273,7 +273,7 @@ fn smollm2_with_fast_products_parts_from_float32_only_where_rounding_decides() {
 }
 
 #[test]
-fn batch_invariant_answers_are_the_same_in_a_crowd() {
+fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[]);
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
     for model in GoldenModel::all() {

@@ -38,7 +38,7 @@ fn kernels(report: &str) -> Vec<Kernel<'_>> {
 }
 
 /// Bytes that a kernel may spill on architectures other than Hopper.
-const ELSEWHERE: u32 = 128;
+const MAX_SPILL_BYTES: u32 = 128;
 
 #[test]
 fn no_kernel_spills() {
@@ -49,9 +49,9 @@ fn no_kernel_spills() {
         assert!(!found.is_empty(), "{}: no kernel in the ptxas report {:?}", image.name, image.report);
         for kernel in found {
             let Kernel { name, arch, stack, spills, registers } = kernel;
-            let most = if arch == "sm_90a" { 0 } else { ELSEWHERE };
-            assert!(spills <= most, "{name} for {arch} spills {spills} bytes");
-            assert!(stack <= most, "{name} for {arch} uses {stack} bytes of stack");
+            let limit = if arch == "sm_90a" { 0 } else { MAX_SPILL_BYTES };
+            assert!(spills <= limit, "{name} for {arch} spills {spills} bytes");
+            assert!(stack <= limit, "{name} for {arch} uses {stack} bytes of stack");
             assert!(registers <= 255, "{name} for {arch}: {registers} registers");
             count += 1;
         }

@@ -18,7 +18,7 @@ fn replace(text: &str, from: &str, to: &str) -> String {
 }
 
 /// Adapts `decode_short.cu` to a host compiler: strips its includes and entry points, and redirects shared memory.
-fn kernel(source: &str) -> String {
+fn host_decode_short(source: &str) -> String {
     let text: String = source.lines().filter(|line| !line.starts_with("#include")).map(|l| format!("{l}\n")).collect();
     let text = replace(
         &text,
@@ -35,7 +35,7 @@ fn kernel(source: &str) -> String {
 
 /// Compiles the test program `name` against the files in `folder` and runs `cases` seeds. `DISTKV_CASES` overrides the
 /// count.
-fn holds(name: &str, folder: &Path, options: &[&str], cases: &str) {
+fn compile_and_run(name: &str, folder: &Path, options: &[&str], cases: &str) {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cuda_on_cpu");
     let program = folder.join(name);
     let compiled = Command::new(std::env::var("CXX").unwrap_or_else(|_| "c++".into()))
@@ -53,9 +53,9 @@ fn holds(name: &str, folder: &Path, options: &[&str], cases: &str) {
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
     let cases = std::env::var("DISTKV_CASES").unwrap_or_else(|_| cases.into());
     let ran = Command::new(&program).arg(cases).output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stdout);
-    print!("{said}");
-    assert!(ran.status.success(), "{said}{}", String::from_utf8_lossy(&ran.stderr));
+    let stdout = String::from_utf8_lossy(&ran.stdout);
+    print!("{stdout}");
+    assert!(ran.status.success(), "{stdout}{}", String::from_utf8_lossy(&ran.stderr));
 }
 
 fn write(folder: &Path, name: &str, text: impl AsRef<[u8]>) {
@@ -69,30 +69,30 @@ fn read(path: &str) -> String {
 }
 
 #[test]
-fn attention_to_short_contexts_is_attention() {
+fn short_decode_attention_matches_reference() {
     let folder = tempfile::tempdir().unwrap();
     let header = read("cuda/api.h");
     let structs: String = ["Step", "Slot", "Seq", "Page", "DecodeShort"]
         .map(|name| format!("struct {name} {{{}\n}};\n", between(&header, &format!("struct {name} {{"), "\n};")))
         .concat();
     write(folder.path(), "structs.inc", format!("namespace distkv {{\n{structs}}}\n"));
-    write(folder.path(), "kernel.inc", kernel(&read("cuda/attention/decode_short.cu")));
-    holds("decode_short", folder.path(), &["-fsanitize=address,undefined"], "3");
+    write(folder.path(), "kernel.inc", host_decode_short(&read("cuda/attention/decode_short.cu")));
+    compile_and_run("decode_short", folder.path(), &["-fsanitize=address,undefined"], "3");
 }
 
 /// Copies the kernel sources `files` unchanged, and replaces each header in `stubs` with an include of `emulator`.
-fn copy(folder: &Path, files: &[&str], told: &[&str], by: &str) {
+fn copy(folder: &Path, files: &[&str], stubs: &[&str], emulator: &str) {
     for name in files {
         write(folder, name, read(&format!("cuda/{name}")));
     }
-    for name in told {
-        write(folder, name, format!("#include \"{by}\"\n"));
+    for name in stubs {
+        write(folder, name, format!("#include \"{emulator}\"\n"));
     }
 }
 
 /// Compiler options for the fiber emulator, followed by `more`. Fibers `longjmp` between stacks, which
 /// `_FORTIFY_SOURCE` would reject.
-fn fibers<'a>(more: &[&'a str]) -> Vec<&'a str> {
+fn emulator_options<'a>(more: &[&'a str]) -> Vec<&'a str> {
     [&["-O2", "-U_FORTIFY_SOURCE", "-fsanitize=undefined", "-include", "gpu.h"], more].concat()
 }
 
@@ -102,7 +102,7 @@ const DYNAMIC: &str = "gpu::my_block().shared.data() + gpu::SHARED_BASE;";
 const ENTRY_POINTS: &str = "// Entry points.";
 
 #[test]
-fn linear_layers_wait_for_what_they_read() {
+fn gemm_chain_matches_reference_under_any_schedule() {
     let folder = tempfile::tempdir().unwrap();
     let files = [
         "gemm/chain.cuh",
@@ -116,7 +116,7 @@ fn linear_layers_wait_for_what_they_read() {
         "gemm/quantized.cuh",
         "api.h",
     ];
-    let told = [
+    let stubs = [
         "driver/half2.cuh",
         "driver/barrier.cuh",
         "driver/cluster.cuh",
@@ -128,14 +128,14 @@ fn linear_layers_wait_for_what_they_read() {
         "cuda.h",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &files, &told, "warp.h");
-    holds("chain", folder.path(), &fibers(&[]), "24");
+    copy(folder.path(), &files, &stubs, "warp.h");
+    compile_and_run("chain", folder.path(), &emulator_options(&[]), "24");
 }
 
 #[test]
-fn a_row_among_many_is_the_same_in_any_tile() {
+fn hopper_gemm_is_invariant_to_tiling() {
     let folder = tempfile::tempdir().unwrap();
-    let told = [
+    let stubs = [
         "driver/barrier.cuh",
         "driver/cluster.cuh",
         "driver/tma.cuh",
@@ -144,18 +144,18 @@ fn a_row_among_many_is_the_same_in_any_tile() {
         "driver/wgmma.cuh",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &["driver/quad.cuh", "gemm/activation.cuh", "gemm/split_k.cu", "api.h"], &told, "whole.h");
+    copy(folder.path(), &["driver/quad.cuh", "gemm/activation.cuh", "gemm/split_k.cu", "api.h"], &stubs, "whole.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
     write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define GEMM(", &memory));
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    holds("gemm_sm90", folder.path(), &fibers(&whole), "24");
+    compile_and_run("gemm_sm90", folder.path(), &emulator_options(&whole), "24");
 }
 
 #[test]
-fn experts_of_many_rows_multiply_their_own() {
+fn moe_grouped_gemm_matches_reference() {
     let folder = tempfile::tempdir().unwrap();
-    let told = [
+    let stubs = [
         "driver/barrier.cuh",
         "driver/tma.cuh",
         "driver/mma.cuh",
@@ -177,7 +177,7 @@ fn experts_of_many_rows_multiply_their_own() {
             "gemm/activation.cuh",
             "api.h",
         ],
-        &told,
+        &stubs,
         "whole.h",
     );
     let memory = [
@@ -189,13 +189,13 @@ fn experts_of_many_rows_multiply_their_own() {
         write(folder.path(), name, kernel);
     }
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    holds("moe_gemm", folder.path(), &fibers(&whole), "20");
+    compile_and_run("moe_gemm", folder.path(), &emulator_options(&whole), "20");
 }
 
 #[test]
-fn experts_of_a_row_are_those_it_chooses() {
+fn moe_gemv_matches_reference() {
     let folder = tempfile::tempdir().unwrap();
-    let told = [
+    let stubs = [
         "driver/barrier.cuh",
         "driver/tma.cuh",
         "driver/mma.cuh",
@@ -216,7 +216,7 @@ fn experts_of_a_row_are_those_it_chooses() {
             "gemm/activation.cuh",
             "api.h",
         ],
-        &told,
+        &stubs,
         "whole.h",
     );
     for name in ["moe/gemv.cu", "moe/gemv_fused.cu"] {
@@ -229,7 +229,12 @@ fn experts_of_a_row_are_those_it_chooses() {
             .replace("__shared__ DownList downs;", "DownList &downs = gpu::own<DownList>([] {});");
         write(folder.path(), name, &kernel[..kernel.find(ENTRY_POINTS).expect("the kernel has entry points")]);
     }
-    holds("moe_gemv", folder.path(), &fibers(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), "32");
+    compile_and_run(
+        "moe_gemv",
+        folder.path(),
+        &emulator_options(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]),
+        "32",
+    );
 }
 
 /// A kernel's source up to `until`, with the shared-memory declarations in `memory` replaced.
@@ -242,36 +247,36 @@ fn body(path: &str, until: &str, memory: &[(&str, &str)]) -> String {
 }
 
 /// Makes shared memory static, for a kernel that runs one thread block at a time.
-fn in_turn(text: &str) -> String {
+fn with_static_shared(text: &str) -> String {
     text.replace("    __shared__ ", "    static ")
 }
 
 /// Runs both the Hopper (TMA) and the sm_80 (cp.async) code paths.
 #[test]
-fn decode_attention_is_attention() {
+fn decode_attention_matches_reference() {
     let folder = tempfile::tempdir().unwrap();
     let files = ["attention/decode.cuh", "attention/paged_kv.cuh", "attention/partial.cuh", "api.h"];
-    let told =
+    let stubs =
         ["driver/barrier.cuh", "driver/tma.cuh", "driver/mma.cuh", "driver/e4m3.cuh", "cuda.h", "cuda_runtime.h"];
-    copy(folder.path(), &files, &told, "warp.h");
+    copy(folder.path(), &files, &stubs, "warp.h");
     let here = format!("uint8_t *const dynamic = {DYNAMIC}");
     let shared = [("extern __shared__ __align__(1024) uint8_t dynamic[];", &*here)];
     let decode = body("cuda/attention/decode.cu", ENTRY_POINTS, &shared);
-    let join = in_turn(&body("cuda/attention/decode_merge.cu", "extern \"C\"", &[]));
-    let plan = in_turn(&read("cuda/attention/decode_plan.cu"));
+    let join = with_static_shared(&body("cuda/attention/decode_merge.cu", "extern \"C\"", &[]));
+    let plan = with_static_shared(&read("cuda/attention/decode_plan.cu"));
     for (name, text) in
         [("attention/decode.cu", decode), ("attention/decode_plan.cu", plan), ("attention/decode_merge.cu", join)]
     {
         write(folder.path(), name, text);
     }
     for architecture in ["-D__CUDA_ARCH__=900", "-D__CUDA_ARCH__=800"] {
-        holds("decode", folder.path(), &fibers(&[architecture]), "12");
+        compile_and_run("decode", folder.path(), &emulator_options(&[architecture]), "12");
     }
 }
 
 /// Runs both the Hopper and the sm_80 kernel.
 #[test]
-fn prefill_attention_is_attention() {
+fn prefill_attention_matches_reference() {
     let folder = tempfile::tempdir().unwrap();
     let files = [
         "attention/prefill_plan.cuh",
@@ -281,7 +286,7 @@ fn prefill_attention_is_attention() {
         "attention/partial.cuh",
         "api.h",
     ];
-    let told = [
+    let stubs = [
         "driver/barrier.cuh",
         "driver/tma.cuh",
         "driver/mma.cuh",
@@ -291,7 +296,7 @@ fn prefill_attention_is_attention() {
         "cuda.h",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &files, &told, "warp.h");
+    copy(folder.path(), &files, &stubs, "warp.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let hopper = [
         ("extern __shared__ uint8_t memory[];", &*here),
@@ -315,18 +320,18 @@ fn prefill_attention_is_attention() {
     let hopper = body("cuda/attention/prefill_sm90.cu", entries, &hopper) + "}\n";
     let any = body("cuda/attention/prefill.cu", "#define PREFILL(", &any) + "}\n";
     // The planner and the attention kernel both define THREADS.
-    let plan = in_turn(&read("cuda/attention/prefill_plan.cu")).replace("THREADS", "PLAN_THREADS");
+    let plan = with_static_shared(&read("cuda/attention/prefill_plan.cu")).replace("THREADS", "PLAN_THREADS");
     for (name, text) in
         [("attention/prefill_sm90.cu", hopper), ("attention/prefill.cu", any), ("attention/prefill_plan.cu", plan)]
     {
         write(folder.path(), name, text);
     }
-    holds("prefill", folder.path(), &fibers(&["-DHOPPER", "-D__CUDA_ARCH_FEAT_SM90_ALL"]), "20");
-    holds("prefill", folder.path(), &fibers(&[]), "12");
+    compile_and_run("prefill", folder.path(), &emulator_options(&["-DHOPPER", "-D__CUDA_ARCH_FEAT_SM90_ALL"]), "20");
+    compile_and_run("prefill", folder.path(), &emulator_options(&[]), "12");
 }
 
 #[test]
-fn queries_leave_whole_and_partials_are_merged() {
+fn exchange_kernels_pack_queries_and_merge_partials() {
     let folder = tempfile::tempdir().unwrap();
     copy(
         folder.path(),
@@ -337,5 +342,5 @@ fn queries_leave_whole_and_partials_are_merged() {
     for name in ["exchange/merge.cu", "exchange/send_queries.cu"] {
         write(folder.path(), name, body(&format!("cuda/{name}"), "DISTKV_KERNELS(", &[]));
     }
-    holds("merge", folder.path(), &fibers(&[]), "200");
+    compile_and_run("merge", folder.path(), &emulator_options(&[]), "200");
 }

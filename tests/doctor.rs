@@ -29,21 +29,21 @@ fn transport<'a>(report: &'a Value, name: &str) -> &'a Value {
 }
 
 /// Compiles the fabric tests' fake libibverbs, which reports two devices.
-fn made_up(folder: &Path) -> PathBuf {
+fn fake_libibverbs(folder: &Path) -> PathBuf {
     let library = folder.join("libfake.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/fabric/tests/fake_verbs.c");
     let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
     let compiled = compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library).output().unwrap();
-    let complaint = String::from_utf8_lossy(&compiled.stderr);
-    assert!(compiled.status.success(), "libibverbs-dev is needed: run scripts/setup --test\n{complaint}");
+    let stderr = String::from_utf8_lossy(&compiled.stderr);
+    assert!(compiled.status.success(), "libibverbs-dev is needed: run scripts/setup --test\n{stderr}");
     library
 }
 
 #[test]
 fn without_the_library_tcp_is_next() {
     let missing = Path::new("/nonexistent/libibverbs.so.1");
-    let shown = text(&doctor(missing).output().unwrap());
-    let line = shown.lines().find(|line| line.trim_start().starts_with("verbs ")).unwrap();
+    let stdout = text(&doctor(missing).output().unwrap());
+    let line = stdout.lines().find(|line| line.trim_start().starts_with("verbs ")).unwrap();
     let words: Vec<&str> = line.split_whitespace().collect();
     assert_eq!(words[1], "no", "{line}");
     assert!(line.contains("/nonexistent/libibverbs.so.1 cannot be opened: "), "{line}");
@@ -61,35 +61,35 @@ fn without_the_library_tcp_is_next() {
 }
 
 #[test]
-fn what_libfabric_offers_is_told() {
-    let look = |more: &[(&str, &str)]| {
+fn libfabric_providers_are_reported() {
+    let run = |more: &[(&str, &str)]| {
         let report = json(doctor(Path::new("/nonexistent/libibverbs.so.1")).envs(more.iter().copied()));
         let line = transport(&report, "ofi");
         (line["usable"].as_bool().unwrap(), line["because"].as_str().unwrap().to_string())
     };
-    let (usable, because) = look(&[("DISTKV_OFI_PROVIDER", "tcp")]);
+    let (usable, because) = run(&[("DISTKV_OFI_PROVIDER", "tcp")]);
     assert!(usable && because.ends_with("by libfabric, over tcp;ofi_rxm (lo)"), "{because}");
-    let (usable, because) = look(&[("DISTKV_OFI_PROVIDER", "smoke")]);
-    assert!(!usable && because.ends_with("and no provider `smoke`"), "{because}");
-    let (usable, because) = look(&[("DISTKV_OFI_PROVIDER", "tcp"), ("DISTKV_OFI_DOMAINS", "cxi0,cxi1")]);
-    assert!(!usable && because.ends_with("and none of the domains cxi0, cxi1"), "{because}");
-    let (usable, because) = look(&[("DISTKV_LIBFABRIC", "/nonexistent/libfabric.so.1")]);
+    let (usable, because) = run(&[("DISTKV_OFI_PROVIDER", "smoke")]);
+    assert!(!usable && because.ends_with("there is no provider `smoke`"), "{because}");
+    let (usable, because) = run(&[("DISTKV_OFI_PROVIDER", "tcp"), ("DISTKV_OFI_DOMAINS", "cxi0,cxi1")]);
+    assert!(!usable && because.ends_with("none has any of the domains cxi0, cxi1"), "{because}");
+    let (usable, because) = run(&[("DISTKV_LIBFABRIC", "/nonexistent/libfabric.so.1")]);
     assert!(!usable && because.contains("/nonexistent/libfabric.so.1 cannot be opened: "), "{because}");
 }
 
 #[test]
-fn a_kernel_without_rdma_is_told() {
+fn a_kernel_without_rdma_is_reported() {
     let folder = tempfile::tempdir().unwrap();
-    let library = made_up(folder.path());
+    let library = fake_libibverbs(folder.path());
     let report = json(doctor(&library).env("FAKE_VERBS_NO_KERNEL", "1"));
     let verbs = transport(&report, "verbs");
-    assert_eq!(verbs["because"], "the kernel offers no RDMA: load the module ib_uverbs");
+    assert_eq!(verbs["because"], "the kernel has no RDMA support: load the ib_uverbs module");
 }
 
 #[test]
-fn ports_that_no_node_could_use_are_told() {
+fn a_low_locked_memory_limit_is_reported() {
     let folder = tempfile::tempdir().unwrap();
-    let report = json(doctor(&made_up(folder.path())).env("FAKE_VERBS_LOCKS", "65536"));
+    let report = json(doctor(&fake_libibverbs(folder.path())).env("FAKE_VERBS_LOCKS", "65536"));
     let verbs = transport(&report, "verbs");
     assert_eq!((&verbs["usable"], &verbs["next"]), (&Value::Bool(false), &Value::from("tcp")));
     assert!(verbs["because"].as_str().unwrap().contains("locked memory"), "{verbs}");
@@ -98,14 +98,14 @@ fn ports_that_no_node_could_use_are_told() {
 #[test]
 fn devices_ports_and_rails_are_shown() {
     let folder = tempfile::tempdir().unwrap();
-    let library = made_up(folder.path());
+    let library = fake_libibverbs(folder.path());
     let sysfs = folder.path().join("sys");
     let types = sysfs.join("class/infiniband/fake_1/ports/1/gid_attrs/types");
     std::fs::create_dir_all(&types).unwrap();
     std::fs::write(types.join("0"), "RoCE v2\n").unwrap();
-    let look = |more: &[&str]| json(doctor(&library).arg("--sysfs").arg(&sysfs).args(more));
+    let run = |more: &[&str]| json(doctor(&library).arg("--sysfs").arg(&sysfs).args(more));
 
-    let report = look(&["--rails", "3"]);
+    let report = run(&["--rails", "3"]);
     let verbs = &report["verbs"];
     assert_eq!(verbs["devices"][0]["gpu_direct"], "dmabuf");
     assert_eq!(verbs["devices"][1]["gpu_direct"], "bounce");
@@ -116,18 +116,18 @@ fn devices_ports_and_rails_are_shown() {
     assert_eq!(verbs["passed_over"][0]["port"], "fake_1:2");
     assert!(transport(&report, "verbs")["because"].as_str().unwrap().contains("fake_0:1, fake_1:1"));
 
-    let partition = look(&["--rails", "3", "--verbs-pkey", "0x0001"]);
+    let partition = run(&["--rails", "3", "--verbs-pkey", "0x0001"]);
     assert_eq!(partition["verbs"]["rails"].as_array().unwrap().len(), 1);
     assert_eq!(partition["verbs"]["rails"][0]["device"], "fake_0");
 
-    let none = look(&["--verbs-devices", "mlx5_0"]);
+    let none = run(&["--verbs-devices", "mlx5_0"]);
     let because = transport(&none, "verbs")["because"].as_str().unwrap().to_string();
     assert!(because.starts_with("no port can be used: "), "{because}");
-    assert!(because.contains("mlx5_0: there is no such device or port"), "{because}");
+    assert!(because.contains("mlx5_0: no such device or port"), "{because}");
 }
 
 #[test]
-fn a_place_that_is_not_there_is_an_error() {
+fn an_unknown_pci_address_is_an_error() {
     let output = doctor(Path::new("/nonexistent")).args(["--near", "ffff:ff:1f.7"]).output().unwrap();
     assert!(!output.status.success());
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -135,15 +135,15 @@ fn a_place_that_is_not_there_is_an_error() {
 }
 
 #[test]
-fn where_gpu_memory_must_be_reached_nothing_starts_that_cannot() {
+fn require_gpudirect_rejects_devices_without_it() {
     let folder = tempfile::tempdir().unwrap();
-    let library = made_up(folder.path());
+    let library = fake_libibverbs(folder.path());
     // The second device does not support dmabuf registration.
     let device = |name| ["--require-gpudirect", "--verbs-devices", name];
     let sysfs = folder.path().join("sys");
     let report = json(doctor(&library).arg("--sysfs").arg(&sysfs).args(device("fake_1")));
     let because = transport(&report, "verbs")["because"].as_str().unwrap().to_string();
-    assert!(because.contains("fake_1:1: it reaches a GPU's memory by a copy through host memory only"), "{because}");
+    assert!(because.contains("fake_1:1: GPUDirect RDMA is not available"), "{because}");
     assert!(because.contains("the module nvidia_peermem is not loaded"), "{because}");
     let report = json(doctor(&library).arg("--sysfs").arg(&sysfs).args(device("fake_0")));
     assert_eq!(report["verbs"]["rails"][0]["device"], "fake_0", "by dmabuf");
@@ -174,8 +174,8 @@ fn a_host_tier_without_a_gpu_is_refused_before_anything_starts() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     // The model does not exist, so the expected message proves that the check precedes loading.
-    let said = serve(&["--model", "/nonexistent", "--host-kv-memory", "1GiB"]);
-    assert!(said.contains("--host-kv-memory is for a model on a GPU"), "{said}");
-    let said = serve(&["--model", "/nonexistent", "--device", "tpu:0"]);
-    assert!(said.contains("`tpu:0` is no device"), "{said}");
+    let stderr = serve(&["--model", "/nonexistent", "--host-kv-memory", "1GiB"]);
+    assert!(stderr.contains("--host-kv-memory requires a model on a GPU"), "{stderr}");
+    let stderr = serve(&["--model", "/nonexistent", "--device", "tpu:0"]);
+    assert!(stderr.contains("`tpu:0` is not a device"), "{stderr}");
 }

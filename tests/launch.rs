@@ -14,10 +14,10 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
 /// Long enough that only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Removed from the environment, because the tests themselves may run under a launcher.
-const FOREIGN: [&str; 8] = [
+const LAUNCHER_VARS: [&str; 8] = [
     "RANK",
     "OMPI_COMM_WORLD_RANK",
     "JSM_NAMESPACE_RANK",
@@ -32,7 +32,7 @@ fn serve(log: impl Into<Stdio>, more: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     let any = "127.0.0.1:0";
     command.args(["serve", "--no-model", "--kv-memory", "1MiB", "--listen", any, "--fabric-listen", any]).args(more);
-    for name in FOREIGN {
+    for name in LAUNCHER_VARS {
         command.env_remove(name);
     }
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
@@ -60,22 +60,22 @@ impl Running {
     }
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < PATIENCE, "timed out waiting for {what}");
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn says(log: &Path, what: &str) -> bool {
+fn log_contains(log: &Path, what: &str) -> bool {
     fs::read_to_string(log).is_ok_and(|text| text.contains(what))
 }
 
 /// Sends a GET request and returns the status line of the response.
 fn get(http: &str, path: &str) -> String {
     let mut socket = TcpStream::connect(http).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(socket, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
     let mut text = String::new();
     socket.read_to_string(&mut text).unwrap();
@@ -88,7 +88,7 @@ fn http(line: &str) -> String {
 }
 
 #[test]
-fn ranks_of_several_hosts_meet_by_a_file_where_the_launcher_names_no_host() {
+fn ranks_on_several_hosts_rendezvous_through_a_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("ranks");
     let rendezvous = format!("file:{}", file.display());
@@ -102,19 +102,19 @@ fn ranks_of_several_hosts_meet_by_a_file_where_the_launcher_names_no_host() {
     });
     let mut ranks: Vec<_> = ranks.collect();
     for rank in 0..3 {
-        until("all ranks to be ready", || says(&log(rank), "distkv: ready"));
+        until("all ranks to be ready", || log_contains(&log(rank), "distkv: ready"));
     }
     until("the rendezvous file to be removed", || !file.exists());
     ranks.iter().for_each(|rank| rank.signal(Signal::TERM));
     assert!(ranks.iter_mut().all(|rank| rank.code() == Some(0)));
     for rank in 0..3 {
-        let said = fs::read_to_string(log(rank)).unwrap();
-        assert!(!said.contains("WARN") && !said.contains('\u{1b}'), "warnings or escape codes in the log:\n{said}");
+        let text = fs::read_to_string(log(rank)).unwrap();
+        assert!(!text.contains("WARN") && !text.contains('\u{1b}'), "warnings or escape codes in the log:\n{text}");
     }
 }
 
 #[test]
-fn a_rank_whose_launcher_has_died_ends() {
+fn a_rank_exits_when_its_launcher_dies() {
     let folder = tempfile::tempdir().unwrap();
     let (launcher, log) = (folder.path().join("mpirun"), folder.path().join("log"));
     // A minimal launcher: starts the rank, prints its PID and waits for it.
@@ -125,21 +125,21 @@ fn a_rank_whose_launcher_has_died_ends() {
     let mut command = Command::new("sh");
     let line = format!("exec '{}' \"$@\" 3>'{}' 2>'{}'", launcher.display(), pid.display(), log.display());
     command.args(["-c", &line, "sh"]).arg(rank.get_program()).args(rank.get_args());
-    for name in FOREIGN {
+    for name in LAUNCHER_VARS {
         command.env_remove(name);
     }
     command.env("OMPI_COMM_WORLD_RANK", "0").env("OMPI_COMM_WORLD_SIZE", "1");
     let started = Running(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
-    until("the rank to be ready", || says(&log, "distkv: ready"));
+    until("the rank to be ready", || log_contains(&log, "distkv: ready"));
     let pid = fs::read_to_string(&pid).unwrap().trim().parse().ok().and_then(Pid::from_raw).unwrap();
     assert!(test_kill_process(pid).is_ok());
     drop(started);
     until("the rank to exit", || test_kill_process(pid).is_err());
-    assert!(says(&log, "has died"));
+    assert!(log_contains(&log, "has died"));
 }
 
 #[test]
-fn a_log_that_nobody_takes_ends_no_node() {
+fn a_node_survives_an_unwritable_log() {
     // The reader closes the pipe.
     let mut node = Running(serve(Stdio::piped(), &["--log", "info"]).spawn().unwrap());
     let mut lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map_while(Result::ok);
@@ -163,7 +163,7 @@ fn a_log_that_nobody_takes_ends_no_node() {
 }
 
 #[test]
-fn a_log_in_json_is_json_and_has_a_line_for_each_request() {
+fn the_json_log_is_valid_and_has_a_line_per_request() {
     let mut node = Running(serve(Stdio::piped(), &["--log", "info", "--log-format", "json"]).spawn().unwrap());
     let lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map_while(Result::ok);
     let mut lines = lines.map(|line| serde_json::from_str::<Value>(&line).expect("each log line is JSON"));
@@ -181,7 +181,7 @@ fn a_log_in_json_is_json_and_has_a_line_for_each_request() {
 }
 
 #[test]
-fn a_socket_in_the_file_system_serves_too() {
+fn http_is_served_on_a_unix_socket() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("http");
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -190,10 +190,10 @@ fn a_socket_in_the_file_system_serves_too() {
     let mut node = Running(command.spawn().unwrap());
     until("the node to respond", || {
         let Ok(mut socket) = UnixStream::connect(&path) else { return false };
-        let mut answer = String::new();
+        let mut response = String::new();
         write!(socket, "GET /ready HTTP/1.0\r\n\r\n").is_ok()
-            && socket.read_to_string(&mut answer).is_ok()
-            && answer.contains("200 OK")
+            && socket.read_to_string(&mut response).is_ok()
+            && response.contains("200 OK")
     });
     node.signal(Signal::TERM);
     assert_eq!(node.code(), Some(0));
@@ -208,7 +208,7 @@ fn launch(folder: &Path, more: &[&str]) -> Command {
     fs::set_permissions(&agent, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     command.arg("launch").arg("--hostfile").arg(hosts).arg("--agent").arg(agent).args(more);
-    for name in FOREIGN {
+    for name in LAUNCHER_VARS {
         command.env_remove(name);
     }
     command.stdin(Stdio::null());
@@ -216,11 +216,11 @@ fn launch(folder: &Path, more: &[&str]) -> Command {
 }
 
 #[test]
-fn launched_ranks_say_who_they_are_and_the_first_failure_is_the_launchers() {
+fn launch_prefixes_output_with_the_rank_and_propagates_the_exit_code() {
     let folder = tempfile::tempdir().unwrap();
     let output = launch(folder.path(), &["--", "--version"]).output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    let mut lines: Vec<_> = said.lines().collect();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let mut lines: Vec<_> = text.lines().collect();
     lines.sort_unstable();
     let version = format!("distkv {}", env!("CARGO_PKG_VERSION"));
     assert_eq!(lines, [0, 1, 2].map(|rank| format!("[{rank}] {version}")));

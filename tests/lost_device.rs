@@ -12,7 +12,7 @@ use distkv::device::experts::{Experts, Gating};
 use distkv::device::mailbox::LanePort;
 use distkv::device::tensor::RawTensor;
 use distkv::device::{
-    AttentionShape, Device, DeviceError, Growth, HeadNorms, LaneRows, Norm, Pass, Result, Rope, StepInput,
+    AttentionShape, Device, DeviceError, HeadNorms, LaneRows, Norm, Pass, QueryScaling, Result, Rope, StepInput,
 };
 use distkv::engine::{Rejected, Request};
 use distkv::kv::pool::KvPool;
@@ -30,12 +30,12 @@ const STEPS: usize = 8;
 /// A CPU device that fails after `STEPS` steps.
 struct Failing {
     cpu: CpuDevice,
-    left: usize,
+    steps_left: usize,
 }
 
 impl EngineDevice for Failing {
-    fn make(pin: bool, model: &ModelParts) -> std::result::Result<Self, NodeError> {
-        Ok(Self { cpu: CpuDevice::make(pin, model)?, left: STEPS })
+    fn create(pin: bool, model: &ModelParts) -> std::result::Result<Self, NodeError> {
+        Ok(Self { cpu: CpuDevice::create(pin, model)?, steps_left: STEPS })
     }
 
     fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> std::result::Result<KvPool, NodeError> {
@@ -69,8 +69,8 @@ impl Device for Failing {
     }
 
     fn end_step(&mut self) -> Result<()> {
-        match self.left.checked_sub(1) {
-            Some(left) => self.left = left,
+        match self.steps_left.checked_sub(1) {
+            Some(steps_left) => self.steps_left = steps_left,
             None => return Err(DeviceError::Lost("a step on it: an illegal memory access".into())),
         }
         self.cpu.end_step()
@@ -103,8 +103,8 @@ impl Device for Failing {
         self.cpu.rope_append(shape, norms, layer, pool, qkv);
     }
 
-    fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Buffer) {
-        self.cpu.grow_queries(shape, growth, qkv);
+    fn scale_queries(&mut self, shape: &AttentionShape, growth: QueryScaling, qkv: &mut Buffer) {
+        self.cpu.scale_queries(shape, growth, qkv);
     }
 
     fn attention(
@@ -151,16 +151,16 @@ impl Device for Failing {
         self.cpu.copy(x, rows, out);
     }
 
-    fn gate_by(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
-        self.cpu.gate_by(gate, rows, up, part, out);
+    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
+        self.cpu.gelu_mul(gate, rows, up, part, out);
     }
 
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
         self.cpu.scale(x, rows, factor);
     }
 
-    fn cap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
-        self.cpu.cap(x, rows, limit);
+    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
+        self.cpu.softcap(x, rows, limit);
     }
 
     fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
@@ -175,12 +175,12 @@ impl Device for Failing {
         self.cpu.reserve_experts(rows, layer)
     }
 
-    fn sink(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
-        self.cpu.sink(rows, sinks, lse, o);
+    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
+        self.cpu.apply_sinks(rows, sinks, lse, o);
     }
 
-    fn turn_by(&mut self, rope: &Rope) {
-        self.cpu.turn_by(rope);
+    fn select_rope(&mut self, rope: &Rope) {
+        self.cpu.select_rope(rope);
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
@@ -193,7 +193,7 @@ impl Device for Failing {
 }
 
 #[test]
-fn its_requests_fail_and_what_was_borrowed_goes_back() {
+fn requests_fail_and_loans_are_repaid() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     // The first request's KV does not fit on node 0, so it has to borrow.

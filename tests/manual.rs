@@ -29,14 +29,14 @@ fn has_heading(page: &str, name: &str) -> bool {
     page.lines().filter(|line| line.starts_with('#')).any(|line| anchor(line.trim_start_matches('#')) == name)
 }
 
-fn report(faults: Vec<String>) {
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+fn report(errors: Vec<String>) {
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn links_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in pages() {
         for (at, _) in text.match_indices("](") {
             let target = text[at + 2..].split(')').next().unwrap();
@@ -50,11 +50,11 @@ fn links_lead_somewhere() {
                 heading => fs::read_to_string(&file).is_ok_and(|page| has_heading(&page, heading)),
             };
             if !found {
-                faults.push(format!("{}: broken link to {target}", path.display()));
+                errors.push(format!("{}: broken link to {target}", path.display()));
             }
         }
     }
-    report(faults);
+    report(errors);
 }
 
 /// The subcommand, up to two levels deep, that `words` begin with.
@@ -63,7 +63,7 @@ fn subcommand<'a>(program: &'a Command, words: &[&str]) -> Option<&'a Command> {
     Some(words.get(1).and_then(|second| first.find_subcommand(second)).unwrap_or(first))
 }
 
-fn takes(command: &Command, program: &Command, option: &str) -> bool {
+fn accepts_option(command: &Command, program: &Command, option: &str) -> bool {
     let known = |argument: &clap::Arg| {
         let others = argument.get_all_aliases().unwrap_or_default();
         argument.get_long() == Some(option) || others.contains(&option)
@@ -72,9 +72,9 @@ fn takes(command: &Command, program: &Command, option: &str) -> bool {
 }
 
 #[test]
-fn commands_can_be_typed_as_they_stand() {
+fn example_commands_use_existing_options() {
     let program = distkv::cli::command();
-    let (mut faults, mut seen) = (Vec::new(), 0);
+    let (mut errors, mut seen) = (Vec::new(), 0);
     for (path, text) in pages() {
         for line in text.lines().filter(|line| line.starts_with("    ")) {
             let typed = line.split(" # ").next().unwrap();
@@ -88,8 +88,8 @@ fn commands_can_be_typed_as_they_stand() {
             let own = words[at + 1..].iter().take_while(|word| !["|", "&&", ";", "--"].contains(word));
             for option in own.filter_map(|word| word.strip_prefix("--")) {
                 let option = option.split('=').next().unwrap();
-                if !takes(command, &program, option) {
-                    faults.push(format!(
+                if !accepts_option(command, &program, option) {
+                    errors.push(format!(
                         "{}: {} has no --{option}: {}",
                         path.display(),
                         command.get_name(),
@@ -100,27 +100,27 @@ fn commands_can_be_typed_as_they_stand() {
         }
     }
     assert!(seen > 20, "only {seen} example commands were found");
-    report(faults);
+    report(errors);
 }
 
 #[test]
-fn scripts_that_are_named_exist() {
+fn mentioned_scripts_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut faults = BTreeSet::new();
+    let mut errors = BTreeSet::new();
     for (path, text) in pages() {
         for (at, _) in text.match_indices("scripts/") {
             let part = |c: char| c.is_alphanumeric() || "-_./".contains(c);
             let name = text[at..].split(|c| !part(c)).next().unwrap().trim_end_matches('.');
             if !root.join(name).exists() {
-                faults.insert(format!("{}: {name} does not exist", path.display()));
+                errors.insert(format!("{}: {name} does not exist", path.display()));
             }
         }
     }
-    report(faults.into_iter().collect());
+    report(errors.into_iter().collect());
 }
 
 #[test]
-fn every_option_is_on_a_page() {
+fn every_option_is_documented() {
     fn options(command: &Command, into: &mut BTreeSet<String>) {
         let shown = command.get_arguments().filter(|argument| !argument.is_hide_set());
         into.extend(shown.filter_map(|argument| argument.get_long().map(|name| format!("--{name}"))));
@@ -131,8 +131,8 @@ fn every_option_is_on_a_page() {
     assert!(all.len() > 50, "{all:?}");
     let manual: String = pages().into_iter().map(|(_, text)| text).collect();
     let part = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let told: BTreeSet<&str> = manual.split(|c| !part(c)).collect();
-    report(all.iter().filter(|option| !told.contains(option.as_str())).cloned().collect());
+    let documented: BTreeSet<&str> = manual.split(|c| !part(c)).collect();
+    report(all.iter().filter(|option| !documented.contains(option.as_str())).cloned().collect());
 }
 
 /// Returns the first string of each row, such as `("llama", …`, of the constant `table` in a source file.
@@ -147,7 +147,7 @@ fn first_names(file: &str, table: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_family_is_on_the_page_of_models() {
+fn every_model_family_is_documented() {
     let (_, page) = pages().into_iter().find(|(path, _)| path.ends_with("models.md")).unwrap();
     let mut names = first_names("src/model/gguf/family.rs", "ARCHITECTURES");
     for table in ["FAMILIES", "WITH_IMAGES"] {

@@ -4,7 +4,7 @@ use crate::common::golden::GoldenModel;
 use distkv::device::tensor::DType;
 use distkv::model::hf;
 use distkv::model::load;
-use distkv::model::safetensors::place;
+use distkv::model::safetensors::locate;
 use distkv::model::synth;
 use distkv::model::weights::{LayerParam, Param};
 use safetensors::SafeTensors;
@@ -14,7 +14,7 @@ fn golden_models_have_the_weights_that_numpy_computed() {
     for model in GoldenModel::all() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
-        let place = |param| place(&files.params, &files.config, Param::Layer(0, param), 32);
+        let place = |param| locate(&files.params, &files.config, Param::Layer(0, param), 32);
         // K may follow Q in a fused tensor.
         let param = if place(LayerParam::K).first == 0 { LayerParam::K } else { LayerParam::Q };
         assert_eq!(place(param).tensor, model.weights.name);
@@ -30,13 +30,13 @@ fn golden_models_have_the_weights_that_numpy_computed() {
 }
 
 #[test]
-fn golden_models_have_the_rotations_and_windows_of_transformers() {
+fn rope_and_sliding_windows_match_transformers() {
     for model in GoldenModel::all() {
         let config = hf::parse(&model.config, None).unwrap().model;
         let close = |a: f32, b: f32| (a - b).abs() <= 1e-6 * b.abs();
         assert_eq!(config.rope.inv_freq.len(), model.rope.inv_freq.len());
-        for (ours, theirs) in config.rope.inv_freq.iter().zip(&model.rope.inv_freq) {
-            assert!(close(*ours, *theirs), "{}: got {ours}, expected {theirs}", model.name);
+        for (actual, expected) in config.rope.inv_freq.iter().zip(&model.rope.inv_freq) {
+            assert!(close(*actual, *expected), "{}: got {actual}, expected {expected}", model.name);
         }
         assert!(close(config.rope.magnitude, model.rope.magnitude), "{}", model.name);
         let windows: Vec<Option<u32>> = (0..config.layers).map(|layer| config.window(layer)).collect();
@@ -45,7 +45,7 @@ fn golden_models_have_the_rotations_and_windows_of_transformers() {
 }
 
 #[test]
-fn smollm2_text_becomes_the_tokens_of_llama_cpp_and_text_again() {
+fn smollm2_tokenizer_matches_llama_cpp_and_round_trips() {
     let files = load::open(&crate::common::smollm2::path()).unwrap();
     let tokenizer = files.tokenizer.as_ref().unwrap();
     let golden = crate::common::smollm2::golden();
@@ -64,7 +64,7 @@ fn smollm2_text_becomes_the_tokens_of_llama_cpp_and_text_again() {
 }
 
 #[test]
-fn smollm2_chats_by_the_template_in_its_file() {
+fn smollm2_uses_the_chat_template_in_its_gguf() {
     let files = load::open(&crate::common::smollm2::path()).unwrap();
     let question = serde_json::json!({"role": "user", "content": "What is 2+2?"});
     let prompt = files.chat().unwrap().render(&[question], None, true).unwrap();
@@ -102,23 +102,24 @@ fn loading_never_holds_the_weights_twice() {
 
 /// Uses the tensor names and configuration layout of a vision-language checkpoint.
 #[test]
-fn a_model_that_sees_images_has_the_weights_of_its_text_part() {
+fn multimodal_checkpoint_loads_its_language_model() {
     let model = GoldenModel::all().into_iter().find(|model| model.name == "mistral-no-window").unwrap();
-    let (plain, whole) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let files = model.open(plain.path(), DType::F32);
-    let bytes = std::fs::read(plain.path().join("model.safetensors")).unwrap();
+    let (text_only, multimodal) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let files = model.open(text_only.path(), DType::F32);
+    let bytes = std::fs::read(text_only.path().join("model.safetensors")).unwrap();
     let tensors = SafeTensors::deserialize(&bytes).unwrap();
     let mut renamed: Vec<_> = tensors.iter().map(|(name, tensor)| (format!("language_model.{name}"), tensor)).collect();
     let image = renamed[0].1.clone();
     renamed
         .extend(["vision_tower.ln_pre.weight", "multi_modal_projector.norm.bias"].map(|n| (n.into(), image.clone())));
-    std::fs::write(whole.path().join("model.safetensors"), safetensors::serialize(renamed, None).unwrap()).unwrap();
+    std::fs::write(multimodal.path().join("model.safetensors"), safetensors::serialize(renamed, None).unwrap())
+        .unwrap();
     let config = serde_json::json!({"model_type": "mistral3", "text_config": model.config, "vision_config": {}});
-    std::fs::write(whole.path().join("config.json"), config.to_string()).unwrap();
-    let text = load::open(whole.path()).unwrap();
+    std::fs::write(multimodal.path().join("config.json"), config.to_string()).unwrap();
+    let text = load::open(multimodal.path()).unwrap();
     assert_eq!((&text.config, text.weights.total_bytes()), (&files.config, files.weights.total_bytes()));
     for (param, _) in files.params.all(&files.config) {
-        let [ours, theirs] = [&text, &files].map(|files| files.weights.get(param).unwrap().bytes.to_vec());
-        assert!(ours == theirs, "{param:?}");
+        let [actual, expected] = [&text, &files].map(|files| files.weights.get(param).unwrap().bytes.to_vec());
+        assert!(actual == expected, "{param:?}");
     }
 }

@@ -63,7 +63,7 @@ fn simulation_is_deterministic() {
 }
 
 /// A fault-free configuration with 64 rBlocks per instance.
-fn calm(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
+fn fault_free(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);
     let cost = CostModel::small(64);
     let setup = Setup { cost, lend, ..config.setup.clone() };
@@ -72,11 +72,11 @@ fn calm(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
 
 #[test]
 fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
-    let job = |prompt| vec![Job { at: Duration::ZERO, prompt, answer: 8, shared: Vec::new(), shared_tokens: 0 }];
-    let alone = World::new(calm(1, 0.0, job(300))).run().report;
+    let job = |prompt| vec![Job { at: Duration::ZERO, prompt, output: 8, shared: Vec::new(), shared_tokens: 0 }];
+    let alone = World::new(fault_free(1, 0.0, job(300))).run().report;
     assert_eq!((alone.finished, alone.too_long), (0, 1), "64 rBlocks of 4 tokens hold 256");
     // Each of the 3 creditors lends 95% of its 64 blocks, which is 60.
-    let pooled = World::new(calm(4, 0.95, job(920))).run().report;
+    let pooled = World::new(fault_free(4, 0.95, job(920))).run().report;
     assert_eq!(pooled.violation, None);
     assert_eq!((pooled.finished, pooled.longest), (1, 928), "{pooled:?}");
     assert!(pooled.moves >= 160 && pooled.exchanges > 0, "{pooled:?}");
@@ -85,8 +85,8 @@ fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
 #[test]
 fn creditor_crash_delays_requests_but_loses_no_tokens() {
     let jobs =
-        Synthetic { requests: 6, rate: 10.0, prompt: (300, 400), answer: (60, 60), long_share: 0.0, long: (1, 1) };
-    let mut config = calm(3, 0.9, jobs.jobs(5));
+        Synthetic { requests: 6, rate: 10.0, prompt: (300, 400), output: (60, 60), long_share: 0.0, long: (1, 1) };
+    let mut config = fault_free(3, 0.9, jobs.jobs(5));
     // Slow the steps down so that the crash happens while requests are running.
     config.setup.cost.fixed_ns = 1e8;
     config.faults = vec![Timed { at_ms: 4000, fault: Fault::Crash { node: 2, back_ms: 3000 } }];

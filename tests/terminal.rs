@@ -19,7 +19,7 @@ fn distkv(args: &[&str]) -> Command {
 }
 
 /// Runs `command` to completion with `input` on stdin.
-fn given(command: &mut Command, input: &[u8]) -> Output {
+fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap()
@@ -47,7 +47,7 @@ fn write_model(folder: &Path) {
     std::fs::write(folder.join("chat_template.jinja"), template).unwrap();
 }
 
-fn exchange(mut stream: &TcpStream, answer: &str) -> Value {
+fn exchange(mut stream: &TcpStream, response: &str) -> Value {
     let mut request = BufReader::new(stream);
     let (mut line, mut length) = (String::new(), 0);
     while request.read_line(&mut line).unwrap() > 2 {
@@ -58,7 +58,7 @@ fn exchange(mut stream: &TcpStream, answer: &str) -> Value {
     }
     let mut body = vec![0; length];
     request.read_exact(&mut body).unwrap();
-    write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{answer}").unwrap();
+    write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{response}").unwrap();
     serde_json::from_slice(&body).unwrap_or_default()
 }
 
@@ -89,7 +89,7 @@ fn read_until(out: &mut ChildStdout, end: &str) {
 }
 
 #[test]
-fn ctrl_c_ends_an_answer_and_the_chat_goes_on() {
+fn ctrl_c_cancels_a_response_and_the_chat_continues() {
     let (address, requests) = server();
     let mut chat = Running(distkv(&["run", "--url", &address, "--system", "Be brief"]).spawn().unwrap());
     let (mut input, mut out) = (chat.0.stdin.take().unwrap(), chat.0.stdout.take().unwrap());
@@ -101,25 +101,30 @@ fn ctrl_c_ends_an_answer_and_the_chat_goes_on() {
     read_until(&mut out, "two\n");
     drop(input);
     assert!(chat.0.wait().unwrap().success());
-    let said = |role: &str, content: &str| json!({"role": role, "content": content});
+    let message = |role: &str, content: &str| json!({"role": role, "content": content});
     let (first, second) = (requests.recv().unwrap(), requests.recv().unwrap());
     assert_eq!((&first["model"], &first["stream"]), (&json!("toy"), &json!(true)));
-    assert_eq!(first["messages"], json!([said("system", "Be brief"), said("user", "first")]));
-    let history = [said("system", "Be brief"), said("user", "first"), said("assistant", "one"), said("user", "second")];
+    assert_eq!(first["messages"], json!([message("system", "Be brief"), message("user", "first")]));
+    let history = [
+        message("system", "Be brief"),
+        message("user", "first"),
+        message("assistant", "one"),
+        message("user", "second"),
+    ];
     assert_eq!(second["messages"], json!(history));
 }
 
 #[test]
-fn ctrl_c_ends_a_benchmark_with_what_was_measured() {
+fn ctrl_c_stops_a_benchmark_and_reports_partial_results() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (waits, waiting) = channel();
     std::thread::spawn(move || {
         let accept = || listener.accept().unwrap().0;
         exchange(&accept(), r#"{"data": [{"id": "toy"}]}"#);
-        let answer = format!("data: {}\n\ndata: [DONE]\n\n", json!({"choices": [{"text": "one"}]}));
+        let response = format!("data: {}\n\ndata: [DONE]\n\n", json!({"choices": [{"text": "one"}]}));
         // The first request probes which fields the server accepts; the other three are measured.
-        (0..4).for_each(|_| drop(exchange(&accept(), &answer)));
+        (0..4).for_each(|_| drop(exchange(&accept(), &response)));
         let endless = accept();
         exchange(&endless, "data: ");
         waits.send(endless).unwrap();
@@ -131,52 +136,56 @@ fn ctrl_c_ends_a_benchmark_with_what_was_measured() {
     let mut bench = Running(bench.unwrap());
     let _endless = waiting.recv().unwrap();
     kill_process(Pid::from_child(&bench.0), Signal::INT).unwrap();
-    let mut said = String::new();
-    bench.0.stdout.take().unwrap().read_to_string(&mut said).unwrap();
-    assert!(bench.0.wait().unwrap().success(), "{said}");
-    let answered = said.lines().find(|line| line.starts_with("requests answered")).unwrap_or_else(|| panic!("{said}"));
-    assert!(answered.trim_end().ends_with(" 3") && said.contains("stopped by Ctrl-C"), "{said}");
+    let mut stdout = String::new();
+    bench.0.stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
+    assert!(bench.0.wait().unwrap().success(), "{stdout}");
+    let answered =
+        stdout.lines().find(|line| line.starts_with("requests answered")).unwrap_or_else(|| panic!("{stdout}"));
+    assert!(answered.trim_end().ends_with(" 3") && stdout.contains("stopped by Ctrl-C"), "{stdout}");
 }
 
 #[test]
-fn a_model_answers_in_the_terminal() {
+fn run_chats_with_a_local_model() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
     let model = folder.path().to_str().unwrap();
-    let chat = given(&mut distkv(&["run", model, "--max-tokens", "3", "--seed", "1"]), b"hello\nagain\n");
-    let said = String::from_utf8_lossy(&chat.stderr);
-    assert!(chat.status.success(), "{said}");
+    let chat = run_with_input(&mut distkv(&["run", model, "--max-tokens", "3", "--seed", "1"]), b"hello\nagain\n");
+    let stderr = String::from_utf8_lossy(&chat.stderr);
+    assert!(chat.status.success(), "{stderr}");
     assert!(chat.stdout.iter().filter(|byte| **byte == b'\n').count() >= 2);
 }
 
 #[test]
-fn a_prompt_is_read_as_it_was_saved() {
+fn the_encoding_of_a_prompt_is_detected() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
     let model = folder.path().to_str().unwrap();
-    let answer = |prompt: &[u8]| {
-        let output = given(&mut distkv(&["generate", model, "--json", "--max-tokens", "1"]), prompt);
+    let generate = |prompt: &[u8]| {
+        let output = run_with_input(&mut distkv(&["generate", model, "--json", "--max-tokens", "1"]), prompt);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{stderr}");
         (serde_json::from_slice::<Value>(&output.stdout).unwrap()["prompt_tokens"].clone(), stderr)
     };
-    let (tokens, said) = answer("grüße\n".as_bytes());
-    assert!(!said.contains("UTF-8"), "{said}");
-    let (same, said) = answer(b"gr\xfc\xdfe\r\n");
+    let (tokens, stderr) = generate("grüße\n".as_bytes());
+    assert!(!stderr.contains("UTF-8"), "{stderr}");
+    let (same, stderr) = generate(b"gr\xfc\xdfe\r\n");
     assert_eq!(same, tokens);
-    assert!(said.contains("stdin is not UTF-8: read as windows-1252"), "{said}");
+    assert!(stderr.contains("stdin is not UTF-8: read as windows-1252"), "{stderr}");
 }
 
 #[test]
-fn a_batch_invariant_request_that_borrows_is_warned_of_once() {
+fn a_batch_invariant_request_that_borrows_warns_once() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
-    let warnings = |room: &str, more: &[&str]| {
+    let warnings = |kv_tokens: &str, more: &[&str]| {
         let mut generate = distkv(&["generate", folder.path().to_str().unwrap(), "--ignore-eos", "--nodes", "4"]);
-        let output = given(generate.args(["--max-tokens", "200", "--kv-tokens-per-node", room]).args(more), b"hello");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{said}");
-        said.matches("is not batch-invariant").count()
+        let output = run_with_input(
+            generate.args(["--max-tokens", "200", "--kv-tokens-per-node", kv_tokens]).args(more),
+            b"hello",
+        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{stderr}");
+        stderr.matches("is not batch-invariant").count()
     };
     assert_eq!(warnings("96", &["--batch-invariant"]), 1);
     assert_eq!(warnings("1024", &["--batch-invariant"]), 0);
@@ -184,7 +193,7 @@ fn a_batch_invariant_request_that_borrows_is_warned_of_once() {
 }
 
 #[test]
-fn a_model_of_the_hubs_cache_is_served_by_its_name() {
+fn a_model_in_the_hugging_face_cache_is_served_by_name() {
     let cache = tempfile::tempdir().unwrap();
     let repo = cache.path().join("models--org--tiny");
     write_model(&repo.join("snapshots/0123abc"));
@@ -199,34 +208,34 @@ fn a_model_of_the_hubs_cache_is_served_by_its_name() {
     let address = instance.split("http://").nth(1).unwrap_or_else(|| panic!("{instance}")).split(' ').next().unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET /v1/models HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let models: Value = serde_json::from_str(answer.split("\r\n\r\n").nth(1).unwrap()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let models: Value = serde_json::from_str(response.split("\r\n\r\n").nth(1).unwrap()).unwrap();
     let names: Vec<_> = models["data"].as_array().unwrap().iter().map(|model| model["id"].clone()).collect();
     assert_eq!(names, ["tiny", "small", "org/tiny"]);
 }
 
 #[test]
-fn what_is_not_understood_ends_with_code_2() {
-    for (args, said) in [
+fn usage_errors_exit_with_code_2() {
+    for (args, expected) in [
         (&["serve"][..], "<MODEL|--model <MODEL>|--no-model>"),
         (&["serve", "a", "--model", "b"], "two models were given, a and --model b"),
         (&["serve", "a", "--no-model"], "cannot be used with"),
-        (&["serve", "a", "--port", "1", "--listen", "2"], "--listen says host and port already"),
+        (&["serve", "a", "--port", "1", "--listen", "2"], "--listen cannot be combined with --host or --port"),
         (&["serve", "a", "--tensor-parallel-size", "2"], "one node per GPU"),
     ] {
-        let output = given(&mut distkv(args), b"");
+        let output = run_with_input(&mut distkv(args), b"");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && stderr.contains(said), "{args:?}: {stderr}");
+        assert!(output.status.code() == Some(2) && stderr.contains(expected), "{args:?}: {stderr}");
     }
-    let missing = given(distkv(&["serve", "org/none", "--port", "0"]).env("HF_HUB_CACHE", "/nowhere"), b"");
+    let missing = run_with_input(distkv(&["serve", "org/none", "--port", "0"]).env("HF_HUB_CACHE", "/nowhere"), b"");
     let stderr = String::from_utf8_lossy(&missing.stderr);
     assert!(missing.status.code() == Some(1) && stderr.contains("hf download org/none"), "{stderr}");
 }
 
 /// The client commands work against a node with a self-signed certificate once they are told to trust it.
 #[test]
-fn a_node_that_speaks_tls_is_asked_for_its_state_and_for_answers() {
+fn status_and_run_work_over_tls() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
     let file = |name: &str| format!("{}/tests/server/tls/{name}", env!("CARGO_MANIFEST_DIR"));
@@ -234,13 +243,13 @@ fn a_node_that_speaks_tls_is_asked_for_its_state_and_for_answers() {
     let mut serve = distkv(&["serve", "--port", "0", "--kv-tokens", "256", "--fabric-listen", "127.0.0.1:0"]);
     serve.args(["--tls-cert", &certificate, "--tls-key", &key, "--model"]).arg(folder.path());
     let mut serve = Running(serve.spawn().unwrap());
-    let mut said = BufReader::new(serve.0.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let line = said.find(|line| line.contains("https://127.0.0.1:")).unwrap();
+    let mut lines = BufReader::new(serve.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let line = lines.find(|line| line.contains("https://127.0.0.1:")).unwrap();
     let port = line.split("https://127.0.0.1:").nth(1).unwrap().split_whitespace().next().unwrap();
     let url = format!("https://localhost:{port}");
-    said.find(|line| line.contains("distkv: ready")).unwrap();
+    lines.find(|line| line.contains("distkv: ready")).unwrap();
 
-    let ask = |args: &[&str], input: &[u8]| given(distkv(args).args(["--url", &url]), input);
+    let ask = |args: &[&str], input: &[u8]| run_with_input(distkv(args).args(["--url", &url]), input);
     let refused = ask(&["status"], b"");
     let error = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && error.contains("--tls-ca"), "{error}");

@@ -11,16 +11,16 @@ const UNSAFE: &[&str] = &[
     "fabric/src/memory.rs",                               // mapping shared memory
     "fabric/src/nccl/library.rs",                         // NCCL, loaded at run time
     "fabric/src/nccl/pair.rs",                            // raw NCCL copies, without a transport
-    "fabric/src/nccl/wires.rs",                           // copies between GPU memory ranges that it keeps alive
-    "fabric/src/nccl/wires/tests.rs",                     // a mock GPU queue
+    "fabric/src/nccl/transfers.rs",                       // copies between GPU memory ranges that it keeps alive
+    "fabric/src/nccl/transfers/tests.rs",                 // a mock GPU queue
     "fabric/src/ofi/endpoint.rs",                         // libfabric calls that read and write message buffers
-    "fabric/src/ofi/survey.rs",                           // walks libfabric's list of providers
+    "fabric/src/ofi/discovery.rs",                        // walks libfabric's list of providers
     "fabric/src/ofi/sys.rs",                              // libfabric, loaded at run time
     "fabric/src/shm/ring.rs",                             // atomics in memory that two processes map
     "fabric/src/tcp/batch.rs",                            // io_uring submissions point into registered regions
     "fabric/src/tcp/io.rs",                               // sending from and receiving into registered regions
     "fabric/src/verbs/device/open.rs",                    // libibverbs calls; objects are freed in order
-    "fabric/src/verbs/device/reach.rs",                   // registers GPU memory that is guaranteed to stay valid
+    "fabric/src/verbs/device/gpu_memory.rs",              // registers GPU memory that is guaranteed to stay valid
     "fabric/src/verbs/objects.rs",                        // libibverbs calls; work request chains on the stack
     "fabric/src/verbs/request.rs",                        // builds work requests in place, in libibverbs' layout
     "fabric/src/verbs/sys.rs",                            // libibverbs, loaded at run time
@@ -32,30 +32,30 @@ const UNSAFE: &[&str] = &[
     "fabric/tests/verbs_faults/gpu.rs",                   // host memory that poses as GPU memory
     "fabric/tests/verbs_hot_path/rig.rs",                 // functions that callgrind finds by name
     "tests/dist/mod.rs",                                  // sets an environment variable before threads start
-    "fabric/tests/verbs_hot_path/quiet.rs",               // a seccomp filter that counts system calls
+    "fabric/tests/verbs_hot_path/counters.rs",            // a seccomp filter that counts system calls
     "compute/src/device/cpu/activations.rs",              // SIMD intrinsics
     "compute/src/device/cpu/amx.rs",                      // AMX instructions, and the system call that enables them
     "compute/src/device/cpu/attention.rs",                // threads write disjoint rows; SIMD intrinsics
-    "compute/src/device/cpu/attention_few.rs",            // SIMD intrinsics
-    "compute/src/device/cpu/attention_many.rs",           // SIMD intrinsics
+    "compute/src/device/cpu/attention_decode.rs",         // SIMD intrinsics
+    "compute/src/device/cpu/attention_prefill.rs",        // SIMD intrinsics
     "compute/src/device/cpu/bandwidth.rs",                // SIMD intrinsics
     "compute/src/device/cpu/buffer.rs",                   // aligned memory shared between threads by rows
     "compute/src/device/cpu/dot.rs",                      // SIMD intrinsics
     "compute/src/device/cpu/experts.rs",                  // threads write disjoint rows
     "compute/src/device/cpu/format.rs",                   // SIMD intrinsics
     "compute/src/device/cpu/format_blocks.rs",            // SIMD intrinsics
-    "compute/src/device/cpu/format_dots.rs",              // SIMD intrinsics
+    "compute/src/device/cpu/format_int8.rs",              // SIMD intrinsics
     "compute/src/device/cpu/gemm.rs",                     // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/gemv.rs",                     // SIMD intrinsics; threads write disjoint columns
-    "compute/src/device/cpu/gemv_dots.rs",                // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/gemv_int8.rs",                // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/kv_view.rs",                  // casts pool bytes to keys and values
     "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
-    "compute/src/device/cpu/product.rs",                  // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/matmul.rs",                   // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/reference.rs",                // casts pool bytes to keys and values
     "compute/src/device/cpu/row_kernels.rs",              // SIMD intrinsics
     "compute/src/device/cpu/rows.rs",                     // threads write disjoint rows
     "compute/src/device/cpu/simd.rs",                     // SIMD intrinsics
-    "compute/src/device/cpu/spread.rs",                   // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/gemm_int8.rs",                // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/threads.rs",                  // workers borrow a closure while its caller waits
     "compute/src/device/cuda/attention/paged.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/driver/bandwidth.rs",        // kernel launches with raw pointers
@@ -85,7 +85,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/attention/head512.rs",       // kernel launches with raw pointers
     "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers
     "compute/src/device/disk/block.rs",                   // threads and the OS write to disjoint memory
-    "compute/src/device/disk/cached.rs",                  // a system call that no crate wraps
+    "compute/src/device/disk/page_cache.rs",              // a system call that no crate wraps
     "compute/src/device/disk/reader.rs",                  // a ring of read buffers
     "compute/src/device/disk/tests.rs",                   // read buffers
     "compute/src/device/disk/uring.rs",                   // io_uring reads into raw buffers
@@ -142,7 +142,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Modules that may import the fabric.
-const ON_THE_FABRIC: &[&str] = &["attention", "engine", "node", "server", "args", "bench", "cli"];
+const FABRIC_USERS: &[&str] = &["attention", "engine", "node", "server", "args", "bench", "cli"];
 /// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory and errors.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
@@ -248,7 +248,7 @@ fn module(path: &str) -> Option<&str> {
 }
 
 /// Returns true if `text` contains `word` other than as part of a longer identifier.
-fn has(text: &str, word: &str) -> bool {
+fn contains_word(text: &str, word: &str) -> bool {
     let part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     text.match_indices(word).any(|(at, _)| {
         let ends_open = word.ends_with(|c: char| !(c.is_alphanumeric() || c == '_'));
@@ -295,61 +295,61 @@ fn first_name(path: &str) -> Option<String> {
     (!name.is_empty()).then_some(name)
 }
 
-fn report(faults: Vec<String>) {
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+fn report(violations: Vec<String>) {
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 #[test]
 fn modules_import_downwards_only() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in tree() {
         if let Some(module) = module(&file.path) {
             let Some((_, allowed)) = IMPORTS.iter().find(|(name, _)| *name == module) else {
-                faults.push(format!("{}: the module {module} has no entry in IMPORTS", file.path));
+                violations.push(format!("{}: the module {module} has no entry in IMPORTS", file.path));
                 continue;
             };
             for name in imported(&file.code) {
                 let known = IMPORTS.iter().any(|(module, _)| *module == name);
                 if known && name != module && !allowed.contains(&name.as_str()) {
-                    faults.push(format!("{}: {module} imports {name}, which is not in a lower layer", file.path));
+                    violations.push(format!("{}: {module} imports {name}, which is not in a lower layer", file.path));
                 }
             }
-            if !ON_THE_FABRIC.contains(&module) {
+            if !FABRIC_USERS.contains(&module) {
                 let mut rest = file.code.clone();
                 let known = if ["lane", "sim"].contains(&module) { NAMES_ONLY } else { MEMORY_ONLY };
                 known.iter().for_each(|name| rest = rest.replace(name, ""));
                 let tests = file.path.contains("tests");
                 if rest.contains("distkv_fabric") && !tests {
-                    faults.push(format!("{}: {module} uses fabric items outside its allowlist", file.path));
+                    violations.push(format!("{}: {module} uses fabric items outside its allowlist", file.path));
                 }
             }
-        } else if file.path.starts_with("fabric/") && has(&file.code, "distkv::") {
-            faults.push(format!("{}: the fabric must not depend on distkv", file.path));
+        } else if file.path.starts_with("fabric/") && contains_word(&file.code, "distkv::") {
+            violations.push(format!("{}: the fabric must not depend on distkv", file.path));
         }
     }
-    report(faults);
+    report(violations);
 }
 
 #[test]
 fn the_control_plane_and_its_simulation_are_pure() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     // Tests of these modules are exempt: they may read the environment.
     let pure = |path: &str| {
         ["cluster/src/control/", "cluster/src/lane/", "cluster/src/sim/"].iter().any(|folder| path.starts_with(folder))
     };
     for file in tree().iter().filter(|f| pure(&f.path) && !f.path.contains("/tests/")) {
         for (word, meaning) in IMPURE {
-            if has(&file.code, word) {
-                faults.push(format!("{}: {word} ({meaning})", file.path));
+            if contains_word(&file.code, word) {
+                violations.push(format!("{}: {word} ({meaning})", file.path));
             }
         }
     }
-    report(faults);
+    report(violations);
 }
 
 #[test]
-fn unsafe_code_lives_where_it_is_named() {
-    let mut faults = Vec::new();
+fn unsafe_code_is_only_in_listed_files() {
+    let mut violations = Vec::new();
     let mut found = BTreeSet::new();
     for file in tree().iter().filter(|f| f.path != "tests/tidy.rs") {
         let uses =
@@ -359,23 +359,23 @@ fn unsafe_code_lives_where_it_is_named() {
             if let Some(entry) = UNSAFE.iter().find(|entry| **entry == file.path || folder(entry)) {
                 found.insert(*entry);
             } else {
-                faults.push(format!("{}: unsafe code outside the list in tests/tidy.rs", file.path));
+                violations.push(format!("{}: unsafe code outside the list in tests/tidy.rs", file.path));
             }
         }
     }
     let unused = UNSAFE.iter().filter(|path| !found.contains(**path));
-    faults.extend(unused.map(|path| format!("{path}: listed in tests/tidy.rs but has no unsafe code")));
-    report(faults);
+    violations.extend(unused.map(|path| format!("{path}: listed in tests/tidy.rs but has no unsafe code")));
+    report(violations);
 }
 
 #[test]
-fn a_file_is_about_one_noun() {
+fn files_are_within_the_line_limit() {
     let long = tree().into_iter().map(|f| (f.text.lines().count(), f.path)).filter(|(lines, _)| *lines > MAX_LINES);
     report(long.map(|(lines, path)| format!("{path}: {lines} lines, the limit is {MAX_LINES}")).collect());
 }
 
 #[test]
-fn a_function_fits_a_screen_or_two() {
+fn functions_are_within_the_line_limit() {
     let mut long = Vec::new();
     for file in tree() {
         let lines: Vec<&str> = file.text.lines().collect();
@@ -402,27 +402,27 @@ fn function(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn nothing_is_left_undone() {
-    let mut faults = Vec::new();
+fn no_todo_markers_or_debug_macros() {
+    let mut violations = Vec::new();
     for file in tree().iter().filter(|f| f.path != "tests/tidy.rs") {
         for word in ["todo!", "unimplemented!", "dbg!"] {
-            if has(&file.code, word) {
-                faults.push(format!("{}: {word}", file.path));
+            if contains_word(&file.code, word) {
+                violations.push(format!("{}: {word}", file.path));
             }
         }
         for word in ["TODO", "FIXME", "XXX", "HACK"] {
-            if has(&file.text, word) {
-                faults.push(format!("{}: {word}", file.path));
+            if contains_word(&file.text, word) {
+                violations.push(format!("{}: {word}", file.path));
             }
         }
     }
-    report(faults);
+    report(violations);
 }
 
 /// A test that binds a fixed port fails when another such test runs concurrently.
 #[test]
 fn tests_use_ephemeral_ports() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in tree().iter().filter(|f| f.path != "tests/tidy.rs") {
         // Unit tests are at the end of their files.
         let tests = if file.path.contains("tests") { 0 } else { file.text.find("#[cfg(test)]").unwrap_or(usize::MAX) };
@@ -434,22 +434,26 @@ fn tests_use_ephemeral_ports() {
                     ["bind", "listen", "tcp://"].iter().any(|word| line.to_lowercase().contains(word))
                 });
                 if bound && !["", "0", "1"].contains(&port.as_str()) {
-                    faults.push(format!("{}: binds the fixed port {host}{port}", file.path));
+                    violations.push(format!("{}: binds the fixed port {host}{port}", file.path));
                 }
             }
         }
     }
-    report(faults);
+    report(violations);
 }
 
 #[test]
-fn the_rules_are_read_as_meant() {
+fn the_source_scanners_work() {
     let code = "use crate::{kv::{pool, table}, control::x};\nuse crate::engine; crate::device::cpu::f()";
     assert_eq!(imported(code).into_iter().collect::<Vec<_>>(), ["control", "device", "engine", "kv"]);
     assert_eq!(module("kv/src/table.rs"), Some("kv"));
     assert_eq!(module("src/engine.rs"), Some("engine"));
     assert_eq!(module("src/lib.rs"), None);
-    assert!(has("use std::time::Instant;", "Instant") && !has("InstantX", "Instant") && !has("MyInstant", "Instant"));
-    assert!(has("let x = rand::rng();", "rand::rng(") && !has("unhappy_tokio_ish", "tokio"));
+    assert!(
+        contains_word("use std::time::Instant;", "Instant")
+            && !contains_word("InstantX", "Instant")
+            && !contains_word("MyInstant", "Instant")
+    );
+    assert!(contains_word("let x = rand::rng();", "rand::rng(") && !contains_word("unhappy_tokio_ish", "tokio"));
     assert_eq!(without_comments("a // HashMap\nb"), "a \nb\n");
 }

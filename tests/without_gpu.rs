@@ -92,13 +92,13 @@ fn a_driver_that_lacks_a_function_is_told_to_be_too_old() {
     let folder = tempfile::tempdir().unwrap();
     let whole = libraries(folder.path(), &[]);
     let shown = text(&run(&mut distkv(&whole, &["doctor"]))).0;
-    assert!(shown.contains("cuda:0    Fake Hopper, 1 GiB, 4 multiprocessors, compute capability 9.0"), "{shown}");
+    assert!(shown.contains("cuda:0    Fake Hopper, 1 GiB, 4 SMs, compute capability 9.0"), "{shown}");
 
     let old = libraries(folder.path(), &["cuGraphLaunch", "cuLaunchKernelEx"]);
     let output = run(&mut distkv(&old, &["doctor"]));
     let (shown, stderr) = text(&output);
     assert!(output.status.success(), "{stderr}");
-    let told = "CUDA: the driver, made for CUDA 13.0, is too old: it lacks cuGraphLaunch and cuLaunchKernelEx";
+    let told = "CUDA: the driver (CUDA 13.0) is too old: it lacks cuGraphLaunch and cuLaunchKernelEx";
     assert!(shown.contains(told), "{shown}");
     assert!(!shown.contains("cuda:0"), "{shown}");
 
@@ -162,10 +162,11 @@ fn no_request_waits_for_the_choice_of_an_algorithm() {
         let output = generate.args(["--chunk-tokens", chunk, "--prompt", &"!".repeat(tokens)]).output().unwrap();
         let (_, said) = text(&output);
         assert!(output.status.success(), "{said}");
-        let (before, after) = said.split_once("learnt to compute").unwrap_or_else(|| panic!("{said}"));
+        let (before, after) =
+            said.split_once("autotuned cuBLASLt for all batch sizes").unwrap_or_else(|| panic!("{said}"));
         // A device that is very slow, as this one on a busy machine, is spared the longer steps.
         let longest = numbers(before, "the first steps tokens=")[0];
-        let [all, late] = [&said, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
+        let [all, late] = [&said, after].map(|text| numbers(text, "autotuned a cuBLASLt GEMM gemm=Gemm { rows: "));
         assert!(!all.is_empty() && late.iter().all(|rows| *rows > longest), "{said}");
         reached_its_chunk |= capability == 90 && longest.to_string() == chunk;
     }
@@ -186,16 +187,16 @@ fn what_has_no_room_on_the_gpu_is_refused_with_advice() {
         stderr
     };
     let stderr = serve("1024", &["--kv-memory", "2GiB"]);
-    assert!(stderr.contains("2.00 GiB of the GPU's memory were asked for, for the KV pool, "), "{stderr}");
-    assert!(stderr.contains(" of 1.00 GiB are free; less --kv-memory"), "{stderr}");
+    assert!(stderr.contains("cannot allocate 2.00 GiB of GPU memory for the KV pool ("), "{stderr}");
+    assert!(stderr.contains(" of 1.00 GiB free); reduce --kv-memory"), "{stderr}");
     let stderr = serve("1024", &["--gpu-memory-utilization", "0.01"]);
     assert!(stderr.contains("0 bytes of KV memory hold 0 rBlocks"), "{stderr}");
     let stderr = serve("260", &[]);
-    assert!(stderr.contains("weights and activations leave 0 bytes of the GPU's memory for the KV"), "{stderr}");
-    assert!(stderr.contains("beside a reserve of 256.0 MiB"), "{stderr}");
+    assert!(stderr.contains("weights and activations leave 0 bytes of GPU memory for the KV"), "{stderr}");
+    assert!(stderr.contains("after a reserve of 256.0 MiB"), "{stderr}");
     let stderr = serve("100", &[]);
-    assert!(stderr.contains("128.0 MiB of the GPU's memory were asked for, for loading weights, "), "{stderr}");
-    assert!(stderr.contains(" of 100.0 MiB are free; a smaller model"), "{stderr}");
+    assert!(stderr.contains("cannot allocate 128.0 MiB of GPU memory for loading weights ("), "{stderr}");
+    assert!(stderr.contains(" of 100.0 MiB free); use a smaller model"), "{stderr}");
 }
 
 #[test]
@@ -292,11 +293,7 @@ fn a_gpu_that_breaks_down_ends_the_server_with_an_error() {
         command
     });
     // How the weights came.
-    assert!(
-        server.said.contains("weights: 0.00") && server.said.contains(" directly from the disk, "),
-        "{}",
-        server.said
-    );
+    assert!(server.said.contains("weights: 0.00") && server.said.contains(" by direct I/O, "), "{}", server.said);
     let agent: ureq::Agent =
         ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(PATIENCE)).build().into();
     assert_eq!(agent.get(format!("{}/health", server.url)).call().unwrap().status(), 200);
@@ -315,6 +312,6 @@ fn a_gpu_that_breaks_down_ends_the_server_with_an_error() {
     assert_eq!(server.end(), Some(1), "{}", server.said);
     let said = &server.said;
     assert!(said.contains("the engine ends") && said.contains("distkv: draining"), "{said}");
-    assert!(said.contains("distkv: ended because the device is lost: "), "{said}");
+    assert!(said.contains("distkv: exiting because the device is lost: "), "{said}");
     assert!(!said.contains("panicked"), "{said}");
 }

@@ -142,7 +142,7 @@ impl<'a> Reader<'a> {
                 _ => return Err(DecodeError::Invalid("unknown KV cache dtype")),
             },
         };
-        let within = |value: u32, most: u32| (1..=most).contains(&value);
+        let within = |value: u32, max: u32| (1..=max).contains(&value);
         if within(shape.layers, 4096)
             && within(shape.kv_heads, 1024)
             && within(shape.head_dim, 1024)

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_comes_back() {
+    fn every_byte_round_trips() {
         for byte in 0..=255u8 {
             let value = to_f32(byte);
             assert_eq!(from_f32(value), byte, "{value}");
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn values_between_go_to_the_nearer_and_to_even() {
+    fn rounds_to_nearest_even_and_saturates() {
         for byte in 0..0x7eu8 {
             let (low, high) = (to_f32(byte), to_f32(byte + 1));
             let middle = (low + high) / 2.0;

@@ -28,7 +28,7 @@ constexpr float RESCALE_THRESHOLD = 8.0f;
 
 // Waits until the step's queries, keys and values have been written.
 __device__ __forceinline__ void wait_for_rows(const Decode &p) {
-    if (!p.beside)
+    if (!p.skip_wait)
         pdl_wait();
 }
 
@@ -103,10 +103,10 @@ __device__ __forceinline__ Cell find_cell(const Decode &p, const DecodeItem &ite
     Cell info = {0, 0, 0};
     if (cell >= item.end)
         return info;
-    const uint32_t size = p.box_rows / p.together, cells = p.block_tokens / size;
+    const uint32_t size = p.box_rows / p.heads_per_box, cells = p.block_tokens / size;
     const Page *page = p.pages + item.page + cell / cells;
     const uint32_t offset = cell % cells * size;
-    info.row = (page->block * p.spread * 2 * p.kv_heads + item.head) * p.block_tokens + offset;
+    info.row = (page->block * p.block_stride * 2 * p.kv_heads + item.head) * p.block_tokens + offset;
     info.position = page->position + offset;
     const uint32_t filled = page->tokens, last_query = item.position + item.columns / (p.heads / p.kv_heads) - 1;
     uint32_t tokens = filled > offset ? min(filled - offset, size) : 0;
@@ -197,7 +197,7 @@ template <uint32_t D> struct WarpSlice {
     uint32_t token;   // offset in the cell of the first row
 
     __device__ __forceinline__ WarpSlice(const Decode &p, uint32_t warp) {
-        const uint32_t size = p.box_rows / p.together;
+        const uint32_t size = p.box_rows / p.heads_per_box;
         cell = warp * 16 / p.box_rows;
         kv_head = warp * 16 % p.box_rows / size;
         token = warp * 16 % p.box_rows % size;
@@ -210,9 +210,9 @@ template <class T, class K, uint32_t D>
 __device__ __forceinline__ void merge_warps(const Decode &p, const DecodeItem &item, const Shared<K, D> &shared, uint32_t first,
                                             uint32_t kv_head, uint32_t begin, uint32_t step) {
     // In each cell, `size` consecutive warps have this head. All these counts are powers of two.
-    const uint32_t columns = min(item.columns - first, COLUMNS), cell = p.box_rows / 16, shift = __ffs(p.together) - 1;
+    const uint32_t columns = min(item.columns - first, COLUMNS), cell = p.box_rows / 16, shift = __ffs(p.heads_per_box) - 1;
     const uint32_t size = cell >> shift, splits = Shape<K, D>::WARPS >> shift;
-    float *part = part_of(p.parts, blockIdx.x, blockIdx.x == item.first, p.together, kv_head, D);
+    float *part = part_of(p.parts, blockIdx.x, blockIdx.x == item.first, p.heads_per_box, kv_head, D);
 #pragma unroll 2
     for (uint32_t column = begin; column < columns; column += step) {
 #pragma unroll
@@ -408,7 +408,7 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
         at.advance(p.slots);
     }
 
-    const bool alone = p.together == WARPS; // no other warp has this KV head
+    const bool alone = p.heads_per_box == WARPS; // no other warp has this KV head
 #pragma unroll
     for (uint32_t n = 0; n < NT; n++) {
 #pragma unroll
@@ -430,8 +430,8 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
             __syncwarp();
         } else {
             sync_threads(WARPS * 32);
-            const uint32_t shift = __ffs(p.together) - 1;
-            merge_warps<T, K, D>(p, item, shared, n * COLUMNS, warp & (p.together - 1), warp >> shift, WARPS >> shift);
+            const uint32_t shift = __ffs(p.heads_per_box) - 1;
+            merge_warps<T, K, D>(p, item, shared, n * COLUMNS, warp & (p.heads_per_box - 1), warp >> shift, WARPS >> shift);
             sync_threads(WARPS * 32);
         }
     }

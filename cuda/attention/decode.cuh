@@ -49,9 +49,9 @@ __device__ __forceinline__ uint64_t head_of(uint32_t row, uint32_t kv_head, uint
 // Address in `parts` for one KV head of a thread block. Each thread block has two entries: one for an item that begins
 // a split sequence, and one for an item that continues one. A part stores o for all columns, then their states (max,
 // sum).
-__device__ __forceinline__ float *part_of(float *parts, uint32_t block, bool begins, uint32_t together, uint32_t kv_head,
+__device__ __forceinline__ float *part_of(float *parts, uint32_t block, bool begins, uint32_t heads_per_box, uint32_t kv_head,
                                           uint32_t d) {
-    return parts + ((uint64_t(block) * 2 + begins) * together + kv_head) * (DECODE_TILE * (d + 2));
+    return parts + ((uint64_t(block) * 2 + begins) * heads_per_box + kv_head) * (DECODE_TILE * (d + 2));
 }
 __device__ __forceinline__ float2 *state_of(float *part, uint32_t column, uint32_t d) {
     return reinterpret_cast<float2 *>(part + DECODE_TILE * d) + column;

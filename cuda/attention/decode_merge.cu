@@ -21,10 +21,10 @@ struct Partial {
 // Merges parts begin, begin + step, and so on, for the four elements at `element` of N columns. Loads AHEAD parts at a
 // time.
 template <uint32_t N, uint32_t AHEAD>
-__device__ __forceinline__ void merge_parts(const DecodeJoin &p, const DecodeCut &cut, const uint32_t (&columns)[N],
+__device__ __forceinline__ void merge_parts(const DecodeMerge &p, const DecodeSplit &cut, const uint32_t (&columns)[N],
                                             uint32_t element, uint32_t begin, uint32_t step, Partial (&to)[N]) {
     // Floats per KV head's part and per entry of a thread block, as in `part_of` and `state_of`.
-    const uint32_t head = DECODE_TILE * (p.head_dim + 2), block = p.together * head;
+    const uint32_t head = DECODE_TILE * (p.head_dim + 2), block = p.heads_per_box * head;
     uint32_t at[N], state_at[N];
 #pragma unroll
     for (uint32_t n = 0; n < N; n++) {
@@ -40,7 +40,7 @@ __device__ __forceinline__ void merge_parts(const DecodeJoin &p, const DecodeCut
 #pragma unroll
             for (uint32_t n = 0; n < N; n++) {
                 add[i][n] = {0, 0, 0, 0}, state[i][n] = {NO_SCORE, 0};
-                if (part < cut.parts && (N == 1 || columns[n] < p.together * cut.columns)) {
+                if (part < cut.parts && (N == 1 || columns[n] < p.heads_per_box * cut.columns)) {
                     add[i][n] = __ldcg(reinterpret_cast<const float4 *>(p.parts + at[n] + offset));
                     state[i][n] = __ldcg(reinterpret_cast<const float2 *>(p.parts + state_at[n] + offset));
                 }
@@ -67,7 +67,7 @@ __device__ __forceinline__ void merge_parts(const DecodeJoin &p, const DecodeCut
 }
 
 template <class T>
-__device__ __forceinline__ void write(const DecodeJoin &p, const DecodeCut &cut, uint32_t column, uint32_t element,
+__device__ __forceinline__ void write(const DecodeMerge &p, const DecodeSplit &cut, uint32_t column, uint32_t element,
                                       const Partial &from) {
     const uint64_t head = head_of(cut.row, cut.head + column / cut.columns, column % cut.columns, p.heads, p.kv_heads);
     finish<T>(p.o, p.lse, head, p.head_dim, element, from.o, from.max, from.sum);
@@ -75,8 +75,8 @@ __device__ __forceinline__ void write(const DecodeJoin &p, const DecodeCut &cut,
 
 // For few parts: each warp merges all parts of N columns at a time.
 template <class T, uint32_t N, uint32_t AHEAD>
-__device__ __forceinline__ void merge_columns(const DecodeJoin &p, const DecodeCut &cut, uint32_t split, uint32_t splits) {
-    const uint32_t all = p.together * cut.columns, warps = splits * MERGE_WARPS;
+__device__ __forceinline__ void merge_columns(const DecodeMerge &p, const DecodeSplit &cut, uint32_t split, uint32_t splits) {
+    const uint32_t all = p.heads_per_box * cut.columns, warps = splits * MERGE_WARPS;
     for (uint32_t c = split * MERGE_WARPS + threadIdx.x / 32; c < all; c += N * warps)
         for (uint32_t element = threadIdx.x % 32 * 4; element < p.head_dim; element += 128) {
             uint32_t columns[N];
@@ -103,13 +103,13 @@ __device__ __forceinline__ void add_lanes(Partial &to, uint32_t bit) {
 // Each set of 8 lanes takes every (4 * WARPS)th part.
 constexpr uint32_t SLICE = 32;
 template <class T, uint32_t WARPS>
-__device__ __forceinline__ void merge_slices(const DecodeJoin &p, const DecodeCut &cut, uint32_t split, uint32_t splits) {
+__device__ __forceinline__ void merge_slices(const DecodeMerge &p, const DecodeSplit &cut, uint32_t split, uint32_t splits) {
     __shared__ float4 sums[MERGE_WARPS][SLICE / 4];
     __shared__ float2 states[MERGE_WARPS];
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, slices = (p.head_dim + SLICE - 1) / SLICE;
     const uint32_t group = WARPS == 1 ? split * MERGE_WARPS + warp : split;
     const uint32_t groups = WARPS == 1 ? splits * MERGE_WARPS : splits;
-    for (uint32_t i = group; i < p.together * cut.columns * slices; i += groups) {
+    for (uint32_t i = group; i < p.heads_per_box * cut.columns * slices; i += groups) {
         const uint32_t columns[1] = {i / slices}, element = i % slices * SLICE + lane % 8 * 4;
         Partial merged[1];
         Partial &all = merged[0];
@@ -132,19 +132,19 @@ __device__ __forceinline__ void merge_slices(const DecodeJoin &p, const DecodeCu
     }
 }
 
-template <class T> __device__ __forceinline__ void merge_splits(const DecodeJoin &p) {
+template <class T> __device__ __forceinline__ void merge_splits(const DecodeMerge &p) {
     pdl_launch_dependents();
     // The plan was written before the previous kernel, so it can be read before `pdl_wait`.
     const uint32_t cuts = p.cuts[0].row;
     // Thread blocks are divided among the split sequences; those assigned to one sequence divide its columns.
     const uint32_t splits = max(gridDim.x / max(cuts, 1u), 1u), first = blockIdx.x / splits, split = blockIdx.x % splits;
-    DecodeCut next = {};
+    DecodeSplit next = {};
     if (first < cuts)
         next = p.cuts[1 + first];
     pdl_wait();
     for (uint32_t i = first; i < cuts; i += max(gridDim.x / splits, 1u)) {
-        const DecodeCut cut = i == first ? next : p.cuts[1 + i];
-        const uint32_t columns = p.together * cut.columns;
+        const DecodeSplit cut = i == first ? next : p.cuts[1 + i];
+        const uint32_t columns = p.heads_per_box * cut.columns;
         if (cut.parts > 20 && 2 * SLICE * splits >= columns * p.head_dim)
             merge_slices<T, MERGE_WARPS>(p, cut, split, splits);
         else if (cut.parts > 5)
@@ -159,9 +159,9 @@ template <class T> __device__ __forceinline__ void merge_splits(const DecodeJoin
 } // namespace
 } // namespace distkv
 
-extern "C" __global__ void __launch_bounds__(256, 4) decode_join_bf16(const __grid_constant__ distkv::DecodeJoin p) {
+extern "C" __global__ void __launch_bounds__(256, 4) decode_join_bf16(const __grid_constant__ distkv::DecodeMerge p) {
     distkv::merge_splits<__nv_bfloat16>(p);
 }
-extern "C" __global__ void __launch_bounds__(256, 4) decode_join_f16(const __grid_constant__ distkv::DecodeJoin p) {
+extern "C" __global__ void __launch_bounds__(256, 4) decode_join_f16(const __grid_constant__ distkv::DecodeMerge p) {
     distkv::merge_splits<__half>(p);
 }

@@ -45,7 +45,7 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
     DecodeSpan span = {0, seq.page + begin, 0, 0};
     if (begin < end) {
         const uint32_t seen = min(pages[end - 1].tokens, last_query - pages[end - 1].position + 1);
-        const uint32_t size = p.box_rows / p.together; // tokens of a cell
+        const uint32_t size = p.box_rows / p.heads_per_box; // tokens of a cell
         span.end = (end - begin - 1) * (p.block_tokens / size) + (seen + size - 1) / size;
         // Skip the cells of the first page that precede the sliding window.
         const uint64_t outside = p.window ? uint64_t(seq.position) + 1 : 0;
@@ -99,7 +99,7 @@ struct Partition {
         item.row = seq.row;
         item.columns = seq.rows * (p.heads / p.kv_heads);
         item.position = seq.position;
-        item.head = head * p.together;
+        item.head = head * p.heads_per_box;
         item.page = span.page;
         item.begin = span.begin + (unit - start) * cells;
         item.end = min(span.begin + (stop - start) * cells, span.end);
@@ -112,8 +112,8 @@ struct Partition {
         uint4 *to = reinterpret_cast<uint4 *>(static_cast<DecodeItem *>(p.items) + at);
         to[0] = from[0], to[1] = from[1], to[2] = from[2];
         if (unit == start && item.parts > 1)
-            static_cast<DecodeCut *>(p.cuts)[1 + atomicAdd(cuts, 1)] = {item.row, item.columns, item.head, item.first,
-                                                                        item.parts};
+            static_cast<DecodeSplit *>(p.cuts)[1 + atomicAdd(cuts, 1)] = {item.row, item.columns, item.head, item.first,
+                                                                          item.parts};
     }
 };
 
@@ -151,7 +151,7 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
         cuts = 0;
     DecodeSpan *spans = static_cast<DecodeSpan *>(p.spans);
     DecodeItem *items = static_cast<DecodeItem *>(p.items);
-    const uint32_t seqs = p.step->seqs, group = p.heads / p.kv_heads, head_groups = p.kv_heads / p.together;
+    const uint32_t seqs = p.step->seqs, group = p.heads / p.kv_heads, head_groups = p.kv_heads / p.heads_per_box;
 
     for (uint32_t s = threadIdx.x / 32; s < seqs; s += THREADS / 32) {
         const Seq seq = p.seqs[s];
@@ -181,7 +181,7 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
     __syncthreads();
 
     Partition partition = {p, spans, seqs, uint64_t(before) * head_groups, 0, head_groups, cells, &cuts};
-    partition.blocks = min(uint64_t(p.grid), (partition.total + p.least - 1) / p.least);
+    partition.blocks = min(uint64_t(p.grid), (partition.total + p.min_units - 1) / p.min_units);
     for (uint32_t block = threadIdx.x; block < p.grid; block += THREADS) {
         if (block < partition.blocks)
             partition.write(block, partition.begin_of(block), block);
@@ -200,5 +200,5 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
     }
     __syncthreads();
     if (threadIdx.x == 0)
-        static_cast<DecodeCut *>(p.cuts)[0].row = cuts;
+        static_cast<DecodeSplit *>(p.cuts)[0].row = cuts;
 }

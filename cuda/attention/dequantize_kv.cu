@@ -8,14 +8,14 @@
 namespace distkv {
 
 template <class T>
-__device__ __forceinline__ void widen_pages(const WidenPages &p) {
+__device__ __forceinline__ void widen_pages(const DequantizeKv &p) {
     begin_kernel();
     const Seq seq = p.seqs[blockIdx.y];
     if (is_decode(seq, p.group)) {
         return;
     }
     for (uint32_t page = seq.page + blockIdx.x; page < seq.page + seq.pages; page += gridDim.x) {
-        const uint64_t block = uint64_t(p.pages[page].block) * p.spread;
+        const uint64_t block = uint64_t(p.pages[page].block) * p.block_stride;
         const uint8_t *from = static_cast<const uint8_t *>(p.kv) + block * p.block_elements;
         T *to = static_cast<T *>(p.out) + uint64_t(page - p.first) * p.block_elements;
         for (uint32_t i = threadIdx.x * 16; i < p.block_elements; i += blockDim.x * 16) {
@@ -32,4 +32,4 @@ __device__ __forceinline__ void widen_pages(const WidenPages &p) {
 } // namespace distkv
 
 // Pages along x, sequences along y.
-DISTKV_KERNELS(widen_pages, WidenPages, 256)
+DISTKV_KERNELS(widen_pages, DequantizeKv, 256)

@@ -21,7 +21,7 @@ __device__ __forceinline__ void downcast(float x, __nv_bfloat16 *to) { *to = __f
 __device__ __forceinline__ void downcast(float x, __half *to) { *to = __float2half_rn(x); }
 
 // K: element type of the KV cache.
-template <typename T, typename K> __device__ void attention_plain(const AttentionPlain &p) {
+template <typename T, typename K> __device__ void attention_plain(const AttentionGeneric &p) {
     const uint32_t row = blockIdx.x, lane = threadIdx.x % 32;
     const uint32_t head = blockIdx.y * GENERIC_WARPS + threadIdx.x / 32;
     if (row >= p.step->rows || head >= p.heads) {
@@ -44,7 +44,7 @@ template <typename T, typename K> __device__ void attention_plain(const Attentio
     float max = NO_SCORE, total = 0.0f;
     for (uint32_t n = 0; n < seq.pages; n++) {
         const Page page = p.pages[seq.page + n];
-        const uint32_t block = page.block * p.spread;
+        const uint32_t block = page.block * p.block_stride;
         const K *keys = kv + kv_offset(block, false, kv_head, p.kv_heads, p.block_tokens, p.head_dim);
         const K *values = kv + kv_offset(block, true, kv_head, p.kv_heads, p.block_tokens, p.head_dim);
         for (uint32_t token = 0; token < page.tokens; token++) {
@@ -90,7 +90,7 @@ template <typename T, typename K> __device__ void attention_plain(const Attentio
 
 #define GENERIC(NAME, T, K)                                                                                            \
     extern "C" __global__ void __launch_bounds__(128)                                                                  \
-        attention_plain_##NAME(const __grid_constant__ distkv::AttentionPlain p) {                                     \
+        attention_plain_##NAME(const __grid_constant__ distkv::AttentionGeneric p) {                                   \
         distkv::attention_plain<T, K>(p);                                                                              \
     }
 GENERIC(bf16, __nv_bfloat16, __nv_bfloat16)

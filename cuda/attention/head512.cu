@@ -51,7 +51,7 @@ __device__ __forceinline__ float larger(float x, float y) { return fmaxf(x, y); 
 // Runs the online softmax, then calls `emit(m, max, sum, column, pair)` with two unnormalized output columns of packed
 // row m at a time. `max` is a base-2 score.
 template <class T, class K, uint32_t TILES, class F>
-__device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWork &work, F emit) {
+__device__ __forceinline__ void attend_wide(const AttentionHead512 &p, const WideWork &work, F emit) {
     constexpr uint32_t ROWS = TILES * 16;
     extern __shared__ __align__(16) uint8_t memory[];
     __shared__ WideState<ROWS> state;
@@ -69,7 +69,7 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
             if (t < work.end && index < seq.pages) {
                 const Page page = p.pages[seq.page + index];
                 if (offset < page.tokens) {
-                    row = (page.block * p.spread * 2 * p.kv_heads + work.kv_head) * p.block_tokens + offset;
+                    row = (page.block * p.block_stride * 2 * p.kv_heads + work.kv_head) * p.block_tokens + offset;
                     position = page.position + offset;
                 }
             }
@@ -240,7 +240,7 @@ __device__ __forceinline__ void attend_wide(const AttentionWide &p, const WideWo
 
 // Normalizes and stores two columns of a packed row, and its lse.
 template <class T>
-__device__ __forceinline__ void finish_wide(const AttentionWide &p, const WideWork &work, uint32_t m, float max, float sum,
+__device__ __forceinline__ void finish_wide(const AttentionHead512 &p, const WideWork &work, uint32_t m, float max, float sum,
                                             uint32_t column, const float (&pair)[2]) {
     const uint64_t head = uint64_t(work.seq.row + m / work.group) * p.heads + work.kv_head * work.group + m % work.group;
     const float factor = sum > 0.0f ? 1.0f / sum : 0.0f;
@@ -252,7 +252,7 @@ __device__ __forceinline__ void finish_wide(const AttentionWide &p, const WideWo
 }
 
 // Grid: KV splits along x, KV heads along y, sequences along z.
-template <class T, class K> __device__ __forceinline__ void decode_wide(const AttentionWide &p) {
+template <class T, class K> __device__ __forceinline__ void decode_wide(const AttentionHead512 &p) {
     if (blockIdx.z >= p.step->seqs) {
         return;
     }
@@ -276,7 +276,7 @@ template <class T, class K> __device__ __forceinline__ void decode_wide(const At
 }
 
 // Grid: an upper bound on the 64-row tiles along x, KV heads along y.
-template <class T, class K> __device__ __forceinline__ void prefill_wide(const AttentionWide &p) {
+template <class T, class K> __device__ __forceinline__ void prefill_wide(const AttentionHead512 &p) {
     WideWork work = {{}, 0, 0, blockIdx.y, p.heads / p.kv_heads, 0, 0};
     uint32_t before = 0, index = 0;
     for (const uint32_t seqs = p.step->seqs; index < seqs; index++) {
@@ -302,7 +302,7 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
 }
 
 // Grid: KV heads along x, sequences along y.
-template <class T> __device__ __forceinline__ void merge_wide(const AttentionWide &p) {
+template <class T> __device__ __forceinline__ void merge_wide(const AttentionHead512 &p) {
     if (blockIdx.y >= p.step->seqs) {
         return;
     }
@@ -333,20 +333,20 @@ template <class T> __device__ __forceinline__ void merge_wide(const AttentionWid
 
 #define WIDE(NAME, T, K)                                                                                               \
     extern "C" __global__ void __launch_bounds__(256, 2)                                                               \
-        attention_wide_decode_##NAME(const __grid_constant__ distkv::AttentionWide p) {                                \
+        attention_wide_decode_##NAME(const __grid_constant__ distkv::AttentionHead512 p) {                             \
         distkv::decode_wide<T, K>(p);                                                                                  \
     }                                                                                                                  \
     extern "C" __global__ void __launch_bounds__(256, 1)                                                               \
-        attention_wide_prefill_##NAME(const __grid_constant__ distkv::AttentionWide p) {                               \
+        attention_wide_prefill_##NAME(const __grid_constant__ distkv::AttentionHead512 p) {                            \
         distkv::prefill_wide<T, K>(p);                                                                                 \
     }
 WIDE(bf16, __nv_bfloat16, __nv_bfloat16)
 WIDE(f16, __half, __half)
 WIDE(fp8_bf16, __nv_bfloat16, distkv::E4m3)
 
-extern "C" __global__ void __launch_bounds__(256) attention_wide_join_bf16(const __grid_constant__ distkv::AttentionWide p) {
+extern "C" __global__ void __launch_bounds__(256) attention_wide_join_bf16(const __grid_constant__ distkv::AttentionHead512 p) {
     distkv::merge_wide<__nv_bfloat16>(p);
 }
-extern "C" __global__ void __launch_bounds__(256) attention_wide_join_f16(const __grid_constant__ distkv::AttentionWide p) {
+extern "C" __global__ void __launch_bounds__(256) attention_wide_join_f16(const __grid_constant__ distkv::AttentionHead512 p) {
     distkv::merge_wide<__half>(p);
 }

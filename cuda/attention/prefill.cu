@@ -106,7 +106,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
             if (index < seq.pages) {
                 const Page page = pages[index];
                 if (offset < page.tokens) {
-                    row = (page.block * p.spread * 2 * p.kv_heads + kv_head) * p.block_tokens + offset;
+                    row = (page.block * p.block_stride * 2 * p.kv_heads + kv_head) * p.block_tokens + offset;
                     position = page.position + offset;
                 }
             }

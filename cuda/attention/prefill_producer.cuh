@@ -109,7 +109,7 @@ template <uint32_t D> struct Boxes {
             if (page < item.seq.pages) {
                 const Page at = p.pages[item.seq.page + page];
                 const uint32_t block =
-                    p.gathered == NOT_GATHERED ? at.block * p.spread : item.seq.page + page - p.gathered;
+                    p.gathered == NOT_GATHERED ? at.block * p.block_stride : item.seq.page + page - p.gathered;
                 box.row = (block * 2 * p.kv_heads + item.head) * p.block_tokens + offset;
                 box.position = at.position + offset;
                 box.keys = at.tokens > offset ? min(at.tokens - offset, keys) : 0;

@@ -172,7 +172,7 @@ __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t 
                 const bool value = head >= values;
                 const uint32_t kv_head = head - (value ? values : keys);
                 pool_offset = uint64_t(slot.offset) * d +
-                        kv_offset(slot.block * p.spread, value, kv_head, p.kv_heads, p.block_tokens, d);
+                        kv_offset(slot.block * p.block_stride, value, kv_head, p.kv_heads, p.block_tokens, d);
                 to = static_cast<T *>(p.pool) + pool_offset;
             }
 #pragma unroll

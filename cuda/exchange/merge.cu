@@ -27,8 +27,8 @@ __device__ __forceinline__ void merge(const Merge &p) {
     // Close the gate. The host reopens it only after receiving the next queries, which are sent after this kernel.
     if (blockIdx.x == 0 && threadIdx.x == 0) {
         *static_cast<volatile uint32_t *>(p.gate) = 0;
-        if (p.begun)
-            *static_cast<volatile uint32_t *>(p.begun) = nanoseconds();
+        if (p.start_time)
+            *static_cast<volatile uint32_t *>(p.start_time) = nanoseconds();
     }
     const T *const remote_o = static_cast<const T *>(p.remote_o);
     // In the mailbox, lse follows all of o.

@@ -56,7 +56,7 @@ template <class W, uint32_t M> __device__ __forceinline__ void produce_weights(c
     for (uint32_t i = 0; i < a.chain.count; i++) {
         const Linear &p = a.gemm[i];
         const uint32_t bytes = p.tile_units * p.depth * BRICK + qparams_bytes<W>(p), pause = bytes / 1024 * p.pace / 1000;
-        const bool gated = p.end == SWIGLU;
+        const bool gated = p.epilogue == SWIGLU;
         const CUtensorMap *map = &a.weights[i];
         for_each_stage(p, TileSchedule(p, ctx), [&](uint32_t k_tile, uint32_t unit) {
             const uint32_t empty_barrier = ctx.empty + c.slot * 8;
@@ -314,11 +314,11 @@ __device__ __forceinline__ void consume(const LinearArgs &a, const BlockContext 
             if (shared) {
                 mbarrier_wait_cluster(ctx.sums_full, exchanges++ & 1);
             }
-            if (p.end == ADD) {
+            if (p.epilogue == ADD) {
                 run_epilogue<T, M, ADD>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
-            } else if (p.end == SWIGLU) {
+            } else if (p.epilogue == SWIGLU) {
                 run_epilogue<T, M, SWIGLU>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
-            } else if (p.end == PLAIN) {
+            } else if (p.epilogue == PLAIN) {
                 run_epilogue<T, M, PLAIN>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);
             } else {
                 run_epilogue<T, M, LOGITS>(p, sched, ctx, unit, rows, lanes, prefetched, relayed);

@@ -46,15 +46,15 @@ __device__ __forceinline__ float *shared_floats(uint32_t at) {
 __device__ __forceinline__ float silu_times(float gate, float up) { return __fdividef(gate, 1.0f + __expf(-gate)) * up; }
 
 // Quads (groups of four output features) per row of a tile.
-__device__ __forceinline__ uint32_t quads_of(const Linear &p) { return p.tile_units * (p.end == SWIGLU ? UNIT / 8 : UNIT / 4); }
+__device__ __forceinline__ uint32_t quads_of(const Linear &p) { return p.tile_units * (p.epilogue == SWIGLU ? UNIT / 8 : UNIT / 4); }
 
 // First feature of `quad` in the tile that starts at `unit`.
 __device__ __forceinline__ uint32_t feature_of(const Linear &p, uint32_t unit, uint32_t quad) {
-    return unit * (p.end == SWIGLU ? UNIT / 2 : UNIT) + quad * 4;
+    return unit * (p.epilogue == SWIGLU ? UNIT / 2 : UNIT) + quad * 4;
 }
 
 __device__ __forceinline__ bool is_output(const Linear &p, const TileSchedule &sched, uint32_t quad, uint32_t feature) {
-    return quad < quads_of(p) && feature < (p.end == SWIGLU ? sched.units * (UNIT / 2) : p.out_features);
+    return quad < quads_of(p) && feature < (p.epilogue == SWIGLU ? sched.units * (UNIT / 2) : p.out_features);
 }
 
 // Maps a tile's outputs to lanes. With split-K each thread block takes every other row. A warp handles several rows at
@@ -92,11 +92,11 @@ struct EpilogueInputs {
         }
         if (p.bias != nullptr) {
             bias = load_4(p.bias + feature);
-            if (p.end == SWIGLU) {
+            if (p.epilogue == SWIGLU) {
                 bias_up = load_4(p.bias + p.out_features / 2 + feature);
             }
         }
-        if (p.end == ADD) {
+        if (p.epilogue == ADD) {
             residual = load_4(static_cast<const float *>(p.out) + uint64_t(row) * p.out_features + feature);
             if (p.next != nullptr) {
                 norm = load_4(p.next_norm + feature);

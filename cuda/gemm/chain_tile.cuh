@@ -69,7 +69,7 @@ struct TileSchedule {
         const uint32_t rank = unsplit ? 0 : ctx.rank, split_blocks = unsplit ? 1 : ctx.blocks;
         k_tiles = (p.in_features + ctx.span - 1) / ctx.span;
         const uint32_t stages = (k_tiles + p.depth - 1) / p.depth;
-        units = p.end == SWIGLU ? p.out_features / UNIT : (p.out_features + UNIT - 1) / UNIT;
+        units = p.epilogue == SWIGLU ? p.out_features / UNIT : (p.out_features + UNIT - 1) / UNIT;
         tiles = (units + p.tile_units - 1) / p.tile_units;
         first = blockIdx.x / split_blocks;
         step = gridDim.x / split_blocks;
@@ -80,7 +80,7 @@ struct TileSchedule {
 
     // Output features produced by all waves but the last.
     __device__ __forceinline__ uint32_t early(const Linear &p) const {
-        return (waves - 1) * step * p.tile_units * (p.end == SWIGLU ? UNIT / 2 : UNIT);
+        return (waves - 1) * step * p.tile_units * (p.epilogue == SWIGLU ? UNIT / 2 : UNIT);
     }
 };
 
@@ -95,7 +95,7 @@ template <class W, uint32_t M> __device__ __forceinline__ uint32_t qparams_offse
 // The output feature of weight row `row` in the tile that starts at `unit`.
 __device__ __forceinline__ uint32_t row_feature(const Linear &p, uint32_t unit, uint32_t row) {
     unit += row / UNIT, row %= UNIT;
-    if (p.end != SWIGLU) {
+    if (p.epilogue != SWIGLU) {
         return unit * UNIT + row;
     }
     return unit * (UNIT / 2) + row % (UNIT / 2) + (row < UNIT / 2 ? 0 : p.out_features / 2);

@@ -30,7 +30,7 @@ __device__ __forceinline__ void pack_fp8(const PackFp8 &p) {
 
 // Writes a row-major matrix of T. Code times scale is computed in f32, then rounded.
 template <class T>
-__device__ __forceinline__ void widen_fp8(const WidenFp8 &p) {
+__device__ __forceinline__ void widen_fp8(const DequantizeFp8 &p) {
     begin_kernel();
     const uint64_t total = uint64_t(p.out_features) * (p.in_features / 16), stride = uint64_t(gridDim.x) * blockDim.x;
     for (uint64_t i = uint64_t(blockIdx.x) * blockDim.x + threadIdx.x; i < total; i += stride) {
@@ -75,7 +75,7 @@ __device__ __forceinline__ float block_max_float(float x) {
 // Dynamic FP8 quantization of activations, one thread block per row. A thread handles 16 elements at a time; with block
 // scales, eight threads share the scale of 128 elements.
 template <class T>
-__device__ __forceinline__ void narrow_rows(const NarrowRows &p) {
+__device__ __forceinline__ void narrow_rows(const QuantizeRowsFp8 &p) {
     const uint32_t rows = begin_kernel(p.rows), row = blockIdx.x, steps = fp8_pitch(p.in_features) / 16;
     if (row >= rows) {
         return;
@@ -138,13 +138,13 @@ __device__ __forceinline__ void scale_sums(const ScaleSums &p) {
         const uint64_t to = uint64_t(row) * p.out_stride + c;
         float sums[4], scales[4], y[4] = {};
         load(p.sums + uint64_t(row) * p.out_features + c, sums);
-        load(p.of_outs + c, scales);
+        load(p.feature_scales + c, scales);
         if (p.adds != 0) {
             load(static_cast<const float *>(p.out) + to, y);
         }
 #pragma unroll
         for (uint32_t i = 0; i < 4; i++) {
-            y[i] += sums[i] * (scales[i] * p.of_rows[row]);
+            y[i] += sums[i] * (scales[i] * p.row_scales[row]);
         }
         p.single != 0 ? store(static_cast<float *>(p.out) + to, y) : store(static_cast<T *>(p.out) + to, y);
     });
@@ -156,7 +156,7 @@ __device__ __forceinline__ void scale_sums(const ScaleSums &p) {
 extern "C" __global__ void __launch_bounds__(256) pack_fp8(const __grid_constant__ distkv::PackFp8 p) {
     distkv::pack_fp8(p);
 }
-DISTKV_KERNELS(widen_fp8, WidenFp8, 256)
+DISTKV_KERNELS(widen_fp8, DequantizeFp8, 256)
 DISTKV_KERNELS(scale_sums, ScaleSums, 256)
 // One thread block per row.
-DISTKV_KERNELS(narrow_rows, NarrowRows, 256)
+DISTKV_KERNELS(narrow_rows, QuantizeRowsFp8, 256)

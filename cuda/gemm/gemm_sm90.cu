@@ -26,7 +26,7 @@ namespace distkv {
 // The host builds this struct byte by byte.
 struct GemmArgs {
     CUtensorMap weights, x;
-    LinearMany p;
+    GemmSm90 p;
 };
 
 constexpr uint32_t GEMM_THREADS = 320;
@@ -48,8 +48,8 @@ struct Tile {
 };
 
 // Visits this thread block's tiles. They are rasterized in bands, so that concurrent tiles share rows and weights.
-template <uint32_t N, uint32_t DEPTH, class F> __device__ __forceinline__ void for_each_tile(const LinearMany &p, F f) {
-    const uint32_t results = p.end == SWIGLU ? N / 2 : N, stages = ceil_div(p.in_features, DEPTH * SLICE);
+template <uint32_t N, uint32_t DEPTH, class F> __device__ __forceinline__ void for_each_tile(const GemmSm90 &p, F f) {
+    const uint32_t results = p.epilogue == SWIGLU ? N / 2 : N, stages = ceil_div(p.in_features, DEPTH * SLICE);
     const uint32_t row_tiles = ceil_div(p.most_rows, p.tile_rows << p.paired), col_tiles = ceil_div(p.results, results);
 #pragma unroll 1
     for (uint32_t index = blockIdx.x >> p.paired; index < row_tiles * col_tiles * p.splits; index += gridDim.x >> p.paired) {
@@ -78,14 +78,14 @@ struct Ring {
 
 // Producer loop, run by one thread for the weights and by another for x.
 template <uint32_t N, uint32_t DEPTH, bool WEIGHTS> __device__ __forceinline__ void produce(const GemmArgs &a, Ring ring) {
-    const LinearMany &p = a.p;
+    const GemmSm90 &p = a.p;
     const CUtensorMap *const map = WEIGHTS ? &a.weights : &a.x;
     const uint32_t lines = WEIGHTS ? N : p.tile_rows, offset = WEIGHTS ? p.tile_rows * LINE : 0;
-    const bool multicast = WEIGHTS && p.paired, gates = WEIGHTS && p.end == SWIGLU;
+    const bool multicast = WEIGHTS && p.paired, gates = WEIGHTS && p.epilogue == SWIGLU;
     // The halves of the tile that this thread loads. A tile that is loaded as one box counts as half 0.
     const uint32_t first = multicast ? blockIdx.x % 2 : 0, last = multicast ? first : gates, half_stride = gates ? p.results : lines / 2;
     const uint64_t evict = WEIGHTS && p.most_rows <= 2 * p.tile_rows ? EVICT_FIRST : EVICT_NORMAL;
-    bool waited = WEIGHTS && !p.widened;
+    bool waited = WEIGHTS && !p.wait_for_weights;
     for_each_tile<N, DEPTH>(p, [&](const Tile &tile) {
         if (!waited) { // after computing the tile, so that this work overlaps the wait
             pdl_wait(), waited = true;
@@ -110,16 +110,16 @@ template <uint32_t N, uint32_t DEPTH, bool WEIGHTS> __device__ __forceinline__ v
 // A warpgroup's accumulators for one tile. Of every 8 features a lane holds two, in two rows that are 8 apart.
 template <class T, uint32_t N> struct Accumulator {
     static constexpr bool RAGGED = N == 32; // supports any number of output columns
-    const LinearMany &p;
+    const GemmSm90 &p;
     const Tile &tile;
     float sums[N / 2];
 
-    __device__ __forceinline__ Accumulator(const LinearMany &p, const Tile &tile) : p(p), tile(tile) {}
+    __device__ __forceinline__ Accumulator(const GemmSm90 &p, const Tile &tile) : p(p), tile(tile) {}
 
     __device__ __forceinline__ void add_bias() {
 #pragma unroll
         for (uint32_t i = 0; i < N / 4; i++) {
-            const bool up = p.end == SWIGLU && i >= N / 8;
+            const bool up = p.epilogue == SWIGLU && i >= N / 8;
             const uint32_t result = tile.result + i / 2 * 8 + threadIdx.x % 4 * 2 + i % 2 - (up ? N / 2 : 0);
             const float bias = p.bias[min(result, p.results - 1) + (up ? p.results : 0)];
             sums[i / 2 * 4 + i % 2] += bias, sums[i / 2 * 4 + i % 2 + 2] += bias;
@@ -209,15 +209,15 @@ template <class T, uint32_t N> struct Accumulator {
         for (uint32_t i = 0; i < N / 2; i++) {
             const uint32_t own = row() + i / 2 % 2 * 8, result = tile.result + i / 4 * 8 + threadIdx.x % 4 * 2 + i % 2;
             const uint64_t at = uint64_t(tile.split * p.most_rows + own) * p.stride + result;
-            if (own >= rows || result >= p.results || (p.end == SWIGLU && i >= N / 4)) {
+            if (own >= rows || result >= p.results || (p.epilogue == SWIGLU && i >= N / 4)) {
                 continue;
             }
-            if (p.end == ADD) {
+            if (p.epilogue == ADD) {
                 static_cast<float *>(p.out)[at] += sums[i];
-            } else if (p.end == SINGLE) {
+            } else if (p.epilogue == SINGLE) {
                 static_cast<float *>(p.out)[at] = sums[i];
             } else {
-                static_cast<T *>(p.out)[at] = from_float<T>(p.end == SWIGLU ? activation(i % (N / 4)) : sums[i]);
+                static_cast<T *>(p.out)[at] = from_float<T>(p.epilogue == SWIGLU ? activation(i % (N / 4)) : sums[i]);
             }
         }
     }
@@ -229,11 +229,11 @@ template <class T, uint32_t N> struct Accumulator {
         const uint32_t rows = min(in_use, tile.row + p.tile_rows);
         if (RAGGED && (p.results | p.stride) % 8 != 0) {
             store_ragged(rows);
-        } else if (p.end == PLAIN) {
+        } else if (p.epilogue == PLAIN) {
             store_16bit<N>(rows, [&](uint32_t i) { return sums[i]; });
-        } else if (p.end == SWIGLU) {
+        } else if (p.epilogue == SWIGLU) {
             store_16bit<N / 2>(rows, [&](uint32_t i) { return activation(i); });
-        } else if (p.end == ADD) {
+        } else if (p.epilogue == ADD) {
             // There is no contention. The atomic lets L2 do the addition, so the thread does not wait for a load.
             store_f32(rows, [](float4 *to, float4 four) { atomicAdd(to, four); });
         } else {
@@ -247,7 +247,7 @@ template <class T, uint32_t N> struct Accumulator {
 template <class T, uint32_t N, uint32_t DEPTH> __device__ __forceinline__ void linear_many(const GemmArgs &a) {
     using namespace dense;
     extern __shared__ __align__(1024) uint8_t memory[];
-    const LinearMany &p = a.p;
+    const GemmSm90 &p = a.p;
     const uint32_t groups = ceil_div(p.tile_rows, 64), slice = (p.tile_rows + N) * LINE;
     const uint32_t group = __shfl_sync(0xffffffff, threadIdx.x / 128, 0); // makes it warp-uniform for the compiler
     Ring ring = {shared_address(memory), p.stages, slice, DEPTH * slice};

@@ -41,7 +41,7 @@ __device__ __forceinline__ float silu_times(float gate, float up) { return gate 
 
 // Applies the scale (unless block scales were applied in the mainloop) and the bias to four features of a row.
 template <bool BLOCKS>
-__device__ __forceinline__ void finish_sums(const LinearFp8 &p, float (&y)[4], uint32_t feature) {
+__device__ __forceinline__ void finish_sums(const GemvFp8 &p, float (&y)[4], uint32_t feature) {
 #pragma unroll
     for (uint32_t i = 0; i < 4; i++) {
         const uint32_t f = min(feature + i, p.out_features - 1);
@@ -72,12 +72,12 @@ __device__ __forceinline__ void put(O *out, const float (&y)[4], uint32_t row, u
 
 // Every epilogue except SwiGLU.
 template <class T>
-__device__ __forceinline__ void store_sums(const LinearFp8 &p, float (&y)[4], uint32_t row, uint32_t feature) {
-    if (p.end == PLAIN) {
+__device__ __forceinline__ void store_sums(const GemvFp8 &p, float (&y)[4], uint32_t row, uint32_t feature) {
+    if (p.epilogue == PLAIN) {
         put(static_cast<T *>(p.out), y, row, feature, p.out_features);
         return;
     }
-    if (p.end == ADD) {
+    if (p.epilogue == ADD) {
         const float *old = static_cast<const float *>(p.out) + uint64_t(row) * p.out_features + feature;
 #pragma unroll
         for (uint32_t j = 0; j < 4; j++) {
@@ -91,7 +91,7 @@ __device__ __forceinline__ void store_sums(const LinearFp8 &p, float (&y)[4], ui
 
 // BRICKS: most bricks per thread block. BLOCKS: the weights have block scales.
 template <class T, uint32_t BRICKS, bool BLOCKS>
-__device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
+__device__ __forceinline__ void linear_fp8(const GemvFp8 &p) {
     using namespace fp8;
     constexpr bool AHEAD = BRICKS <= 4;
     static_assert(WARPS * ROWS * (BRICKS * 16 + 4) * 4 <= SHARED, "the partial sums reuse the pipeline's memory");
@@ -105,7 +105,7 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
     // beyond the matrix are clamped; their results are not stored.
     const auto brick = [&](uint32_t u) {
         const uint32_t first = blockIdx.x * bricks;
-        return min(p.end == SWIGLU ? (first + u) / 2 + u % 2 * (all_bricks / 2) : first + u, all_bricks - 1);
+        return min(p.epilogue == SWIGLU ? (first + u) / 2 + u % 2 * (all_bricks / 2) : first + u, all_bricks - 1);
     };
     // The next stage to load.
     uint32_t ahead_block = warp, ahead_brick = 0, ahead_slot = 0;
@@ -223,11 +223,11 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
         }
         finish_sums<BLOCKS>(p, y, feature);
     };
-    const uint32_t quads = p.end == SWIGLU ? bricks * 2 : bricks * 4;
+    const uint32_t quads = p.epilogue == SWIGLU ? bricks * 2 : bricks * 4;
     for (uint32_t i = threadIdx.x; i < rows * quads; i += THREADS) {
         const uint32_t at = i / quads, quad = i - at * quads, feature = (blockIdx.x * quads + quad) * 4;
         float y[4];
-        if (p.end == SWIGLU) {
+        if (p.epilogue == SWIGLU) {
             const uint32_t half = p.out_features / 2, local = quad / 4 * 32 + quad % 4 * 4;
             if (feature < half) {
                 float up[4];
@@ -252,7 +252,7 @@ __device__ __forceinline__ void linear_fp8(const LinearFp8 &p) {
 // and even with SwiGLU. SHARED bytes of dynamic shared memory.
 #define DISTKV_FP8(B, T, name, blocks, BLOCKS)                                                                         \
     extern "C" __global__ void __launch_bounds__(distkv::fp8::THREADS, 2)                                              \
-        linear_fp8##blocks##_b##B##_##name(const __grid_constant__ distkv::LinearFp8 p) {                              \
+        linear_fp8##blocks##_b##B##_##name(const __grid_constant__ distkv::GemvFp8 p) {                                \
         distkv::linear_fp8<T, B, BLOCKS>(p);                                                                           \
     }
 #define DISTKV_FP8_BRICKS(T, name, blocks, BLOCKS)                                                                     \

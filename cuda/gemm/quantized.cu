@@ -49,23 +49,23 @@ __device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t
     return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
 }
 
-template <class T> __device__ __forceinline__ void put(const PackedLinear &p, uint32_t row, uint32_t feature, float sum) {
+template <class T> __device__ __forceinline__ void put(const QuantizedGemv &p, uint32_t row, uint32_t feature, float sum) {
     const uint64_t to = uint64_t(row) * p.out_stride + feature;
-    if (p.end == PACKED_WORKING) {
+    if (p.epilogue == QUANT_OUT_STORE) {
         static_cast<T *>(p.out)[to] = from_float<T>(sum);
     } else {
         float *out = static_cast<float *>(p.out) + to;
-        *out = p.end == PACKED_ADDED ? *out + sum : sum;
+        *out = p.epilogue == QUANT_OUT_ADD_F32 ? *out + sum : sum;
     }
 }
 
 // Multiplies all rows by the thread block's GEMV_FEATURES features.
 template <class T, uint32_t FORM, uint32_t GROUPS>
-__device__ __forceinline__ void gemv_rows(const PackedLinear &p, uint32_t rows, SplitSums &sums) {
+__device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows, SplitSums &sums) {
     constexpr bool HALF = __is_same(T, __half);
     constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
     // NIBBLES: per decoded value. PLANES: nibbles per stored code.
-    constexpr uint32_t NIBBLES = FORM == PACKED_NIBBLES ? 1 : 2, PLANES = FORM == PACKED_BYTES ? 2 : 1;
+    constexpr uint32_t NIBBLES = FORM == QUANT_INT4 ? 1 : 2, PLANES = FORM == QUANT_INT8 ? 2 : 1;
     constexpr float MAGIC_BIAS = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % GEMV_SPLITS;
     const uint32_t tile = warp / GEMV_SPLITS * 16, block = blockIdx.x * GEMV_FEATURES, in = p.in_features;
@@ -97,7 +97,7 @@ __device__ __forceinline__ void gemv_rows(const PackedLinear &p, uint32_t rows, 
 #pragma unroll
             for (uint32_t step = 0; step < 4; step++) {
                 uint32_t bytes[2][2] = {};
-                if (FORM == PACKED_TABLE) {
+                if (FORM == QUANT_LUT4) {
 #pragma unroll
                     for (uint32_t i = 0; i < 2; i++) {
                         bytes[i][0] = look_up(p.coding.table, now.words[i][0][step]);
@@ -111,7 +111,7 @@ __device__ __forceinline__ void gemv_rows(const PackedLinear &p, uint32_t rows, 
                     for (uint32_t i = 0; i < NIBBLES * 4; i++) {
                         const uint32_t pair = 2 * half + i / 2 % 2, nibble = i / 4;
                         uint32_t two;
-                        if (FORM == PACKED_TABLE) {
+                        if (FORM == QUANT_LUT4) {
                             two = __byte_perm(bytes[i % 2][0], bytes[i % 2][1], pair * 0x11 | (pair + 4) * 0x1100) >> 4 * nibble;
                         } else {
                             two = now.words[i % 2][nibble % PLANES][step] >> 4 * pair;
@@ -168,16 +168,16 @@ __device__ __forceinline__ void gemv_rows(const PackedLinear &p, uint32_t rows, 
     }
 }
 
-template <class T> __device__ __forceinline__ void packed_few(const PackedLinear &p) {
+template <class T> __device__ __forceinline__ void packed_few(const QuantizedGemv &p) {
     __shared__ SplitSums sums;
     const uint32_t rows = begin_kernel(p.rows);
     const bool halves = p.coding.halves != 0;
-    if (p.coding.form == PACKED_NIBBLES) {
-        halves ? gemv_rows<T, PACKED_NIBBLES, 8>(p, rows, sums) : gemv_rows<T, PACKED_NIBBLES, 4>(p, rows, sums);
-    } else if (p.coding.form == PACKED_BYTES) {
-        halves ? gemv_rows<T, PACKED_BYTES, 8>(p, rows, sums) : gemv_rows<T, PACKED_BYTES, 4>(p, rows, sums);
+    if (p.coding.form == QUANT_INT4) {
+        halves ? gemv_rows<T, QUANT_INT4, 8>(p, rows, sums) : gemv_rows<T, QUANT_INT4, 4>(p, rows, sums);
+    } else if (p.coding.form == QUANT_INT8) {
+        halves ? gemv_rows<T, QUANT_INT8, 8>(p, rows, sums) : gemv_rows<T, QUANT_INT8, 4>(p, rows, sums);
     } else {
-        halves ? gemv_rows<T, PACKED_TABLE, 8>(p, rows, sums) : gemv_rows<T, PACKED_TABLE, 4>(p, rows, sums);
+        halves ? gemv_rows<T, QUANT_LUT4, 8>(p, rows, sums) : gemv_rows<T, QUANT_LUT4, 4>(p, rows, sums);
     }
 }
 
@@ -187,7 +187,7 @@ struct QuantVec {
 
     template <class P> __device__ __forceinline__ void read(const P &p, uint32_t feature, uint32_t element) {
         const uint32_t chunks = (p.in_features + QUANT_CHUNK - 1) / QUANT_CHUNK, chunk = element / QUANT_CHUNK;
-        const uint32_t planes = p.coding.form == PACKED_BYTES ? 2 : 1, halves = p.coding.halves;
+        const uint32_t planes = p.coding.form == QUANT_INT8 ? 2 : 1, halves = p.coding.halves;
         both = p.scales[((chunk * qparams_pitch(p.out_features) + feature) * 4 << halves) + (element % QUANT_CHUNK << halves) / 32];
         const uint32_t *const from = p.codes + uint64_t(feature * chunks + chunk) * (planes * PLANE_WORDS) + element / 32 % 4;
 #pragma unroll
@@ -210,9 +210,9 @@ struct QuantVec {
 #pragma unroll
         for (uint32_t lane = 0; lane < 4; lane += 2) {
             uint32_t codes = nibbles(0, lane);
-            if (p.coding.form == PACKED_BYTES) {
+            if (p.coding.form == QUANT_INT8) {
                 codes |= nibbles(1, lane) << 4;
-            } else if (p.coding.form == PACKED_TABLE) {
+            } else if (p.coding.form == QUANT_LUT4) {
                 codes = look_up(p.coding.table, __byte_perm(codes | codes >> 4, 0, 0x4420));
             }
 #pragma unroll
@@ -224,7 +224,7 @@ struct QuantVec {
 };
 
 // Dequantizes a whole matrix to row-major T, for the 16-bit GEMMs.
-template <class T> __device__ __forceinline__ void widen_packed(const WidenPacked &p) {
+template <class T> __device__ __forceinline__ void widen_packed(const DequantizeWeights &p) {
     constexpr uint32_t UNROLL = 4; // features whose loads are in flight together
     begin_kernel();
     for_each_vec<VEC>((p.out_features + UNROLL - 1) / UNROLL, p.in_features, [&](uint32_t batch, uint32_t element) {
@@ -246,17 +246,17 @@ template <class T> __device__ __forceinline__ void widen_packed(const WidenPacke
 } // namespace distkv
 
 // One thread block per 32 features.
-DISTKV_KERNELS(packed_few, PackedLinear, 32 * distkv::GEMV_FEATURES / 16 * distkv::GEMV_SPLITS, 1)
+DISTKV_KERNELS(packed_few, QuantizedGemv, 32 * distkv::GEMV_FEATURES / 16 * distkv::GEMV_SPLITS, 1)
 // Any grid.
-DISTKV_KERNELS(widen_packed, WidenPacked, 256)
+DISTKV_KERNELS(widen_packed, DequantizeWeights, 256)
 
 // `embed` for a quantized table. Any grid.
-extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedPacked p) {
+extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedQuantized p) {
     using namespace distkv;
     for_each_vec<VEC>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
-        if (token & CHOSEN) {
-            token = p.chosen[token & ~CHOSEN];
+        if (token & SAMPLED_TOKEN) {
+            token = p.chosen[token & ~SAMPLED_TOKEN];
         }
         float x[VEC] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
         if (token < p.out_features) {

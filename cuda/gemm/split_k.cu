@@ -6,7 +6,7 @@ namespace distkv {
 
 constexpr uint32_t MAX_SPLITS = 4, QUADS = 2; // QUADS: four-element vectors per thread
 
-template <class T> __device__ __forceinline__ void sum_splits(const SumSplits &p) {
+template <class T> __device__ __forceinline__ void sum_splits(const SplitKReduce &p) {
     pdl_launch_dependents(); // lets the next GEMM start loading its weights
     const uint32_t row = blockIdx.x, rows = load_count(p.rows);
     const uint64_t at = uint64_t(row) * p.cols, split = uint64_t(p.most_rows) * p.cols;
@@ -64,4 +64,4 @@ template <class T> __device__ __forceinline__ void sum_splits(const SumSplits &p
 
 } // namespace distkv
 
-DISTKV_KERNELS(sum_splits, SumSplits, 1024)
+DISTKV_KERNELS(sum_splits, SplitKReduce, 1024)

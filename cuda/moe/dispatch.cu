@@ -53,7 +53,7 @@ __device__ __forceinline__ void route_few(const Route &p) {
 
 // Counting sort with one thread block per expert. The first pass over the picks finds the expert's offset; the second
 // writes its picks. Each warp scans a contiguous range.
-__device__ __forceinline__ void place(const PlacePicks &p) {
+__device__ __forceinline__ void place(const MoePermute &p) {
     constexpr uint32_t UNROLL = 4; // loads in flight per lane
     __shared__ uint32_t counts[2][PLACE_WARPS];
     const uint32_t picks = begin_kernel(p.rows) * p.chosen, expert = blockIdx.x, none = ~0u;
@@ -114,7 +114,7 @@ __device__ __forceinline__ void combine_vec(const Combine &p) {
         for (uint32_t n = 0; n < p.chosen; n++) {
             const uint64_t pick = uint64_t(row) * p.chosen + n;
             const float weight = p.weights[pick];
-            load(static_cast<const T *>(p.made) + uint64_t(p.place[pick]) * p.cols + c, x);
+            load(static_cast<const T *>(p.expert_out) + uint64_t(p.place[pick]) * p.cols + c, x);
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
                     sum[i] += weight * x[i];
@@ -126,7 +126,7 @@ __device__ __forceinline__ void combine_vec(const Combine &p) {
 
 template <class T>
 __device__ __forceinline__ void combine(const Combine &p) {
-    if (p.cols % VEC == 0 && is_aligned(p.made) && is_aligned(p.out)) {
+    if (p.cols % VEC == 0 && is_aligned(p.expert_out) && is_aligned(p.out)) {
         combine_vec<VEC, T>(p);
     } else {
         combine_vec<1, T>(p);
@@ -149,7 +149,7 @@ extern "C" __global__ void __launch_bounds__(32 * distkv::FEW_ROWS, 1) route_few
     distkv::route_few(p);
 }
 // One thread block per expert.
-extern "C" __global__ void __launch_bounds__(32 * distkv::PLACE_WARPS) place(const __grid_constant__ distkv::PlacePicks p) {
+extern "C" __global__ void __launch_bounds__(32 * distkv::PLACE_WARPS) place(const __grid_constant__ distkv::MoePermute p) {
     distkv::place(p);
 }
 // Any grid.

@@ -9,12 +9,12 @@
 
 namespace distkv {
 
-template <class T> __device__ __forceinline__ const T *row_of(const ExpertsLinear &p, uint32_t place) {
+template <class T> __device__ __forceinline__ const T *row_of(const MoeGemm &p, uint32_t place) {
     const uint32_t row = p.source != nullptr ? p.source[place] / p.chosen : place;
     return static_cast<const T *>(p.x) + uint64_t(row) * p.in_features;
 }
 
-__device__ __forceinline__ const float *bias_of(const ExpertsLinear &p, uint32_t expert) {
+__device__ __forceinline__ const float *bias_of(const MoeGemm &p, uint32_t expert) {
     return reinterpret_cast<const float *>(p.weights[2 * expert + 1]);
 }
 
@@ -74,7 +74,7 @@ template <class T> struct Accumulator {
 };
 
 // S: T, or the `Strip` type of quantized weights, which one thread per feature dequantizes into the stage.
-template <class T, class S = T> __device__ __forceinline__ void experts_linear(const ExpertsLinear &p) {
+template <class T, class S = T> __device__ __forceinline__ void experts_linear(const MoeGemm &p) {
     constexpr bool QUANTIZED = !__is_same(S, T);
     static_assert(STEP == STRIP, "a stage must hold one strip per feature");
     extern __shared__ __align__(1024) uint8_t memory[];
@@ -147,7 +147,7 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
     });
 }
 
-template <class T> __device__ __forceinline__ void experts_linear_packed(const ExpertsLinear &p) {
+template <class T> __device__ __forceinline__ void experts_linear_packed(const MoeGemm &p) {
     with_strip<T>(p.coding, [&](auto strip) { experts_linear<T, decltype(strip)>(p); });
 }
 
@@ -155,5 +155,5 @@ template <class T> __device__ __forceinline__ void experts_linear_packed(const E
 
 // Grid: one thread block per 128 features along x, an upper bound on the 128-row tiles along y. 65536 bytes of dynamic
 // shared memory.
-DISTKV_KERNELS(experts_linear, ExpertsLinear, distkv::THREADS, 2)
-DISTKV_KERNELS(experts_linear_packed, ExpertsLinear, distkv::THREADS, 1)
+DISTKV_KERNELS(experts_linear, MoeGemm, distkv::THREADS, 2)
+DISTKV_KERNELS(experts_linear_packed, MoeGemm, distkv::THREADS, 1)

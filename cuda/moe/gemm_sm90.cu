@@ -10,7 +10,7 @@ namespace moe_gemm {
 // One thread issues the weight loads, independently of the row index lookups.
 struct WeightProducer {
     static constexpr uint32_t THREAD = 64;
-    const ExpertsMany &p;
+    const MoeGemmSm90 &p;
     const CUtensorMap *map = nullptr;
     uint32_t first = 0; // first feature of the tile
 
@@ -37,7 +37,7 @@ struct WeightProducer {
 
 struct TmaRoles {
     static constexpr uint32_t SCHEDULER_THREAD = WeightProducer::THREAD, PRODUCER_THREADS = 96, ARRIVALS = 65, PRODUCER_REGISTERS = 72, CONSUMER_REGISTERS = 216;
-    const ExpertsMany &p;
+    const MoeGemmSm90 &p;
 
     template <class F> __device__ __forceinline__ void produce(F f) const {
         if (threadIdx.x < 64) {
@@ -50,7 +50,7 @@ struct TmaRoles {
 
 } // namespace moe_gemm
 
-template <class T> __device__ __forceinline__ void experts_many(const ExpertsMany &p) {
+template <class T> __device__ __forceinline__ void experts_many(const MoeGemmSm90 &p) {
     extern __shared__ __align__(1024) uint8_t memory[];
     __shared__ moe_gemm::Work work;
     moe_gemm::run<T>(p, moe_gemm::TmaRoles{p}, memory, work);
@@ -58,7 +58,7 @@ template <class T> __device__ __forceinline__ void experts_many(const ExpertsMan
 
 #else
 
-template <class T> __device__ __forceinline__ void experts_many(const ExpertsMany &) {
+template <class T> __device__ __forceinline__ void experts_many(const MoeGemmSm90 &) {
     __trap(); // requires sm_90a
 }
 
@@ -68,4 +68,4 @@ template <class T> __device__ __forceinline__ void experts_many(const ExpertsMan
 
 // Entry points.
 // Grid: at most as many thread blocks as can be co-resident. 197632 bytes of dynamic shared memory.
-DISTKV_KERNELS(experts_many, ExpertsMany, 384, 1)
+DISTKV_KERNELS(experts_many, MoeGemmSm90, 384, 1)

@@ -45,16 +45,16 @@ struct Work {
 };
 
 // Output columns per tile, and (below) in total.
-__device__ __forceinline__ uint32_t tile_results(const ExpertsMany &p) { return p.gated ? FEATURES / 2 : FEATURES; }
-__device__ __forceinline__ uint32_t results(const ExpertsMany &p) { return p.gated ? p.out_features / 2 : p.out_features; }
+__device__ __forceinline__ uint32_t tile_results(const MoeGemmSm90 &p) { return p.gated ? FEATURES / 2 : FEATURES; }
+__device__ __forceinline__ uint32_t results(const MoeGemmSm90 &p) { return p.gated ? p.out_features / 2 : p.out_features; }
 
 // Distance in features between a tile's two halves: gate and up if gated.
-__device__ __forceinline__ uint32_t second_half(const ExpertsMany &p) { return p.gated ? p.out_features / 2 : FEATURES / 2; }
+__device__ __forceinline__ uint32_t second_half(const MoeGemmSm90 &p) { return p.gated ? p.out_features / 2 : FEATURES / 2; }
 
 struct Tile {
     uint32_t expert, begin, count, first; // begin, count: sorted rows; first: output column
 
-    __device__ __forceinline__ Tile(const ExpertsMany &p, const Work &work, uint32_t index) {
+    __device__ __forceinline__ Tile(const MoeGemmSm90 &p, const Work &work, uint32_t index) {
         uint32_t from = 0, to = p.experts;
         while (to - from > 1) {
             const uint32_t middle = (from + to) / 2;
@@ -69,7 +69,7 @@ struct Tile {
 };
 
 // Fills `work.before` from `work.first`. Called by one warp.
-__device__ __forceinline__ void count_tiles(const ExpertsMany &p, Work &work) {
+__device__ __forceinline__ void count_tiles(const MoeGemmSm90 &p, Work &work) {
     const uint32_t lane = threadIdx.x, columns = (results(p) + tile_results(p) - 1) / tile_results(p);
     uint32_t before = 0;
     for (uint32_t base = 0; base <= p.experts; base += 32) {
@@ -88,13 +88,13 @@ __device__ __forceinline__ void count_tiles(const ExpertsMany &p, Work &work) {
 }
 
 // Dynamic tile scheduler, run by all producer threads. Claims two tiles ahead, to hide the atomic's latency.
-template <class Roles, class F> __device__ __forceinline__ void for_each_tile(const ExpertsMany &p, Work &work, F f) {
+template <class Roles, class F> __device__ __forceinline__ void for_each_tile(const MoeGemmSm90 &p, Work &work, F f) {
     const uint32_t count = work.before[p.experts];
     uint32_t index = blockIdx.x, next = index + gridDim.x; // the first two tiles are assigned statically
     for (uint32_t parity = 0; index < count; parity ^= 1) {
         uint32_t claimed = 0;
         if (threadIdx.x == Roles::SCHEDULER_THREAD) {
-            claimed = atomicAdd(p.drawn, 1);
+            claimed = atomicAdd(p.tile_counters, 1);
         }
         f(index, next < count ? next : index);
         if (threadIdx.x == Roles::SCHEDULER_THREAD) {
@@ -117,7 +117,7 @@ struct PipelineState {
 };
 
 template <class Roles, class B>
-__device__ __forceinline__ void produce(const ExpertsMany &p, B &b, Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
+__device__ __forceinline__ void produce(const MoeGemmSm90 &p, B &b, Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
     PipelineState at;
     const auto next_stage = [&](uint32_t index) {
         mbarrier_wait(empty + at.stage * 8, at.parity ^ 1);
@@ -136,19 +136,19 @@ __device__ __forceinline__ void produce(const ExpertsMany &p, B &b, Work &work, 
     });
     next_stage(NONE);
     b.arrive(full + at.stage * 8);
-    if (threadIdx.x == Roles::SCHEDULER_THREAD && atomicAdd(p.drawn + 1, 1) + 1 == gridDim.x) { // the last block resets
-        p.drawn[0] = 0, p.drawn[1] = 0;
+    if (threadIdx.x == Roles::SCHEDULER_THREAD && atomicAdd(p.tile_counters + 1, 1) + 1 == gridDim.x) { // the last block resets
+        p.tile_counters[0] = 0, p.tile_counters[1] = 0;
     }
 }
 
 // Gathers rows of x with cp.async, using the first THREADS threads. Each loads 16 bytes of several rows.
 template <uint32_t THREADS> struct RowProducer {
     static constexpr uint32_t PER_THREAD = TILE_ROWS * 8 / THREADS, ROW_STEP = THREADS / 8;
-    const ExpertsMany &p;
+    const MoeGemmSm90 &p;
     uint32_t from[PER_THREAD]; // offsets in 16-byte units
     uint32_t count;
 
-    __device__ __forceinline__ explicit RowProducer(const ExpertsMany &p) : p(p) {}
+    __device__ __forceinline__ explicit RowProducer(const MoeGemmSm90 &p) : p(p) {}
 
     __device__ __forceinline__ void begin(const Tile &tile, const Tile &) {
         count = tile.count;
@@ -242,7 +242,7 @@ template <class T> struct Accumulator {
     // Stores `value(eight, i)`, the packed outputs for accumulators i and i + 1: two rows of this lane's feature
     // (`eight` = 0) or of the feature 8 further (1).
     template <class F>
-    __device__ __forceinline__ void store(const ExpertsMany &p, const Tile &at, uint32_t first, F value) const {
+    __device__ __forceinline__ void store(const MoeGemmSm90 &p, const Tile &at, uint32_t first, F value) const {
         const uint32_t lane = threadIdx.x % 32, quad = lane % 4, feature = first + quad % 2 * 8;
 #pragma unroll
         for (uint32_t n = 0; n < TILE_ROWS / 8; n += 2) {
@@ -262,7 +262,7 @@ template <class T> struct Accumulator {
         }
     }
 
-    __device__ __forceinline__ void run_epilogue(const ExpertsMany &p, const Tile &at) const {
+    __device__ __forceinline__ void run_epilogue(const MoeGemmSm90 &p, const Tile &at) const {
         const uint32_t first = at.first + (threadIdx.x / 32 - 4) * 16, own = first + threadIdx.x % 32 / 4;
         const float *const bias = reinterpret_cast<const float *>(p.weights[2 * at.expert + 1]);
         float biases[2][2];
@@ -290,7 +290,7 @@ template <class T> struct Accumulator {
 };
 
 template <class T>
-__device__ __forceinline__ void consume(const ExpertsMany &p, const Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
+__device__ __forceinline__ void consume(const MoeGemmSm90 &p, const Work &work, uint32_t ring, uint32_t full, uint32_t empty) {
     const uint32_t steps = (p.in_features + STEP - 1) / STEP;
     Stages stages = {ring, full, empty};
     while (true) {
@@ -307,7 +307,7 @@ __device__ __forceinline__ void consume(const ExpertsMany &p, const Work &work, 
 
 // Kernel body for 384 threads. The caller declares the shared memory.
 template <class T, class Roles>
-__device__ __forceinline__ void run(const ExpertsMany &p, const Roles &roles, uint8_t *memory, Work &work) {
+__device__ __forceinline__ void run(const MoeGemmSm90 &p, const Roles &roles, uint8_t *memory, Work &work) {
     // A thread block starts with 168 registers per thread, and setmaxnreg.inc blocks until enough are free.
     static_assert(Roles::PRODUCER_REGISTERS + 2 * Roles::CONSUMER_REGISTERS <= 3 * 168, "exceeds the register budget");
     const uint32_t full = shared_address(memory), empty = full + STAGES * 8, ring = full + 1024;

@@ -13,13 +13,13 @@ namespace moe_gemm {
 // strips are loaded into registers, and later ones are prefetched into L2.
 template <class S> struct DequantProducer {
     static constexpr uint32_t PER_THREAD = FEATURES / 64, AHEAD = 256; // features; prefetch distance in bytes
-    const ExpertsMany &p;
+    const MoeGemmSm90 &p;
     RowProducer<128> rows;
     const uint8_t *weights, *following; // experts of this tile and of the next
     uint32_t first, following_first;
     S strips[PER_THREAD];
 
-    __device__ __forceinline__ explicit DequantProducer(const ExpertsMany &p) : p(p), rows(p) {}
+    __device__ __forceinline__ explicit DequantProducer(const MoeGemmSm90 &p) : p(p), rows(p) {}
 
     // Features beyond the matrix are clamped to the last one; their results are not stored.
     __device__ __forceinline__ const uint8_t *feature(const uint8_t *weights, uint32_t first, uint32_t i) const {
@@ -89,7 +89,7 @@ template <class S> struct DequantProducer {
 
 template <class T> struct DequantRoles {
     static constexpr uint32_t SCHEDULER_THREAD = 0, PRODUCER_THREADS = 128, ARRIVALS = 132, PRODUCER_REGISTERS = 152, CONSUMER_REGISTERS = 176;
-    const ExpertsMany &p;
+    const MoeGemmSm90 &p;
 
     template <class F> __device__ __forceinline__ void produce(F f) const {
         with_strip<T>(p.coding, [&](auto strip) { f(DequantProducer<decltype(strip)>(p)); });
@@ -98,7 +98,7 @@ template <class T> struct DequantRoles {
 
 } // namespace moe_gemm
 
-template <class T> __device__ __forceinline__ void experts_many_packed(const ExpertsMany &p) {
+template <class T> __device__ __forceinline__ void experts_many_packed(const MoeGemmSm90 &p) {
     extern __shared__ __align__(1024) uint8_t memory[];
     __shared__ moe_gemm::Work work;
     moe_gemm::run<T>(p, moe_gemm::DequantRoles<T>{p}, memory, work);
@@ -106,7 +106,7 @@ template <class T> __device__ __forceinline__ void experts_many_packed(const Exp
 
 #else
 
-template <class T> __device__ __forceinline__ void experts_many_packed(const ExpertsMany &) {
+template <class T> __device__ __forceinline__ void experts_many_packed(const MoeGemmSm90 &) {
     __trap(); // requires sm_90a
 }
 
@@ -116,4 +116,4 @@ template <class T> __device__ __forceinline__ void experts_many_packed(const Exp
 
 // Entry points.
 // Launched like `experts_many`.
-DISTKV_KERNELS(experts_many_packed, ExpertsMany, 384, 1)
+DISTKV_KERNELS(experts_many_packed, MoeGemmSm90, 384, 1)

@@ -3,7 +3,7 @@
 
 namespace distkv {
 
-template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_gate(const ExpertsFew &p) {
+template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_gate(const MoeGemv &p) {
     using namespace moe_gemv;
     extern __shared__ __align__(128) uint8_t memory[];
     __shared__ WorkList list;
@@ -30,7 +30,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     gate_up_pass<T, GROUP<QUANTIZED>>(p, list, items, slots, consumer);
 }
 
-template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_down(const ExpertsFew &p) {
+template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_down(const MoeGemv &p) {
     using namespace moe_gemv;
     extern __shared__ __align__(128) uint8_t memory[];
     __shared__ WorkList list;
@@ -56,15 +56,15 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     down_pass<T, GROUP<QUANTIZED>>(p, list, items, slots, consumer, sums);
 }
 
-template <class T> __device__ __forceinline__ void experts_gate_packed(const ExpertsFew &p) { experts_gate<T, true>(p); }
-template <class T> __device__ __forceinline__ void experts_down_packed(const ExpertsFew &p) { experts_down<T, true>(p); }
+template <class T> __device__ __forceinline__ void experts_gate_packed(const MoeGemv &p) { experts_gate<T, true>(p); }
+template <class T> __device__ __forceinline__ void experts_down_packed(const MoeGemv &p) { experts_down<T, true>(p); }
 
 } // namespace distkv
 
 // Entry points.
 // Any grid.
-DISTKV_KERNELS(experts_gate, ExpertsFew, distkv::moe_gemv::THREADS, 1)
-DISTKV_KERNELS(experts_gate_packed, ExpertsFew, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_gate, MoeGemv, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_gate_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)
 // One thread block per `tile` features.
-DISTKV_KERNELS(experts_down, ExpertsFew, distkv::moe_gemv::THREADS, 1)
-DISTKV_KERNELS(experts_down_packed, ExpertsFew, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_down, MoeGemv, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_down_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)

@@ -20,11 +20,11 @@ namespace distkv {
 
 namespace moe_gemv {
 
-constexpr uint32_t WARPS = EXPERTS_FEW_WARPS; // consumers; one more warp is the producer
+constexpr uint32_t WARPS = MOE_GEMV_WARPS; // consumers; one more warp is the producer
 constexpr uint32_t THREADS = 32 * (WARPS + 1);
 constexpr uint32_t CHUNK = 32; // elements of K per warp and iteration
 template <bool QUANTIZED> constexpr uint32_t GROUP = QUANTIZED ? 16 : 32; // most rows per pass over the weights
-constexpr uint32_t MAX_PICKS = EXPERTS_FEW_PLACES, EXPERTS = 512, ALL = 0xffffffff;
+constexpr uint32_t MAX_PICKS = MOE_GEMV_MAX_PICKS, EXPERTS = 512, ALL = 0xffffffff;
 
 // Up to GROUP rows of one expert.
 struct RowGroup {
@@ -39,14 +39,14 @@ struct WorkList {
     RowGroup parts[PARTS];
     uint32_t count;
     uint16_t rows[MAX_PICKS];       // gate/up pass: the row of x for each sorted row
-    float scales[EXPERTS_FEW_ROWS]; // gate/up pass: 1 / rms of each row of x
+    float scales[MOE_GEMV_MAX_ROWS]; // gate/up pass: 1 / rms of each row of x
     uint64_t barriers[2][WARPS];
     float sums[2][WARPS][2][8][8]; // [buffer][warp][half of the item][feature][row]
 };
 
 // Builds the list of row groups, with one warp. `first` was written before the previous kernel, but L1 may still hold
 // the previous layer's values, so it is read from L2.
-template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const ExpertsFew &p, WorkList &list) {
+template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const MoeGemv &p, WorkList &list) {
     constexpr uint32_t UNROLL = 4; // loads in flight per lane
     const uint32_t lane = threadIdx.x % 32;
     uint32_t parts = 0;
@@ -89,7 +89,7 @@ struct Slots {
     __device__ __forceinline__ Slots(uint32_t size, const void *memory, const uint64_t (&barriers)[2][WARPS])
         : full(shared_address(barriers[0])), empty(shared_address(barriers[1])), memory(shared_address(memory)), size(size) {}
 
-    __device__ __forceinline__ void init_barriers(const ExpertsFew &p) const {
+    __device__ __forceinline__ void init_barriers(const MoeGemv &p) const {
         if (threadIdx.x < p.slots) {
 #if __CUDA_ARCH__ >= 900
             mbarrier_init(full + threadIdx.x * 8, 1);
@@ -102,7 +102,7 @@ struct Slots {
     }
 };
 
-__device__ __forceinline__ uint32_t item_bytes(const ExpertsFew &p) { return p.tile * p.feature_bytes; }
+__device__ __forceinline__ uint32_t item_bytes(const MoeGemv &p) { return p.tile * p.feature_bytes; }
 
 // A thread block's items: every `step`th (row group, feature tile) pair, with `tiles` tiles per group.
 struct Items {
@@ -111,7 +111,7 @@ struct Items {
 };
 
 // Address of the weights of `item`, starting at feature `first`.
-__device__ __forceinline__ const uint8_t *item_at(const ExpertsFew &p, const Items &items, uint32_t item, uint32_t first) {
+__device__ __forceinline__ const uint8_t *item_at(const MoeGemv &p, const Items &items, uint32_t item, uint32_t first) {
     return reinterpret_cast<const uint8_t *>(items.parts[item / items.tiles].weights) + uint64_t(first) * p.feature_bytes;
 }
 
@@ -121,19 +121,19 @@ struct Producer {
     uint32_t used = 0; // mbarrier parity, one bit per slot
     uint32_t due;
 
-    __device__ __forceinline__ explicit Producer(const ExpertsFew &p) : due(nanoseconds() - pause(p)) {}
-    static __device__ __forceinline__ uint32_t pause(const ExpertsFew &p) { return item_bytes(p) / 1024 * p.pace / 1000; }
+    __device__ __forceinline__ explicit Producer(const MoeGemv &p) : due(nanoseconds() - pause(p)) {}
+    static __device__ __forceinline__ uint32_t pause(const MoeGemv &p) { return item_bytes(p) / 1024 * p.pace / 1000; }
     __device__ __forceinline__ void await_empty(const Slots &slots, uint32_t slot) const {
         mbarrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
     }
     // `wait_slot_free(slot)` must block until the slot's memory is not used for anything else.
     template <class F>
-    __device__ __forceinline__ void produce(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
+    __device__ __forceinline__ void produce(const MoeGemv &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
                                             F wait_slot_free);
 };
 
 template <class F>
-__device__ __forceinline__ void Producer::produce(const ExpertsFew &p, const Items &items, const Slots &slots, uint32_t runs,
+__device__ __forceinline__ void Producer::produce(const MoeGemv &p, const Items &items, const Slots &slots, uint32_t runs,
                                                   uint32_t features, F wait_slot_free) {
     const uint32_t lane = threadIdx.x % 32, run_features = p.tile / runs, row = p.feature_bytes;
     const uint32_t pause = Producer::pause(p);
@@ -187,18 +187,18 @@ template <bool QUANTIZED_, uint32_t X_CHUNKS = 16> struct Consumer {
     uint32_t parity = 0;       // of the slot's next full phase
     uint4 x[X_CHUNKS];
 
-    __device__ __forceinline__ explicit Consumer(const ExpertsFew &p)
+    __device__ __forceinline__ explicit Consumer(const MoeGemv &p)
         : team(WARPS / p.slots), rank(threadIdx.x / 32 % team), slot(threadIdx.x / 32 / team) {}
 
     // K offset of this lane's elements in the run that starts at `chunk`.
     __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + rank * RUN) * CHUNK + threadIdx.x % 4 * 8 * RUN; }
     // Out-of-range K offsets and rows are clamped and their results discarded: a branch per load would serialize the
     // loads.
-    static __device__ __forceinline__ uint32_t inside(const ExpertsFew &p, uint32_t at) { return min(at, p.in_features - 8 * RUN); }
+    static __device__ __forceinline__ uint32_t inside(const MoeGemv &p, uint32_t at) { return min(at, p.in_features - 8 * RUN); }
 
     // Loads chunks `begin` to `end` of x, relative to `chunk`. `row_of(place)` returns the address of a sorted row.
     template <uint32_t N, class RowOf>
-    __device__ __forceinline__ void load_x(const ExpertsFew &p, const RowGroup &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
+    __device__ __forceinline__ void load_x(const MoeGemv &p, const RowGroup &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
                                            uint32_t end = UNROLL<N>) {
 #pragma unroll
         for (uint32_t t = 0; t < N; t++) {
@@ -224,7 +224,7 @@ template <uint32_t MAX_ROWS, class F> __device__ __forceinline__ void dispatch_r
 // Multiplies a team's item by N * 8 rows. c[t][0..2] belong to feature lane / 4 of the item's first half, and
 // c[t][2..4] to the same feature of its second half.
 template <class T, uint32_t N, uint32_t C, class M, class RowOf>
-__device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew &p, const RowGroup &part, const Slots &slots,
+__device__ __forceinline__ void multiply_item(float (&c)[C][4], const MoeGemv &p, const RowGroup &part, const Slots &slots,
                                               M &consumer, RowOf row_of) {
     constexpr uint32_t UNROLL = M::template UNROLL<N>;
     const uint32_t lane = threadIdx.x % 32, in = p.in_features, half = p.tile / 2;
@@ -290,7 +290,7 @@ __device__ __forceinline__ void multiply_item(float (&c)[C][4], const ExpertsFew
 // Consumer loop: the teams take the thread block's items round-robin. Calls `done(part, tile, place, feature, a, b)`
 // with the results for one feature of each half of an item.
 template <class T, uint32_t MAX_ROWS, class M, class RowOf, class Done>
-__device__ __forceinline__ void consume(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
+__device__ __forceinline__ void consume(const MoeGemv &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
                                         RowOf row_of, Done done) {
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, first = consumer.slot * consumer.team, step = p.slots * items.step;
     uint32_t buffer = 0;
@@ -333,7 +333,7 @@ __device__ __forceinline__ void consume(const ExpertsFew &p, WorkList &list, con
 }
 
 // Computes each row's 1 / rms, which is applied after the matmul.
-__device__ __forceinline__ void scale_rows(const ExpertsFew &p, WorkList &list, uint32_t rows) {
+__device__ __forceinline__ void scale_rows(const MoeGemv &p, WorkList &list, uint32_t rows) {
     for (uint32_t row = threadIdx.x / 32; row < rows; row += WARPS) {
         float sum = 0.0f;
         for (uint32_t i = threadIdx.x % 32; p.squares != nullptr && i < p.in_features / 32; i += 32) {
@@ -344,13 +344,13 @@ __device__ __forceinline__ void scale_rows(const ExpertsFew &p, WorkList &list, 
     }
 }
 
-__device__ __forceinline__ Items gate_items(const ExpertsFew &p, const WorkList &list) {
+__device__ __forceinline__ Items gate_items(const MoeGemv &p, const WorkList &list) {
     const uint32_t half = p.tile / 2, tiles = (p.out_features / 2 + half - 1) / half;
     return {list.parts, blockIdx.x, list.count * tiles, gridDim.x, tiles};
 }
 
 template <class T, uint32_t MAX_ROWS, class M>
-__device__ __forceinline__ void gate_up_pass(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer) {
+__device__ __forceinline__ void gate_up_pass(const MoeGemv &p, WorkList &list, const Items &items, const Slots &slots, M &consumer) {
     const uint32_t outs = p.out_features / 2, half = p.tile / 2;
     const auto row_of = [&](uint32_t place) {
         return static_cast<const uint16_t *>(p.x) + uint64_t(list.rows[place]) * p.in_features;
@@ -374,19 +374,19 @@ struct Sums {
     uint32_t *places;
     float *shares;
 
-    __device__ __forceinline__ Sums(const ExpertsFew &p, uint32_t picks, uint8_t *scratch)
+    __device__ __forceinline__ Sums(const MoeGemv &p, uint32_t picks, uint8_t *scratch)
         : picks(picks), outputs(reinterpret_cast<float *>(scratch)), places(reinterpret_cast<uint32_t *>(outputs + picks * p.tile)),
           shares(reinterpret_cast<float *>(places + picks)) {}
 };
 
-__device__ __forceinline__ Items down_items(const ExpertsFew &p, const RowGroup *parts, uint32_t count, uint32_t tile) {
+__device__ __forceinline__ Items down_items(const MoeGemv &p, const RowGroup *parts, uint32_t count, uint32_t tile) {
     const uint32_t tiles = (p.out_features + p.tile - 1) / p.tile;
     return {parts, tile, count * tiles, tiles, tiles};
 }
 
 // Down projection of one feature tile for all experts, then the weighted sum into the residual stream.
 template <class T, uint32_t MAX_ROWS, class M>
-__device__ __forceinline__ void down_pass(const ExpertsFew &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
+__device__ __forceinline__ void down_pass(const MoeGemv &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
                                           const Sums &sums) {
     const uint32_t half = p.tile / 2, first = items.first * p.tile;
     const auto row_of = [&](uint32_t place) { return static_cast<const uint16_t *>(p.x) + uint64_t(place) * p.in_features; };

@@ -8,23 +8,23 @@ namespace distkv {
 
 // Arguments of the two passes.
 struct MoeFused {
-    ExpertsFew gate, down;
+    MoeGemv gate, down;
 };
 
 namespace moe_gemv {
 
 // State of the down pass that is not shared with the `WorkList`.
 struct DownList {
-    RowGroup parts[EXPERTS_FEW_CHOSEN];
+    RowGroup parts[MOE_FUSED_MAX_PICKS];
     uint64_t barriers[2][WARPS];
     uint32_t epoch; // the grid barrier's generation at launch
 };
 
 // Per expert: a bitmask of the rows routed to it, and its first sorted row.
 struct Routing {
-    uint32_t row_masks[EXPERTS_FEW_CHOICES], firsts[EXPERTS_FEW_CHOICES];
+    uint32_t row_masks[MOE_FUSED_MAX_EXPERTS], firsts[MOE_FUSED_MAX_EXPERTS];
 };
-static_assert(EXPERTS_FEW_CHOOSERS <= WARPS, "routing needs one warp per row");
+static_assert(MOE_FUSED_MAX_ROWS <= WARPS, "routing needs one warp per row");
 static_assert(sizeof(Routing) <= sizeof(WorkList::sums), "Routing aliases WorkList::sums");
 
 // Exclusive scan over the experts, one per thread: picks in the low 16 bits, active experts in the high 16.
@@ -33,7 +33,7 @@ __device__ __forceinline__ uint32_t count_before(const Routing &routing) {
     const auto count = [&](uint32_t expert) { return __popc(routing.row_masks[expert]) | (routing.row_masks[expert] != 0) << 16; };
     uint32_t earlier = 0, inclusive = count(threadIdx.x);
 #pragma unroll
-    for (uint32_t other = 0; other + 1 < EXPERTS_FEW_CHOICES / 32; other++) {
+    for (uint32_t other = 0; other + 1 < MOE_FUSED_MAX_EXPERTS / 32; other++) {
         earlier += other < warp ? count(other * 32 + lane) : 0;
     }
     for (uint32_t step = 1; step < 32; step *= 2) {
@@ -47,15 +47,15 @@ __device__ __forceinline__ uint32_t count_before(const Routing &routing) {
 // idle until the producer warp returns, so work that is independent of the scores runs before the wait, and work that
 // the producer does not need runs after it has returned.
 __device__ __forceinline__ void route_and_list(const MoeFused &b, WorkList &list, DownList &downs, const Sums &sums) {
-    const ExpertsFew &p = b.gate;
+    const MoeGemv &p = b.gate;
     const uint32_t thread = threadIdx.x, row = thread / 32, rows = sums.picks / p.chosen;
     Routing &routing = *reinterpret_cast<Routing *>(&list.sums);
-    const auto part_of = [&](const ExpertsFew &half) {
+    const auto part_of = [&](const MoeGemv &half) {
         const uint64_t *const pointers = half.weights + 2 * min(thread, p.experts - 1);
         return RowGroup{pointers[0], reinterpret_cast<const float *>(pointers[1]), 0, 0};
     };
     RowGroup gate = part_of(p), down = part_of(b.down);
-    if (thread < EXPERTS_FEW_CHOICES) {
+    if (thread < MOE_FUSED_MAX_EXPERTS) {
         routing.row_masks[thread] = 0;
     }
     __syncthreads();
@@ -63,22 +63,22 @@ __device__ __forceinline__ void route_and_list(const MoeFused &b, WorkList &list
     uint32_t pick = ALL, expert = 0;
     float share = 0.0f;
     if (row < rows) {
-        select_experts<EXPERTS_FEW_CHOICES / 32>(p, row, [&](uint32_t n, uint32_t picked, float weight) {
+        select_experts<MOE_FUSED_MAX_EXPERTS / 32>(p, row, [&](uint32_t n, uint32_t picked, float weight) {
             pick = row * p.chosen + n, expert = picked, share = weight;
             atomicOr(&routing.row_masks[picked], 1u << row);
         });
     } else if (thread == WARPS * 32) {
-        downs.epoch = load_relaxed(p.meeting) >> 16;
+        downs.epoch = load_relaxed(p.grid_barrier) >> 16;
     }
     __syncthreads();
-    if (thread < EXPERTS_FEW_CHOICES) {
+    if (thread < MOE_FUSED_MAX_EXPERTS) {
         const uint32_t before = count_before(routing), part = before >> 16;
         routing.firsts[thread] = gate.begin = down.begin = before & 0xffff;
         gate.count = down.count = __popc(routing.row_masks[thread]);
         if (gate.count > 0) {
             list.parts[part] = gate, downs.parts[part] = down;
         }
-        if (thread + 1 == EXPERTS_FEW_CHOICES) {
+        if (thread + 1 == MOE_FUSED_MAX_EXPERTS) {
             list.count = part + (gate.count > 0);
         }
     }
@@ -114,7 +114,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     extern __shared__ __align__(128) uint8_t memory[];
     __shared__ WorkList list;
     __shared__ DownList downs;
-    const ExpertsFew &p = b.gate;
+    const MoeGemv &p = b.gate;
     // Recomputed at each use, to save registers.
     const auto gate_slots = [&] { return Slots(item_bytes(p), memory, list.barriers); };
     const auto down_slots = [&] { return Slots(item_bytes(b.down), memory, downs.barriers); };
@@ -142,7 +142,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     }
     Consumer<QUANTIZED> consumer(p);
     gate_up_pass<T, 8>(p, list, gates, gate_slots(), consumer);
-    grid_sync(p.meeting, downs.epoch);
+    grid_sync(p.grid_barrier, downs.epoch);
     uint32_t parity = 0;
     for (uint32_t tile = blockIdx.x; tile < tiles; tile += gridDim.x) {
         Consumer<QUANTIZED, 12> next(b.down); // a new object, so that no x stays live across the grid barrier

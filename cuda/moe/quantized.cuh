@@ -16,13 +16,13 @@ constexpr uint32_t STRIP = 32;
 constexpr uint32_t QUANT_E2M1 = 3;
 
 template <class T, uint32_t FORM> struct Strip {
-    static constexpr uint32_t PLANES = FORM == PACKED_BYTES ? 2 : 1;
+    static constexpr uint32_t PLANES = FORM == QUANT_INT8 ? 2 : 1;
     uint32_t words[4][PLANES], qparams[2];
 
-    static __device__ __forceinline__ uint32_t chunk_bytes(const Coding &coding) { return PLANES * 64 + (16 << coding.halves); }
+    static __device__ __forceinline__ uint32_t chunk_bytes(const QuantFormat &coding) { return PLANES * 64 + (16 << coding.halves); }
 
     // Loads one of the four strips of a feature's chunk.
-    __device__ __forceinline__ void read(const Coding &coding, const uint8_t *feature, uint32_t chunk, uint32_t strip) {
+    __device__ __forceinline__ void read(const QuantFormat &coding, const uint8_t *feature, uint32_t chunk, uint32_t strip) {
         const uint8_t *const from = feature + chunk * chunk_bytes(coding);
 #pragma unroll
         for (uint32_t plane = 0; plane < PLANES; plane++) {
@@ -34,10 +34,10 @@ template <class T, uint32_t FORM> struct Strip {
     }
 
     // Returns the 8 elements of `word` as T.
-    __device__ __forceinline__ uint4 dequantize(const Coding &coding, uint32_t word) const {
+    __device__ __forceinline__ uint4 dequantize(const QuantFormat &coding, uint32_t word) const {
         const Dequantizer<T, T> dequant(qparams[word / 2]);
         const uint32_t codes = words[word][0];
-        if constexpr (FORM == PACKED_TABLE) {
+        if constexpr (FORM == QUANT_LUT4) {
             const Lut table(coding.numbers);
             const uint2 a = table.at(codes), b = table.at(codes >> 8);
             return {dequant.of(a.x), dequant.of(a.y), dequant.of(b.x), dequant.of(b.y)};
@@ -59,15 +59,15 @@ template <class T, uint32_t FORM> struct Strip {
 };
 
 // Calls f with a `Strip` of the weights' format.
-template <class T, class F> __device__ __forceinline__ void with_strip(const Coding &coding, F f) {
-    if (coding.form == PACKED_NIBBLES) {
-        f(Strip<T, PACKED_NIBBLES>());
-    } else if (coding.form == PACKED_BYTES) {
-        f(Strip<T, PACKED_BYTES>());
+template <class T, class F> __device__ __forceinline__ void with_strip(const QuantFormat &coding, F f) {
+    if (coding.form == QUANT_INT4) {
+        f(Strip<T, QUANT_INT4>());
+    } else if (coding.form == QUANT_INT8) {
+        f(Strip<T, QUANT_INT8>());
     } else if (coding.floats != 0) {
         f(Strip<T, QUANT_E2M1>());
     } else {
-        f(Strip<T, PACKED_TABLE>());
+        f(Strip<T, QUANT_LUT4>());
     }
 }
 

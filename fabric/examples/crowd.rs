@@ -27,23 +27,24 @@ fn main() {
 
 fn round(peers: usize, io_uring: bool) -> (f64, f64) {
     let mut hub = bind(io_uring);
-    let mut rim = bind(false);
-    let to_hub: Vec<_> = (0..peers).map(|_| rim.connect(&hub.address(), b"").expect("cannot connect")).collect();
+    let mut client = bind(false);
+    let to_hub: Vec<_> = (0..peers).map(|_| client.connect(&hub.address(), b"").expect("cannot connect")).collect();
     let mut connected = 0;
     while connected < peers {
-        rim.poll(&mut |event| connected += usize::from(matches!(event, Event::Connected { .. })))
+        client
+            .poll(&mut |event| connected += usize::from(matches!(event, Event::Connected { .. })))
             .expect("client poll failed");
         hub.poll(&mut |_| {}).expect("hub poll failed");
     }
     let (mut all, mut empty) = (Duration::MAX, Duration::MAX);
     for _ in 0..300 {
         for peer in &to_hub {
-            rim.send(*peer, &[7; 64]).expect("cannot send");
+            client.send(*peer, &[7; 64]).expect("cannot send");
         }
-        let mut heard = 0;
+        let mut received = 0;
         let start = Instant::now();
-        while heard < peers {
-            hub.poll(&mut |event| heard += usize::from(matches!(event, Event::Message { .. })))
+        while received < peers {
+            hub.poll(&mut |event| received += usize::from(matches!(event, Event::Message { .. })))
                 .expect("hub poll failed");
         }
         all = all.min(start.elapsed());

@@ -9,7 +9,7 @@ use std::path::Path;
 use distkv_fabric::secure::{Purpose, Secret, Session};
 
 fn main() -> std::io::Result<()> {
-    let folder = std::env::args().nth(1).unwrap_or_else(|| "fuzz/corpus".into());
+    let dir = std::env::args().nth(1).unwrap_or_else(|| "fuzz/corpus".into());
     let secret = Secret::new([7; 32]);
     let session = |purpose| Session::connect(&secret, purpose).map_err(std::io::Error::other);
     // Unauthenticated peer: 0, chunk size, raw bytes. Authenticated peer: 1, chunk size, then records as kind, length,
@@ -42,12 +42,12 @@ fn main() -> std::io::Result<()> {
         ("fabric_verbs_wire", verbs),
     ];
     for (target, inputs) in targets {
-        let folder = Path::new(&folder).join(target);
-        fs::create_dir_all(&folder)?;
+        let dir = Path::new(&dir).join(target);
+        fs::create_dir_all(&dir)?;
         for (i, input) in inputs.iter().enumerate() {
-            fs::write(folder.join(format!("seed-{i}")), input)?;
+            fs::write(dir.join(format!("seed-{i}")), input)?;
         }
-        println!("{} inputs in {}", inputs.len(), folder.display());
+        println!("{} inputs in {}", inputs.len(), dir.display());
     }
     Ok(())
 }

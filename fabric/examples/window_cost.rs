@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::Memory;
 use distkv_fabric::verbs::device::{
-    Context, Link, Mr, MrAccess, Pd, Place, Rail, SYSFS, VerbsConfig, check, mtu_number, rails, survey,
+    Context, Link, Location, Mr, MrAccess, Pd, Rail, SYSFS, VerbsConfig, check, discover, mtu_number, rails,
 };
 use distkv_fabric::verbs::sys::*;
 
@@ -27,7 +27,7 @@ const SIZES: [usize; 2] = [64 << 10, 2 << 20];
 const LAYERS: usize = 32;
 const PSN: u32 = 77;
 /// Maximum wait for a completion.
-const PATIENCE: Duration = Duration::from_secs(20);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Outcome<T> = Result<T, String>;
 
@@ -41,8 +41,8 @@ fn main() -> ExitCode {
     };
     match run(device, rounds) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(because) => {
-            eprintln!("error: {because}");
+        Err(reason) => {
+            eprintln!("error: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -50,19 +50,19 @@ fn main() -> ExitCode {
 
 fn run(device: Option<String>, rounds: usize) -> Outcome<()> {
     let lib = Lib::get()?;
-    let found = survey(lib, Path::new(SYSFS)).map_err(text)?;
+    let found = discover(lib, Path::new(SYSFS)).map_err(text)?;
     let config = VerbsConfig { devices: device.into_iter().collect(), ..VerbsConfig::default() };
-    let mut chosen = rails(&found.devices, &Place::default(), &config);
-    if chosen.chosen.is_empty() {
-        return Err(format!("no port can be used: {:?} {:?}", chosen.passed_over, found.failed));
+    let mut chosen = rails(&found.devices, &Location::default(), &config);
+    if chosen.selected.is_empty() {
+        return Err(format!("no port can be used: {:?} {:?}", chosen.skipped, found.failed));
     }
-    let rail = chosen.chosen.remove(0);
+    let rail = chosen.selected.remove(0);
     let pair = Pair::new(lib, &rail)?;
     let limits = pair.context.attributes().map_err(text)?;
     if limits.device_cap_flags & IBV_DEVICE_MEM_WINDOW_TYPE_2B == 0 {
         return Err(format!("{} does not support type 2B memory windows", rail.device));
     }
-    Pair::new(lib, &rail)?.shows()?;
+    Pair::new(lib, &rail)?.verify_windows()?;
     let memory = Memory::new(LAYERS * SIZES[1]).map_err(text)?;
     // Fault in every page before timing.
     (0..memory.len()).step_by(4096).try_for_each(|at| memory.write(at, &[1])).map_err(text)?;
@@ -72,10 +72,10 @@ fn run(device: Option<String>, rounds: usize) -> Outcome<()> {
         let name = format!("{} KiB", size >> 10);
         registrations(&pair, &memory, size, rounds, &name)?;
         windows(&pair, &memory, size, rounds, &name)?;
-        let landing = Memory::new(size).map_err(text)?;
-        landing.copy_to(0, &memory, 0, size).map_err(text)?;
-        let copies = times(rounds, |_| landing.copy_to(0, &memory, 0, size).map_err(text))?;
-        tell(&format!("{name}: copy"), copies, 1);
+        let staging = Memory::new(size).map_err(text)?;
+        staging.copy_to(0, &memory, 0, size).map_err(text)?;
+        let copies = times(rounds, |_| staging.copy_to(0, &memory, 0, size).map_err(text))?;
+        report(&format!("{name}: copy"), copies, 1);
     }
     Ok(())
 }
@@ -96,14 +96,14 @@ fn times(rounds: usize, mut act: impl FnMut(usize) -> Outcome<()>) -> Outcome<Ve
 }
 
 /// Prints the minimum and median time per operation, where each sample covers `each` operations.
-fn tell(what: &str, mut times: Vec<Duration>, each: usize) {
+fn report(what: &str, mut times: Vec<Duration>, each: usize) {
     times.sort_unstable();
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / each as f64;
     println!("{what:46} {:9.2} {:9.2}", micros(times[0]), micros(times[times.len() / 2]));
 }
 
 fn registrations(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: &str) -> Outcome<()> {
-    let (mut made, mut gone) = (Vec::new(), Vec::new());
+    let (mut register_times, mut release_times) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let start = Instant::now();
         // SAFETY: the range is inside `memory`, which is passed as the owner.
@@ -111,38 +111,38 @@ fn registrations(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, 
             Mr::register_raw(&pair.pd, memory.as_ptr(), size, MrAccess::RemoteWrite, Arc::new(memory.clone()))
         };
         let region = region.map_err(text)?;
-        made.push(start.elapsed());
+        register_times.push(start.elapsed());
         let start = Instant::now();
         drop(region);
-        gone.push(start.elapsed());
+        release_times.push(start.elapsed());
     }
-    tell(&format!("{name}: register"), made, 1);
-    tell(&format!("{name}: deregister"), gone, 1);
+    report(&format!("{name}: register"), register_times, 1);
+    report(&format!("{name}: deregister"), release_times, 1);
     Ok(())
 }
 
 fn windows(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: &str) -> Outcome<()> {
     let region = Mr::register(&pair.pd, memory, MrAccess::Windows).map_err(text)?;
     let allocations = times(rounds, |_| Window::new(&pair.pd).map(drop))?;
-    tell(&format!("{name}: allocate and free a window"), allocations, 1);
+    report(&format!("{name}: allocate and free a window"), allocations, 1);
     for count in [1, LAYERS] {
         let mut windows = (0..count).map(|_| Window::new(&pair.pd)).collect::<Outcome<Vec<_>>>()?;
-        let (mut bound, mut gone) = (Vec::new(), Vec::new());
+        let (mut bound, mut release_times) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
             let binds: Vec<ibv_send_wr> =
                 windows.iter_mut().enumerate().map(|(i, w)| w.bind(&region, i * size, size)).collect();
             let start = Instant::now();
-            pair.does(binds)?;
+            pair.execute(binds)?;
             bound.push(start.elapsed());
-            windows.iter_mut().for_each(Window::is_bound);
+            windows.iter_mut().for_each(Window::mark_bound);
             let ends: Vec<ibv_send_wr> = windows.iter().map(Window::invalidate).collect();
             let start = Instant::now();
-            pair.does(ends)?;
-            gone.push(start.elapsed());
+            pair.execute(ends)?;
+            release_times.push(start.elapsed());
         }
         let many = if count == 1 { String::new() } else { format!(", per window in a batch of {count}") };
-        tell(&format!("{name}: bind{many}"), bound, count);
-        tell(&format!("{name}: invalidate{many}"), gone, count);
+        report(&format!("{name}: bind{many}"), bound, count);
+        report(&format!("{name}: invalidate{many}"), release_times, count);
     }
     Ok(())
 }
@@ -194,7 +194,7 @@ impl Window {
     }
 
     /// Records the new rkey in the `ibv_mw` after a bind, because some drivers look the window up by that field.
-    fn is_bound(&mut self) {
+    fn mark_bound(&mut self) {
         // SAFETY: the window is alive.
         unsafe { (*self.raw).rkey = self.rkey };
     }
@@ -250,12 +250,12 @@ impl Pair {
                 return Err(failed("creating a queue pair"));
             }
         }
-        pair.join(pair.owner, pair.peer, rail)?;
-        pair.join(pair.peer, pair.owner, rail)?;
+        pair.connect(pair.owner, pair.peer, rail)?;
+        pair.connect(pair.peer, pair.owner, rail)?;
         Ok(pair)
     }
 
-    fn join(&self, qp: *mut ibv_qp, to: *mut ibv_qp, rail: &Rail) -> Outcome<()> {
+    fn connect(&self, qp: *mut ibv_qp, to: *mut ibv_qp, rail: &Rail) -> Outcome<()> {
         let modify = |mut attr: ibv_qp_attr, mask| {
             // SAFETY: `qp` is alive, and `attr` is read only during the call.
             check("connecting a queue pair", unsafe { (self.lib.ibv_modify_qp)(qp, &mut attr, mask) }).map_err(text)
@@ -295,7 +295,7 @@ impl Pair {
     }
 
     /// Posts `requests` on the owner's queue pair in one call and waits for the last.
-    fn does(&self, requests: Vec<ibv_send_wr>) -> Outcome<()> {
+    fn execute(&self, requests: Vec<ibv_send_wr>) -> Outcome<()> {
         match self.status(self.owner, requests)? {
             0 => Ok(()),
             status => Err(format!("a work request on the owner's queue pair failed with status {status}")),
@@ -319,7 +319,7 @@ impl Pair {
             let mut completion = std::mem::MaybeUninit::<ibv_wc>::uninit();
             // SAFETY: the completion queue is alive, and `completion` holds one entry.
             match unsafe { poll_cq(self.cq, 1, completion.as_mut_ptr()) } {
-                0 if start.elapsed() > PATIENCE => return Err("timed out waiting for a completion".into()),
+                0 if start.elapsed() > COMPLETION_TIMEOUT => return Err("timed out waiting for a completion".into()),
                 0 => std::hint::spin_loop(),
                 // SAFETY: `poll_cq` initialized it.
                 1 => return Ok(unsafe { completion.assume_init() }.status),
@@ -330,30 +330,30 @@ impl Pair {
 
     /// Checks that the peer's write succeeds through a bound window and fails after invalidation. The failure breaks
     /// both queue pairs, so use a dedicated `Pair`.
-    fn shows(&self) -> Outcome<()> {
+    fn verify_windows(&self) -> Outcome<()> {
         let (source, target) = (Memory::new(4096).map_err(text)?, Memory::new(4096).map_err(text)?);
         source.write(0, b"let in").map_err(text)?;
         let from = Mr::register(&self.pd, &source, MrAccess::Local).map_err(text)?;
         let to = Mr::register(&self.pd, &target, MrAccess::Windows).map_err(text)?;
         let mut window = Window::new(&self.pd)?;
-        self.does(vec![window.bind(&to, 1024, 64)])?;
-        window.is_bound();
-        let mut run = ibv_sge { addr: from.address(), length: 6, lkey: from.lkey() };
-        let write = |at: u64, run: &mut ibv_sge| ibv_send_wr {
-            sg_list: run,
+        self.execute(vec![window.bind(&to, 1024, 64)])?;
+        window.mark_bound();
+        let mut sge = ibv_sge { addr: from.address(), length: 6, lkey: from.lkey() };
+        let write = |at: u64, sge: &mut ibv_sge| ibv_send_wr {
+            sg_list: sge,
             num_sge: 1,
             wr: ibv_wr_target { rdma: ibv_wr_rdma { remote_addr: to.address() + at, rkey: window.rkey } },
             ..request(IBV_WR_RDMA_WRITE)
         };
-        let landed = self.status(self.peer, vec![write(1024, &mut run)])?;
+        let accepted = self.status(self.peer, vec![write(1024, &mut sge)])?;
         let mut bytes = [0; 6];
         target.read(1024, &mut bytes).map_err(text)?;
-        if landed != 0 || &bytes != b"let in" {
-            return Err(format!("a write through a bound window ended with status {landed}, {bytes:?}"));
+        if accepted != 0 || &bytes != b"let in" {
+            return Err(format!("a write through a bound window ended with status {accepted}, {bytes:?}"));
         }
-        self.does(vec![window.invalidate()])?;
+        self.execute(vec![window.invalidate()])?;
         target.write(1024, b"closed").map_err(text)?;
-        let refused = self.status(self.peer, vec![write(1024, &mut run)])?;
+        let refused = self.status(self.peer, vec![write(1024, &mut sge)])?;
         target.read(1024, &mut bytes).map_err(text)?;
         if refused != IBV_WC_REM_ACCESS_ERR || &bytes != b"closed" {
             return Err(format!("a write through an invalidated window ended with status {refused}, {bytes:?}"));

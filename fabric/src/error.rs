@@ -54,11 +54,11 @@ pub enum Error {
     #[error("GPU copy failed: {0}")]
     Device(String),
     /// The transport, or the requested feature of it, is not available on this machine.
-    #[error("{transport} cannot be used: {because}")]
+    #[error("{transport} cannot be used: {reason}")]
     Unavailable {
         transport: &'static str,
         /// The cause and, if known, the remedy.
-        because: String,
+        reason: String,
     },
     /// The handshake rejected the peer, or one of its records failed authentication; this side closed the connection.
     #[error("the peer was refused: {0}")]
@@ -75,7 +75,7 @@ pub enum Error {
 
 impl Error {
     /// The close reason after a handshake timeout. `target` is set for outgoing connections.
-    pub(crate) fn unanswered(target: Option<&Address>) -> Self {
+    pub(crate) fn handshake_timeout(target: Option<&Address>) -> Self {
         match target {
             Some(address) => Self::Unreachable(address.clone(), "handshake timed out".into()),
             None => Self::PeerGone,

@@ -38,7 +38,7 @@ impl Inbox {
     }
 
     /// Records that `n` bytes were received directly into the [`target`](Self::target).
-    pub fn landed(&mut self, n: usize) {
+    pub fn advance_target(&mut self, n: usize) {
         if let Body::Write { at, left, .. } = &mut self.body {
             *at += n as u64;
             *left -= n as u64;
@@ -84,7 +84,7 @@ impl Inbox {
                 }
                 Body::Write { region, at, left, notify } => {
                     let n = (rest.len() as u64).min(*left);
-                    regions.still(*region)?.write(*at as usize, &rest[..n as usize])?;
+                    regions.validated_target(*region)?.write(*at as usize, &rest[..n as usize])?;
                     start += n as usize;
                     *at += n;
                     *left -= n;

@@ -18,7 +18,7 @@ pub(crate) const LEN: usize = 30;
 /// The transport that issued a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Maker {
+pub(crate) enum Issuer {
     Loopback = 1,
     Tcp = 2,
     Shm = 3,
@@ -74,23 +74,23 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    pub fn encode(&self, maker: Maker) -> RemoteKey {
-        RemoteKey(self.bytes(maker).into())
+    pub fn encode(&self, issuer: Issuer) -> RemoteKey {
+        RemoteKey(self.bytes(issuer).into())
     }
 
     /// The wire encoding.
-    pub fn bytes(&self, maker: Maker) -> [u8; LEN] {
+    pub fn bytes(&self, issuer: Issuer) -> [u8; LEN] {
         let mut bytes = [0; LEN];
-        bytes[..2].copy_from_slice(&[VERSION, maker as u8]);
+        bytes[..2].copy_from_slice(&[VERSION, issuer as u8]);
         bytes[2..6].copy_from_slice(&self.region.to_le_bytes());
         bytes[6..14].copy_from_slice(&self.size.to_le_bytes());
         bytes[14..].copy_from_slice(&self.token.0);
         bytes
     }
 
-    pub fn decode(bytes: &[u8], maker: Maker) -> Result<Self> {
+    pub fn decode(bytes: &[u8], issuer: Issuer) -> Result<Self> {
         let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| Error::BadKey)?;
-        if bytes[0] != VERSION || bytes[1] != maker as u8 {
+        if bytes[0] != VERSION || bytes[1] != issuer as u8 {
             return Err(Error::BadKey);
         }
         let [_, _, a, b, c, d, ..] = *bytes;
@@ -116,21 +116,21 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_key_survives_its_encoding_and_fits_the_limit() {
+    fn key_round_trips_and_fits_in_64_bytes() {
         let token = Token::random().unwrap();
-        let remote = Key { region: 7, size: 1 << 40, token }.encode(Maker::Tcp);
+        let remote = Key { region: 7, size: 1 << 40, token }.encode(Issuer::Tcp);
         assert!(remote.0.len() <= 64);
-        let key = Key::decode(&remote.0, Maker::Tcp).unwrap();
+        let key = Key::decode(&remote.0, Issuer::Tcp).unwrap();
         assert_eq!((key.region, key.size), (7, 1 << 40));
         assert!(key.token.matches(&token));
-        assert!(Key::decode(&remote.0, Maker::Shm).is_err(), "another transport's key must be rejected");
+        assert!(Key::decode(&remote.0, Issuer::Shm).is_err(), "another transport's key must be rejected");
     }
 
     proptest! {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            if let Ok(key) = Key::decode(&bytes, Maker::Tcp) {
-                prop_assert_eq!(key.encode(Maker::Tcp).0, bytes);
+            if let Ok(key) = Key::decode(&bytes, Issuer::Tcp) {
+                prop_assert_eq!(key.encode(Issuer::Tcp).0, bytes);
             }
         }
     }

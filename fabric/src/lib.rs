@@ -149,7 +149,7 @@ pub trait Transport: Send {
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId>;
 
     /// Returns false if [`register_gpu`](Self::register_gpu) is known to fail. True does not guarantee success.
-    fn reaches_gpus(&self) -> bool {
+    fn supports_gpu_memory(&self) -> bool {
         false
     }
 
@@ -160,7 +160,7 @@ pub trait Transport: Send {
         let _ = (memory, access);
         Err(Error::Unavailable {
             transport: self.name(),
-            because: "it supports only host memory, not GPU memory".into(),
+            reason: "it supports only host memory, not GPU memory".into(),
         })
     }
 
@@ -195,21 +195,21 @@ pub trait Transport: Send {
     /// mapping is available: poll, then call again. Fails if the transport does not share memory.
     fn map(&mut self, peer: PeerId, key: &RemoteKey) -> Result<Option<Arc<Memory>>> {
         let _ = (peer, key);
-        Err(shares_nothing(self.name()))
+        Err(no_shared_memory(self.name()))
     }
 
     /// Exports a file descriptor that represents device memory, for the peer's device driver to import. Any peer with
     /// the [key](Self::remote_key) may [take](Self::take) it. Fails if the transport does not share memory.
     fn offer(&mut self, file: OwnedFd) -> Result<RegionId> {
         drop(file);
-        Err(shares_nothing(self.name()))
+        Err(no_shared_memory(self.name()))
     }
 
     /// Fetches the file descriptor that a peer exported under `key`. Returns `None` until it has arrived: poll, then
     /// call again.
     fn take(&mut self, peer: PeerId, key: &RemoteKey) -> Result<Option<OwnedFd>> {
         let _ = (peer, key);
-        Err(shares_nothing(self.name()))
+        Err(no_shared_memory(self.name()))
     }
 
     /// The number of writes to `peer` whose source bytes are still in use.
@@ -225,8 +225,8 @@ pub trait Transport: Send {
     fn waker(&self) -> Waker;
 }
 
-fn shares_nothing(transport: &'static str) -> Error {
-    Error::Unavailable { transport, because: "it does not support sharing memory with peers".into() }
+fn no_shared_memory(transport: &'static str) -> Error {
+    Error::Unavailable { transport, reason: "it does not support sharing memory with peers".into() }
 }
 
 /// Interrupts a transport's [`wait`](Transport::wait) from any thread.

@@ -14,16 +14,16 @@ use crate::secure::{Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
 use crate::{Address, Error, MAX_SEND, Result};
 
 /// Maximum message size: a connection offer with the largest hello.
-const LONGEST: usize = MAX_SEND + 256;
+const MAX_MESSAGE: usize = MAX_SEND + 256;
 
 /// Bytes read per `recv` call.
-const WINDOW: usize = 64 << 10;
+const READ_SIZE: usize = 64 << 10;
 
 /// Maximum bytes per [`Link::receive`], so that a peer that floods its channel cannot starve the polling thread.
 const BUDGET: usize = 2 << 20;
 
 /// The control message type of a transport.
-pub trait Words: Sized {
+pub trait ControlMessage: Sized {
     /// Identifies the transport in the handshake.
     const PURPOSE: Purpose;
 
@@ -46,10 +46,10 @@ pub struct Link<W> {
     sealed: Vec<u8>,
     /// Decrypted bytes that do not form a complete message yet.
     plain: Vec<u8>,
-    words: PhantomData<fn() -> W>,
+    message_type: PhantomData<fn() -> W>,
 }
 
-impl<W: Words> Link<W> {
+impl<W: ControlMessage> Link<W> {
     /// Creates the channel of an outgoing connection to `target`.
     pub fn connect(socket: OwnedFd, target: Address, secret: &Secret) -> Result<Self> {
         let session = Session::connect(secret, W::PURPOSE).map_err(refused)?;
@@ -63,7 +63,7 @@ impl<W: Words> Link<W> {
 
     fn new(socket: OwnedFd, session: Session, target: Option<Address>) -> Self {
         let (early, out, sealed, plain) = Default::default();
-        Self { socket, session, target, early, out, sealed, plain, words: PhantomData }
+        Self { socket, session, target, early, out, sealed, plain, message_type: PhantomData }
     }
 
     /// The socket, for registration with epoll.
@@ -101,20 +101,20 @@ impl<W: Words> Link<W> {
             match send(self.socket.as_fd(), self.session.output()) {
                 Ok(sent) => self.session.sent(sent),
                 Err(Errno::AGAIN) => return Ok(()),
-                Err(e) => return Err(self.gone(e)),
+                Err(e) => return Err(self.socket_error(e)),
             }
         }
         while !self.out.is_empty() {
             match send(self.socket.as_fd(), &self.out) {
                 Ok(sent) => drop(self.out.drain(..sent)),
                 Err(Errno::AGAIN) => return Ok(()),
-                Err(e) => return Err(self.gone(e)),
+                Err(e) => return Err(self.socket_error(e)),
             }
         }
         Ok(())
     }
 
-    fn gone(&self, errno: Errno) -> Error {
+    fn socket_error(&self, errno: Errno) -> Error {
         match (&self.target, self.session.is_established()) {
             (Some(target), false) => Error::Unreachable(target.clone(), io::Error::from(errno).to_string()),
             _ => Error::PeerGone,
@@ -124,9 +124,9 @@ impl<W: Words> Link<W> {
     /// Reads up to about [`BUDGET`] bytes and appends the complete messages to `into`. Returns true if more may be
     /// available. On an error, including end of stream, the messages before it have still been appended.
     pub fn receive(&mut self, into: &mut Vec<W>) -> Result<bool> {
-        for _ in 0..BUDGET / WINDOW {
+        for _ in 0..BUDGET / READ_SIZE {
             let at = self.sealed.len();
-            self.sealed.resize(at + WINDOW, 0);
+            self.sealed.resize(at + READ_SIZE, 0);
             let got = rustix::net::recv(&self.socket, &mut self.sealed[at..], RecvFlags::DONTWAIT);
             let got = match got {
                 Ok((got, _)) => got,
@@ -145,7 +145,7 @@ impl<W: Words> Link<W> {
                 }
                 Err(e) => {
                     self.sealed.truncate(at);
-                    return Err(self.gone(e));
+                    return Err(self.socket_error(e));
                 }
             };
             self.sealed.truncate(at + got);
@@ -170,7 +170,7 @@ impl<W: Words> Link<W> {
                 return Err(Error::Protocol("non-data record on the control channel".into()));
             }
             self.plain.extend_from_slice(&self.sealed[at..][opened.content]);
-            at += opened.taken;
+            at += opened.consumed;
             self.messages(into)?;
         }
         self.sealed.drain(..at);
@@ -181,7 +181,7 @@ impl<W: Words> Link<W> {
         let mut at = 0;
         while let Some(len) = self.plain[at..].first_chunk::<4>() {
             let len = u32::from_le_bytes(*len) as usize;
-            if len > LONGEST {
+            if len > MAX_MESSAGE {
                 return Err(Error::Protocol("control message exceeds the size limit".into()));
             }
             let Some(bytes) = self.plain[at + 4..].get(..len) else { break };

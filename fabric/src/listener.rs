@@ -20,15 +20,15 @@ const LISTENER: u64 = u64::MAX - 1;
 
 /// Maximum connections accepted per poll. A replayed handshake costs 0.1 ms of CPU time, and a flood of them must not
 /// starve the polling thread.
-const ADMITTED: usize = 4;
+const ACCEPTS_PER_POLL: usize = 4;
 
 /// The fraction of the handshake timeout during which a pending handshake cannot be evicted.
 const GRACE: f64 = 0.02;
 
 /// A busy-polling thread reads the clock every `POLLS_PER_CLOCK_READ` polls, and checks the listener and the deadlines
 /// if `CHECK_INTERVAL` has passed.
-pub(crate) const CLOCK: u32 = 16;
-pub(crate) const LOOK: Duration = Duration::from_millis(1);
+pub(crate) const POLLS_PER_CLOCK_READ: u32 = 16;
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A listening TCP socket with its epoll instance and pending handshakes.
 pub(crate) struct Listener {
@@ -40,7 +40,7 @@ pub(crate) struct Listener {
     /// Tokens and flags from the last [`poll_ready`](Self::poll_ready).
     pub ready: Vec<(u64, epoll::EventFlags)>,
     /// The backlog may hold a connection to accept.
-    pub look: bool,
+    pub may_accept: bool,
     /// Accepted connections with a pending handshake, oldest first.
     half_open: Vec<PeerId>,
     /// The maximum number of pending handshakes, and the timeout of each.
@@ -86,19 +86,19 @@ pub(crate) trait Acceptor {
     /// wait in the kernel's backlog until the oldest has had its [`GRACE`] and is evicted, so slow peers cannot lock
     /// others out.
     fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        for _ in 0..ADMITTED {
+        for _ in 0..ACCEPTS_PER_POLL {
             let accepting = self.is_accepting();
             let (listener, peers, stats) = self.parts();
             let (max_half_open, timeout) = listener.limits;
             if listener.half_open.len() >= max_half_open.max(1) {
-                if !listener.somebody_waits()? {
+                if !listener.has_backlog()? {
                     return listener.set_full(false);
                 }
                 let oldest = listener.half_open[0];
                 if let Some(Deadline::Handshake(until, _)) = peers.get(oldest).and_then(|c| Self::deadline(c))
                     && until > Instant::now() + timeout.mul_f64(1.0 - GRACE)
                 {
-                    listener.look = true;
+                    listener.may_accept = true;
                     return listener.set_full(true);
                 }
                 self.close(oldest, Error::Protocol("too many pending handshakes".into()), sink);
@@ -126,7 +126,7 @@ pub(crate) trait Acceptor {
             let reason = match Self::deadline(connection) {
                 Some(Deadline::Handshake(until, target)) if until <= now => {
                     stats.timeouts += 1;
-                    Error::unanswered(target)
+                    Error::handshake_timeout(target)
                 }
                 Some(Deadline::Drain(until)) if until <= now => Error::PeerGone,
                 _ => continue,
@@ -143,7 +143,7 @@ impl Listener {
         let os = |e| Error::os("listening for fabric peers", e);
         let socket = TcpListener::bind(address).map_err(os)?;
         socket.set_nonblocking(true).map_err(os)?;
-        let told = match advertise {
+        let advertised = match advertise {
             Some(name) => name.to_owned(),
             None => socket.local_addr().map_err(os)?.to_string(),
         };
@@ -151,8 +151,8 @@ impl Listener {
             epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("creating an epoll instance", e))?;
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("creating an eventfd", e))?);
-        let (address, ready, half_open) = (Address(format!("{scheme}{told}")), Vec::new(), Vec::new());
-        let listener = Self { socket, address, epoll, wake, ready, look: true, half_open, limits, full: false };
+        let (address, ready, half_open) = (Address(format!("{scheme}{advertised}")), Vec::new(), Vec::new());
+        let listener = Self { socket, address, epoll, wake, ready, may_accept: true, half_open, limits, full: false };
         listener.watch(&listener.wake, WAKER, epoll::EventFlags::IN)?;
         listener.watch(&listener.socket, LISTENER, epoll::EventFlags::IN)?;
         Ok(listener)
@@ -165,13 +165,13 @@ impl Listener {
     }
 
     /// Changes the epoll flags of a registered file descriptor.
-    pub fn watch_for(&self, file: impl AsFd, token: u64, flags: epoll::EventFlags) -> Result<()> {
+    pub fn modify_watch(&self, file: impl AsFd, token: u64, flags: epoll::EventFlags) -> Result<()> {
         epoll::modify(&self.epoll, file, epoll::EventData::new_u64(token), flags)
             .map_err(|e| Error::os("changing the epoll flags of a file descriptor", e))
     }
 
     /// Calls `epoll_wait` with `timeout` and stores the events in `ready`.
-    pub fn see_ready(&mut self, timeout: Duration) -> Result<()> {
+    pub fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
         self.ready.clear();
         let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("waiting", e))?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
@@ -182,7 +182,7 @@ impl Listener {
         };
         for event in &*events {
             match event.data.u64() {
-                LISTENER => self.look = true,
+                LISTENER => self.may_accept = true,
                 WAKER => {
                     let mut count = [0; 8];
                     let _ = rustix::io::read(&*self.wake, &mut count);
@@ -194,7 +194,7 @@ impl Listener {
         Ok(())
     }
 
-    fn somebody_waits(&self) -> Result<bool> {
+    fn has_backlog(&self) -> Result<bool> {
         let mut listener = [PollFd::new(&self.socket, PollFlags::IN)];
         match poll(&mut listener, Some(&Timespec::default())) {
             Ok(ready) => Ok(ready > 0),
@@ -204,7 +204,7 @@ impl Listener {
     }
 
     /// Removes `peer` from the pending handshakes. Returns true if it was pending.
-    pub fn passed(&mut self, peer: PeerId) -> bool {
+    pub fn finish_handshake(&mut self, peer: PeerId) -> bool {
         let at = self.half_open.iter().position(|p| *p == peer);
         at.map(|at| self.half_open.remove(at)).is_some()
     }
@@ -219,7 +219,7 @@ impl Listener {
         if self.full != full {
             self.full = full;
             let flags = if full { epoll::EventFlags::empty() } else { epoll::EventFlags::IN };
-            self.watch_for(&self.socket, LISTENER, flags)?;
+            self.modify_watch(&self.socket, LISTENER, flags)?;
         }
         Ok(())
     }
@@ -235,10 +235,10 @@ impl Listener {
 }
 
 /// Resolves `<scheme>host:port` to a socket address. `expected` is the error text for a malformed address.
-pub(crate) fn resolve(address: &Address, scheme: &str, form: &'static str) -> Result<SocketAddr> {
-    let name = address.0.strip_prefix(scheme).ok_or_else(|| Error::BadAddress(address.clone(), form))?;
+pub(crate) fn resolve(address: &Address, scheme: &str, expected: &'static str) -> Result<SocketAddr> {
+    let name = address.0.strip_prefix(scheme).ok_or_else(|| Error::BadAddress(address.clone(), expected))?;
     let found = name.to_socket_addrs().map_err(|e| match e.kind() {
-        std::io::ErrorKind::InvalidInput => Error::BadAddress(address.clone(), form),
+        std::io::ErrorKind::InvalidInput => Error::BadAddress(address.clone(), expected),
         _ => Error::Unreachable(address.clone(), e.to_string()),
     });
     found?.next().ok_or_else(|| Error::Unreachable(address.clone(), "the host name resolves to no address".into()))

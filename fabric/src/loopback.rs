@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::frame::{self, Frame, WriteFrame};
-use crate::key::{Key, Maker};
+use crate::key::{Issuer, Key};
 use crate::peers::Peers;
 use crate::regions::Regions;
 use crate::{
@@ -37,12 +37,12 @@ pub struct LoopbackTransport {
 /// A transport's queue of incoming packets.
 #[derive(Default)]
 struct Inbox {
-    state: Mutex<Arrived>,
+    state: Mutex<InboxState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Arrived {
+struct InboxState {
     packets: VecDeque<Packet>,
     woken: bool,
 }
@@ -129,7 +129,7 @@ impl LoopbackTransport {
                 Ok(()) => return Ok(true),
                 Err(e) => e,
             },
-            Body::Write { header, memory, offset } => match self.land(peer, &header, &memory, offset, sink) {
+            Body::Write { header, memory, offset } => match self.apply_write(peer, &header, &memory, offset, sink) {
                 Ok(event) => return Ok(event),
                 Err(e) => e,
             },
@@ -161,7 +161,7 @@ impl LoopbackTransport {
     }
 
     /// Copies a write into its target region. Returns true if it produced a notification.
-    fn land(
+    fn apply_write(
         &mut self,
         peer: PeerId,
         header: &[u8],
@@ -222,7 +222,7 @@ impl Transport for LoopbackTransport {
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
-        self.regions.key(region, Maker::Loopback)
+        self.regions.key(region, Issuer::Loopback)
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
@@ -275,7 +275,7 @@ impl Transport for LoopbackTransport {
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         let memory = self.regions.source(write.local, write.local_offset, write.len)?;
-        let key = Key::decode(&write.remote.0, Maker::Loopback)?;
+        let key = Key::decode(&write.remote.0, Issuer::Loopback)?;
         key.check(write.remote_offset, write.len)?;
         let header = frame::write_header(&WriteFrame {
             region: key.region,
@@ -307,7 +307,7 @@ impl Transport for LoopbackTransport {
 
     fn wait(&mut self, timeout: Duration) -> Result<()> {
         let state = locked(&self.inbox.state);
-        let idle = |state: &mut Arrived| state.packets.is_empty() && !state.woken;
+        let idle = |state: &mut InboxState| state.packets.is_empty() && !state.woken;
         let (mut state, _) =
             self.inbox.changed.wait_timeout_while(state, timeout, idle).unwrap_or_else(PoisonError::into_inner);
         state.woken = false;
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_transport_is_unreachable_even_to_those_it_had_not_answered() {
+    fn dropping_a_transport_closes_unaccepted_connections() {
         let (mut a, b) = (LoopbackTransport::bind(), LoopbackTransport::bind());
         let peer = a.connect(&b.address(), b"").unwrap();
         drop(b);

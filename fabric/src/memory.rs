@@ -14,14 +14,14 @@ use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 
-use crate::pages::{self, LARGE, Pages};
+use crate::pages::{self, HUGE_PAGE, Pages};
 use crate::{Error, Result};
 
 /// The `statfs(2)` file system type of a file on reserved huge pages.
 const HUGETLBFS_MAGIC: u64 = 0x9584_58f6;
 
 /// Larger allocations are prefaulted by several threads, because the kernel zeroes every page.
-const ALONE: usize = 256 << 20;
+const PARALLEL_PREFAULT_BYTES: usize = 256 << 20;
 
 /// Page-aligned, zeroed, shareable memory.
 ///
@@ -45,25 +45,25 @@ impl Memory {
     /// Allocates `len` zeroed bytes, rounded up to whole pages of the kind used. Reserved huge pages are faulted in
     /// now, other pages on first access.
     pub fn new(len: usize) -> Result<Arc<Self>> {
-        let mm = Path::new(pages::FOLDER);
+        let mm = Path::new(pages::SYSFS_MM);
         let not_reserved = match pages::reserved(mm, len).and_then(Self::on_reserved) {
             Ok(memory) => return Ok(Arc::new(memory)),
-            Err(because) => because,
+            Err(reason) => reason,
         };
-        let pages = match if len < LARGE { Err(None) } else { transparent().map_err(Some) } {
+        let pages = match if len < HUGE_PAGE { Err(None) } else { transparent().map_err(Some) } {
             Ok(()) => Pages::Transparent,
-            Err(None) => Pages::Usual { because: not_reserved },
-            Err(Some(because)) => Pages::Usual { because: format!("{not_reserved}; {because}") },
+            Err(None) => Pages::Base { reason: not_reserved },
+            Err(Some(reason)) => Pages::Base { reason: format!("{not_reserved}; {reason}") },
         };
-        Self::on_usual(len, pages).map(Arc::new)
+        Self::on_base_pages(len, pages).map(Arc::new)
     }
 
     /// Allocates on base pages, which the kernel may back with transparent huge pages.
-    fn on_usual(len: usize, pages: Pages) -> Result<Self> {
+    fn on_base_pages(len: usize, pages: Pages) -> Result<Self> {
         let len = len.max(1).next_multiple_of(rustix::param::page_size());
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = rustix::fs::memfd_create("distkv", flags).map_err(|e| Error::os("creating shared memory", e))?;
-        size(&file, len)?;
+        resize_and_seal(&file, len)?;
         Self::map(file, len, pages)
     }
 
@@ -71,11 +71,11 @@ impl Memory {
     /// shortage is an error here and not a fault on first access.
     fn on_reserved(len: usize) -> std::result::Result<Self, String> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        let failed = |what: &str| format!("cannot allocate {} huge pages of 2 MiB: {what}", len / LARGE);
+        let failed = |what: &str| format!("cannot allocate {} huge pages of 2 MiB: {what}", len / HUGE_PAGE);
         let file = rustix::fs::memfd_create("distkv", flags).map_err(|e| failed(&e.to_string()))?;
-        size(&file, len).map_err(|e| failed(&e.to_string()))?;
+        resize_and_seal(&file, len).map_err(|e| failed(&e.to_string()))?;
         let memory = Self::map(file, len, Pages::Reserved).map_err(|e| failed(&e.to_string()))?;
-        memory.take().map_err(|e| match e {
+        memory.prefault().map_err(|e| match e {
             Errno::FAULT => failed("they were reserved, but faulting one in failed: check the cgroup and NUMA limits"),
             e => failed(&format!("prefaulting failed: {e}")),
         })?;
@@ -83,10 +83,10 @@ impl Memory {
     }
 
     /// Faults in every page.
-    fn take(&self) -> std::result::Result<(), Errno> {
+    fn prefault(&self) -> std::result::Result<(), Errno> {
         let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-        let threads = if self.len > ALONE { cores.min(8) } else { 1 };
-        let part = self.len.div_ceil(threads).next_multiple_of(LARGE);
+        let threads = if self.len > PARALLEL_PREFAULT_BYTES { cores.min(8) } else { 1 };
+        let part = self.len.div_ceil(threads).next_multiple_of(HUGE_PAGE);
         let take = |at: usize| {
             let len = part.min(self.len - at);
             // SAFETY: the range is within the mapping, and populating it changes no byte.
@@ -116,7 +116,7 @@ impl Memory {
         let system = rustix::fs::fstatfs(&file).map_err(failed)?;
         let pages = match system.f_type as u64 {
             HUGETLBFS_MAGIC => Pages::Reserved,
-            _ => Pages::Usual { because: "allocated by a peer".into() },
+            _ => Pages::Base { reason: "allocated by a peer".into() },
         };
         let page = if pages == Pages::Reserved { system.f_bsize as usize } else { 1 };
         if page == 0 || !len.is_multiple_of(page) {
@@ -129,7 +129,7 @@ impl Memory {
         // Without NORESERVE, mmap reserves all huge pages up front or fails.
         let flags = match pages {
             Pages::Reserved => MapFlags::SHARED,
-            Pages::Transparent | Pages::Usual { .. } => MapFlags::SHARED | MapFlags::NORESERVE,
+            Pages::Transparent | Pages::Base { .. } => MapFlags::SHARED | MapFlags::NORESERVE,
         };
         // SAFETY: a fresh mapping at an address the kernel chooses aliases
         // nothing that Rust knows of.
@@ -211,7 +211,7 @@ impl Drop for Memory {
 }
 
 /// Sets the file's size and seals it, so that the file can never shrink under a peer's mapping.
-fn size(file: &OwnedFd, len: usize) -> Result<()> {
+fn resize_and_seal(file: &OwnedFd, len: usize) -> Result<()> {
     rustix::fs::ftruncate(file, len as u64).map_err(|e| Error::os("sizing shared memory", e))?;
     rustix::fs::fcntl_add_seals(file, SealFlags::SHRINK | SealFlags::GROW)
         .map_err(|e| Error::os("sealing shared memory", e))
@@ -219,15 +219,15 @@ fn size(file: &OwnedFd, len: usize) -> Result<()> {
 
 /// Checks that the kernel backs shared memory with transparent huge pages, by touching one. The result is cached.
 fn transparent() -> std::result::Result<(), String> {
-    static GIVEN: OnceLock<std::result::Result<(), String>> = OnceLock::new();
+    static SUPPORTED: OnceLock<std::result::Result<(), String>> = OnceLock::new();
     let tried = || {
-        pages::transparent(Path::new(pages::FOLDER))?;
-        let memory = Memory::on_usual(2 * LARGE, Pages::Transparent).map_err(|e| e.to_string())?;
-        let whole = memory.as_ptr().addr().next_multiple_of(LARGE);
+        pages::transparent(Path::new(pages::SYSFS_MM))?;
+        let memory = Memory::on_base_pages(2 * HUGE_PAGE, Pages::Transparent).map_err(|e| e.to_string())?;
+        let whole = memory.as_ptr().addr().next_multiple_of(HUGE_PAGE);
         memory.write(whole - memory.as_ptr().addr(), &[1]).map_err(|e| e.to_string())?;
         let smaps = std::fs::read_to_string("/proc/self/smaps").map_err(|e| format!("reading smaps: {e}"))?;
-        let given = pages::mapped_large(&smaps, whole);
-        given.then_some(()).ok_or_else(|| "a test allocation got no transparent huge page".into())
+        let is_huge = pages::has_huge_page(&smaps, whole);
+        is_huge.then_some(()).ok_or_else(|| "a test allocation got no transparent huge page".into())
     };
-    GIVEN.get_or_init(tried).clone()
+    SUPPORTED.get_or_init(tried).clone()
 }

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::key::{Key, Maker};
+use crate::key::{Issuer, Key};
 use crate::tcp::{TcpConfig, TcpTransport};
 use crate::{
     Access, Address, Error, Event, GpuRange, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result, Transport,
@@ -26,7 +26,7 @@ const SCHEME: &str = "nccl://";
 /// This bit marks the ids of GPU regions.
 const GPU: u32 = 1 << 31;
 /// The polling interval while GPU copies are in flight, since their completion raises no event.
-const NAP: Duration = Duration::from_micros(50);
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// A transport over tcp and NCCL.
 pub struct NcclTransport {
@@ -37,18 +37,18 @@ pub struct NcclTransport {
 impl NcclTransport {
     /// Listens at `address`; port 0 picks a free port. Fails if NCCL cannot be loaded.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
-        let lib = Lib::get().map_err(|because| Error::Unavailable { transport: "nccl", because: because.into() })?;
-        Self::over(lib, address, config)
+        let lib = Lib::get().map_err(|because| Error::Unavailable { transport: "nccl", reason: because.into() })?;
+        Self::with_library(lib, address, config)
     }
 
     /// Like [`bind`](Self::bind), with a library that the caller has loaded.
-    pub fn over(lib: &'static Lib, address: SocketAddr, config: TcpConfig) -> Result<Self> {
+    pub fn with_library(lib: &'static Lib, address: SocketAddr, config: TcpConfig) -> Result<Self> {
         Ok(Self { tcp: TcpTransport::bind(address, config)?, transfers: Transfers::new(lib) })
     }
 }
 
 /// Converts a `tcp://` address to `nccl://`.
-fn renamed(address: &Address) -> Address {
+fn to_nccl_address(address: &Address) -> Address {
     Address(address.0.replacen("tcp://", SCHEME, 1))
 }
 
@@ -62,14 +62,14 @@ impl Transport for NcclTransport {
     }
 
     fn address(&self) -> Address {
-        renamed(&self.tcp.address())
+        to_nccl_address(&self.tcp.address())
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
         self.tcp.register(memory, access)
     }
 
-    fn reaches_gpus(&self) -> bool {
+    fn supports_gpu_memory(&self) -> bool {
         true
     }
 
@@ -87,7 +87,7 @@ impl Transport for NcclTransport {
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
         match gpu(region) {
-            Some(region) => self.transfers.regions.key(region, Maker::Nccl),
+            Some(region) => self.transfers.regions.key(region, Issuer::Nccl),
             None => self.tcp.remote_key(region),
         }
     }
@@ -111,10 +111,10 @@ impl Transport for NcclTransport {
         if payload.len() > MAX_SEND {
             return Err(Error::TooLong(payload.len()));
         }
-        if let Some(word) = self.transfers.first_word(peer) {
-            self.tcp.send(peer, &word)?;
+        if let Some(notice) = self.transfers.no_gpu_notice(peer) {
+            self.tcp.send(peer, &notice)?;
         }
-        match self.transfers.is_behind(peer) {
+        match self.transfers.has_backlog(peer) {
             true => self.transfers.post(peer, Post::Message(payload.to_vec())),
             false => self.tcp.send(peer, payload),
         }
@@ -123,19 +123,19 @@ impl Transport for NcclTransport {
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let Write { local, local_offset, len, remote, remote_offset, notify } = write;
         let Some(region) = gpu(local) else {
-            if !self.transfers.is_behind(peer) {
+            if !self.transfers.has_backlog(peer) {
                 return self.tcp.write(peer, write);
             }
             let remote = remote.clone();
             return self.transfers.post(peer, Post::Write { local, local_offset, len, remote, remote_offset, notify });
         };
-        let key = Key::decode(&remote.0, Maker::Nccl)?;
+        let key = Key::decode(&remote.0, Issuer::Nccl)?;
         key.check(remote_offset, len)?;
         let from = self.transfers.regions.gpu_source(region, local_offset, len)?.clone();
         let (region, token, offset) = (key.region, key.token, remote_offset);
         self.transfers
             .post(peer, Post::Copy(Copy { from, from_offset: local_offset, len, region, token, offset, notify }))?;
-        self.transfers.begin_to_leave(&mut self.tcp);
+        self.transfers.start_sends(&mut self.tcp);
         Ok(())
     }
 
@@ -150,23 +150,23 @@ impl Transport for NcclTransport {
             sink(event);
         };
         let Self { tcp, transfers } = self;
-        let ours = |reason| match reason {
-            Error::Unreachable(address, why) => Error::Unreachable(renamed(&address), why),
+        let with_nccl_address = |reason| match reason {
+            Error::Unreachable(address, why) => Error::Unreachable(to_nccl_address(&address), why),
             reason => reason,
         };
         tcp.poll(&mut |event| {
             let event = match event {
-                Event::Closed { peer, reason } => Event::Closed { peer, reason: ours(reason) },
+                Event::Closed { peer, reason } => Event::Closed { peer, reason: with_nccl_address(reason) },
                 event => event,
             };
-            transfers.take(event, &mut sink);
+            transfers.handle_event(event, &mut sink);
         })?;
-        transfers.move_on(tcp, &mut sink)?;
+        transfers.advance(tcp, &mut sink)?;
         Ok(events)
     }
 
     fn wait(&mut self, timeout: Duration) -> Result<()> {
-        self.tcp.wait(if self.transfers.is_busy() { timeout.min(NAP) } else { timeout })
+        self.tcp.wait(if self.transfers.is_busy() { timeout.min(POLL_INTERVAL) } else { timeout })
     }
 
     fn waker(&self) -> Waker {

@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 use rustix::event::epoll::EventFlags;
 
 use crate::frame::{self, MESSAGE_HEADER, WRITE_HEADER, WriteFrame};
-use crate::key::{Key, Maker};
+use crate::key::{Issuer, Key};
 use crate::link::Link;
-use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
+use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
 use crate::peers::Peers;
 use crate::queue::Outgoing;
 use crate::regions::Regions;
@@ -36,34 +36,34 @@ use crate::verbs::device::{Near, SYSFS};
 use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
 use connection::{Connection, Phase};
-pub use discovery::Offer;
+pub use discovery::Interface;
 use endpoint::Endpoint;
-use slots::{Moved, Slots};
+use slots::{Completion, Slots};
 use sys::Lib;
-use wire::{Header, Word};
+use wire::{Control, Header};
 
 const SCHEME: &str = "ofi://";
 
 /// The epoll flags of a connection's control socket.
-const ARRIVALS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
+const READ_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 /// The epoll token of the endpoint's completion queue.
 const COMPLETIONS: u64 = 4 << 61;
 /// Maximum reads of the completion queue per poll.
-const LOOKS: usize = 16;
+const CQ_READS_PER_POLL: usize = 16;
 
 /// The time that a disconnected connection gets to finish sending its last messages.
 const LINGER: Duration = Duration::from_secs(2);
 /// The same limit for all connections together when the transport is dropped.
-const LAST_LINGER: Duration = Duration::from_millis(500);
+const DROP_LINGER: Duration = Duration::from_millis(500);
 
 /// If the provider has no wait object, `wait` sleeps for `MIN_SLEEP` and, while idle, backs off to
 /// `2^MAX_BACKOFF_SHIFT` times as long.
-const NAP: Duration = Duration::from_micros(50);
-const LONGER: u32 = 5;
+const MIN_SLEEP: Duration = Duration::from_micros(50);
+const MAX_BACKOFF_SHIFT: u32 = 5;
 
 /// Selects the libfabric provider and domains.
 #[derive(Clone, Debug, Default)]
-pub struct Choice {
+pub struct Selection {
     /// The provider, such as `cxi` or `efa`. The default is the first that is not based on sockets, shm or verbs.
     pub provider: Option<String>,
     /// The candidate domains (network interfaces), such as `cxi0`. Empty means all.
@@ -73,7 +73,7 @@ pub struct Choice {
 /// Configuration of an ofi transport.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub choice: Choice,
+    pub selection: Selection,
     /// Prefer interfaces that are topologically close to this.
     pub near: Near,
     /// Selects round-robin among interfaces of equal distance and speed.
@@ -87,7 +87,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            choice: Choice::default(),
+            selection: Selection::default(),
             near: Near::Anywhere,
             local_rank: 0,
             handshake_timeout: Duration::from_secs(5),
@@ -96,22 +96,22 @@ impl Default for Config {
     }
 }
 
-fn unavailable(because: String) -> Error {
-    Error::Unavailable { transport: "ofi", because }
+fn unavailable(reason: String) -> Error {
+    Error::Unavailable { transport: "ofi", reason }
 }
 
 /// The sysfs directories that list interfaces for which libfabric may have a provider.
 const CLASSES: [&str; 2] = ["class/cxi", "class/infiniband"];
 
 /// A cheap check for a network that may need libfabric. Querying the library itself takes half a second.
-pub fn may_be_here() -> bool {
+pub fn may_be_available() -> bool {
     let listed = |class| std::fs::read_dir(Path::new(SYSFS).join(class)).is_ok_and(|mut all| all.next().is_some());
     CLASSES.into_iter().any(listed)
 }
 
 /// Lists the usable interfaces, best first. Fails if there is none.
-pub fn offers(config: &Config, host: IpAddr) -> Result<Vec<Offer>> {
-    let lib = Lib::get().map_err(|because| unavailable(because.into()))?;
+pub fn interfaces(config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
+    let lib = Lib::get().map_err(|reason| unavailable(reason.into()))?;
     discovery::discover(lib, config, host)
 }
 
@@ -124,33 +124,33 @@ pub struct OfiTransport {
     regions: Regions,
     peers: Peers<Box<Connection>>,
     /// Locally disconnected connections whose last messages are still in flight, with their deadlines.
-    leaving: Vec<(PeerId, Connection, Instant)>,
+    draining: Vec<(PeerId, Connection, Instant)>,
     polls: u32,
-    looked: Instant,
+    last_check: Instant,
     /// Forces the next poll to check the deadlines.
-    late: bool,
+    check_deadlines: bool,
     /// The number of waits since the last completion; drives the backoff.
-    naps: u32,
+    idle_waits: u32,
     /// Connections with pending work.
     active: Vec<PeerId>,
     /// Scratch vectors, kept to reuse their allocations.
     work: Vec<PeerId>,
-    moved: Vec<Moved>,
+    completions: Vec<Completion>,
     incidents: Incidents,
 }
 
 impl OfiTransport {
     /// Opens an endpoint and listens for control channels at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let lib = Lib::get().map_err(|because| unavailable(because.into()))?;
+        let lib = Lib::get().map_err(|reason| unavailable(reason.into()))?;
         let offer = discovery::discover(lib, &config, address.ip())?.swap_remove(0);
         let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
         let limits = (config.max_half_open, config.handshake_timeout);
         let listener = Listener::open(SCHEME, address, None, limits)?;
-        if let Some(signal) = endpoint.signal() {
+        if let Some(signal) = endpoint.wait_fd() {
             listener.watch(signal, COMPLETIONS, EventFlags::IN)?;
         }
-        let (regions, peers, leaving, active, work, moved, incidents) = Default::default();
+        let (regions, peers, draining, active, work, completions, incidents) = Default::default();
         Ok(Self {
             listener,
             config,
@@ -158,14 +158,14 @@ impl OfiTransport {
             slots: Slots::new(endpoint),
             regions,
             peers,
-            leaving,
+            draining,
             polls: 0,
-            looked: Instant::now(),
-            late: false,
-            naps: 0,
+            last_check: Instant::now(),
+            check_deadlines: false,
+            idle_waits: 0,
             active,
             work,
-            moved,
+            completions,
             incidents,
         })
     }
@@ -178,7 +178,7 @@ impl OfiTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -187,34 +187,34 @@ impl OfiTransport {
     }
 
     /// Waits up to `timeout` for epoll events and marks the ready connections active.
-    fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.see_ready(timeout)?;
+    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
+        self.listener.poll_ready(timeout)?;
         for (token, _) in &self.listener.ready {
             if let Ok(connection) = self.peers.get_mut(PeerId(*token)) {
                 connection.ready = true;
-                list(&mut self.active, PeerId(*token), connection);
+                mark_active(&mut self.active, PeerId(*token), connection);
             }
         }
         Ok(())
     }
 
     /// Processes receive and send completions.
-    fn take_moved(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let mut moved = std::mem::take(&mut self.moved);
-        for _ in 0..LOOKS {
-            let more = self.slots.look(&mut moved)?;
-            self.naps = if moved.is_empty() { self.naps } else { 0 };
-            for message in moved.drain(..) {
+    fn process_completions(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+        let mut completions = std::mem::take(&mut self.completions);
+        for _ in 0..CQ_READS_PER_POLL {
+            let more = self.slots.poll(&mut completions)?;
+            self.idle_waits = if completions.is_empty() { self.idle_waits } else { 0 };
+            for message in completions.drain(..) {
                 match message {
-                    Moved::Came { slot, len } => self.receive(slot, len, sink),
-                    Moved::Left(peer, outcome) => self.has_left(peer, outcome),
+                    Completion::Received { slot, len } => self.receive(slot, len, sink),
+                    Completion::Sent(peer, outcome) => self.on_send_completion(peer, outcome),
                 }
             }
             if !more {
                 break;
             }
         }
-        self.moved = moved;
+        self.completions = completions;
         Ok(())
     }
 
@@ -227,49 +227,49 @@ impl OfiTransport {
             if genuine { Ok((header, connection)) } else { Err("message with a wrong token") }
         });
         // Drop messages for closed connections and messages from unauthenticated senders.
-        let Ok((header, connection)) = connection else { return self.slots.give_back(slot) };
+        let Ok((header, connection)) = connection else { return self.slots.repost(slot) };
         let peer = PeerId(header.name);
         let taken = connection.receive(peer, &header, (slot, len), (&mut self.slots, &self.regions), sink);
         if let Err(reason) = taken {
             connection.broken = Some(reason);
         }
-        if connection.needs_attention() || matches!(connection.phase, Phase::Ending { .. }) {
-            list(&mut self.active, peer, connection);
+        if connection.needs_attention() || matches!(connection.phase, Phase::Draining { .. }) {
+            mark_active(&mut self.active, peer, connection);
         }
     }
 
-    fn has_left(&mut self, peer: PeerId, outcome: std::result::Result<(), String>) {
+    fn on_send_completion(&mut self, peer: PeerId, outcome: std::result::Result<(), String>) {
         if let Ok(connection) = self.peers.get_mut(peer) {
-            connection.under_way -= 1;
+            connection.in_flight -= 1;
             if let Err(reason) = outcome {
                 connection.broken.get_or_insert(Error::Lost(reason));
-                list(&mut self.active, peer, connection);
+                mark_active(&mut self.active, peer, connection);
             }
-        } else if let Some((_, connection, _)) = self.leaving.iter_mut().find(|(of, ..)| *of == peer) {
-            connection.under_way -= 1;
+        } else if let Some((_, connection, _)) = self.draining.iter_mut().find(|(of, ..)| *of == peer) {
+            connection.in_flight -= 1;
         }
     }
 
     /// Services the active connections.
-    fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
+    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         let mut work = std::mem::take(&mut self.work);
         std::mem::swap(&mut work, &mut self.active);
         for peer in work.drain(..) {
             let Some(mut connection) = self.peers.take(peer) else { continue };
             match connection.advance(peer, &mut self.slots, sink) {
                 Ok(()) => {
-                    if !matches!(connection.phase, Phase::Greeting { .. }) {
-                        self.listener.passed(peer);
+                    if !matches!(connection.phase, Phase::Handshake { .. }) {
+                        self.listener.finish_handshake(peer);
                     }
-                    connection.listed = connection.needs_attention();
-                    if connection.listed {
+                    connection.active = connection.needs_attention();
+                    if connection.active {
                         self.active.push(peer);
                     }
                     self.peers.put(peer, connection);
                 }
                 Err(reason) => {
                     self.peers.release(peer);
-                    let reason = connection.gone(reason);
+                    let reason = connection.close_reason(reason);
                     self.end(peer, &mut connection, reason, sink);
                 }
             }
@@ -278,19 +278,19 @@ impl OfiTransport {
     }
 
     /// Drops disconnected connections that have sent their last messages or timed out.
-    fn see_off(&mut self, now: Instant) {
+    fn reap_draining(&mut self, now: Instant) {
         let slots = &mut self.slots;
-        self.leaving.retain_mut(|(peer, connection, until)| {
-            let stays = *until > now && connection.is_leaving(*peer, slots);
+        self.draining.retain_mut(|(peer, connection, until)| {
+            let stays = *until > now && connection.is_draining(*peer, slots);
             if !stays {
-                connection.leave(slots);
+                connection.release(slots);
             }
             stays
         });
     }
 
     /// Sends a newly queued post immediately if credits and the endpoint allow.
-    fn posted(&mut self, peer: PeerId) -> Result<()> {
+    fn send_queued(&mut self, peer: PeerId) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         if connection.phase == Phase::Open
             && connection.broken.is_none()
@@ -299,7 +299,7 @@ impl OfiTransport {
             connection.broken = Some(reason);
         }
         if connection.needs_attention() {
-            list(&mut self.active, peer, connection);
+            mark_active(&mut self.active, peer, connection);
         }
         Ok(())
     }
@@ -322,9 +322,9 @@ impl Acceptor for OfiTransport {
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
         match connection.phase {
-            Phase::Greeting { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
+            Phase::Handshake { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
             Phase::Open => None,
-            Phase::Ending { until, .. } => Some(Deadline::Drain(until)),
+            Phase::Draining { until, .. } => Some(Deadline::Drain(until)),
         }
     }
 
@@ -333,8 +333,8 @@ impl Acceptor for OfiTransport {
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("ofi", &reason, self.listener.passed(peer));
-        connection.leave(&mut self.slots);
+        self.incidents.ended("ofi", &reason, self.listener.finish_handshake(peer));
+        connection.release(&mut self.slots);
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
         }
@@ -342,8 +342,8 @@ impl Acceptor for OfiTransport {
 }
 
 /// Adds a connection to the active list unless it is already there.
-fn list(active: &mut Vec<PeerId>, peer: PeerId, connection: &mut Connection) {
-    if !std::mem::replace(&mut connection.listed, true) {
+fn mark_active(active: &mut Vec<PeerId>, peer: PeerId, connection: &mut Connection) {
+    if !std::mem::replace(&mut connection.active, true) {
         active.push(peer);
     }
 }
@@ -355,10 +355,10 @@ impl Drop for OfiTransport {
                 self.disconnect(peer);
             }
         }
-        let until = Instant::now() + LAST_LINGER;
-        self.leaving.iter_mut().for_each(|(.., deadline)| *deadline = until.min(*deadline));
-        while !self.leaving.is_empty() && self.take_moved(&mut |_| {}).is_ok() {
-            self.see_off(Instant::now());
+        let until = Instant::now() + DROP_LINGER;
+        self.draining.iter_mut().for_each(|(.., deadline)| *deadline = until.min(*deadline));
+        while !self.draining.is_empty() && self.process_completions(&mut |_| {}).is_ok() {
+            self.reap_draining(Instant::now());
             std::thread::yield_now();
         }
     }
@@ -382,7 +382,7 @@ impl Transport for OfiTransport {
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
-        self.regions.key(region, Maker::Ofi)
+        self.regions.key(region, Issuer::Ofi)
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
@@ -390,7 +390,7 @@ impl Transport for OfiTransport {
             return Err(Error::TooLong(hello.len()));
         }
         let to = listener::resolve(address, SCHEME, "expected ofi://host:port")?;
-        let link = Link::<Word>::connect(listener::dial(address, to)?, address.clone(), &self.secret)?;
+        let link = Link::<Control>::connect(listener::dial(address, to)?, address.clone(), &self.secret)?;
         let until = Instant::now() + self.config.handshake_timeout;
         let peer = self.add(Connection::new(link, Some(address.clone()), until)?)?;
         let offered = self.peers.get_mut(peer)?.offer(peer, &self.slots, hello);
@@ -401,12 +401,12 @@ impl Transport for OfiTransport {
 
     fn disconnect(&mut self, peer: PeerId) {
         let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.listener.passed(peer);
+        self.listener.finish_handshake(peer);
         if connection.phase == Phase::Open && connection.broken.is_none() {
-            connection.say_bye();
-            self.leaving.push((peer, *connection, Instant::now() + LINGER));
+            connection.send_bye();
+            self.draining.push((peer, *connection, Instant::now() + LINGER));
         } else {
-            connection.leave(&mut self.slots);
+            connection.release(&mut self.slots);
         }
     }
 
@@ -416,12 +416,12 @@ impl Transport for OfiTransport {
         }
         self.reserve(peer, MESSAGE_HEADER + payload.len())?;
         self.peers.get_mut(peer)?.queue.push_message(payload, 0);
-        self.posted(peer)
+        self.send_queued(peer)
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         self.peers.get_mut(peer)?;
-        let key = Key::decode(&write.remote.0, Maker::Ofi)?;
+        let key = Key::decode(&write.remote.0, Issuer::Ofi)?;
         key.check(write.remote_offset, write.len)?;
         let memory = self.regions.source(write.local, write.local_offset, write.len)?.clone();
         self.reserve(peer, WRITE_HEADER)?;
@@ -434,7 +434,7 @@ impl Transport for OfiTransport {
         });
         let (offset, len) = (write.local_offset as usize, write.len as usize);
         self.peers.get_mut(peer)?.queue.push_write(Outgoing { header, memory, offset, len }, 0);
-        self.posted(peer)
+        self.send_queued(peer)
     }
 
     fn pending(&self, peer: PeerId) -> usize {
@@ -448,22 +448,22 @@ impl Transport for OfiTransport {
             sink(event);
         };
         self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(CLOCK) && self.looked.elapsed() >= LOOK;
-        if due || self.late {
-            self.late = false;
-            self.looked = Instant::now();
-            self.see_ready(Duration::ZERO)?;
-            self.expire(self.looked, &mut sink);
-            if !self.leaving.is_empty() {
-                self.see_off(self.looked);
+        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
+        if due || self.check_deadlines {
+            self.check_deadlines = false;
+            self.last_check = Instant::now();
+            self.poll_ready(Duration::ZERO)?;
+            self.expire(self.last_check, &mut sink);
+            if !self.draining.is_empty() {
+                self.reap_draining(self.last_check);
             }
         }
-        self.take_moved(&mut sink)?;
-        if std::mem::take(&mut self.listener.look) {
+        self.process_completions(&mut sink)?;
+        if std::mem::take(&mut self.listener.may_accept) {
             self.accept(&mut sink)?;
         }
         if !self.active.is_empty() {
-            self.attend(&mut sink);
+            self.service_active(&mut sink);
         }
         Ok(events)
     }
@@ -471,31 +471,31 @@ impl Transport for OfiTransport {
     fn wait(&mut self, mut timeout: Duration) -> Result<()> {
         for slot in 0..self.peers.slots() {
             let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if connection.has_moves() {
+            if connection.has_work() {
                 return Ok(());
             }
             if connection.phase != Phase::Open {
                 timeout = timeout.min(self.listener.max_sleep());
-                self.late = true;
+                self.check_deadlines = true;
             }
             let writable = connection.link.has_output();
-            if writable != connection.told_writable {
-                let flags = if writable { ARRIVALS | EventFlags::OUT } else { ARRIVALS };
-                self.listener.watch_for(connection.link.socket(), peer.0, flags)?;
-                connection.told_writable = writable;
+            if writable != connection.watches_writable {
+                let flags = if writable { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
+                self.listener.modify_watch(connection.link.socket(), peer.0, flags)?;
+                connection.watches_writable = writable;
             }
         }
-        if !self.leaving.is_empty() {
-            timeout = timeout.min(LOOK);
-            self.late = true;
+        if !self.draining.is_empty() {
+            timeout = timeout.min(CHECK_INTERVAL);
+            self.check_deadlines = true;
         }
-        if self.slots.endpoint.signal().is_none() {
-            timeout = timeout.min(NAP * 2u32.pow((self.naps / 16).min(LONGER)));
-            self.naps += 1;
-        } else if self.slots.has_moves() || !self.slots.endpoint.may_sleep() {
+        if self.slots.endpoint.wait_fd().is_none() {
+            timeout = timeout.min(MIN_SLEEP * 2u32.pow((self.idle_waits / 16).min(MAX_BACKOFF_SHIFT)));
+            self.idle_waits += 1;
+        } else if self.slots.has_work() || !self.slots.endpoint.may_sleep() {
             return Ok(());
         }
-        self.see_ready(timeout)
+        self.poll_ready(timeout)
     }
 
     fn waker(&self) -> Waker {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 /// Size of a huge page in bytes.
-pub const LARGE: usize = 2 << 20;
+pub const HUGE_PAGE: usize = 2 << 20;
 
 /// The kind of pages that back a [`Memory`](crate::Memory).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,9 +15,9 @@ pub enum Pages {
     /// Transparent huge pages: 2 MiB if the kernel has one free at the first access, otherwise base pages.
     Transparent,
     /// Base pages, usually 4 KiB.
-    Usual {
+    Base {
         /// The reason that huge pages were not used.
-        because: String,
+        reason: String,
     },
 }
 
@@ -26,23 +26,23 @@ impl fmt::Display for Pages {
         match self {
             Self::Reserved => f.write_str("reserved pages of 2 MiB"),
             Self::Transparent => f.write_str("transparent pages of 2 MiB, where the kernel finds them"),
-            Self::Usual { because } => {
-                write!(f, "pages of {} KiB ({because})", rustix::param::page_size() >> 10)
+            Self::Base { reason } => {
+                write!(f, "pages of {} KiB ({reason})", rustix::param::page_size() >> 10)
             }
         }
     }
 }
 
 /// The sysfs directory with the huge page settings.
-pub(crate) const FOLDER: &str = "/sys/kernel/mm";
+pub(crate) const SYSFS_MM: &str = "/sys/kernel/mm";
 
 /// Rounds `len` up to whole huge pages. Fails if too few reserved pages are free, or if rounding would waste more than
 /// an eighth of `len`.
 pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
-    if len < LARGE {
+    if len < HUGE_PAGE {
         return Err("the allocation is smaller than a huge page".into());
     }
-    let whole = len.checked_next_multiple_of(LARGE).ok_or("the size is larger than all memory")?;
+    let whole = len.checked_next_multiple_of(HUGE_PAGE).ok_or("the size is larger than all memory")?;
     if whole - len > len / 8 {
         return Err("rounding up to huge pages would waste more than an eighth".into());
     }
@@ -53,12 +53,15 @@ pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
     let Some(free) = count("free_hugepages") else { return Err("this kernel has no 2 MiB huge pages".into()) };
     // Free pages include those that other mappings have reserved but not touched. Overcommit allows surplus pages
     // beyond the pool.
-    let promised = count("resv_hugepages").unwrap_or(0);
-    let beside = count("nr_overcommit_hugepages").unwrap_or(0).saturating_sub(count("surplus_hugepages").unwrap_or(0));
-    let needed = whole / LARGE;
-    match free.saturating_sub(promised) + beside {
+    let committed = count("resv_hugepages").unwrap_or(0);
+    let overcommit =
+        count("nr_overcommit_hugepages").unwrap_or(0).saturating_sub(count("surplus_hugepages").unwrap_or(0));
+    let needed = whole / HUGE_PAGE;
+    match free.saturating_sub(committed) + overcommit {
         0 if count("nr_hugepages") == Some(0) => Err("no huge pages are reserved: vm.nr_hugepages is 0".into()),
-        there if there < needed => Err(format!("{needed} huge pages are needed, but only {there} are free")),
+        available if available < needed => {
+            Err(format!("{needed} huge pages are needed, but only {available} are free"))
+        }
         _ => Ok(whole),
     }
 }
@@ -74,7 +77,7 @@ pub(crate) fn transparent(mm: &Path) -> Result<(), String> {
 }
 
 /// Returns true if, according to `smaps`, the mapping that contains `address` has a huge page.
-pub(crate) fn mapped_large(smaps: &str, address: usize) -> bool {
+pub(crate) fn has_huge_page(smaps: &str, address: usize) -> bool {
     let mut here = false;
     for line in smaps.lines() {
         let range = line.split_once(' ').and_then(|(range, _)| range.split_once('-'));
@@ -114,7 +117,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn reserved_pages_are_taken_where_they_are_free_and_not_wasted() {
+    fn reserved_pages_are_used_if_free_and_not_wasted() {
         let kernel = kernel(&[("nr_hugepages", 9), ("free_hugepages", 8), ("resv_hugepages", 2)], None);
         let asked = |len| reserved(kernel.path(), len);
         assert_eq!((asked(2 * MIB), asked(12 * MIB)), (Ok(2 * MIB), Ok(12 * MIB)));
@@ -126,43 +129,43 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_would_find_beside_the_reserved_ones_counts() {
+    fn overcommit_pages_count_as_available() {
         let none = [("nr_hugepages", 0), ("free_hugepages", 0), ("nr_overcommit_hugepages", 0)];
         assert!(reserved(kernel(&none, None).path(), 2 * MIB).is_err_and(|e| e.contains("vm.nr_hugepages is 0")));
-        let beside =
+        let overcommit =
             [("nr_hugepages", 3), ("free_hugepages", 0), ("nr_overcommit_hugepages", 4), ("surplus_hugepages", 3)];
-        let kernel = kernel(&beside, None);
+        let kernel = kernel(&overcommit, None);
         assert_eq!(reserved(kernel.path(), 2 * MIB), Ok(2 * MIB));
         assert!(reserved(kernel.path(), 4 * MIB).is_err_and(|e| e.contains("2 huge pages are needed, but only 1")));
         assert!(reserved(Path::new("/nonexistent"), 2 * MIB).is_err_and(|e| e.contains("this kernel")));
     }
 
     #[test]
-    fn transparent_pages_are_as_the_kernel_says() {
-        let said = |text: &str| transparent(kernel(&[], Some(text)).path());
+    fn transparent_pages_follow_shmem_enabled() {
+        let check = |text: &str| transparent(kernel(&[], Some(text)).path());
         for word in
             ["[always] within_size advise never deny force", "always within_size [advise] never", "[within_size]"]
         {
-            assert_eq!(said(word), Ok(()), "{word}");
+            assert_eq!(check(word), Ok(()), "{word}");
         }
-        assert!(said("always [never] deny").is_err_and(|e| e.contains("shmem_enabled is never")));
-        assert!(said("never [deny]").is_err_and(|e| e.contains("shmem_enabled is deny")));
+        assert!(check("always [never] deny").is_err_and(|e| e.contains("shmem_enabled is never")));
+        assert!(check("never [deny]").is_err_and(|e| e.contains("shmem_enabled is deny")));
         assert!(transparent(Path::new("/nonexistent")).is_err_and(|e| e.contains("no transparent huge pages")));
     }
 
     #[test]
-    fn a_large_page_is_seen_where_it_is_mapped() {
+    fn huge_pages_are_detected_in_smaps() {
         let smaps = "7f0000000000-7f0000400000 rw-s 00000000 00:01 7 /memfd:distkv (deleted)\n\
                      Size:               4096 kB\nShmemPmdMapped:     2048 kB\nVmFlags: rd wr\n\
                      7f0000400000-7f0000800000 rw-s 00000000 00:01 8 /memfd:distkv (deleted)\n\
                      ShmemPmdMapped:        0 kB\n";
-        assert!(mapped_large(smaps, 0x7f00_0000_0000) && mapped_large(smaps, 0x7f00_003f_ffff));
-        assert!(!mapped_large(smaps, 0x7f00_0040_0000) && !mapped_large(smaps, 0x7f00_0080_0000));
+        assert!(has_huge_page(smaps, 0x7f00_0000_0000) && has_huge_page(smaps, 0x7f00_003f_ffff));
+        assert!(!has_huge_page(smaps, 0x7f00_0040_0000) && !has_huge_page(smaps, 0x7f00_0080_0000));
     }
 
     #[test]
-    fn pages_are_told_in_words() {
-        let usual = Pages::Usual { because: "none are reserved".into() }.to_string();
+    fn pages_display() {
+        let usual = Pages::Base { reason: "none are reserved".into() }.to_string();
         assert!(usual.starts_with("pages of ") && usual.ends_with(" KiB (none are reserved)"), "{usual}");
         assert_eq!(Pages::Reserved.to_string(), "reserved pages of 2 MiB");
     }

@@ -9,12 +9,12 @@ const SLOT_BITS: u32 = 20;
 pub(crate) struct Peers<C> {
     slots: Vec<Option<(PeerId, C)>>,
     free: Vec<usize>,
-    made: u64,
+    serial: u64,
 }
 
 impl<C> Default for Peers<C> {
     fn default() -> Self {
-        Self { slots: Vec::new(), free: Vec::new(), made: 0 }
+        Self { slots: Vec::new(), free: Vec::new(), serial: 0 }
     }
 }
 
@@ -24,8 +24,8 @@ impl<C> Peers<C> {
         if slot >= 1 << SLOT_BITS {
             return Err(Error::os("adding a connection", "the limit of 2^20 open connections is reached"));
         }
-        self.made += 1;
-        let id = PeerId(self.made << SLOT_BITS | slot as u64);
+        self.serial += 1;
+        let id = PeerId(self.serial << SLOT_BITS | slot as u64);
         if slot == self.slots.len() {
             self.slots.push(None);
         }

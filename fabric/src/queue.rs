@@ -33,7 +33,7 @@ pub(crate) struct Queued {
 
 impl Queued {
     /// Bytes not sent yet.
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.size() - self.sent
     }
 
@@ -47,15 +47,15 @@ impl Queued {
 }
 
 /// A send buffer that frames are copied into.
-pub(crate) trait Room {
+pub(crate) trait SendBuffer {
     /// Remaining capacity in bytes.
-    fn left(&self) -> usize;
+    fn remaining(&self) -> usize;
 
     /// Appends as much of `bytes` as fits. Returns the number of bytes copied.
-    fn pour(&mut self, bytes: &[u8]) -> usize;
+    fn append(&mut self, bytes: &[u8]) -> usize;
 
     /// Appends as much of a region's range as fits. Returns the number of bytes copied.
-    fn pour_region(&mut self, memory: &Memory, offset: usize, len: usize) -> io::Result<usize>;
+    fn append_region(&mut self, memory: &Memory, offset: usize, len: usize) -> io::Result<usize>;
 }
 
 #[derive(Default)]
@@ -107,22 +107,22 @@ impl Queue {
 
     /// Fills `buffer` from the front of the queue. A frame header is never split, so the receiver can parse it in
     /// place.
-    pub fn pour(&mut self, room: &mut impl Room) -> io::Result<()> {
+    pub fn drain_into(&mut self, buffer: &mut impl SendBuffer) -> io::Result<()> {
         let mut all = 0;
         for queued in &self.items {
-            if room.left() < WRITE_HEADER && all > 0 {
+            if buffer.remaining() < WRITE_HEADER && all > 0 {
                 break;
             }
-            let poured = match &queued.item {
-                Item::Bytes(bytes) => room.pour(&bytes[queued.sent..]),
+            let copied = match &queued.item {
+                Item::Bytes(bytes) => buffer.append(&bytes[queued.sent..]),
                 Item::Write(write) => {
-                    let header = room.pour(&write.header[queued.sent.min(WRITE_HEADER)..]);
+                    let header = buffer.append(&write.header[queued.sent.min(WRITE_HEADER)..]);
                     let body = (queued.sent + header) - WRITE_HEADER;
-                    header + room.pour_region(&write.memory, write.offset + body, write.len - body)?
+                    header + buffer.append_region(&write.memory, write.offset + body, write.len - body)?
                 }
             };
-            all += poured;
-            if poured < queued.left() {
+            all += copied;
+            if copied < queued.remaining() {
                 break;
             }
         }
@@ -133,7 +133,7 @@ impl Queue {
     /// Removes `sent` bytes from the front of the queue.
     pub fn advance(&mut self, mut sent: usize) {
         while let Some(front) = self.items.front_mut() {
-            let left = front.left();
+            let left = front.remaining();
             let (cost, writes) = match &front.item {
                 Item::Bytes(bytes) => (bytes.len(), 0),
                 Item::Write(_) => (WRITE_HEADER, 1),

@@ -3,16 +3,16 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use crate::key::{Key, Maker, Token};
+use crate::key::{Issuer, Key, Token};
 use crate::{Access, Error, GpuRange, Memory, RegionId, RemoteKey, Result};
 
 struct Region {
-    what: What,
+    backing: Backing,
     access: Access,
     token: Token,
 }
 
-enum What {
+enum Backing {
     Bytes(Bytes),
     /// An opaque file descriptor that is passed on to peers.
     File(OwnedFd),
@@ -37,17 +37,17 @@ impl Bytes {
 
 impl Region {
     fn memory(&self) -> Result<&Arc<Memory>> {
-        match &self.what {
-            What::Bytes(Bytes::Host(memory)) => Ok(memory),
-            What::Bytes(Bytes::Gpu(_)) | What::File(_) => Err(protocol("a region that is not host memory")),
+        match &self.backing {
+            Backing::Bytes(Bytes::Host(memory)) => Ok(memory),
+            Backing::Bytes(Bytes::Gpu(_)) | Backing::File(_) => Err(protocol("a region that is not host memory")),
         }
     }
 
     /// Size in bytes; 0 for an opaque file descriptor.
     fn len(&self) -> u64 {
-        match &self.what {
-            What::Bytes(bytes) => bytes.len(),
-            What::File(_) => 0,
+        match &self.backing {
+            Backing::Bytes(bytes) => bytes.len(),
+            Backing::File(_) => 0,
         }
     }
 }
@@ -60,22 +60,22 @@ pub(crate) struct Regions {
 
 impl Regions {
     pub fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
-        self.add(What::Bytes(Bytes::Host(Arc::clone(memory))), access)
+        self.add(Backing::Bytes(Bytes::Host(Arc::clone(memory))), access)
     }
 
     pub fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
-        self.add(What::Bytes(Bytes::Gpu(Arc::clone(memory))), access)
+        self.add(Backing::Bytes(Bytes::Gpu(Arc::clone(memory))), access)
     }
 
     /// Registers a file descriptor that any peer with the key may fetch.
     pub fn offer(&mut self, file: OwnedFd) -> Result<RegionId> {
-        self.add(What::File(file), Access::RemoteWrite)
+        self.add(Backing::File(file), Access::RemoteWrite)
     }
 
-    fn add(&mut self, what: What, access: Access) -> Result<RegionId> {
+    fn add(&mut self, backing: Backing, access: Access) -> Result<RegionId> {
         let id = u32::try_from(self.slots.len()).map_err(|_| Error::os("registering memory", "out of region ids"))?;
         let token = Token::random()?;
-        self.slots.push(Some(Region { what, access, token }));
+        self.slots.push(Some(Region { backing, access, token }));
         Ok(RegionId(id))
     }
 
@@ -93,7 +93,7 @@ impl Regions {
         }
     }
 
-    pub fn key(&self, id: RegionId, maker: Maker) -> Result<RemoteKey> {
+    pub fn key(&self, id: RegionId, maker: Issuer) -> Result<RemoteKey> {
         let region = self.get(id)?;
         if matches!(region.access, Access::LocalOnly) {
             return Err(Error::NotExported(id));
@@ -105,17 +105,17 @@ impl Regions {
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, &Bytes, &Access)> {
         let numbered = (0..).map(RegionId).zip(&self.slots);
         numbered.filter_map(|(id, region)| match region {
-            Some(Region { what: What::Bytes(bytes), access, .. }) => Some((id, bytes, access)),
+            Some(Region { backing: Backing::Bytes(bytes), access, .. }) => Some((id, bytes, access)),
             _ => None,
         })
     }
 
     /// The file descriptor behind a region that a peer was granted, and the size of its memory (0 if opaque).
     pub fn file(&self, region: u32) -> Result<(BorrowedFd<'_>, u64)> {
-        Ok(match &self.get(RegionId(region))?.what {
-            What::Bytes(Bytes::Host(memory)) => (memory.file(), memory.len() as u64),
-            What::Bytes(Bytes::Gpu(_)) => return Err(protocol("a region that has no file descriptor")),
-            What::File(file) => (file.as_fd(), 0),
+        Ok(match &self.get(RegionId(region))?.backing {
+            Backing::Bytes(Bytes::Host(memory)) => (memory.file(), memory.len() as u64),
+            Backing::Bytes(Bytes::Gpu(_)) => return Err(protocol("a region that has no file descriptor")),
+            Backing::File(file) => (file.as_fd(), 0),
         })
     }
 
@@ -132,7 +132,7 @@ impl Regions {
     /// Like [`source`](Self::source), for GPU memory.
     pub fn gpu_source(&self, id: RegionId, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.get(id)?;
-        let What::Bytes(Bytes::Gpu(memory)) = &region.what else { return Err(Error::UnknownRegion(id)) };
+        let Backing::Bytes(Bytes::Gpu(memory)) = &region.backing else { return Err(Error::UnknownRegion(id)) };
         match offset.checked_add(len).is_none_or(|end| end > region.len()) {
             true => Err(Error::OutOfRange { offset, len, size: region.len() }),
             false => Ok(memory),
@@ -142,8 +142,8 @@ impl Regions {
     /// Like [`target`](Self::target), for GPU memory. Guards are not consulted.
     pub fn gpu_target(&self, region: u32, token: &Token, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.exported_region(region, token)?;
-        match &region.what {
-            What::Bytes(Bytes::Gpu(memory)) if offset.checked_add(len).is_some_and(|end| end <= region.len()) => {
+        match &region.backing {
+            Backing::Bytes(Bytes::Gpu(memory)) if offset.checked_add(len).is_some_and(|end| end <= region.len()) => {
                 Ok(memory)
             }
             _ => Err(protocol("a range outside the region")),
@@ -156,7 +156,7 @@ impl Regions {
     }
 
     /// Checks that `token` grants access to the region, before its file descriptor is passed to a peer.
-    pub fn may_have(&self, region: u32, token: &Token) -> Result<()> {
+    pub fn check_access(&self, region: u32, token: &Token) -> Result<()> {
         self.exported_region(region, token).map(drop)
     }
 
@@ -191,7 +191,7 @@ impl Regions {
 
     /// The memory of an already validated target, if it is still registered. Called before each piece of a write that
     /// arrives in several pieces.
-    pub fn still(&self, region: u32) -> Result<&Arc<Memory>> {
+    pub fn validated_target(&self, region: u32) -> Result<&Arc<Memory>> {
         match self.get(RegionId(region)) {
             Ok(r) => r.memory(),
             Err(_) => Err(protocol("a region that is no longer registered")),

@@ -66,7 +66,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-pub use bootstrap::{Bootstrap, Greeting, Heard};
+pub use bootstrap::{Bootstrap, BootstrapEvent, Greeting};
 pub use record::{Kind, MAX_PLAIN, OVERHEAD, Opened, Opener, Sealer};
 pub use session::Session;
 
@@ -163,5 +163,5 @@ pub enum Refused {
     #[error("the system's random number generator failed")]
     Random,
     #[error("the session was closed by an earlier error")]
-    Over,
+    Closed,
 }

@@ -39,12 +39,12 @@ pub struct Options {
     /// The RDMA devices to use, and their settings.
     pub rdma: VerbsConfig,
     /// The libfabric provider and domains. The topology hint and local rank in `rdma` select among the interfaces.
-    pub ofi: ofi::Choice,
+    pub ofi: ofi::Selection,
 }
 
 impl From<Security> for Options {
     fn from(security: Security) -> Self {
-        Self { security, rdma: VerbsConfig::default(), ofi: ofi::Choice::default() }
+        Self { security, rdma: VerbsConfig::default(), ofi: ofi::Selection::default() }
     }
 }
 
@@ -88,9 +88,14 @@ impl Kind {
                 let Options { security, rdma, ofi: choice } = options.clone();
                 if rdma.require_gpu_direct {
                     let because = "GPUDirect is required, but it copies GPU data through host memory".into();
-                    return Err(Error::Unavailable { transport: "ofi", because });
+                    return Err(Error::Unavailable { transport: "ofi", reason: because });
                 }
-                let config = ofi::Config { choice, near: rdma.near, local_rank: rdma.local_rank, ..Default::default() };
+                let config = ofi::Config {
+                    selection: choice,
+                    near: rdma.near,
+                    local_rank: rdma.local_rank,
+                    ..Default::default()
+                };
                 Box::new(OfiTransport::bind(listen, security.secret(), config)?)
             }
             Self::Tcp => Box::new(TcpTransport::bind(listen, TcpConfig::new(options.security.clone()))?),
@@ -124,8 +129,8 @@ pub fn host_token() -> Option<String> {
 }
 
 /// The best transport between two processes, given their [`host_token`]s.
-pub fn best(ours: Option<&str>, theirs: Option<&str>) -> Kind {
-    if ours.is_some() && ours == theirs { Kind::Shm } else { Kind::Tcp }
+pub fn best(local: Option<&str>, remote: Option<&str>) -> Kind {
+    if local.is_some() && local == remote { Kind::Shm } else { Kind::Tcp }
 }
 
 #[cfg(test)]
@@ -133,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_knows_its_own_address() {
+    fn kind_round_trips_through_name_and_address() {
         for kind in Kind::ALL {
             assert_eq!(kind.name().parse(), Ok(kind));
             match kind.bind(([127, 0, 0, 1], 0).into(), &Security::Insecure.into()) {
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_through_the_host_is_not_taken_for_gpudirect() {
+    fn ofi_is_unavailable_when_gpudirect_is_required() {
         let mut options = Options::from(Security::Insecure);
         options.ofi.provider = Some("tcp".into());
         assert!(Kind::Ofi.bind(([127, 0, 0, 1], 0).into(), &options).is_ok());

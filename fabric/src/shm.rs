@@ -14,15 +14,15 @@
 //! the socket, and a process of the same user could read the key from this process's memory anyway. Encryption would
 //! protect nothing, since the data is in memory that both sides map.
 
-pub(crate) mod bell;
+mod channel;
 mod connection;
+pub(crate) mod doorbell;
 #[doc(hidden)]
 pub mod entry;
-mod lane;
-mod place;
 mod ring;
 #[doc(hidden)]
 pub mod socket;
+mod socket_path;
 
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 
-use crate::key::{Key, Maker};
+use crate::key::{Issuer, Key};
 use crate::peers::Peers;
 use crate::regions::Regions;
 use crate::stats::{Incidents, Stats};
@@ -48,12 +48,12 @@ const SCHEME: &str = "shm://";
 const WAKER: u64 = u64::MAX;
 const LISTENER: u64 = u64::MAX - 1;
 /// Set in the epoll tokens of pending handshakes.
-const STRANGER: u64 = 1 << 63;
+const HANDSHAKE: u64 = 1 << 63;
 
 /// A busy-polling thread reads the clock once per this many polls, and checks the sockets (for dead and new peers) once
 /// per `CHECK_INTERVAL`.
-const CLOCK: u32 = 16;
-const LOOK: Duration = Duration::from_millis(1);
+const POLLS_PER_CLOCK_READ: u32 = 16;
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The fraction of the handshake timeout during which a pending handshake cannot be evicted.
 const GRACE: f64 = 0.02;
@@ -81,20 +81,20 @@ pub struct ShmTransport {
     regions: Regions,
     peers: Peers<Connection>,
     /// Accepted sockets that have not sent their link memory yet, oldest first.
-    strangers: Vec<Stranger>,
-    met: u64,
+    handshakes: Vec<PendingHandshake>,
+    handshake_serial: u64,
     epoll: OwnedFd,
     wake: Arc<OwnedFd>,
     /// Tokens that epoll reported and no poll has handled yet.
     ready: Vec<u64>,
     polls: u32,
-    looked: Instant,
+    last_check: Instant,
     /// Forces the next poll to check the handshake deadlines.
-    late: bool,
+    check_deadlines: bool,
     incidents: Incidents,
 }
 
-struct Stranger {
+struct PendingHandshake {
     socket: OwnedFd,
     token: u64,
     until: Instant,
@@ -103,7 +103,7 @@ struct Stranger {
 impl ShmTransport {
     /// Listens on a new Unix socket with a random name.
     pub fn bind(config: ShmConfig) -> Result<Self> {
-        let path = place::choose()?;
+        let path = socket_path::generate()?;
         let listener = socket::listen(&path)?;
         let epoll =
             epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("creating an epoll instance", e))?;
@@ -117,14 +117,14 @@ impl ShmTransport {
             config,
             regions: Regions::default(),
             peers: Peers::default(),
-            strangers: Vec::new(),
-            met: 0,
+            handshakes: Vec::new(),
+            handshake_serial: 0,
             epoll,
             wake,
             ready: Vec::with_capacity(64),
             polls: 0,
-            looked: Instant::now(),
-            late: false,
+            last_check: Instant::now(),
+            check_deadlines: false,
             incidents: Incidents::default(),
         })
     }
@@ -135,7 +135,7 @@ impl ShmTransport {
     }
 
     /// Waits up to `timeout` for epoll events and records their tokens.
-    fn see_ready(&mut self, timeout: Duration) -> Result<()> {
+    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
         let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("converting the epoll timeout", e))?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
         let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
@@ -155,32 +155,32 @@ impl ShmTransport {
     }
 
     /// Services the ready sockets and drops handshakes that have timed out.
-    fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
+    fn service_ready(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         while let Some(token) = self.ready.pop() {
             if token == LISTENER {
                 self.accept();
-            } else if token & STRANGER != 0 {
-                self.meet(token);
+            } else if token & HANDSHAKE != 0 {
+                self.receive_link(token);
             } else {
                 let peer = PeerId(token);
                 if let Ok(connection) = self.peers.get_mut(peer)
-                    && let Err(reason) = connection.exchange(&self.regions)
+                    && let Err(reason) = connection.service_socket(&self.regions)
                 {
                     self.close(peer, reason, sink);
                 }
             }
         }
-        self.looked = Instant::now();
-        let now = self.looked;
-        let strangers = self.strangers.len();
-        self.strangers.retain(|s| s.until > now);
-        self.incidents.stats.half_open_dropped += (strangers - self.strangers.len()) as u64;
+        self.last_check = Instant::now();
+        let now = self.last_check;
+        let before = self.handshakes.len();
+        self.handshakes.retain(|s| s.until > now);
+        self.incidents.stats.half_open_dropped += (before - self.handshakes.len()) as u64;
         for slot in 0..self.peers.slots() {
             if let Some((peer, connection)) = self.peers.at(slot)
-                && let Phase::Greeting { until } = connection.phase
+                && let Phase::Handshake { until } = connection.phase
                 && until <= now
             {
-                let reason = Error::unanswered(connection.target.as_ref());
+                let reason = Error::handshake_timeout(connection.target.as_ref());
                 self.close(peer, reason, sink);
             }
         }
@@ -191,11 +191,11 @@ impl ShmTransport {
         loop {
             // Connections beyond the limit wait in the kernel's backlog, but only briefly: slow peers must not lock out
             // the others.
-            if self.strangers.len() >= self.config.max_half_open.max(1) {
-                if self.strangers[0].until > now + self.config.handshake_timeout.mul_f64(1.0 - GRACE) {
+            if self.handshakes.len() >= self.config.max_half_open.max(1) {
+                if self.handshakes[0].until > now + self.config.handshake_timeout.mul_f64(1.0 - GRACE) {
                     return;
                 }
-                self.strangers.remove(0);
+                self.handshakes.remove(0);
                 self.incidents.stats.half_open_dropped += 1;
                 self.incidents.protocol("shm", "too many pending handshakes");
             }
@@ -205,11 +205,11 @@ impl ShmTransport {
                 self.incidents.protocol("shm", "peer process belongs to another user");
                 continue;
             };
-            self.met += 1;
-            let token = STRANGER | self.met;
+            self.handshake_serial += 1;
+            let token = HANDSHAKE | self.handshake_serial;
             if watch(&self.epoll, &socket, token).is_ok() {
                 let until = now + self.config.handshake_timeout;
-                self.strangers.push(Stranger { socket, token, until });
+                self.handshakes.push(PendingHandshake { socket, token, until });
                 // The peer's first packet has usually arrived already.
                 self.ready.push(token);
             }
@@ -217,9 +217,9 @@ impl ShmTransport {
     }
 
     /// Receives the link memory of a pending handshake and turns it into a connection.
-    fn meet(&mut self, token: u64) {
-        let Some(at) = self.strangers.iter().position(|s| s.token == token) else { return };
-        let made = match socket::receive(&self.strangers[at].socket) {
+    fn receive_link(&mut self, token: u64) {
+        let Some(at) = self.handshakes.iter().position(|s| s.token == token) else { return };
+        let received = match socket::receive(&self.handshakes[at].socket) {
             Ok(Received::Nothing) => return,
             Ok(Received::End) => Err(Error::PeerGone),
             Ok(Received::Packet(Packet::Link { size }, Some(file))) => usize::try_from(size)
@@ -229,8 +229,8 @@ impl ShmTransport {
             Ok(Received::Packet(..)) => Err(Error::Protocol("first packet is not a link".into())),
             Err(e) => Err(e),
         };
-        let Stranger { socket, until, .. } = self.strangers.remove(at);
-        let added = made.and_then(|link| self.add(Connection::new(socket, link, None, until), true));
+        let PendingHandshake { socket, until, .. } = self.handshakes.remove(at);
+        let added = received.and_then(|link| self.add(Connection::new(socket, link, None, until), true));
         if let Err(reason) = added {
             self.incidents.stats.half_open_dropped += 1;
             if let Error::Protocol(cause) = reason {
@@ -296,7 +296,7 @@ impl Transport for ShmTransport {
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
-        self.regions.key(region, Maker::Shm)
+        self.regions.key(region, Issuer::Shm)
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
@@ -314,7 +314,7 @@ impl Transport for ShmTransport {
         let (socket, failed) = match connected {
             Ok(socket) => (socket, None),
             Err(e) => {
-                let socket = socket::plain().map_err(|e| Error::os("creating a socket", e))?;
+                let socket = socket::unconnected().map_err(|e| Error::os("creating a socket", e))?;
                 (socket, Some(Error::Unreachable(address.clone(), e.to_string())))
             }
         };
@@ -323,8 +323,8 @@ impl Transport for ShmTransport {
         let until = Instant::now() + self.config.handshake_timeout;
         let mut connection = Connection::new(socket, link, Some(address.clone()), until);
         match failed {
-            Some(reason) => connection.ended = Some(reason),
-            None => connection.greet(hello),
+            Some(reason) => connection.close_reason = Some(reason),
+            None => connection.send_hello(hello),
         }
         self.add(connection, false)
     }
@@ -343,7 +343,7 @@ impl Transport for ShmTransport {
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         let source = self.regions.source(write.local, write.local_offset, write.len)?;
-        let key = Key::decode(&write.remote.0, Maker::Shm)?;
+        let key = Key::decode(&write.remote.0, Issuer::Shm)?;
         key.check(write.remote_offset, write.len)?;
         let copy = connection::Copy {
             key,
@@ -361,7 +361,7 @@ impl Transport for ShmTransport {
     }
 
     fn map(&mut self, peer: PeerId, key: &RemoteKey) -> Result<Option<Arc<Memory>>> {
-        let key = Key::decode(&key.0, Maker::Shm)?;
+        let key = Key::decode(&key.0, Issuer::Shm)?;
         self.peers.get_mut(peer)?.map(key)
     }
 
@@ -370,7 +370,7 @@ impl Transport for ShmTransport {
     }
 
     fn take(&mut self, peer: PeerId, key: &RemoteKey) -> Result<Option<OwnedFd>> {
-        let key = Key::decode(&key.0, Maker::Shm)?;
+        let key = Key::decode(&key.0, Issuer::Shm)?;
         self.peers.get_mut(peer)?.take_file(key)
     }
 
@@ -385,17 +385,17 @@ impl Transport for ShmTransport {
             sink(event);
         };
         self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(CLOCK) && self.looked.elapsed() >= LOOK;
+        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
         if due {
-            self.see_ready(Duration::ZERO)?;
+            self.poll_ready(Duration::ZERO)?;
         }
-        if due || self.late || !self.ready.is_empty() {
-            self.late = false;
-            self.attend(&mut sink);
+        if due || self.check_deadlines || !self.ready.is_empty() {
+            self.check_deadlines = false;
+            self.service_ready(&mut sink);
         }
         for slot in 0..self.peers.slots() {
             let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            let result = if connection.expects_packets() { connection.exchange(&self.regions) } else { Ok(()) };
+            let result = if connection.expects_packets() { connection.service_socket(&self.regions) } else { Ok(()) };
             connection.flush();
             let result = result.and_then(|()| connection.receive(peer, &self.regions, &mut sink));
             if let Err(reason) = result {
@@ -406,24 +406,24 @@ impl Transport for ShmTransport {
     }
 
     fn wait(&mut self, mut timeout: Duration) -> Result<()> {
-        let mut greeting = !self.strangers.is_empty();
-        bell::lie_down(self.peers.iter_mut().map(|(_, connection)| &*connection).map(Connection::bell));
+        let mut in_handshake = !self.handshakes.is_empty();
+        doorbell::prepare_to_sleep(self.peers.iter_mut().map(|(_, connection)| &*connection).map(Connection::doorbell));
         let mut ready = !self.ready.is_empty();
         for (_, connection) in self.peers.iter_mut() {
             ready |= connection.is_ready();
-            greeting |= connection.is_greeting();
+            in_handshake |= connection.is_handshaking();
         }
         let result = if ready {
             Ok(())
         } else {
-            if greeting {
+            if in_handshake {
                 timeout = timeout.min(self.config.handshake_timeout);
-                self.late = true;
+                self.check_deadlines = true;
             }
-            self.see_ready(timeout)
+            self.poll_ready(timeout)
         };
         for (_, connection) in self.peers.iter_mut() {
-            bell::get_up(&connection.bell().0);
+            doorbell::mark_awake(&connection.doorbell().0);
         }
         result
     }

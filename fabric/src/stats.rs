@@ -27,7 +27,7 @@ pub struct Stats {
 }
 
 /// Maximum number of distinct causes that are logged.
-const CAUSES: usize = 64;
+const MAX_LOGGED_CAUSES: usize = 64;
 
 /// The counters, and the causes that have already been logged.
 #[derive(Default)]
@@ -63,14 +63,14 @@ impl Incidents {
             Refused::Tampered => &mut stats.tampered,
             Refused::Protocol(cause) => return self.protocol(transport, cause),
             // Local failures are not protocol violations.
-            Refused::Exhausted | Refused::Random | Refused::Over => return self.log(transport, &refused.to_string()),
+            Refused::Exhausted | Refused::Random | Refused::Closed => return self.log(transport, &refused.to_string()),
         };
         *class += 1;
         self.protocol(transport, &refused.to_string());
     }
 
     fn log(&mut self, transport: &str, cause: &str) {
-        if self.logged.len() < CAUSES && self.logged.insert(cause.to_owned()) {
+        if self.logged.len() < MAX_LOGGED_CAUSES && self.logged.insert(cause.to_owned()) {
             tracing::warn!(transport, cause, "closed a connection; further occurrences of this cause are not logged");
         }
     }

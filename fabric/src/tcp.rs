@@ -42,8 +42,8 @@ use std::time::{Duration, Instant};
 use rustix::event::epoll;
 
 use crate::frame::WriteFrame;
-use crate::key::{Key, Maker, Token};
-use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
+use crate::key::{Issuer, Key, Token};
+use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
 use crate::peers::Peers;
 use crate::regions::Regions;
 use crate::stats::{Incidents, Stats};
@@ -57,15 +57,17 @@ use handshaker::Handshaker;
 const SCHEME: &str = "tcp://";
 
 /// The epoll flags of a connection. Edge-triggered, so idle connections add no cost to `epoll_wait`.
-const ARRIVALS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::RDHUP).union(epoll::EventFlags::ET);
+const READ_EVENTS: epoll::EventFlags =
+    epoll::EventFlags::IN.union(epoll::EventFlags::RDHUP).union(epoll::EventFlags::ET);
 /// The epoll flags that signal the end of a connection.
-const ENDS: epoll::EventFlags = epoll::EventFlags::RDHUP.union(epoll::EventFlags::HUP).union(epoll::EventFlags::ERR);
+const CLOSE_EVENTS: epoll::EventFlags =
+    epoll::EventFlags::RDHUP.union(epoll::EventFlags::HUP).union(epoll::EventFlags::ERR);
 
 /// Up to this many connections, a poll calls `recv` on each; with more, it asks epoll which are ready.
-const FEW: usize = 4;
+const DIRECT_POLL_LIMIT: usize = 4;
 
 /// Returns true if the kernel allows batching receives with io_uring. Otherwise each receive is one system call.
-pub fn batches() -> bool {
+pub fn supports_io_uring() -> bool {
     Batch::new().is_some()
 }
 
@@ -78,9 +80,9 @@ pub struct TcpTransport {
     regions: Regions,
     peers: Peers<Box<Connection>>,
     polls: u32,
-    looked: Instant,
+    last_check: Instant,
     /// Forces the next poll to check the handshake deadlines.
-    late: bool,
+    check_deadlines: bool,
     incidents: Incidents,
     /// `None` if io_uring is disabled or unavailable.
     batch: Option<Batch>,
@@ -104,8 +106,8 @@ impl TcpTransport {
             regions: Regions::default(),
             peers: Peers::default(),
             polls: 0,
-            looked: Instant::now(),
-            late: false,
+            last_check: Instant::now(),
+            check_deadlines: false,
             incidents: Incidents::default(),
             batch,
             received: Vec::new(),
@@ -122,7 +124,7 @@ impl TcpTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = &self.peers.get_mut(peer)?.socket;
-        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -131,13 +133,13 @@ impl TcpTransport {
     }
 
     /// Waits up to `timeout` for epoll events and marks the ready connections active.
-    fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.see_ready(timeout)?;
+    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
+        self.listener.poll_ready(timeout)?;
         for (peer, flags) in &self.listener.ready {
             if let Ok(connection) = self.peers.get_mut(PeerId(*peer)) {
                 connection.ready = true;
-                connection.ending |= flags.intersects(ENDS);
-                if connection.must_list() {
+                connection.ending |= flags.intersects(CLOSE_EVENTS);
+                if connection.mark_active() {
                     self.active.push(PeerId(*peer));
                 }
             }
@@ -146,15 +148,15 @@ impl TcpTransport {
     }
 
     /// Services the active connections. If enough of them are readable, io_uring receives for all in one system call.
-    fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
+    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         for peer in self.active.drain(..) {
             self.work.extend(self.peers.take(peer).map(|connection| (peer, connection)));
         }
         fn ready(work: &mut [(PeerId, Box<Connection>)]) -> impl Iterator<Item = &mut Box<Connection>> {
-            work.iter_mut().map(|(_, connection)| connection).filter(|c| c.ready && c.takes_batch())
+            work.iter_mut().map(|(_, connection)| connection).filter(|c| c.ready && c.can_batch())
         }
         if let Some(batch) = &mut self.batch
-            && ready(&mut self.work).nth(batch::WORTH - 1).is_some()
+            && ready(&mut self.work).nth(batch::MIN_BATCH - 1).is_some()
         {
             let outcome = batch.receive(ready(&mut self.work).map(|c| c.window()), &mut self.received);
             for (connection, result) in ready(&mut self.work).zip(self.received.drain(..)) {
@@ -169,7 +171,7 @@ impl TcpTransport {
         for (peer, mut connection) in work.drain(..) {
             match advance(peer, &mut connection, &self.regions, &mut self.listener, sink) {
                 Ok(()) => {
-                    if connection.stays_listed() {
+                    if connection.stays_active() {
                         self.active.push(peer);
                     }
                     self.peers.put(peer, connection);
@@ -192,7 +194,7 @@ impl Acceptor for TcpTransport {
     }
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
-        let Phase::Greeting { until } = connection.phase else { return None };
+        let Phase::Handshake { until } = connection.phase else { return None };
         Some(Deadline::Handshake(until, connection.target.as_ref()))
     }
 
@@ -202,7 +204,7 @@ impl Acceptor for TcpTransport {
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("tcp", &reason, self.listener.passed(peer));
+        self.incidents.ended("tcp", &reason, self.listener.finish_handshake(peer));
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
         }
@@ -223,7 +225,7 @@ fn advance(
     let was = connection.phase;
     let received = connection.receive(peer, regions, sink);
     if was != connection.phase {
-        listener.passed(peer);
+        listener.finish_handshake(peer);
     }
     received
 }
@@ -246,7 +248,7 @@ impl Transport for TcpTransport {
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
-        self.regions.key(region, Maker::Tcp)
+        self.regions.key(region, Issuer::Tcp)
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
@@ -272,7 +274,7 @@ impl Transport for TcpTransport {
         }
         let connection = self.peers.get_mut(peer)?;
         connection.send(peer, payload)?;
-        if connection.needs_attention() && connection.must_list() {
+        if connection.needs_attention() && connection.mark_active() {
             self.active.push(peer);
         }
         Ok(())
@@ -280,7 +282,7 @@ impl Transport for TcpTransport {
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
-        let key = Key::decode(&write.remote.0, Maker::Tcp)?;
+        let key = Key::decode(&write.remote.0, Issuer::Tcp)?;
         key.check(write.remote_offset, write.len)?;
         let frame = WriteFrame {
             region: key.region,
@@ -290,7 +292,7 @@ impl Transport for TcpTransport {
             notify: write.notify,
         };
         connection.write(peer, &self.regions, &write, &frame)?;
-        if connection.needs_attention() && connection.must_list() {
+        if connection.needs_attention() && connection.mark_active() {
             self.active.push(peer);
         }
         Ok(())
@@ -307,22 +309,22 @@ impl Transport for TcpTransport {
             sink(event);
         };
         self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(CLOCK) && self.looked.elapsed() >= LOOK;
-        let few = self.peers.len() <= FEW;
+        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
+        let few = self.peers.len() <= DIRECT_POLL_LIMIT;
         if due || !few {
-            self.see_ready(Duration::ZERO)?;
+            self.poll_ready(Duration::ZERO)?;
         }
-        if due || self.late {
-            self.late = false;
-            self.looked = Instant::now();
+        if due || self.check_deadlines {
+            self.check_deadlines = false;
+            self.last_check = Instant::now();
             self.active.retain(|peer| self.peers.get(*peer).is_some());
-            self.expire(self.looked, &mut sink);
+            self.expire(self.last_check, &mut sink);
         }
-        if std::mem::take(&mut self.listener.look) {
+        if std::mem::take(&mut self.listener.may_accept) {
             self.accept(&mut sink)?;
         }
         if !few {
-            self.attend(&mut sink);
+            self.service_active(&mut sink);
             return Ok(events);
         }
         for slot in 0..self.peers.slots() {
@@ -342,17 +344,17 @@ impl Transport for TcpTransport {
             }
             greeting |= connection.phase != Phase::Open;
             let writable = connection.has_output();
-            if writable != connection.told_writable {
-                let flags = if writable { ARRIVALS | epoll::EventFlags::OUT } else { ARRIVALS };
-                self.listener.watch_for(&connection.socket, peer.0, flags)?;
-                connection.told_writable = writable;
+            if writable != connection.watches_writable {
+                let flags = if writable { READ_EVENTS | epoll::EventFlags::OUT } else { READ_EVENTS };
+                self.listener.modify_watch(&connection.socket, peer.0, flags)?;
+                connection.watches_writable = writable;
             }
         }
         if greeting {
             timeout = timeout.min(self.listener.max_sleep());
-            self.late = true;
+            self.check_deadlines = true;
         }
-        self.see_ready(timeout)
+        self.poll_ready(timeout)
     }
 
     fn waker(&self) -> Waker {

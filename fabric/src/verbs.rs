@@ -13,7 +13,7 @@
 //! **Remote access.** A peer that presents the key of an [`Access::RemoteWrite`] region gets a memory window bound to
 //! its queue pair alone. On devices without memory windows it gets the region's own rkey, which works for any connected
 //! peer that guesses it. A region with a [guard](crate::WriteGuard) is never exposed: writes to it arrive in a per-peer
-//! receive buffer ([`landing`]), are validated and are then copied.
+//! staging buffer ([`staging`]), are validated and are then copied.
 //!
 //! Deregistering the source of a pending write fails the write, and with it the connection.
 //!
@@ -24,8 +24,6 @@ mod config;
 mod connection;
 mod credit;
 pub mod device;
-mod landing;
-mod later;
 mod objects;
 mod queue;
 mod rail;
@@ -34,6 +32,8 @@ mod receives;
 mod registrations;
 mod request;
 mod sender;
+mod staging;
+mod standby;
 pub mod sys;
 #[doc(hidden)]
 pub mod wire;
@@ -47,9 +47,9 @@ use std::time::{Duration, Instant};
 use arrayvec::ArrayVec;
 use rustix::event::epoll::EventFlags;
 
-use crate::key::{Key, Maker, Token};
+use crate::key::{Issuer, Key, Token};
 use crate::link::Link;
-use crate::listener::{self, Acceptor, CLOCK, Deadline, LOOK, Listener};
+use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
 use crate::peers::Peers;
 use crate::regions::{Bytes, Regions};
 use crate::secure::Secret;
@@ -57,35 +57,35 @@ use crate::stats::{Incidents, Stats};
 use crate::{Access, Address, Error, Event, GpuRange, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
 pub use config::Config;
-use connection::{Connection, Phase, choose};
-use later::Later;
-use objects::Incident;
+use connection::{Connection, Phase, select_rail};
+use objects::AsyncEvent;
 use rail::Rail;
 use receives::BUFFER;
 use sender::Outgoing;
+use standby::StandbyPort;
 use sys::{Lib, ibv_wc};
 
 const SCHEME: &str = "verbs://";
 
 /// The epoll flags of a connection's control socket.
-const ARRIVALS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
+const READ_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 
 /// The epoll tokens for a rail's completion channel, its device's async events, and the async events of ports that are
 /// not up yet. The low bits hold the index in `rails` or `standby_ports`.
 const COMPLETIONS: u64 = 4 << 61;
-const INCIDENTS: u64 = 6 << 61;
-const LATER: u64 = 7 << 61;
+const ASYNC_EVENTS: u64 = 6 << 61;
+const STANDBY_PORTS: u64 = 7 << 61;
 const RAIL_BITS: u64 = (1 << 16) - 1;
 
 /// Completions read per `ibv_poll_cq` call.
-const TAKE: usize = 16;
+const POLL_BATCH: usize = 16;
 /// Maximum completions processed per rail and poll.
 const BUDGET: usize = 256;
 
 /// The time that a disconnected connection gets to complete its last posts.
 const LINGER: Duration = Duration::from_secs(2);
 /// The same limit for all connections together when the transport is dropped.
-const LAST_LINGER: Duration = Duration::from_millis(500);
+const DROP_LINGER: Duration = Duration::from_millis(500);
 
 /// A transport over RDMA devices.
 pub struct VerbsTransport {
@@ -97,18 +97,18 @@ pub struct VerbsTransport {
     secret: Secret,
     rails: Vec<Rail>,
     /// Ports that become rails when they come up, as long as there are fewer than `max_rails`.
-    later: Vec<Option<Later>>,
+    standby_ports: Vec<Option<StandbyPort>>,
     regions: Regions,
     peers: Peers<Box<Connection>>,
     /// Locally disconnected connections whose last posts are still in flight, with their deadlines.
-    leaving: Vec<(Connection, Instant)>,
+    draining: Vec<(Connection, Instant)>,
     /// Per address: the peer's incarnation and the number of failed or lost connections, which selects the next rail. A
     /// new incarnation resets the count.
     attempts: HashMap<Address, (Option<u64>, u32)>,
     polls: u32,
-    looked: Instant,
+    last_check: Instant,
     /// Forces the next poll to check the deadlines.
-    late: bool,
+    check_deadlines: bool,
     /// Connections with pending work.
     active: Vec<PeerId>,
     /// Scratch vector, kept to reuse its allocation.
@@ -122,12 +122,12 @@ impl VerbsTransport {
     /// a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let lib = Lib::get().map_err(|because| config::unavailable(because.into()))?;
-        Self::over(lib, address, secret, config)
+        Self::with_library(lib, address, secret, config)
     }
 
     /// Like [`bind`](Self::bind), with a libibverbs that the caller has loaded.
     #[doc(hidden)]
-    pub fn over(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
+    pub fn with_library(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let incarnation = Token::random()?.low();
         let (rails, later) = config::open_rails(lib, &config, incarnation)?;
         let limits = (config.max_half_open, config.handshake_timeout);
@@ -136,7 +136,7 @@ impl VerbsTransport {
             watch(&listener, rail, i)?;
         }
         for (i, later) in later.iter().enumerate() {
-            listener.watch(objects::unblock_incidents(&later.context)?, LATER | i as u64, EventFlags::IN)?;
+            listener.watch(objects::nonblocking_async_fd(&later.context)?, STANDBY_PORTS | i as u64, EventFlags::IN)?;
         }
         let mut transport = Self {
             lib,
@@ -145,22 +145,22 @@ impl VerbsTransport {
             config,
             secret,
             rails,
-            later: later.into_iter().map(Some).collect(),
+            standby_ports: later.into_iter().map(Some).collect(),
             regions: Regions::default(),
             peers: Peers::default(),
-            leaving: Vec::new(),
+            draining: Vec::new(),
             attempts: HashMap::new(),
             polls: 0,
-            looked: Instant::now(),
-            late: false,
+            last_check: Instant::now(),
+            check_deadlines: false,
             active: Vec::new(),
             work: Vec::new(),
             buffer: Box::new([0; BUFFER]),
             incidents: Incidents::default(),
         };
         // A port that came up after device discovery, but before the epoll registration, produced no event.
-        for at in 0..transport.later.len() {
-            transport.hear_later(at);
+        for at in 0..transport.standby_ports.len() {
+            transport.check_standby_port(at);
         }
         Ok(transport)
     }
@@ -191,7 +191,7 @@ impl VerbsTransport {
     fn add(&mut self, connection: Connection) -> Result<PeerId> {
         let peer = self.peers.insert(Box::new(connection))?;
         let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.listener.watch(socket, peer.0, ARRIVALS) {
+        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
             self.peers.remove(peer);
             return Err(e);
         }
@@ -200,21 +200,23 @@ impl VerbsTransport {
     }
 
     /// Adds a connection to the active list unless it is already there.
-    fn list(&mut self, peer: PeerId) {
+    fn mark_active(&mut self, peer: PeerId) {
         if let Ok(connection) = self.peers.get_mut(peer)
-            && !std::mem::replace(&mut connection.listed, true)
+            && !std::mem::replace(&mut connection.active, true)
         {
             self.active.push(peer);
         }
     }
 
     /// Waits up to `timeout` for epoll events and dispatches them.
-    fn see_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.see_ready(timeout)?;
+    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
+        self.listener.poll_ready(timeout)?;
         for i in 0..self.listener.ready.len() {
             match self.listener.ready[i].0 {
-                token if token & LATER == LATER => self.hear_later((token & RAIL_BITS) as usize),
-                token if token & INCIDENTS == INCIDENTS => self.hear_incidents((token & RAIL_BITS) as usize),
+                token if token & STANDBY_PORTS == STANDBY_PORTS => {
+                    self.check_standby_port((token & RAIL_BITS) as usize)
+                }
+                token if token & ASYNC_EVENTS == ASYNC_EVENTS => self.handle_async_events((token & RAIL_BITS) as usize),
                 token if token & COMPLETIONS != 0 => {
                     if let Some(rail) = self.rails.get((token & RAIL_BITS) as usize) {
                         rail.channel.drain();
@@ -223,7 +225,7 @@ impl VerbsTransport {
                 peer => {
                     if let Ok(connection) = self.peers.get_mut(PeerId(peer)) {
                         connection.ready = true;
-                        self.list(PeerId(peer));
+                        self.mark_active(PeerId(peer));
                     }
                 }
             }
@@ -232,30 +234,30 @@ impl VerbsTransport {
     }
 
     /// Handles the async events of a rail's device: queue pair errors, port changes and device failure.
-    fn hear_incidents(&mut self, at: usize) {
+    fn handle_async_events(&mut self, at: usize) {
         let Some(rail) = self.rails.get_mut(at) else { return };
         let mut broken = Vec::new();
         let (port, name) = (rail.port(), rail.name.clone());
         // Even a brief port outage closes the port's connections.
         let mut ended = None;
-        objects::incidents(&rail.context, |incident| match incident {
-            Incident::QueuePair { number, by_peer } => {
+        objects::drain_async_events(&rail.context, |incident| match incident {
+            AsyncEvent::QueuePair { number, by_peer } => {
                 broken.extend(rail.peers.get(&number).map(|peer| match by_peer {
                     true => (*peer, Error::Protocol("a write that its key does not allow".into())),
                     false => (*peer, Error::Lost(format!("{name}: the device reported a fatal queue pair error"))),
                 }))
             }
-            Incident::PortDown(number) if number == port => {
+            AsyncEvent::PortDown(number) if number == port => {
                 (rail.down, ended) = (true, ended.or(Some("the port is down")))
             }
-            Incident::Device => {
+            AsyncEvent::Device => {
                 ended = Some("the device has failed");
                 rail.dead = ended.map(str::to_string);
             }
             // The port's attributes may have changed while it was down.
-            Incident::PortUp(number) if number == port => (rail.down, rail.stale) = (false, true),
-            Incident::PortChanged(number) if number == port => rail.stale = true,
-            Incident::PortDown(_) | Incident::PortUp(_) | Incident::PortChanged(_) => {}
+            AsyncEvent::PortUp(number) if number == port => (rail.down, rail.stale) = (false, true),
+            AsyncEvent::PortChanged(number) if number == port => rail.stale = true,
+            AsyncEvent::PortDown(_) | AsyncEvent::PortUp(_) | AsyncEvent::PortChanged(_) => {}
         });
         if let Some(ended) = ended {
             tracing::warn!(rail = name, "{ended}; closing its connections");
@@ -264,20 +266,20 @@ impl VerbsTransport {
         for (peer, reason) in broken {
             if let Ok(connection) = self.peers.get_mut(peer) {
                 // A failed work request gives a more specific reason than the async event.
-                let failed = connection.move_posts(&self.rails[at]).err();
+                let failed = connection.service_send_queue(&self.rails[at]).err();
                 connection.broken.get_or_insert(match reason {
                     Error::Lost(_) => failed.unwrap_or(reason),
                     reason => reason,
                 });
-                self.list(peer);
+                self.mark_active(peer);
             }
         }
     }
 
     /// Checks whether a standby port has come up, and if so adds it as a rail.
-    fn hear_later(&mut self, at: usize) {
-        let Some(later) = self.later.get_mut(at) else { return };
-        let Some(port) = later.as_ref().and_then(|later| later.look(&self.config.ports)) else { return };
+    fn check_standby_port(&mut self, at: usize) {
+        let Some(later) = self.standby_ports.get_mut(at) else { return };
+        let Some(port) = later.as_ref().and_then(|later| later.check(&self.config.ports)) else { return };
         *later = None;
         let name = format!("{}:{}", port.device, port.port);
         match self.add_rail(port) {
@@ -285,15 +287,15 @@ impl VerbsTransport {
             Err(error) => tracing::warn!(rail = name, %error, "an RDMA port came up but cannot be used"),
         }
         if self.rails.len() >= self.config.ports.max_rails {
-            self.later.clear();
+            self.standby_ports.clear();
         }
     }
 
     /// Registers a region with all live rails. If one fails, deregisters it from all.
-    fn tell_rails(&mut self, region: RegionId, bytes: &Bytes, access: &Access) -> Result<RegionId> {
+    fn register_with_rails(&mut self, region: RegionId, bytes: &Bytes, access: &Access) -> Result<RegionId> {
         let mut alive = self.rails.iter_mut().filter(|rail| rail.dead.is_none());
-        let told = alive.try_for_each(|rail| rail.register(region, bytes.clone(), access));
-        told.map(|()| region).inspect_err(|_| drop(self.deregister(region)))
+        let registered = alive.try_for_each(|rail| rail.register(region, bytes.clone(), access));
+        registered.map(|()| region).inspect_err(|_| drop(self.deregister(region)))
     }
 
     fn add_rail(&mut self, port: device::Rail) -> Result<()> {
@@ -307,7 +309,7 @@ impl VerbsTransport {
     /// Handles a receive completion on rail `at`.
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
         let rail = &mut self.rails[at];
-        let peer = rail.from(completion.qp_num);
+        let peer = rail.peer_of(completion.qp_num);
         let handled = match peer.and_then(|peer| self.peers.get_mut(peer).ok().map(|connection| (peer, connection))) {
             Some((peer, connection)) => {
                 // Ignore everything that a broken connection still delivers.
@@ -322,20 +324,20 @@ impl VerbsTransport {
             // The connection is already closed.
             None => None,
         };
-        rail.receives.give_back(completion.wr_id);
+        rail.receives.recycle(completion.wr_id);
         if let Some(peer) = handled {
-            self.list(peer);
+            self.mark_active(peer);
         }
     }
 
     /// Marks connections with outstanding work requests active, so that failures are noticed even if the caller is not
     /// waiting for them.
-    fn list_busy(&mut self) {
+    fn mark_busy_active(&mut self) {
         for slot in 0..self.peers.slots() {
             if let Some((peer, connection)) = self.peers.at(slot)
                 && connection.sender.as_ref().is_some_and(|sender| sender.queue.busy())
             {
-                self.list(peer);
+                self.mark_active(peer);
             }
         }
     }
@@ -343,7 +345,7 @@ impl VerbsTransport {
     /// Processes the receive completions of all rails.
     fn receive_all(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         for at in 0..self.rails.len() {
-            let mut completions = ArrayVec::<ibv_wc, TAKE>::new();
+            let mut completions = ArrayVec::<ibv_wc, POLL_BATCH>::new();
             let mut taken = 0;
             loop {
                 self.rails[at].poll(&mut completions)?;
@@ -352,8 +354,8 @@ impl VerbsTransport {
                     self.receive(at, completion, sink);
                 }
                 taken += got;
-                self.rails[at].receives.follow(got > 0)?;
-                if got < TAKE || taken >= BUDGET {
+                self.rails[at].receives.replenish(got > 0)?;
+                if got < POLL_BATCH || taken >= BUDGET {
                     break;
                 }
             }
@@ -362,25 +364,25 @@ impl VerbsTransport {
     }
 
     /// Services the active connections.
-    fn attend(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
+    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         let mut work = std::mem::take(&mut self.work);
         std::mem::swap(&mut work, &mut self.active);
         for peer in work.drain(..) {
             let Some(mut connection) = self.peers.take(peer) else { continue };
             match connection.advance(peer, &mut self.rails, &self.regions, sink) {
                 Ok(()) => {
-                    if !matches!(connection.phase, Phase::Greeting { .. }) {
-                        self.listener.passed(peer);
+                    if !matches!(connection.phase, Phase::Handshake { .. }) {
+                        self.listener.finish_handshake(peer);
                     }
-                    connection.listed = connection.needs_attention();
-                    if connection.listed {
+                    connection.active = connection.needs_attention();
+                    if connection.active {
                         self.active.push(peer);
                     }
                     self.peers.put(peer, connection);
                 }
                 Err(reason) => {
                     self.peers.release(peer);
-                    let reason = connection.gone(reason);
+                    let reason = connection.close_reason(reason);
                     self.end(peer, &mut connection, reason, sink);
                 }
             }
@@ -389,12 +391,12 @@ impl VerbsTransport {
     }
 
     /// Drops disconnected connections that have completed their last posts or timed out.
-    fn see_off(&mut self, now: Instant) {
+    fn reap_draining(&mut self, now: Instant) {
         let rails = &mut self.rails;
-        self.leaving.retain_mut(|(connection, until)| {
-            let stays = *until > now && connection.is_leaving();
+        self.draining.retain_mut(|(connection, until)| {
+            let stays = *until > now && connection.is_draining();
             if !stays {
-                connection.leave(&mut rails[connection.rail]);
+                connection.release(&mut rails[connection.rail]);
             }
             stays
         });
@@ -410,9 +412,9 @@ impl Acceptor for VerbsTransport {
 
     fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
         match connection.phase {
-            Phase::Greeting { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
+            Phase::Handshake { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
             Phase::Open => None,
-            Phase::Ending { until, .. } => Some(Deadline::Drain(until)),
+            Phase::Draining { until, .. } => Some(Deadline::Drain(until)),
         }
     }
 
@@ -425,19 +427,19 @@ impl Acceptor for VerbsTransport {
     }
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("verbs", &reason, self.listener.passed(peer));
+        self.incidents.ended("verbs", &reason, self.listener.finish_handshake(peer));
         // Count the failure, so that the next attempt uses another rail.
         if let Some(target) = &connection.target
             && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
         {
-            let (life, attempts) = self.attempts.entry(target.clone()).or_default();
-            if connection.incarnation.is_some() && connection.incarnation != *life {
-                (*life, *attempts) = (connection.incarnation, 0);
+            let (incarnation, attempts) = self.attempts.entry(target.clone()).or_default();
+            if connection.incarnation.is_some() && connection.incarnation != *incarnation {
+                (*incarnation, *attempts) = (connection.incarnation, 0);
             }
             *attempts += 1;
         }
         if let Some(rail) = self.rails.get_mut(connection.rail) {
-            connection.leave(rail);
+            connection.release(rail);
         }
         if connection.is_known() {
             sink(Event::Closed { peer, reason });
@@ -448,7 +450,7 @@ impl Acceptor for VerbsTransport {
 /// Registers a rail's completion channel and async event descriptor with epoll.
 fn watch(listener: &Listener, rail: &Rail, at: usize) -> Result<()> {
     listener.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
-    listener.watch(objects::unblock_incidents(&rail.context)?, INCIDENTS | at as u64, EventFlags::IN)
+    listener.watch(objects::nonblocking_async_fd(&rail.context)?, ASYNC_EVENTS | at as u64, EventFlags::IN)
 }
 
 impl Drop for VerbsTransport {
@@ -458,14 +460,14 @@ impl Drop for VerbsTransport {
                 self.disconnect(peer);
             }
         }
-        let until = Instant::now() + LAST_LINGER;
+        let until = Instant::now() + DROP_LINGER;
         loop {
             // Timed-out connections also go through `reap_draining`, which first releases the resources that would
             // block the destruction of the queue pair.
             let now = Instant::now();
-            self.leaving.iter_mut().for_each(|(_, deadline)| *deadline = until.min(*deadline));
-            self.see_off(now);
-            if self.leaving.is_empty() {
+            self.draining.iter_mut().for_each(|(_, deadline)| *deadline = until.min(*deadline));
+            self.reap_draining(now);
+            if self.draining.is_empty() {
                 return;
             }
             std::thread::yield_now();
@@ -484,11 +486,12 @@ impl Transport for VerbsTransport {
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
         let region = self.regions.register(memory, access.clone())?;
-        self.tell_rails(region, &Bytes::Host(Arc::clone(memory)), &access)
+        self.register_with_rails(region, &Bytes::Host(Arc::clone(memory)), &access)
     }
 
-    fn reaches_gpus(&self) -> bool {
-        !self.rails.is_empty() && self.rails.iter().all(|rail| rail.dead.is_some() || device::may_reach(&rail.pd))
+    fn supports_gpu_memory(&self) -> bool {
+        !self.rails.is_empty()
+            && self.rails.iter().all(|rail| rail.dead.is_some() || device::supports_gpu_direct(&rail.pd))
     }
 
     fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
@@ -496,7 +499,7 @@ impl Transport for VerbsTransport {
             return Err(config::unavailable("write guards are not supported for GPU memory".into()));
         }
         let region = self.regions.register_gpu(memory, access.clone())?;
-        self.tell_rails(region, &Bytes::Gpu(Arc::clone(memory)), &access)
+        self.register_with_rails(region, &Bytes::Gpu(Arc::clone(memory)), &access)
     }
 
     fn deregister(&mut self, region: RegionId) -> Result<()> {
@@ -504,7 +507,7 @@ impl Transport for VerbsTransport {
         for (_, connection) in self.peers.iter_mut() {
             connection.receiver.revoke(region.0);
         }
-        for (connection, _) in &mut self.leaving {
+        for (connection, _) in &mut self.draining {
             connection.receiver.revoke(region.0);
         }
         for rail in &mut self.rails {
@@ -514,7 +517,7 @@ impl Transport for VerbsTransport {
     }
 
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey> {
-        self.regions.key(region, Maker::Verbs)
+        self.regions.key(region, Issuer::Verbs)
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
@@ -525,13 +528,13 @@ impl Transport for VerbsTransport {
         let attempt = self.attempts.get(address).map_or(0, |(_, attempts)| *attempts);
         // Process pending port events first, so that the offer carries current port attributes.
         for at in 0..self.rails.len() {
-            self.hear_incidents(at);
+            self.handle_async_events(at);
         }
         // A port may have come up since the last poll.
-        for at in 0..self.later.len() {
-            self.hear_later(at);
+        for at in 0..self.standby_ports.len() {
+            self.check_standby_port(at);
         }
-        let rail = choose(&mut self.rails, attempt).map_err(|why| Error::os("connecting", why))?;
+        let rail = select_rail(&mut self.rails, attempt).map_err(|why| Error::os("connecting", why))?;
         let socket = listener::dial(address, to)?;
         let until = Instant::now() + self.config.handshake_timeout;
         let link = Link::connect(socket, address.clone(), &self.secret)?;
@@ -539,7 +542,7 @@ impl Transport for VerbsTransport {
         let offered = self.peers.get_mut(peer)?.offer(peer, &mut self.rails[rail], attempt, hello);
         if let Err(e) = offered {
             if let Some(mut connection) = self.peers.remove(peer) {
-                connection.leave(&mut self.rails[rail]);
+                connection.release(&mut self.rails[rail]);
             }
             return Err(e);
         }
@@ -548,12 +551,12 @@ impl Transport for VerbsTransport {
 
     fn disconnect(&mut self, peer: PeerId) {
         let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.listener.passed(peer);
+        self.listener.finish_handshake(peer);
         if connection.phase == Phase::Open && connection.broken.is_none() {
-            connection.say_bye();
-            self.leaving.push((*connection, Instant::now() + LINGER));
+            connection.send_bye();
+            self.draining.push((*connection, Instant::now() + LINGER));
         } else if let Some(rail) = self.rails.get_mut(connection.rail) {
-            connection.leave(rail);
+            connection.release(rail);
         }
     }
 
@@ -564,19 +567,19 @@ impl Transport for VerbsTransport {
         let Self { peers, active, .. } = self;
         let connection = peers.get_mut(peer)?;
         let posted = connection.sender(peer)?.send(peer, payload);
-        connection.posted(peer, posted, active)
+        connection.after_post(peer, posted, active)
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
         let Self { peers, rails, active, .. } = self;
         let connection = peers.get_mut(peer)?;
         let source = rails[connection.rail].source(write.local, write.local_offset, write.len)?;
-        match connection.sender(peer)?.write_at_once(source, &write) {
-            Ok(true) => return connection.posted(peer, Ok(()), active),
+        match connection.sender(peer)?.try_write_fast(source, &write) {
+            Ok(true) => return connection.after_post(peer, Ok(()), active),
             Ok(false) => {}
-            Err(error) => return connection.posted(peer, Err(error), active),
+            Err(error) => return connection.after_post(peer, Err(error), active),
         }
-        let key = Key::decode(&write.remote.0, Maker::Verbs)?;
+        let key = Key::decode(&write.remote.0, Issuer::Verbs)?;
         key.check(write.remote_offset, write.len)?;
         let to = Outgoing {
             offset: write.local_offset,
@@ -588,7 +591,7 @@ impl Transport for VerbsTransport {
             notify: write.notify,
         };
         let posted = connection.sender(peer)?.write(peer, source, to);
-        connection.posted(peer, posted, active)
+        connection.after_post(peer, posted, active)
     }
 
     fn pending(&self, peer: PeerId) -> usize {
@@ -602,30 +605,30 @@ impl Transport for VerbsTransport {
             sink(event);
         };
         self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(CLOCK) && self.looked.elapsed() >= LOOK;
+        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
         // Control messages are only marked ready here, and handled after the receives posted before them.
-        if due || self.late {
-            self.late = false;
-            self.looked = Instant::now();
-            self.see_ready(Duration::ZERO)?;
-            self.expire(self.looked, &mut sink);
-            self.list_busy();
-            if !self.leaving.is_empty() {
-                self.see_off(self.looked);
+        if due || self.check_deadlines {
+            self.check_deadlines = false;
+            self.last_check = Instant::now();
+            self.poll_ready(Duration::ZERO)?;
+            self.expire(self.last_check, &mut sink);
+            self.mark_busy_active();
+            if !self.draining.is_empty() {
+                self.reap_draining(self.last_check);
             }
         }
         self.receive_all(&mut sink)?;
-        if std::mem::take(&mut self.listener.look) {
+        if std::mem::take(&mut self.listener.may_accept) {
             self.accept(&mut sink)?;
         }
         if !self.active.is_empty() {
-            self.attend(&mut sink);
+            self.service_active(&mut sink);
         }
         Ok(events)
     }
 
     fn wait(&mut self, mut timeout: Duration) -> Result<()> {
-        if self.rails.iter().any(Rail::has_taken) {
+        if self.rails.iter().any(Rail::has_backlog) {
             return Ok(());
         }
         for rail in &self.rails {
@@ -633,34 +636,34 @@ impl Transport for VerbsTransport {
         }
         // Completions that arrived before the queue was armed raise no event.
         for rail in &mut self.rails {
-            if rail.take_all()? {
+            if rail.drain_completions()? {
                 return Ok(());
             }
         }
         for slot in 0..self.peers.slots() {
             let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if connection.ready || connection.broken.is_some() || connection.has_moves() {
+            if connection.ready || connection.broken.is_some() || connection.has_work() {
                 return Ok(());
             }
             if !matches!(connection.phase, Phase::Open) {
                 timeout = timeout.min(self.listener.max_sleep());
-                self.late = true;
+                self.check_deadlines = true;
             }
             let writable = connection.link.has_output();
-            if writable != connection.told_writable {
-                let flags = if writable { ARRIVALS | EventFlags::OUT } else { ARRIVALS };
-                self.listener.watch_for(connection.link.socket(), peer.0, flags)?;
-                connection.told_writable = writable;
+            if writable != connection.watches_writable {
+                let flags = if writable { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
+                self.listener.modify_watch(connection.link.socket(), peer.0, flags)?;
+                connection.watches_writable = writable;
             }
             if connection.arm_completions()? {
                 return Ok(());
             }
         }
-        if !self.leaving.is_empty() {
-            timeout = timeout.min(LOOK);
-            self.late = true;
+        if !self.draining.is_empty() {
+            timeout = timeout.min(CHECK_INTERVAL);
+            self.check_deadlines = true;
         }
-        self.see_ready(timeout)
+        self.poll_ready(timeout)
     }
 
     fn waker(&self) -> Waker {

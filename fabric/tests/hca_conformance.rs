@@ -7,7 +7,8 @@ use std::ptr;
 use std::time::{Duration, Instant};
 
 use crate::common::rig::{
-    End, MEMORY, SHAPE, SLOT, Shape, Wr, alone, gid, ids, incidents, knob, lib, living, open, pair, requests,
+    End, MEMORY, PARAMS, Params, SLOT, Wr, async_events, gid, ids, knob, lib, live_objects, lock_hca, open, pair,
+    requests,
 };
 use distkv_fabric::verbs::sys::*;
 
@@ -16,7 +17,7 @@ const FLUSHED: u32 = IBV_WC_WR_FLUSH_ERR;
 
 #[test]
 fn devices_have_names_limits_a_port_and_a_gid() {
-    let _alone = alone();
+    let _lock = lock_hca();
     // SAFETY: the list and the context are used only before they are freed.
     unsafe {
         let mut count = 0;
@@ -49,25 +50,25 @@ fn devices_have_names_limits_a_port_and_a_gid() {
 
 #[test]
 fn sends_fill_receives_in_order_with_their_immediates() {
-    let _alone = alone();
-    for b in [SHAPE, Shape { device: 1, shared: false, ..SHAPE }] {
-        let (a, b) = pair(SHAPE, b);
+    let _lock = lock_hca();
+    for b in [PARAMS, Params { device: 1, shared: false, ..PARAMS }] {
+        let (a, b) = pair(PARAMS, b);
         assert_eq!(b.receive([3, 1, 2, 0]), 0);
         a.fill(0, b"first");
         a.fill(8, b"second");
         let chain = [
-            Wr::send(1, (0, 5), 0x0102_0304).quiet(),
+            Wr::send(1, (0, 5), 0x0102_0304).unsignaled(),
             Wr::send(2, (8, 6), 2).inline(),
             Wr::new(3, IBV_WR_SEND, (0, 0)),
         ];
         assert_eq!(a.post(&chain), Ok(()));
         let got = b.received(3);
         assert_eq!(ids(&got), [(3, OK), (1, OK), (2, OK)], "receives are consumed in posting order");
-        let told = |wc: &ibv_wc| (wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags, wc.qp_num, wc.src_qp);
-        let with = IBV_WC_WITH_IMM;
-        assert_eq!(told(&got[0]), (5, 0x0102_0304, IBV_WC_RECV, with, b.number(), a.number()));
-        assert_eq!(told(&got[1]), (6, 2, IBV_WC_RECV, with, b.number(), a.number()));
-        assert_eq!(told(&got[2]), (0, 0, IBV_WC_RECV, 0, b.number(), a.number()));
+        let fields = |wc: &ibv_wc| (wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags, wc.qp_num, wc.src_qp);
+        let imm_flag = IBV_WC_WITH_IMM;
+        assert_eq!(fields(&got[0]), (5, 0x0102_0304, IBV_WC_RECV, imm_flag, b.number(), a.number()));
+        assert_eq!(fields(&got[1]), (6, 2, IBV_WC_RECV, imm_flag, b.number(), a.number()));
+        assert_eq!(fields(&got[2]), (0, 0, IBV_WC_RECV, 0, b.number(), a.number()));
         assert_eq!((b.read(3 * SLOT, 5), b.read(SLOT, 6)), (b"first".to_vec(), b"second".to_vec()));
         assert_eq!(a.sent(2), [(2, OK), (3, OK)], "the unsignaled request has no completion");
         assert!(a.poll(a.send_cq, 8).is_empty() && b.poll(b.recv_cq, 8).is_empty());
@@ -75,9 +76,9 @@ fn sends_fill_receives_in_order_with_their_immediates() {
 }
 
 #[test]
-fn inline_bytes_are_taken_when_posted_and_others_when_carried_out() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
+fn only_inline_data_is_copied_at_post_time() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
     b.receive([0, 1]);
     knob("software_hca_hold", (0, 1));
     a.fill(0, b"before");
@@ -90,70 +91,70 @@ fn inline_bytes_are_taken_when_posted_and_others_when_carried_out() {
 }
 
 #[test]
-fn writes_land_and_tell_if_they_have_an_immediate() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
+fn write_consumes_a_receive_only_with_an_immediate() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
     a.fill(0, b"written");
     a.post(&[Wr::write(1, (0, 7), (b.at(1000), b.rkey()))]).unwrap();
     assert_eq!(a.sent(1), [(1, OK)]);
     assert_eq!(b.read(1000, 7), b"written");
     assert!(b.poll(b.recv_cq, 1).is_empty(), "a plain write produces no receive completion");
-    let told = Wr { opcode: IBV_WR_RDMA_WRITE_WITH_IMM, immediate: 9, ..Wr::write(2, (0, 3), (b.at(0), b.rkey())) };
+    let with_imm = Wr { opcode: IBV_WR_RDMA_WRITE_WITH_IMM, immediate: 9, ..Wr::write(2, (0, 3), (b.at(0), b.rkey())) };
     // The rkey of a zero-length write is not checked.
-    let empty = Wr { from: (0, 0), to: (0, 0), id: 3, ..told };
+    let empty = Wr { from: (0, 0), to: (0, 0), id: 3, ..with_imm };
     b.receive([5, 6]);
-    a.post(&[told, empty, Wr::write(4, (0, 0), (0, 0))]).unwrap();
+    a.post(&[with_imm, empty, Wr::write(4, (0, 0), (0, 0))]).unwrap();
     assert_eq!(a.sent(3), [(2, OK), (3, OK), (4, OK)]);
     let got = b.received(2);
-    let told = |wc: &ibv_wc| (wc.wr_id, wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags);
-    assert_eq!(told(&got[0]), (5, 3, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
-    assert_eq!(told(&got[1]), (6, 0, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
+    let fields = |wc: &ibv_wc| (wc.wr_id, wc.byte_len, wc.imm_data, wc.opcode, wc.wc_flags);
+    assert_eq!(fields(&got[0]), (5, 3, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
+    assert_eq!(fields(&got[1]), (6, 0, 9, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_WITH_IMM));
     assert_eq!((b.read(0, 3), b.read(5 * SLOT, 3)), (b"wri".to_vec(), vec![0; 3]), "the receive buffer is untouched");
 }
 
 #[test]
-fn a_write_that_the_key_does_not_allow_ends_both_sides() {
-    let _alone = alone();
-    let plain = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE, ..SHAPE };
+fn remote_access_error_fails_both_queue_pairs() {
+    let _lock = lock_hca();
+    let plain = Params { memory_access: IBV_ACCESS_LOCAL_WRITE, ..PARAMS };
     // Cases: wrong rkey, one byte before the region, one byte past its end, no remote write access, another PD.
     for (case, shape, (offset, len), key) in [
-        (0, SHAPE, (0, 8), 1),
-        (1, SHAPE, (-1, 8), 0),
-        (2, SHAPE, (MEMORY as i64 - 7, 8), 0),
+        (0, PARAMS, (0, 8), 1),
+        (1, PARAMS, (-1, 8), 0),
+        (2, PARAMS, (MEMORY as i64 - 7, 8), 0),
         (3, plain, (0, 8), 0),
-        (4, SHAPE, (0, 8), 0),
+        (4, PARAMS, (0, 8), 0),
     ] {
-        let (a, b) = pair(SHAPE, shape);
-        let other = End::new(SHAPE);
+        let (a, b) = pair(PARAMS, shape);
+        let other = End::new(PARAMS);
         let target = if case == 4 { &other } else { &b };
         let to = (b.at(0).wrapping_add_signed(offset), target.rkey() ^ key);
         let to = if case == 4 { (other.at(0), to.1) } else { to };
         b.receive([0]);
-        let chain = [Wr::write(1, (0, len), to), Wr::send(2, (0, 1), 0).quiet(), Wr::send(3, (0, 1), 0)];
+        let chain = [Wr::write(1, (0, len), to), Wr::send(2, (0, 1), 0).unsignaled(), Wr::send(3, (0, 1), 0)];
         a.post(&chain).unwrap();
         let sent = a.sent(3);
         assert_eq!(sent, [(1, IBV_WC_REM_ACCESS_ERR), (2, FLUSHED), (3, FLUSHED)], "case {case}");
         assert_eq!((a.state(), b.state()), (IBV_QPS_ERR, IBV_QPS_ERR));
         assert!(b.poll(b.recv_cq, 1).is_empty());
-        assert_eq!(b.incidents(), [IBV_EVENT_QP_ACCESS_ERR, IBV_EVENT_QP_LAST_WQE_REACHED]);
-        assert_eq!(a.incidents(), [IBV_EVENT_QP_LAST_WQE_REACHED]);
+        assert_eq!(b.async_events(), [IBV_EVENT_QP_ACCESS_ERR, IBV_EVENT_QP_LAST_WQE_REACHED]);
+        assert_eq!(a.async_events(), [IBV_EVENT_QP_LAST_WQE_REACHED]);
     }
     // The queue pair's access flags are checked before the rkey.
-    let (a, b) = pair(SHAPE, Shape { qp_access: 0, ..SHAPE });
+    let (a, b) = pair(PARAMS, Params { qp_access: 0, ..PARAMS });
     a.post(&[Wr::write(1, (0, 8), (b.at(0), b.rkey()))]).unwrap();
     assert_eq!(a.sent(1), [(1, IBV_WC_REM_INV_REQ_ERR)]);
 }
 
 #[test]
-fn a_window_opens_memory_to_one_queue_pair() {
-    let _alone = alone();
-    let shape = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND, ..SHAPE };
-    let (a, b) = pair(SHAPE, shape);
-    let (c, d) = (End::new(SHAPE), b.another_qp());
+fn memory_window_grants_access_to_one_queue_pair() {
+    let _lock = lock_hca();
+    let shape = Params { memory_access: IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND, ..PARAMS };
+    let (a, b) = pair(PARAMS, shape);
+    let (c, d) = (End::new(PARAMS), b.another_qp());
     // SAFETY: `d` was just created.
     let number = unsafe { (*d).qp_num };
-    c.connect(c.qp, &b.shape, number);
-    b.connect(d, &c.shape, c.number());
+    c.connect(c.qp, &b.params, number);
+    b.connect(d, &c.params, c.number());
     // SAFETY: the PD is alive, and the window was just allocated.
     let (mw, first) = unsafe {
         let mw = alloc_mw(b.pd, IBV_MW_TYPE_2);
@@ -175,16 +176,16 @@ fn a_window_opens_memory_to_one_queue_pair() {
     assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     a.post(&[Wr::write(3, (0, 8), (b.at(SLOT), rkey))]).unwrap();
     assert_eq!(a.sent(1), [(3, IBV_WC_REM_ACCESS_ERR)], "the window was deallocated");
-    b.incidents();
+    b.async_events();
     // SAFETY: `d` is not used afterwards.
     assert_eq!(unsafe { (lib().ibv_destroy_qp)(d) }, 0);
 }
 
 #[test]
-fn a_write_reaches_no_further_than_its_window() {
-    let _alone = alone();
+fn write_outside_the_memory_window_fails() {
+    let _lock = lock_hca();
     for (offset, len) in [(SLOT - 1, 2), (2 * SLOT - 1, 2), (0, 3 * SLOT)] {
-        let (a, b) = pair(SHAPE, SHAPE);
+        let (a, b) = pair(PARAMS, PARAMS);
         // SAFETY: the PD is alive.
         let mw = unsafe { alloc_mw(b.pd, IBV_MW_TYPE_2) };
         // SAFETY: the window was just allocated.
@@ -193,34 +194,34 @@ fn a_write_reaches_no_further_than_its_window() {
         assert_eq!(b.sent(1), [(1, OK)]);
         a.post(&[Wr::write(1, (0, len as u32), (b.at(offset), rkey))]).unwrap();
         assert_eq!(a.sent(1), [(1, IBV_WC_REM_ACCESS_ERR)]);
-        b.incidents();
+        b.async_events();
         // SAFETY: the window is alive and is not used afterwards.
         assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     }
 }
 
 #[test]
-fn a_bind_that_cannot_be_ends_the_queue_pair() {
-    let _alone = alone();
-    let unbindable = Shape { memory_access: IBV_ACCESS_LOCAL_WRITE, ..SHAPE };
-    for (case, shape) in [SHAPE, SHAPE, SHAPE, unbindable].into_iter().enumerate() {
-        let (a, _b) = pair(shape, SHAPE);
+fn invalid_window_bind_fails_the_queue_pair() {
+    let _lock = lock_hca();
+    let unbindable = Params { memory_access: IBV_ACCESS_LOCAL_WRITE, ..PARAMS };
+    for (case, shape) in [PARAMS, PARAMS, PARAMS, unbindable].into_iter().enumerate() {
+        let (a, _b) = pair(shape, PARAMS);
         // SAFETY: the PD is alive, and the window was just allocated.
         let (mw, first) = unsafe {
             let mw = alloc_mw(a.pd, IBV_MW_TYPE_2);
             (mw, (*mw).rkey)
         };
         let whole = (a.at(0), MEMORY as u64);
-        let (fine, status) = (first ^ 1, IBV_WC_MW_BIND_ERR);
+        let (new_key, status) = (first ^ 1, IBV_WC_MW_BIND_ERR);
         let (chain, expected) = match case {
             // Cases: unchanged rkey, range past the end, second bind, region without `IBV_ACCESS_MW_BIND`.
             0 => (vec![Wr::bind(1, mw, first, a.mr, whole)], vec![(1, status)]),
-            1 => (vec![Wr::bind(1, mw, fine, a.mr, (whole.0 + 1, whole.1))], vec![(1, status)]),
+            1 => (vec![Wr::bind(1, mw, new_key, a.mr, (whole.0 + 1, whole.1))], vec![(1, status)]),
             2 => {
                 let second = Wr::bind(2, mw, first ^ 2, a.mr, whole);
-                (vec![Wr::bind(1, mw, fine, a.mr, whole), second], vec![(1, OK), (2, status)])
+                (vec![Wr::bind(1, mw, new_key, a.mr, whole), second], vec![(1, OK), (2, status)])
             }
-            _ => (vec![Wr::bind(1, mw, fine, a.mr, whole)], vec![(1, status)]),
+            _ => (vec![Wr::bind(1, mw, new_key, a.mr, whole)], vec![(1, status)]),
         };
         a.post(&chain).unwrap();
         assert_eq!(a.sent(expected.len()), expected, "case {case}");
@@ -229,7 +230,7 @@ fn a_bind_that_cannot_be_ends_the_queue_pair() {
         assert_eq!(unsafe { dealloc_mw(mw) }, 0);
     }
     // Deallocate a window while its bind is still queued.
-    let (a, _b) = pair(SHAPE, SHAPE);
+    let (a, _b) = pair(PARAMS, PARAMS);
     knob("software_hca_hold", (0, 1));
     // SAFETY: the PD is alive, and the window is dereferenced only before it is deallocated.
     unsafe {
@@ -242,9 +243,9 @@ fn a_bind_that_cannot_be_ends_the_queue_pair() {
 }
 
 #[test]
-fn registrations_that_cannot_be_are_refused() {
-    let _alone = alone();
-    let a = End::new(SHAPE);
+fn invalid_registrations_are_rejected() {
+    let _lock = lock_hca();
+    let a = End::new(PARAMS);
     let register = |address: u64, len: usize, access: u32| {
         let at = ptr::without_provenance_mut(address as usize);
         // SAFETY: registration validates the range without accessing it.
@@ -259,10 +260,10 @@ fn registrations_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_local_key_that_does_not_fit_fails_here() {
-    let _alone = alone();
+fn local_protection_error_fails_only_the_requester() {
+    let _lock = lock_hca();
     for wr in [Wr { lkey: Some(0x1234_5678), ..Wr::send(1, (0, 8), 0) }, Wr::send(1, (MEMORY - 4, 8), 0)] {
-        let (a, b) = pair(SHAPE, SHAPE);
+        let (a, b) = pair(PARAMS, PARAMS);
         b.receive([0]);
         a.post(&[wr]).unwrap();
         assert_eq!(a.sent(1), [(1, IBV_WC_LOC_PROT_ERR)]);
@@ -271,10 +272,10 @@ fn a_local_key_that_does_not_fit_fails_here() {
 }
 
 #[test]
-fn a_receive_that_is_too_small_ends_both_sides() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
-    b.receive_of([0], 4);
+fn undersized_receive_fails_both_queue_pairs() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
+    b.receive_sized([0], 4);
     a.post(&[Wr::send(1, (0, 5), 0)]).unwrap();
     assert_eq!(a.sent(1), [(1, IBV_WC_REM_INV_REQ_ERR)]);
     assert_eq!(ids(&b.received(1)), [(0, IBV_WC_LOC_LEN_ERR)]);
@@ -282,39 +283,39 @@ fn a_receive_that_is_too_small_ends_both_sides() {
 }
 
 #[test]
-fn a_send_queue_has_room_again_when_completions_are_polled() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
+fn polling_completions_frees_send_queue_slots() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
     b.receive(0..16);
-    let quiet: Vec<Wr> = (0..8).map(|i| Wr::send(i, (0, 1), 0).quiet()).collect();
-    a.post(&quiet[..7]).unwrap();
+    let unsignaled: Vec<Wr> = (0..8).map(|i| Wr::send(i, (0, 1), 0).unsignaled()).collect();
+    a.post(&unsignaled[..7]).unwrap();
     let more = [Wr::send(7, (0, 1), 0), Wr::send(8, (0, 1), 0)];
     assert_eq!(a.post(&more), Err((libc::ENOMEM, 1)), "the list is posted until the queue is full");
     assert_eq!(b.received(8).len(), 8, "all posted requests were executed");
     assert_eq!(a.post(&more[1..]), Err((libc::ENOMEM, 0)));
     assert_eq!(a.sent(1), [(7, OK)]);
-    a.post(&quiet).unwrap();
+    a.post(&unsignaled).unwrap();
     assert_eq!(b.received(8).len(), 8);
     assert_eq!(a.post(&more), Err((libc::ENOMEM, 0)), "unsignaled requests free no slots");
     let _ = a;
 }
 
 #[test]
-fn inline_bytes_and_opcodes_have_limits() {
-    let _alone = alone();
-    let (a, _b) = pair(SHAPE, SHAPE);
+fn oversized_inline_data_and_unsupported_opcodes_are_rejected() {
+    let _lock = lock_hca();
+    let (a, _b) = pair(PARAMS, PARAMS);
     assert_eq!(a.post(&[Wr::send(1, (0, 65), 0).inline()]), Err((libc::ENOMEM, 0)));
     assert_eq!(a.post(&[Wr::new(1, IBV_WR_RDMA_READ, (0, 1))]), Err((libc::EINVAL, 0)));
 }
 
 #[test]
-fn states_come_in_order_with_all_they_ask_for() {
-    let _alone = alone();
-    let (a, b) = (End::new(SHAPE), End::new(Shape { shared: false, ..SHAPE }));
+fn state_transitions_enforce_order_and_attribute_masks() {
+    let _lock = lock_hca();
+    let (a, b) = (End::new(PARAMS), End::new(Params { shared: false, ..PARAMS }));
     let send = [Wr::send(1, (0, 1), 0)];
     assert_eq!(b.receive([0]), libc::EINVAL, "receives cannot be posted in RESET");
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
-    assert_eq!(a.to_rtr(a.qp, &b.shape, b.number()), libc::EINVAL, "RTR requires INIT first");
+    assert_eq!(a.to_rtr(a.qp, &b.params, b.number()), libc::EINVAL, "RTR requires INIT first");
     let init = ibv_qp_attr { qp_state: IBV_QPS_INIT, port_num: 1, ..Default::default() };
     let (port, access) = (IBV_QP_PORT | IBV_QP_PKEY_INDEX, IBV_QP_ACCESS_FLAGS);
     assert_eq!(a.modify(a.qp, init, IBV_QP_STATE | port), libc::EINVAL, "INIT requires access flags");
@@ -329,22 +330,22 @@ fn states_come_in_order_with_all_they_ask_for() {
     assert_eq!(b.receive([0]), 0, "receives can be posted in INIT");
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
     assert_eq!(a.to_rts(a.qp), libc::EINVAL);
-    assert_eq!(a.to_rtr(a.qp, &b.shape, b.number()), 0);
+    assert_eq!(a.to_rtr(a.qp, &b.params, b.number()), 0);
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
     assert_eq!((a.to_rts(a.qp), a.state()), (0, IBV_QPS_RTS));
     // The peer has not reached RTR yet, so the send is retried until it does.
     a.post(&send).unwrap();
     assert!(a.poll(a.send_cq, 1).is_empty());
-    assert_eq!(b.to_rtr(b.qp, &a.shape, a.number()), 0);
+    assert_eq!(b.to_rtr(b.qp, &a.params, a.number()), 0);
     assert_eq!((a.sent(1), ids(&b.received(1))), (vec![(1, OK)], vec![(0, OK)]));
-    assert_eq!(b.incidents(), [IBV_EVENT_COMM_EST]);
+    assert_eq!(b.async_events(), [IBV_EVENT_COMM_EST]);
 }
 
 #[test]
-fn a_peer_without_a_receive_is_waited_for() {
-    let _alone = alone();
+fn send_is_retried_while_the_receiver_is_not_ready() {
+    let _lock = lock_hca();
     for shared in [true, false] {
-        let (a, b) = pair(SHAPE, Shape { shared, ..SHAPE });
+        let (a, b) = pair(PARAMS, Params { shared, ..PARAMS });
         a.fill(0, b"123");
         let target = (b.at(1000), b.rkey());
         let before = requests();
@@ -362,18 +363,18 @@ fn a_peer_without_a_receive_is_waited_for() {
         assert!(after.0 == before.0 + 3 && after.1 >= before.1 + 2, "{before:?} {after:?}");
     }
     // With a finite `rnr_retry` the request fails, here after two RNR delays of 0.64 ms.
-    let (a, _b) = pair(Shape { rnr_retry: 1, ..SHAPE }, SHAPE);
+    let (a, _b) = pair(Params { rnr_retry: 1, ..PARAMS }, PARAMS);
     a.post(&[Wr::send(1, (0, 1), 1)]).unwrap();
     assert_eq!(a.sent(1), [(1, IBV_WC_RNR_RETRY_EXC_ERR)]);
 }
 
 #[test]
-fn silence_fails_a_request_when_its_retries_are_used_up() {
-    let _alone = alone();
+fn send_to_an_unreachable_peer_exhausts_its_retries() {
+    let _lock = lock_hca();
     // Total retry time: 4.096 µs × 2^10 per attempt × 8 attempts = 34 ms.
-    let patience = Duration::from_millis(33);
+    let retry_time = Duration::from_millis(33);
     for case in 0..5 {
-        let (a, mut b) = pair(SHAPE, Shape { psn: if case == 4 { 8 } else { 7 }, ..SHAPE });
+        let (a, mut b) = pair(PARAMS, Params { psn: if case == 4 { 8 } else { 7 }, ..PARAMS });
         b.receive([0]);
         a.arm(a.send_cq);
         match case {
@@ -387,21 +388,21 @@ fn silence_fails_a_request_when_its_retries_are_used_up() {
             3 => knob("software_hca_port", (0, 0)),
             // The responder expects a different packet sequence number (PSN).
             _ => {
-                let other = Shape { psn: 9, ..b.shape };
+                let other = Params { psn: 9, ..b.params };
                 let reset = ibv_qp_attr { qp_state: IBV_QPS_RESET, ..Default::default() };
                 assert_eq!(b.modify(b.qp, reset, IBV_QP_STATE), 0);
                 b.connect(b.qp, &other, a.number());
             }
         }
         let start = Instant::now();
-        a.post(&[Wr::send(1, (0, 1), 1), Wr::send(2, (0, 1), 1).quiet()]).unwrap();
+        a.post(&[Wr::send(1, (0, 1), 1), Wr::send(2, (0, 1), 1).unsignaled()]).unwrap();
         // The failure must raise a completion event even though no thread polls the CQ.
         // SAFETY: the channel is alive, and `file` is one writable `pollfd`.
         let ready = unsafe {
             let mut file = libc::pollfd { fd: (*a.channel).fd, events: libc::POLLIN, revents: 0 };
             libc::poll(&mut file, 1, 5000)
         };
-        assert_eq!((ready, start.elapsed() >= patience), (1, true), "case {case}: {:?}", start.elapsed());
+        assert_eq!((ready, start.elapsed() >= retry_time), (1, true), "case {case}: {:?}", start.elapsed());
         assert_eq!(a.sent(2), [(1, IBV_WC_RETRY_EXC_ERR), (2, FLUSHED)], "case {case}");
         assert_eq!(a.events(), [a.send_cq]);
         knob("software_hca_cut", (0, 0));
@@ -410,9 +411,9 @@ fn silence_fails_a_request_when_its_retries_are_used_up() {
 }
 
 #[test]
-fn what_was_lost_is_sent_again() {
-    let _alone = alone();
-    let (a, b) = pair(Shape { timeout: 20, ..SHAPE }, Shape { device: 1, ..SHAPE });
+fn lost_packets_are_retransmitted() {
+    let _lock = lock_hca();
+    let (a, b) = pair(Params { timeout: 20, ..PARAMS }, Params { device: 1, ..PARAMS });
     b.receive([0]);
     knob("software_hca_cut", (1, 1));
     a.post(&[Wr::send(1, (0, 1), 1)]).unwrap();
@@ -423,27 +424,27 @@ fn what_was_lost_is_sent_again() {
 }
 
 #[test]
-fn an_ended_queue_pair_flushes_what_it_has_and_gets() {
-    let _alone = alone();
-    let (a, b) = pair(Shape { shared: false, ..SHAPE }, SHAPE);
+fn error_state_flushes_queued_and_new_requests() {
+    let _lock = lock_hca();
+    let (a, b) = pair(Params { shared: false, ..PARAMS }, PARAMS);
     a.receive([0, 1]);
-    a.post(&[Wr::send(1, (0, 1), 1).quiet(), Wr::send(2, (0, 1), 1)]).unwrap();
+    a.post(&[Wr::send(1, (0, 1), 1).unsignaled(), Wr::send(2, (0, 1), 1)]).unwrap();
     a.to_err();
     assert_eq!(a.sent(2), [(1, FLUSHED), (2, FLUSHED)], "unsignaled requests are flushed too");
     assert_eq!(ids(&a.received(2)), [(0, FLUSHED), (1, FLUSHED)]);
-    a.post(&[Wr::send(3, (0, 1), 1).quiet()]).unwrap();
+    a.post(&[Wr::send(3, (0, 1), 1).unsignaled()]).unwrap();
     assert_eq!((a.receive([2]), a.sent(1), ids(&a.received(1))), (0, vec![(3, FLUSHED)], vec![(2, FLUSHED)]));
     // Receives in an SRQ are not flushed, because other queue pairs may use them.
     b.receive([0]);
     b.to_err();
     assert!(b.poll(b.recv_cq, 1).is_empty());
-    assert_eq!(b.incidents(), [IBV_EVENT_QP_LAST_WQE_REACHED]);
+    assert_eq!(b.async_events(), [IBV_EVENT_QP_LAST_WQE_REACHED]);
 }
 
 #[test]
-fn an_armed_queue_tells_once_of_what_comes_after() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
+fn armed_cq_raises_one_event_for_new_completions() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
     b.receive(0..8);
     let send = |id| a.post(&[Wr::send(id, (0, 1), 0)]).unwrap();
     send(0);
@@ -466,9 +467,9 @@ fn an_armed_queue_tells_once_of_what_comes_after() {
 }
 
 #[test]
-fn destroying_waits_for_acknowledgement_and_takes_back_what_nobody_saw() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, SHAPE);
+fn destroying_a_cq_waits_for_event_acknowledgment() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, PARAMS);
     b.receive(0..2);
     b.arm(b.recv_cq);
     a.post(&[Wr::send(1, (0, 1), 0)]).unwrap();
@@ -476,10 +477,10 @@ fn destroying_waits_for_acknowledgement_and_takes_back_what_nobody_saw() {
     let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
     // SAFETY: the channel is alive, and both outputs are writable.
     assert_eq!(unsafe { (lib().ibv_get_cq_event)(b.channel, &mut cq, &mut context) }, 0);
-    let (late, start) = (Duration::from_millis(50), Instant::now());
+    let (delay, start) = (Duration::from_millis(50), Instant::now());
     let cq = cq.expose_provenance();
-    let acknowledges = std::thread::spawn(move || {
-        std::thread::sleep(late);
+    let acker = std::thread::spawn(move || {
+        std::thread::sleep(delay);
         // SAFETY: `ibv_destroy_cq` blocks until this acknowledgment, so the CQ is alive.
         unsafe { (lib().ibv_ack_cq_events)(ptr::with_exposed_provenance_mut(cq), 1) };
     });
@@ -487,26 +488,26 @@ fn destroying_waits_for_acknowledgement_and_takes_back_what_nobody_saw() {
     b.arm(b.send_cq);
     b.to_err();
     drop(b);
-    assert!(start.elapsed() >= late);
-    acknowledges.join().unwrap();
+    assert!(start.elapsed() >= delay);
+    acker.join().unwrap();
 }
 
 #[test]
-fn a_full_completion_queue_loses_what_comes_and_says_so() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, Shape { cq: 2, ..SHAPE });
+fn cq_overrun_drops_completions_and_raises_cq_err() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, Params { cq: 2, ..PARAMS });
     b.receive(0..4);
     a.post(&[0, 1, 2, 3].map(|id| Wr::send(id, (0, 1), 0))).unwrap();
     a.sent(4);
-    assert_eq!(b.incidents(), [IBV_EVENT_CQ_ERR], "the overrun is reported once");
+    assert_eq!(b.async_events(), [IBV_EVENT_CQ_ERR], "the overrun is reported once");
     assert_eq!(ids(&b.received(2)), [(0, OK), (1, OK)]);
     assert!(b.poll(b.recv_cq, 1).is_empty());
 }
 
 #[test]
-fn a_shared_queue_has_a_depth_and_a_limit() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, Shape { receives: 4, ..SHAPE });
+fn srq_enforces_its_depth_and_raises_the_limit_event() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, Params { receives: 4, ..PARAMS });
     assert_eq!((b.receive(0..4), b.receive([4])), (0, libc::ENOMEM));
     let limit = |srq_limit| {
         let mut attr = ibv_srq_attr { max_wr: 0, max_sge: 0, srq_limit };
@@ -516,16 +517,16 @@ fn a_shared_queue_has_a_depth_and_a_limit() {
     assert_eq!((limit(5), limit(3)), (libc::EINVAL, 0));
     a.post(&[0, 1, 2].map(|id| Wr::send(id, (0, 1), 0))).unwrap();
     a.sent(3);
-    assert_eq!(b.incidents(), [IBV_EVENT_SRQ_LIMIT_REACHED], "the limit event is raised once");
+    assert_eq!(b.async_events(), [IBV_EVENT_SRQ_LIMIT_REACHED], "the limit event is raised once");
     assert_eq!(b.receive([4]), libc::ENOMEM, "a slot is freed only when its completion is polled");
     b.received(1);
     assert_eq!((b.receive([4]), b.receive([5])), (0, libc::ENOMEM));
 }
 
 #[test]
-fn ports_and_breakdowns_are_told() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, Shape { device: 1, ..SHAPE });
+fn port_changes_and_fatal_errors_raise_async_events() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, Params { device: 1, ..PARAMS });
     knob("software_hca_port", (1, 0));
     let mut port = MaybeUninit::uninit();
     // SAFETY: the context is open, and `port` is writable.
@@ -533,18 +534,18 @@ fn ports_and_breakdowns_are_told() {
     // SAFETY: `query_port` succeeded, so it initialized `port`.
     assert_eq!(unsafe { port.assume_init() }.state, IBV_PORT_DOWN);
     knob("software_hca_port", (1, 1));
-    assert_eq!(b.incidents(), [IBV_EVENT_PORT_ERR, IBV_EVENT_PORT_ACTIVE]);
-    assert_eq!(a.incidents(), [], "the other device gets no events");
+    assert_eq!(b.async_events(), [IBV_EVENT_PORT_ERR, IBV_EVENT_PORT_ACTIVE]);
+    assert_eq!(a.async_events(), [], "the other device gets no events");
     knob("software_hca_break_qp", (a.number() as i32, 0));
-    assert_eq!(a.incidents(), [IBV_EVENT_QP_FATAL, IBV_EVENT_QP_LAST_WQE_REACHED]);
+    assert_eq!(a.async_events(), [IBV_EVENT_QP_FATAL, IBV_EVENT_QP_LAST_WQE_REACHED]);
     knob("software_hca_break", (1, 0));
-    assert_eq!(b.incidents(), [IBV_EVENT_QP_LAST_WQE_REACHED, IBV_EVENT_DEVICE_FATAL]);
+    assert_eq!(b.async_events(), [IBV_EVENT_QP_LAST_WQE_REACHED, IBV_EVENT_DEVICE_FATAL]);
     assert_eq!((a.state(), b.state()), (IBV_QPS_ERR, IBV_QPS_ERR));
 }
 
 #[test]
-fn a_reader_of_events_may_block() {
-    let _alone = alone();
+fn get_async_event_blocks_unless_nonblocking() {
+    let _lock = lock_hca();
     let context = open(0);
     // The event descriptor is blocking by default.
     let reader = {
@@ -553,8 +554,8 @@ fn a_reader_of_events_may_block() {
             let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
             // SAFETY: the context stays open until this thread has been joined.
             unsafe {
-                let answer = (lib().ibv_get_async_event)(ptr::with_exposed_provenance_mut(context), &mut event);
-                (answer, event.event_type, event.element.port_num)
+                let status = (lib().ibv_get_async_event)(ptr::with_exposed_provenance_mut(context), &mut event);
+                (status, event.event_type, event.element.port_num)
             }
         })
     };
@@ -567,16 +568,16 @@ fn a_reader_of_events_may_block() {
     unsafe {
         let fd = (*context).async_fd;
         libc::fcntl(fd, libc::F_SETFL, libc::O_NONBLOCK);
-        assert_eq!(incidents(context), [IBV_EVENT_PORT_ACTIVE]);
+        assert_eq!(async_events(context), [IBV_EVENT_PORT_ACTIVE]);
         assert_eq!(std::io::Error::last_os_error().raw_os_error(), Some(libc::EAGAIN));
         assert_eq!((lib().ibv_close_device)(context), 0);
     }
 }
 
 #[test]
-fn a_destroyed_queue_pair_takes_its_completions_along() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, Shape { receives: 2, ..SHAPE });
+fn destroying_a_queue_pair_removes_its_completions() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, Params { receives: 2, ..PARAMS });
     let other = b.another_qp();
     b.receive([0, 1]);
     a.post(&[Wr::send(1, (0, 1), 0), Wr::send(2, (0, 1), 0)]).unwrap();
@@ -590,10 +591,10 @@ fn a_destroyed_queue_pair_takes_its_completions_along() {
 }
 
 #[test]
-fn what_is_in_use_cannot_be_destroyed_and_nothing_is_left() {
-    let _alone = alone();
-    let before = living();
-    let a = End::new(SHAPE);
+fn objects_in_use_cannot_be_destroyed_and_none_leak() {
+    let _lock = lock_hca();
+    let before = live_objects();
+    let a = End::new(PARAMS);
     // SAFETY: all objects are alive, and each call fails without freeing its object.
     unsafe {
         assert_eq!((lib().ibv_destroy_cq)(a.send_cq), libc::EBUSY);
@@ -602,16 +603,16 @@ fn what_is_in_use_cannot_be_destroyed_and_nothing_is_left() {
         assert_eq!((lib().ibv_dealloc_pd)(a.pd), libc::EBUSY);
         assert_eq!((lib().ibv_close_device)(a.context), -1);
     }
-    assert_eq!(living(), before + 8);
+    assert_eq!(live_objects(), before + 8);
     drop(a);
-    assert_eq!(living(), before);
+    assert_eq!(live_objects(), before);
 }
 
 #[test]
 fn many_threads_may_use_one_device() {
-    let _alone = alone();
-    let lane = |_| {
-        let (a, b) = pair(SHAPE, SHAPE);
+    let _lock = lock_hca();
+    let worker = |_| {
+        let (a, b) = pair(PARAMS, PARAMS);
         for round in 0..500u32 {
             b.receive([0]);
             a.fill(0, &round.to_le_bytes());
@@ -622,8 +623,8 @@ fn many_threads_may_use_one_device() {
         }
     };
     std::thread::scope(|scope| {
-        for lane_number in 0..4 {
-            scope.spawn(move || lane(lane_number));
+        for index in 0..4 {
+            scope.spawn(move || worker(index));
         }
     });
 }
@@ -642,15 +643,15 @@ fn statuses_and_events_have_names() {
 }
 
 #[test]
-fn a_port_gets_other_names_and_tells() {
-    let _alone = alone();
-    let (a, b) = pair(SHAPE, Shape { device: 1, ..SHAPE });
+fn gid_pkey_and_lid_changes_raise_async_events() {
+    let _lock = lock_hca();
+    let (a, b) = pair(PARAMS, Params { device: 1, ..PARAMS });
     let before = gid(1);
     knob("software_hca_gid", (1, 2));
     knob("software_hca_pkey", (1, 3 << 16 | 0x8001));
     knob("software_hca_lid", (1, 7));
-    assert_eq!(b.incidents(), [IBV_EVENT_GID_CHANGE, IBV_EVENT_PKEY_CHANGE, IBV_EVENT_LID_CHANGE]);
-    assert_eq!(a.incidents(), [], "the other device gets no events");
+    assert_eq!(b.async_events(), [IBV_EVENT_GID_CHANGE, IBV_EVENT_PKEY_CHANGE, IBV_EVENT_LID_CHANGE]);
+    assert_eq!(a.async_events(), [], "the other device gets no events");
     let (mut now, mut pkey) = (ibv_gid::default(), 0);
     // SAFETY: the context is open, and the outputs are writable.
     unsafe {

@@ -17,45 +17,45 @@ use distkv_fabric::{Access, Error, Memory, Pages, Transport};
 use crate::common::node::{Node, bytes, drive, join, pattern, write};
 
 const MIB: usize = 1 << 20;
-const LARGE: usize = 2 * MIB;
+const HUGE_PAGE: usize = 2 * MIB;
 
-const RESERVE: &str = "/proc/sys/vm/nr_hugepages";
+const NR_HUGEPAGES: &str = "/proc/sys/vm/nr_hugepages";
 /// Environment variable that marks a child process started by one of these tests.
-const ASKED: &str = "DISTKV_TEST_TRANSPARENT";
-const SHARED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
+const CHILD_VAR: &str = "DISTKV_TEST_TRANSPARENT";
+const SHMEM_ENABLED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// Saves the kernel's huge page settings and restores them on drop.
-struct Kernel {
+struct KernelSettings {
     reserve: String,
     shared: Option<String>,
-    _alone: MutexGuard<'static, ()>,
+    _lock: MutexGuard<'static, ()>,
 }
 
-impl Kernel {
+impl KernelSettings {
     /// Reserves `pages` huge pages and disables transparent huge pages for shared memory.
     fn with(pages: usize) -> Self {
-        static ALONE: Mutex<()> = Mutex::new(());
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let reserve = fs::read_to_string(RESERVE).expect("the kernel supports hugetlb pages");
-        let shared = fs::read_to_string(SHARED).ok().map(|text| {
+        static LOCK: Mutex<()> = Mutex::new(());
+        let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let reserve = fs::read_to_string(NR_HUGEPAGES).expect("the kernel supports hugetlb pages");
+        let shared = fs::read_to_string(SHMEM_ENABLED).ok().map(|text| {
             let (_, rest) = text.split_once('[').expect("the active mode is in brackets");
             rest.split_once(']').expect("the bracket is closed").0.to_owned()
         });
-        let kernel = Self { reserve, shared, _alone: alone };
+        let kernel = Self { reserve, shared, _lock: lock };
         if kernel.shared.is_some() {
-            fs::write(SHARED, "never").expect("the test runs as root");
+            fs::write(SHMEM_ENABLED, "never").expect("the test runs as root");
         }
-        fs::write(RESERVE, pages.to_string()).expect("the test runs as root");
+        fs::write(NR_HUGEPAGES, pages.to_string()).expect("the test runs as root");
         assert_eq!(count("nr_hugepages"), pages, "the kernel reserved all requested pages");
         kernel
     }
 }
 
-impl Drop for Kernel {
+impl Drop for KernelSettings {
     fn drop(&mut self) {
-        let _ = fs::write(RESERVE, &self.reserve);
+        let _ = fs::write(NR_HUGEPAGES, &self.reserve);
         if let Some(shared) = &self.shared {
-            let _ = fs::write(SHARED, shared);
+            let _ = fs::write(SHMEM_ENABLED, shared);
         }
     }
 }
@@ -65,18 +65,18 @@ fn count(name: &str) -> usize {
     text.trim().parse().unwrap()
 }
 
-fn because(memory: &Memory) -> String {
-    let Pages::Usual { because } = memory.pages() else { panic!("{}", memory.pages()) };
+fn fallback_reason(memory: &Memory) -> String {
+    let Pages::Base { reason: because } = memory.pages() else { panic!("{}", memory.pages()) };
     because.clone()
 }
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn reserved_pages_are_taken_at_once_and_given_back() {
-    let _kernel = Kernel::with(8);
+fn reserved_pages_are_prefaulted_and_released() {
+    let _kernel = KernelSettings::with(8);
     let memory = Memory::new(12 * MIB - 5).unwrap();
     assert_eq!((memory.pages(), memory.len()), (&Pages::Reserved, 12 * MIB));
-    assert!(memory.as_ptr().addr().is_multiple_of(LARGE));
+    assert!(memory.as_ptr().addr().is_multiple_of(HUGE_PAGE));
     // The pages have been faulted in, not just reserved.
     assert_eq!((count("free_hugepages"), count("resv_hugepages")), (2, 0));
     assert_eq!(bytes(&memory, 0, 12 * MIB), vec![0; 12 * MIB]);
@@ -89,14 +89,14 @@ fn reserved_pages_are_taken_at_once_and_given_back() {
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn where_too_few_are_reserved_none_is_taken_and_the_reason_told() {
-    let _kernel = Kernel::with(3);
+fn too_few_reserved_pages_fall_back_with_a_reason() {
+    let _kernel = KernelSettings::with(3);
     let first = Memory::new(4 * MIB).unwrap();
     assert_eq!(first.pages(), &Pages::Reserved);
     let memory = Memory::new(4 * MIB).unwrap();
-    let told = because(&memory);
-    assert!(told.contains("2 of 2 MiB are needed, and 1 of those reserved are free"), "{told}");
-    assert!(told.ends_with("; transparent ones are off: shmem_enabled is never"), "{told}");
+    let reason = fallback_reason(&memory);
+    assert!(reason.contains("2 huge pages are needed, but only 1 are free"), "{reason}");
+    assert!(reason.ends_with("; transparent huge pages are off: shmem_enabled is never"), "{reason}");
     assert_eq!(count("free_hugepages"), 1);
     // The fallback memory is still usable.
     memory.write(0, &pattern(4 * MIB, 1)).unwrap();
@@ -105,18 +105,18 @@ fn where_too_few_are_reserved_none_is_taken_and_the_reason_told() {
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn without_any_the_usual_ones_are_used() {
-    let _kernel = Kernel::with(0);
-    let told = because(&Memory::new(4 * MIB).unwrap());
-    assert!(told.starts_with("none of 2 MiB are reserved: vm.nr_hugepages is 0; "), "{told}");
-    assert!(because(&Memory::new(4096).unwrap()).contains("smaller"));
+fn base_pages_are_used_without_huge_pages() {
+    let _kernel = KernelSettings::with(0);
+    let reason = fallback_reason(&Memory::new(4 * MIB).unwrap());
+    assert!(reason.starts_with("no huge pages are reserved: vm.nr_hugepages is 0; "), "{reason}");
+    assert!(fallback_reason(&Memory::new(4096).unwrap()).contains("smaller"));
 }
 
 /// A temporary cgroup that limits its processes' use of hugetlb pages.
-struct Group(tempfile::TempDir);
+struct Cgroup(tempfile::TempDir);
 
-impl Group {
-    fn of(bytes: usize) -> Self {
+impl Cgroup {
+    fn with_limit(bytes: usize) -> Self {
         let group = Self(tempfile::tempdir().unwrap());
         let root = group.0.path();
         assert!(
@@ -134,7 +134,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(self.folder());
         let _ = fs::write(self.0.path().join("cgroup.subtree_control"), "-hugetlb");
@@ -146,29 +146,29 @@ impl Drop for Group {
 /// allocation must detect the limit.
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn pages_that_a_limit_refuses_are_found_out_when_memory_is_made() {
-    let _kernel = Kernel::with(8);
-    let group = Group::of(4 * MIB);
+fn cgroup_limit_is_detected_at_allocation() {
+    let _kernel = KernelSettings::with(8);
+    let group = Cgroup::with_limit(4 * MIB);
     let enter = "echo $$ > \"$0/cgroup.procs\" && exec \"$@\"";
     let mut child = Command::new("sh");
     child.args(["-c", enter]).arg(group.folder()).arg(std::env::current_exe().unwrap());
     let child =
-        child.args(["--exact", "huge_pages::limited", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
-    let said = String::from_utf8_lossy(&child.stdout);
-    assert!(child.status.success() && said.contains("limited: "), "{:?}: {said}", child.status);
-    println!("{}", said.lines().find(|line| line.contains("limited: ")).unwrap_or_default());
+        child.args(["--exact", "huge_pages::limited", "--ignored", "--nocapture"]).env(CHILD_VAR, "").output().unwrap();
+    let stdout = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success() && stdout.contains("limited: "), "{:?}: {stdout}", child.status);
+    println!("{}", stdout.lines().find(|line| line.contains("limited: ")).unwrap_or_default());
 }
 
 #[test]
 #[ignore = "child process of another test"]
 fn limited() {
-    if std::env::var_os(ASKED).is_none() {
+    if std::env::var_os(CHILD_VAR).is_none() {
         return;
     }
     let memory = Memory::new(12 * MIB).unwrap();
-    let told = because(&memory);
-    println!("limited: {told}");
-    assert!(told.contains("6 of 2 MiB: the kernel promised them and refuses one: a limit"), "{told}");
+    let reason = fallback_reason(&memory);
+    println!("limited: {reason}");
+    assert!(reason.contains("6 huge pages of 2 MiB: they were reserved, but faulting one in failed"), "{reason}");
     assert_eq!(count("free_hugepages"), 8, "the failed allocation released its pages");
     memory.write(0, &pattern(12 * MIB, 1)).unwrap();
     assert_eq!(Memory::new(4 * MIB).unwrap().pages(), &Pages::Reserved, "allocations within the limit succeed");
@@ -176,14 +176,17 @@ fn limited() {
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn transparent_ones_come_second() {
-    let kernel = Kernel::with(0);
+fn transparent_huge_pages_are_the_first_fallback() {
+    let kernel = KernelSettings::with(0);
     assert!(kernel.shared.is_some(), "the kernel supports transparent huge pages");
-    fs::write(SHARED, "advise").unwrap();
+    fs::write(SHMEM_ENABLED, "advise").unwrap();
     // The probe for transparent huge pages is cached per process and may already have failed here, so use a child.
     let mut child = Command::new(std::env::current_exe().unwrap());
-    let child =
-        child.args(["--exact", "huge_pages::transparent", "--ignored", "--nocapture"]).env(ASKED, "").output().unwrap();
+    let child = child
+        .args(["--exact", "huge_pages::transparent", "--ignored", "--nocapture"])
+        .env(CHILD_VAR, "")
+        .output()
+        .unwrap();
     assert!(child.status.success(), "{}", String::from_utf8_lossy(&child.stdout));
     assert!(String::from_utf8_lossy(&child.stdout).contains("pages: transparent"), "the child test did not run");
 }
@@ -191,7 +194,7 @@ fn transparent_ones_come_second() {
 #[test]
 #[ignore = "child process of another test"]
 fn transparent() {
-    if std::env::var_os(ASKED).is_none() {
+    if std::env::var_os(CHILD_VAR).is_none() {
         return;
     }
     let memory = Memory::new(4 * MIB).unwrap();
@@ -201,33 +204,33 @@ fn transparent() {
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn a_peer_maps_the_same_large_pages_and_writes_there() {
-    let _kernel = Kernel::with(12);
+fn peer_maps_and_writes_the_same_huge_pages() {
+    let _kernel = KernelSettings::with(12);
     let new = || Node { transport: Box::new(ShmTransport::bind(ShmConfig::default()).unwrap()), seen: Vec::new() };
     let (mut a, mut b) = (new(), new());
     let (to_b, _) = join(&mut a, &mut b, b"a");
-    let landing = Memory::new(6 * MIB).unwrap();
+    let dest = Memory::new(6 * MIB).unwrap();
     let source = Memory::new(6 * MIB).unwrap();
-    assert_eq!((landing.pages(), source.pages()), (&Pages::Reserved, &Pages::Reserved));
+    assert_eq!((dest.pages(), source.pages()), (&Pages::Reserved, &Pages::Reserved));
     let free = count("free_hugepages");
-    let theirs = b.transport.register(&landing, Access::RemoteWrite).unwrap();
-    let ours = a.transport.register(&source, Access::LocalOnly).unwrap();
-    let key = b.transport.remote_key(theirs).unwrap();
+    let remote = b.transport.register(&dest, Access::RemoteWrite).unwrap();
+    let local = a.transport.register(&source, Access::LocalOnly).unwrap();
+    let key = b.transport.remote_key(remote).unwrap();
     source.write(0, &pattern(6 * MIB, 7)).unwrap();
-    a.transport.write(to_b, write(ours, 6 * MIB as u64, &key, Some(1))).unwrap();
+    a.transport.write(to_b, write(local, 6 * MIB as u64, &key, Some(1))).unwrap();
     drive([&mut a, &mut b], |[_, b]| b.notified() == [1]);
-    assert!(bytes(&landing, 0, 6 * MIB) == pattern(6 * MIB, 7));
+    assert!(bytes(&dest, 0, 6 * MIB) == pattern(6 * MIB, 7));
     assert_eq!((count("free_hugepages"), count("resv_hugepages")), (free, 0), "the mapping needs no new pages");
 }
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn part_of_a_large_page_is_not_mapped_for_a_peer() {
-    let _kernel = Kernel::with(2);
+fn mapping_a_partial_huge_page_is_rejected() {
+    let _kernel = KernelSettings::with(2);
     let memory = Memory::new(4 * MIB).unwrap();
     let file = || memory.file().try_clone_to_owned().unwrap();
     let refused = Memory::from_peer(file(), 3 * MIB).err();
-    assert_eq!(refused, Some(Error::Protocol("shared memory that ends within a page".into())));
+    assert_eq!(refused, Some(Error::Protocol("shared memory ends inside a huge page".into())));
     let again = Memory::from_peer(file(), 2 * MIB).unwrap();
     memory.write(5, b"seen").unwrap();
     assert_eq!((again.pages(), again.len(), bytes(&again, 5, 4)), (&Pages::Reserved, 2 * MIB, b"seen".to_vec()));
@@ -235,9 +238,9 @@ fn part_of_a_large_page_is_not_mapped_for_a_peer() {
 
 #[test]
 #[ignore = "changes the kernel's huge page settings"]
-fn a_device_registers_large_pages() {
+fn rdma_device_registers_huge_pages() {
     let devices = std::env::var("DISTKV_TEST_VERBS_DEVICES").expect("DISTKV_TEST_VERBS_DEVICES=rxe0");
-    let _kernel = Kernel::with(2);
+    let _kernel = KernelSettings::with(2);
     let memory = Memory::new(4 * MIB).unwrap();
     assert_eq!(memory.pages(), &Pages::Reserved);
     let name = devices.split(',').next().expect("at least one device is listed");

@@ -80,7 +80,7 @@ fn size_of_field<S, F>(_field: fn(&S) -> *const F) -> usize {
 }
 
 /// Compiles and runs a C program that evaluates the expressions, and returns their values in order.
-fn ask_c(expressions: &[String]) -> Vec<u64> {
+fn evaluate_in_c(expressions: &[String]) -> Vec<u64> {
     let folder = tempfile::tempdir().expect("a temporary directory can be created");
     let (source, program) = (folder.path().join("layout.c"), folder.path().join("layout"));
     let mut text = String::from("#include <stdio.h>\n");
@@ -96,12 +96,12 @@ fn ask_c(expressions: &[String]) -> Vec<u64> {
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".into());
     let compiled = Command::new(&compiler).arg(&source).arg("-o").arg(&program).output();
     let compiled = compiled.unwrap_or_else(|e| panic!("no C compiler {compiler} ({e}): run scripts/setup --test"));
-    let complaint = String::from_utf8_lossy(&compiled.stderr);
+    let stderr = String::from_utf8_lossy(&compiled.stderr);
     for (header, package) in HEADERS {
-        let missing = complaint.contains(&format!("{header}: No such file"));
-        assert!(!missing, "{header} is missing: run scripts/setup --test, or install {package}\n{complaint}");
+        let missing = stderr.contains(&format!("{header}: No such file"));
+        assert!(!missing, "{header} is missing: run scripts/setup --test, or install {package}\n{stderr}");
     }
-    assert!(compiled.status.success(), "compilation failed; the headers may lack a listed name\n{complaint}");
+    assert!(compiled.status.success(), "compilation failed; the headers may lack a listed name\n{stderr}");
     let printed = Command::new(&program).output().expect("the compiled program runs").stdout;
     let printed = String::from_utf8(printed).expect("the output is ASCII");
     printed.lines().map(|line| line.parse().expect("each line is a number")).collect()
@@ -110,10 +110,10 @@ fn ask_c(expressions: &[String]) -> Vec<u64> {
 /// Returns a description of each expression whose value in C differs from the expected one.
 fn differences(claims: &[(String, u64)]) -> Vec<String> {
     let expressions: Vec<String> = claims.iter().map(|(expression, _)| expression.clone()).collect();
-    let answers = ask_c(&expressions);
-    assert_eq!(answers.len(), claims.len(), "the C program prints one value per expression");
-    let wrong = claims.iter().zip(answers).filter(|((_, ours), theirs)| ours != theirs);
-    wrong.map(|((expression, ours), theirs)| format!("{expression}: {ours} here, {theirs} in C")).collect()
+    let values = evaluate_in_c(&expressions);
+    assert_eq!(values.len(), claims.len(), "the C program prints one value per expression");
+    let wrong = claims.iter().zip(values).filter(|((_, in_rust), in_c)| in_rust != in_c);
+    wrong.map(|((expression, in_rust), in_c)| format!("{expression}: {in_rust} here, {in_c} in C")).collect()
 }
 
 /// Converts layouts and constants into pairs of a C expression and its expected value.
@@ -141,7 +141,7 @@ fn claims(layouts: Vec<Layout>, constants: Vec<(&str, u64)>) -> Vec<(String, u64
 }
 
 #[test]
-fn a_difference_is_seen() {
+fn mismatch_is_detected() {
     let wrong = [("sizeof(struct ibv_sge)".to_string(), 17), ("offsetof(struct ibv_sge, lkey)".to_string(), 12)];
     assert_eq!(differences(&wrong), ["sizeof(struct ibv_sge): 17 here, 16 in C"]);
 }

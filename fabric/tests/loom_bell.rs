@@ -3,7 +3,7 @@
 //! `RUSTFLAGS="--cfg loom" cargo test -p distkv-fabric --test fabric --release loom_bell`
 #![cfg(loom)]
 
-#[path = "../src/shm/bell.rs"]
+#[path = "../src/shm/doorbell.rs"]
 mod bell;
 
 use bell::{AWAKE, FOR_ENTRIES, FOR_ENTRIES_OR_SPACE, Word};
@@ -52,7 +52,7 @@ fn check_no_lost_wakeup(producers: u64, waits_for: u64, publishes: u64) {
                 })
             })
             .collect();
-        bell::lie_down([(Bell(&link.bell), waits_for)].into_iter());
+        bell::prepare_to_sleep([(Bell(&link.bell), waits_for)].into_iter());
         let seen = link.published.load(Acquire);
         for thread in threads {
             thread.join().unwrap();
@@ -61,7 +61,7 @@ fn check_no_lost_wakeup(producers: u64, waits_for: u64, publishes: u64) {
         let published = link.published.load(Acquire);
         assert_eq!(published, producers);
         assert!(seen > 0 || link.rung.load(Acquire), "lost wakeup: asleep with an entry pending");
-        bell::get_up(&Bell(&link.bell));
+        bell::mark_awake(&Bell(&link.bell));
         assert_eq!(link.bell.load(Relaxed), AWAKE);
     });
 }
@@ -86,7 +86,7 @@ fn free_space_does_not_wake_a_thread_waiting_for_entries() {
             let bell = Arc::clone(&bell);
             move || assert!(!bell::must_ring(&Bell(&bell), FOR_ENTRIES_OR_SPACE))
         });
-        bell::lie_down([(Bell(&bell), FOR_ENTRIES)].into_iter());
+        bell::prepare_to_sleep([(Bell(&bell), FOR_ENTRIES)].into_iter());
         producer.join().unwrap();
         assert_eq!(bell.load(Relaxed), FOR_ENTRIES, "the sleeper's bell is still set");
     });

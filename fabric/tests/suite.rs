@@ -5,7 +5,7 @@ mod death;
 mod rdma_devices;
 
 use distkv_fabric::nccl::{NcclTransport, library};
-use distkv_fabric::ofi::{Choice, Config, OfiTransport};
+use distkv_fabric::ofi::{Config, OfiTransport, Selection};
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 
@@ -81,15 +81,15 @@ fn make_nccl() -> Box<dyn distkv_fabric::Transport> {
     static LIB: std::sync::OnceLock<library::Lib> = std::sync::OnceLock::new();
     let lib = LIB.get_or_init(|| {
         let folder = tempfile::tempdir().unwrap();
-        let (source, made) =
+        let (source, output) =
             (concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fake_nccl.c"), folder.path().join("nccl.so"));
         let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".into());
         let mut compiler = std::process::Command::new(compiler);
-        assert!(compiler.args(["-shared", "-fPIC", "-w", source, "-o"]).arg(&made).status().unwrap().success());
-        library::Lib::open(made.to_str().unwrap()).unwrap()
+        assert!(compiler.args(["-shared", "-fPIC", "-w", source, "-o"]).arg(&output).status().unwrap().success());
+        library::Lib::open(output.to_str().unwrap()).unwrap()
     });
     let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-    Box::new(NcclTransport::over(lib, any, TcpConfig::new(Security::Sealed(Secret::new([1; 32])))).unwrap())
+    Box::new(NcclTransport::with_library(lib, any, TcpConfig::new(Security::Sealed(Secret::new([1; 32])))).unwrap())
 }
 
 fn make_shm() -> Box<dyn distkv_fabric::Transport> {
@@ -98,8 +98,10 @@ fn make_shm() -> Box<dyn distkv_fabric::Transport> {
 
 fn ofi(provider: &str, host: &str) -> Box<dyn distkv_fabric::Transport> {
     let any = std::net::SocketAddr::new(host.parse().unwrap(), 0);
-    let config =
-        Config { choice: Choice { provider: Some(provider.into()), ..Choice::default() }, ..Config::default() };
+    let config = Config {
+        selection: Selection { provider: Some(provider.into()), ..Selection::default() },
+        ..Config::default()
+    };
     Box::new(OfiTransport::bind(any, Secret::new([1; 32]), config).unwrap())
 }
 

@@ -11,8 +11,8 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 
 use distkv_fabric::verbs::device::{
-    Context, DmabufSupport, GidKind, GpuDirect, Link, Mr, MrAccess, Pd, Pkey, PortState, VerbsConfig, rails, reach,
-    survey,
+    Context, DmabufSupport, GidKind, GpuDirect, Link, Mr, MrAccess, Pd, Pkey, PortState, VerbsConfig, discover, rails,
+    register_gpu_or_bounce,
 };
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Dmabuf, Error, GpuRange, Memory};
@@ -27,8 +27,8 @@ fn fake() -> &'static Lib {
         let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
         let compiled = compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library).output();
         let compiled = compiled.expect("no C compiler: run scripts/setup --test");
-        let complaint = String::from_utf8_lossy(&compiled.stderr);
-        assert!(compiled.status.success(), "libibverbs-dev is needed: run scripts/setup --test\n{complaint}");
+        let stderr = String::from_utf8_lossy(&compiled.stderr);
+        assert!(compiled.status.success(), "libibverbs-dev is needed: run scripts/setup --test\n{stderr}");
         Lib::open(library.to_str().expect("the path is UTF-8")).expect("the mock library loads")
     })
 }
@@ -47,9 +47,9 @@ fn sysfs() -> tempfile::TempDir {
 }
 
 #[test]
-fn a_survey_tells_devices_ports_and_gids() {
+fn discovery_reports_devices_ports_and_gids() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).unwrap();
+    let found = discover(fake(), sysfs.path()).unwrap();
     assert!(found.failed.is_empty(), "{:?}", found.failed);
     let [ib, roce] = &found.devices[..] else { panic!("{:?}", found.devices) };
 
@@ -61,7 +61,7 @@ fn a_survey_tells_devices_ports_and_gids() {
     assert_eq!(port.pkeys, [0xffff, 0, 0x8001].map(Pkey));
 
     assert_eq!((roce.name.as_str(), roce.ports.len()), ("fake_1", 2));
-    assert!(matches!(&roce.dmabuf, DmabufSupport::No { because } if because.contains("does not register dmabufs")));
+    assert!(matches!(&roce.dmabuf, DmabufSupport::No { reason } if reason.contains("does not support dmabuf")));
     let port = &roce.ports[0];
     assert_eq!((port.link, port.mtu, port.gigabits), (Link::Ethernet, 1024, Some(100)));
     let gids: Vec<_> = port.gids.iter().map(|gid| (gid.index, gid.kind, gid.to_string())).collect();
@@ -70,34 +70,34 @@ fn a_survey_tells_devices_ports_and_gids() {
 }
 
 #[test]
-fn rails_of_the_survey() {
+fn active_ports_are_selected_as_rails() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).unwrap();
+    let found = discover(fake(), sysfs.path()).unwrap();
     let config = VerbsConfig { max_rails: 4, ..VerbsConfig::default() };
-    let rails = rails(&found.devices, &config.near.place(sysfs.path()).unwrap(), &config);
-    let names: Vec<_> = rails.chosen.iter().map(|rail| (rail.device.as_str(), rail.port, rail.gid.index)).collect();
+    let rails = rails(&found.devices, &config.near.locate(sysfs.path()).unwrap(), &config);
+    let names: Vec<_> = rails.selected.iter().map(|rail| (rail.device.as_str(), rail.port, rail.gid.index)).collect();
     assert_eq!(names, [("fake_0", 1, 0), ("fake_1", 1, 255)]);
-    assert_eq!(rails.passed_over, [("fake_1:2".to_string(), "the port is down".to_string())]);
+    assert_eq!(rails.skipped, [("fake_1:2".to_string(), "the port is down".to_string())]);
     assert_eq!(
-        rails.later.iter().map(|later| (later.device.as_str(), later.port)).collect::<Vec<_>>(),
+        rails.standby.iter().map(|later| (later.device.as_str(), later.port)).collect::<Vec<_>>(),
         [("fake_1", 2)]
     );
 }
 
 #[test]
-fn ports_of_a_partition() {
+fn pkey_restricts_rail_selection() {
     let sysfs = sysfs();
-    let found = survey(fake(), sysfs.path()).unwrap();
+    let found = discover(fake(), sysfs.path()).unwrap();
     let config = VerbsConfig { max_rails: 4, pkey: Some(Pkey(0x0001)), ..VerbsConfig::default() };
-    let rails = rails(&found.devices, &config.near.place(sysfs.path()).unwrap(), &config);
-    let chosen: Vec<_> = rails.chosen.iter().map(|rail| (rail.device.as_str(), rail.pkey_index)).collect();
+    let rails = rails(&found.devices, &config.near.locate(sysfs.path()).unwrap(), &config);
+    let chosen: Vec<_> = rails.selected.iter().map(|rail| (rail.device.as_str(), rail.pkey_index)).collect();
     assert_eq!(chosen, [("fake_0", 2)]);
-    let because = "the port is not in partition 0x0001; its P_Keys: 0xffff".to_string();
-    assert_eq!(rails.passed_over[0], ("fake_1:1".to_string(), because));
+    let reason = "the port is not in partition 0x0001; its P_Keys: 0xffff".to_string();
+    assert_eq!(rails.skipped[0], ("fake_1:1".to_string(), reason));
 }
 
 #[test]
-fn a_region_keeps_what_it_needs_until_it_is_dropped() {
+fn region_keeps_its_pd_context_and_memory_alive() {
     let context = Context::open(fake(), "fake_0").unwrap();
     assert_eq!(context.attributes().unwrap().max_qp_wr, 8192);
     let pd = Pd::new(&context).unwrap();
@@ -108,15 +108,15 @@ fn a_region_keeps_what_it_needs_until_it_is_dropped() {
     assert_eq!((remote.address(), remote.len()), (memory.as_ptr().addr() as u64, memory.len()));
     // Only the regions now keep the protection domain, the context and the memory alive. The mock aborts if the verbs
     // objects are freed in the wrong order.
-    let kept = Arc::downgrade(&memory);
+    let weak = Arc::downgrade(&memory);
     drop((context, pd, memory, local));
-    assert!(kept.upgrade().is_some());
+    assert!(weak.upgrade().is_some());
     drop(remote);
-    assert!(kept.upgrade().is_none());
+    assert!(weak.upgrade().is_none());
 }
 
 #[test]
-fn a_registration_that_fails_tells_the_limit_on_locked_memory() {
+fn failed_registration_reports_errno_and_size() {
     let pd = Pd::new(&Context::open(fake(), "fake_0").unwrap()).unwrap();
     let memory = Memory::new(2 << 20).unwrap();
     let error = Mr::register(&pd, &memory, MrAccess::Local).err().expect("the mock allows only 1 MiB").to_string();
@@ -124,7 +124,7 @@ fn a_registration_that_fails_tells_the_limit_on_locked_memory() {
 }
 
 #[test]
-fn dmabufs_are_registered_without_the_optional_flag_where_it_is_refused() {
+fn dmabuf_registration_retries_without_relaxed_ordering() {
     let file = fs::File::open("/dev/null").unwrap();
     let register = |name: &str| {
         let pd = Pd::new(&Context::open(fake(), name).unwrap()).unwrap();
@@ -137,10 +137,10 @@ fn dmabufs_are_registered_without_the_optional_flag_where_it_is_refused() {
 }
 
 /// A mock range of GPU memory that exports a dmabuf.
-struct Exported;
+struct FakeGpuRange;
 
 // SAFETY: the range is not real memory, but the mock library never accesses it.
-unsafe impl GpuRange for Exported {
+unsafe impl GpuRange for FakeGpuRange {
     fn device_address(&self) -> u64 {
         3 << 20
     }
@@ -160,37 +160,37 @@ unsafe impl GpuRange for Exported {
 }
 
 #[test]
-fn a_gpus_memory_is_registered_under_its_own_address_as_far_as_it_goes() {
-    let reached = |name: &str, dmabuf| {
+fn gpu_memory_is_registered_at_its_device_address_or_bounced() {
+    let register = |name: &str, dmabuf| {
         let pd = Pd::new(&Context::open(fake(), name).unwrap()).unwrap();
-        let gpu: Arc<dyn GpuRange> = Arc::new(Exported);
-        reach(&pd, name, (&dmabuf, false), &gpu, MrAccess::RemoteWrite, 4096).unwrap()
+        let gpu: Arc<dyn GpuRange> = Arc::new(FakeGpuRange);
+        register_gpu_or_bounce(&pd, name, (&dmabuf, false), &gpu, MrAccess::RemoteWrite, 4096).unwrap()
     };
-    let by = reached("fake_0", DmabufSupport::Yes);
-    assert_eq!((&by.way, by.region.address(), by.region.len()), (&GpuDirect::Dmabuf, 3 << 20, 5000));
+    let result = register("fake_0", DmabufSupport::Yes);
+    assert_eq!((&result.method, result.region.address(), result.region.len()), (&GpuDirect::Dmabuf, 3 << 20, 5000));
     // The mock returns the dmabuf offset as the lkey and the iova as the rkey.
-    assert_eq!((by.region.lkey(), by.region.rkey()), (8192, 3 << 20));
-    let by = reached("fake_1", DmabufSupport::Yes);
+    assert_eq!((result.region.lkey(), result.region.rkey()), (8192, 3 << 20));
+    let result = register("fake_1", DmabufSupport::Yes);
     assert!(
-        matches!(&by.way, GpuDirect::Bounce { because } if because.contains("did not take the dmabuf")),
+        matches!(&result.method, GpuDirect::Bounce { reason } if reason.contains("rejected the dmabuf")),
         "{}",
-        by.way
+        result.method
     );
-    assert_eq!(by.region.len(), by.host.expect("a bounce buffer was allocated").len());
+    assert_eq!(result.region.len(), result.host.expect("a bounce buffer was allocated").len());
 }
 
 #[test]
-fn a_device_that_is_not_there_is_named() {
+fn missing_device_is_named_in_the_error() {
     let error = Context::open(fake(), "mlx5_0").err().expect("the mock has no device mlx5_0");
-    let because = "there is no RDMA device mlx5_0".to_string();
-    assert_eq!(error, Error::Unavailable { transport: "verbs", because });
+    let reason = "RDMA device mlx5_0 not found".to_string();
+    assert_eq!(error, Error::Unavailable { transport: "verbs", reason });
 }
 
 #[test]
-fn the_systems_own_library_lists_devices_or_says_why_not() {
+fn system_library_lists_devices_or_reports_an_error() {
     // These tests require libibverbs-dev, which also installs the shared library.
     let lib = Lib::get().expect("libibverbs.so.1 is installed");
-    match survey(lib, Path::new("/sys")) {
+    match discover(lib, Path::new("/sys")) {
         Ok(found) => assert!(found.devices.iter().all(|device| !device.name.is_empty())),
         Err(error) => assert!(error.to_string().starts_with("verbs cannot be used: "), "{error}"),
     }

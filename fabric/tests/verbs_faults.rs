@@ -5,10 +5,10 @@
 mod bootstrap;
 mod credits;
 mod devices;
+mod fixture;
 mod gpu;
 mod guest;
-mod hand;
 mod hostile;
 mod ports;
+mod raw_peer;
 mod reconnects;
-mod world;

@@ -1,19 +1,19 @@
 //! Measures the cost of a post and a poll on a connected pair of verbs transports. The tests check that there are no
 //! allocations and no system calls; `benches/verbs-instructions` counts instructions.
 
-mod quiet;
+mod counters;
 mod rig;
 
 use std::process::Command;
 use std::time::Instant;
 
-use quiet::{allocations, forbid_system_calls};
+use counters::{allocations, forbid_system_calls};
 use rig::{CASES, Case, Rig};
 
 /// Warm-up rounds before measuring, so that queues and vectors have reached their final capacity.
-const WARM: usize = 2000;
+const WARMUP: usize = 2000;
 /// Environment variable that selects the case for the ignored helper tests.
-const ORDERS: &str = "DISTKV_TEST_HOT_PATH";
+const CASE_VAR: &str = "DISTKV_TEST_HOT_PATH";
 
 #[test]
 fn posts_and_polls_allocate_nothing() {
@@ -21,7 +21,7 @@ fn posts_and_polls_allocate_nothing() {
     let mut rig = Rig::new();
     println!("{:<24}{:>12}{:>12}   allocations in {ROUNDS} rounds", "", "posts", "polls");
     for case in CASES {
-        rig.run(case, WARM);
+        rig.run(case, WARMUP);
         let (mut posts, mut polls) = (0, 0);
         for _ in 0..ROUNDS {
             let before = allocations();
@@ -49,18 +49,18 @@ fn posts_and_polls_make_no_system_call() {
     for case in CASES {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "verbs_hot_path::without_system_calls", "--ignored", "--test-threads=1", "--nocapture"])
-            .env(ORDERS, case.name())
+            .env(CASE_VAR, case.name())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&child.stdout).into_owned();
-        let line = said.lines().find(|line| line.contains("epoll calls")).unwrap_or_else(|| panic!("{child:?}"));
+        let stdout = String::from_utf8_lossy(&child.stdout).into_owned();
+        let line = stdout.lines().find(|line| line.contains("epoll calls")).unwrap_or_else(|| panic!("{child:?}"));
         println!("{:<24}{line}", case.name());
         assert!(child.status.success(), "{child:?}");
         let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
-        let [rounds, looks, others, milliseconds] = numbers[..] else { panic!("{line}") };
+        let [rounds, epolls, others, milliseconds] = numbers[..] else { panic!("{line}") };
         assert_eq!((rounds, others), (20_000, 0), "{line}");
         // Each of the two transports may call `epoll` once per millisecond.
-        assert!(looks <= 2 * (milliseconds + 1), "{line}");
+        assert!(epolls <= 2 * (milliseconds + 1), "{line}");
     }
 }
 
@@ -68,9 +68,9 @@ fn posts_and_polls_make_no_system_call() {
 #[ignore = "child process of posts_and_polls_make_no_system_call"]
 #[cfg(target_arch = "x86_64")]
 fn without_system_calls() {
-    let Some(case) = ordered() else { return };
+    let Some(case) = selected_case() else { return };
     let mut rig = Rig::new();
-    rig.run(case, WARM);
+    rig.run(case, WARMUP);
     let start = Instant::now();
     let counts = forbid_system_calls();
     rig.run(case, 20_000);
@@ -81,9 +81,9 @@ fn without_system_calls() {
 #[test]
 #[ignore = "run by benches/verbs-instructions"]
 fn instructions() {
-    let Some(case) = ordered() else { return };
+    let Some(case) = selected_case() else { return };
     let mut rig = Rig::new();
-    rig.run(case, WARM);
+    rig.run(case, WARMUP);
     for _ in 0..1024 {
         rig::measured_post(&mut rig, case);
         rig::measured_deliver(&mut rig, case);
@@ -91,7 +91,7 @@ fn instructions() {
     }
 }
 
-fn ordered() -> Option<Case> {
-    let name = std::env::var(ORDERS).ok()?;
+fn selected_case() -> Option<Case> {
+    let name = std::env::var(CASE_VAR).ok()?;
     CASES.into_iter().find(|case| case.name() == name)
 }

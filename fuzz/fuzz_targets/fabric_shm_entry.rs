@@ -2,7 +2,7 @@
 //! equivalent entry.
 #![no_main]
 
-use distkv_fabric::shm::entry::{Entry, INLINE, PART, Part, decode, encode};
+use distkv_fabric::shm::entry::{Entry, INLINE, MAX_PART, Part, decode, encode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: (u32, [u8; INLINE])| {
@@ -11,7 +11,7 @@ fuzz_target!(|input: (u32, [u8; INLINE])| {
     let inline = match entry {
         Entry::Hello(Part { at: None, len, .. }) | Entry::Message(Part { at: None, len, .. }) => &payload[..len],
         Entry::Hello(part) | Entry::Message(part) => {
-            assert!(part.len <= PART && part.at.is_some_and(|at| at + part.len <= 4 * PART));
+            assert!(part.len <= MAX_PART && part.at.is_some_and(|at| at + part.len <= 4 * MAX_PART));
             &[]
         }
         _ => &[],

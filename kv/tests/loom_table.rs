@@ -132,7 +132,7 @@ fn explore(name: &str, preemptions: Option<usize>, model: impl Fn() + Sync + Sen
 }
 
 #[test]
-fn alloc_and_release_hand_a_block_over_with_its_memory() {
+fn release_happens_before_the_next_alloc() {
     explore("alloc/release", Some(3), || {
         let pool = Pool::new(2);
         let threads: Vec<_> = (1..=2)
@@ -155,7 +155,7 @@ fn alloc_and_release_hand_a_block_over_with_its_memory() {
 }
 
 #[test]
-fn three_threads_on_one_block_take_turns() {
+fn three_threads_get_exclusive_access_to_one_block() {
     explore("one block", Some(3), || {
         let pool = Pool::new(1);
         let work = |me: u32, pool: Arc<Pool>| {
@@ -173,7 +173,7 @@ fn three_threads_on_one_block_take_turns() {
 }
 
 #[test]
-fn a_head_that_comes_back_is_not_the_same_head() {
+fn the_free_list_is_aba_safe() {
     explore("aba", Some(3), || {
         let pool = Pool::new(3);
         let other = pool.clone();
@@ -204,22 +204,22 @@ fn a_reservation_is_all_or_nothing() {
         };
         let thread = thread::spawn(move || reserve(&other, 1));
         let mine = reserve(&pool, 2);
-        let theirs = thread.join().unwrap();
-        assert!(mine.is_some() != theirs.is_some(), "exactly one of the two reservations must succeed");
+        let other_blocks = thread.join().unwrap();
+        assert!(mine.is_some() != other_blocks.is_some(), "exactly one of the two reservations must succeed");
         let counts = pool.table.check_invariants().unwrap();
         assert_eq!((counts.free, counts.reserved), (1, 2));
     });
 }
 
 #[test]
-fn a_loan_that_lapses_while_it_is_repaid_is_freed_once() {
+fn a_loan_that_expires_during_repayment_is_freed_once() {
     explore("free loan", None, || {
         let pool = Pool::new(2);
         let loan = LoanId(9);
         let blocks = pool.table.reserve(2, loan).unwrap();
         pool.table.begin_fill(blocks[0], loan).unwrap();
-        let (other, same) = (pool.clone(), blocks.clone());
-        let thread = thread::spawn(move || other.table.free_loan(loan, &same[..1]).is_ok());
+        let (other, same_blocks) = (pool.clone(), blocks.clone());
+        let thread = thread::spawn(move || other.table.free_loan(loan, &same_blocks[..1]).is_ok());
         // Meanwhile a third thread tries to allocate the block.
         let (third, taken) = (pool.clone(), 7);
         let waiting = thread::spawn(move || {
@@ -236,7 +236,7 @@ fn a_loan_that_lapses_while_it_is_repaid_is_freed_once() {
 }
 
 #[test]
-fn what_is_live_is_complete() {
+fn a_published_block_is_fully_written() {
     explore("publish", None, || {
         let pool = Pool::new(1);
         let loan = LoanId(1);
@@ -305,7 +305,7 @@ fn the_last_of_two_holders_frees() {
 }
 
 #[test]
-fn what_was_visible_after_reading_was_the_loans() {
+fn was_visible_validates_a_preceding_read() {
     use loom::sync::atomic::{AtomicU32, Ordering};
 
     explore("read, then check", None, || {
@@ -315,12 +315,12 @@ fn what_was_visible_after_reading_was_the_loans() {
         let block = table.reserve(1, loan).unwrap()[0];
         table.begin_fill(block, loan).unwrap();
         bytes.store(1, Ordering::Relaxed);
-        let (other, its) = (table.clone(), bytes.clone());
+        let (other, other_bytes) = (table.clone(), bytes.clone());
         // The loan expires and a local sequence reuses the block.
         let thread = thread::spawn(move || {
             other.free_loan(loan, &[block]).unwrap();
             other.alloc(Owner::Sequence(1)).unwrap();
-            its.store(2, Ordering::Relaxed);
+            other_bytes.store(2, Ordering::Relaxed);
         });
         let seen = bytes.load(Ordering::Relaxed);
         if table.was_visible(block, loan) {

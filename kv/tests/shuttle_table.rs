@@ -53,7 +53,7 @@ impl Pool {
     }
 }
 
-fn one_thread(pool: &Pool, me: u32) {
+fn random_operations(pool: &Pool, me: u32) {
     let table = &pool.table;
     let mut held: Vec<BlockRef> = Vec::new();
     let mut loans: Vec<(LoanId, Vec<u32>)> = Vec::new();
@@ -124,13 +124,13 @@ fn one_thread(pool: &Pool, me: u32) {
     }
 }
 
-fn threads_at_work() {
+fn concurrent_operations() {
     let pool = Pool { table: RBlockTable::new(BLOCKS), user: (0..BLOCKS).map(|_| AtomicU32::new(0)).collect() };
     let pool = Arc::new(pool);
     let threads: Vec<_> = (1..=THREADS)
         .map(|me| {
             let pool = pool.clone();
-            thread::spawn(move || one_thread(&pool, me))
+            thread::spawn(move || random_operations(&pool, me))
         })
         .collect();
     threads.into_iter().for_each(|t| t.join().unwrap());
@@ -166,12 +166,12 @@ fn sharing() {
 
 #[test]
 fn random_schedules() {
-    shuttle::check_random(threads_at_work, 2_000);
+    shuttle::check_random(concurrent_operations, 2_000);
     shuttle::check_random(sharing, 2_000);
 }
 
 #[test]
-fn schedules_of_few_preemptions() {
-    shuttle::check_pct(threads_at_work, 1_000, 3);
+fn pct_schedules() {
+    shuttle::check_pct(concurrent_operations, 1_000, 3);
     shuttle::check_pct(sharing, 1_000, 3);
 }

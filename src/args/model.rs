@@ -15,11 +15,11 @@ use crate::model::{hf::GenerationDefaults, sampler::SamplingParams};
 #[derive(Clone, Debug, Default)]
 pub struct ModelArg {
     given: Option<PathBuf>,
-    typed: bool,
+    explicit: bool,
 }
 
 #[derive(clap::Args)]
-struct ModelSpellings {
+struct ModelFlags {
     /// Model: a Hugging Face directory, a .gguf file, or an org/name already fetched with `hf download`.
     #[arg(id = "MODEL")]
     typed: Option<PathBuf>,
@@ -34,8 +34,8 @@ impl ModelArg {
     }
 
     /// The path or name, only if it was given on the command line.
-    pub fn typed(&self) -> Option<&Path> {
-        self.path().filter(|_| self.typed)
+    pub fn explicit_path(&self) -> Option<&Path> {
+        self.path().filter(|_| self.explicit)
     }
 
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
@@ -45,24 +45,24 @@ impl ModelArg {
 
 impl Args for ModelArg {
     fn augment_args(command: Command) -> Command {
-        ModelSpellings::augment_args(command)
+        ModelFlags::augment_args(command)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        ModelSpellings::augment_args_for_update(command)
+        ModelFlags::augment_args_for_update(command)
     }
 }
 
 impl FromArgMatches for ModelArg {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let option = matches.value_source("model") == Some(ValueSource::CommandLine);
-        let ModelSpellings { typed, model } = ModelSpellings::from_arg_matches(matches)?;
+        let ModelFlags { typed, model } = ModelFlags::from_arg_matches(matches)?;
         if let (Some(typed), Some(model), true) = (&typed, &model, option) {
             let (typed, model) = (typed.display(), model.display());
             let problem = format!("two models were given, {typed} and --model {model}; leave one out");
             return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
         }
-        Ok(Self { typed: option || typed.is_some(), given: typed.or(model) })
+        Ok(Self { explicit: option || typed.is_some(), given: typed.or(model) })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
@@ -132,16 +132,16 @@ fn snapshot(cache: &Path, name: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Default sampling parameters from the model's generation config.
-pub fn defaults(generation: &GenerationDefaults) -> SamplingParams {
-    let (usual, greedy) = (SamplingParams::default(), generation.do_sample == Some(false));
+pub fn default_sampling(generation: &GenerationDefaults) -> SamplingParams {
+    let (base, greedy) = (SamplingParams::default(), generation.do_sample == Some(false));
     SamplingParams {
-        temperature: if greedy { 0.0 } else { generation.temperature.unwrap_or(usual.temperature) },
-        top_p: generation.top_p.unwrap_or(usual.top_p),
-        top_k: generation.top_k.unwrap_or(usual.top_k),
-        min_p: generation.min_p.unwrap_or(usual.min_p),
-        repetition_penalty: generation.repetition_penalty.unwrap_or(usual.repetition_penalty),
+        temperature: if greedy { 0.0 } else { generation.temperature.unwrap_or(base.temperature) },
+        top_p: generation.top_p.unwrap_or(base.top_p),
+        top_k: generation.top_k.unwrap_or(base.top_k),
+        min_p: generation.min_p.unwrap_or(base.min_p),
+        repetition_penalty: generation.repetition_penalty.unwrap_or(base.repetition_penalty),
         logit_bias: generation.suppress_tokens.iter().map(|token| (*token, -100.0)).collect(),
-        ..usual
+        ..base
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_the_hub_is_no_path() {
+    fn hub_names_are_distinguished_from_paths() {
         assert_eq!(hub_name(Path::new("HuggingFaceTB/SmolLM2-135M")), Some("HuggingFaceTB/SmolLM2-135M"));
         for path in ["src/cli", "/a/b", "./a", "../a", "a/b/c", "a", "models/a.gguf", "a/"] {
             assert_eq!(hub_name(Path::new(path)), None, "{path}");
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_is_where_hf_download_has_it() {
+    fn the_cache_location_matches_hf_download() {
         let cache = |set: &[(&str, &str)]| {
             hub_cache(|name| set.iter().find(|(n, _)| *n == name).map(|(_, value)| value.into())).ok()
         };
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_main_revision_is_taken_or_the_command_that_gets_it_said() {
+    fn a_missing_main_revision_suggests_hf_download() {
         let cache = tempfile::tempdir().unwrap();
         let error = |what: &str| {
             let error = snapshot(cache.path(), "org/name").unwrap_err().to_string();

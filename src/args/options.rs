@@ -248,7 +248,7 @@ impl EngineOptions {
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
-            config: files.config.within(max_model_len),
+            config: files.config.with_max_len(max_model_len),
             weights: Arc::clone(&files.weights),
             kv_dtype: self.kv_dtype.into(),
             block_tokens: self.block_tokens,
@@ -433,8 +433,8 @@ impl RdmaOptions {
     }
 
     /// The libfabric provider and domain selection.
-    pub fn ofi(&self) -> ofi::Choice {
-        ofi::Choice { provider: self.ofi_provider.clone(), domains: self.ofi_domains.clone() }
+    pub fn ofi(&self) -> ofi::Selection {
+        ofi::Selection { provider: self.ofi_provider.clone(), domains: self.ofi_domains.clone() }
     }
 
     fn config_of(&self, rank: Option<&Rank>) -> anyhow::Result<VerbsConfig> {
@@ -482,7 +482,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_read_with_every_unit() {
+    fn bytes_parse_with_every_unit() {
         let parse = |text: &str| text.parse::<Bytes>().map(|b| b.0);
         assert_eq!(parse("4096"), Ok(4096));
         assert_eq!(parse("8GiB"), Ok(8 << 30));
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_of_one_host_ask_for_different_rails() {
+    fn local_rank_reaches_the_rail_selection() {
         let rank = |local_rank| Rank { rank: 9, size: 16, local_rank, local_size: 8, master: None, job: None };
         let asked = |rank: Option<&Rank>| RdmaOptions::default().config_of(rank).unwrap().local_rank;
         assert_eq!((asked(None), asked(Some(&rank(1))), asked(Some(&rank(7)))), (0, 1, 7));

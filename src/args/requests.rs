@@ -25,8 +25,8 @@ impl std::str::FromStr for Tokens {
             let number = digits.parse::<u32>().ok().and_then(|n| n.checked_mul(factor));
             number.filter(|n| *n > 0).ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"))
         };
-        let (least, most) = text.split_once('-').unwrap_or((text, text));
-        let range = Self(number(least)?, number(most)?);
+        let (min, max) = text.split_once('-').unwrap_or((text, text));
+        let range = Self(number(min)?, number(max)?);
         if range.0 > range.1 { Err(format!("the range `{text}` starts above its end")) } else { Ok(range) }
     }
 }
@@ -43,7 +43,7 @@ pub enum TraceFormat {
 }
 
 /// Reads up to `limit` requests from the trace at `path` and divides their arrival times by `speed`.
-pub fn read_trace(path: &Path, format: Option<TraceFormat>, most: usize, speed: f64) -> anyhow::Result<Vec<Job>> {
+pub fn read_trace(path: &Path, format: Option<TraceFormat>, limit: usize, speed: f64) -> anyhow::Result<Vec<Job>> {
     let shown = path.display();
     let text = text_file::read(path).with_context(|| format!("--trace {shown}"))?;
     let format = match format {
@@ -53,7 +53,7 @@ pub fn read_trace(path: &Path, format: Option<TraceFormat>, most: usize, speed: 
         None => Format::of(&text)
             .ok_or_else(|| anyhow!("--trace {shown}: cannot detect the format from the first line; set --format"))?,
     };
-    let mut jobs = trace::read(format, &text, most).map_err(|error| anyhow!("--trace {shown}: {error}"))?;
+    let mut jobs = trace::read(format, &text, limit).map_err(|error| anyhow!("--trace {shown}: {error}"))?;
     jobs.iter_mut().for_each(|job| job.at = job.at.div_f64(speed));
     Ok(jobs)
 }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_ranges_read() {
+    fn token_ranges_parse() {
         assert_eq!("1K-2M".parse(), Ok(Tokens(1000, 2_000_000)));
         assert_eq!("50".parse(), Ok(Tokens(50, 50)));
         assert!("9-1".parse::<Tokens>().is_err() && "0".parse::<Tokens>().is_err() && "x".parse::<Tokens>().is_err());

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 
-use crate::log::say;
+use crate::log::status_line;
 
 pub fn read(path: &Path) -> anyhow::Result<String> {
     decode(&path.display().to_string(), &std::fs::read(path)?)
@@ -13,15 +13,15 @@ pub fn read(path: &Path) -> anyhow::Result<String> {
 
 /// Decodes `bytes`, printing a notice that mentions `name` if they are not UTF-8.
 pub fn decode(name: &str, bytes: &[u8]) -> anyhow::Result<String> {
-    let (text, encoding) = text_of(bytes).context("not a text file")?;
+    let (text, encoding) = detect_and_decode(bytes).context("not a text file")?;
     if encoding != UTF_8 {
-        say(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
+        status_line(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
     }
     Ok(text)
 }
 
-fn text_of(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
-    let (encoding, marked) = match Encoding::for_bom(bytes) {
+fn detect_and_decode(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
+    let (encoding, has_bom) = match Encoding::for_bom(bytes) {
         Some((encoding, _)) => (encoding, true),
         None if std::str::from_utf8(bytes).is_ok() => (UTF_8, false),
         None => (WINDOWS_1252, false),
@@ -34,7 +34,7 @@ fn text_of(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)> {
         bail!("the input contains NUL bytes; UTF-16 text must begin with a byte order mark");
     }
     // Bytes that Windows-1252 leaves undefined decode to C1 control characters.
-    if !marked && encoding == WINDOWS_1252 && text.contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
+    if !has_bom && encoding == WINDOWS_1252 && text.contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
         bail!("the encoding is neither UTF-8 nor Windows-1252; save it as UTF-8");
     }
     Ok((text.replace("\r\n", "\n"), encoding))
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_however_it_is_saved() {
+    fn every_encoding_decodes_to_the_same_text() {
         let text = "„Grüße“ – 5 €\nçà\n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| {
             "\u{feff}"
@@ -63,14 +63,14 @@ mod tests {
             ("windows-1252", WINDOWS_1252.encode(text).0.into()),
         ];
         for (encoding, bytes) in saved {
-            let (read, found) = text_of(&bytes).unwrap();
+            let (read, found) = detect_and_decode(&bytes).unwrap();
             assert_eq!((read.as_str(), found.name()), (text, encoding));
         }
     }
 
     #[test]
-    fn what_is_no_text_is_refused() {
-        let refused = |bytes: &[u8]| text_of(bytes).unwrap_err().to_string();
+    fn binary_input_is_rejected() {
+        let refused = |bytes: &[u8]| detect_and_decode(bytes).unwrap_err().to_string();
         assert!(refused(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR").contains("NUL bytes"));
         assert!(refused(b"h\0i\0").contains("byte order mark"));
         assert!(refused(b"\x81\x8d").contains("save it as UTF-8"));

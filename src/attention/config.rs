@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::device::LayerAttention;
-use crate::device::inbox::InboxMaker;
+use crate::device::inbox::InboxAllocator;
 use crate::kv::exchange::QueryDtype;
 use crate::kv::leases::Leases;
 use crate::kv::rblock::InstanceId;
@@ -22,7 +22,7 @@ pub struct DebtorConfig {
     /// The device is given steps ahead, and reaches what is shared with peers.
     pub ahead: bool,
     /// What makes inboxes in its memory that peers' devices reach.
-    pub inboxes: Option<Arc<dyn InboxMaker>>,
+    pub inboxes: Option<Arc<dyn InboxAllocator>>,
     /// Longest wait for a creditor before it counts as lost.
     pub deadline: Duration,
     /// How long to spin before sleeping while an answer is awaited.

@@ -20,10 +20,10 @@ use super::meeting;
 use super::probe::Echo;
 use super::rooms::{OurRoom, Rooms};
 use crate::control::rmanager::LentPool;
+use crate::device::gpudirect::GpuDirectLayout;
 use crate::device::inbox::{InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords, Mailbox};
-use crate::device::room::RoomSize;
-use crate::device::{DirectEnds, HeldStep, HolderKernel, SlotBody};
+use crate::device::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
 use crate::kv::exchange::{Joins, SLOTS};
 use crate::kv::pool::KvPool;
 use crate::lane::creditor::{self, LoanGuard, Query, Verdict};
@@ -190,7 +190,7 @@ impl Creditor {
         let Link { inbox, words: Some(words), debtor_words: Some(theirs), partial_key, .. } = &lane.link else {
             return self.expel(peer, "a device that reaches what was not offered");
         };
-        let (geometry, inboxes) = (*inbox.geometry(), self.kernel.inboxes());
+        let (geometry, inboxes) = (*inbox.geometry(), self.kernel.inbox_allocator());
         let size = InboxSize { ring: Landing::near_bytes(lane.pool().shape()), ..lane.link.size };
         let keys = [partial_key, theirs];
         let mut near = None;
@@ -201,7 +201,7 @@ impl Creditor {
                     near = Some(theirs.address() + size.ring_at() as u64);
                 }
                 let (inbox, words) = (inbox.memory().clone(), words.clone());
-                let ends = DirectEnds { layers, geometry, inbox, words, theirs };
+                let ends = DirectEndpoints { layers, geometry, inbox, words, peer_inbox: theirs };
                 self.kernel.join(peer.0, ends).map_err(|error| error.to_string())
             }
             Err(error) => Err(error.to_string()),
@@ -246,7 +246,7 @@ impl Creditor {
 
     fn open(&mut self, peer: PeerId, hello: &[u8]) -> Result<LaneMessage, String> {
         let (hello, pool) = self.lanes.greet(hello)?;
-        if !self.kernel.holds(&pool) {
+        if !self.kernel.supports_pool(&pool) {
             return Err("its KV lies in a GPU's memory, which nobody here attends to for others".into());
         }
         let link = self.link(&hello, &pool)?;
@@ -289,15 +289,15 @@ impl Creditor {
         let room = match ring_bytes {
             0 => None,
             kv => {
-                let size = RoomSize { geometry, kv, leaving: home };
-                OurRoom::new(&mut *self.transport, self.kernel.inboxes().as_ref(), size)
+                let size = GpuDirectLayout { geometry, incoming_kv: kv, outgoing_kv: home };
+                OurRoom::new(&mut *self.transport, self.kernel.inbox_allocator().as_ref(), size)
             }
         };
         let ring = (ring_bytes > 0 && room.is_none()).then(|| Memory::new(ring_bytes)).transpose().map_err(text)?;
         let size = InboxSize { layers: layers.len(), geometry, ring: ring_bytes };
         // For rows both sides use rooms or neither does.
-        let both = room.clone().zip(hello.device_key.clone()).filter(|_| self.kernel.takes_in_place(geometry.dtype));
-        let their_size = RoomSize { geometry, kv: home, leaving: 0 };
+        let both = room.clone().zip(hello.device_key.clone()).filter(|_| self.kernel.supports_in_place(geometry.dtype));
+        let their_size = GpuDirectLayout { geometry, incoming_kv: home, outgoing_kv: 0 };
         let rooms = both.map(|(ours, theirs)| Rooms { ours, theirs, their_size });
         let mut regions = Vec::new();
         let memory = [
@@ -306,7 +306,7 @@ impl Creditor {
             (staging.memory(), Access::LocalOnly),
         ];
         for (memory, access) in memory.into_iter().chain(ring.iter().map(|ring| (ring, Access::RemoteWrite))) {
-            self.kernel.reach(memory).map_err(|error| error.to_string())?;
+            self.kernel.register_memory(memory).map_err(|error| error.to_string())?;
             regions.push(self.transport.register(memory, access).map_err(text)?);
         }
         regions.extend(room.as_ref().map(|ours| ours.region));
@@ -315,7 +315,7 @@ impl Creditor {
         let words = joins.map(|_| LaneWords::new(layers.len()).map(Arc::new)).transpose();
         let words = words.map_err(text)?;
         if let Some(words) = &words {
-            if let Some(inboxes) = self.kernel.inboxes() {
+            if let Some(inboxes) = self.kernel.inbox_allocator() {
                 regions.extend(meeting::offer(&mut *self.transport, &*inboxes, words, size));
             }
             // The last one: its key is given to the debtor.
@@ -392,7 +392,7 @@ impl Creditor {
         let plan = lane.plan();
         let rows = plan.rows as u64;
         let step = HeldStep { id, seqs: &plan.seqs, runs: &plan.runs };
-        if let Err(error) = self.kernel.answer_ahead(peer.0, &pool, &step) {
+        if let Err(error) = self.kernel.enqueue_step(peer.0, &pool, &step) {
             // Its device would wait for ever.
             return self.expel(peer, &error.to_string());
         }
@@ -410,10 +410,12 @@ impl Creditor {
         let Link { ring, near_ring, room, .. } = &lane.link;
         let stored = match (near_ring, ring) {
             (Some(near), _) if fits => {
-                let seen = room.as_ref().map_or(Ok(()), |ours| ours.room.see_writes());
-                seen.and_then(|()| self.kernel.take_over(&pool, *layer as usize, blocks, near + at as u64))
+                let seen = room.as_ref().map_or(Ok(()), |ours| ours.room.flush_nic_writes());
+                seen.and_then(|()| {
+                    self.kernel.import_layer_from_device(&pool, *layer as usize, blocks, near + at as u64)
+                })
             }
-            (None, Some(ring)) if fits => self.kernel.take_in(&pool, *layer as usize, blocks, ring, at),
+            (None, Some(ring)) if fits => self.kernel.import_layer(&pool, *layer as usize, blocks, ring, at),
             _ => return self.expel(peer, "rBlocks in a ring that does not hold them"),
         };
         match stored {
@@ -433,11 +435,11 @@ impl Creditor {
         };
         let copied = lane.may_give(fetch).and_then(|pool| match near {
             Some(to) => {
-                self.kernel.give_over(&pool, fetch.block, to).map_err(|error| error.to_string())?;
+                self.kernel.export_block_to_device(&pool, fetch.block, to).map_err(|error| error.to_string())?;
                 lane.link.staging.fill_near(fetch.slot, fetch.ticket)
             }
             None => {
-                let copy = |to: &Memory, at| self.kernel.give_back(&pool, fetch.block, to, at);
+                let copy = |to: &Memory, at| self.kernel.export_block(&pool, fetch.block, to, at);
                 lane.link.staging.fill(fetch.slot, fetch.ticket, copy).map(|()| lane.link.staging.bytes())
             }
         });
@@ -480,13 +482,13 @@ impl Creditor {
         let mut keys = 0;
         let len = match lane.admit(&header) {
             Ok(Query { link: Link { inbox, outbox, plan: id, rooms, .. }, pool, plan, layer }) => {
-                let exchange = inbox.geometry().with(layer.heads.head_dim);
+                let exchange = inbox.geometry().row_layout(layer.heads.head_dim);
                 let step = HeldStep { id: *id, seqs: &plan.seqs, runs: &plan.runs };
                 let attended = match rooms {
                     Some(Rooms { ours: OurRoom { room, .. }, .. }) => {
                         let size = room.size();
                         let places = (room.address(size.inbox_at(slot)), room.address(size.outbox_at(slot)));
-                        room.see_writes().and_then(|()| self.kernel.attend_in_place(&layer, pool, &step, places))
+                        room.flush_nic_writes().and_then(|()| self.kernel.attend_in_place(&layer, pool, &step, places))
                     }
                     None if header.near => self.kernel.attend_joined(peer.0, (index, &layer), pool, &step),
                     None => {
@@ -579,13 +581,13 @@ impl Creditor {
 
     fn release(&mut self, peer: PeerId, link: &Link) {
         if let Some(words) = &link.words {
-            words.lose();
-            self.kernel.part(peer.0);
+            words.open_all_gates();
+            self.kernel.leave(peer.0);
         }
         // Only fails if one is not registered, which is what we want.
         link.regions.iter().for_each(|region| drop(self.transport.deregister(*region)));
         let memory = [link.inbox.memory(), link.outbox.memory(), link.staging.memory()];
-        memory.into_iter().chain(&link.ring).for_each(|memory| self.kernel.release(memory));
+        memory.into_iter().chain(&link.ring).for_each(|memory| self.kernel.unregister_memory(memory));
     }
 }
 

@@ -21,9 +21,9 @@ use super::meeting;
 use super::paths::LaneEntry;
 use super::rooms::{OurRoom, Rooms};
 use super::source::Source;
+use crate::device::gpudirect::GpuDirectLayout;
 use crate::device::inbox::{InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
-use crate::device::room::RoomSize;
 use crate::kv::exchange::SLOTS;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId};
@@ -77,7 +77,7 @@ impl Link {
     /// Address of the landing slots in our device's memory, if what was written there is seen.
     fn near_landing(&self) -> Option<u64> {
         if let Some(OurRoom { room, .. }) = &self.room {
-            return room.see_writes().is_ok().then(|| room.address(0));
+            return room.flush_nic_writes().is_ok().then(|| room.address(0));
         }
         let words = &self.port.words;
         let size = InboxSize { layers: words.layers(), geometry: *self.port.inbox.geometry(), ring: 0 };
@@ -230,7 +230,7 @@ impl Debtor {
         let landing_region = transport.register(landing.memory(), Access::RemoteWrite)?;
         let direct = self.config.ahead && transport.shares_memory();
         let words_region = direct.then(|| transport.register(words.memory(), Access::RemoteWrite)).transpose()?;
-        let size = RoomSize { geometry, kv: Landing::near_bytes(self.pool.shape()), leaving: 0 };
+        let size = GpuDirectLayout { geometry, incoming_kv: Landing::near_bytes(self.pool.shape()), outgoing_kv: 0 };
         let room = match direct {
             true => None,
             false => OurRoom::new(&mut **transport, self.config.inboxes.as_ref(), size),
@@ -257,7 +257,7 @@ impl Debtor {
             // Registered just now.
             regions.iter().for_each(|region| drop(transport.deregister(*region)));
         })?;
-        let port = LanePort { outbox, inbox, words, room: None };
+        let port = LanePort { outbox, inbox, words, gpudirect: None };
         let reach = if direct { Reach::Open } else { Reach::Never };
         Ok(Link {
             creditor,
@@ -360,7 +360,7 @@ impl Debtor {
         match notify {
             Some(SlotNotify::Partial(slot)) if (slot as usize) < SLOTS => {
                 let arrived_ns = monotonic_ns();
-                if let Some(Err(error)) = lane.link.port.room.as_ref().map(|room| room.see_writes()) {
+                if let Some(Err(error)) = lane.link.port.gpudirect.as_ref().map(|room| room.flush_nic_writes()) {
                     return self.lanes.lose(creditor, &error.to_string());
                 }
                 let header = SlotHeader::decode(&lane.link.port.inbox.header(slot)).ok();
@@ -423,7 +423,7 @@ impl Lanes for Debtor {
                 Order::Close(link) => {
                     self.stats.paths.set_lane(link.creditor, None);
                     // A device that waits for it goes on without.
-                    link.port.words.lose();
+                    link.port.words.open_all_gates();
                     self.gone.extend(link.known.then_some(link.creditor));
                     let transport = &mut self.transports[link.transport].0;
                     transport.disconnect(link.peer);

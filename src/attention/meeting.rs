@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use distkv_fabric::{PeerId, RegionId, RemoteKey, Transport};
 
-use crate::device::inbox::{InboxMaker, InboxSize, PeerInbox};
+use crate::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
 use crate::device::mailbox::LaneWords;
 
 /// Offers the peer's device an inbox in the memory of ours: its key is in `words` from then on.
@@ -13,12 +13,12 @@ use crate::device::mailbox::LaneWords;
 /// memory, so that the host's is used.
 pub fn offer(
     transport: &mut dyn Transport,
-    inboxes: &dyn InboxMaker,
+    inboxes: &dyn InboxAllocator,
     words: &LaneWords,
     size: InboxSize,
 ) -> Option<RegionId> {
     let mut offer = || -> Result<Option<RegionId>, String> {
-        let inbox = inboxes.make(size).map_err(|e| e.to_string())?;
+        let inbox = inboxes.allocate(size).map_err(|e| e.to_string())?;
         let Some(file) = inbox.file() else { return Ok(None) };
         let file = file.try_clone_to_owned().map_err(|e| e.to_string())?;
         let region = transport.offer(file).map_err(|e| e.to_string())?;
@@ -38,7 +38,7 @@ pub fn reach(
     transport: &mut dyn Transport,
     peer: PeerId,
     [slots, words]: [&RemoteKey; 2],
-    inboxes: Option<&Arc<dyn InboxMaker>>,
+    inboxes: Option<&Arc<dyn InboxAllocator>>,
     size: InboxSize,
 ) -> distkv_fabric::Result<Option<PeerInbox>> {
     // Both are asked for before either is waited for.
@@ -47,12 +47,12 @@ pub fn reach(
     if let Some((inboxes, key)) = inboxes.zip(LaneWords::offered(&words)) {
         let opened = match transport.take(peer, &RemoteKey(key)) {
             Ok(None) => return Ok(None),
-            Ok(Some(file)) => inboxes.open(file, size).map_err(|e| e.to_string()),
+            Ok(Some(file)) => inboxes.import(file, size).map_err(|e| e.to_string()),
             Err(error) => Err(error.to_string()),
         };
         match opened {
             Ok(inbox) => {
-                LaneWords::take(&words);
+                LaneWords::accept_offer(&words);
                 return Ok(Some(PeerInbox::Device(inbox)));
             }
             Err(error) => tracing::info!(error, "our device does not reach the memory of a peer's"),

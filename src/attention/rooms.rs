@@ -6,24 +6,28 @@ use std::sync::Arc;
 
 use distkv_fabric::{Access, PeerId, RegionId, RemoteKey, Transport, Write};
 
-use crate::device::inbox::InboxMaker;
-use crate::device::room::{Room, RoomSize};
+use crate::device::gpudirect::{GpuDirectBuffer, GpuDirectLayout};
+use crate::device::inbox::InboxAllocator;
 
 /// Our side's, made known to the adapters.
 #[derive(Clone)]
 pub struct OurRoom {
     /// The room.
-    pub room: Arc<Room>,
+    pub room: Arc<GpuDirectBuffer>,
     /// As the transport has it.
     pub region: RegionId,
 }
 
 impl OurRoom {
     /// Makes one. `None` where no adapter reaches our device's memory, so that the host's is used.
-    pub fn new(transport: &mut dyn Transport, maker: Option<&Arc<dyn InboxMaker>>, size: RoomSize) -> Option<Self> {
-        let maker = maker.filter(|_| transport.reaches_gpus())?;
+    pub fn new(
+        transport: &mut dyn Transport,
+        maker: Option<&Arc<dyn InboxAllocator>>,
+        size: GpuDirectLayout,
+    ) -> Option<Self> {
+        let maker = maker.filter(|_| transport.supports_gpu_memory())?;
         let mut make = || -> Result<_, String> {
-            let room = Room::new(maker, size).map_err(|e| e.to_string())?;
+            let room = GpuDirectBuffer::new(maker, size).map_err(|e| e.to_string())?;
             let region = transport.register_gpu(room.memory(), Access::RemoteWrite).map_err(|e| e.to_string())?;
             Ok(Self { room: Arc::new(room), region })
         };
@@ -38,7 +42,7 @@ pub struct Rooms {
     /// The key of the other.
     pub theirs: RemoteKey,
     /// Its parts.
-    pub their_size: RoomSize,
+    pub their_size: GpuDirectLayout,
 }
 
 impl Rooms {
@@ -70,7 +74,7 @@ impl Rooms {
     }
 
     fn leaving_at(&self, slot: u8, len: usize) -> usize {
-        self.ours.room.size().leaving_at() + slot as usize * len
+        self.ours.room.size().outgoing_kv_at() + slot as usize * len
     }
 
     fn write(

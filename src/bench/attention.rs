@@ -126,7 +126,7 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     let blocks = args.batch * kv.blocks_for(args.depth);
     // Iterations cycle through layers, so the layer count sets the working set size.
     kv.layers = u32::try_from((args.rotation << 20).div_ceil(blocks * kv.layer_bytes()).max(1))?;
-    let work = Work { shape, kv, blocks, layout: layout(args, blocks) };
+    let work = Problem { shape, kv, blocks, layout: layout(args, blocks) };
     match args.device {
         DeviceName::Cpu => on_cpu(args, &work),
         DeviceName::Cuda(ordinal) => on_gpu(args, &work, ordinal),
@@ -134,22 +134,22 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
 }
 
 /// The attention problem to time.
-struct Work {
+struct Problem {
     shape: AttentionShape,
     kv: KvShape,
     blocks: usize,
     layout: (Vec<AttnSeq>, Vec<KvRun>),
 }
 
-impl Work {
+impl Problem {
     /// A `[rows, width]` matrix of values between −1 and 1.
     fn queries(&self, rows: usize, width: usize) -> Vec<f32> {
         (0..rows * width).map(|i| (i * 37 % 101) as f32 / 50.0 - 1.0).collect()
     }
 }
 
-fn on_cpu(args: &Args, work: &Work) -> anyhow::Result<Figures> {
-    let Work { shape, kv, blocks, layout: (seqs, runs) } = work;
+fn on_cpu(args: &Args, work: &Problem) -> anyhow::Result<Figures> {
+    let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
     let options = CpuOptions::default();
     let threads = args.threads.unwrap_or(options.threads);
     let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("allocating the KV cache")?);
@@ -169,18 +169,18 @@ fn on_cpu(args: &Args, work: &Work) -> anyhow::Result<Figures> {
         device.micro_attention(&layer, &pool, &HeldStep { id: 1, seqs, runs }, body)?;
         Ok(start.elapsed())
     };
-    let mut figures = measured(args, work, &mut (), attend, |_| Ok(sweep.sweep()))?;
+    let mut figures = run_timed(args, work, &mut (), attend, |_| Ok(sweep.sweep()))?;
     figures.values.insert(0, ("threads".into(), threads as f64, ""));
     Ok(figures)
 }
 
-fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
-    let Work { shape, kv, blocks, layout: (seqs, runs) } = work;
+fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures> {
+    let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
     let rows = args.batch * args.rows;
     let options = CudaOptions {
         graphs: false,
         math: Math::Fast,
-        ..CudaOptions::new(ordinal, Element::of_kv(args.kv_dtype)?, rows, args.batch)
+        ..CudaOptions::new(ordinal, Element::for_kv(args.kv_dtype)?, rows, args.batch)
     };
     let mut device = CudaDevice::new(options)?;
     let pool = device.pool(*kv, *blocks)?;
@@ -198,11 +198,11 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     device.attention(shape, None, 0, &pool, &qkv, &mut o, &mut lse);
     device.end_step()?;
     let launches = LAUNCHES.next_multiple_of(kv.layers as usize);
-    let attentions = Row::of(&mut device, launches, |device, i| {
+    let attentions = LaunchGraph::capture(&mut device, launches, |device, i| {
         device.attention(shape, None, i % kv.layers as usize, &pool, &qkv, &mut o, &mut lse);
     })?;
     let attend = |_: &mut CudaDevice| attentions.time();
-    let mut figures = measured(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;
+    let mut figures = run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;
     figures.values.insert(0, ("launches timed together".into(), launches as f64, ""));
 
     // Time the merge too: one partial per row, laid out like a creditor's reply.
@@ -214,7 +214,7 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
     dtype.put(remote_o, work.queries(rows, shape.q_width()).into_iter());
     QueryDtype::F32.put(remote_lse, work.queries(rows, shape.heads).into_iter());
     let words = Arc::new(LaneWords::new(kv.layers as usize)?);
-    let port = LanePort { outbox: Arc::new(Mailbox::new(geometry)?), inbox: Arc::new(inbox), words, room: None };
+    let port = LanePort { outbox: Arc::new(Mailbox::new(geometry)?), inbox: Arc::new(inbox), words, gpudirect: None };
     match device.open_lane(creditor, port) {
         Err(DeviceError::Unsupported(why)) => {
             tracing::warn!("skipping the merge benchmark: {why}");
@@ -222,9 +222,15 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
         }
         opened => opened?,
     }
-    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor, rows: std::slice::from_ref(&all), near: false }])?;
+    device.begin_step(
+        &rope,
+        &step,
+        &pool,
+        &[LaneRows { creditor, rows: std::slice::from_ref(&all), peer_mapped: false }],
+    )?;
     device.end_step()?;
-    let merges = Row::of(&mut device, LAUNCHES, |device, _| device.merge_again(shape, creditor, &mut o, &mut lse))?;
+    let merges =
+        LaunchGraph::capture(&mut device, LAUNCHES, |device, _| device.merge_again(shape, creditor, &mut o, &mut lse))?;
     let mut times = Histogram::<u64>::new(3)?;
     let end = Instant::now() + Duration::from_secs_f64(args.seconds / f64::from(ROUNDS));
     while Instant::now() < end {
@@ -235,16 +241,16 @@ fn on_gpu(args: &Args, work: &Work, ordinal: usize) -> anyhow::Result<Figures> {
 }
 
 /// Back-to-back kernel launches captured in one CUDA graph, as in a model step.
-struct Row {
+struct LaunchGraph {
     launches: usize,
     graph: Graph,
-    marks: [Event; 2],
+    events: [Event; 2],
     stream: Arc<Stream>,
 }
 
-impl Row {
+impl LaunchGraph {
     /// Captures `launches` calls of `launch`, passing each its index.
-    fn of(
+    fn capture(
         device: &mut CudaDevice,
         launches: usize,
         mut launch: impl FnMut(&mut CudaDevice, usize),
@@ -255,13 +261,13 @@ impl Row {
         (0..launches).for_each(|i| launch(device, i));
         let graph = stream.end_capture();
         device.end_step()?;
-        let marks = [Event::new(stream.context(), true)?, Event::new(stream.context(), true)?];
-        Ok(Self { launches, graph: graph?, marks, stream })
+        let events = [Event::new(stream.context(), true)?, Event::new(stream.context(), true)?];
+        Ok(Self { launches, graph: graph?, events, stream })
     }
 
     /// Replays the graph and returns the mean time per launch.
     fn time(&self) -> anyhow::Result<Duration> {
-        let [begin, end] = &self.marks;
+        let [begin, end] = &self.events;
         begin.record(&self.stream)?;
         self.stream.launch(&self.graph)?;
         end.record(&self.stream)?;
@@ -271,42 +277,42 @@ impl Row {
 }
 
 /// Times `attend`, which cycles through the layers, and compares it with the read bandwidth (bytes/s) from `sweep`.
-fn measured<D>(
+fn run_timed<D>(
     args: &Args,
-    work: &Work,
+    work: &Problem,
     device: &mut D,
     mut attend: impl FnMut(&mut D) -> anyhow::Result<Duration>,
     mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>,
 ) -> anyhow::Result<Figures> {
     let kv = &work.kv;
     let mut times = Histogram::<u64>::new(3)?;
-    let mut floors = Vec::new();
+    let mut bandwidths = Vec::new();
     // Warmup, to exclude lazy initialization.
     for _ in 0..2 {
         attend(device)?;
     }
     for _ in 0..ROUNDS {
-        floors.push(sweep(device)?);
+        bandwidths.push(sweep(device)?);
         let end = Instant::now() + Duration::from_secs_f64(args.seconds / f64::from(ROUNDS));
         while Instant::now() < end {
             times.record(attend(device)?.as_nanos().try_into()?)?;
         }
     }
-    floors.sort_by(f64::total_cmp);
-    let floor = floors[floors.len() / 2];
+    bandwidths.sort_by(f64::total_cmp);
+    let bandwidth = bandwidths[bandwidths.len() / 2];
     let bytes = (args.batch * args.depth * kv.token_bytes() / kv.layers as usize) as f64;
     let seconds = times.value_at_quantile(0.5) as f64 / 1e9;
     // (query, key) pairs under the causal mask; each costs one multiply-add per element with K and one with V.
-    let seen = args.rows * (args.depth - args.rows) + args.rows * (args.rows + 1) / 2;
-    let flops = (4 * args.batch * seen * args.heads * args.head_dim) as f64;
+    let pairs = args.rows * (args.depth - args.rows) + args.rows * (args.rows + 1) / 2;
+    let flops = (4 * args.batch * pairs * args.heads * args.head_dim) as f64;
     Ok(Figures {
         histograms: vec![("attention".into(), times)],
         values: vec![
             ("kv bytes".into(), bytes / 1e6, "MB"),
             ("rotation".into(), bytes * f64::from(kv.layers) / 1e9, "GB"),
             ("kv read".into(), bytes / seconds / 1e9, "GB/s"),
-            ("read bandwidth".into(), floor / 1e9, "GB/s"),
-            ("share of bandwidth".into(), bytes / seconds / floor, ""),
+            ("read bandwidth".into(), bandwidth / 1e9, "GB/s"),
+            ("share of bandwidth".into(), bytes / seconds / bandwidth, ""),
             ("arithmetic".into(), flops / seconds / 1e9, "GFLOP/s"),
         ],
     })
@@ -343,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_token_of_every_sequence_has_its_place() {
+    fn layout_covers_every_token_of_every_sequence() {
         let args = Args {
             heads: 4,
             kv_heads: 2,

@@ -6,10 +6,10 @@
 //! several peers, the measuring side pings them round-robin and streams to all at once. TCP is measured both encrypted,
 //! as nodes use it, and unencrypted.
 
-mod floor;
+mod backoff;
+mod baseline;
 mod nccl;
-mod other;
-mod patience;
+mod peer;
 mod side;
 mod socket;
 mod stream;
@@ -26,8 +26,8 @@ use crate::args::options::RdmaOptions;
 use crate::node::device::DeviceName;
 
 use super::report::{Output, Report, histogram};
-use floor::Floor;
-use other::{Other, serve};
+use baseline::Baseline;
+use peer::{Peer, serve};
 use side::Side;
 use socket::Socket;
 use stream::stream;
@@ -95,10 +95,10 @@ const MAX_SIZE: usize = 16 << 20;
 /// Number of offsets that a ping-pong cycles through, like the slots of a mailbox.
 const SLOTS: usize = 8;
 /// Round trips per batch. Transport and baseline alternate in short batches so that noise affects both equally.
-const TURN: u32 = 200;
-const MIN_TURNS: u32 = 5;
+const BATCH_ROUNDS: u32 = 200;
+const MIN_BATCHES: u32 = 5;
 /// Warmup round trips.
-const WARM: u32 = 200;
+const WARMUP_ROUNDS: u32 = 200;
 
 pub fn run(args: Args) -> Result<()> {
     if let (Some(address), Some(subject)) = (&args.peer, args.subject) {
@@ -126,37 +126,41 @@ pub fn run(args: Args) -> Result<()> {
 fn measure(subject: Subject, args: &Args, report: &mut Report) -> Result<()> {
     let mut side = Side::new(subject, args, true)?;
     let peers = usize::from(args.peers);
-    let others: Vec<_> = (0..peers).map(|_| Other::start(subject, &side.address(), args)).collect::<Result<_>>()?;
-    side.meet(peers)?;
-    let mut floors = Vec::new();
+    let peer_sides: Vec<_> = (0..peers).map(|_| Peer::start(subject, &side.address(), args)).collect::<Result<_>>()?;
+    side.accept_peers(peers)?;
+    let mut baselines = Vec::new();
     for link in 0..peers {
         match subject.kind {
             Kind::Tcp => {
-                let socket = Socket::open(|port| side.tell(link, &format!("socket {port}")))?;
-                floors.push(Box::new(socket) as Box<dyn Floor>);
+                let socket = Socket::open(|port| side.send_command(link, &format!("socket {port}")))?;
+                baselines.push(Box::new(socket) as Box<dyn Baseline>);
             }
-            Kind::Nccl if side.gpu().is_some() => floors.push(Box::new(nccl::open(&mut side, link)?)),
+            Kind::Nccl if side.gpu().is_some() => baselines.push(Box::new(nccl::open(&mut side, link)?)),
             _ => {}
         }
     }
     for verb in &args.verb {
         for &size in &args.size {
-            let name = format!("{subject} {} {}", verb.name(), human(size));
+            let name = format!("{subject} {} {}", verb.name(), format_bytes(size));
             match verb.limit() {
                 Some(limit) if size > limit => {
-                    report.note(format!("{name}: not measured, a {} carries at most {}", verb.name(), human(limit)));
+                    report.note(format!(
+                        "{name}: not measured, a {} carries at most {}",
+                        verb.name(),
+                        format_bytes(limit)
+                    ));
                 }
-                _ => measure_size(&mut side, &mut floors, &name, *verb, size, args, report)?,
+                _ => measure_size(&mut side, &mut baselines, &name, *verb, size, args, report)?,
             }
         }
     }
-    (0..peers).try_for_each(|link| side.tell(link, "quit"))?;
-    others.into_iter().try_for_each(Other::join)
+    (0..peers).try_for_each(|link| side.send_command(link, "quit"))?;
+    peer_sides.into_iter().try_for_each(Peer::join)
 }
 
 fn measure_size(
     side: &mut Side,
-    floors: &mut [Box<dyn Floor>],
+    baselines: &mut [Box<dyn Baseline>],
     name: &str,
     verb: Verb,
     size: usize,
@@ -167,31 +171,31 @@ fn measure_size(
     let budget = Duration::from_secs_f64(args.seconds);
     let peers = side.links.len();
     let rounds = match size {
-        0..=0x1_0000 => TURN,
-        0x1_0001..=0x10_0000 => TURN / 10,
-        _ => TURN / 100,
+        0..=0x1_0000 => BATCH_ROUNDS,
+        0x1_0001..=0x10_0000 => BATCH_ROUNDS / 10,
+        _ => BATCH_ROUNDS / 100,
     };
     side.prepare(verb, size);
     for link in 0..peers {
-        side.ping(link, verb, size, WARM.min(rounds * 2), &mut histogram())?;
+        side.ping(link, verb, size, WARMUP_ROUNDS.min(rounds * 2), &mut histogram())?;
     }
     let (mut own, mut bare) = (histogram(), histogram());
     // Bound by time rather than count: on a busy machine a polling thread is scheduled only occasionally.
-    let (start, mut turns) = (Instant::now(), 0);
-    while turns < MIN_TURNS.max(args.peers.into()) || start.elapsed() < budget {
-        let link = turns as usize % peers;
-        turns += 1;
+    let (start, mut batches) = (Instant::now(), 0);
+    while batches < MIN_BATCHES.max(args.peers.into()) || start.elapsed() < budget {
+        let link = batches as usize % peers;
+        batches += 1;
         side.ping(link, verb, size, rounds, &mut own)?;
-        if let Some(floor) = floors.get_mut(link) {
-            side.tell(link, &format!("floor-ping {size} {rounds}"))?;
-            floor.ping(size, rounds, &mut bare)?;
+        if let Some(baseline) = baselines.get_mut(link) {
+            side.send_command(link, &format!("floor-ping {size} {rounds}"))?;
+            baseline.ping(size, rounds, &mut bare)?;
         }
     }
-    if let Some(floor) = floors.first().map(|floor| floor.name()) {
+    if let Some(baseline) = baselines.first().map(|baseline| baseline.name()) {
         let ratio = |q: f64| own.value_at_quantile(q) as f64 / bare.value_at_quantile(q).max(1) as f64;
-        report.figure(format!("{name} / {floor}, min"), ratio(0.0), "×");
-        report.figure(format!("{name} / {floor}, p50"), ratio(0.5), "×");
-        report.latency(format!("{floor} beside {name}"), bare);
+        report.figure(format!("{name} / {baseline}, min"), ratio(0.0), "×");
+        report.figure(format!("{name} / {baseline}, p50"), ratio(0.5), "×");
+        report.latency(format!("{baseline} beside {name}"), bare);
     }
     report.latency(name, own);
     // The first, short stream is a warmup.
@@ -215,7 +219,7 @@ fn slots(size: usize) -> usize {
     SLOTS.min(REGION / size)
 }
 
-fn human(bytes: usize) -> String {
+fn format_bytes(bytes: usize) -> String {
     match bytes {
         b if b >= 1 << 20 && b.is_multiple_of(1 << 20) => format!("{} MiB", b >> 20),
         b if b >= 1 << 10 && b.is_multiple_of(1 << 10) => format!("{} KiB", b >> 10),
@@ -243,7 +247,7 @@ impl Lap {
     }
 
     /// Records the last finished round trip, if any.
-    fn note(&mut self, into: &mut Histogram<u64>) {
+    fn record(&mut self, into: &mut Histogram<u64>) {
         if let Some(took) = self.took.take() {
             into.saturating_record(took.as_nanos() as u64);
         }
@@ -319,18 +323,18 @@ mod tests {
     }
 
     #[test]
-    fn a_round_trip_is_noted_once_when_it_has_ended() {
+    fn a_finished_round_trip_is_recorded_once() {
         let (mut lap, mut into) = (Lap::new(), histogram());
-        lap.note(&mut into);
+        lap.record(&mut into);
         assert_eq!(into.len(), 0);
         lap.end();
-        lap.note(&mut into);
-        lap.note(&mut into);
+        lap.record(&mut into);
+        lap.record(&mut into);
         assert_eq!(into.len(), 1);
     }
 
     #[test]
-    fn what_a_send_cannot_carry_is_said_and_a_write_does() {
+    fn oversized_sends_are_skipped_but_writes_are_measured() {
         let args = Args { size: vec![MAX_SIZE], places: Some(1), ..args(1) };
         let table = table(&["shm"], &args);
         must_have(&table, &["shm send 16 MiB: not measured, a send carries at most 1 MiB", "shm write 16 MiB stream"]);

@@ -55,14 +55,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let mean = figures.bytes_s.iter().sum::<f64>() / instances as f64;
         let most = figures.bytes_s.iter().copied().fold(0.0, f64::max);
         let joined = figures.joined.map_or(f64::NAN, |time| time.as_secs_f64());
-        report.latency(format!("{instances}: a row to one node"), figures.one);
+        report.latency(format!("{instances}: a row to one node"), figures.per_peer);
         report.latency(format!("{instances}: a row to all nodes"), figures.all);
         report.latency(format!("{instances}: a death to one node"), figures.death);
         report.figure(format!("{instances}: until all know all"), joined, "s");
         report.figure(format!("{instances}: rows made by a node"), figures.rows_s, "1/s");
         report.figure(format!("{instances}: sent by a node, mean"), kib(mean), "KiB/s");
         report.figure(format!("{instances}: sent by a node, most"), kib(most), "KiB/s");
-        report.figure(format!("{instances}: taken for dead and were not"), figures.mistaken as f64, "");
+        report.figure(format!("{instances}: taken for dead and were not"), figures.false_positives as f64, "");
     }
     report.emit(&args.output)
 }

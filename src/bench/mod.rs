@@ -14,11 +14,11 @@ use clap::Subcommand;
 #[derive(clap::Args)]
 pub struct Args {
     #[command(subcommand)]
-    what: What,
+    what: Benchmark,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Benchmark {
     /// Benchmark paged attention (MicroAttention) against the memory read bandwidth.
     Attention(attention::Args),
     /// Benchmark the latency, bandwidth and message rate of the transports between nodes.
@@ -33,10 +33,10 @@ enum What {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.what {
-        What::Attention(args) => attention::run(args),
-        What::Fabric(args) => fabric::run(args),
-        What::Gossip(args) => gossip::run(args),
-        What::Model(args) => model::run(*args),
-        What::Serve(args) => serve::run(*args),
+        Benchmark::Attention(args) => attention::run(args),
+        Benchmark::Fabric(args) => fabric::run(args),
+        Benchmark::Gossip(args) => gossip::run(args),
+        Benchmark::Model(args) => model::run(*args),
+        Benchmark::Serve(args) => serve::run(*args),
     }
 }

@@ -73,13 +73,13 @@ where
     let mut parts = args.engine.model_parts(&files, None, threads)?;
     let shape = parts.kv_shape();
     // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
-    let blocks_a_sequence = shape.blocks_for(deepest + args.steps);
-    let blocks = (blocks_a_sequence * batch).max(shape.blocks_for(longest)).max(4);
+    let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
+    let blocks = (blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4);
     parts.kv_bytes = Some(blocks * shape.block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
     let rows = parts.schedule.max_rows;
     nvtx::open();
-    let mut device = D::make(!args.engine.no_pin, &parts)?;
+    let mut device = D::create(!args.engine.no_pin, &parts)?;
     let started = Instant::now();
     let mut model = Transformer::load(&mut device, &config, files.weights.as_ref(), rows, batch, &mut parts.progress)?;
     let pool = device.pool(shape, parts.kv_bytes, 0)?;
@@ -97,10 +97,10 @@ where
     report.figure("weights loaded", files.weights.total_bytes() as f64 / loading.as_secs_f64() / 1e9, "GB/s");
     // An untied embedding table is excluded: a step reads only one row of it per sequence.
     let embedding = files.weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
-    let read_a_step = files.weights.total_bytes() - embedding.map_or(0, |table| table.bytes.len() as u64);
+    let bytes_per_step = files.weights.total_bytes() - embedding.map_or(0, |table| table.bytes.len() as u64);
     // Exclude the experts that no token in the batch is routed to, assuming uniform routing.
     let expert = |param| files.weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
-    let an_expert = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
+    let expert_bytes = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
     let idle = |batch: usize| {
         let idle = |mixture: &Mixture| {
             let experts = mixture.experts as f64;
@@ -108,15 +108,15 @@ where
         };
         (0..config.layers).filter_map(|layer| config.experts(layer)).map(idle).sum::<f64>()
     };
-    let left_out = |batch| idle(batch) * an_expert.iter().sum::<usize>() as f64;
-    let mut bench = ByHand::new(&mut device, &mut model, &pool, batch, blocks_a_sequence);
+    let unread_bytes = |batch| idle(batch) * expert_bytes.iter().sum::<usize>() as f64;
+    let mut bench = ByHand::new(&mut device, &mut model, &pool, batch, blocks_per_sequence);
 
     for &prefill in args.prefill.iter().filter(|&&tokens| tokens > 0) {
         let repeats = args.steps.clamp(1, 8);
         let (mut times, mut best) = (histogram(), Duration::MAX);
-        finite(&mut bench, |b| b.prompt(prefill))?;
+        checked_step(&mut bench, |b| b.prompt(prefill))?;
         for _ in 0..repeats {
-            let took = finite(&mut bench, |b| b.prompt(prefill))?;
+            let took = checked_step(&mut bench, |b| b.prompt(prefill))?;
             times.saturating_record(took.as_nanos() as u64);
             best = best.min(took);
         }
@@ -132,16 +132,16 @@ where
             // Measure bandwidth before and after, because it drifts.
             let mut bandwidth = sweep(bench.device)?;
             let mut times = histogram();
-            finite(&mut bench, |b| b.decode(batch, depth))?;
+            checked_step(&mut bench, |b| b.decode(batch, depth))?;
             for step in 0..args.steps {
-                let took = finite(&mut bench, |b| b.decode(batch, depth + step))?;
+                let took = checked_step(&mut bench, |b| b.decode(batch, depth + step))?;
                 times.saturating_record(took.as_nanos() as u64);
             }
             bandwidth = bandwidth.max(sweep(bench.device)?);
             best = best.max(bandwidth);
             let median = times.value_at_quantile(0.5) as f64 / 1e9;
             let kv = (batch * (depth + args.steps / 2) * shape.token_bytes()) as f64;
-            let bytes = read_a_step as f64 - left_out(batch) + kv;
+            let bytes = bytes_per_step as f64 - unread_bytes(batch) + kv;
             let name = format!("decode batch {batch} depth {depth}");
             report.latency(name.clone(), times);
             report.figure(format!("{name} median"), batch as f64 / median, "tokens/s");
@@ -156,7 +156,7 @@ where
 }
 
 /// Runs a step, checks that its logits are finite and returns its duration.
-fn finite<D: Device>(
+fn checked_step<D: Device>(
     bench: &mut ByHand<'_, D>,
     step: impl FnOnce(&mut ByHand<'_, D>) -> device::Result<Duration>,
 ) -> anyhow::Result<Duration> {
@@ -170,7 +170,7 @@ fn flops(config: &ModelConfig, tokens: usize) -> f64 {
     let shape = &config.attention;
     let features = |layer| {
         let chosen = config.experts(layer).map_or(0, |mixture| mixture.routing.chosen * mixture.ffn);
-        3 * (config.plain_ffn(layer) + chosen)
+        3 * (config.dense_ffn(layer) + chosen)
     };
     // The last layer's feed-forward runs for one token only.
     let features: usize = (0..config.layers - 1).map(features).sum();

@@ -107,10 +107,10 @@ impl Report {
 
     pub fn table(&self) -> String {
         let mut text = format!("{}\n", self.title);
-        let wide = |names: &mut dyn Iterator<Item = &String>| names.map(|n| n.chars().count()).max().unwrap_or(0);
+        let max_width = |names: &mut dyn Iterator<Item = &String>| names.map(|n| n.chars().count()).max().unwrap_or(0);
         if !self.latencies.is_empty() {
             let head = "latency, µs";
-            let name = wide(&mut self.latencies.iter().map(|l| &l.name)).max(head.chars().count());
+            let name = max_width(&mut self.latencies.iter().map(|l| &l.name)).max(head.chars().count());
             let with_bytes = self.latencies.iter().any(|l| l.bytes.is_some());
             let _ = write!(text, "\n{head:name$}  {:>9}  {:>9}", "samples", "min");
             for (percentile, _) in PERCENTILES {
@@ -132,7 +132,7 @@ impl Report {
             }
         }
         if !self.figures.is_empty() {
-            let name = wide(&mut self.figures.iter().map(|f| &f.name));
+            let name = max_width(&mut self.figures.iter().map(|f| &f.name));
             text.push('\n');
             for Figure { name: what, value, unit } in &self.figures {
                 let _ = writeln!(text, "{what:name$}  {:>12} {unit}", short(*value));
@@ -154,7 +154,7 @@ impl Report {
 
     fn write_hgrm(&self, path: &Path) -> Result<()> {
         for latency in &self.latencies {
-            let path = if self.latencies.len() == 1 { path.to_owned() } else { named(path, &latency.name) };
+            let path = if self.latencies.len() == 1 { path.to_owned() } else { with_name_suffix(path, &latency.name) };
             std::fs::write(&path, latency.hgrm()).with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
@@ -193,14 +193,14 @@ impl Report {
             .light_line_style(RGBColor(235, 235, 235))
             .draw()?;
         for (i, latency) in shown.iter().enumerate() {
-            let colour = HSLColor(i as f64 / shown.len() as f64, 0.75, 0.42);
+            let color = HSLColor(i as f64 / shown.len() as f64, 0.75, 0.42);
             let points = latency.histogram.iter_quantiles(5).map(|v| {
                 let x = (1.0 / (1.0 - v.quantile_iterated_to()).max(1.0 / nines)).max(1.0);
                 (x, v.value_iterated_to() as f64 / 1e3)
             });
-            chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?;
+            chart.draw_series(LineSeries::new(points, color.stroke_width(2)))?;
             let y = 40 + 18 * i as i32;
-            legend.draw(&PathElement::new([(4, y + 7), (24, y + 7)], colour.stroke_width(2)))?;
+            legend.draw(&PathElement::new([(4, y + 7), (24, y + 7)], color.stroke_width(2)))?;
             legend.draw(&Text::new(latency.name.clone(), (30, y), ("sans-serif", 13)))?;
         }
         root.present()?;
@@ -255,7 +255,7 @@ impl Latency {
 }
 
 /// Inserts `name` before the extension of `path`.
-fn named(path: &Path, name: &str) -> PathBuf {
+fn with_name_suffix(path: &Path, name: &str) -> PathBuf {
     let plain: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let extension = path.extension().map_or("hgrm".into(), |e| e.to_string_lossy());
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn json_and_files_tell_the_same() {
+    fn json_and_files_hold_the_same_results() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| Some(folder.path().join(name));
         let output = Output { json: at("r.json"), hgrm: at("r.hgrm"), plot: at("r.svg") };

@@ -5,12 +5,12 @@
 
 mod client;
 mod events;
-mod figures;
-mod form;
 mod load;
+mod metrics;
 #[cfg(test)]
 mod mock;
 mod prompts;
+mod template;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use crate::args::api_base;
 use crate::args::requests::{Tokens, TraceFormat, read_trace};
 use crate::sim::workload::{Job, Synthetic};
 use client::Client;
-use figures::{Figures, Limits};
-use form::{Form, Route};
-use load::{Asker, Pace, drive};
+use load::{Pace, Requester, drive};
+use metrics::{Limits, Metrics};
 use prompts::{Scale, Source};
+use template::{RequestTemplate, Route};
 
 /// Arguments of `distkv bench serve`.
 #[derive(Clone, Debug, clap::Args)]
@@ -112,9 +112,9 @@ fn fields(text: &str) -> Result<Map<String, Value>, String> {
 }
 
 /// Default duration of a measurement, in seconds.
-const SECONDS: f64 = 30.0;
+const DEFAULT_SECONDS: f64 = 30.0;
 /// Number of request lengths to sample for a time-bounded closed loop; they repeat after that.
-const LENGTHS: usize = 10_000;
+const SAMPLED_LENGTHS: usize = 10_000;
 
 /// One measurement.
 struct Load {
@@ -140,12 +140,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let loads = loads(&args)?;
     // One thread is enough: the client mostly waits and takes timestamps.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the client")?;
-    let (report, fault) = runtime.block_on(measure(&args, loads))?;
+    let (report, error) = runtime.block_on(measure(&args, loads))?;
     // Cancels requests still in flight after Ctrl-C.
     drop(runtime);
     report.emit(&args.output)?;
-    match fault {
-        Some(fault) => bail!("all requests failed: {fault}"),
+    match error {
+        Some(error) => bail!("all requests failed: {error}"),
         None => Ok(()),
     }
 }
@@ -163,11 +163,11 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
             warm_up: args.warm_up.unwrap_or(1),
         }]);
     }
-    let time = time.or_else(|| args.requests.is_none().then(|| Duration::from_secs_f64(SECONDS)));
-    let jobs = |rate: f64, most: usize| {
+    let time = time.or_else(|| args.requests.is_none().then(|| Duration::from_secs_f64(DEFAULT_SECONDS)));
+    let jobs = |rate: f64, count: usize| {
         let (prompt, answer) = ((args.prompt.0, args.prompt.1), (args.answer.0, args.answer.1));
-        let made = Synthetic { requests: most, rate, prompt, answer, long_share: 0.0, long: prompt };
-        let mut jobs = made.jobs(args.seed);
+        let synthetic = Synthetic { requests: count, rate, prompt, output: answer, long_share: 0.0, long: prompt };
+        let mut jobs = synthetic.jobs(args.seed);
         if let Some(tokens) = args.shared_prefix {
             jobs.iter_mut().for_each(|job| (job.shared, job.shared_tokens) = (vec![0], tokens));
         }
@@ -186,54 +186,54 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
         return Ok(args.rate.iter().map(load).collect());
     }
     let load = |clients: &usize| {
-        let name = if args.clients.len() > 1 { format!("{}: ", people(*clients)) } else { String::new() };
-        let jobs = jobs(1.0, args.requests.unwrap_or(LENGTHS));
+        let name = if args.clients.len() > 1 { format!("{}: ", client_count(*clients)) } else { String::new() };
+        let jobs = jobs(1.0, args.requests.unwrap_or(SAMPLED_LENGTHS));
         Load { name, pace: Pace::Clients(*clients), jobs, time, warm_up: args.warm_up.unwrap_or(*clients) }
     };
     Ok(args.clients.iter().map(load).collect())
 }
 
 /// Probes the server's supported fields and tokenizer. Also returns notes for the report.
-async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Asker, Vec<&'static str>)> {
+async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<&'static str>)> {
     let keys = [args.api_key.clone(), std::env::var("OPENAI_API_KEY").ok()];
     let key = keys.into_iter().flatten().find(|key| !key.is_empty());
-    let patience = Duration::from_secs_f64(args.timeout);
-    let client = Client::new(&api_base(&args.url), key.as_deref(), patience).await?;
+    let timeout = Duration::from_secs_f64(args.timeout);
+    let client = Client::new(&api_base(&args.url), key.as_deref(), timeout).await?;
     let extra = args.fields.clone().unwrap_or_default();
-    let form = Form::find(&client, args.route, args.model.as_deref(), extra, args.natural_end).await?;
+    let template = RequestTemplate::probe(&client, args.route, args.model.as_deref(), extra, args.natural_end).await?;
     let mut notes = Vec::new();
-    if !args.natural_end && !form.optional.ignore_eos {
+    if !args.natural_end && !template.optional.ignore_eos {
         notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
     }
     if let Some(path) = &args.prompts {
         let source = Source::File(prompts::from_file(path)?);
-        return Ok((Asker { client, form, source }, notes));
+        return Ok((Requester { client, template, source }, notes));
     }
     let mut lengths: Vec<_> = loads.iter().flat_map(|load| &load.jobs).map(|job| job.prompt).collect();
     lengths.sort_unstable();
     let median = lengths.get(lengths.len() / 2).copied().unwrap_or(1);
-    let scale = form.scale(&client, median).await?;
+    let scale = template.scale(&client, median).await?;
     if scale.is_none() {
         notes.push("the server does not report prompt tokens: assuming one token per word");
     }
     let source = Source::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
-    Ok((Asker { client, form, source }, notes))
+    Ok((Requester { client, template, source }, notes))
 }
 
 /// Runs the measurements in order. Also returns an error if every request of the last one failed.
-async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Option<client::Fault>)> {
+async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Option<client::RequestError>)> {
     let (asker, notes) = prepare(args, &loads).await?;
-    let mut report = Report::new(format!("{} at {}: {}", asker.form.model, args.url, describe(args)));
+    let mut report = Report::new(format!("{} at {}: {}", asker.template.model, args.url, describe(args)));
     notes.into_iter().for_each(|note| report.note(note));
     let asker = Arc::new(asker);
     let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
-    let (mut fault, mut number) = (None, 0);
+    let (mut error, mut number) = (None, 0);
     for Load { name, pace, jobs, time, warm_up } in loads {
         // Request numbers seed the prompts, so they must not repeat.
-        let mut numbered = |jobs: Vec<Job>, most: usize| {
+        let mut numbered = |jobs: Vec<Job>, count: usize| {
             let first = number;
-            number += most as u64;
-            (first..).zip(jobs.into_iter().cycle()).take(most)
+            number += count as u64;
+            (first..).zip(jobs.into_iter().cycle()).take(count)
         };
         if warm_up > 0 {
             let clients = match pace {
@@ -241,10 +241,10 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
                 Pace::Timed => 1,
             };
             let (jobs, pace, begin) = (numbered(jobs.clone(), warm_up), Pace::Clients(clients), Instant::now());
-            let mut warm = Figures::new(args.limits, begin);
+            let mut warm = Metrics::new(args.limits, begin);
             let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
-            if let Some(fault) = warm.all_failed() {
-                bail!("{}: {fault}", args.url);
+            if let Some(error) = warm.all_failed() {
+                bail!("{}: {error}", args.url);
             }
             if stopped {
                 report.note("stopped by Ctrl-C during the warm-up");
@@ -252,38 +252,38 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
             }
         }
         let endless = time.is_some() && args.requests.is_none();
-        let most = if endless { 1 << 40 } else { jobs.len() };
-        let bar = bar(&name, (!endless).then_some(most as u64));
-        let (jobs, begin) = (numbered(jobs, most), Instant::now());
-        let mut figures = Figures::new(args.limits, begin);
-        let watch = |figures: &Figures| {
-            bar.set_position(figures.ended());
-            if figures.failed() > 0 {
-                bar.set_message(format!(", {} failed", figures.failed()));
+        let count = if endless { 1 << 40 } else { jobs.len() };
+        let bar = bar(&name, (!endless).then_some(count as u64));
+        let (jobs, begin) = (numbered(jobs, count), Instant::now());
+        let mut metrics = Metrics::new(args.limits, begin);
+        let watch = |metrics: &Metrics| {
+            bar.set_position(metrics.ended());
+            if metrics.failed() > 0 {
+                bar.set_message(format!(", {} failed", metrics.failed()));
             }
         };
-        let stopped = drive(&asker, jobs, pace, time, &mut figures, begin, &mut interrupt, watch).await;
+        let stopped = drive(&asker, jobs, pace, time, &mut metrics, begin, &mut interrupt, watch).await;
         bar.finish_and_clear();
-        fault = figures.all_failed().cloned().filter(|_| !stopped);
-        figures.tell(&name, &mut report);
+        error = metrics.all_failed().cloned().filter(|_| !stopped);
+        metrics.add_to_report(&name, &mut report);
         if stopped {
             report.note("stopped by Ctrl-C: unfinished requests are not counted");
             break;
         }
     }
-    Ok((report, fault))
+    Ok((report, error))
 }
 
 fn describe(args: &Args) -> String {
     let list = |numbers: Vec<String>| numbers.join(", ");
     match &args.trace {
         Some(path) => format!("{} at {}x speed", path.display(), args.speed),
-        None if args.rate.is_empty() => list(args.clients.iter().map(|clients| people(*clients)).collect()),
+        None if args.rate.is_empty() => list(args.clients.iter().map(|clients| client_count(*clients)).collect()),
         None => format!("{} requests/s", list(args.rate.iter().map(f64::to_string).collect())),
     }
 }
 
-fn people(clients: usize) -> String {
+fn client_count(clients: usize) -> String {
     if clients == 1 { "1 client".into() } else { format!("{clients} clients") }
 }
 
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn arrivals_are_those_of_the_seed_at_the_rate_that_was_asked_for() {
+    fn arrivals_are_seeded_poisson_at_the_requested_rate() {
         let times = |args: &[&str]| loads_of(args)[0].jobs.iter().map(|job| job.at).collect::<Vec<_>>();
         let ten = times(&["--rate", "10", "--seconds", "100"]);
         // Five standard deviations.
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_measurement_has_an_end() {
+    fn every_measurement_is_bounded() {
         let ends = |args: &[&str]| loads_of(args).iter().map(|load| (load.pace, load.time)).collect::<Vec<_>>();
         let (one, four) = (Pace::Clients(1), Pace::Clients(4));
         assert_eq!(ends(&[]), [(one, Some(Duration::from_secs(30)))]);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_contradict_each_other_are_refused() {
+    fn conflicting_options_are_rejected() {
         for args in [
             &["--rate", "1", "--clients", "2"][..],
             &["--trace", "a", "--rate", "1"],

@@ -41,14 +41,14 @@ fn object(text: &str) -> Result<Map<String, Value>, String> {
 
 impl ClientOptions {
     /// Enables TLS on the listener if configured, and switches the printed address to `https://`.
-    pub fn secure(&self, listener: Listener, address: String) -> anyhow::Result<(Listener, String)> {
+    pub fn apply_tls(&self, listener: Listener, address: String) -> anyhow::Result<(Listener, String)> {
         let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok((listener, address)) };
         let acceptor = tls_acceptor(certificate, key).context("--tls-cert, --tls-key")?;
         Ok((listener.with_tls(acceptor), address.replacen("http://", "https://", 1)))
     }
 
     /// Applies the CORS origins and the API key file.
-    pub fn admit(&self, state: ServerState) -> anyhow::Result<ServerState> {
+    pub fn apply_access_control(&self, state: ServerState) -> anyhow::Result<ServerState> {
         let state = state.with_origins(self.allow_origin.clone());
         match &self.api_key_file {
             Some(path) => {

@@ -70,20 +70,20 @@ struct TransportLine {
 /// Prints the report on stdout. Returns an error if no transport between processes works.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let config = args.rdma.config()?;
-    let place = config.near.place(&args.sysfs).map_err(|fault| anyhow!("--near: {fault}"))?;
-    let verbs = rdma::look(&args.sysfs, &place, &config);
+    let place = config.near.locate(&args.sysfs).map_err(|fault| anyhow!("--near: {fault}"))?;
+    let verbs = rdma::inspect(&args.sysfs, &place, &config);
     let mut transports: Vec<TransportLine> =
         Kind::ALL.into_iter().filter(|kind| !matches!(kind, Kind::Verbs | Kind::Ofi)).map(probe).collect();
     transports.push(verbs_line(&verbs));
     transports.push(ofi_line(&ofi::Config {
-        choice: args.rdma.ofi(),
+        selection: args.rdma.ofi(),
         near: config.near,
         local_rank: config.local_rank,
         ..ofi::Config::default()
     }));
     let usable = transports.iter().any(|line| line.usable && line.name != Kind::Loopback.name());
-    let machine = machine::look(&args.sysfs, verbs.needs_locked_memory());
-    let gpus = gpu::look(&verbs.found);
+    let machine = machine::inspect(&args.sysfs, verbs.needs_locked_memory());
+    let gpus = gpu::inspect(&verbs.found);
     let cluster = args.peers.map(|url| status::cluster(url, args.api_key, args.trust)).transpose()?;
     let paths = cluster.map(|cluster| cluster["paths"].as_array().cloned().unwrap_or_default());
     let report = Report { version: env!("CARGO_PKG_VERSION"), transports, verbs, gpus, machine, paths };
@@ -102,11 +102,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// Tests a transport by opening it.
 fn probe(kind: Kind) -> TransportLine {
-    let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-    let made = kind.bind(nowhere, &Security::Insecure.into());
-    let because = match (&made, kind) {
+    let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+    let opened = kind.bind(any_port, &Security::Insecure.into());
+    let because = match (&opened, kind) {
         (Err(error), _) => error.to_string(),
-        (Ok(_), Kind::Tcp) if tcp::batches() => "any two hosts; receives are batched with io_uring".into(),
+        (Ok(_), Kind::Tcp) if tcp::supports_io_uring() => "any two hosts; receives are batched with io_uring".into(),
         (Ok(_), Kind::Tcp) => "any two hosts; one system call per receive (io_uring is unavailable)".into(),
         (Ok(_), Kind::Shm) => "processes of one user on one host".into(),
         (Ok(_), Kind::Loopback) => "nodes in one process".into(),
@@ -114,10 +114,10 @@ fn probe(kind: Kind) -> TransportLine {
         (Ok(_), Kind::Verbs | Kind::Ofi) => "hosts on the same RDMA network".into(),
     };
     let next = match kind {
-        Kind::Shm if made.is_err() => Some(Kind::Tcp.name()),
+        Kind::Shm if opened.is_err() => Some(Kind::Tcp.name()),
         _ => None,
     };
-    TransportLine { name: kind.name(), usable: made.is_ok(), because, next }
+    TransportLine { name: kind.name(), usable: opened.is_ok(), because, next }
 }
 
 /// verbs is usable if this machine has a suitable RDMA port.
@@ -131,12 +131,12 @@ fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
 
 /// ofi is usable if libfabric offers a suitable provider.
 fn ofi_line(config: &ofi::Config) -> TransportLine {
-    let (usable, because) = match ofi::offers(config, Ipv4Addr::LOCALHOST.into()) {
+    let (usable, because) = match ofi::interfaces(config, Ipv4Addr::LOCALHOST.into()) {
         Ok(offers) => {
             let offers: Vec<_> = offers.iter().map(ToString::to_string).collect();
             (true, format!("RDMA between hosts, by libfabric, over {}", offers.join(", ")))
         }
-        Err(distkv_fabric::Error::Unavailable { because, .. }) => (false, because),
+        Err(distkv_fabric::Error::Unavailable { reason: because, .. }) => (false, because),
         Err(error) => (false, error.to_string()),
     };
     TransportLine { name: Kind::Ofi.name(), usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_alone_makes_no_transport() {
+    fn unusable_verbs_falls_back_to_tcp() {
         let line = verbs_line(&rdma::Verbs::failed("no library".into()));
         assert!(!line.usable);
         assert_eq!((line.because.as_str(), line.next), ("no library", Some("tcp")));

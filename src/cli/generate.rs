@@ -97,29 +97,29 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         prompt_logprobs: false,
         resume: Vec::new(),
     };
-    let answer = answer(&args, &cluster.node, tokenizer, request)?;
+    let completion = complete(&args, &cluster.node, tokenizer, request)?;
     let (stats, exchange) = (cluster.node.stats(), cluster.node.exchange().histograms());
     cluster.stop();
 
-    let Answer { first, total, .. } = answer;
-    let prefill = prompt_len as f64 / first.as_secs_f64();
-    let decode = answer.ids.len().saturating_sub(1) as f64 / (total - first).as_secs_f64().max(1e-9);
+    let Completion { ttft, total, .. } = completion;
+    let prefill = prompt_len as f64 / ttft.as_secs_f64();
+    let decode = completion.ids.len().saturating_sub(1) as f64 / (total - ttft).as_secs_f64().max(1e-9);
     if args.json {
-        let finish = match answer.finish {
+        let finish = match completion.finish {
             FinishReason::Stop => "stop",
             FinishReason::Length => "length",
         };
         let timings = json!({
             "load_s": load_time.as_secs_f64(),
-            "prefill_s": first.as_secs_f64(),
+            "prefill_s": ttft.as_secs_f64(),
             "prefill_tokens_per_s": prefill,
             "decode_tokens_per_s": decode,
             "total_s": total.as_secs_f64(),
         });
         let object = json!({
             "prompt_tokens": prompt_len,
-            "tokens": answer.ids,
-            "text": answer.text,
+            "tokens": completion.ids,
+            "text": completion.text,
             "finish_reason": finish,
             "timings": timings,
             "exchange": stages_json(&exchange),
@@ -130,8 +130,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     println!();
     eprintln!(
         "{prompt_len} prompt tokens in {:.2} s ({prefill:.0}/s), {} generated ({decode:.1}/s), {} local rBlocks of {} tokens, {} node(s)",
-        first.as_secs_f64(),
-        answer.ids.len(),
+        ttft.as_secs_f64(),
+        completion.ids.len(),
         stats.blocks_total,
         args.engine.block_tokens,
         args.nodes,
@@ -174,7 +174,7 @@ impl Cluster {
         let tokens = args.kv_tokens_per_node.unwrap_or(files.config.max_positions);
         let kv_bytes = shape.blocks_for(tokens) * shape.block_bytes();
         let threads = args.engine.threads();
-        let mut config = own_cluster(&args.fabric)?;
+        let mut config = private_cluster(&args.fabric)?;
         let engine = |config: &NodeConfig| {
             Ok::<_, anyhow::Error>(Node::engine(config, args.engine.model_parts(files, Some(kv_bytes), threads)?)?)
         };
@@ -202,26 +202,26 @@ impl Cluster {
 }
 
 /// The generated output and its timing.
-struct Answer {
+struct Completion {
     ids: Vec<u32>,
     text: String,
     finish: FinishReason,
     /// Time to first token.
-    first: Duration,
+    ttft: Duration,
     total: Duration,
 }
 
 /// Runs the request and prints the text as it streams.
-fn answer(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Answer> {
+fn complete(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> anyhow::Result<Completion> {
     let handle = node.handle().ok_or_else(|| anyhow!("the node runs no model"))?;
     let started = Instant::now();
     let mut stream = handle.submit(request).map_err(|e| anyhow!(e))?;
     let mut decoder = tokenizer.stream();
-    let (mut ids, mut text, mut first) = (Vec::new(), String::new(), None);
+    let (mut ids, mut text, mut ttft) = (Vec::new(), String::new(), None);
     let finish = loop {
         match stream.blocking_next() {
             Some(Output::Token { id, .. }) => {
-                first.get_or_insert_with(|| started.elapsed());
+                ttft.get_or_insert_with(|| started.elapsed());
                 ids.push(id);
                 if let Some(piece) = decoder.push(id)? {
                     emit(args, &piece)?;
@@ -238,11 +238,11 @@ fn answer(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -> 
     let rest = decoder.finish();
     emit(args, &rest)?;
     text.push_str(&rest);
-    Ok(Answer { ids, text, finish, first: first.unwrap_or(total), total })
+    Ok(Completion { ids, text, finish, ttft: ttft.unwrap_or(total), total })
 }
 
 /// Configuration for an in-process cluster. Its random name keeps outside nodes from joining.
-pub fn own_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
+pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let mut config = fabric.node(anywhere, 1.0, 1, false)?;
     config.cluster = format!("generate-{:016x}", rand::random::<u64>());
@@ -301,7 +301,7 @@ fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
         std::thread::sleep(Duration::from_millis(5));
     }
     let deadline = Instant::now() + Duration::from_secs(1);
-    while !node.view().is_in_reach(node.stats().reach_tokens) && Instant::now() < deadline {
+    while !node.view().covers_lendable_memory(node.stats().reach_tokens) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())

@@ -49,7 +49,7 @@ pub struct HttpOptions {
 }
 
 #[derive(clap::Args)]
-struct HttpSpellings {
+struct HttpFlags {
     /// Host name or IP address for the HTTP server; 0.0.0.0 listens on all interfaces [default: 127.0.0.1].
     #[arg(long, value_parser = host, display_order = 2)]
     host: Option<String>,
@@ -72,22 +72,22 @@ fn host(text: &str) -> Result<String, String> {
 
 impl Args for HttpOptions {
     fn augment_args(command: Command) -> Command {
-        HttpSpellings::augment_args(command)
+        HttpFlags::augment_args(command)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        HttpSpellings::augment_args_for_update(command)
+        HttpFlags::augment_args_for_update(command)
     }
 }
 
 impl FromArgMatches for HttpOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let typed = matches.value_source("listen") == Some(ValueSource::CommandLine);
-        let HttpSpellings { host, port, listen } = HttpSpellings::from_arg_matches(matches)?;
+        let on_command_line = matches.value_source("listen") == Some(ValueSource::CommandLine);
+        let HttpFlags { host, port, listen } = HttpFlags::from_arg_matches(matches)?;
         if host.is_none() && port.is_none() {
             return Ok(Self { address: listen });
         }
-        if typed {
+        if on_command_line {
             let problem = "--listen cannot be combined with --host or --port";
             return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
         }
@@ -111,44 +111,44 @@ impl FromArgMatches for HttpOptions {
 pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow::Result<(Listener, String)> {
     let (local, size) = rank.map_or((0, 1), |rank| (rank.local_rank, rank.local_size));
     let endpoint = match given {
-        Some(HttpAddress::Unix(path)) => return listen_in_files(path, (size > 1).then_some(local)).await,
+        Some(HttpAddress::Unix(path)) => return listen_unix(path, (size > 1).then_some(local)).await,
         Some(HttpAddress::Tcp(endpoint)) => endpoint.clone(),
         None => Endpoint { host: None, port: PORT },
     };
     let jobs = if given.is_none() && rank.is_some() { JOBS } else { 1 };
-    let addresses = endpoint.addresses().with_context(|| no_http_at(&endpoint))?;
-    let mut refused = None;
+    let addresses = endpoint.addresses().with_context(|| bind_context(&endpoint))?;
+    let mut first_error = None;
     for job in 0..jobs {
         let port = if endpoint.port == 0 { 0 } else { u32::from(endpoint.port) + local + job * size };
         let port = u16::try_from(port)
-            .map_err(|_| anyhow!("{}: the port for local rank {local} exceeds 65535", no_http_at(&endpoint)))?;
+            .map_err(|_| anyhow!("{}: the port for local rank {local} exceeds 65535", bind_context(&endpoint)))?;
         for address in addresses.iter().map(|address| SocketAddr::new(address.ip(), port)) {
             match TcpListener::bind(address).await {
                 Ok(listener) => {
                     let address = format!("http://{}", listener.local_addr()?);
                     return Ok((listener.into(), address));
                 }
-                Err(error) => drop(refused.get_or_insert((address, error))),
+                Err(error) => drop(first_error.get_or_insert((address, error))),
             }
         }
     }
     let (address, error) =
-        refused.ok_or_else(|| anyhow!("{}: the host name does not resolve", no_http_at(&endpoint)))?;
-    Err(error).with_context(|| no_http_at(&address))
+        first_error.ok_or_else(|| anyhow!("{}: the host name does not resolve", bind_context(&endpoint)))?;
+    Err(error).with_context(|| bind_context(&address))
 }
 
 /// Error context that names the address rather than an option, since several options or a default can set it.
-fn no_http_at(address: &impl Display) -> String {
+fn bind_context(address: &impl Display) -> String {
     format!("cannot listen for HTTP on {address}")
 }
 
-async fn listen_in_files(path: &Path, local_rank: Option<u32>) -> anyhow::Result<(Listener, String)> {
+async fn listen_unix(path: &Path, local_rank: Option<u32>) -> anyhow::Result<(Listener, String)> {
     let mut path = path.to_path_buf();
     if let Some(rank) = local_rank {
         path.as_mut_os_string().push(format!(".{rank}"));
     }
     let address = format!("unix:{}", path.display());
-    let listener = Listener::at(&path).await.with_context(|| no_http_at(&address))?;
+    let listener = Listener::bind_unix(&path).await.with_context(|| bind_context(&address))?;
     Ok((listener, address))
 }
 
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_of_the_network_or_of_the_file_system() {
+    fn tcp_and_unix_addresses_parse() {
         assert_eq!("unix:/run/distkv".parse(), Ok(HttpAddress::Unix("/run/distkv".into())));
         assert!(matches!("8001".parse(), Ok(HttpAddress::Tcp(Endpoint { host: None, port: 8001 }))));
         assert!("unix:".parse::<HttpAddress>().is_err());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_nobody_listens_at_is_replaced_and_one_in_use_is_not() {
+    async fn a_stale_socket_is_replaced_but_a_live_one_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let given = HttpAddress::Unix(folder.path().join("http"));
         let (listener, address) = listen(Some(&given), None).await.unwrap();

@@ -21,9 +21,9 @@ const PORT: u16 = 7946;
 /// Number of consecutive ports that rank 0 tries to bind and the other ranks try to contact.
 const PORTS: u16 = 16;
 /// A node that has found no peer warns after this time, and then once a minute.
-const SILENCE: Duration = Duration::from_secs(10);
+const FIRST_WARNING: Duration = Duration::from_secs(10);
 /// A rendezvous file that does not appear within this time is assumed not to be on a shared file system.
-const UNSHARED: Duration = Duration::from_secs(60);
+const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `HOST:PORT`, `:PORT` or `PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub struct JoinOptions {
 
 /// How this node joins its cluster, derived from the options, the rank and the host's network.
 #[derive(Debug)]
-pub struct Way {
+pub struct Bootstrap {
     /// Address of the control plane.
     pub listen: SocketAddr,
     /// Seed addresses to contact.
@@ -116,25 +116,25 @@ pub struct Way {
 }
 
 impl JoinOptions {
-    pub fn way(&self, rank: Option<&Rank>, cluster: &str) -> anyhow::Result<Way> {
-        let (ip, port) = self.own()?;
+    pub fn bootstrap(&self, rank: Option<&Rank>, cluster: &str) -> anyhow::Result<Bootstrap> {
+        let (ip, port) = self.listen_address()?;
         let launched = rank.filter(|rank| rank.size > 1 && self.join.is_empty());
-        let Some(rank) = launched else { return self.by_hand(ip, port.unwrap_or(0)) };
-        if rank.is_all_here() {
+        let Some(rank) = launched else { return self.without_launcher(ip, port.unwrap_or(0)) };
+        if rank.is_single_host() {
             let ip = ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
             let job = rank.job.clone().or_else(|| Some(Launcher::find()?.pid.to_string()));
-            return Ok(Way::of_rank(rank, ip, port, &[ip], job.as_deref()));
+            return Ok(Bootstrap::of_rank(rank, ip, port, &[ip], job.as_deref()));
         }
         if (&self.master, &self.rendezvous, &rank.master) == (&None, &None, &None)
             && let Some(pmi) = Pmi::of_launcher()
         {
-            let ip = ip.or_else(launchers_network).or_else(host::own_address).ok_or_else(no_address)?;
-            let way = Way::of_rank(rank, ip, port, &[], Some(pmi.job()));
-            return Ok(Way { pmi: Some((pmi, rank.rank == 0)), ..way });
+            let ip = ip.or_else(openmpi_address).or_else(host::own_address).ok_or_else(no_address)?;
+            let bootstrap = Bootstrap::of_rank(rank, ip, port, &[], Some(pmi.job()));
+            return Ok(Bootstrap { pmi: Some((pmi, rank.rank == 0)), ..bootstrap });
         }
         let path = match &self.rendezvous {
             Some(Rendezvous(path)) => path.clone(),
-            None => PathBuf::from(format!(".distkv-{}", plain(rank.job.as_deref().unwrap_or(cluster)))),
+            None => PathBuf::from(format!(".distkv-{}", sanitize(rank.job.as_deref().unwrap_or(cluster)))),
         };
         // Rank 0's host comes from --master, or else from the launcher if that name resolves.
         let launcher = || Some(host::resolve(rank.master.as_deref()?, 0).ok()?.iter().map(SocketAddr::ip).collect());
@@ -151,20 +151,20 @@ impl JoinOptions {
             (None, None) => (launcher().unwrap_or_default(), port),
         };
         // Skip loopback addresses: a host's own name may resolve to one.
-        let apart = masters.iter().filter(|ip| !ip.is_loopback()).map(|ip| SocketAddr::new(*ip, 9));
-        let towards = apart.filter_map(|master| host::address_towards(master).ok()).next();
-        let ip = ip.or(towards).or_else(launchers_network).or_else(host::own_address).ok_or_else(no_address)?;
+        let remote = masters.iter().filter(|ip| !ip.is_loopback()).map(|ip| SocketAddr::new(*ip, 9));
+        let towards = remote.filter_map(|master| host::address_towards(master).ok()).next();
+        let ip = ip.or(towards).or_else(openmpi_address).or_else(host::own_address).ok_or_else(no_address)?;
         // An unnamed job is distinguished from others only by its rendezvous file.
         let job = rank.job.as_deref().or(masters.is_empty().then_some(cluster));
-        let mut way = Way::of_rank(rank, ip, port, &masters, job);
+        let mut bootstrap = Bootstrap::of_rank(rank, ip, port, &masters, job);
         if self.master.is_none() {
-            way.file = Some((path.clone(), rank.rank == 0));
+            bootstrap.file = Some((path.clone(), rank.rank == 0));
         }
         // Create the file empty; the address is written once the node is listening.
-        if let Some((_, true)) = way.file
+        if let Some((_, true)) = bootstrap.file
             && let Err(error) = fs::write(&path, "")
         {
-            way.file = None;
+            bootstrap.file = None;
             if masters.is_empty() {
                 return Err(error).with_context(|| {
                     format!(
@@ -175,11 +175,11 @@ impl JoinOptions {
                 });
             }
         }
-        Ok(way)
+        Ok(bootstrap)
     }
 
     /// The IP address and port from `--fabric-listen`, where given.
-    fn own(&self) -> anyhow::Result<(Option<IpAddr>, Option<u16>)> {
+    fn listen_address(&self) -> anyhow::Result<(Option<IpAddr>, Option<u16>)> {
         let Some(endpoint) = &self.fabric_listen else { return Ok((None, None)) };
         if endpoint.host.is_none() {
             return Ok((None, Some(endpoint.port)));
@@ -188,7 +188,7 @@ impl JoinOptions {
         Ok((Some(found[0].ip()).filter(|ip| !ip.is_unspecified()), Some(endpoint.port)))
     }
 
-    fn by_hand(&self, ip: Option<IpAddr>, port: u16) -> anyhow::Result<Way> {
+    fn without_launcher(&self, ip: Option<IpAddr>, port: u16) -> anyhow::Result<Bootstrap> {
         let mut join = Vec::new();
         for endpoint in &self.join {
             join.extend(endpoint.addresses().context("--join")?);
@@ -202,7 +202,7 @@ impl JoinOptions {
             (None, None) => Ipv4Addr::LOCALHOST.into(),
         };
         keep_family(&mut join, ip);
-        Ok(Way { listen: SocketAddr::new(ip, port), join, job: None, file: None, pmi: None })
+        Ok(Bootstrap { listen: SocketAddr::new(ip, port), join, job: None, file: None, pmi: None })
     }
 }
 
@@ -213,13 +213,13 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
     }
 }
 
-impl Way {
+impl Bootstrap {
     /// Rank 0 listens on `ip`; the other ranks contact it at `masters`. They scan a port range if no port was given and
     /// the job has a name that distinguishes it from other jobs in that range.
     fn of_rank(rank: &Rank, ip: IpAddr, port: Option<u16>, masters: &[IpAddr], job: Option<&str>) -> Self {
         let given = port.filter(|port| *port != 0);
         let ports = if given.is_some() { 1 } else { PORTS };
-        let job = job.map(|job| Job { id: number(job), ports });
+        let job = job.map(|job| Job { id: job_id(job), ports });
         let first = given.unwrap_or(PORT);
         if rank.rank == 0 {
             // Any port works if the other ranks learn it from the file or PMI.
@@ -232,15 +232,15 @@ impl Way {
                 pmi: None,
             };
         }
-        let asked = |n: u16| masters.iter().map(move |ip| SocketAddr::new(*ip, first.saturating_add(n)));
-        let mut join = (0..job.map_or(1, |job| job.ports)).flat_map(asked).collect();
+        let seeds = |n: u16| masters.iter().map(move |ip| SocketAddr::new(*ip, first.saturating_add(n)));
+        let mut join = (0..job.map_or(1, |job| job.ports)).flat_map(seeds).collect();
         keep_family(&mut join, ip);
         Self { listen: SocketAddr::new(ip, 0), join, job, file: None, pmi: None }
     }
 
     /// Waits until `wanted` other members are up. Meanwhile publishes or discovers rank 0's address through the file or
     /// PMI, passes it to `join`, and warns if no peer responds.
-    pub async fn follow(
+    pub async fn wait_for_members(
         mut self,
         view: &ClusterView,
         own: &str,
@@ -250,22 +250,22 @@ impl Way {
         if let Some((path, true)) = &self.file {
             // Write and rename, so that readers never see a partial address.
             let part = path.with_file_name(format!("{}.part", path.file_name().unwrap_or_default().display()));
-            let left = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
-            left.with_context(|| format!("writing this rank's address to {}", path.display()))?;
+            let written = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
+            written.with_context(|| format!("writing this rank's address to {}", path.display()))?;
         }
-        let mut meeting = self.pmi.take().map(|(pmi, first)| meet(pmi, first.then(|| own.to_string())));
-        let (begun, mut silence, mut told) = (Instant::now(), SILENCE, None);
+        let mut pmi_result = self.pmi.take().map(|(pmi, first)| exchange_via_pmi(pmi, first.then(|| own.to_string())));
+        let (begun, mut next_warning, mut discovered) = (Instant::now(), FIRST_WARNING, None);
         while view.members() < wanted {
-            if let Some(met) = &meeting {
-                match met.try_recv() {
+            if let Some(receiver) = &pmi_result {
+                match receiver.try_recv() {
                     Err(TryRecvError::Empty) => {}
-                    Err(TryRecvError::Disconnected) => meeting = None,
+                    Err(TryRecvError::Disconnected) => pmi_result = None,
                     Ok(address) => {
                         let address = address.context(
                             "cannot get rank 0's address through PMI; set --master to its host, or --rendezvous \
                              file:PATH to a file that all hosts share",
                         )?;
-                        told = Some(address);
+                        discovered = Some(address);
                         join(address);
                     }
                 }
@@ -273,31 +273,37 @@ impl Way {
             if let Some((path, false)) = &self.file {
                 let text = fs::read_to_string(path);
                 match text.as_deref().map(str::parse::<SocketAddr>) {
-                    Ok(Ok(address)) if told != Some(address) => {
-                        told = Some(address);
+                    Ok(Ok(address)) if discovered != Some(address) => {
+                        discovered = Some(address);
                         join(address);
                     }
-                    Err(error) if self.join.is_empty() && told.is_none() && begun.elapsed() > UNSHARED => bail!(
-                        "cannot read rank 0's address from {} ({error}); set --rendezvous file:PATH to a file that \
+                    Err(error)
+                        if self.join.is_empty() && discovered.is_none() && begun.elapsed() > RENDEZVOUS_TIMEOUT =>
+                    {
+                        bail!(
+                            "cannot read rank 0's address from {} ({error}); set --rendezvous file:PATH to a file that \
                          all hosts share, or --master to the host of rank 0",
-                        path.display()
-                    ),
+                            path.display()
+                        )
+                    }
                     _ => {}
                 }
             }
-            if view.members() == 0 && begun.elapsed() > silence {
-                silence = begun.elapsed() + Duration::from_secs(60);
-                let asked: Vec<SocketAddr> = self.join.iter().copied().chain(told).collect();
+            if view.members() == 0 && begun.elapsed() > next_warning {
+                next_warning = begun.elapsed() + Duration::from_secs(60);
+                let seeds: Vec<SocketAddr> = self.join.iter().copied().chain(discovered).collect();
                 let waited = begun.elapsed().as_secs();
-                match (&self.file, asked.is_empty()) {
-                    _ if meeting.is_some() => tracing::warn!(waited, "still waiting for all ranks of the job to start"),
+                match (&self.file, seeds.is_empty()) {
+                    _ if pmi_result.is_some() => {
+                        tracing::warn!(waited, "still waiting for all ranks of the job to start")
+                    }
                     (Some((path, false)), true) => tracing::warn!(
                         waited, file = %path.display(), "no peer found: rank 0 has not written its address yet"
                     ),
                     (_, true) => tracing::warn!(waited, address = own, "no peer has joined this node yet"),
                     (_, false) => tracing::warn!(
                         waited,
-                        asked = addresses(&asked),
+                        asked = addresses(&seeds),
                         "no peer found: check that a node listens there, that TCP and UDP are not blocked, and that \
                          the cluster name and key match"
                     ),
@@ -315,22 +321,22 @@ impl Way {
 
 /// Exchanges rank 0's address through PMI, on a separate thread because the barrier blocks until all ranks arrive. Rank
 /// 0 passes `own`; the other ranks receive the address.
-fn meet(pmi: Pmi, own: Option<String>) -> Receiver<anyhow::Result<SocketAddr>> {
-    let (tell, met) = channel();
+fn exchange_via_pmi(pmi: Pmi, own: Option<String>) -> Receiver<anyhow::Result<SocketAddr>> {
+    let (sender, receiver) = channel();
     std::thread::spawn(move || {
         let first = own.is_some();
-        let address = pmi.meet(own.as_deref().map(|own| own.trim_start_matches("tcp://")));
+        let address = pmi.exchange_address(own.as_deref().map(|own| own.trim_start_matches("tcp://")));
         let address = address.map_err(anyhow::Error::from).and_then(|address| Ok(address.parse()?));
         if !first || address.is_err() {
             // The receiver is gone if the process is exiting.
-            let _ = tell.send(address);
+            let _ = sender.send(address);
         }
     });
-    met
+    receiver
 }
 
 /// This host's address on the network that OpenMPI's daemons use.
-fn launchers_network() -> Option<IpAddr> {
+fn openmpi_address() -> Option<IpAddr> {
     let uri = std::env::var("OMPI_MCA_orte_local_daemon_uri").ok()?;
     let (addresses, _) = uri.split_once("tcp://")?.1.rsplit_once(':')?;
     let own = |ip: &IpAddr| host::address_towards(SocketAddr::new(*ip, 9)).is_ok_and(|own| own == *ip);
@@ -350,13 +356,13 @@ fn addresses(all: &[SocketAddr]) -> String {
 }
 
 /// Hashes a job name to an ID that is the same on all hosts.
-fn number(name: &str) -> u64 {
+fn job_id(name: &str) -> u64 {
     let hash = blake3::derive_key("distkv job v1", name.as_bytes());
     hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// Replaces characters that are unsafe in a file name.
-fn plain(name: &str) -> String {
+fn sanitize(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' }).collect()
 }
 
@@ -385,34 +391,37 @@ mod tests {
     }
 
     #[test]
-    fn ranks_of_one_host_meet_on_loopback_at_ports_that_other_jobs_may_have() {
-        let first = NONE.way(Some(&rank(0, 1, Some("7"))), "c").unwrap();
+    fn single_host_ranks_scan_a_shared_loopback_port_range() {
+        let first = NONE.bootstrap(Some(&rank(0, 1, Some("7"))), "c").unwrap();
         let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         assert_eq!((first.listen, first.join.len()), (loopback(PORT), 0));
-        let third = NONE.way(Some(&rank(2, 1, Some("7"))), "c").unwrap();
+        let third = NONE.bootstrap(Some(&rank(2, 1, Some("7"))), "c").unwrap();
         assert_eq!((third.listen, third.join.len()), (loopback(0), 16));
         assert!(third.join.contains(&first.listen) && third.job == first.job);
-        assert_ne!(NONE.way(Some(&rank(0, 1, Some("8"))), "c").unwrap().job, first.job);
+        assert_ne!(NONE.bootstrap(Some(&rank(0, 1, Some("8"))), "c").unwrap().job, first.job);
         // An explicit port disables the port scan.
         let given = JoinOptions { fabric_listen: "10.0.0.9:5000".parse().ok(), ..NONE };
-        assert_eq!(given.way(Some(&rank(1, 1, None)), "c").unwrap().join, [SocketAddr::from(([10, 0, 0, 9], 5000))]);
+        assert_eq!(
+            given.bootstrap(Some(&rank(1, 1, None)), "c").unwrap().join,
+            [SocketAddr::from(([10, 0, 0, 9], 5000))]
+        );
     }
 
     #[test]
-    fn ranks_of_several_hosts_ask_at_the_masters() {
-        let told = JoinOptions { master: Some("10.0.0.9:5000".into()), ..NONE };
-        let second = told.way(Some(&rank(1, 4, None)), "c");
+    fn multi_host_ranks_join_the_master() {
+        let options = JoinOptions { master: Some("10.0.0.9:5000".into()), ..NONE };
+        let second = options.bootstrap(Some(&rank(1, 4, None)), "c");
         // `bootstrap` fails on a machine without a network.
         if let Ok(second) = second {
             assert_eq!(second.join, [SocketAddr::from(([10, 0, 0, 9], 5000))]);
             assert!(!second.listen.ip().is_loopback() && second.file.is_none());
         }
         let nowhere = JoinOptions { master: Some("no such host".into()), ..NONE };
-        assert!(nowhere.way(Some(&rank(1, 4, None)), "c").is_err_and(|e| format!("{e:#}").contains("--master")));
+        assert!(nowhere.bootstrap(Some(&rank(1, 4, None)), "c").is_err_and(|e| format!("{e:#}").contains("--master")));
     }
 
     #[test]
-    fn without_a_launchers_word_rank_0_leaves_its_address_in_a_file() {
+    fn rank_0_creates_the_rendezvous_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ranks");
         let options = |path: &str| JoinOptions {
@@ -420,14 +429,14 @@ mod tests {
             rendezvous: Some(format!("file:{path}").parse().unwrap()),
             ..NONE
         };
-        let told = options(path.to_str().unwrap());
-        let other = told.way(Some(&rank(3, 2, None)), "c").unwrap();
+        let with_file = options(path.to_str().unwrap());
+        let other = with_file.bootstrap(Some(&rank(3, 2, None)), "c").unwrap();
         assert_eq!((other.listen.port(), &other.file), (0, &Some((path.clone(), false))));
         assert!(!path.exists());
-        let first = told.way(Some(&rank(0, 2, None)), "c").unwrap();
+        let first = with_file.bootstrap(Some(&rank(0, 2, None)), "c").unwrap();
         assert_eq!((first.listen.port(), &first.file), (0, &Some((path.clone(), true))));
         assert!(path.exists());
-        let refused = options("/nowhere/at/all").way(Some(&rank(0, 2, None)), "c").unwrap_err();
+        let refused = options("/nowhere/at/all").bootstrap(Some(&rank(0, 2, None)), "c").unwrap_err();
         assert!(format!("{refused:#}").contains("--rendezvous"), "{refused:#}");
         assert!("ranks".parse::<Rendezvous>().is_err());
     }

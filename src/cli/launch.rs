@@ -22,7 +22,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 pub use host::{HostArgs, run as run_host};
 use hostfile::Host;
 
-use crate::log::say;
+use crate::log::status_line;
 
 /// Arguments of `distkv launch`.
 #[derive(clap::Args)]
@@ -59,8 +59,8 @@ const GRACE: Duration = Duration::from_secs(30);
 /// An event from an agent.
 enum Event {
     /// An output line; the flag is true for stderr.
-    Said(bool, Vec<u8>),
-    Ended(usize, ExitStatus),
+    Line(bool, Vec<u8>),
+    Exited(usize, ExitStatus),
 }
 
 struct Agent {
@@ -84,10 +84,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         std::fs::create_dir_all(folder).with_context(|| format!("--output {}", folder.display()))?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(follow(args, &hosts))
+    runtime.block_on(supervise(args, &hosts))
 }
 
-async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
+async fn supervise(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
     let mut signals = Vec::new();
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         signals.push((kind, signal(kind)?));
@@ -100,11 +100,11 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
     let mut agents = start(args, hosts, &sender)?;
     drop(sender);
     let mut output = Output { folder: args.output.clone(), files: BTreeMap::new() };
-    let (mut failed, mut asked) = (None, 0);
-    let mut last_moment = None;
+    let (mut failed, mut stop_signals) = (None, 0);
+    let mut kill_at = None;
     while agents.iter().any(|agent| !agent.ended) {
-        let over = async {
-            match last_moment {
+        let grace_expired = async {
+            match kill_at {
                 Some(at) => tokio::time::sleep_until(at).await,
                 None => std::future::pending().await,
             }
@@ -112,24 +112,24 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
         let signal = tokio::select! {
             event = events.recv() => {
                 match event {
-                    Some(Event::Said(error, line)) => output.line(error, &line)?,
-                    Some(Event::Ended(at, status)) => {
+                    Some(Event::Line(error, line)) => output.line(error, &line)?,
+                    Some(Event::Exited(at, status)) => {
                         agents[at].ended = true;
                         let code = code(status);
                         if code != 0 && failed.is_none() {
                             failed = Some(code);
-                            say(format_args!("a rank on {} exited with {code}; stopping the rest", agents[at].host));
-                            tell(&mut agents, SignalKind::terminate());
-                            last_moment = Some(tokio::time::Instant::now() + GRACE);
+                            status_line(format_args!("a rank on {} exited with {code}; stopping the rest", agents[at].host));
+                            forward_signal(&mut agents, SignalKind::terminate());
+                            kill_at = Some(tokio::time::Instant::now() + GRACE);
                         }
                     }
                     None => break,
                 }
                 continue;
             }
-            () = over => {
+            () = grace_expired => {
                 kill(&mut agents);
-                last_moment = None;
+                kill_at = None;
                 continue;
             }
             _ = interrupt.recv() => SignalKind::interrupt(),
@@ -138,16 +138,16 @@ async fn follow(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
             _ = user1.recv() => SignalKind::user_defined1(),
             _ = user2.recv() => SignalKind::user_defined2(),
         };
-        tell(&mut agents, signal);
+        forward_signal(&mut agents, signal);
         if ![SignalKind::user_defined1(), SignalKind::user_defined2()].contains(&signal) {
-            asked += 1;
-            last_moment.get_or_insert_with(|| tokio::time::Instant::now() + GRACE);
+            stop_signals += 1;
+            kill_at.get_or_insert_with(|| tokio::time::Instant::now() + GRACE);
         }
-        if asked > 2 {
+        if stop_signals > 2 {
             kill(&mut agents);
         }
     }
-    while let Ok(Event::Said(error, line)) = events.try_recv() {
+    while let Ok(Event::Line(error, line)) = events.try_recv() {
         output.line(error, &line)?;
     }
     Ok(ExitCode::from(failed.unwrap_or(0)))
@@ -213,12 +213,12 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
 fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
     let (out, err) = (child.stdout.take(), child.stderr.take());
     std::thread::scope(|scope| {
-        scope.spawn(|| lines(out, |line| drop(events.send(Event::Said(false, line)))));
-        lines(err, |line| drop(events.send(Event::Said(true, line))));
+        scope.spawn(|| lines(out, |line| drop(events.send(Event::Line(false, line)))));
+        lines(err, |line| drop(events.send(Event::Line(true, line))));
     });
     let status = child.wait().unwrap_or(ExitStatus::from_raw(1 << 8));
     // The receiver is gone if the launcher is exiting.
-    let _ = events.send(Event::Ended(at, status));
+    let _ = events.send(Event::Exited(at, status));
 }
 
 /// Calls `take` with each line of `from`, including the newline. Lines need not be UTF-8.
@@ -244,11 +244,11 @@ fn code(status: ExitStatus) -> u8 {
     status.code().or(signal).and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-fn tell(agents: &mut [Agent], signal: SignalKind) {
+fn forward_signal(agents: &mut [Agent], signal: SignalKind) {
     for agent in agents.iter_mut().filter(|agent| !agent.ended) {
         // A failed write means that the agent has exited.
-        let told = agent.child_stdin.as_mut().map(|stdin| writeln!(stdin, "{}", signal.as_raw_value()));
-        if matches!(told, Some(Err(_))) {
+        let written = agent.child_stdin.as_mut().map(|stdin| writeln!(stdin, "{}", signal.as_raw_value()));
+        if matches!(written, Some(Err(_))) {
             agent.child_stdin = None;
         }
     }

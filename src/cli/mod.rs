@@ -1,6 +1,6 @@
 //! The command line, with one module per subcommand.
 
-pub mod answers;
+pub mod chat_backend;
 mod clients;
 pub mod doctor;
 pub mod generate;
@@ -78,7 +78,7 @@ pub fn main() -> ExitCode {
         Ok(filter) => filter,
         Err(error) => return fail(&anyhow::anyhow!("--log {}: {error}", cli.log)),
     };
-    log::begin(filter, cli.log_format);
+    log::init(filter, cli.log_format);
     let result = match cli.command {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
@@ -118,12 +118,12 @@ fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
-    log::say(format_args!("{}", line(error)));
+    log::status_line(format_args!("{}", error_line(error)));
     ExitCode::FAILURE
 }
 
 /// Joins an error chain into one line, skipping causes that an outer message already includes.
-fn line(error: &anyhow::Error) -> String {
+fn error_line(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if !line.contains(&cause) {
@@ -147,8 +147,8 @@ mod tests {
     fn a_cause_is_named_once() {
         let missing = crate::model::load::open("no.gguf".as_ref()).err().unwrap();
         let error = anyhow::Error::from(missing).context("--model no.gguf");
-        assert_eq!(line(&error), "--model no.gguf: no.gguf: No such file or directory (os error 2)");
-        assert_eq!(line(&anyhow::anyhow!("b").context("a")), "a: b");
+        assert_eq!(error_line(&error), "--model no.gguf: no.gguf: No such file or directory (os error 2)");
+        assert_eq!(error_line(&anyhow::anyhow!("b").context("a")), "a: b");
     }
 
     #[test]

@@ -175,7 +175,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
         RopeScaling::Llama3 { .. } => "llama3",
         RopeScaling::Yarn { .. } => "yarn",
         RopeScaling::Factors(_) => "factors",
-        RopeScaling::Long { .. } => "longrope",
+        RopeScaling::LongRope { .. } => "longrope",
     };
     json!({
         "name": model.name,
@@ -218,11 +218,11 @@ fn print_report(report: &Value) {
     let line = |name: &str, text: String| println!("{name:<10} {text}");
     line("name", report["name"].as_str().unwrap_or_default().to_owned());
     line("family", report["family"].as_str().unwrap_or_default().to_owned());
-    let there = match number("weight_bytes") {
+    let weights = match number("weight_bytes") {
         0 => "computed from the config (no weight files)".to_owned(),
         size => bytes(size),
     };
-    line("weights", format!("{} parameters, {there}", count(number("parameters"))));
+    line("weights", format!("{} parameters, {weights}", count(number("parameters"))));
     for (name, entry) in report["weights"].as_object().into_iter().flatten() {
         let size = bytes(entry["bytes"].as_u64().unwrap_or(0));
         line("", format!("{name}: {} tensors, {size}", entry["tensors"]));
@@ -332,18 +332,18 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_say_what_is_wrong() {
+    fn errors_name_the_bad_argument() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().display().to_string();
-        let said = |words: &[&str]| command(words).unwrap_err().to_string();
-        assert!(said(&["synth", "--shape", "gpt-9", "--out", &out]).contains("bench-125m"));
-        assert!(said(&["synth", "--out", &out]).contains("--config"));
-        assert!(said(&["synth", "--config", "no-such-file", "--out", &out]).contains("no-such-file"));
-        assert!(said(&["inspect", "no-such-model"]).contains("no-such-model"));
+        let error_for = |words: &[&str]| command(words).unwrap_err().to_string();
+        assert!(error_for(&["synth", "--shape", "gpt-9", "--out", &out]).contains("bench-125m"));
+        assert!(error_for(&["synth", "--out", &out]).contains("--config"));
+        assert!(error_for(&["synth", "--config", "no-such-file", "--out", &out]).contains("no-such-file"));
+        assert!(error_for(&["inspect", "no-such-model"]).contains("no-such-model"));
     }
 
     #[test]
-    fn numbers_are_for_people() {
+    fn numbers_are_human_readable() {
         assert_eq!([bytes(10), bytes(1536), bytes(5 << 30)], ["10 B", "1.5 KiB", "5.0 GiB"]);
         assert_eq!([count(999), count(134_515_008), count(8_030_261_248)], ["999", "134.5M", "8.03B"]);
     }

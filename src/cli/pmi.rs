@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// Timeout for every PMI reply except the barrier's.
-const ANSWER: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Key under which rank 0 publishes its address.
 const KEY: &str = "distkv-rank-0";
 
@@ -28,14 +28,14 @@ impl Pmi {
         // SAFETY: the descriptor is an open socket (checked above), `PMI_FD` hands it to this process, and nothing else
         // in the process reads that variable.
         let socket = unsafe { UnixStream::from_raw_fd(number) };
-        Self::greet(socket).inspect_err(|error| tracing::debug!(%error, "PMI_FD does not speak PMI-1")).ok()
+        Self::handshake(socket).inspect_err(|error| tracing::debug!(%error, "PMI_FD does not speak PMI-1")).ok()
     }
 
-    fn greet(socket: UnixStream) -> Result<Self> {
-        socket.set_read_timeout(Some(ANSWER))?;
+    fn handshake(socket: UnixStream) -> Result<Self> {
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut pmi = Self { socket: BufReader::new(socket), job: String::new() };
-        pmi.ask("init pmi_version=1 pmi_subversion=1", "response_to_init")?;
-        pmi.job = pmi.ask("get_my_kvsname", "my_kvsname")?.word("kvsname")?;
+        pmi.request("init pmi_version=1 pmi_subversion=1", "response_to_init")?;
+        pmi.job = pmi.request("get_my_kvsname", "my_kvsname")?.field("kvsname")?;
         Ok(pmi)
     }
 
@@ -45,39 +45,39 @@ impl Pmi {
     }
 
     /// Waits for all ranks and returns rank 0's address. Only rank 0 passes `address`.
-    pub fn meet(mut self, address: Option<&str>) -> Result<String> {
+    pub fn exchange_address(mut self, address: Option<&str>) -> Result<String> {
         if let Some(address) = address {
-            self.ask(&format!("put kvsname={} key={KEY} value={address}", self.job), "put_result")?;
+            self.request(&format!("put kvsname={} key={KEY} value={address}", self.job), "put_result")?;
         }
         self.socket.get_ref().set_read_timeout(None)?;
-        self.ask("barrier_in", "barrier_out")?;
-        self.socket.get_ref().set_read_timeout(Some(ANSWER))?;
-        let found = self.ask(&format!("get kvsname={} key={KEY}", self.job), "get_result")?.word("value")?;
+        self.request("barrier_in", "barrier_out")?;
+        self.socket.get_ref().set_read_timeout(Some(REPLY_TIMEOUT))?;
+        let found = self.request(&format!("get kvsname={} key={KEY}", self.job), "get_result")?.field("value")?;
         // Without `finalize`, the launcher would treat this process's exit as a crash.
-        self.ask("finalize", "finalize_ack")?;
+        self.request("finalize", "finalize_ack")?;
         Ok(found)
     }
 
-    fn ask(&mut self, command: &str, expected: &str) -> Result<Answer> {
+    fn request(&mut self, command: &str, expected: &str) -> Result<Reply> {
         self.socket.get_mut().write_all(format!("cmd={command}\n").as_bytes())?;
         let mut line = String::new();
         self.socket.read_line(&mut line)?;
-        let answer = Answer(line.trim_end().to_string());
-        let failed = answer.word("rc").is_ok_and(|code| code != "0");
-        if failed || answer.word("cmd")? != expected { Err(answer.refused(command)) } else { Ok(answer) }
+        let reply = Reply(line.trim_end().to_string());
+        let failed = reply.field("rc").is_ok_and(|code| code != "0");
+        if failed || reply.field("cmd")? != expected { Err(reply.error(command)) } else { Ok(reply) }
     }
 }
 
 /// One reply line.
-struct Answer(String);
+struct Reply(String);
 
-impl Answer {
-    fn word(&self, key: &str) -> Result<String> {
+impl Reply {
+    fn field(&self, key: &str) -> Result<String> {
         let found = self.0.split(' ').find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
-        found.map(str::to_string).ok_or_else(|| self.refused(key))
+        found.map(str::to_string).ok_or_else(|| self.error(key))
     }
 
-    fn refused(&self, what: &str) -> Error {
+    fn error(&self, what: &str) -> Error {
         Error::new(ErrorKind::InvalidData, format!("unexpected PMI reply {:?} for {what}", self.0))
     }
 }
@@ -94,7 +94,7 @@ mod tests {
         let lines = BufReader::new(socket.try_clone().unwrap()).lines().map_while(Result::ok);
         let mut socket = socket;
         for line in lines {
-            let answer = match line.split(' ').next().unwrap() {
+            let reply = match line.split(' ').next().unwrap() {
                 "cmd=init" => "cmd=response_to_init pmi_version=1 pmi_subversion=1 rc=0".into(),
                 "cmd=get_my_kvsname" => "cmd=my_kvsname kvsname=kvs_7_0".into(),
                 "cmd=put" => {
@@ -109,22 +109,22 @@ mod tests {
                 "cmd=finalize" => "cmd=finalize_ack".into(),
                 other => panic!("{other}"),
             };
-            writeln!(socket, "{answer}").unwrap();
+            writeln!(socket, "{reply}").unwrap();
         }
     }
 
     #[test]
-    fn ranks_hear_where_rank_0_is() {
+    fn all_ranks_receive_the_address_of_rank_0() {
         let (all, kept) = (Arc::new(Barrier::new(3)), Arc::new(Mutex::new(String::new())));
         let ranks: Vec<_> = (0..3)
             .map(|rank| {
-                let (ours, theirs) = UnixStream::pair().unwrap();
+                let (client, server) = UnixStream::pair().unwrap();
                 let (all, kept) = (all.clone(), kept.clone());
-                thread::spawn(move || launcher(theirs, &all, &kept));
+                thread::spawn(move || launcher(server, &all, &kept));
                 thread::spawn(move || {
-                    let pmi = Pmi::greet(ours).unwrap();
+                    let pmi = Pmi::handshake(client).unwrap();
                     assert_eq!(pmi.job(), "kvs_7_0");
-                    pmi.meet((rank == 0).then_some("10.0.0.1:7946")).unwrap()
+                    pmi.exchange_address((rank == 0).then_some("10.0.0.1:7946")).unwrap()
                 })
             })
             .collect();
@@ -134,12 +134,12 @@ mod tests {
     }
 
     #[test]
-    fn what_speaks_otherwise_is_an_error() {
-        for answer in ["cmd=response_to_init rc=-1\n", "cmd=response-to-init;rc=0;\n", "\n", ""] {
-            let (ours, mut theirs) = UnixStream::pair().unwrap();
-            theirs.write_all(answer.as_bytes()).unwrap();
-            theirs.shutdown(std::net::Shutdown::Write).unwrap();
-            assert!(Pmi::greet(ours).is_err(), "{answer:?}");
+    fn a_malformed_reply_is_an_error() {
+        for reply in ["cmd=response_to_init rc=-1\n", "cmd=response-to-init;rc=0;\n", "\n", ""] {
+            let (client, mut server) = UnixStream::pair().unwrap();
+            server.write_all(reply.as_bytes()).unwrap();
+            server.shutdown(std::net::Shutdown::Write).unwrap();
+            assert!(Pmi::handshake(client).is_err(), "{reply:?}");
         }
     }
 }

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
-use super::answers::{Answers, LocalModel, Piece, Server};
-use super::generate::own_cluster;
+use super::chat_backend::{ChatBackend, LocalModel, Piece, Server};
+use super::generate::private_cluster;
 use super::web::Trust;
-use crate::args::model::{ModelArg, defaults};
+use crate::args::model::{ModelArg, default_sampling};
 use crate::args::options::{EngineOptions, FabricOptions};
 use crate::args::text_file;
-use crate::log::say;
+use crate::log::status_line;
 use crate::model::sampler::SamplingParams;
 use crate::node::device::DeviceName;
 use crate::node::{Node, host};
@@ -77,7 +77,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         ] {
             value.into_iter().for_each(|value| request[name] = value);
         }
-        let model = args.model.typed().map(|name| name.to_string_lossy());
+        let model = args.model.explicit_path().map(|name| name.to_string_lossy());
         let server = Server::at(url, (args.api_key.clone(), &args.trust), model.as_deref(), request)?;
         return chat(&runtime, &server, args.system.as_deref());
     }
@@ -91,13 +91,15 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     let files = args.model.open()?;
     let chat = files.chat()?.clone();
     let tokenizer = files.tokenizer.clone().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
-    let usual = defaults(&files.generation);
+    let model_defaults = default_sampling(&files.generation);
     let sampling = SamplingParams {
         // Default to greedy: at the API's default temperature of 1, small models become incoherent.
-        temperature: args.temperature.unwrap_or(files.generation.temperature.map_or(0.0, |_| usual.temperature)),
-        top_p: args.top_p.unwrap_or(usual.top_p),
+        temperature: args
+            .temperature
+            .unwrap_or(files.generation.temperature.map_or(0.0, |_| model_defaults.temperature)),
+        top_p: args.top_p.unwrap_or(model_defaults.top_p),
         seed: args.seed,
-        ..usual
+        ..model_defaults
     };
     sampling.validate()?;
     let max_len = args.engine.max_model_len(&files.config);
@@ -106,7 +108,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
         let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         (shape.blocks_for(max_len) * shape.block_bytes()).min(host::free_memory().map_or(usize::MAX, |free| free / 4))
     });
-    let config = own_cluster(&FabricOptions::default())?;
+    let config = private_cluster(&FabricOptions::default())?;
     let node = Node::engine(&config, args.engine.model_parts(&files, kv_bytes, args.engine.threads())?)?;
     let engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
     let eos = files.config.eos.clone();
@@ -114,15 +116,15 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
 }
 
 /// The chat loop. If stdin is not a terminal, the first error ends it.
-fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&str>) -> anyhow::Result<()> {
+fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Option<&str>) -> anyhow::Result<()> {
     let terminal = std::io::stdin().is_terminal();
     let prompt = if terminal { "> " } else { "" };
-    let (stop, answering) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
+    let (stop, responding) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
     let mut interrupts = {
         let _context = runtime.enter();
         signal(SignalKind::interrupt()).context("watching Ctrl-C")?
     };
-    let (stopped, busy) = (stop.clone(), answering.clone());
+    let (stopped, busy) = (stop.clone(), responding.clone());
     runtime.spawn(async move {
         while interrupts.recv().await.is_some() {
             match busy.load(Ordering::Acquire) {
@@ -142,25 +144,25 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
             }
             return Ok(());
         }
-        let said = text_file::decode("stdin", &line)?;
-        match said.trim() {
+        let input = text_file::decode("stdin", &line)?;
+        match input.trim() {
             "" => continue,
             "/clear" => {
                 messages = begin();
                 continue;
             }
-            said => messages.push(json!({"role": "user", "content": said})),
+            input => messages.push(json!({"role": "user", "content": input})),
         }
         let mut text = String::new();
-        let answered = runtime.block_on(async {
+        let result = runtime.block_on(async {
             let stop = stop.notified();
             tokio::pin!(stop);
             stop.as_mut().enable();
-            answering.store(true, Ordering::Release);
-            let (mut answer, mut cut) = (model.answer(&messages)?, false);
+            responding.store(true, Ordering::Release);
+            let (mut response, mut truncated) = (model.respond(&messages)?, false);
             loop {
                 let piece = tokio::select! {
-                    piece = answer.recv() => piece.transpose()?,
+                    piece = response.recv() => piece.transpose()?,
                     () = &mut stop => None,
                 };
                 match piece {
@@ -168,20 +170,20 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn Answers, system: Option<&
                         print(&piece)?;
                         text.push_str(&piece);
                     }
-                    Some(Piece::Cut) => cut = true,
+                    Some(Piece::Truncated) => truncated = true,
                     None => break,
                 }
             }
             print("\n")?;
-            if cut {
-                say(format_args!("the response was truncated at the token limit"));
+            if truncated {
+                status_line(format_args!("the response was truncated at the token limit"));
             }
             anyhow::Ok(())
         });
-        answering.store(false, Ordering::Release);
-        match answered {
+        responding.store(false, Ordering::Release);
+        match result {
             Err(error) if !terminal => return Err(error),
-            Err(error) => say(format_args!("{}", super::line(&error))),
+            Err(error) => status_line(format_args!("{}", super::error_line(&error))),
             Ok(()) => {}
         }
         // Chat templates require user and assistant messages to alternate.

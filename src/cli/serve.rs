@@ -63,7 +63,7 @@ pub struct Args {
     clients: ClientOptions,
     /// Request routing policy. With `local`, this node also accepts no requests forwarded by other nodes.
     #[arg(long, env = "DISTKV_PLACE", value_enum, default_value_t, help_heading = "Requests")]
-    place: Placing,
+    place: Placement,
     /// Number of other nodes to wait for before reporting ready [default: all ranks of a launched job; 1 with --join].
     #[arg(long, env = "DISTKV_MIN_MEMBERS", help_heading = "Cluster")]
     min_members: Option<usize>,
@@ -80,7 +80,7 @@ pub struct Args {
 
 /// Request routing policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-enum Placing {
+enum Placement {
     /// Route to an instance with free capacity, preferring this one.
     #[default]
     Ledger,
@@ -108,7 +108,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("rank environment: {e}"))?;
     // Bind before loading the model: a port in use fails at once, and requests queue while the weights load.
     let (listener, http) = runtime.block_on(http::listen(args.http.address.as_ref(), rank.as_ref()))?;
-    let (listener, http) = args.clients.secure(listener, http)?;
+    let (listener, http) = args.clients.apply_tls(listener, http)?;
     let parts = assemble::start(&args, rank.as_ref(), listener.address(), &http, spare_bytes)?;
     lifecycle::serve(&args, &runtime, listener, &http, parts)
 }

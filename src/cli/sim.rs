@@ -125,8 +125,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     if args.longest {
         return longest(&args, &cost);
     }
-    let most = args.requests.unwrap_or(usize::MAX);
-    let read = |path| read_trace(path, args.format, most, args.speed);
+    let limit = args.requests.unwrap_or(usize::MAX);
+    let read = |path| read_trace(path, args.format, limit, args.speed);
     let trace = args.trace.as_deref().map(read).transpose()?;
     let mut reports = Vec::new();
     let mut log = args.world_log.clone();
@@ -135,10 +135,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             true => Config::small(seed),
             false => config(&args, &cost, seed, trace.as_deref())?,
         };
-        let baseline = args.baseline.map(|baseline| against(&config, baseline));
+        let baseline = args.baseline.map(|baseline| baseline_config(&config, baseline));
         for config in [Some(config), baseline].into_iter().flatten() {
             let config = Config { keep_log: log.is_some(), ..config };
-            let outcome = watched(config);
+            let outcome = run_with_progress(config);
             if let Some(path) = log.take() {
                 std::fs::write(&path, outcome.log).with_context(|| format!("--world-log {}", path.display()))?;
             }
@@ -157,10 +157,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     } else {
         summary(&reports);
     }
-    verdict(&reports)
+    check_invariants(&reports)
 }
 
-fn verdict(reports: &[Report]) -> anyhow::Result<()> {
+fn check_invariants(reports: &[Report]) -> anyhow::Result<()> {
     match reports.iter().find_map(|report| report.violation.as_ref()) {
         None => Ok(()),
         Some(v) => {
@@ -186,7 +186,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         requests: args.requests.unwrap_or(200),
         rate: args.rate,
         prompt: (args.prompt.0, args.prompt.1),
-        answer: (args.answer.0, args.answer.1),
+        output: (args.answer.0, args.answer.1),
         long_share: args.long_share,
         long: (args.long.0, args.long.1),
     };
@@ -201,7 +201,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
     let span = jobs.last().map_or(Duration::ZERO, |job| job.at).min(FAULT_SPAN);
     let faults: Vec<Timed> = match args.faults.as_str() {
         "none" => Vec::new(),
-        "default" => fault::chance(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfa17), args.instances, span),
+        "default" => fault::random_faults(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfa17), args.instances, span),
         file => {
             let text = text_file::read(Path::new(file))
                 .with_context(|| format!("--faults {file} is not `default`, `none` or a readable file"))?;
@@ -231,20 +231,20 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         jobs,
         faults,
         keep_log: false,
-        patience: Duration::from_secs(6 * 3600),
+        stall_timeout: Duration::from_secs(6 * 3600),
         give_up: false,
     })
 }
 
 /// Derives the baseline's configuration, with the same requests.
-fn against(pooled: &Config, baseline: Baseline) -> Config {
+fn baseline_config(pooled: &Config, baseline: Baseline) -> Config {
     let mut config = pooled.clone();
     config.setup.lend = 0.0;
     match baseline {
         Baseline::Isolated => config.mode = "isolated".into(),
         Baseline::Static => {
             config.mode = "static".into();
-            config.setup.cost = config.setup.cost.whole(config.instances as u32);
+            config.setup.cost = config.setup.cost.tensor_parallel(config.instances as u32);
             let schedule = &mut config.setup.schedule;
             let sequences = schedule.max_sequences * config.instances;
             schedule.max_rows = schedule.chunk_rows + sequences;
@@ -263,7 +263,7 @@ fn compare(reports: &[Report]) -> f64 {
     ratios.iter().sum::<f64>() / ratios.len().max(1) as f64
 }
 
-fn watched(config: Config) -> crate::sim::world::Outcome {
+fn run_with_progress(config: Config) -> crate::sim::world::Outcome {
     let count = config.jobs.len();
     let bar = ProgressBar::new(count as u64);
     if let Ok(style) = ProgressStyle::with_template("{prefix} {bar:30} {pos}/{len} requests, {elapsed}") {
@@ -279,12 +279,12 @@ fn watched(config: Config) -> crate::sim::world::Outcome {
 fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
     let block = cost.block_tokens;
     let alone = cost.blocks * block;
-    let answers = |instances: usize, tokens: u32| -> anyhow::Result<bool> {
-        let job = Job { at: Duration::ZERO, prompt: tokens - 16, answer: 16, shared: Vec::new(), shared_tokens: 0 };
+    let can_serve = |instances: usize, tokens: u32| -> anyhow::Result<bool> {
+        let job = Job { at: Duration::ZERO, prompt: tokens - 16, output: 16, shared: Vec::new(), shared_tokens: 0 };
         let args = Args { instances, faults: "none".into(), long_share: 0.0, ..args.clone() };
         let config = config(&args, cost, args.seed, Some(&[job]))?;
-        let report = watched(Config { give_up: true, ..config }).report;
-        verdict(std::slice::from_ref(&report))?;
+        let report = run_with_progress(Config { give_up: true, ..config }).report;
+        check_invariants(std::slice::from_ref(&report))?;
         Ok(report.finished == 1)
     };
     let find = |instances: usize| -> anyhow::Result<u32> {
@@ -294,7 +294,7 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
         let mut below = 2 * fine;
         while bad - good > below {
             let guess = bad - below;
-            if answers(instances, guess)? {
+            if can_serve(instances, guess)? {
                 good = guess;
                 break;
             }
@@ -303,7 +303,7 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
         }
         while bad - good > fine {
             let middle = good + (bad - good) / 2;
-            if answers(instances, middle)? { good = middle } else { bad = middle }
+            if can_serve(instances, middle)? { good = middle } else { bad = middle }
         }
         Ok(good)
     };

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::web::{Trust, hint};
 use crate::args::options::Bytes;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.
 const DECISIONS: usize = 8;
 
@@ -36,7 +36,7 @@ pub struct Args {
 
 /// Prints the cluster's state on stdout.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let agent = args.trust.agent(Some(PATIENCE))?;
+    let agent = args.trust.agent(Some(REQUEST_TIMEOUT))?;
     loop {
         let cluster = fetch(&agent, &args)?;
         let mut text = if args.json { format!("{cluster}\n") } else { render(&cluster) };
@@ -60,7 +60,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// Fetches `/cluster` from the node at `url`.
 pub(super) fn cluster(url: String, api_key: Option<String>, trust: Trust) -> anyhow::Result<Value> {
-    fetch(&trust.agent(Some(PATIENCE))?, &Args { url, json: true, watch: false, api_key, trust })
+    fetch(&trust.agent(Some(REQUEST_TIMEOUT))?, &Args { url, json: true, watch: false, api_key, trust })
 }
 
 fn fetch(agent: &ureq::Agent, args: &Args) -> anyhow::Result<Value> {
@@ -223,7 +223,7 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         (Some(blocks), Some(tokens)) => blocks.saturating_mul(tokens).to_string(),
         _ => "-".into(),
     };
-    let heard = match instance["row_age_ms"].as_u64() {
+    let age = match instance["row_age_ms"].as_u64() {
         _ if own => "self".into(),
         Some(ms) if ms < 10_000 => format!("{ms} ms"),
         Some(ms) => format!("{} s", ms / 1000),
@@ -251,7 +251,7 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         cell("running"),
         cell("waiting"),
         cell("tokens_s"),
-        heard,
+        age,
     ]
 }
 
@@ -310,7 +310,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_cluster_is_a_table() {
+    fn the_cluster_renders_as_tables() {
         let cluster = json!({
             "self": "a",
             "instances": [
@@ -370,7 +370,7 @@ requests: placed_elsewhere 3 continued 1
     }
 
     #[test]
-    fn missing_fields_and_odd_ones_are_no_error() {
+    fn missing_and_malformed_fields_are_tolerated() {
         for cluster in [json!({}), json!([]), json!({"instances": [{}], "loans": [{}, 3], "links": [{"rtt_us": "x"}]})]
         {
             assert!(render(&cluster).contains("INSTANCE"));
@@ -379,7 +379,7 @@ requests: placed_elsewhere 3 continued 1
     }
 
     #[test]
-    fn an_absent_node_is_one_clear_line() {
+    fn an_unreachable_node_gives_a_one_line_error() {
         // Bind and drop to get a port with no listener.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let args = Args { url: address.to_string(), json: false, watch: false, api_key: None, trust: Trust::default() };

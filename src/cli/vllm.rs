@@ -40,8 +40,8 @@ pub struct VllmOptions {
 }
 
 fn fraction(text: &str) -> Result<f64, String> {
-    let share = text.parse().ok().filter(|share| *share > 0.0 && *share <= 1.0);
-    share.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
+    let fraction = text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0);
+    fraction.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
 }
 
 fn one_gpu(text: &str) -> Result<u32, String> {
@@ -58,11 +58,11 @@ fn one_gpu(text: &str) -> Result<u32, String> {
 impl VllmOptions {
     /// Bytes of GPU memory that the KV pool must leave free.
     pub fn spare(&self, device: DeviceName) -> anyhow::Result<usize> {
-        let Some(share) = self.gpu_memory_utilization else { return Ok(0) };
+        let Some(fraction) = self.gpu_memory_utilization else { return Ok(0) };
         let DeviceName::Cuda(ordinal) = device else {
             bail!("--gpu-memory-utilization requires a GPU (--device cuda:0); on the CPU, use --kv-memory");
         };
-        Ok(spare(driver::Context::open(ordinal)?.properties().memory, share))
+        Ok(spare(driver::Context::open(ordinal)?.properties().memory, fraction))
     }
 
     /// Rejects a `--dtype` that differs from the type of the loaded weights.
@@ -72,12 +72,12 @@ impl VllmOptions {
     }
 }
 
-fn spare(memory: usize, share: f64) -> usize {
-    (memory as f64 * (1.0 - share)) as usize
+fn spare(memory: usize, fraction: f64) -> usize {
+    (memory as f64 * (1.0 - fraction)) as usize
 }
 
-fn check(asked: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<()> {
-    let asked = match asked {
+fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<()> {
+    let requested = match requested {
         Dtype::Auto => return Ok(()),
         Dtype::Bfloat16 => DType::Bf16,
         Dtype::Float16 => DType::F16,
@@ -92,14 +92,14 @@ fn check(asked: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Result<(
         KvDtypeArg::F16 => DType::F16,
         _ => DType::Bf16,
     };
-    match asked == loaded {
+    match requested == loaded {
         true => Ok(()),
-        false if on_gpu && asked != DType::F32 => {
-            bail!("--dtype: the GPU is set to compute in {loaded}; for {asked}, use --kv-dtype {asked}")
+        false if on_gpu && requested != DType::F32 => {
+            bail!("--dtype: the GPU is set to compute in {loaded}; for {requested}, use --kv-dtype {requested}")
         }
         false => {
             bail!(
-                "--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or load {asked} files"
+                "--dtype: the model's weights are {loaded} and are not converted; omit --dtype, or load {requested} files"
             )
         }
     }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_gpu_does_not_do_is_said() {
+    fn tensor_parallelism_is_rejected_with_advice() {
         assert!(parse(&["--tensor-parallel-size", "1"]).is_ok());
         let error = parse(&["--tensor-parallel-size", "4"]).err().unwrap();
         assert!(error.contains("mpirun -np 4 distkv serve MODEL --device cuda"), "{error}");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_the_memory_is_of_a_gpus() {
+    fn gpu_memory_utilization_requires_a_gpu() {
         assert_eq!(spare(1000, 0.75), 250);
         let cli = parse(&["--gpu-memory-utilization", "0.9"]).unwrap();
         assert!(cli.vllm.spare(DeviceName::Cpu).unwrap_err().to_string().contains("--kv-memory"));
@@ -147,15 +147,15 @@ mod tests {
 
     #[test]
     fn weights_keep_their_type() {
-        let said = |args: &[&str], files| {
+        let error_for = |args: &[&str], files| {
             let cli = parse(args).unwrap();
             check(cli.vllm.dtype, files, &cli.engine).err().map(|error| error.to_string())
         };
-        assert_eq!(said(&["--dtype", "auto"], DType::Q4_1), None);
-        assert_eq!(said(&["--dtype", "half"], DType::F16), None);
-        assert_eq!(said(&["--dtype", "bf16"], DType::F8E4m3), None);
-        assert!(said(&["--dtype", "bfloat16"], DType::Q4_1).unwrap().contains("q4_1"));
-        let gpu = |dtype| said(&["--device", "cuda:0", "--dtype", dtype], DType::F16);
+        assert_eq!(error_for(&["--dtype", "auto"], DType::Q4_1), None);
+        assert_eq!(error_for(&["--dtype", "half"], DType::F16), None);
+        assert_eq!(error_for(&["--dtype", "bf16"], DType::F8E4m3), None);
+        assert!(error_for(&["--dtype", "bfloat16"], DType::Q4_1).unwrap().contains("q4_1"));
+        let gpu = |dtype| error_for(&["--device", "cuda:0", "--dtype", dtype], DType::F16);
         assert_eq!(gpu("bfloat16"), None);
         assert!(gpu("float16").unwrap().contains("--kv-dtype f16"));
         assert!(gpu("float32").unwrap().contains("not converted"));

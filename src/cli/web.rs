@@ -22,7 +22,7 @@ pub struct Trust {
 impl Trust {
     /// Builds an HTTP client. `timeout` covers a whole request, including the response body.
     #[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
-    pub fn agent(&self, patience: Option<Duration>) -> anyhow::Result<ureq::Agent> {
+    pub fn agent(&self, timeout: Option<Duration>) -> anyhow::Result<ureq::Agent> {
         let roots = match &self.tls_ca {
             None => RootCerts::PlatformVerifier,
             Some(file) => {
@@ -41,7 +41,7 @@ impl Trust {
             .root_certs(roots)
             .disable_verification(self.insecure)
             .build();
-        let config = ureq::Agent::config_builder().timeout_global(patience).http_status_as_error(false);
+        let config = ureq::Agent::config_builder().timeout_global(timeout).http_status_as_error(false);
         Ok(config.tls_config(tls).build().into())
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::attention::LocalOnly;
 use crate::device::nvtx::range;
-use crate::device::{AttnSeq, Choice, Chosen, Device, Result, RowSlot, StepInput};
+use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, SampledToken, StepInput};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 use crate::model::sampler::{Sampler, SamplingParams};
@@ -19,7 +19,7 @@ pub struct ByHand<'a, D: Device> {
     pool: &'a KvPool,
     blocks_a_sequence: usize,
     logits: Vec<f32>,
-    chosen: Vec<Chosen>,
+    chosen: Vec<SampledToken>,
     finite: bool,
 }
 
@@ -99,8 +99,8 @@ impl<'a, D: Device> ByHand<'a, D> {
     fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
         let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
         let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
-        let likeliest = sampler.choice(0, vocab);
-        let choices: Vec<Choice<'_>> = (0..rows as u32).map(|row| Choice { row, ..likeliest }).collect();
+        let likeliest = sampler.device_params(0, vocab);
+        let choices: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..likeliest }).collect();
         let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
         let started = Instant::now();
         let _step = range(c"step");
@@ -108,10 +108,10 @@ impl<'a, D: Device> ByHand<'a, D> {
         self.model.forward(self.device, self.pool, input, &mut LocalOnly)?;
         drop(pass);
         let _choose = range(c"choose");
-        let there = self.model.choose(self.device, &choices)?;
+        let there = self.model.sample(self.device, &choices)?;
         chosen.clear();
         if there {
-            self.device.chosen(chosen)?;
+            self.device.read_sampled(chosen)?;
         } else {
             self.model.logits(self.device, rows, logits)?;
         }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::thread;
 
-use crate::model::guide::{Allowed, Constraint, Guide};
+use crate::model::structured_output::{Constraint, GrammarMatcher, TokenMask};
 
 /// Threads are started with the first answer that needs them: one for every few cores.
 const CORES_EACH: usize = 4;
@@ -22,8 +22,8 @@ pub(super) struct Masks {
 
 /// What a guide says before a token is chosen.
 pub(super) struct Step {
-    pub guide: Guide,
-    pub allowed: Allowed,
+    pub guide: GrammarMatcher,
+    pub allowed: TokenMask,
     /// Only an end may follow.
     pub over: bool,
 }
@@ -41,15 +41,15 @@ impl Pending {
 impl Masks {
     /// Begins an answer that has `generated` these tokens already.
     pub(super) fn begin(&mut self, constraint: Constraint, generated: Vec<u32>) -> Pending {
-        self.find(move || constraint.guide(&generated).ok_or_else(|| "the answer's grammar is not compiled".into()))
+        self.find(move || constraint.matcher(&generated).ok_or_else(|| "the answer's grammar is not compiled".into()))
     }
 
     /// The answer that `guide` follows goes on with `token`.
-    pub(super) fn go_on(&mut self, mut guide: Guide, token: u32) -> Pending {
+    pub(super) fn go_on(&mut self, mut guide: GrammarMatcher, token: u32) -> Pending {
         self.find(move || guide.accept(token).map(|()| guide))
     }
 
-    fn find(&mut self, guide: impl FnOnce() -> Result<Guide, String> + Send + 'static) -> Pending {
+    fn find(&mut self, guide: impl FnOnce() -> Result<GrammarMatcher, String> + Send + 'static) -> Pending {
         if self.threads.is_empty() {
             let cores = thread::available_parallelism().map_or(1, usize::from);
             self.threads.extend((0..(cores / CORES_EACH).clamp(1, MOST_THREADS)).filter_map(start));
@@ -57,7 +57,7 @@ impl Masks {
         let (found, pending) = sync_channel(1);
         let work = move || {
             let step = guide().and_then(|mut guide| {
-                let (over, allowed) = (guide.is_over(), guide.allowed()?);
+                let (over, allowed) = (guide.is_terminated(), guide.next_token_mask()?);
                 Ok(Step { guide, allowed, over })
             });
             // The request may have ended meanwhile.

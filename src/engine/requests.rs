@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{FinishReason, Output, Request};
 use super::masks::{Masks, Pending, Step};
-use crate::device::{Choice, Chosen};
+use crate::device::{SampleRequest, SampledToken};
 use crate::model::sampler::{Sampler, TokenLogprobs};
 use crate::schedule::batch::BatchItem;
 use crate::schedule::sequence::{SeqId, Sequence};
@@ -53,7 +53,7 @@ pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
     Logits(&'a mut [f32]),
     /// The token that the device chose, where the rows reach the sequence's end.
-    Chosen(Option<Chosen>),
+    Chosen(Option<SampledToken>),
 }
 
 /// What became of a sequence with its step.
@@ -83,7 +83,7 @@ impl Clients {
         let client = Client {
             outputs,
             cancelled,
-            sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).without_ends(stop_tokens, resume.len()),
+            sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens, resume.len()),
             mask: constraint.map(|constraint| Mask::Pending(self.masks.begin(constraint, resume.clone()))),
             stop_tokens: request.stop_tokens.clone(),
             max_tokens: request.max_tokens,
@@ -151,7 +151,7 @@ impl Clients {
 
     /// The choice of the next token of each of `items` that ends its sequence, with the
     /// item's index. A request that asks for what cannot be chosen fails here.
-    pub(super) fn choices(&mut self, items: &[BatchItem], vocab: usize) -> (Vec<usize>, Vec<Choice<'_>>) {
+    pub(super) fn choices(&mut self, items: &[BatchItem], vocab: usize) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
         let mut index = BTreeMap::new();
         for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
             match self.by_seq.get(&item.seq).map(|client| client.sampler.check(vocab)) {
@@ -272,7 +272,7 @@ impl Clients {
 
 impl Client {
     /// Its next token's choice; `None` where its grammar lets nothing follow, or failed.
-    fn choice(&mut self, row: u32, vocab: usize) -> Option<Choice<'_>> {
+    fn choice(&mut self, row: u32, vocab: usize) -> Option<SampleRequest<'_>> {
         self.mask = self.mask.take().map(|mask| Mask::Known(Box::new(mask.wait())));
         let allowed = match &self.mask {
             Some(Mask::Known(step)) => match &**step {
@@ -281,7 +281,7 @@ impl Client {
             },
             _ => None,
         };
-        Some(Choice { allowed, ..self.sampler.choice(row, vocab) })
+        Some(SampleRequest { allowed, ..self.sampler.device_params(row, vocab) })
     }
 
     fn send(&self, output: Output) {

@@ -18,7 +18,7 @@ use crate::attention::exchange::ExchangeStats;
 use crate::control::perf::Fit;
 use crate::control::slack::Slack;
 use crate::device::nvtx::range;
-use crate::device::{Chosen, Device, DeviceError};
+use crate::device::{Device, DeviceError, SampledToken};
 use crate::kv::pool::KvPool;
 use crate::kv::prefix::PrefixCache;
 use crate::lane::turn::{Failure, Turn};
@@ -357,7 +357,7 @@ where
             self.take_out(seq);
         }
         self.debtor.poll();
-        if self.device.needs_rest() {
+        if self.device.needs_drain() {
             self.deliver_chosen();
             if self.stopped {
                 return false;
@@ -508,9 +508,9 @@ where
             hidden.resize(rows * model.config().hidden, 0.0);
             model.hidden(device, rows, hidden)?;
         }
-        if D::CHOOSES && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
+        if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
             let (picked, choices) = clients.choices(items, vocab);
-            if model.choose(device, &choices)? {
+            if model.sample(device, &choices)? {
                 for item in picked.iter().map(|i| &items[*i]) {
                     let tokens = item.position as usize + item.rows.len();
                     let limit = turn.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
@@ -529,7 +529,7 @@ where
     fn deliver_chosen(&mut self) {
         let Some(Choosing { items, picked, work }) = self.choosing.take() else { return };
         let mut tokens = Vec::with_capacity(picked.len());
-        if let Err(error) = self.device.chosen(&mut tokens) {
+        if let Err(error) = self.device.read_sampled(&mut tokens) {
             return self.fail_step(&items, &error);
         }
         match self.device.step_time() {
@@ -550,7 +550,7 @@ where
 
     /// Hands out what a step computed: the tokens `chosen`, by item; without, the logits
     /// are here.
-    fn deliver(&mut self, items: &[BatchItem], chosen: Option<Vec<Option<Chosen>>>) {
+    fn deliver(&mut self, items: &[BatchItem], chosen: Option<Vec<Option<SampledToken>>>) {
         let vocab = self.model.config().vocab;
         let (mut prompt, mut generated) = (0, 0);
         let mut chosen = chosen.map(Vec::into_iter);

@@ -9,20 +9,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::seal::{Answer, Keys};
-use super::wire::{MAX_FRAME, Order, Said};
+use super::seal::{Keys, ReplyCodec};
+use super::wire::{Event, ForwardedRequest, MAX_FRAME};
 use crate::engine::Rejected;
 
 /// HTTP route on which a node accepts forwarded requests.
 pub const PATH: &str = "/peer/requests";
 /// The runner sends a frame at least this often.
-pub const BEAT: Duration = Duration::from_millis(250);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A runner that sends nothing for this long is presumed dead.
-pub const SILENCE: Duration = Duration::from_millis(1500);
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum size of the HTTP response header in bytes.
 const MAX_HEAD: usize = 8 << 10;
 /// Minimum assumed link speed in bytes per second, used to extend the timeout for large requests.
-const BYTES_A_SECOND: f64 = 4e6;
+const MIN_BANDWIDTH: f64 = 4e6;
 
 /// Why a runner did not accept a request, or stopped running it.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,18 +63,18 @@ impl Loss {
 
 pub(super) struct Connection {
     socket: TcpStream,
-    answer: Answer,
+    codec: ReplyCodec,
     /// Received bytes not yet decoded into a frame.
-    arrived: Vec<u8>,
-    heard: Instant,
+    received: Vec<u8>,
+    last_frame: Instant,
 }
 
 impl Connection {
     /// Sends a request, and returns once it is queued in the runner's engine.
-    pub(super) async fn open(address: &str, order: &Order, keys: &Keys) -> Result<Self, Loss> {
-        let sealed = keys.seal_order(order);
-        let patience = SILENCE + Duration::from_secs_f64(sealed.len() as f64 / BYTES_A_SECOND);
-        let asked = async {
+    pub(super) async fn open(address: &str, forwarded: &ForwardedRequest, keys: &Keys) -> Result<Self, Loss> {
+        let sealed = keys.seal_request(forwarded);
+        let limit = HEARTBEAT_TIMEOUT + Duration::from_secs_f64(sealed.len() as f64 / MIN_BANDWIDTH);
+        let exchange = async {
             let unreachable = |error: std::io::Error| Loss::Unreachable(error.to_string());
             let mut socket = TcpStream::connect(address).await.map_err(unreachable)?;
             socket.set_nodelay(true).map_err(unreachable)?;
@@ -86,15 +86,16 @@ impl Connection {
             );
             socket.write_all(head.as_bytes()).await.map_err(unreachable)?;
             socket.write_all(&sealed).await.map_err(unreachable)?;
-            let arrived = Self::read_head(&mut socket).await?;
-            let mut connection = Self { socket, answer: keys.answer(&order.id), arrived, heard: Instant::now() };
+            let received = Self::read_head(&mut socket).await?;
+            let mut connection =
+                Self { socket, codec: keys.reply_codec(&forwarded.id), received, last_frame: Instant::now() };
             match connection.next().await? {
-                Said::Taken => Ok(connection),
-                Said::Refused(rejected) => Err(Loss::Rejected(rejected)),
+                Event::Accepted => Ok(connection),
+                Event::Refused(rejected) => Err(Loss::Rejected(rejected)),
                 _ => Err(Loss::Garbage("first frame neither accepts nor refuses the request")),
             }
         };
-        timeout(patience, asked).await.unwrap_or(Err(Loss::Silent))
+        timeout(limit, exchange).await.unwrap_or(Err(Loss::Silent))
     }
 
     /// Reads the HTTP response header, requires status 200, and returns the body bytes received so far.
@@ -120,19 +121,19 @@ impl Connection {
     }
 
     /// Receives the next event. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Said, Loss> {
+    pub(super) async fn next(&mut self) -> Result<Event, Loss> {
         loop {
-            if let Some(said) = self.answer.hear(&mut self.arrived).map_err(Loss::Garbage)? {
-                self.heard = Instant::now();
-                return Ok(said);
+            if let Some(event) = self.codec.decode(&mut self.received).map_err(Loss::Garbage)? {
+                self.last_frame = Instant::now();
+                return Ok(event);
             }
-            read(&mut self.socket, &mut self.arrived).await?;
+            read(&mut self.socket, &mut self.received).await?;
         }
     }
 
     /// Whether the heartbeat timeout has expired.
     pub(super) fn is_silent(&self) -> bool {
-        self.heard.elapsed() > SILENCE
+        self.last_frame.elapsed() > HEARTBEAT_TIMEOUT
     }
 }
 

@@ -6,7 +6,7 @@
 //! `failover` relays the output until the request ends. [`Runner`] is the receiving side; it never forwards again.
 
 mod connection;
-mod journey;
+mod failover;
 mod runner;
 mod seal;
 mod stats;
@@ -26,30 +26,30 @@ use crate::engine::{EngineStats, Output, Rejected, Request, Submit};
 use crate::kv::rblock::InstanceId;
 use crate::node::ClusterView;
 
-pub use connection::{BEAT, PATH, SILENCE};
-pub use runner::{Runner, Unheard};
-pub use seal::{Answer, Keys};
+pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH};
+pub use runner::{OpenError, Runner};
+pub use seal::{Keys, ReplyCodec};
 pub use stats::IngressStats;
 
 use connection::{Connection, Loss};
-use journey::Journey;
-use wire::Order;
+use failover::Failover;
+use wire::ForwardedRequest;
 
 /// Output tokens that placement counts toward a request's immediate KV demand.
-const SOON: usize = 128;
+const HEADROOM_TOKENS: usize = 128;
 /// Prompt tokens hashed for prefix affinity: a few rBlocks, as a shorter shared prefix is not worth routing for.
-const BEGINNING: usize = 64;
+const PREFIX_TOKENS: usize = 64;
 /// Placement attempts before a request is rejected or runs locally.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// Creditors are still being discovered for this long after startup, so a prompt that is too long without them is
 /// retried instead of rejected.
-const GATHERING: Duration = Duration::from_secs(3);
+const DISCOVERY_PERIOD: Duration = Duration::from_secs(3);
 /// Retry interval during `DISCOVERY_PERIOD`.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an instance is skipped after it declined or lost a request.
-const DOUBT: Duration = Duration::from_secs(5);
+const BACKOFF: Duration = Duration::from_secs(5);
 /// Shorter backoff for an instance that was only overloaded; its next ledger row will show the load.
-const FULL: Duration = Duration::from_millis(500);
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(500);
 
 /// This instance's id and model parameters, used to address and validate forwarded requests.
 #[derive(Clone, Debug)]
@@ -88,36 +88,36 @@ pub struct Ingress(Arc<Shared>);
 
 struct Shared {
     identity: Identity,
-    here: Arc<dyn Submit>,
+    local: Arc<dyn Submit>,
     keys: Keys,
     directory: Arc<dyn Directory>,
     stats: IngressStats,
-    elsewhere: Mutex<Elsewhere>,
-    begun: Instant,
+    peers: Mutex<Peers>,
+    started: Instant,
 }
 
 /// Local knowledge about other instances that the ledger does not have.
 #[derive(Default)]
-struct Elsewhere {
+struct Peers {
     /// Number of requests from this node that are running on each instance.
     placed: BTreeMap<InstanceId, u32>,
     /// Instances to skip until the given time.
-    doubted: BTreeMap<InstanceId, Instant>,
+    backoff_until: BTreeMap<InstanceId, Instant>,
 }
 
 /// A request running on another instance.
 struct Remote {
     at: InstanceId,
     connection: Connection,
-    _counted: Counted,
+    _guard: PlacedGuard,
 }
 
 /// Guard that counts a request in `Peers::placed` until dropped.
-struct Counted(Arc<Shared>, InstanceId);
+struct PlacedGuard(Arc<Shared>, InstanceId);
 
-impl Drop for Counted {
+impl Drop for PlacedGuard {
     fn drop(&mut self) {
-        if let Some(placed) = self.0.elsewhere().placed.get_mut(&self.1) {
+        if let Some(placed) = self.0.peers().placed.get_mut(&self.1) {
             *placed -= 1;
         }
     }
@@ -127,13 +127,13 @@ impl Ingress {
     /// Wraps `local`, this node's engine.
     pub fn new(
         identity: Identity,
-        here: Arc<dyn Submit>,
+        local: Arc<dyn Submit>,
         keys: Keys,
         directory: Arc<dyn Directory>,
         stats: IngressStats,
     ) -> Self {
-        let (elsewhere, begun) = (Mutex::default(), Instant::now());
-        Self(Arc::new(Shared { identity, here, keys, directory, stats, elsewhere, begun }))
+        let (peers, started) = (Mutex::default(), Instant::now());
+        Self(Arc::new(Shared { identity, local, keys, directory, stats, peers, started }))
     }
 }
 
@@ -145,7 +145,7 @@ impl Submit for Ingress {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
-        self.0.here.submit(request, outputs, cancelled)
+        self.0.local.submit(request, outputs, cancelled)
     }
 
     fn place(
@@ -158,7 +158,7 @@ impl Submit for Ingress {
     }
 
     fn stats(&self) -> EngineStats {
-        self.0.here.stats()
+        self.0.local.stats()
     }
 }
 
@@ -169,9 +169,11 @@ impl Shared {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
-        while self.begun.elapsed() < GATHERING {
+        while self.started.elapsed() < DISCOVERY_PERIOD {
             match self.clone().place_now(request.clone(), outputs.clone(), cancelled.clone()).await {
-                Err(Rejected::TooLong { limit, .. }) if limit >= self.here.stats().reach_tokens => sleep(AGAIN).await,
+                Err(Rejected::TooLong { limit, .. }) if limit >= self.local.stats().reach_tokens => {
+                    sleep(RETRY_INTERVAL).await
+                }
                 placed => return placed,
             }
         }
@@ -188,24 +190,24 @@ impl Shared {
         request.sampling.seed.get_or_insert_with(rand::random);
         let demand = demand(&request);
         let mut refused = None;
-        for _ in 0..TRIES {
-            let others = self.others(&request);
-            let there = match refused {
-                None => placement::place(demand, &self.load_here(), &others),
+        for _ in 0..MAX_ATTEMPTS {
+            let candidates = self.candidates(&request);
+            let target = match refused {
+                None => placement::place(demand, &self.local_load(), &candidates),
                 // After a local rejection, forward only to an instance that can start the request at once.
-                Some(_) => placement::with_room(demand, &others),
+                Some(_) => placement::with_capacity(demand, &candidates),
             };
-            match (there, refused.take()) {
-                (Some(there), before) => {
+            match (target, refused.take()) {
+                (Some(target), before) => {
                     refused = before;
-                    if let Ok(remote) = self.ask(there, &request).await {
-                        let journey = Journey::new(self, request, outputs, cancelled);
-                        tokio::spawn(journey.follow(remote));
+                    if let Ok(remote) = self.forward(target, &request).await {
+                        let failover = Failover::new(self, request, outputs, cancelled);
+                        tokio::spawn(failover.run(remote));
                         return Ok(());
                     }
                 }
                 (None, Some(rejected)) => return Err(rejected),
-                (None, None) => match self.here.submit(request.clone(), outputs.clone(), cancelled.clone()) {
+                (None, None) => match self.local.submit(request.clone(), outputs.clone(), cancelled.clone()) {
                     Ok(()) => return Ok(()),
                     Err(rejected) => refused = Some(rejected),
                 },
@@ -213,31 +215,31 @@ impl Shared {
         }
         match refused {
             Some(rejected) => Err(rejected),
-            None => self.here.submit(request, outputs, cancelled),
+            None => self.local.submit(request, outputs, cancelled),
         }
     }
 
     /// Forwards a request to an instance. If it does not accept, it is skipped for a backoff period.
-    async fn ask(self: &Arc<Self>, there: &Candidate, request: &Request) -> Result<Remote, Loss> {
-        let at = there.instance;
-        let order = Order {
+    async fn forward(self: &Arc<Self>, target: &Candidate, request: &Request) -> Result<Remote, Loss> {
+        let at = target.instance;
+        let forwarded = ForwardedRequest {
             id: rand::random(),
             from: self.identity.instance,
             to: at,
             model: self.identity.model,
             request: request.clone(),
         };
-        let counted = self.count(at);
-        match Connection::open(&there.address, &order, &self.keys).await {
+        let guard = self.count(at);
+        match Connection::open(&target.address, &forwarded, &self.keys).await {
             Ok(connection) => {
                 tracing::debug!(%at, resumed = request.resume.len(), "forwarded a request");
                 self.stats.placed.inc();
-                Ok(Remote { at, connection, _counted: counted })
+                Ok(Remote { at, connection, _guard: guard })
             }
             Err(loss) => {
                 tracing::info!(%at, ?loss, "instance did not accept a forwarded request");
                 self.stats.declined.inc();
-                self.doubt(at, &loss);
+                self.back_off(at, &loss);
                 Err(loss)
             }
         }
@@ -245,25 +247,25 @@ impl Shared {
 
     /// The instances that a request can be forwarded to. Their load includes this node's requests that their ledger
     /// rows do not show yet.
-    fn others(&self, request: &Request) -> Vec<Candidate> {
+    fn candidates(&self, request: &Request) -> Vec<Candidate> {
         if !wire::is_sendable(request) {
             return Vec::new();
         }
-        let mut others = self.directory.candidates();
+        let mut candidates = self.directory.candidates();
         let now = Instant::now();
-        let mut elsewhere = self.elsewhere();
-        elsewhere.doubted.retain(|_, until| *until > now);
-        others.retain(|other| !elsewhere.doubted.contains_key(&other.instance));
-        for other in &mut others {
+        let mut peers = self.peers();
+        peers.backoff_until.retain(|_, until| *until > now);
+        candidates.retain(|other| !peers.backoff_until.contains_key(&other.instance));
+        for other in &mut candidates {
             let shown = other.load.running.saturating_add(other.load.waiting);
-            let placed = elsewhere.placed.get(&other.instance).copied().unwrap_or(0);
+            let placed = peers.placed.get(&other.instance).copied().unwrap_or(0);
             other.load.queued = placed.saturating_sub(shown);
         }
-        others
+        candidates
     }
 
-    fn load_here(&self) -> Load {
-        let stats = self.here.stats();
+    fn local_load(&self) -> Load {
+        let stats = self.local.stats();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Load {
             block_tokens: count(self.identity.block_tokens),
@@ -275,25 +277,25 @@ impl Shared {
         }
     }
 
-    fn count(self: &Arc<Self>, at: InstanceId) -> Counted {
-        *self.elsewhere().placed.entry(at).or_default() += 1;
-        Counted(self.clone(), at)
+    fn count(self: &Arc<Self>, at: InstanceId) -> PlacedGuard {
+        *self.peers().placed.entry(at).or_default() += 1;
+        PlacedGuard(self.clone(), at)
     }
 
-    fn doubt(&self, at: InstanceId, loss: &Loss) {
-        let wait = if matches!(loss, Loss::Rejected(Rejected::Overloaded { .. })) { FULL } else { DOUBT };
-        self.elsewhere().doubted.insert(at, Instant::now() + wait);
+    fn back_off(&self, at: InstanceId, loss: &Loss) {
+        let wait = if matches!(loss, Loss::Rejected(Rejected::Overloaded { .. })) { OVERLOAD_BACKOFF } else { BACKOFF };
+        self.peers().backoff_until.insert(at, Instant::now() + wait);
     }
 
-    fn elsewhere(&self) -> MutexGuard<'_, Elsewhere> {
-        self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peers(&self) -> MutexGuard<'_, Peers> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn demand(request: &Request) -> Demand {
     let Request { prompt, resume, max_tokens, .. } = request;
-    let tokens = prompt.len() + resume.len() + max_tokens.saturating_sub(resume.len()).min(SOON);
+    let tokens = prompt.len() + resume.len() + max_tokens.saturating_sub(resume.len()).min(HEADROOM_TOKENS);
     let hash = |hash: u64, &token: &u32| (hash ^ u64::from(token)).wrapping_mul(0x0100_0000_01b3);
-    let beginning = prompt.iter().take(BEGINNING).fold(0xcbf2_9ce4_8422_2325, hash);
-    Demand { tokens, beginning }
+    let prefix_hash = prompt.iter().take(PREFIX_TOKENS).fold(0xcbf2_9ce4_8422_2325, hash);
+    Demand { tokens, prefix_hash }
 }

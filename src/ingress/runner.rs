@@ -7,28 +7,28 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::connection::BEAT;
-use super::seal::{Answer, Keys};
-use super::wire::{MAX_ORDER, Order, Said};
+use super::connection::HEARTBEAT_INTERVAL;
+use super::seal::{Keys, ReplyCodec};
+use super::wire::{Event, ForwardedRequest, MAX_REQUEST};
 use super::{Directory, Identity, IngressStats};
 use crate::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
-use crate::model::guide::{Guides, MAX_GRAMMAR};
+use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 
 /// Number of request ids remembered for replay protection.
-const REMEMBERED: usize = 1 << 14;
+const REPLAY_WINDOW: usize = 1 << 14;
 /// Frames buffered for a slow ingress before the relay of its request pauses.
 const BACKLOG: usize = 64;
 /// An ingress that reads nothing for this long is presumed dead.
-const STUCK: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Heartbeats for which the ingress may be missing from the ledger before its request is canceled; a partitioned
 /// ingress cannot close the connection. Longer than it takes a node to be wrongly declared dead and rejoin.
-const MISSED: u32 = 20;
+const MAX_MISSED: u32 = 20;
 
 /// Why a forwarded request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unheard {
+pub enum OpenError {
     /// Not sealed with this cluster's key, malformed, or replayed.
-    Stranger,
+    Unauthenticated,
     /// Addressed to another instance or model.
     Misdirected,
 }
@@ -40,7 +40,7 @@ pub struct Runner {
     directory: Arc<dyn Directory>,
     stats: IngressStats,
     seen: Mutex<Seen>,
-    guides: Option<Arc<Guides>>,
+    guides: Option<Arc<GrammarCompiler>>,
 }
 
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Seen {
             return false;
         }
         self.order.push_back(id);
-        if self.order.len() > REMEMBERED
+        if self.order.len() > REPLAY_WINDOW
             && let Some(oldest) = self.order.pop_front()
         {
             self.ids.remove(&oldest);
@@ -78,7 +78,7 @@ impl Runner {
     }
 
     /// Enables grammar compilation for structured output. Without it, such requests fail here and fail over.
-    pub fn with_guides(mut self, guides: Arc<Guides>) -> Self {
+    pub fn with_guides(mut self, guides: Arc<GrammarCompiler>) -> Self {
         self.guides = Some(guides);
         self
     }
@@ -94,91 +94,100 @@ impl Runner {
     }
 
     /// Maximum size in bytes of a valid request for this node. No more is read from an unauthenticated peer.
-    pub fn longest_order(&self) -> usize {
+    pub fn max_request_bytes(&self) -> usize {
         let Identity { max_model_len, vocab, .. } = self.identity;
-        MAX_ORDER.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab)
+        MAX_REQUEST.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab)
     }
 
     /// Authenticates and decodes the request in an HTTP body.
-    pub fn open(&self, body: &[u8]) -> Result<Order, Unheard> {
-        let order = self.keys.open_order(body).and_then(Result::ok);
-        let new = |order: &Order| self.seen.lock().unwrap_or_else(PoisonError::into_inner).add(order.id);
-        let Some(order) = order.filter(new) else {
-            self.stats.strangers.inc();
-            return Err(Unheard::Stranger);
+    pub fn open(&self, body: &[u8]) -> Result<ForwardedRequest, OpenError> {
+        let forwarded = self.keys.open_request(body).and_then(Result::ok);
+        let new =
+            |forwarded: &ForwardedRequest| self.seen.lock().unwrap_or_else(PoisonError::into_inner).add(forwarded.id);
+        let Some(forwarded) = forwarded.filter(new) else {
+            self.stats.refused.inc();
+            return Err(OpenError::Unauthenticated);
         };
-        if order.to != self.identity.instance || order.model != self.identity.model {
-            return Err(Unheard::Misdirected);
+        if forwarded.to != self.identity.instance || forwarded.model != self.identity.model {
+            return Err(OpenError::Misdirected);
         }
-        Ok(order)
+        Ok(forwarded)
     }
 
     /// Runs a request in its own task and returns the encoded reply frames. `leaving` reports whether this node is
     /// draining, and `guard` is held while the request runs. Dropping the receiver cancels the request.
     pub fn run(
         self: &Arc<Self>,
-        order: Order,
+        forwarded: ForwardedRequest,
         leaving: impl Fn() -> bool + Send + Sync + 'static,
         guard: impl Send + 'static,
     ) -> mpsc::Receiver<Vec<u8>> {
-        let (frames, answer) = mpsc::channel(BACKLOG);
+        let (frames, receiver) = mpsc::channel(BACKLOG);
         let runner = self.clone();
         tokio::spawn(async move {
             let _guard = guard;
-            let speaker = Speaker { answer: runner.keys.answer(&order.id), frames };
+            let sender = ReplySender { codec: runner.keys.reply_codec(&forwarded.id), frames };
             // `None` means that the ingress is gone, so there is nowhere to report it.
-            let _ = runner.serve(order, speaker, leaving).await;
+            let _ = runner.serve(forwarded, sender, leaving).await;
         });
-        answer
+        receiver
     }
 
-    async fn serve(&self, mut order: Order, mut to: Speaker, leaving: impl Fn() -> bool) -> Option<()> {
-        let (from, mut index) = (order.from, order.request.resume.len() as u32);
-        let tokens = order.request.prompt.len().saturating_add(order.request.max_tokens);
-        let (limit, most) = (self.identity.max_model_len, order.request.max_tokens);
-        self.compile(&mut order.request).await;
+    async fn serve(
+        &self,
+        mut forwarded: ForwardedRequest,
+        mut sender: ReplySender,
+        leaving: impl Fn() -> bool,
+    ) -> Option<()> {
+        let (from, mut index) = (forwarded.from, forwarded.request.resume.len() as u32);
+        let tokens = forwarded.request.prompt.len().saturating_add(forwarded.request.max_tokens);
+        let (limit, max_tokens) = (self.identity.max_model_len, forwarded.request.max_tokens);
+        self.compile(&mut forwarded.request).await;
         // Reject a request that this node's context limit would cut short.
-        let submitted =
-            if tokens > limit { Err(Rejected::TooLong { tokens, limit }) } else { self.engine.submit(order.request) };
+        let submitted = if tokens > limit {
+            Err(Rejected::TooLong { tokens, limit })
+        } else {
+            self.engine.submit(forwarded.request)
+        };
         let mut stream = match submitted {
             Ok(stream) => stream,
-            Err(rejected) => return to.say(Said::Refused(rejected)).await,
+            Err(rejected) => return sender.send(Event::Refused(rejected)).await,
         };
         self.stats.taken_in.inc();
         tracing::debug!(%from, "accepted a forwarded request");
-        to.say(Said::Taken).await?;
-        let mut beat = interval(BEAT);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        sender.send(Event::Accepted).await?;
+        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut missed = 0;
         loop {
-            let said = tokio::select! {
+            let events = tokio::select! {
                 biased;
-                () = to.frames.closed() => return None,
-                _ = beat.tick() => {
+                () = sender.frames.closed() => return None,
+                _ = heartbeat.tick() => {
                     missed = if self.directory.is_up(from) { 0 } else { missed + 1 };
-                    if missed > MISSED {
+                    if missed > MAX_MISSED {
                         tracing::warn!(%from, "canceling a forwarded request: its ingress is down");
                         return None;
                     }
-                    vec![if leaving() { Said::Leaving } else { Said::Alive }]
+                    vec![if leaving() { Event::Leaving } else { Event::Heartbeat }]
                 }
                 output = stream.next() => {
                     let token = matches!(output, Some(Output::Token { .. }));
-                    let said = match output {
+                    let events = match output {
                         // This instance ran out of KV memory; report a failure so that another one can resume.
-                        Some(Output::Finished { reason: FinishReason::Length }) if (index as usize) < most => {
-                            vec![Said::Failed(format!("out of KV memory after {index} tokens"))]
+                        Some(Output::Finished { reason: FinishReason::Length }) if (index as usize) < max_tokens => {
+                            vec![Event::Failed(format!("out of KV memory after {index} tokens"))]
                         }
-                        Some(output) => Said::of(output, index),
-                        None => vec![Said::Failed("the engine stopped".into())],
+                        Some(output) => Event::from_output(output, index),
+                        None => vec![Event::Failed("the engine stopped".into())],
                     };
                     index += u32::from(token);
-                    said
+                    events
                 }
             };
-            for said in said {
-                let last = said.is_last();
-                to.say(said).await?;
+            for event in events {
+                let last = event.is_last();
+                sender.send(event).await?;
                 if last {
                     return Some(());
                 }
@@ -188,16 +197,16 @@ impl Runner {
 }
 
 /// The sending end of a reply.
-struct Speaker {
-    answer: Answer,
+struct ReplySender {
+    codec: ReplyCodec,
     frames: mpsc::Sender<Vec<u8>>,
 }
 
-impl Speaker {
+impl ReplySender {
     /// Returns `None` if the ingress disconnected or stopped reading.
-    async fn say(&mut self, said: Said) -> Option<()> {
-        let frame = self.answer.say(said);
-        timeout(STUCK, self.frames.send(frame)).await.ok()?.ok()
+    async fn send(&mut self, event: Event) -> Option<()> {
+        let frame = self.codec.encode(event);
+        timeout(SEND_TIMEOUT, self.frames.send(frame)).await.ok()?.ok()
     }
 }
 
@@ -206,11 +215,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_new_once() {
+    fn replayed_ids_are_detected_within_the_window() {
         let mut seen = Seen::default();
         let id = |n: usize| (n as u128).to_le_bytes();
-        assert!((0..2 * REMEMBERED).all(|n| seen.add(id(n))));
-        assert!(!seen.add(id(2 * REMEMBERED - 1)) && !seen.add(id(REMEMBERED)));
-        assert_eq!(seen.ids.len(), REMEMBERED);
+        assert!((0..2 * REPLAY_WINDOW).all(|n| seen.add(id(n))));
+        assert!(!seen.add(id(2 * REPLAY_WINDOW - 1)) && !seen.add(id(REPLAY_WINDOW)));
+        assert_eq!(seen.ids.len(), REPLAY_WINDOW);
     }
 }

@@ -4,57 +4,57 @@
 //! Each reply has its own key, derived from the request id, and its frames are numbered. A dropped, duplicated or
 //! reordered frame, or one from another reply, is detected.
 
-use super::wire::{Frame, MAX_FRAME, Order, Said};
+use super::wire::{Event, ForwardedRequest, Frame, MAX_FRAME};
 use crate::codec::{DecodeError, WriteExt};
 use crate::control::seal::{KEY_BYTES, OVERHEAD, Seal};
 
-const ORDERS: [u8; 16] = *b"distkv/orders/v1";
-const ANSWERS: [u8; 16] = *b"distkv/answer/v1";
+const REQUEST_LABEL: [u8; 16] = *b"distkv/orders/v1";
+const REPLY_LABEL: [u8; 16] = *b"distkv/answer/v1";
 
 /// A cluster's keys for forwarded requests.
 pub struct Keys {
     key: [u8; KEY_BYTES],
-    orders: Seal,
+    requests: Seal,
 }
 
 impl Keys {
     /// `key` must be shared by the whole cluster and used for nothing else.
     pub fn new(key: [u8; KEY_BYTES]) -> Self {
-        Self { orders: Seal::new(&blake3::derive_key("distkv orders v1", &key), ORDERS), key }
+        Self { requests: Seal::new(&blake3::derive_key("distkv orders v1", &key), REQUEST_LABEL), key }
     }
 
     /// Encodes and encrypts a request.
-    pub fn seal_order(&self, order: &Order) -> Vec<u8> {
-        let mut plain = Vec::with_capacity(4 * order.request.prompt.len() + 256);
-        order.encode(&mut plain);
-        self.orders.seal(rand::random(), &plain)
+    pub fn seal_request(&self, forwarded: &ForwardedRequest) -> Vec<u8> {
+        let mut plain = Vec::with_capacity(4 * forwarded.request.prompt.len() + 256);
+        forwarded.encode(&mut plain);
+        self.requests.seal(rand::random(), &plain)
     }
 
     /// Decrypts and decodes a request. Returns `None` if it was not sealed with this cluster's key.
-    pub fn open_order(&self, sealed: &[u8]) -> Option<Result<Order, DecodeError>> {
-        self.orders.open(sealed).map(|plain| Order::decode(&plain))
+    pub fn open_request(&self, sealed: &[u8]) -> Option<Result<ForwardedRequest, DecodeError>> {
+        self.requests.open(sealed).map(|plain| ForwardedRequest::decode(&plain))
     }
 
     /// The codec for either end of the reply to request `id`.
-    pub fn answer(&self, id: &[u8; 16]) -> Answer {
+    pub fn reply_codec(&self, id: &[u8; 16]) -> ReplyCodec {
         let mut hasher = blake3::Hasher::new_derive_key("distkv answer v1");
         hasher.update(&self.key).update(id);
-        Answer { seal: Seal::new(hasher.finalize().as_bytes(), ANSWERS), number: 0 }
+        ReplyCodec { seal: Seal::new(hasher.finalize().as_bytes(), REPLY_LABEL), number: 0 }
     }
 }
 
 /// Encodes (on the runner) or decodes (on the ingress) the frames of one reply.
-pub struct Answer {
+pub struct ReplyCodec {
     seal: Seal,
     /// Sequence number of the next frame.
     number: u32,
 }
 
-impl Answer {
+impl ReplyCodec {
     /// Returns the next frame, sealed and length-prefixed.
-    pub fn say(&mut self, said: Said) -> Vec<u8> {
+    pub fn encode(&mut self, event: Event) -> Vec<u8> {
         let mut plain = Vec::with_capacity(64);
-        Frame { number: self.number, said }.encode(&mut plain);
+        Frame { number: self.number, event }.encode(&mut plain);
         self.number = self.number.wrapping_add(1);
         let sealed = self.seal.seal(rand::random(), &plain);
         let mut bytes = Vec::with_capacity(4 + sealed.len());
@@ -63,21 +63,21 @@ impl Answer {
     }
 
     /// Removes and decodes the next frame from the front of `received`. Returns `None` if it is incomplete.
-    pub fn hear(&mut self, arrived: &mut Vec<u8>) -> Result<Option<Said>, &'static str> {
-        let Some(&prefix) = arrived.first_chunk::<4>() else { return Ok(None) };
+    pub fn decode(&mut self, received: &mut Vec<u8>) -> Result<Option<Event>, &'static str> {
+        let Some(&prefix) = received.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_le_bytes(prefix) as usize;
         if !(OVERHEAD..=MAX_FRAME).contains(&len) {
             return Err("reply frame length is out of range");
         }
-        let Some(sealed) = arrived.get(4..4 + len) else { return Ok(None) };
+        let Some(sealed) = received.get(4..4 + len) else { return Ok(None) };
         let plain = self.seal.open(sealed).ok_or("reply frame failed authentication")?;
         let frame = Frame::decode(&plain).map_err(|_| "malformed reply frame")?;
         if frame.number != self.number {
             return Err("reply frame is out of order");
         }
         self.number = self.number.wrapping_add(1);
-        arrived.drain(..4 + len);
-        Ok(Some(frame.said))
+        received.drain(..4 + len);
+        Ok(Some(frame.event))
     }
 }
 
@@ -85,35 +85,35 @@ impl Answer {
 mod tests {
     use super::*;
 
-    fn heard(by: &mut Answer, bytes: &[u8]) -> Result<Option<Said>, &'static str> {
-        by.hear(&mut bytes.to_vec())
+    fn decoded(codec: &mut ReplyCodec, bytes: &[u8]) -> Result<Option<Event>, &'static str> {
+        codec.decode(&mut bytes.to_vec())
     }
 
     #[test]
-    fn frames_are_heard_once_in_order_and_in_their_own_answer_only() {
+    fn frames_decode_once_in_order_and_only_in_their_own_reply() {
         let keys = Keys::new([7; 32]);
-        let mut says = keys.answer(&[1; 16]);
-        let token = |index| Said::Token { index, id: 5, logprobs: None };
-        let frames: Vec<Vec<u8>> = (0..3).map(|index| says.say(token(index))).collect();
-        let mut hears = keys.answer(&[1; 16]);
-        let mut arrived = frames[..2].concat();
-        assert_eq!(hears.hear(&mut arrived), Ok(Some(token(0))));
-        assert_eq!(hears.hear(&mut arrived), Ok(Some(token(1))));
-        assert_eq!(hears.hear(&mut arrived), Ok(None));
-        assert!(heard(&mut hears, &frames[1]).is_err(), "duplicate frame");
-        assert_eq!(heard(&mut keys.answer(&[1; 16]), &frames[0]), Ok(Some(token(0))));
-        assert!(heard(&mut keys.answer(&[1; 16]), &frames[1]).is_err(), "skipped frame");
-        assert!(heard(&mut keys.answer(&[2; 16]), &frames[0]).is_err(), "frame of another reply");
-        assert!(heard(&mut Keys::new([8; 32]).answer(&[1; 16]), &frames[0]).is_err(), "wrong key");
+        let mut encoder = keys.reply_codec(&[1; 16]);
+        let token = |index| Event::Token { index, id: 5, logprobs: None };
+        let frames: Vec<Vec<u8>> = (0..3).map(|index| encoder.encode(token(index))).collect();
+        let mut decoder = keys.reply_codec(&[1; 16]);
+        let mut received = frames[..2].concat();
+        assert_eq!(decoder.decode(&mut received), Ok(Some(token(0))));
+        assert_eq!(decoder.decode(&mut received), Ok(Some(token(1))));
+        assert_eq!(decoder.decode(&mut received), Ok(None));
+        assert!(decoded(&mut decoder, &frames[1]).is_err(), "duplicate frame");
+        assert_eq!(decoded(&mut keys.reply_codec(&[1; 16]), &frames[0]), Ok(Some(token(0))));
+        assert!(decoded(&mut keys.reply_codec(&[1; 16]), &frames[1]).is_err(), "skipped frame");
+        assert!(decoded(&mut keys.reply_codec(&[2; 16]), &frames[0]).is_err(), "frame of another reply");
+        assert!(decoded(&mut Keys::new([8; 32]).reply_codec(&[1; 16]), &frames[0]).is_err(), "wrong key");
         for end in 0..frames[2].len() {
-            assert_eq!(heard(&mut hears, &frames[2][..end]), Ok(None));
+            assert_eq!(decoded(&mut decoder, &frames[2][..end]), Ok(None));
         }
         for byte in 4..frames[2].len() {
-            let mut bent = frames[2].clone();
-            bent[byte] ^= 1;
-            assert!(heard(&mut hears, &bent).is_err(), "byte {byte}");
+            let mut corrupted = frames[2].clone();
+            corrupted[byte] ^= 1;
+            assert!(decoded(&mut decoder, &corrupted).is_err(), "byte {byte}");
         }
-        assert!(heard(&mut hears, &u32::MAX.to_le_bytes()).is_err(), "length is checked before the body arrives");
-        assert_eq!(heard(&mut hears, &frames[2]), Ok(Some(token(2))));
+        assert!(decoded(&mut decoder, &u32::MAX.to_le_bytes()).is_err(), "length is checked before the body arrives");
+        assert_eq!(decoded(&mut decoder, &frames[2]), Ok(Some(token(2))));
     }
 }

@@ -23,16 +23,16 @@ pub struct IngressStats {
     /// Requests that lost their runner and could not be resumed anywhere.
     pub failed: Counter,
     /// Forwarded requests refused here: wrong key, replayed or malformed.
-    pub strangers: Counter,
+    pub refused: Counter,
     continued: Family<Reason, Counter>,
-    lost: Counter,
+    continued_total: Counter,
 }
 
 impl IngressStats {
     /// Counts a failover: a request lost its runner and is resumed.
     pub fn continued(&self, reason: &'static str) {
         self.continued.get_or_create(&Reason { reason }).inc();
-        self.lost.inc();
+        self.continued_total.inc();
     }
 
     /// Registers the counters for `/metrics`.
@@ -45,7 +45,7 @@ impl IngressStats {
         counter(
             "peer_requests_refused",
             "Forwarded requests refused as unauthenticated, replayed or malformed",
-            &self.strangers,
+            &self.refused,
         );
         let help = "Failovers of a request after losing its runner, by reason";
         registry.register("requests_continued", help, self.continued.clone());
@@ -57,9 +57,9 @@ impl IngressStats {
             "placed_elsewhere": self.placed.get(),
             "taken_in": self.taken_in.get(),
             "declined": self.declined.get(),
-            "continued": self.lost.get(),
+            "continued": self.continued_total.get(),
             "lost": self.failed.get(),
-            "refused": self.strangers.get(),
+            "refused": self.refused.get(),
         })
     }
 }

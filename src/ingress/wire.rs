@@ -6,13 +6,13 @@
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::engine::{FinishReason, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
-use crate::model::guide::{Constraint, MAX_GRAMMAR};
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
+use crate::model::structured_output::{Constraint, MAX_GRAMMAR};
 
 /// Format version; requests with another version are refused.
 pub const VERSION: u8 = 2;
 /// Maximum size of a sealed request in bytes.
-pub const MAX_ORDER: usize = 24 << 20;
+pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of a sealed frame in bytes.
 pub const MAX_FRAME: usize = 512 << 10;
 /// Maximum prompt logprob positions per frame; longer prompts take several frames.
@@ -26,7 +26,7 @@ const MAX_MESSAGE: usize = 4096;
 
 /// A request that an ingress asks a runner to execute.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Order {
+pub struct ForwardedRequest {
     /// Globally unique id, used for replay protection and to derive the reply key.
     pub id: [u8; 16],
     /// The ingress.
@@ -41,11 +41,11 @@ pub struct Order {
 
 /// An event that the runner reports for a forwarded request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Said {
+pub enum Event {
     /// Heartbeat.
-    Alive,
+    Heartbeat,
     /// The request is queued in the runner's engine.
-    Taken,
+    Accepted,
     /// The request was rejected. Final.
     Refused(Rejected),
     /// See [`Output::Started`].
@@ -81,10 +81,10 @@ pub enum Said {
 pub struct Frame {
     /// Sequence number, starting at 0.
     pub number: u32,
-    pub said: Said,
+    pub event: Event,
 }
 
-impl Order {
+impl ForwardedRequest {
     /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume } = &self.request;
@@ -170,11 +170,11 @@ pub fn is_sendable(request: &Request) -> bool {
     prompt.len().max(resume.len()) <= MAX_TOKENS
         && stop_tokens.len() <= MAX_STOP_TOKENS
         && sampling.logit_bias.len() <= MAX_BIAS
-        && 4 * (prompt.len() + resume.len()) + 8 * sampling.logit_bias.len() < MAX_ORDER - MAX_GRAMMAR - (64 << 10)
+        && 4 * (prompt.len() + resume.len()) + 8 * sampling.logit_bias.len() < MAX_REQUEST - MAX_GRAMMAR - (64 << 10)
 }
 
-const ALIVE: u8 = 0;
-const TAKEN: u8 = 1;
+const HEARTBEAT: u8 = 0;
+const ACCEPTED: u8 = 1;
 const REFUSED: u8 = 2;
 const STARTED: u8 = 3;
 const PROMPT_LOGPROBS: u8 = 4;
@@ -191,10 +191,10 @@ impl Frame {
     /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.number);
-        match &self.said {
-            Said::Alive => out.put_u8(ALIVE),
-            Said::Taken => out.put_u8(TAKEN),
-            Said::Refused(rejected) => {
+        match &self.event {
+            Event::Heartbeat => out.put_u8(HEARTBEAT),
+            Event::Accepted => out.put_u8(ACCEPTED),
+            Event::Refused(rejected) => {
                 out.put_u8(REFUSED);
                 match rejected {
                     Rejected::TooLong { tokens, limit } => {
@@ -209,84 +209,84 @@ impl Frame {
                     Rejected::Draining => out.put_u8(DRAINING),
                 }
             }
-            Said::Started { cached_tokens } => {
+            Event::Started { cached_tokens } => {
                 out.put_u8(STARTED);
                 out.put_u64(*cached_tokens as u64);
             }
-            Said::PromptLogprobs { last, logprobs } => {
+            Event::PromptLogprobs { last, logprobs } => {
                 out.put_u8(PROMPT_LOGPROBS);
                 out.put_u8((*last).into());
                 out.put_count(logprobs.len());
                 logprobs.iter().for_each(|position| put_logprobs(out, position));
             }
-            Said::Token { index, id, logprobs } => {
+            Event::Token { index, id, logprobs } => {
                 out.put_u8(TOKEN);
                 out.put_u32(*index);
                 out.put_u32(*id);
                 out.put_u8(logprobs.is_some().into());
                 logprobs.iter().for_each(|logprobs| put_logprobs(out, logprobs));
             }
-            Said::Finished(reason) => {
+            Event::Finished(reason) => {
                 out.put_u8(FINISHED);
                 out.put_u8(match reason {
                     FinishReason::Stop => 0,
                     FinishReason::Length => 1,
                 });
             }
-            Said::Failed(message) => {
+            Event::Failed(message) => {
                 out.put_u8(FAILED);
-                let most = message.len().min(MAX_MESSAGE);
-                let end = (0..=most).rev().find(|&end| message.is_char_boundary(end)).unwrap_or(0);
+                let limit = message.len().min(MAX_MESSAGE);
+                let end = (0..=limit).rev().find(|&end| message.is_char_boundary(end)).unwrap_or(0);
                 out.put_bytes(&message.as_bytes()[..end]);
             }
-            Said::Leaving => out.put_u8(LEAVING),
+            Event::Leaving => out.put_u8(LEAVING),
         }
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader::new(bytes);
         let number = r.u32()?;
-        let said = match r.u8()? {
-            ALIVE => Said::Alive,
-            TAKEN => Said::Taken,
-            REFUSED => Said::Refused(match r.u8()? {
+        let event = match r.u8()? {
+            HEARTBEAT => Event::Heartbeat,
+            ACCEPTED => Event::Accepted,
+            REFUSED => Event::Refused(match r.u8()? {
                 TOO_LONG => Rejected::TooLong { tokens: size(&mut r)?, limit: size(&mut r)? },
                 OVERLOADED => Rejected::Overloaded { waiting: size(&mut r)? },
                 DRAINING => Rejected::Draining,
                 _ => return Err(DecodeError::Invalid("unknown rejection reason")),
             }),
-            STARTED => Said::Started { cached_tokens: size(&mut r)? },
-            PROMPT_LOGPROBS => Said::PromptLogprobs {
+            STARTED => Event::Started { cached_tokens: size(&mut r)? },
+            PROMPT_LOGPROBS => Event::PromptLogprobs {
                 last: r.bool()?,
                 logprobs: r.list("prompt logprobs", MAX_POSITIONS, 8, logprobs)?,
             },
-            TOKEN => Said::Token {
+            TOKEN => Event::Token {
                 index: r.u32()?,
                 id: r.u32()?,
                 logprobs: if r.bool()? { Some(logprobs(&mut r)?) } else { None },
             },
-            FINISHED => Said::Finished(match r.u8()? {
+            FINISHED => Event::Finished(match r.u8()? {
                 0 => FinishReason::Stop,
                 1 => FinishReason::Length,
                 _ => return Err(DecodeError::Invalid("unknown finish reason")),
             }),
-            FAILED => Said::Failed(r.text("message", MAX_MESSAGE)?),
-            LEAVING => Said::Leaving,
+            FAILED => Event::Failed(r.text("message", MAX_MESSAGE)?),
+            LEAVING => Event::Leaving,
             _ => return Err(DecodeError::Invalid("unknown frame type")),
         };
         r.finish()?;
-        Ok(Self { number, said })
+        Ok(Self { number, event })
     }
 }
 
-impl Said {
+impl Event {
     /// Whether this event ends the reply.
     pub fn is_last(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Finished(_) | Self::Failed(_) | Self::Leaving)
     }
 
     /// Converts an engine output to events. `index` is the number of tokens generated before it.
-    pub fn of(output: Output, index: u32) -> Vec<Self> {
+    pub fn from_output(output: Output, index: u32) -> Vec<Self> {
         match output {
             Output::Started { cached_tokens } => vec![Self::Started { cached_tokens }],
             // Embedding requests are never forwarded.
@@ -309,11 +309,14 @@ fn size(r: &mut Reader<'_>) -> Result<usize> {
 
 fn logprobs(r: &mut Reader<'_>) -> Result<TokenLogprobs> {
     let chosen = r.f32()?;
-    Ok(TokenLogprobs { chosen, top: r.list("logprobs", MAX_LOGPROBS as usize, 8, |r| Ok((r.u32()?, r.f32()?)))? })
+    Ok(TokenLogprobs {
+        sampled: chosen,
+        top: r.list("logprobs", MAX_LOGPROBS as usize, 8, |r| Ok((r.u32()?, r.f32()?)))?,
+    })
 }
 
 fn put_logprobs(out: &mut Vec<u8>, logprobs: &TokenLogprobs) {
-    out.put_f32(logprobs.chosen);
+    out.put_f32(logprobs.sampled);
     out.put_count(logprobs.top.len());
     for (token, logprob) in &logprobs.top {
         out.put_u32(*token);

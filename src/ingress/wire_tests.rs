@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn order() -> impl Strategy<Value = Order> {
+fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
     let sampling = (
         (0f32..9.0, 0.1f32..=1.0, 0f32..=1.0, 0.5f32..2.0, -2f32..=2.0, -2f32..=2.0),
         (any::<u32>(), any::<u64>(), prop::option::of(0..=MAX_LOGPROBS)),
@@ -31,7 +31,7 @@ fn order() -> impl Strategy<Value = Order> {
         );
     let lists = (vec(any::<u32>(), 1..20), vec(any::<u32>(), 0..4), vec(any::<u32>(), 0..9), 1usize..99);
     (any::<([u8; 16], [u64; 2], [u8; 32], bool)>(), sampling, lists).prop_map(
-        |((id, [from, to], model, prompt_logprobs), sampling, (prompt, stop_tokens, resume, more))| Order {
+        |((id, [from, to], model, prompt_logprobs), sampling, (prompt, stop_tokens, resume, more))| ForwardedRequest {
             id,
             from: InstanceId(from),
             to: InstanceId(to),
@@ -51,26 +51,27 @@ fn order() -> impl Strategy<Value = Order> {
 fn frame() -> impl Strategy<Value = Frame> {
     let logprobs = || {
         (-99f32..0.0, vec((any::<u32>(), -99f32..0.0), 0..=MAX_LOGPROBS as usize))
-            .prop_map(|(chosen, top)| TokenLogprobs { chosen, top })
+            .prop_map(|(chosen, top)| TokenLogprobs { sampled: chosen, top })
     };
-    let said = prop_oneof![
-        Just(Said::Alive),
-        Just(Said::Taken),
-        Just(Said::Leaving),
-        Just(Said::Refused(Rejected::Draining)),
-        any::<[u32; 2]>().prop_map(|[t, l]| Said::Refused(Rejected::TooLong { tokens: t as usize, limit: l as usize })),
-        any::<u32>().prop_map(|n| Said::Refused(Rejected::Overloaded { waiting: n as usize })),
-        any::<u32>().prop_map(|n| Said::Started { cached_tokens: n as usize }),
-        (any::<bool>(), vec(logprobs(), 0..9)).prop_map(|(last, logprobs)| Said::PromptLogprobs { last, logprobs }),
-        (any::<u32>(), any::<u32>(), prop::option::of(logprobs())).prop_map(|(index, id, logprobs)| Said::Token {
+    let event = prop_oneof![
+        Just(Event::Heartbeat),
+        Just(Event::Accepted),
+        Just(Event::Leaving),
+        Just(Event::Refused(Rejected::Draining)),
+        any::<[u32; 2]>()
+            .prop_map(|[t, l]| Event::Refused(Rejected::TooLong { tokens: t as usize, limit: l as usize })),
+        any::<u32>().prop_map(|n| Event::Refused(Rejected::Overloaded { waiting: n as usize })),
+        any::<u32>().prop_map(|n| Event::Started { cached_tokens: n as usize }),
+        (any::<bool>(), vec(logprobs(), 0..9)).prop_map(|(last, logprobs)| Event::PromptLogprobs { last, logprobs }),
+        (any::<u32>(), any::<u32>(), prop::option::of(logprobs())).prop_map(|(index, id, logprobs)| Event::Token {
             index,
             id,
             logprobs
         }),
-        any::<bool>().prop_map(|stop| Said::Finished(if stop { FinishReason::Stop } else { FinishReason::Length })),
-        "[a-zé ]{0,40}".prop_map(Said::Failed),
+        any::<bool>().prop_map(|stop| Event::Finished(if stop { FinishReason::Stop } else { FinishReason::Length })),
+        "[a-zé ]{0,40}".prop_map(Event::Failed),
     ];
-    (any::<u32>(), said).prop_map(|(number, said)| Frame { number, said })
+    (any::<u32>(), event).prop_map(|(number, event)| Frame { number, event })
 }
 
 type Damage = Vec<(prop::sample::Index, u8)>;
@@ -89,18 +90,18 @@ fn damaged(mut bytes: Vec<u8>, damage: Damage) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn a_forwarded_request_round_trips(order in order(), damage in damage()) {
+    fn a_forwarded_request_round_trips(forwarded in forwarded_request(), damage in damage()) {
         let mut bytes = Vec::new();
-        order.encode(&mut bytes);
-        prop_assert!(is_sendable(&order.request));
-        prop_assert_eq!(&Order::decode(&bytes), &Ok(order));
+        forwarded.encode(&mut bytes);
+        prop_assert!(is_sendable(&forwarded.request));
+        prop_assert_eq!(&ForwardedRequest::decode(&bytes), &Ok(forwarded));
         for end in 0..bytes.len() {
-            prop_assert!(Order::decode(&bytes[..end]).is_err());
+            prop_assert!(ForwardedRequest::decode(&bytes[..end]).is_err());
         }
         let bytes = damaged(bytes, damage);
-        if let Ok(order) = Order::decode(&bytes) {
+        if let Ok(forwarded) = ForwardedRequest::decode(&bytes) {
             let mut again = Vec::new();
-            order.encode(&mut again);
+            forwarded.encode(&mut again);
             prop_assert_eq!(again, bytes, "a request has exactly one encoding");
         }
     }
@@ -123,33 +124,33 @@ proptest! {
 
     #[test]
     fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..300)) {
-        let (_, _) = (Order::decode(&bytes), Frame::decode(&bytes));
+        let (_, _) = (ForwardedRequest::decode(&bytes), Frame::decode(&bytes));
     }
 }
 
 #[test]
-fn the_longest_frame_there_is_keeps_to_the_limit() {
-    let position = TokenLogprobs { chosen: 0.0, top: vec![(0, 0.0); MAX_LOGPROBS as usize] };
+fn the_largest_frames_fit_the_size_limit() {
+    let position = TokenLogprobs { sampled: 0.0, top: vec![(0, 0.0); MAX_LOGPROBS as usize] };
     let all = vec![position; 2 * MAX_POSITIONS + 1];
-    let said = Said::of(Output::PromptLogprobs(all.clone()), 0);
-    assert_eq!(said.len(), 3);
+    let events = Event::from_output(Output::PromptLogprobs(all.clone()), 0);
+    assert_eq!(events.len(), 3);
     let mut back = Vec::new();
-    for (i, said) in said.into_iter().enumerate() {
+    for (i, event) in events.into_iter().enumerate() {
         let mut bytes = Vec::new();
-        Frame { number: 0, said: said.clone() }.encode(&mut bytes);
+        Frame { number: 0, event: event.clone() }.encode(&mut bytes);
         assert!(bytes.len() + 64 < MAX_FRAME);
-        let Said::PromptLogprobs { last, logprobs } = said else { panic!("{said:?}") };
+        let Event::PromptLogprobs { last, logprobs } = event else { panic!("{event:?}") };
         assert_eq!(last, i == 2);
         back.extend(logprobs);
     }
     assert_eq!(back, all);
     assert_eq!(
-        Said::of(Output::PromptLogprobs(Vec::new()), 0),
-        [Said::PromptLogprobs { last: true, logprobs: Vec::new() }]
+        Event::from_output(Output::PromptLogprobs(Vec::new()), 0),
+        [Event::PromptLogprobs { last: true, logprobs: Vec::new() }]
     );
     let long = "é".repeat(9999);
     let mut bytes = Vec::new();
-    Frame { number: 0, said: Said::Failed(long.clone()) }.encode(&mut bytes);
-    let Ok(Frame { said: Said::Failed(cut), .. }) = Frame::decode(&bytes) else { panic!("expected a Failed frame") };
+    Frame { number: 0, event: Event::Failed(long.clone()) }.encode(&mut bytes);
+    let Ok(Frame { event: Event::Failed(cut), .. }) = Frame::decode(&bytes) else { panic!("expected a Failed frame") };
     assert!(long.starts_with(&cut) && cut.len() <= 4096);
 }

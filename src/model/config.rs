@@ -5,7 +5,7 @@
 //! field or variant that it contains changes the fingerprint.
 
 use crate::device::experts::{Gating, Routing};
-use crate::device::{AttentionShape, Growth, LayerAttention, Rope};
+use crate::device::{AttentionShape, LayerAttention, QueryScaling, Rope};
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
@@ -82,7 +82,7 @@ pub struct Extras {
     /// LongRoPE's short variant and its length limit: used in all layers if no sequence can exceed the limit.
     pub short_rope: Option<(usize, Rope)>,
     /// Position-dependent query scaling for long contexts (Llama 4 style).
-    pub growth: Option<Growth>,
+    pub growth: Option<QueryScaling>,
     /// Head configuration of the full-attention layers, if it differs from [`ModelConfig::attention`].
     pub full_heads: Option<AttentionShape>,
     /// Number of trailing layers without their own KV. Each attends to the KV of the last layer that has KV and the
@@ -127,9 +127,9 @@ impl Extras {
     /// Granite multiplies every sublayer's output by `residual`. Keeping the residual stream divided by `residual` is
     /// equivalent: the embedding is divided by it, and RMSNorm, which is otherwise scale-invariant, needs its epsilon
     /// divided by `residual²`.
-    pub fn granite(embedding: f64, added: f64, logits: f64, eps: f64) -> (Self, f32) {
-        let (embedding_scale, logit_scale) = ((embedding / added) as f32, (1.0 / logits) as f32);
-        (Self { embedding_scale, logit_scale, ..Self::default() }, (eps / (added * added)) as f32)
+    pub fn granite(embedding: f64, residual: f64, logits: f64, eps: f64) -> (Self, f32) {
+        let (embedding_scale, logit_scale) = ((embedding / residual) as f32, (1.0 / logits) as f32);
+        (Self { embedding_scale, logit_scale, ..Self::default() }, (eps / (residual * residual)) as f32)
     }
 }
 
@@ -183,19 +183,23 @@ impl ModelConfig {
     pub fn layer_attention(&self, layer: usize) -> LayerAttention {
         let window = self.window(layer);
         let heads = self.extras.full_heads.filter(|_| window.is_none()).unwrap_or(self.attention);
-        let own = self.kv_layers();
-        let kv = if layer < own { Some(layer) } else { (0..own).rev().find(|&before| self.window(before) == window) };
+        let kv_layers = self.kv_layers();
+        let kv = if layer < kv_layers {
+            Some(layer)
+        } else {
+            (0..kv_layers).rev().find(|&before| self.window(before) == window)
+        };
         LayerAttention { heads, window, kv: kv.expect("every KV-sharing layer has a source layer") }
     }
 
     /// Specializes the configuration for sequences of up to `tokens` tokens.
-    pub fn within(&self, tokens: usize) -> Self {
+    pub fn with_max_len(&self, tokens: usize) -> Self {
         let mut config = self.clone();
-        if let Some((_, rope)) = config.extras.short_rope.take().filter(|(most, _)| tokens <= *most) {
+        if let Some((_, rope)) = config.extras.short_rope.take().filter(|(limit, _)| tokens <= *limit) {
             config.rope = rope;
         }
         // The query scale is 1 within the original context.
-        config.extras.growth = config.extras.growth.filter(|growth| tokens > growth.every as usize);
+        config.extras.growth = config.extras.growth.filter(|growth| tokens > growth.interval as usize);
         config
     }
 
@@ -205,7 +209,7 @@ impl ModelConfig {
     }
 
     /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.
-    pub fn plain_ffn(&self, layer: usize) -> usize {
+    pub fn dense_ffn(&self, layer: usize) -> usize {
         let wide = self.extras.wide_ffn && layer >= self.kv_layers();
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)
     }

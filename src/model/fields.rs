@@ -21,7 +21,7 @@ pub(crate) fn show(value: &Value) -> String {
 }
 
 /// Reads a non-negative integer. Accepts `32.0` too, because some tools write every number as a float.
-fn whole(value: &Value) -> Option<u64> {
+fn as_integer(value: &Value) -> Option<u64> {
     let float = || value.as_f64().filter(|x| x.fract() == 0.0 && (0.0..9e15).contains(x)).map(|x| x as u64);
     value.as_u64().or_else(float)
 }
@@ -81,8 +81,8 @@ impl<'a> Fields<'a> {
 
     /// Reads an integer in `1..=limit`.
     pub fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
-        let what = format!("an integer from 1 to {limit}");
-        self.typed(name, &what, |v| usize::try_from(whole(v)?).ok().filter(|n| (1..=limit).contains(n)))
+        let expected = format!("an integer from 1 to {limit}");
+        self.typed(name, &expected, |v| usize::try_from(as_integer(v)?).ok().filter(|n| (1..=limit).contains(n)))
     }
 
     pub fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
@@ -91,19 +91,19 @@ impl<'a> Fields<'a> {
 
     /// Reads one token id or a list of token ids.
     pub fn tokens(&self, name: &str) -> Result<Option<Vec<u32>>> {
-        let id = |v: &Value| whole(v).and_then(|n| u32::try_from(n).ok());
+        let id = |v: &Value| as_integer(v).and_then(|n| u32::try_from(n).ok());
         self.typed(name, "a token id or a list of token ids", |v| match v {
             Value::Array(list) => list.iter().map(id).collect(),
             one => Some(vec![id(one)?]),
         })
     }
 
-    fn typed<T>(&self, name: &str, what: &str, read: impl FnOnce(&'a Value) -> Option<T>) -> Result<Option<T>> {
+    fn typed<T>(&self, name: &str, expected: &str, read: impl FnOnce(&'a Value) -> Option<T>) -> Result<Option<T>> {
         match self.raw(name) {
             None => Ok(None),
             Some(value) => match read(value) {
                 Some(read) => Ok(Some(read)),
-                None => Err(self.error(name, format!("expected {what}, found {}", show(value)))),
+                None => Err(self.error(name, format!("expected {expected}, found {}", show(value)))),
             },
         }
     }

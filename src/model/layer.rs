@@ -6,8 +6,8 @@ use crate::device::tensor::{DType, RawTensor};
 use crate::device::{self, Device, HeadNorms};
 
 use super::config::{Mixture, ModelConfig};
-use super::feed_forward::{Apart, FeedForward, Plain};
-use super::token_inputs::{OwnInput, TokenInputs};
+use super::feed_forward::{DenseMlp, FeedForward, ParallelMoe};
+use super::per_layer_inputs::{PerLayerInputBlock, PerLayerInputs};
 use super::weights::{LayerParam, Param, WeightSource};
 
 /// A model could not be loaded onto a device.
@@ -30,7 +30,7 @@ pub struct Layer<D: Device> {
     /// Fused Q, K and V projections; only Q in a KV-sharing layer.
     pub qkv: D::Matrix,
     pub qkv_bias: Option<D::Vector>,
-    pub head_norms: Option<OwnNorms<D>>,
+    pub head_norms: Option<HeadNormWeights<D>>,
     /// Attention sinks: per head, the score of an extra key whose value is zero.
     pub sinks: Option<D::Vector>,
     pub output: D::Matrix,
@@ -39,19 +39,19 @@ pub struct Layer<D: Device> {
     pub mlp_norm: D::Vector,
     pub feed_forward: FeedForward<D>,
     pub mlp_post_norm: Option<D::Vector>,
-    pub own_input: Option<OwnInput<D>>,
+    pub per_layer_input: Option<PerLayerInputBlock<D>>,
     /// Multiplier of the layer's output.
     pub scale: Option<f32>,
 }
 
 /// Per-head RMSNorm weights. `k` and `v` are `None` if the layer has no KV or does not normalize it.
-pub struct OwnNorms<D: Device> {
+pub struct HeadNormWeights<D: Device> {
     q: D::Vector,
     k: Option<D::Vector>,
     v: Option<D::Vector>,
 }
 
-impl<D: Device> OwnNorms<D> {
+impl<D: Device> HeadNormWeights<D> {
     /// Borrows the weights in the form that [`Device`] takes.
     pub fn view(&self, eps: f32) -> HeadNorms<'_, D::Vector> {
         HeadNorms { q: &self.q, k: self.k.as_ref().unwrap_or(&self.q), v: self.v.as_ref(), eps }
@@ -84,15 +84,15 @@ impl<'a, D: Device> Loader<'a, D> {
     pub fn layer(&mut self, index: usize) -> Result<Layer<D>, LoadError> {
         use LayerParam as P;
         let at = |p| Param::Layer(index, p);
-        let own = if index < self.config.kv_layers() { 3 } else { 1 };
+        let qkv_parts = if index < self.config.kv_layers() { 3 } else { 1 };
         let head_norms = match self.optional_norm(at(P::QNorm))? {
-            Some(q) => Some(OwnNorms { q, k: self.optional_norm(at(P::KNorm))?, v: self.value_norm(index)? }),
+            Some(q) => Some(HeadNormWeights { q, k: self.optional_norm(at(P::KNorm))?, v: self.value_norm(index)? }),
             None => None,
         };
         Ok(Layer {
             attention_norm: self.norm(at(P::AttentionNorm), 1.0)?,
-            qkv: self.matrix(&[at(P::Q), at(P::K), at(P::V)][..own])?,
-            qkv_bias: self.optional(&[at(P::QBias), at(P::KBias), at(P::VBias)][..own])?,
+            qkv: self.matrix(&[at(P::Q), at(P::K), at(P::V)][..qkv_parts])?,
+            qkv_bias: self.optional(&[at(P::QBias), at(P::KBias), at(P::VBias)][..qkv_parts])?,
             head_norms,
             sinks: self.optional(&[at(P::Sinks)])?,
             output: self.matrix(&[at(P::O)])?,
@@ -100,14 +100,14 @@ impl<'a, D: Device> Loader<'a, D> {
             attention_post_norm: self.optional_norm(at(P::AttentionPostNorm))?,
             mlp_norm: self.norm(at(P::MlpNorm), 1.0)?,
             feed_forward: match self.config.experts(index) {
-                None => FeedForward::Plain(self.plain(index)?),
+                None => FeedForward::Dense(self.dense(index)?),
                 Some(mixture) => {
-                    let shared = (mixture.shared > 0).then(|| self.plain(index)).transpose()?;
+                    let shared = (mixture.shared > 0).then(|| self.dense(index)).transpose()?;
                     let experts = self.experts(index, mixture)?;
                     match shared {
-                        Some(plain) if mixture.apart => FeedForward::Apart(Box::new(Apart {
-                            plain,
-                            plain_post_norm: self.norm(at(P::PlainPostNorm), 1.0)?,
+                        Some(dense) if mixture.apart => FeedForward::Parallel(Box::new(ParallelMoe {
+                            dense,
+                            dense_post_norm: self.norm(at(P::PlainPostNorm), 1.0)?,
                             experts,
                             router_norm: self.norm(at(P::RouterNorm), (self.config.hidden as f32).sqrt().recip())?,
                             experts_norm: self.norm(at(P::ExpertsNorm), 1.0)?,
@@ -118,9 +118,9 @@ impl<'a, D: Device> Loader<'a, D> {
                 }
             },
             mlp_post_norm: self.optional_norm(at(P::MlpPostNorm))?,
-            own_input: match self.config.extras.token_inputs {
+            per_layer_input: match self.config.extras.token_inputs {
                 None => None,
-                Some(_) => Some(OwnInput {
+                Some(_) => Some(PerLayerInputBlock {
                     gate: self.matrix(&[at(P::InputGate)])?,
                     projection: self.matrix(&[at(P::InputProjection)])?,
                     post_norm: self.norm(at(P::InputPostNorm), 1.0)?,
@@ -131,10 +131,10 @@ impl<'a, D: Device> Loader<'a, D> {
     }
 
     /// Loads the model-wide weights of the per-layer inputs, if the model has them.
-    pub fn token_inputs(&mut self) -> Result<Option<TokenInputs<D>>, LoadError> {
+    pub fn per_layer_inputs(&mut self) -> Result<Option<PerLayerInputs<D>>, LoadError> {
         let Some(inputs) = self.config.extras.token_inputs else { return Ok(None) };
         let (table, context) = (self.matrix(&[Param::TokenInputs])?, self.matrix(&[Param::ContextInputs])?);
-        Ok(Some(TokenInputs { width: inputs.width, table, context, norm: self.norm(Param::InputsNorm, 1.0)? }))
+        Ok(Some(PerLayerInputs { width: inputs.width, table, context, norm: self.norm(Param::InputsNorm, 1.0)? }))
     }
 
     /// Returns all-ones weights for the value norm, if `layer` has one.
@@ -143,14 +143,14 @@ impl<'a, D: Device> Loader<'a, D> {
             return Ok(None);
         }
         let ones = vec![1.0f32; self.config.layer_attention(layer).heads.head_dim];
-        Ok(Some(self.device.load_vector(&[floats(&ones)])?))
+        Ok(Some(self.device.load_vector(&[f32_tensor(&ones)])?))
     }
 
-    fn plain(&mut self, layer: usize) -> Result<Plain<D>, LoadError> {
+    fn dense(&mut self, layer: usize) -> Result<DenseMlp<D>, LoadError> {
         use LayerParam as P;
         let at = |p| Param::Layer(layer, p);
-        Ok(Plain {
-            width: self.config.plain_ffn(layer),
+        Ok(DenseMlp {
+            width: self.config.dense_ffn(layer),
             gate_up: self.matrix(&[at(P::Gate), at(P::Up)])?,
             gate_up_bias: self.optional(&[at(P::GateBias), at(P::UpBias)])?,
             down: self.matrix(&[at(P::Down)])?,
@@ -200,7 +200,7 @@ impl<'a, D: Device> Loader<'a, D> {
         }
         self.load(&[param], |device, parts| {
             let values: Vec<f32> = parts.iter().flat_map(dequantize).map(|weight| (weight + offset) * factor).collect();
-            device.load_vector(&[floats(&values)])
+            device.load_vector(&[f32_tensor(&values)])
         })
     }
 
@@ -224,9 +224,9 @@ impl<'a, D: Device> Loader<'a, D> {
         let mut parts =
             params.iter().map(|&p| self.source.get(p).ok_or(LoadError::Missing(p))).collect::<Result<Vec<_>, _>>()?;
         let size = parts.iter().map(|p| p.bytes.len() as u64).sum::<u64>();
-        let restated: Vec<_> = params.iter().map(|&param| self.source.restated(param)).collect();
-        for (part, restated) in parts.iter_mut().zip(&restated) {
-            if let Some((dtype, bytes)) = restated {
+        let repacked: Vec<_> = params.iter().map(|&param| self.source.repacked(param)).collect();
+        for (part, repacked) in parts.iter_mut().zip(&repacked) {
+            if let Some((dtype, bytes)) = repacked {
                 *part = RawTensor { dtype: *dtype, bytes, stored: None, scales: None, ..*part };
             }
         }
@@ -241,7 +241,7 @@ impl<'a, D: Device> Loader<'a, D> {
 }
 
 /// Wraps `values` as a one-row tensor.
-fn floats(values: &[f32]) -> RawTensor<'_> {
+fn f32_tensor(values: &[f32]) -> RawTensor<'_> {
     let bytes = bytemuck::cast_slice(values);
     RawTensor { dtype: DType::F32, rows: 1, cols: values.len(), bytes, stored: None, scales: None }
 }

@@ -96,7 +96,7 @@ impl OptionalParams {
         }
         let heads = config.layer_attention(layer).heads;
         let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
-        let ffn = config.plain_ffn(layer);
+        let ffn = config.dense_ffn(layer);
         let experts = config.experts(layer);
         match param {
             LayerParam::AttentionNorm | LayerParam::MlpNorm => Some((1, hidden)),
@@ -144,8 +144,8 @@ impl OptionalParams {
             let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
             (0..count).flat_map(expert_params)
         };
-        let of_layer = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
-        let layers = (0..config.layers).flat_map(move |layer| of_layer(layer).map(move |p| Param::Layer(layer, p)));
+        let layer_params = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
+        let layers = (0..config.layers).flat_map(move |layer| layer_params(layer).map(move |p| Param::Layer(layer, p)));
         [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
             .into_iter()
             .chain(layers)
@@ -165,7 +165,7 @@ pub(crate) struct Extent {
 
 impl Extent {
     /// Returns the tensor. `mapping` must be the one that the extent was validated against.
-    pub fn of<'a>(&self, mapping: &'a Mapping) -> Option<RawTensor<'a>> {
+    pub fn view<'a>(&self, mapping: &'a Mapping) -> Option<RawTensor<'a>> {
         let bytes = mapping.bytes().get(self.start..self.start.checked_add(self.len)?)?;
         let stored = Some(Stored { file: mapping.file(), offset: self.start as u64 });
         Some(RawTensor { dtype: self.dtype, rows: self.rows, cols: self.cols, bytes, stored, scales: None })

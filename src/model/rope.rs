@@ -20,7 +20,7 @@ pub enum RopeScaling {
         /// Divisor of the frequencies.
         factor: f64,
         /// Fraction of the pairs that is rotated (`partial_rotary_factor`).
-        part: f64,
+        fraction: f64,
     },
     /// Llama 3.1: low frequencies are divided by `factor`, high ones are kept, and the band between is interpolated.
     Llama3 {
@@ -48,7 +48,7 @@ pub enum RopeScaling {
     /// Each frequency is divided by its own factor (GGUF's `rope_freqs`).
     Factors(Vec<f32>),
     /// LongRoPE (arXiv 2402.13753): two sets of per-frequency divisors.
-    Long {
+    LongRope {
         /// Used for contexts longer than `original`.
         long: Vec<f32>,
         /// Used for contexts of up to `original` tokens.
@@ -60,13 +60,13 @@ pub enum RopeScaling {
 }
 
 /// LongRoPE's default attention factor for a context `factor` times as long as `original`.
-pub fn long_magnitude(factor: f64, original: f64) -> f64 {
+pub fn longrope_attention_factor(factor: f64, original: f64) -> f64 {
     if factor <= 1.0 { 1.0 } else { (1.0 + factor.ln() / original.ln()).sqrt() }
 }
 
 /// For LongRoPE, returns the original context length and the RoPE to use within it; otherwise `None`.
 pub fn resolve_short(theta: f64, head_dim: usize, scaling: &RopeScaling) -> Option<(usize, Rope)> {
-    let RopeScaling::Long { short, attention_factor, original, .. } = scaling else { return None };
+    let RopeScaling::LongRope { short, attention_factor, original, .. } = scaling else { return None };
     let rope = resolve(theta, head_dim, &RopeScaling::Factors(short.clone()), false);
     Some((*original, Rope { magnitude: *attention_factor as f32, ..rope }))
 }
@@ -79,21 +79,21 @@ pub fn yarn_mscale(factor: f64, mscale: f64) -> f64 {
 /// Computes the inverse frequencies of the `head_dim / 2` pairs in f64, and rounds them once.
 pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: bool) -> Rope {
     let dim = head_dim as f64;
-    let plain = (0..head_dim / 2).map(|i| theta.powf(-2.0 * i as f64 / dim));
+    let unscaled = (0..head_dim / 2).map(|i| theta.powf(-2.0 * i as f64 / dim));
     let mut magnitude = 1.0;
     let inv_freq: Vec<f64> = match scaling {
-        RopeScaling::Default => plain.collect(),
-        RopeScaling::Linear { factor } => plain.map(|f| f / factor).collect(),
-        RopeScaling::Proportional { factor, part } => {
-            let turned = (part * dim / 2.0) as usize;
-            plain.enumerate().map(|(i, f)| if i < turned { f / factor } else { 0.0 }).collect()
+        RopeScaling::Default => unscaled.collect(),
+        RopeScaling::Linear { factor } => unscaled.map(|f| f / factor).collect(),
+        RopeScaling::Proportional { factor, fraction } => {
+            let rotated = (fraction * dim / 2.0) as usize;
+            unscaled.enumerate().map(|(i, f)| if i < rotated { f / factor } else { 0.0 }).collect()
         }
-        RopeScaling::Factors(factors) => plain.zip(factors).map(|(f, factor)| f / f64::from(*factor)).collect(),
-        RopeScaling::Long { long, attention_factor, .. } => {
+        RopeScaling::Factors(factors) => unscaled.zip(factors).map(|(f, factor)| f / f64::from(*factor)).collect(),
+        RopeScaling::LongRope { long, attention_factor, .. } => {
             magnitude = *attention_factor;
-            plain.zip(long).map(|(f, factor)| f / f64::from(*factor)).collect()
+            unscaled.zip(long).map(|(f, factor)| f / f64::from(*factor)).collect()
         }
-        &RopeScaling::Llama3 { factor, low, high, original } => plain
+        &RopeScaling::Llama3 { factor, low, high, original } => unscaled
             .map(|f| {
                 let wavelength = 2.0 * PI / f;
                 if wavelength < original / high {
@@ -118,7 +118,7 @@ pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: 
             if start == end {
                 end += 0.001;
             }
-            plain
+            unscaled
                 .enumerate()
                 .map(|(i, f)| {
                     let ramp = ((i as f64 - start) / (end - start)).clamp(0.0, 1.0);
@@ -142,19 +142,19 @@ mod tests {
     }
 
     #[test]
-    fn llama3_keeps_short_wavelengths_and_divides_long_ones() {
+    fn llama3_scales_only_low_frequencies() {
         let scaling = RopeScaling::Llama3 { factor: 8.0, low: 1.0, high: 4.0, original: 8192.0 };
-        let plain = resolve(500_000.0, 128, &RopeScaling::Default, false).inv_freq;
+        let unscaled = resolve(500_000.0, 128, &RopeScaling::Default, false).inv_freq;
         let scaled = resolve(500_000.0, 128, &scaling, false).inv_freq;
-        assert_eq!(scaled[0], plain[0]);
-        assert_eq!(scaled[63], plain[63] / 8.0);
-        for (s, p) in scaled.iter().zip(&plain) {
+        assert_eq!(scaled[0], unscaled[0]);
+        assert_eq!(scaled[63], unscaled[63] / 8.0);
+        for (s, p) in scaled.iter().zip(&unscaled) {
             assert!(*s <= *p && *s >= p / 8.0);
         }
     }
 
     #[test]
-    fn yarn_ramps_from_kept_to_divided() {
+    fn yarn_ramps_from_unscaled_to_fully_scaled() {
         let scaling = RopeScaling::Yarn {
             factor: 4.0,
             attention_factor: yarn_mscale(4.0, 1.0),
@@ -163,19 +163,19 @@ mod tests {
             original: 32768.0,
             truncate: true,
         };
-        let plain = resolve(1e6, 128, &RopeScaling::Default, false).inv_freq;
+        let unscaled = resolve(1e6, 128, &RopeScaling::Default, false).inv_freq;
         let rope = resolve(1e6, 128, &scaling, false);
-        assert_eq!(rope.inv_freq[0], plain[0]);
-        assert_eq!(rope.inv_freq[63], plain[63] / 4.0);
+        assert_eq!(rope.inv_freq[0], unscaled[0]);
+        assert_eq!(rope.inv_freq[63], unscaled[63] / 4.0);
         assert!((rope.magnitude - 1.138_629_4).abs() < 1e-6);
     }
 
     #[test]
-    fn long_contexts_have_factors_of_their_own() {
-        let magnitude = long_magnitude(32.0, 4096.0);
+    fn longrope_has_separate_long_and_short_factors() {
+        let magnitude = longrope_attention_factor(32.0, 4096.0);
         assert!((magnitude - 1.190_238_1).abs() < 1e-6);
         let (long, short) = (vec![1.0, 4.0], vec![1.0, 2.0]);
-        let scaling = RopeScaling::Long { long, short, attention_factor: magnitude, original: 4096 };
+        let scaling = RopeScaling::LongRope { long, short, attention_factor: magnitude, original: 4096 };
         let rope = resolve(10_000.0, 4, &scaling, false);
         assert_eq!((rope.inv_freq, rope.magnitude), (vec![1.0, 0.0025], magnitude as f32));
         let (original, rope) = resolve_short(10_000.0, 4, &scaling).unwrap();
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn factors_divide_one_by_one() {
+    fn factors_scale_each_frequency() {
         let rope = resolve(10_000.0, 4, &RopeScaling::Factors(vec![1.0, 2.0]), true);
         assert_eq!(rope.inv_freq, [1.0, 0.005]);
         assert!(rope.interleaved);

@@ -2,14 +2,14 @@
 
 use crate::attention::LayerHook;
 use crate::device::nvtx::range;
-use crate::device::{self, AttentionShape, Choice, Device, LayerAttention, Norm, Pass, StepInput};
+use crate::device::{self, AttentionShape, Device, LayerAttention, Norm, Pass, SampleRequest, StepInput};
 use crate::kv::pool::KvPool;
 
 use super::config::ModelConfig;
 use super::feed_forward::{self, FeedForward};
 pub use super::layer::LoadError;
 use super::layer::{Layer, Loader};
-use super::token_inputs::{self, TokenInputs};
+use super::per_layer_inputs::{self, PerLayerInputs};
 use super::weights::{Param, WeightSource};
 
 /// Activations of one step, allocated once for the largest step.
@@ -17,19 +17,19 @@ struct Scratch<D: Device> {
     residual: D::Buffer,
     normed: D::Buffer,
     /// One entry per distinct layout of the fused QKV row.
-    attending: Vec<Attending<D>>,
+    attn: Vec<AttentionBuffers<D>>,
     feed_forward: feed_forward::Scratch<D>,
-    inputs: Option<token_inputs::Scratch<D>>,
+    inputs: Option<per_layer_inputs::Scratch<D>>,
     selected: D::Buffer,
     logits: D::Buffer,
 }
 
 /// Input and output buffers of attention.
-struct Attending<D: Device> {
+struct AttentionBuffers<D: Device> {
     /// Layout of a `qkv` row. `kv_heads` is 0 for KV-sharing layers.
     heads: AttentionShape,
     qkv: D::Buffer,
-    attended: D::Buffer,
+    attn_out: D::Buffer,
     lse: D::Buffer,
 }
 
@@ -40,7 +40,7 @@ pub struct Transformer<D: Device> {
     layers: Vec<Layer<D>>,
     final_norm: D::Vector,
     lm_head: Option<D::Matrix>,
-    inputs: Option<TokenInputs<D>>,
+    inputs: Option<PerLayerInputs<D>>,
     scratch: Scratch<D>,
     max_rows: usize,
     max_logits: usize,
@@ -60,7 +60,7 @@ impl<D: Device> Transformer<D> {
     ) -> Result<Self, LoadError> {
         let _load = range(c"load");
         if let Some(growth) = config.extras.growth {
-            device.expect_growth(growth);
+            device.enable_query_scaling(growth);
         }
         if let Some(local) = &config.extras.local_rope {
             device.reserve_rope(&config.rope)?;
@@ -74,16 +74,16 @@ impl<D: Device> Transformer<D> {
         let layers = (0..config.layers).map(|layer| loader.layer(layer)).collect::<Result<Vec<_>, _>>()?;
         let final_norm = loader.norm(Param::FinalNorm, config.extras.logit_scale)?;
 
-        let inputs = loader.token_inputs()?;
+        let inputs = loader.per_layer_inputs()?;
 
-        let mut attending: Vec<Attending<D>> = Vec::new();
+        let mut attn: Vec<AttentionBuffers<D>> = Vec::new();
         for layer in 0..config.layers {
             let heads = row_heads(config, layer);
-            if !attending.iter().any(|known| known.heads == heads) {
-                attending.push(Attending {
+            if !attn.iter().any(|known| known.heads == heads) {
+                attn.push(AttentionBuffers {
                     heads,
                     qkv: device.buffer(max_rows, heads.qkv_width())?,
-                    attended: device.buffer(max_rows, heads.q_width())?,
+                    attn_out: device.buffer(max_rows, heads.q_width())?,
                     lse: device.buffer_f32(max_rows, heads.heads)?,
                 });
             }
@@ -92,7 +92,7 @@ impl<D: Device> Transformer<D> {
         let scratch = Scratch {
             residual: device.buffer_f32(max_rows, config.hidden)?,
             normed: device.buffer(max_rows, config.hidden)?,
-            attending,
+            attn,
             feed_forward: feed_forward::Scratch::new(device, feed_forwards, max_rows, config.hidden)?,
             inputs: inputs.as_ref().map(|inputs| inputs.scratch(device, max_rows, config.layers)).transpose()?,
             selected: device.buffer_f32(max_logits, config.hidden)?,
@@ -125,21 +125,21 @@ impl<D: Device> Transformer<D> {
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        let given = self.give(device, pool, step, hook);
-        hook.given(given.is_ok());
-        given
+        let result = self.enqueue(device, pool, step, hook);
+        hook.given(result.is_ok());
+        result
     }
 
     /// Enqueues the operations of a step on the device.
-    fn give(
+    fn enqueue(
         &mut self,
         device: &mut D,
         pool: &KvPool,
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        let wanted = step.logit_rows.len();
-        assert!(step.tokens.len() <= self.max_rows && wanted <= self.max_logits, "step exceeds the row limits");
+        let logit_count = step.logit_rows.len();
+        assert!(step.tokens.len() <= self.max_rows && logit_count <= self.max_logits, "step exceeds the row limits");
         let Self { config, scratch: s, .. } = self;
         let norm = |weight| Norm { weight, eps: config.norm_eps };
 
@@ -163,23 +163,23 @@ impl<D: Device> Transformer<D> {
         for (index, layer) in self.layers.iter().enumerate() {
             let _layer = range(c"layer");
             let heads = row_heads(config, index);
-            let attending = s.attending.iter_mut().find(|known| known.heads == heads).expect("all layouts exist");
-            device.linear(&s.normed, rows, &layer.qkv, layer.qkv_bias.as_ref(), &mut attending.qkv);
-            attend(device, pool, hook, config, layer, index, attending, local);
+            let attn = s.attn.iter_mut().find(|known| known.heads == heads).expect("all layouts exist");
+            device.linear(&s.normed, rows, &layer.qkv, layer.qkv_bias.as_ref(), &mut attn.qkv);
+            attend(device, pool, hook, config, layer, index, attn, local);
             if let Some(sinks) = &layer.sinks {
-                device.sink(rows, sinks, &attending.lse, &mut attending.attended);
+                device.apply_sinks(rows, sinks, &attn.lse, &mut attn.attn_out);
             }
-            project(device, rows, layer, config.norm_eps, &attending.attended, &mut s.normed, &mut s.residual);
+            project_output(device, rows, layer, config.norm_eps, &attn.attn_out, &mut s.normed, &mut s.residual);
             let next = self.layers.get(index + 1).map(|next| norm(&next.attention_norm));
             // After the last attention, a row is needed only for its logits, and most prefill rows have none, so gather
             // the logit rows first. Not with per-layer inputs, which are indexed by the step's rows.
-            gathered = next.is_none() && logits < rows && layer.own_input.is_none();
+            gathered = next.is_none() && logits < rows && layer.per_layer_input.is_none();
             if !gathered {
-                feed(device, Rows::All(rows), config, layer, index, next, s);
+                run_mlp(device, Rows::All(rows), config, layer, index, next, s);
             } else if logits > 0 {
                 device.gather(&s.residual, step.logit_rows, &mut s.selected);
                 device.rms_norm(&s.selected, logits, norm(&layer.mlp_norm), &mut s.normed);
-                feed(device, Rows::Selected(logits), config, layer, index, None, s);
+                run_mlp(device, Rows::Selected(logits), config, layer, index, None, s);
             }
         }
         if logits > 0 {
@@ -191,7 +191,7 @@ impl<D: Device> Transformer<D> {
             let head = self.lm_head.as_ref().unwrap_or(&self.embedding);
             device.linear(&s.normed, logits, head, None, &mut s.logits);
             if let Some(limit) = extras.logit_cap {
-                device.cap(&mut s.logits, logits, limit);
+                device.softcap(&mut s.logits, logits, limit);
             }
         }
         device.end_step()
@@ -209,8 +209,8 @@ impl<D: Device> Transformer<D> {
 
     /// Samples tokens from the last step's logits on the device; [`Device::chosen`] returns them. Returns false if the
     /// device leaves sampling to the host.
-    pub fn choose(&mut self, device: &mut D, choices: &[Choice<'_>]) -> device::Result<bool> {
-        device.choose(&mut self.scratch.logits, choices)
+    pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
+        device.sample(&mut self.scratch.logits, params)
     }
 }
 
@@ -228,54 +228,54 @@ fn attend<D: Device>(
     config: &ModelConfig,
     layer: &Layer<D>,
     index: usize,
-    attending: &mut Attending<D>,
+    attn: &mut AttentionBuffers<D>,
     local: bool,
 ) {
     let exchange = || (!local).then(|| range(c"exchange"));
     let LayerAttention { heads, window, kv } = config.layer_attention(index);
-    let Attending { heads: row, qkv, attended, lse } = attending;
+    let AttentionBuffers { heads: row, qkv, attn_out, lse } = attn;
     if let Some(local) = &config.extras.local_rope {
-        let sees_all = |layer| config.window(layer).is_none();
+        let is_full = |layer| config.window(layer).is_none();
         // A step starts with the RoPE of the full-attention layers. Switch it whenever the layer type changes.
-        if sees_all(index) != (index == 0 || sees_all(index - 1)) {
-            device.turn_by(if sees_all(index) { &config.rope } else { local });
+        if is_full(index) != (index == 0 || is_full(index - 1)) {
+            device.select_rope(if is_full(index) { &config.rope } else { local });
         }
     }
     let norms = layer.head_norms.as_ref().map(|norms| norms.view(config.norm_eps));
     device.rope_append(row, norms, kv, pool, qkv);
     if let Some(growth) = config.extras.growth {
-        device.grow_queries(&heads, growth, qkv);
+        device.scale_queries(&heads, growth, qkv);
     }
     let sending = exchange();
     hook.queries_ready(index, device, qkv);
     drop(sending);
     let attention = range(c"attention");
-    device.attention(&heads, window, kv, pool, qkv, attended, lse);
+    device.attention(&heads, window, kv, pool, qkv, attn_out, lse);
     drop(attention);
     let _merging = exchange();
-    hook.local_done(index, device, attended, lse);
+    hook.local_done(index, device, attn_out, lse);
 }
 
 /// Adds the attention output projection to the residual stream, then applies the pre-MLP norm.
-fn project<D: Device>(
+fn project_output<D: Device>(
     device: &mut D,
     rows: usize,
     layer: &Layer<D>,
     eps: f32,
-    attended: &D::Buffer,
+    attn_out: &D::Buffer,
     normed: &mut D::Buffer,
     residual: &mut D::Buffer,
 ) {
     let (bias, next) = (layer.output_bias.as_ref(), Norm { weight: &layer.mlp_norm, eps });
     match (&layer.attention_post_norm, &layer.feed_forward) {
         // The next operation is a linear layer (MLP or router) that can finish a fused norm.
-        (None, feed_forward) if feed_forward.begins_linear() => {
-            device.linear_add_norm(attended, rows, &layer.output, bias, residual, next, normed);
+        (None, feed_forward) if feed_forward.accepts_fused_norm() => {
+            device.linear_add_norm(attn_out, rows, &layer.output, bias, residual, next, normed);
             return;
         }
-        (None, _) => device.linear_add(attended, rows, &layer.output, bias, residual),
+        (None, _) => device.linear_add(attn_out, rows, &layer.output, bias, residual),
         (Some(post), _) => {
-            device.linear(attended, rows, &layer.output, bias, normed);
+            device.linear(attn_out, rows, &layer.output, bias, normed);
             device.add_normed(normed, rows, Norm { weight: post, eps }, residual);
         }
     }
@@ -290,7 +290,7 @@ enum Rows {
 }
 
 /// Runs the rest of a layer from the MLP on, then `next`, the input norm of the following layer.
-fn feed<D: Device>(
+fn run_mlp<D: Device>(
     device: &mut D,
     rows: Rows,
     config: &ModelConfig,
@@ -305,12 +305,12 @@ fn feed<D: Device>(
     };
     let Scratch { normed, feed_forward, .. } = s;
     let (eps, gelu) = (config.norm_eps, config.extras.gelu);
-    let is_last = layer.own_input.is_none() && layer.scale.is_none();
+    let mlp_is_last = layer.per_layer_input.is_none() && layer.scale.is_none();
     match &layer.feed_forward {
-        FeedForward::Plain(plain) => {
+        FeedForward::Dense(plain) => {
             let (down, bias) = (&plain.down, plain.down_bias.as_ref());
             let x = feed_forward.gated(device, rows, normed, plain, gelu);
-            match (&layer.mlp_post_norm, next.filter(|_| is_last)) {
+            match (&layer.mlp_post_norm, next.filter(|_| mlp_is_last)) {
                 (Some(post), _) => {
                     device.linear(x, rows, down, bias, normed);
                     device.add_normed(normed, rows, Norm { weight: post, eps }, residual);
@@ -326,13 +326,13 @@ fn feed<D: Device>(
                 device.linear_add(x, rows, &shared.down, shared.down_bias.as_ref(), residual);
             }
         }
-        FeedForward::Apart(apart) => {
+        FeedForward::Parallel(apart) => {
             let post = layer.mlp_post_norm.as_ref().expect("parallel MoE layers have a post-MLP norm");
             apart.run(device, rows, Norm { weight: post, eps }, feed_forward, normed, residual);
         }
     }
-    if let (Some(own), Some(scratch)) = (&layer.own_input, &mut s.inputs) {
-        own.run(device, rows, index, eps, scratch, normed, residual);
+    if let (Some(per_layer), Some(scratch)) = (&layer.per_layer_input, &mut s.inputs) {
+        per_layer.run(device, rows, index, eps, scratch, normed, residual);
     }
     if let Some(scale) = layer.scale {
         device.scale(residual, rows, scale);

@@ -110,7 +110,7 @@ pub trait WeightSource: Send + Sync {
 
     /// Returns the parameter converted to a dtype and layout that devices support, or `None` if the stored bytes can be
     /// used as they are.
-    fn restated(&self, param: Param) -> Option<(DType, Vec<u8>)> {
+    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
         let _ = param;
         None
     }
@@ -123,7 +123,7 @@ pub trait WeightSource: Send + Sync {
 }
 
 /// Builds `rows` rows of `row_bytes` bytes in parallel, calling `fill` with each row's index and bytes.
-pub(crate) fn by_rows(rows: usize, row_bytes: usize, fill: &(dyn Fn(usize, &mut [u8]) + Sync)) -> Vec<u8> {
+pub(crate) fn par_fill_rows(rows: usize, row_bytes: usize, fill: &(dyn Fn(usize, &mut [u8]) + Sync)) -> Vec<u8> {
     let mut bytes = vec![0; rows * row_bytes];
     bytes.par_chunks_exact_mut(row_bytes.max(1)).enumerate().for_each(|(i, row)| fill(i, row));
     bytes

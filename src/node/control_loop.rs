@@ -24,7 +24,7 @@ use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::{HeldLoan, SeqId};
 
 /// Delay after a refused loan before the engine is sent the borrowable capacity again.
-const RETELL: Duration = Duration::from_millis(200);
+const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
 
 /// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
@@ -70,7 +70,7 @@ pub(super) struct NodeLink {
 }
 
 impl NodeLink {
-    pub(super) fn tell(&self, command: NodeCommand) {
+    pub(super) fn send(&self, command: NodeCommand) {
         // Sending fails if the control loop has already stopped.
         if self.commands.send(command).is_ok() {
             self.waker.wake();
@@ -80,36 +80,36 @@ impl NodeLink {
 
 impl Treasury for NodeLink {
     fn borrow_blocks(&mut self, seq: SeqId, blocks: usize, avoid: &[InstanceId], only: Option<InstanceId>) {
-        self.tell(NodeCommand::Borrow { seq, blocks, avoid: avoid.to_vec(), only });
+        self.send(NodeCommand::Borrow { seq, blocks, avoid: avoid.to_vec(), only });
     }
 
     fn ask_for_help(&mut self, seq: SeqId, blocks: usize) {
-        self.tell(NodeCommand::Help { seq, blocks });
+        self.send(NodeCommand::Help { seq, blocks });
     }
 
     fn repay(&mut self, loan: &HeldLoan) {
-        self.tell(NodeCommand::Repay { creditor: loan.creditor, loan: loan.loan });
+        self.send(NodeCommand::Repay { creditor: loan.creditor, loan: loan.loan });
     }
 
     fn shrink(&mut self, creditor: InstanceId, loan: LoanId, keep: usize) {
-        self.tell(NodeCommand::Shrink { creditor, loan, keep: keep as u32 });
+        self.send(NodeCommand::Shrink { creditor, loan, keep: keep as u32 });
     }
 
     fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>) {
-        self.tell(NodeCommand::Plan { requests, queue });
+        self.send(NodeCommand::Plan { requests, queue });
     }
 
     fn creditor_failed(&mut self, failure: Failure) {
-        self.tell(NodeCommand::CreditorFailed(failure));
+        self.send(NodeCommand::CreditorFailed(failure));
     }
 }
 
 /// Snapshot of the control plane's state, readable from other threads.
 #[derive(Clone)]
-pub struct ClusterView(Arc<Mutex<Known>>);
+pub struct ClusterView(Arc<Mutex<Snapshot>>);
 
 /// Republished every 50 ms or so.
-struct Known {
+struct Snapshot {
     own: InstanceId,
     ledger: Ledger,
     /// The ledger with further details, for `/cluster`.
@@ -120,21 +120,21 @@ struct Known {
 impl ClusterView {
     pub(super) fn new(own: InstanceId) -> Self {
         let (ledger, view) = (Ledger::default(), LedgerView::default());
-        Self(Arc::new(Mutex::new(Known { own, ledger, view, drained: false })))
+        Self(Arc::new(Mutex::new(Snapshot { own, ledger, view, drained: false })))
     }
 
     pub fn ledger(&self) -> LedgerView {
-        self.known().view.clone()
+        self.snapshot().view.clone()
     }
 
     /// Calls `read` with this instance's ID and the ledger of live instances.
     pub fn read<R>(&self, read: impl FnOnce(InstanceId, &Ledger) -> R) -> R {
-        let known = self.known();
-        read(known.own, &known.ledger)
+        let snapshot = self.snapshot();
+        read(snapshot.own, &snapshot.ledger)
     }
 
     pub fn control(&self) -> ControlStats {
-        self.known().view.control
+        self.snapshot().view.control
     }
 
     /// Number of other live members that have published a ledger row.
@@ -144,7 +144,7 @@ impl ClusterView {
 
     /// Whether `tokens`, the longest context that the engine currently accepts, already includes all memory that the
     /// ledger shows as lendable.
-    pub fn is_in_reach(&self, tokens: usize) -> bool {
+    pub fn covers_lendable_memory(&self, tokens: usize) -> bool {
         self.read(|own, ledger| {
             let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
             let lent = ledger.rows().filter(|row| row.instance != own && row.service == Service::Serving).map(|row| {
@@ -157,15 +157,15 @@ impl ClusterView {
 
     /// True once the node is draining and has nothing lent or borrowed.
     pub fn drained(&self) -> bool {
-        self.known().drained
+        self.snapshot().drained
     }
 
     fn publish(&self, now: Duration, controller: &Controller, drained: bool) {
         let (own, ledger, view) = (controller.own(), controller.ledger().clone(), controller.view(now));
-        *self.known() = Known { own, ledger, view, drained };
+        *self.snapshot() = Snapshot { own, ledger, view, drained };
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn snapshot(&self) -> MutexGuard<'_, Snapshot> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -185,7 +185,7 @@ pub(super) struct ControlLoop {
     /// `None` on a lender.
     pub(super) engine: Option<SyncSender<Command>>,
     /// Collects the statistics for this node's ledger row.
-    pub(super) figures: Box<dyn FnMut() -> LocalStats + Send>,
+    pub(super) local_stats: Box<dyn FnMut() -> LocalStats + Send>,
     pub(super) shape: Option<KvShape>,
     pub(super) host: u64,
     pub(super) view: ClusterView,
@@ -206,8 +206,8 @@ impl ControlLoop {
             }
             let now = start.elapsed();
             if self.controller.deadline().is_some_and(|d| d <= now) {
-                let figures = (self.figures)();
-                self.feed(now, &mut state, Input::LocalRow(figures));
+                let local_stats = (self.local_stats)();
+                self.feed(now, &mut state, Input::LocalRow(local_stats));
                 self.feed(now, &mut state, Input::Tick);
             }
             self.report_memory(now, &mut state);
@@ -295,11 +295,11 @@ impl ControlLoop {
     fn feed(&mut self, now: Duration, state: &mut State, input: Input<'_>) {
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_output() {
-            self.carry_out(now, state, output);
+            self.execute(now, state, output);
         }
     }
 
-    fn carry_out(&mut self, now: Duration, state: &mut State, output: Output) {
+    fn execute(&mut self, now: Duration, state: &mut State, output: Output) {
         match output {
             Output::Datagram { to, bytes } => self.datagrams.send(to, &bytes),
             Output::Connect { address } => match self.transport.connect(&Address(address.clone()), b"") {
@@ -321,28 +321,28 @@ impl ControlLoop {
             Output::Disconnect { conn } => self.transport.disconnect(PeerId(conn)),
             Output::Granted { request, loans } => {
                 let loans = loans.into_iter().map(|loan| self.locate(state, loan)).collect();
-                self.tell_engine(Command::Granted { seq: request, loans });
+                self.send_to_engine(Command::Granted { seq: request, loans });
             }
             Output::Refused { request, reason } => {
                 // After a refusal the engine waits for a capacity update, so resend one after a delay even if
                 // unchanged.
-                state.retell = Some(now + RETELL);
-                self.tell_engine(Command::Refused { seq: request, reason: reason.to_string() });
+                state.resend_slack_at = Some(now + SLACK_RESEND_DELAY);
+                self.send_to_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
             Output::LeaseUntil { creditor, until } => {
                 self.leases.renew(creditor, state.start + until);
-                self.tell_engine(Command::LeaseUntil { creditor, until: state.start + until });
+                self.send_to_engine(Command::LeaseUntil { creditor, until: state.start + until });
             }
-            Output::CreditorLeaves { creditor } => self.tell_engine(Command::CreditorLeaves(creditor)),
+            Output::CreditorLeaves { creditor } => self.send_to_engine(Command::CreditorLeaves(creditor)),
             Output::Moves(moves) => {
                 for planned in &moves {
                     tracing::debug!(?planned, "planned a migration");
                 }
-                self.tell_engine(Command::Moves(moves.iter().map(Into::into).collect()));
+                self.send_to_engine(Command::Moves(moves.iter().map(Into::into).collect()));
             }
             Output::LoansLost { loans } => {
                 let loans = loans.iter().map(|l| (l.creditor, l.loan)).collect();
-                self.tell_engine(Command::LoansLost { loans });
+                self.send_to_engine(Command::LoansLost { loans });
             }
             Output::CreditorUp { instance, host, endpoints } => {
                 let endpoints = endpoints.into_iter().map(Address).collect();
@@ -352,7 +352,7 @@ impl ControlLoop {
                 state.creditors.remove(&instance);
                 self.leases.forget(instance);
                 let reason = "it left the cluster or stopped responding".to_string();
-                self.tell_engine(Command::CreditorLost { creditor: instance, reason });
+                self.send_to_engine(Command::CreditorLost { creditor: instance, reason });
             }
             Output::Note(note) => log(&note),
             Output::Drained => state.drained = true,
@@ -377,18 +377,18 @@ impl ControlLoop {
         }
         let lent = self.controller.rmanager().lent();
         let slack = self.controller.slack();
-        let again = state.retell.take_if(|at| *at <= now).is_some();
+        let again = state.resend_slack_at.take_if(|at| *at <= now).is_some();
         if slack != state.slack || again {
             state.slack = slack.clone();
-            self.tell_engine(Command::Slack(slack));
+            self.send_to_engine(Command::Slack(slack));
         }
         if lent < state.lent {
-            self.tell_engine(Command::MemoryReturned);
+            self.send_to_engine(Command::MemoryReturned);
         }
         state.lent = lent;
     }
 
-    fn tell_engine(&self, command: Command) {
+    fn send_to_engine(&self, command: Command) {
         if let Some(engine) = &self.engine {
             // Sending fails if the engine has already stopped.
             let _ = engine.send(command);
@@ -404,7 +404,7 @@ struct State {
     events: Vec<OwnedEvent>,
     slack: Slack,
     /// When to resend `slack` to the engine.
-    retell: Option<Duration>,
+    resend_slack_at: Option<Duration>,
     lent: u32,
     drained: bool,
     left: bool,
@@ -418,7 +418,7 @@ impl State {
             dialing: BTreeMap::new(),
             events: Vec::new(),
             slack: Slack::default(),
-            retell: None,
+            resend_slack_at: None,
             lent: 0,
             drained: false,
             left: false,

@@ -10,11 +10,11 @@ use std::time::Duration;
 use distkv_fabric::Waker;
 
 /// Maximum datagram size in bytes; longer ones are truncated and then fail authentication.
-const LONGEST: usize = 2048;
+const MAX_DATAGRAM: usize = 2048;
 /// Capacity of the queue to the control loop; further datagrams are dropped, like any packet loss.
 const QUEUE: usize = 4096;
 /// Interval at which the receive thread checks `stop`, in case its wakeup datagram is lost.
-const LOOK: Duration = Duration::from_millis(500);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Source address and payload.
 pub(super) type Datagram = (SocketAddr, Vec<u8>);
@@ -32,7 +32,7 @@ impl Datagrams {
         waker: Waker,
         stop: Arc<AtomicBool>,
     ) -> std::io::Result<(Self, JoinHandle<()>)> {
-        socket.set_read_timeout(Some(LOOK))?;
+        socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let socket = Arc::new(socket);
         let (sender, inbox) = sync_channel(QUEUE);
         let receiving = socket.clone();
@@ -65,7 +65,7 @@ impl Drop for Datagrams {
 }
 
 fn receive(socket: &UdpSocket, sender: &SyncSender<Datagram>, waker: &Waker, stop: &AtomicBool) {
-    let mut buffer = [0; LONGEST];
+    let mut buffer = [0; MAX_DATAGRAM];
     while !stop.load(Ordering::Acquire) {
         // Errors are timeouts or ICMP responses to earlier sends; either way there is nothing to read.
         let Ok((bytes, from)) = socket.recv_from(&mut buffer) else { continue };

@@ -37,10 +37,10 @@ impl FromStr for DeviceName {
 }
 
 /// GPU ordinal for this process, taking the launcher's local rank into account.
-fn own_gpu(asked: Option<usize>) -> Result<usize, String> {
+fn own_gpu(requested: Option<usize>) -> Result<usize, String> {
     let env = |name: &str| std::env::var(name).ok();
     let rank = rank::discover(env).map_err(|error| format!("rank environment: {error}"))?;
-    gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), asked)
+    gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), requested)
 }
 
 /// Picks this rank's MIG device if `CUDA_VISIBLE_DEVICES` lists several. CUDA exposes only the first MIG device to a
@@ -54,14 +54,14 @@ pub fn own_mig(env: impl Fn(&str) -> Option<String>) -> Option<String> {
 }
 
 /// Gives each rank of a host its own GPU: the only visible one, or the one at its local rank.
-fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, asked: Option<usize>) -> Result<usize, String> {
-    let Some(Rank { local_rank, local_size: 2.., .. }) = rank else { return Ok(asked.unwrap_or(0)) };
+fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) -> Result<usize, String> {
+    let Some(Rank { local_rank, local_size: 2.., .. }) = rank else { return Ok(requested.unwrap_or(0)) };
     let visible: Option<Vec<&str>> = visible.map(|list| list.split(',').filter(|name| !name.is_empty()).collect());
     let local_rank = *local_rank as usize;
-    match (asked, visible) {
-        (_, Some(visible)) if visible.len() == 1 => Ok(asked.unwrap_or(0)),
-        (Some(asked), _) => Err(format!(
-            "all ranks on this host would share cuda:{asked}; use `--device cuda` to give each its own GPU"
+    match (requested, visible) {
+        (_, Some(visible)) if visible.len() == 1 => Ok(requested.unwrap_or(0)),
+        (Some(requested), _) => Err(format!(
+            "all ranks on this host would share cuda:{requested}; use `--device cuda` to give each its own GPU"
         )),
         (None, Some(visible)) if local_rank >= visible.len() => Err(format!(
             "no GPU for local rank {local_rank}: CUDA_VISIBLE_DEVICES lists only {}; start one rank per GPU",
@@ -76,9 +76,9 @@ fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, asked: Option<usize>) -> R
 }
 
 /// PCI location of a GPU, for selecting nearby RDMA ports; `Anywhere` if the driver or sysfs does not know it.
-pub fn near_gpu(ordinal: usize) -> Near {
+pub fn gpu_location(ordinal: usize) -> Near {
     let near = driver::address(ordinal).map(Near::Pci).unwrap_or_default();
-    if near.place(SYSFS.as_ref()).is_ok() { near } else { Near::Anywhere }
+    if near.locate(SYSFS.as_ref()).is_ok() { near } else { Near::Anywhere }
 }
 
 impl std::fmt::Display for DeviceName {
@@ -98,15 +98,15 @@ where
     Self::Buffer: 'static,
 {
     /// True if the first steps are slow because of autotuning and kernel loading; the node then runs warmup steps.
-    const LEARNS: bool = false;
+    const NEEDS_WARMUP: bool = false;
 
     /// Called after the warmup steps to autotune the remaining batch sizes.
-    fn learn(&mut self) -> Result<(), DeviceError> {
+    fn autotune(&mut self) -> Result<(), DeviceError> {
         Ok(())
     }
 
     /// Creates the device; `pin` pins its threads to cores.
-    fn make(pin: bool, model: &ModelParts) -> Result<Self, NodeError>;
+    fn create(pin: bool, model: &ModelParts) -> Result<Self, NodeError>;
 
     /// Creates the kernel that computes attention over lent rBlocks; called once per transport.
     fn holder(&self, config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
@@ -120,23 +120,23 @@ where
 /// Creates the CPU kernel for attention over lent rBlocks in host memory.
 pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
     let options = CpuOptions { threads: config.creditor_threads, pin: config.pin, ..CpuOptions::default() };
-    Ok(Box::new(CpuHolder::spinning(options, config.tuning.spin)?))
+    Ok(Box::new(CpuHolder::with_spin(options, config.tuning.spin)?))
 }
 
 /// Minimum KV pool size, in blocks.
-const LEAST_BLOCKS: usize = 4;
+const MIN_BLOCKS: usize = 4;
 
 fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
-    let (block, minimum) = (shape.block_bytes(), LEAST_BLOCKS * shape.block_bytes());
+    let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());
     match u32::try_from(bytes / block) {
-        Ok(blocks) if blocks as usize >= LEAST_BLOCKS => Ok(blocks),
+        Ok(blocks) if blocks as usize >= MIN_BLOCKS => Ok(blocks),
         Ok(blocks) => Err(NodeError::Memory { given: bytes, blocks: blocks as usize, block, minimum }),
         Err(_) => Ok(u32::MAX),
     }
 }
 
 impl EngineDevice for CpuDevice {
-    fn make(pin: bool, model: &ModelParts) -> Result<Self, NodeError> {
+    fn create(pin: bool, model: &ModelParts) -> Result<Self, NodeError> {
         let options = CpuOptions {
             threads: model.threads,
             pin,
@@ -156,13 +156,13 @@ impl EngineDevice for CpuDevice {
 }
 
 impl EngineDevice for CudaDevice {
-    const LEARNS: bool = true;
+    const NEEDS_WARMUP: bool = true;
 
-    fn learn(&mut self) -> Result<(), DeviceError> {
-        CudaDevice::learn(self)
+    fn autotune(&mut self) -> Result<(), DeviceError> {
+        CudaDevice::autotune(self)
     }
 
-    fn make(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
+    fn create(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         let options = CudaOptions {
             host_experts: model.host_experts,
@@ -170,7 +170,7 @@ impl EngineDevice for CudaDevice {
             batch_invariant: model.batch_invariant,
             ..CudaOptions::new(
                 ordinal,
-                Element::of_kv(model.kv_dtype)?,
+                Element::for_kv(model.kv_dtype)?,
                 model.schedule.max_rows,
                 model.schedule.max_sequences,
             )
@@ -183,15 +183,15 @@ impl EngineDevice for CudaDevice {
     }
 
     fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> Result<KvPool, NodeError> {
-        self.loaded()?;
+        self.finish_loading()?;
         let bytes = match bytes {
             Some(bytes) => bytes,
             None => {
                 // The device already keeps its reserve free, so count that toward `spare`.
-                let spared = spare.saturating_sub(self.reserve());
-                let (left, minimum) = (self.room(shape.dtype)?, LEAST_BLOCKS * shape.block_bytes());
+                let spared = spare.saturating_sub(self.memory_reserve());
+                let (left, minimum) = (self.available_kv_bytes(shape.dtype)?, MIN_BLOCKS * shape.block_bytes());
                 if left < minimum {
-                    return Err(self.no_pool(left, minimum).into());
+                    return Err(self.pool_too_small(left, minimum).into());
                 }
                 left.saturating_sub(spared)
             }

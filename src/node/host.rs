@@ -35,14 +35,14 @@ pub fn resolve(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
 pub fn own_address() -> Option<IpAddr> {
     let routes = fs::read_to_string("/proc/net/route").ok()?;
     let towards = |target| address_towards(SocketAddr::new(IpAddr::V4(target), 9)).ok();
-    neighbours(&routes).into_iter().filter_map(towards).find(|ip| !ip.is_loopback())
+    neighbors(&routes).into_iter().filter_map(towards).find(|ip| !ip.is_loopback())
 }
 
 /// Name prefixes of loopback, container and VM interfaces, which other hosts cannot reach.
-const INNER: [&str; 8] = ["lo", "docker", "br-", "virbr", "veth", "cni", "flannel", "podman"];
+const VIRTUAL_INTERFACES: [&str; 8] = ["lo", "docker", "br-", "virbr", "veth", "cni", "flannel", "podman"];
 
 /// One address on each network in `/proc/net/route`, the default route's first.
-fn neighbours(routes: &str) -> Vec<Ipv4Addr> {
+fn neighbors(routes: &str) -> Vec<Ipv4Addr> {
     let mut found = Vec::new();
     for line in routes.lines().skip(1) {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -50,7 +50,7 @@ fn neighbours(routes: &str) -> Vec<Ipv4Addr> {
         // The kernel prints the network-order address as a native-endian integer.
         let address = |hex: &str| u32::from_str_radix(hex, 16).map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
         let (Ok(network), Ok(gateway)) = (address(network), address(gateway)) else { continue };
-        if INNER.iter().any(|inner| interface.starts_with(inner)) {
+        if VIRTUAL_INTERFACES.iter().any(|inner| interface.starts_with(inner)) {
             continue;
         }
         match network.is_unspecified() {
@@ -66,7 +66,7 @@ fn neighbours(routes: &str) -> Vec<Ipv4Addr> {
 pub fn free_memory() -> Option<usize> {
     let host = fs::read_to_string("/proc/meminfo").ok().and_then(|text| field(&text, "MemAvailable:"));
     let group = fs::read_to_string("/proc/self/cgroup").ok();
-    let group = group.and_then(|groups| left_to_groups(Path::new("/sys/fs/cgroup"), &groups));
+    let group = group.and_then(|groups| cgroup_headroom(Path::new("/sys/fs/cgroup"), &groups));
     host.map(|kib| kib * 1024).into_iter().chain(group).min()
 }
 
@@ -75,7 +75,7 @@ fn field(text: &str, name: &str) -> Option<usize> {
 }
 
 /// Smallest memory headroom among the cgroups in `/proc/self/cgroup` and their ancestors.
-fn left_to_groups(root: &Path, groups: &str) -> Option<usize> {
+fn cgroup_headroom(root: &Path, groups: &str) -> Option<usize> {
     let mut least = None;
     for group in groups.lines() {
         let mut parts = group.splitn(3, ':').skip(1);
@@ -191,19 +191,19 @@ mod tests {
     }
 
     #[test]
-    fn the_network_of_the_default_route_comes_first_and_containers_never() {
+    fn the_default_route_comes_first_and_container_networks_are_skipped() {
         let routes = "Iface\tDestination\tGateway\tFlags\n\
             docker0\t000011AC\t00000000\t0001\n\
             ib0\t0000580A\t00000000\t0001\n\
             eth0\t00000000\t0100A8C0\t0003\n\
             eth0\t0000A8C0\t00000000\t0001\n";
         let expected = [[192, 168, 0, 1], [10, 88, 0, 1], [192, 168, 0, 1]].map(Ipv4Addr::from);
-        assert_eq!(neighbours(routes), expected);
-        assert!(neighbours("Iface\n").is_empty());
+        assert_eq!(neighbors(routes), expected);
+        assert!(neighbors("Iface\n").is_empty());
     }
 
     #[test]
-    fn the_tightest_control_group_counts_and_its_cached_files_are_free() {
+    fn the_tightest_cgroup_applies_and_page_cache_counts_as_free() {
         let root = tempfile::tempdir().unwrap();
         write(
             root.path(),
@@ -217,9 +217,9 @@ mod tests {
                 ("memory/old/memory.usage_in_bytes", "100"),
             ],
         );
-        assert_eq!(left_to_groups(root.path(), "0::/job/step\n"), Some(400));
-        assert_eq!(left_to_groups(root.path(), "3:cpu:/x\n2:memory:/old\n"), Some(600));
-        assert_eq!(left_to_groups(root.path(), "0::/\n"), None);
+        assert_eq!(cgroup_headroom(root.path(), "0::/job/step\n"), Some(400));
+        assert_eq!(cgroup_headroom(root.path(), "3:cpu:/x\n2:memory:/old\n"), Some(600));
+        assert_eq!(cgroup_headroom(root.path(), "0::/\n"), None);
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_are_shared_by_those_who_have_them() {
+    fn cores_are_divided_among_the_ranks_bound_to_them() {
         assert_eq!(share(64, None, 4), 16);
         assert_eq!(share(64, Some(64), 4), 16, "no binding");
         assert_eq!(share(1, Some(64), 2), 1, "one core per rank");

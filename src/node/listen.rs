@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_is_passed_by_or_named() {
+    fn a_port_in_use_is_skipped_or_reported() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let taken = std::net::TcpListener::bind(any).unwrap();
         let address = taken.local_addr().unwrap();

@@ -16,12 +16,12 @@ use crate::control::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
 /// Time limit for measuring one path.
-const LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for new creditors.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// State of the measuring thread.
-pub(super) struct Measuring<F> {
+pub(super) struct PathProber<F> {
     /// Receives the results.
     pub table: PathTable,
     pub view: ClusterView,
@@ -34,7 +34,7 @@ pub(super) struct Measuring<F> {
     pub stop: Arc<AtomicBool>,
 }
 
-impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
+impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
     pub fn start(self) -> std::io::Result<JoinHandle<()>> {
         std::thread::Builder::new().name("paths".into()).spawn(move || self.run())
     }
@@ -44,7 +44,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
         let (mut open, mut transports, start) = (Some(open), Transports::new(), Instant::now());
         while !stop.load(Ordering::Acquire) {
             let Some((creditor, addresses)) = table.next_due(creditors(&view, host), start.elapsed()) else {
-                std::thread::park_timeout(LOOK);
+                std::thread::park_timeout(POLL_INTERVAL);
                 continue;
             };
             transports.extend(open.take().into_iter().flat_map(|open| open()));
@@ -55,7 +55,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
                 let fits = |address: &&Address| address.0.split_once("://").is_some_and(|(scheme, _)| scheme == name);
                 let Some(address) = addresses.iter().find(fits) else { continue };
                 let before = known.iter().find(|path| path.transport == name).and_then(|path| path.cost.clone().ok());
-                let cost = before.map_or_else(|| measure(&mut **transport, address, LIMIT, &stop), Ok);
+                let cost = before.map_or_else(|| measure(&mut **transport, address, PROBE_TIMEOUT, &stop), Ok);
                 tracing::debug!(%creditor, transport = name, ?cost, "measured a path");
                 paths.push(PathEntry { transport: name, cost });
             }
@@ -63,7 +63,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> Measuring<F> {
             if let Some(best) = costs.min_by_key(|cost| cost.exchange) {
                 let rtt_us = (best.exchange.as_micros() as u32).max(1);
                 let mb_s = (best.bytes_per_s / 1e6) as u32;
-                link.tell(NodeCommand::LaneMeasured(LinkRow { peer: creditor, rtt_us, mb_s }));
+                link.send(NodeCommand::LaneMeasured(LinkRow { peer: creditor, rtt_us, mb_s }));
             }
             table.set_paths(creditor, paths, start.elapsed());
         }

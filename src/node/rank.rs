@@ -19,14 +19,14 @@ pub struct Rank {
 
 impl Rank {
     /// Whether all processes of the job are on this host.
-    pub fn is_all_here(&self) -> bool {
+    pub fn is_single_host(&self) -> bool {
         self.local_size == self.size
     }
 }
 
 /// The environment variables of one launcher. In each list the first variable that is set wins, except for `job`, where
 /// all that are set are joined.
-struct Dialect {
+struct LauncherVars {
     rank: &'static str,
     size: &'static [&'static str],
     local_rank: &'static [&'static str],
@@ -35,8 +35,8 @@ struct Dialect {
 }
 
 /// The first match wins. Order matters, because launchers start one another and set each other's variables.
-const DIALECTS: [Dialect; 7] = [
-    Dialect {
+const LAUNCHERS: [LauncherVars; 7] = [
+    LauncherVars {
         rank: "DISTKV_RANK",
         size: &["DISTKV_SIZE"],
         local_rank: &["DISTKV_LOCAL_RANK"],
@@ -44,7 +44,7 @@ const DIALECTS: [Dialect; 7] = [
         job: &["DISTKV_JOB"],
     },
     // torchrun.
-    Dialect {
+    LauncherVars {
         rank: "RANK",
         size: &["WORLD_SIZE"],
         local_rank: &["LOCAL_RANK"],
@@ -52,7 +52,7 @@ const DIALECTS: [Dialect; 7] = [
         job: &["TORCHELASTIC_RUN_ID", "MASTER_PORT"],
     },
     // OpenMPI.
-    Dialect {
+    LauncherVars {
         rank: "OMPI_COMM_WORLD_RANK",
         size: &["OMPI_COMM_WORLD_SIZE"],
         local_rank: &["OMPI_COMM_WORLD_LOCAL_RANK"],
@@ -60,14 +60,14 @@ const DIALECTS: [Dialect; 7] = [
         job: &["PMIX_NAMESPACE", "LSB_JOBID"],
     },
     // LSF's jsrun.
-    Dialect {
+    LauncherVars {
         rank: "JSM_NAMESPACE_RANK",
         size: &["JSM_NAMESPACE_SIZE"],
         local_rank: &["JSM_NAMESPACE_LOCAL_RANK"],
         local_size: &["JSM_NAMESPACE_LOCAL_SIZE"],
         job: &["LSB_JOBID", "PMIX_NAMESPACE"],
     },
-    Dialect {
+    LauncherVars {
         rank: "FLUX_TASK_RANK",
         size: &["FLUX_JOB_SIZE"],
         local_rank: &["FLUX_TASK_LOCAL_ID"],
@@ -76,7 +76,7 @@ const DIALECTS: [Dialect; 7] = [
     },
     SLURM,
     // MPICH's Hydra, Intel MPI, PALS.
-    Dialect {
+    LauncherVars {
         rank: "PMI_RANK",
         size: &["PMI_SIZE"],
         local_rank: &["MPI_LOCALRANKID", "PMI_LOCAL_RANK", "PALS_LOCAL_RANKID"],
@@ -85,7 +85,7 @@ const DIALECTS: [Dialect; 7] = [
     },
 ];
 
-const SLURM: Dialect = Dialect {
+const SLURM: LauncherVars = LauncherVars {
     rank: "SLURM_PROCID",
     size: &["SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"],
     local_rank: &["SLURM_LOCALID"],
@@ -105,21 +105,21 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
     // `srun --mpi=pmi2` sets both Slurm and PMI variables. If the sizes differ, srun only started Hydra's proxies.
     let step = number("SLURM_STEP_ID").ok().flatten().is_some_and(|step| step < SLURM_OWN_STEPS);
     let srun = step && env("PMI_SIZE").is_none_or(|size| SLURM.size.iter().find_map(|name| env(name)) == Some(size));
-    let speaks = |d: &&Dialect| {
+    let is_set = |d: &&LauncherVars| {
         env(d.rank).is_some() && d.size.iter().any(|name| env(name).is_some()) && (d.rank != SLURM.rank || srun)
     };
-    let Some(dialect) = DIALECTS.iter().find(speaks) else { return Ok(None) };
+    let Some(vars) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };
 
     let first = |names: &[&'static str]| -> Result<Option<(&'static str, u32)>, String> {
         let Some(name) = names.iter().find(|name| env(name).is_some()) else { return Ok(None) };
         Ok(number(name)?.map(|number| (*name, number)))
     };
-    let rank = number(dialect.rank)?.unwrap_or(0);
-    let (size_name, size) = first(dialect.size)?.unwrap_or((dialect.rank, 1));
+    let rank = number(vars.rank)?.unwrap_or(0);
+    let (size_name, size) = first(vars.size)?.unwrap_or((vars.rank, 1));
     if rank >= size {
-        return Err(format!("{}={rank} is not below {size_name}={size}", dialect.rank));
+        return Err(format!("{}={rank} is not below {size_name}={size}", vars.rank));
     }
-    let local_size = match dialect.rank {
+    let local_size = match vars.rank {
         "SLURM_PROCID" => {
             let tasks = env("SLURM_STEP_TASKS_PER_NODE").or_else(|| env("SLURM_TASKS_PER_NODE"));
             tasks.and_then(|tasks| nth_of(&tasks, number("SLURM_NODEID").ok()??))
@@ -130,20 +130,20 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
             let here = |master: String| master == "localhost" || master.starts_with("127.") || master == "::1";
             env("MASTER_ADDR").is_some_and(|master| !here(master)).then_some(1)
         }
-        _ => first(dialect.local_size)?.map(|(_, number)| number),
+        _ => first(vars.local_size)?.map(|(_, number)| number),
     };
-    let master = match dialect.rank {
+    let master = match vars.rank {
         "RANK" => env("MASTER_ADDR"),
         "SLURM_PROCID" => {
             env("SLURM_STEP_NODELIST").or_else(|| env("SLURM_JOB_NODELIST")).map(|hosts| first_host(&hosts))
         }
         _ => None,
     };
-    let job: Vec<String> = dialect.job.iter().filter_map(|name| env(name)).collect();
+    let job: Vec<String> = vars.job.iter().filter_map(|name| env(name)).collect();
     Ok(Some(Rank {
         rank,
         size,
-        local_rank: first(dialect.local_rank)?.map_or(rank % local_size.unwrap_or(size).max(1), |(_, number)| number),
+        local_rank: first(vars.local_rank)?.map_or(rank % local_size.unwrap_or(size).max(1), |(_, number)| number),
         local_size: local_size.unwrap_or(size),
         master,
         job: (!job.is_empty()).then(|| job.join(".")),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_scripts_own_variables_are_no_rank() {
+    fn a_slurm_batch_script_has_no_rank() {
         let script = [
             ("SLURM_JOB_ID", "7"),
             ("SLURM_PROCID", "0"),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn of_srun_and_what_it_starts_the_one_that_counts_ranks_is_heard() {
+    fn nested_launchers_use_the_one_that_started_the_ranks() {
         let pmi2 = [("PMI_RANK", "2"), ("PMI_SIZE", "3")];
         assert_eq!(rank(&[&SRUN[..], &pmi2].concat()), third(Some("n07"), Some("7.0")));
         // srun started one Hydra proxy per host, and each proxy started two ranks.
@@ -281,14 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn slurms_lists_are_read() {
+    fn slurm_lists_parse() {
         assert_eq!([0, 2, 3, 4].map(|at| nth_of("2(x3),1", at)), [Some(2), Some(2), Some(1), None]);
         let hosts = ["n1", "n[1-3]", "n[007,9]-ib,m", "rack[2-3]n[01-16,20],x", "10.0.0.1,10.0.0.2"];
         assert_eq!(hosts.map(first_host), ["n1", "n1", "n007-ib", "rack2n01", "10.0.0.1"]);
     }
 
     #[test]
-    fn nonsense_is_an_error_that_names_the_variable() {
+    fn invalid_values_name_the_variable() {
         assert!(from(&[("RANK", "x"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.contains("RANK=x")));
         assert!(from(&[("RANK", "3"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.contains("WORLD_SIZE=3")));
     }

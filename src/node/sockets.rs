@@ -36,9 +36,9 @@ impl Sockets {
             _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
         };
         let options = config.fabric_options(security.clone());
-        let (creditors, left_out) =
+        let (creditors, skipped) =
             config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;
-        for (transport, error) in left_out {
+        for (transport, error) in skipped {
             match error {
                 Error::Unavailable { .. } => {
                     tracing::info!(%error, "skipping an unavailable transport; run distkv doctor for details");

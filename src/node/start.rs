@@ -17,7 +17,7 @@ use super::datagrams::Datagrams;
 use super::device::{DeviceName, EngineDevice, cpu_holder};
 use super::identity::{fingerprint, host_id};
 use super::listen::parse;
-use super::measure::Measuring;
+use super::measure::PathProber;
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports};
 use crate::attention::creditor::{Creditor, CreditorStats};
@@ -44,7 +44,7 @@ use crate::model::weights::WeightSource;
 use crate::schedule::scheduler::SchedulerConfig;
 
 /// Spin time of threads that a GPU waits on. It covers one layer of a step, since a wakeup would cost as much.
-const SPIN_BESIDE_GPU: Duration = Duration::from_millis(1);
+const GPU_SPIN: Duration = Duration::from_millis(1);
 
 /// Timing parameters that rarely need changing.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +94,7 @@ pub struct NodeConfig {
     /// RDMA ports to use.
     pub rdma: VerbsConfig,
     /// libfabric provider and domain selection.
-    pub ofi: ofi::Choice,
+    pub ofi: ofi::Selection,
     /// Fail at startup if RDMA is unavailable.
     pub require_rdma: bool,
     /// Rank under a launcher.
@@ -240,7 +240,7 @@ impl Node {
         let shape = model.kv_shape();
         let sockets = Sockets::open(config)?;
         nvtx::open();
-        let mut device = D::make(config.pin, &model)?;
+        let mut device = D::create(config.pin, &model)?;
         let fingerprint = fingerprint(&model)?;
         let mut transformer = Transformer::load(
             &mut device,
@@ -251,9 +251,9 @@ impl Node {
             &mut model.progress,
         )?;
         let pool = Arc::new(device.pool(shape, model.kv_bytes, model.spare_bytes)?);
-        if D::LEARNS {
+        if D::NEEDS_WARMUP {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;
-            device.learn()?;
+            device.autotune()?;
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let prefix = Arc::new(Mutex::new(PrefixCache::new(&fingerprint, model.block_tokens)));
@@ -272,10 +272,10 @@ impl Node {
                 layers: (0..model.config.layers).map(|layer| model.config.layer_attention(layer)).collect(),
                 max_rows: model.schedule.max_rows,
                 queries: device.query_dtype(),
-                ahead: D::AHEAD,
-                inboxes: device.inboxes(),
+                ahead: D::IS_ASYNC,
+                inboxes: device.inbox_allocator(),
                 deadline: config.tuning.deadline,
-                spin: if D::AHEAD { SPIN_BESIDE_GPU } else { config.tuning.spin },
+                spin: if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin },
                 leases: assembly.link.leases.clone(),
                 strict: config.require_rdma || config.fabric != FabricChoice::Auto,
             },
@@ -308,10 +308,10 @@ impl Node {
 
     /// Starts a node that only lends `bytes` of memory.
     pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, NodeError> {
-        Self::lender_by(config, bytes, cpu_holder)
+        Self::lender_with(config, bytes, cpu_holder)
     }
 
-    fn lender_by(
+    fn lender_with(
         config: &NodeConfig,
         bytes: usize,
         holder: impl Fn(&NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError>,
@@ -336,9 +336,9 @@ impl Node {
         engine: InstanceId,
         dtype: KvDtype,
     ) -> Result<Self, NodeError> {
-        let element = Element::of_kv(dtype)?;
-        let config = &NodeConfig { tuning: Tuning { spin: SPIN_BESIDE_GPU, ..config.tuning }, ..config.clone() };
-        Self::lender_by(config, bytes, |config| {
+        let element = Element::for_kv(dtype)?;
+        let config = &NodeConfig { tuning: Tuning { spin: GPU_SPIN, ..config.tuning }, ..config.clone() };
+        Self::lender_with(config, bytes, |config| {
             Ok(Box::new(TierHolder::new(gpu, engine, element, cpu_holder(config)?)?))
         })
     }
@@ -425,7 +425,7 @@ impl Node {
     /// Returns a function, callable from any thread, that joins a further seed address.
     pub fn joiner(&self) -> impl Fn(SocketAddr) + Send + 'static + use<> {
         let link = self.link.clone();
-        move |address| link.tell(NodeCommand::Join(address))
+        move |address| link.send(NodeCommand::Join(address))
     }
 
     /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
@@ -441,7 +441,7 @@ impl Node {
             if let Some(draining) = &engine {
                 draining.store(true, Ordering::Release);
             }
-            link.tell(NodeCommand::Drain);
+            link.send(NodeCommand::Drain);
         }
     }
 
@@ -468,7 +468,7 @@ impl Node {
                 tracing::error!("the engine's thread panicked");
             }
         }
-        self.link.tell(last);
+        self.link.send(last);
         self.stop.store(true, Ordering::Release);
         self.wakers.iter().for_each(Waker::wake);
         for thread in self.threads.drain(..) {
@@ -560,16 +560,16 @@ impl Assembly {
         let view = ClusterView::new(instance);
         let commands: Option<SyncSender<Command>> = engine.as_ref().map(|e| e.commands.clone());
         let handle = engine.as_ref().map(|e| e.handle.clone());
-        let (mut rate, lends) = (Rate::default(), creditor_stats.clone());
-        let figures = Box::new(move || {
+        let (mut rate, creditor) = (Rate::default(), creditor_stats.clone());
+        let local_stats = Box::new(move || {
             let stats = handle.as_ref().map(EngineHandle::stats).unwrap_or_default();
             // A lender has no engine, but peers still need its attention speed for planning.
-            let memory = || lends.key_ns().filter(|_| handle.is_none()).map(PerfModel::of_memory);
+            let memory = || creditor.key_ns().filter(|_| handle.is_none()).map(PerfModel::of_memory);
             LocalStats {
                 running: stats.running as u32,
                 waiting: stats.waiting as u32,
                 wanted: stats.wanted as u32,
-                tokens_s: rate.of(Instant::now(), stats.generated_tokens),
+                tokens_s: rate.update(Instant::now(), stats.generated_tokens),
                 perf: stats.perf.or_else(memory).map(PerfModel::rounded),
             }
         });
@@ -580,7 +580,7 @@ impl Assembly {
             inbox: self.inbox,
             leases: self.link.leases.clone(),
             engine: commands,
-            figures,
+            local_stats,
             shape,
             host,
             view: view.clone(),
@@ -593,7 +593,7 @@ impl Assembly {
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
             let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), stop.clone());
-            let thread = Measuring { table, view: view.clone(), host, link, open, stop }.start()?;
+            let thread = PathProber { table, view: view.clone(), host, link, open, stop }.start()?;
             let paths = thread.thread().clone();
             wakers.push(Waker::new(move || paths.unpark()));
             threads.push(thread);
@@ -630,7 +630,7 @@ struct Rate {
 impl Rate {
     const SPAN: Duration = Duration::from_millis(500);
 
-    fn of(&mut self, now: Instant, count: u64) -> u32 {
+    fn update(&mut self, now: Instant, count: u64) -> u32 {
         let (at, before) = *self.last.get_or_insert((now, count));
         let span = now - at;
         if span >= Self::SPAN {

@@ -68,14 +68,14 @@ impl FabricChoice {
         let is_rdma = |kind: &Kind| matches!(kind, Kind::Verbs | Kind::Ofi);
         if require_rdma && !kinds.iter().any(is_rdma) {
             let because = "RDMA is required, but --fabric excludes it".to_string();
-            return Err(Error::Unavailable { transport: "verbs", because });
+            return Err(Error::Unavailable { transport: "verbs", reason: because });
         }
-        let (mut transports, mut left_out): (Transports, Vec<_>) = (Vec::new(), Vec::new());
+        let (mut transports, mut skipped): (Transports, Vec<_>) = (Vec::new(), Vec::new());
         let mut has_rdma = false;
         let mut options = options.clone();
-        options.rdma.may_follow = self == Self::Auto && !require_rdma;
+        options.rdma.allow_standby = self == Self::Auto && !require_rdma;
         for kind in kinds {
-            let wanted = options.ofi.provider.is_some() || (!has_rdma && ofi::may_be_here());
+            let wanted = options.ofi.provider.is_some() || (!has_rdma && ofi::may_be_available());
             if self == Self::Auto && *kind == Kind::Ofi && !wanted {
                 continue;
             }
@@ -85,15 +85,15 @@ impl FabricChoice {
                     transports.push(transport);
                 }
                 // TCP is the fallback, so its failure is fatal.
-                Err(error) if self == Self::Auto && *kind != Kind::Tcp => left_out.push((*kind, error)),
+                Err(error) if self == Self::Auto && *kind != Kind::Tcp => skipped.push((*kind, error)),
                 Err(error) => return Err(error),
             }
         }
         if require_rdma && !has_rdma {
-            let missing = left_out.into_iter().find(|(kind, _)| is_rdma(kind));
+            let missing = skipped.into_iter().find(|(kind, _)| is_rdma(kind));
             return Err(missing.map(|(_, error)| error).expect("verbs was tried"));
         }
-        Ok((transports, left_out))
+        Ok((transports, skipped))
     }
 }
 
@@ -114,7 +114,7 @@ impl std::str::FromStr for Ports {
 }
 
 /// Size of the test registration with an RDMA device. It exceeds the default locked memory limit of ordinary users.
-pub const TRIED: usize = 16 << 20;
+pub const PROBE_BYTES: usize = 16 << 20;
 
 /// Binds a transport to a free port and, for verbs, checks that it can register memory.
 fn bind(kind: Kind, host: IpAddr, ports: Option<Ports>, options: &Options) -> Result<Box<dyn Transport>> {
@@ -129,12 +129,12 @@ fn bind(kind: Kind, host: IpAddr, ports: Option<Ports>, options: &Options) -> Re
     let mut transport = bound.map_err(|error| match ports {
         Some(_) => Error::Unavailable {
             transport: kind.name(),
-            because: format!("none of the ports {first} to {last} (--fabric-ports) can be used: {error}"),
+            reason: format!("none of the ports {first} to {last} (--fabric-ports) can be used: {error}"),
         },
         None => error,
     })?;
     if kind == Kind::Verbs {
-        let region = transport.register(&Memory::new(TRIED)?, Access::RemoteWrite)?;
+        let region = transport.register(&Memory::new(PROBE_BYTES)?, Access::RemoteWrite)?;
         transport.deregister(region)?;
     }
     Ok(transport)
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_secret_is_of_one_key_and_one_cluster() {
+    fn the_secret_depends_on_key_and_cluster() {
         let sealed = |key, cluster| security(&[key; KEY_BYTES], &[cluster; 16], false);
         assert_eq!(sealed(1, 1), sealed(1, 1));
         for other in [sealed(2, 1), sealed(1, 2), Security::Sealed(Secret::new([1; 32]))] {
@@ -155,23 +155,23 @@ mod tests {
     }
 
     #[test]
-    fn rdma_that_is_required_is_there_or_an_error() {
+    fn required_rdma_fails_if_unavailable() {
         let open = |choice: FabricChoice, required| {
             let transports = choice.open([127, 0, 0, 1].into(), &Security::Insecure.into(), required);
-            transports.map(|(t, left_out)| (t.iter().map(|t| t.name()).collect::<Vec<_>>(), left_out))
+            transports.map(|(t, skipped)| (t.iter().map(|t| t.name()).collect::<Vec<_>>(), skipped))
         };
         let has_rdma = Kind::Verbs.bind(([127, 0, 0, 1], 0).into(), &Security::Insecure.into()).is_ok();
         assert_eq!(open(FabricChoice::Auto, true).is_ok(), has_rdma);
         assert_eq!(open(FabricChoice::Verbs, false).is_ok(), has_rdma);
-        let (auto, left_out) = open(FabricChoice::Auto, false).unwrap();
+        let (auto, skipped) = open(FabricChoice::Auto, false).unwrap();
         assert_eq!((auto.contains(&"verbs"), auto.last()), (has_rdma, Some(&"tcp")));
-        assert_eq!(left_out.is_empty(), has_rdma, "{left_out:?}");
-        let left_out = open(FabricChoice::Tcp, true).unwrap_err().to_string();
-        assert!(left_out.contains("--fabric excludes it"), "{left_out}");
+        assert_eq!(skipped.is_empty(), has_rdma, "{skipped:?}");
+        let skipped = open(FabricChoice::Tcp, true).unwrap_err().to_string();
+        assert!(skipped.contains("--fabric excludes it"), "{skipped}");
     }
 
     #[test]
-    fn lanes_keep_to_the_ports_that_a_firewall_opens() {
+    fn lanes_stay_within_the_port_range() {
         assert_eq!("7946-7999".parse(), Ok(Ports(7946, 7999)));
         assert!(["7946", "9-8", "0-9", "a-b"].iter().all(|text| text.parse::<Ports>().is_err()));
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

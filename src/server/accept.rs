@@ -24,12 +24,12 @@ use super::tls;
 
 /// Time limit for receiving a complete request header, which also closes idle connections. Longer than the usual idle
 /// timeout of load balancers.
-const HEAD: Duration = Duration::from_secs(75);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 /// At shutdown, how long a newly connected client has to send its first request, so that it gets a 503 rather than a
 /// closed connection. Short, because some launchers send SIGKILL one second after SIGTERM.
-const FIRST: Duration = Duration::from_millis(500);
+const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed `accept`, e.g. after running out of file descriptors.
-const AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The server's listening socket.
 pub enum Listener {
@@ -47,7 +47,7 @@ impl From<TcpListener> for Listener {
 
 impl Listener {
     /// Binds a Unix socket at `path`, replacing a stale socket file that has no listener.
-    pub async fn at(path: &Path) -> io::Result<Self> {
+    pub async fn bind_unix(path: &Path) -> io::Result<Self> {
         // Connecting to a regular file is refused too, so check the type before deleting anything.
         let is_socket = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && UnixStream::connect(path).await.is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
@@ -74,49 +74,49 @@ impl Listener {
 
     /// Serves `app` until `stop` resolves, then waits for the open connections to finish. A TLS listener serves
     /// `plaintext` to clients that do not use TLS.
-    pub(super) async fn serve(self, app: Router, bare: Router, stop: impl Future<Output = ()>) {
+    pub(super) async fn serve(self, app: Router, plaintext: Router, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
-        let door = Door { app, bare, closed };
+        let dispatcher = Dispatcher { app, plaintext, closed };
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
-                accepted = self.accept(&door) => accepted,
+                accepted = self.accept(&dispatcher) => accepted,
                 () = &mut stop => break,
             };
             if let Err(error) = accepted {
                 tracing::debug!(%error, "cannot accept a connection");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
-        if let Err(error) = self.close(&door) {
+        if let Err(error) = self.close(&dispatcher) {
             tracing::debug!(%error, "cannot accept pending connections at shutdown");
         }
-        drop(door);
+        drop(dispatcher);
         // Fails only if no connection is left to notify.
         let _ = closing.send(true);
         closing.closed().await;
     }
 
-    async fn accept(&self, door: &Door) -> io::Result<()> {
+    async fn accept(&self, dispatcher: &Dispatcher) -> io::Result<()> {
         match self {
-            Self::Tcp(listener) => door.enter(listener.accept().await?, None),
-            Self::Tls(listener, acceptor) => door.enter(listener.accept().await?, Some(acceptor)),
-            Self::Unix(listener) => door.enter_here(listener.accept().await?.0),
+            Self::Tcp(listener) => dispatcher.spawn_tcp(listener.accept().await?, None),
+            Self::Tls(listener, acceptor) => dispatcher.spawn_tcp(listener.accept().await?, Some(acceptor)),
+            Self::Unix(listener) => dispatcher.spawn_unix(listener.accept().await?.0),
         }
         Ok(())
     }
 
     /// Closes the listener after accepting the connections in its backlog, which the kernel would otherwise reset.
-    fn close(self, door: &Door) -> io::Result<()> {
+    fn close(self, dispatcher: &Dispatcher) -> io::Result<()> {
         // Use the non-blocking std listener: tokio may not have seen the readiness event yet.
         match self {
-            Self::Tcp(listener) => door.enter_all(&listener.into_std()?, None),
-            Self::Tls(listener, acceptor) => door.enter_all(&listener.into_std()?, Some(&acceptor)),
+            Self::Tcp(listener) => dispatcher.accept_backlog(&listener.into_std()?, None),
+            Self::Tls(listener, acceptor) => dispatcher.accept_backlog(&listener.into_std()?, Some(&acceptor)),
             Self::Unix(listener) => {
                 let listener = listener.into_std()?;
                 for (socket, _) in from_fn(|| listener.accept().ok()) {
                     socket.set_nonblocking(true)?;
-                    door.enter_here(UnixStream::from_std(socket)?);
+                    dispatcher.spawn_unix(UnixStream::from_std(socket)?);
                 }
                 Ok(())
             }
@@ -125,35 +125,36 @@ impl Listener {
 }
 
 /// Spawns a task for each accepted connection.
-struct Door {
+struct Dispatcher {
     app: Router,
-    bare: Router,
+    plaintext: Router,
     closed: watch::Receiver<bool>,
 }
 
-impl Door {
-    fn enter(&self, (socket, client): (TcpStream, SocketAddr), tls: Option<&TlsAcceptor>) {
+impl Dispatcher {
+    fn spawn_tcp(&self, (socket, client): (TcpStream, SocketAddr), tls: Option<&TlsAcceptor>) {
         // Streamed tokens are small writes that must not be delayed.
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
-        let [app, bare] = [&self.app, &self.bare].map(|app| app.clone().layer(Extension(ConnectInfo(client))));
+        let [app, plaintext] =
+            [&self.app, &self.plaintext].map(|app| app.clone().layer(Extension(ConnectInfo(client))));
         match tls {
-            None => tokio::spawn(answer(socket, app, self.closed.clone())),
-            Some(acceptor) => tokio::spawn(handshake(socket, acceptor.clone(), app, bare, self.closed.clone())),
+            None => tokio::spawn(serve_http(socket, app, self.closed.clone())),
+            Some(acceptor) => tokio::spawn(handshake(socket, acceptor.clone(), app, plaintext, self.closed.clone())),
         };
     }
 
-    fn enter_all(&self, listener: &std::net::TcpListener, tls: Option<&TlsAcceptor>) -> io::Result<()> {
+    fn accept_backlog(&self, listener: &std::net::TcpListener, tls: Option<&TlsAcceptor>) -> io::Result<()> {
         for (socket, client) in from_fn(|| listener.accept().ok()) {
             socket.set_nonblocking(true)?;
-            self.enter((TcpStream::from_std(socket)?, client), tls);
+            self.spawn_tcp((TcpStream::from_std(socket)?, client), tls);
         }
         Ok(())
     }
 
-    fn enter_here(&self, socket: UnixStream) {
-        tokio::spawn(answer(socket, self.app.clone(), self.closed.clone()));
+    fn spawn_unix(&self, socket: UnixStream) {
+        tokio::spawn(serve_http(socket, self.app.clone(), self.closed.clone()));
     }
 }
 
@@ -162,65 +163,65 @@ async fn handshake(
     socket: TcpStream,
     acceptor: TlsAcceptor,
     app: Router,
-    bare: Router,
+    plaintext: Router,
     mut closed: watch::Receiver<bool>,
 ) {
-    let shaken = tokio::time::timeout(HEAD, async {
+    let result = tokio::time::timeout(HEADER_TIMEOUT, async {
         let mut first = [0];
         if socket.peek(&mut first).await? == 1 && first[0] != tls::HANDSHAKE {
             return Ok(Err(socket));
         }
         acceptor.accept(socket).await.map(Ok)
     });
-    let late = async {
+    let grace_expired = async {
         drop(closed.wait_for(|closed| *closed).await);
-        tokio::time::sleep(FIRST).await;
+        tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     };
-    let shaken = tokio::select! {
-        shaken = shaken => shaken,
-        () = late => return,
+    let result = tokio::select! {
+        result = result => result,
+        () = grace_expired => return,
     };
-    match shaken {
-        Ok(Ok(Ok(socket))) => answer(socket, app, closed).await,
-        Ok(Ok(Err(socket))) => answer(socket, bare, closed).await,
+    match result {
+        Ok(Ok(Ok(socket))) => serve_http(socket, app, closed).await,
+        Ok(Ok(Err(socket))) => serve_http(socket, plaintext, closed).await,
         Ok(Err(error)) => tracing::debug!(%error, "client TLS handshake failed"),
         Err(_) => tracing::debug!("client TLS handshake timed out"),
     }
 }
 
-async fn answer(
+async fn serve_http(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     app: Router,
     mut closed: watch::Receiver<bool>,
 ) {
     // Protocol auto-detection would wait forever on a client that sends nothing.
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD);
-    let (asking, mut asked) = watch::channel(false);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    let (request_seen_tx, mut request_seen) = watch::channel(false);
     let app = TowerToHyperService::new(app);
     let app = service_fn(move |request| {
-        asking.send_replace(true);
+        request_seen_tx.send_replace(true);
         app.call(request)
     });
     let connection = builder.serve_connection(TokioIo::new(socket), app);
     let mut connection = pin!(connection);
-    let last = async {
+    let shutdown = async {
         drop(closed.wait_for(|closed| *closed).await);
-        tokio::time::timeout(FIRST, asked.wait_for(|asked| *asked)).await.is_ok()
+        tokio::time::timeout(FIRST_REQUEST_GRACE, request_seen.wait_for(|request_seen| *request_seen)).await.is_ok()
     };
-    let ended = tokio::select! {
+    let result = tokio::select! {
         // Poll the connection first, so that a request that has arrived is served even after the grace period.
         biased;
-        ended = connection.as_mut() => ended,
-        asked = last => {
-            if !asked {
+        result = connection.as_mut() => result,
+        request_seen = shutdown => {
+            if !request_seen {
                 return;
             }
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "client connection closed with an error");
     }
 }
@@ -234,12 +235,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, socket) = (folder.path().join("notes.txt"), folder.path().join("socket"));
         std::fs::write(&file, "keep me").unwrap();
-        assert!(Listener::at(&file).await.is_err());
+        assert!(Listener::bind_unix(&file).await.is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "keep me");
 
-        let live = Listener::at(&socket).await.unwrap();
-        assert!(Listener::at(&socket).await.is_err());
+        let live = Listener::bind_unix(&socket).await.unwrap();
+        assert!(Listener::bind_unix(&socket).await.is_err());
         drop(live);
-        Listener::at(&socket).await.unwrap();
+        Listener::bind_unix(&socket).await.unwrap();
     }
 }

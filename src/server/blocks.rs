@@ -1,14 +1,14 @@
 //! Groups parsed output into consecutive reasoning, text and tool call blocks, as the Responses and Messages APIs
 //! stream them.
 
-use super::answer::Part;
+use super::parser::Part;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Kind {
-    Thought,
+    Reasoning,
     Text,
     /// A call to the named tool. The block's content is the JSON arguments.
-    Call(String),
+    ToolCall(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -20,9 +20,9 @@ pub(super) struct Block {
 /// A change to the last block.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
-    Begins,
-    Grows(String),
-    Ends,
+    Start,
+    Delta(String),
+    Stop,
 }
 
 /// The blocks so far.
@@ -34,48 +34,48 @@ pub(super) struct Blocks {
 
 impl Blocks {
     /// Appends `parts`, calling `on_change` with each change, the block's index and the updated block.
-    pub(super) fn push(&mut self, parts: Vec<Part>, mut tell: impl FnMut(Change, usize, &Block)) {
+    pub(super) fn push(&mut self, parts: Vec<Part>, mut on_change: impl FnMut(Change, usize, &Block)) {
         for part in parts {
             let (kind, content) = match part {
                 Part::Text(text) => (Some(Kind::Text), text),
-                Part::Thought(text) => (Some(Kind::Thought), text),
-                Part::Call(name) => (Some(Kind::Call(name)), String::new()),
+                Part::Reasoning(text) => (Some(Kind::Reasoning), text),
+                Part::ToolCall(name) => (Some(Kind::ToolCall(name)), String::new()),
                 Part::Arguments(more) => (None, more),
             };
-            let goes_on = match (&kind, self.all.last()) {
+            let continues = match (&kind, self.all.last()) {
                 (None, _) => true,
-                (Some(Kind::Call(_)), _) | (_, None) => false,
+                (Some(Kind::ToolCall(_)), _) | (_, None) => false,
                 (Some(kind), Some(last)) => self.open && last.kind == *kind,
             };
-            if let Some(kind) = kind.filter(|_| !goes_on) {
-                self.end(&mut tell);
+            if let Some(kind) = kind.filter(|_| !continues) {
+                self.end(&mut on_change);
                 self.all.push(Block { kind, content: String::new() });
                 self.open = true;
-                self.tell(Change::Begins, &mut tell);
+                self.notify(Change::Start, &mut on_change);
             }
             if let Some(last) = self.all.last_mut().filter(|_| !content.is_empty()) {
                 last.content.push_str(&content);
-                self.tell(Change::Grows(content), &mut tell);
+                self.notify(Change::Delta(content), &mut on_change);
             }
         }
     }
 
     /// Closes the last block if it is still open.
-    pub(super) fn end(&mut self, tell: &mut impl FnMut(Change, usize, &Block)) {
+    pub(super) fn end(&mut self, on_change: &mut impl FnMut(Change, usize, &Block)) {
         if std::mem::take(&mut self.open) {
-            self.tell(Change::Ends, tell);
+            self.notify(Change::Stop, on_change);
         }
     }
 
-    fn tell(&self, change: Change, tell: &mut impl FnMut(Change, usize, &Block)) {
+    fn notify(&self, change: Change, notify: &mut impl FnMut(Change, usize, &Block)) {
         if let Some(last) = self.all.last() {
-            tell(change, self.all.len() - 1, last);
+            notify(change, self.all.len() - 1, last);
         }
     }
 
     /// Whether a tool was called.
     pub(super) fn has_call(&self) -> bool {
-        self.all.iter().any(|block| matches!(block.kind, Kind::Call(_)))
+        self.all.iter().any(|block| matches!(block.kind, Kind::ToolCall(_)))
     }
 }
 
@@ -84,31 +84,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_follow_each_other() {
+    fn parts_are_grouped_into_consecutive_blocks() {
         let mut blocks = Blocks::default();
-        let mut told = Vec::new();
-        let mut tell = |change: Change, index: usize, _: &Block| told.push((index, change));
+        let mut changes = Vec::new();
+        let mut on_change = |change: Change, index: usize, _: &Block| changes.push((index, change));
         let text = |text: &str| Part::Text(text.into());
-        blocks.push(vec![Part::Thought("hm".into()), text("a"), text("b")], &mut tell);
-        blocks.push(vec![Part::Call("f".into()), Part::Arguments("{}".into()), Part::Call("f".into())], &mut tell);
-        blocks.end(&mut tell);
-        blocks.end(&mut tell);
-        let grows = |text: &str| Change::Grows(text.into());
+        blocks.push(vec![Part::Reasoning("hm".into()), text("a"), text("b")], &mut on_change);
+        blocks.push(
+            vec![Part::ToolCall("f".into()), Part::Arguments("{}".into()), Part::ToolCall("f".into())],
+            &mut on_change,
+        );
+        blocks.end(&mut on_change);
+        blocks.end(&mut on_change);
+        let delta = |text: &str| Change::Delta(text.into());
         let expected = [
-            (0, Change::Begins),
-            (0, grows("hm")),
-            (0, Change::Ends),
-            (1, Change::Begins),
-            (1, grows("a")),
-            (1, grows("b")),
-            (1, Change::Ends),
-            (2, Change::Begins),
-            (2, grows("{}")),
-            (2, Change::Ends),
-            (3, Change::Begins),
-            (3, Change::Ends),
+            (0, Change::Start),
+            (0, delta("hm")),
+            (0, Change::Stop),
+            (1, Change::Start),
+            (1, delta("a")),
+            (1, delta("b")),
+            (1, Change::Stop),
+            (2, Change::Start),
+            (2, delta("{}")),
+            (2, Change::Stop),
+            (3, Change::Start),
+            (3, Change::Stop),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(changes, expected);
         assert_eq!(blocks.all[1], Block { kind: Kind::Text, content: "ab".into() });
     }
 }

@@ -7,24 +7,24 @@ use axum::body::Bytes;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use super::answer::{Part, Reader, Reading, Style};
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::generation::{End, Piece};
-use super::reply::{Collected, Frame, Job, Shape, Usage, blocking, response_id};
-use super::request::{Options, Room, alternatives, check, finite};
+use super::generation::{Finish, OutputToken};
+use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
+use super::request::{MaxTokens, Options, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
 use super::token_names::TokenNames;
 use crate::model::sampler::TokenLogprobs;
 
 pub(super) async fn chat_completions(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
-    let fields = Fields::of(body).await?;
+    let fields = Fields::from_body(body).await?;
     let names = TokenNames::read(&fields)?;
-    let thoughts = fields.bool("include_reasoning")?.unwrap_or(true);
-    run(state, fields, arrived, |model, options, reading| {
-        Box::new(Chat {
+    let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
+    run(state, fields, arrived, |model, options, parser_config| {
+        Box::new(ChatFormatter {
             id: response_id("chatcmpl"),
             created: unix_time(),
             model: model.name.clone(),
@@ -32,16 +32,18 @@ pub(super) async fn chat_completions(state: Arc<ServerState>, body: Bytes) -> Re
             logprobs: options.sampling.logprobs.is_some(),
             include_usage: options.include_usage,
             names,
-            thoughts,
-            answers: (0..options.n).map(|_| Answer { reader: Reader::new(reading), calls: 0 }).collect(),
-            reading: reading.clone(),
+            include_reasoning,
+            choices: (0..options.n)
+                .map(|_| ChoiceState { parser: OutputParser::new(parser_config), calls: 0 })
+                .collect(),
+            parser_config: parser_config.clone(),
         })
     })
     .await
 }
 
 /// Rejects `n` other than 1, for APIs that return a single choice.
-pub(super) fn one_answer(fields: &Fields) -> Result<(), ApiError> {
+pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
     match fields.count("n")? {
         None | Some(1) => Ok(()),
         Some(_) => Err(ApiError::unsupported("n", "this API returns a single choice")),
@@ -53,12 +55,12 @@ pub(super) async fn run(
     state: Arc<ServerState>,
     fields: Fields,
     arrived: Instant,
-    shape: impl FnOnce(&Model, &Options, &Reading) -> Box<dyn Shape>,
+    formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let model = state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, model)?;
-    if options.max_tokens == Room::Tokens(0) {
+    if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
     }
@@ -66,18 +68,18 @@ pub(super) async fn run(
         return Err(ApiError::unsupported("echo", "it is only implemented for /v1/completions"));
     }
     options.sampling.logprobs = logprobs(&fields)?;
-    check(&options.sampling)?;
+    validate_sampling(&options.sampling)?;
     let conversation = Conversation::read(&fields)?;
     let text = model.text.clone();
-    let (options, prompt, reading) = blocking(move || conversation.ready(options, &*text)).await?;
-    let max_tokens = options.room(prompt.len(), "messages", None, model)?;
+    let (options, prompt, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
+    let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let job = Job {
         specs: options.specs(&prompt, max_tokens, false),
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,
         arrived,
-        shape: shape(model, &options, &reading),
+        formatter: formatter(model, &options, &parser_config),
     };
     job.run(&state, model, admitted).await
 }
@@ -94,7 +96,7 @@ fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {
 }
 
 /// Formats chat completion responses.
-struct Chat {
+struct ChatFormatter {
     id: String,
     created: u64,
     model: String,
@@ -103,35 +105,35 @@ struct Chat {
     include_usage: bool,
     names: TokenNames,
     /// Return `reasoning_content`.
-    thoughts: bool,
-    reading: Reading,
+    include_reasoning: bool,
+    parser_config: ParserConfig,
     /// One per choice.
-    answers: Vec<Answer>,
+    choices: Vec<ChoiceState>,
 }
 
 /// Streaming state of one choice.
-struct Answer {
-    reader: Reader,
+struct ChoiceState {
+    parser: OutputParser,
     /// Number of tool calls started so far.
     calls: usize,
 }
 
-impl Chat {
+impl ChatFormatter {
     fn body(&self, object: &str, choices: Vec<Value>) -> Value {
         json!({"id": self.id, "object": object, "created": self.created, "model": self.model, "choices": choices})
     }
 
-    fn delta(&self, choice: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> Frame {
+    fn delta(&self, choice: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> SseEvent {
         let choice = json!({"index": choice, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason});
         let mut body = self.body("chat.completion.chunk", vec![choice]);
         if self.include_usage {
             body["usage"] = Value::Null;
         }
-        Frame::data(&body)
+        SseEvent::data(&body)
     }
 
     /// Converts parser output to a `delta` object; `None` if it would be empty.
-    fn parts(&mut self, choice: usize, new_parts: Vec<Part>) -> Option<Value> {
+    fn parts_to_delta(&mut self, choice: usize, new_parts: Vec<Part>) -> Option<Value> {
         let mut delta = Map::new();
         let append = |delta: &mut Map<String, Value>, name: &str, text: String| match delta.get_mut(name) {
             Some(Value::String(before)) => before.push_str(&text),
@@ -141,16 +143,16 @@ impl Chat {
         for part in new_parts {
             match part {
                 Part::Text(text) => append(&mut delta, "content", text),
-                Part::Thought(text) if self.thoughts => append(&mut delta, "reasoning_content", text),
-                Part::Thought(_) => {}
-                Part::Call(name) => {
-                    let index = self.answers[choice].calls;
-                    self.answers[choice].calls += 1;
+                Part::Reasoning(text) if self.include_reasoning => append(&mut delta, "reasoning_content", text),
+                Part::Reasoning(_) => {}
+                Part::ToolCall(name) => {
+                    let index = self.choices[choice].calls;
+                    self.choices[choice].calls += 1;
                     let function = json!({"name": name, "arguments": ""});
                     calls.push(json!({"index": index, "id": self.call_id(), "type": "function", "function": function}));
                 }
                 Part::Arguments(more) => {
-                    let index = self.answers[choice].calls.saturating_sub(1);
+                    let index = self.choices[choice].calls.saturating_sub(1);
                     match calls.last_mut().map(|call| &mut call["function"]["arguments"]) {
                         Some(Value::String(arguments)) => arguments.push_str(&more),
                         _ => calls.push(json!({"index": index, "function": {"arguments": more}})),
@@ -165,18 +167,18 @@ impl Chat {
     }
 
     fn call_id(&self) -> String {
-        call_id(self.reading.calls)
+        call_id(self.parser_config.call_format)
     }
 
-    fn logprobs(&self, tokens: &[Piece]) -> Value {
+    fn logprobs(&self, tokens: &[OutputToken]) -> Value {
         if !self.logprobs {
             return Value::Null;
         }
         let content: Vec<Value> = tokens
             .iter()
-            .map(|piece| {
-                let mut entry = self.entry(piece.id, piece.logprobs.chosen);
-                let top = alternatives(piece.id, &piece.logprobs, false);
+            .map(|token| {
+                let mut entry = self.entry(token.id, token.logprobs.sampled);
+                let top = top_logprobs(token.id, &token.logprobs, false);
                 let top: Vec<Value> = top.into_iter().map(|(id, lp)| self.entry(id, lp).into()).collect();
                 entry.insert("top_logprobs".into(), top.into());
                 entry.into()
@@ -193,41 +195,43 @@ impl Chat {
     fn entry(&self, id: u32, logprob: f32) -> Map<String, Value> {
         Map::from_iter([
             ("token".to_owned(), self.token(id).into()),
-            ("logprob".to_owned(), finite(logprob)),
+            ("logprob".to_owned(), logprob_json(logprob)),
             ("bytes".to_owned(), self.text.token_bytes(id).into()),
         ])
     }
 
     /// The `message` and `finish_reason` of a complete choice.
-    fn message(&self, choice: &Collected) -> (Value, &'static str) {
-        let answer = super::whole::Answer::read(&self.reading, &choice.text);
-        let mut message = json!({"role": "assistant", "content": answer.text, "refusal": null});
-        if self.thoughts && !answer.thought.is_empty() {
-            message["reasoning_content"] = answer.thought.into();
+    fn message(&self, choice: &ChoiceOutput) -> (Value, &'static str) {
+        let parsed = super::parsed::ParsedOutput::parse(&self.parser_config, &choice.text);
+        let mut message = json!({"role": "assistant", "content": parsed.text, "refusal": null});
+        if self.include_reasoning && !parsed.reasoning.is_empty() {
+            message["reasoning_content"] = parsed.reasoning.into();
         }
-        if answer.calls.is_empty() {
+        if parsed.calls.is_empty() {
             return (message, choice.end.reason);
         }
-        if answer.text.is_empty() {
+        if parsed.text.is_empty() {
             message["content"] = Value::Null;
         }
         let call = |(name, arguments): &(String, String)| json!({"id": self.call_id(), "type": "function", "function": {"name": name, "arguments": arguments}});
-        message["tool_calls"] = answer.calls.iter().map(call).collect();
-        (message, reason(choice.end.reason, true))
+        message["tool_calls"] = parsed.calls.iter().map(call).collect();
+        (message, chat_finish_reason(choice.end.reason, true))
     }
 }
 
 /// Generates a tool call ID. Mistral's chat templates require nine alphanumeric characters in the IDs that clients send
 /// back.
-pub(super) fn call_id(style: Option<Style>) -> String {
-    match style {
-        Some(Style::List | Style::Named) => format!("{:09x}", rand::random::<u64>() & 0xf_ffff_ffff),
+pub(super) fn call_id(format: Option<ToolCallFormat>) -> String {
+    match format {
+        Some(ToolCallFormat::MistralList | ToolCallFormat::MistralNamed) => {
+            format!("{:09x}", rand::random::<u64>() & 0xf_ffff_ffff)
+        }
         _ => format!("call_{:024x}", rand::random::<u128>() >> 32),
     }
 }
 
 /// Maps `stop` to `tool_calls` if the choice called a tool.
-fn reason(finish_reason: &str, called: bool) -> &'static str {
+fn chat_finish_reason(finish_reason: &str, called: bool) -> &'static str {
     match finish_reason {
         "length" => "length",
         _ if called => "tool_calls",
@@ -235,39 +239,39 @@ fn reason(finish_reason: &str, called: bool) -> &'static str {
     }
 }
 
-impl Shape for Chat {
-    fn opening(&mut self, choice: usize, _: Option<&[TokenLogprobs]>) -> Vec<Frame> {
+impl ResponseFormatter for ChatFormatter {
+    fn on_start(&mut self, choice: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         vec![self.delta(choice, json!({"role": "assistant", "content": ""}), Value::Null, None)]
     }
 
-    fn chunk(&mut self, choice: usize, text: &str, tokens: &[Piece]) -> Vec<Frame> {
-        let parts = self.answers[choice].reader.push(text);
-        let delta = match self.parts(choice, parts) {
+    fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
+        let parts = self.choices[choice].parser.push(text);
+        let delta = match self.parts_to_delta(choice, parts) {
             None if tokens.is_empty() => return Vec::new(),
             delta => delta.unwrap_or_else(|| json!({"content": ""})),
         };
         vec![self.delta(choice, delta, self.logprobs(tokens), None)]
     }
 
-    fn closing(&mut self, choice: usize, end: &End) -> Vec<Frame> {
-        let parts = self.answers[choice].reader.finish();
-        let rest = self.parts(choice, parts).map(|delta| self.delta(choice, delta, Value::Null, None));
-        let reason = reason(end.reason, self.answers[choice].reader.has_called());
+    fn on_finish(&mut self, choice: usize, end: &Finish) -> Vec<SseEvent> {
+        let parts = self.choices[choice].parser.finish();
+        let rest = self.parts_to_delta(choice, parts).map(|delta| self.delta(choice, delta, Value::Null, None));
+        let reason = chat_finish_reason(end.reason, self.choices[choice].parser.has_called());
         rest.into_iter().chain([self.delta(choice, json!({}), Value::Null, Some(reason))]).collect()
     }
 
-    fn epilogue(&mut self, usage: &Usage) -> Vec<Frame> {
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
         let mut frames = Vec::new();
         if self.include_usage {
             let mut body = self.body("chat.completion.chunk", Vec::new());
             body["usage"] = usage.json();
-            frames.push(Frame::data(&body));
+            frames.push(SseEvent::data(&body));
         }
-        frames.push(Frame::done());
+        frames.push(SseEvent::done());
         frames
     }
 
-    fn whole(&mut self, choices: &[Collected], usage: &Usage) -> Value {
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
         let choices = choices.iter().enumerate().map(|(index, choice)| {
             let (message, reason) = self.message(choice);
             let logprobs = self.logprobs(&choice.tokens);

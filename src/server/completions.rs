@@ -7,12 +7,12 @@ use axum::body::Bytes;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use super::answer::Reading;
 use super::error::ApiError;
-use super::fields::{Fields, token_ids, wrong};
-use super::generation::{End, Piece};
-use super::reply::{Collected, Frame, Job, Shape, Usage, blocking, response_id};
-use super::request::{Options, Room, alternatives, check, check_choices, finite};
+use super::fields::{Fields, token_ids, type_error};
+use super::generation::{Finish, OutputToken};
+use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::parser::ParserConfig;
+use super::request::{MaxTokens, Options, check_choices, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
 use super::token_names::TokenNames;
 use crate::model::sampler::TokenLogprobs;
@@ -34,7 +34,7 @@ impl Prompt {
     }
 
     /// Fills in `offsets`. The first `added` tokens were added by the tokenizer and are not part of the text.
-    fn locate(&mut self, model: &dyn TextModel, added: usize) -> anyhow::Result<()> {
+    fn compute_offsets(&mut self, model: &dyn TextModel, added: usize) -> anyhow::Result<()> {
         let mut stream = model.stream(false);
         let mut decoded = 0;
         for (i, &id) in self.tokens.iter().enumerate() {
@@ -45,16 +45,16 @@ impl Prompt {
         }
         decoded += stream.finish().chars().count();
         // Some tokenizers prepend a space.
-        let whole = self.text.chars().count();
-        let before = decoded.saturating_sub(whole);
-        self.offsets.iter_mut().for_each(|offset| *offset = offset.saturating_sub(before).min(whole));
+        let text_len = self.text.chars().count();
+        let before = decoded.saturating_sub(text_len);
+        self.offsets.iter_mut().for_each(|offset| *offset = offset.saturating_sub(before).min(text_len));
         Ok(())
     }
 }
 
 pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
-    let fields = Fields::of(body).await?;
+    let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, model)?;
@@ -68,19 +68,19 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
     }
     let echo = fields.bool("echo")?.unwrap_or(false);
     options.sampling.logprobs = fields.count("logprobs")?.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-    check(&options.sampling)?;
-    if options.max_tokens == Room::Tokens(0) && !echo {
+    validate_sampling(&options.sampling)?;
+    if options.max_tokens == MaxTokens::Tokens(0) && !echo {
         return Err(ApiError::field(
             options.max_tokens_field,
             format!("`{}` must be at least 1 unless `echo` is true", options.max_tokens_field),
         ));
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
-    let sources = sources(&fields, "prompt", model)?;
+    let sources = read_inputs(&fields, "prompt", model)?;
     check_choices(sources.len(), options.n)?;
     let text = model.text.clone();
     let (options, prompts) = blocking(move || {
-        options.compile(&Reading::default(), false, &*text)?;
+        options.compile(&ParserConfig::default(), false, &*text)?;
         Ok((options, read_prompts(sources, &*text, special, echo)?))
     })
     .await?;
@@ -88,7 +88,7 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
     let logprobs = options.sampling.logprobs.is_some();
     let mut specs = Vec::new();
     for prompt in &prompts {
-        let max_tokens = options.room(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), model)?;
+        let max_tokens = options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), model)?;
         specs.extend(options.specs(&prompt.tokens, max_tokens, echo && logprobs));
     }
     let job = Job {
@@ -97,7 +97,7 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
         n: options.n,
         stream: options.stream,
         arrived,
-        shape: Box::new(Completion {
+        formatter: Box::new(CompletionFormatter {
             id: response_id("cmpl"),
             created: unix_time(),
             model: model.name.clone(),
@@ -113,60 +113,56 @@ pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<
 }
 
 /// A prompt or embedding input as the client sent it.
-pub(super) enum Source {
+pub(super) enum Input {
     Text(String),
     Tokens(Vec<u32>),
 }
 
 /// Reads `field` as a string, an array of strings, an array of token IDs, or an array of token ID arrays.
-pub(super) fn sources(fields: &Fields, field: &str, model: &Model) -> Result<Vec<Source>, ApiError> {
-    const WHAT: &str = "a string, an array of strings, an array of token ids or an array of such arrays";
+pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result<Vec<Input>, ApiError> {
+    const EXPECTED: &str = "a string, an array of strings, an array of token ids or an array of such arrays";
     let given = fields.get(field).ok_or_else(|| ApiError::field(field, format!("`{field}` is required")))?;
     let values = match given {
-        Value::String(text) => return Ok(vec![Source::Text(text.clone())]),
+        Value::String(text) => return Ok(vec![Input::Text(text.clone())]),
         Value::Array(values) if values.is_empty() => {
             return Err(ApiError::field(field, format!("`{field}` is an empty array")));
         }
         Value::Array(values) => values,
-        other => return Err(wrong(field, WHAT, other)),
+        other => return Err(type_error(field, EXPECTED, other)),
     };
     if values[0].is_number() {
-        return Ok(vec![Source::Tokens(token_ids(field, values, model.vocab)?)]);
+        return Ok(vec![Input::Tokens(token_ids(field, values, model.vocab)?)]);
     }
     values
         .iter()
         .map(|value| match value {
-            Value::String(text) => Ok(Source::Text(text.clone())),
-            Value::Array(ids) => Ok(Source::Tokens(token_ids(field, ids, model.vocab)?)),
-            other => Err(wrong(field, WHAT, other)),
+            Value::String(text) => Ok(Input::Text(text.clone())),
+            Value::Array(ids) => Ok(Input::Tokens(token_ids(field, ids, model.vocab)?)),
+            other => Err(type_error(field, EXPECTED, other)),
         })
         .collect()
 }
 
-fn read_prompts(
-    sources: Vec<Source>,
-    text: &dyn TextModel,
-    special: bool,
-    echo: bool,
-) -> Result<Vec<Prompt>, ApiError> {
-    let bad = |error: anyhow::Error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}"));
+fn read_prompts(sources: Vec<Input>, text: &dyn TextModel, special: bool, echo: bool) -> Result<Vec<Prompt>, ApiError> {
+    let tokenize_error =
+        |error: anyhow::Error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}"));
     sources
         .into_iter()
         .map(|source| match source {
-            Source::Text(string) => {
-                let mut prompt = Prompt::new(text.encode(&string, special).map_err(bad)?, string);
+            Input::Text(string) => {
+                let mut prompt = Prompt::new(text.encode(&string, special).map_err(tokenize_error)?, string);
                 if echo {
-                    let plain = text.encode(&prompt.text, false).map_err(bad)?;
+                    let plain = text.encode(&prompt.text, false).map_err(tokenize_error)?;
                     let added = (0..prompt.tokens.len()).find(|at| prompt.tokens[*at..].starts_with(&plain));
-                    prompt.locate(text, added.unwrap_or(0)).map_err(bad)?;
+                    prompt.compute_offsets(text, added.unwrap_or(0)).map_err(tokenize_error)?;
                 }
                 Ok(prompt)
             }
-            Source::Tokens(tokens) => {
+            Input::Tokens(tokens) => {
                 let mut prompt = Prompt::new(tokens, String::new());
                 if echo {
-                    prompt.text = text.decode(&prompt.tokens, false).map_err(bad)?;
-                    prompt.locate(text, 0).map_err(bad)?;
+                    prompt.text = text.decode(&prompt.tokens, false).map_err(tokenize_error)?;
+                    prompt.compute_offsets(text, 0).map_err(tokenize_error)?;
                 }
                 Ok(prompt)
             }
@@ -175,7 +171,7 @@ fn read_prompts(
 }
 
 /// Formats completion responses.
-struct Completion {
+struct CompletionFormatter {
     id: String,
     created: u64,
     model: String,
@@ -188,7 +184,7 @@ struct Completion {
     names: TokenNames,
 }
 
-impl Completion {
+impl CompletionFormatter {
     fn body(&self, choices: Vec<Value>) -> Value {
         json!({
             "id": self.id,
@@ -200,12 +196,12 @@ impl Completion {
     }
 
     /// Wraps a choice in a stream chunk.
-    fn frame(&self, choice: Value) -> Frame {
+    fn frame(&self, choice: Value) -> SseEvent {
         let mut body = self.body(vec![choice]);
         if self.include_usage {
             body["usage"] = Value::Null;
         }
-        Frame::data(&body)
+        SseEvent::data(&body)
     }
 
     fn choice(&self, index: usize, text: &str, logprobs: Value, finish_reason: Option<&str>) -> Value {
@@ -217,36 +213,36 @@ impl Completion {
     }
 
     /// Builds the `logprobs` object: OpenAI's four parallel arrays.
-    fn logprobs(&self, choice: usize, echoed: Option<&[TokenLogprobs]>, tokens: &[Piece]) -> Value {
+    fn logprobs(&self, choice: usize, echoed: Option<&[TokenLogprobs]>, tokens: &[OutputToken]) -> Value {
         if !self.logprobs {
             return Value::Null;
         }
-        let mut lists = Lists::default();
+        let mut arrays = LogprobArrays::default();
         if let (Some(echoed), Some(prompt)) = (echoed, self.prompt(choice)) {
             // The first token has no context, so it has no logprobs.
             let logprobs = std::iter::once(None).chain(echoed.iter().map(Some));
             for ((&id, &offset), logprobs) in prompt.tokens.iter().zip(&prompt.offsets).zip(logprobs) {
-                lists.push(&*self.text, self.names, id, logprobs, offset);
+                arrays.push(&*self.text, self.names, id, logprobs, offset);
             }
         }
         let base = self.prompt(choice).map_or(0, |prompt| prompt.text.chars().count());
-        for piece in tokens {
-            lists.push(&*self.text, self.names, piece.id, Some(&piece.logprobs), base + piece.offset);
+        for token in tokens {
+            arrays.push(&*self.text, self.names, token.id, Some(&token.logprobs), base + token.offset);
         }
-        lists.json()
+        arrays.json()
     }
 }
 
 /// The arrays of a completion's `logprobs`.
 #[derive(Default)]
-struct Lists {
+struct LogprobArrays {
     tokens: Vec<Value>,
-    chosen: Vec<Value>,
+    token_logprobs: Vec<Value>,
     top: Vec<Value>,
     offsets: Vec<usize>,
 }
 
-impl Lists {
+impl LogprobArrays {
     fn push(
         &mut self,
         text: &dyn TextModel,
@@ -257,14 +253,14 @@ impl Lists {
     ) {
         self.offsets.push(offset);
         self.tokens.push(names.name(text, id).into());
-        self.chosen.push(logprobs.map_or(Value::Null, |logprobs| finite(logprobs.chosen)));
+        self.token_logprobs.push(logprobs.map_or(Value::Null, |logprobs| logprob_json(logprobs.sampled)));
         self.top.push(logprobs.map_or(Value::Null, |logprobs| {
             let mut top = Map::new();
-            for (id, logprob) in alternatives(id, logprobs, true) {
+            for (id, logprob) in top_logprobs(id, logprobs, true) {
                 let name = names.name(text, id);
                 // If two tokens have the same text, the less likely one is listed by ID.
                 let name = if top.contains_key(&name) { TokenNames::Ids.name(text, id) } else { name };
-                top.insert(name, finite(logprob));
+                top.insert(name, logprob_json(logprob));
             }
             top.into()
         }));
@@ -273,40 +269,40 @@ impl Lists {
     fn json(self) -> Value {
         json!({
             "tokens": self.tokens,
-            "token_logprobs": self.chosen,
+            "token_logprobs": self.token_logprobs,
             "top_logprobs": self.top,
             "text_offset": self.offsets,
         })
     }
 }
 
-impl Shape for Completion {
-    fn opening(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<Frame> {
+impl ResponseFormatter for CompletionFormatter {
+    fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         let Some(prompt) = self.prompt(choice) else { return Vec::new() };
         let logprobs = self.logprobs(choice, prompt_logprobs, &[]);
         vec![self.frame(self.choice(choice, &prompt.text, logprobs, None))]
     }
 
-    fn chunk(&mut self, choice: usize, text: &str, tokens: &[Piece]) -> Vec<Frame> {
+    fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
         vec![self.frame(self.choice(choice, text, self.logprobs(choice, None, tokens), None))]
     }
 
-    fn closing(&mut self, choice: usize, end: &End) -> Vec<Frame> {
+    fn on_finish(&mut self, choice: usize, end: &Finish) -> Vec<SseEvent> {
         vec![self.frame(self.choice(choice, "", Value::Null, Some(end.reason)))]
     }
 
-    fn epilogue(&mut self, usage: &Usage) -> Vec<Frame> {
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
         let mut frames = Vec::new();
         if self.include_usage {
             let mut body = self.body(Vec::new());
             body["usage"] = usage.json();
-            frames.push(Frame::data(&body));
+            frames.push(SseEvent::data(&body));
         }
-        frames.push(Frame::done());
+        frames.push(SseEvent::done());
         frames
     }
 
-    fn whole(&mut self, choices: &[Collected], usage: &Usage) -> Value {
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
         let choices = choices.iter().enumerate().map(|(index, choice)| {
             let echo = self.prompt(index).map_or("", |prompt| prompt.text.as_str());
             let logprobs = self.logprobs(index, choice.prompt_logprobs.as_deref(), &choice.tokens);

@@ -3,21 +3,21 @@
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::fields::{Fields, wrong};
-use crate::model::guide::regex_rule;
+use super::fields::{Fields, type_error};
+use crate::model::structured_output::regex_rule;
 
 mod gbnf;
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Form {
+pub(super) struct StructuredOutput {
     /// The request field it came from, for error messages.
     pub field: String,
     /// Lark rules; the rule named `form` matches the output.
     pub rules: String,
 }
 
-impl Form {
+impl StructuredOutput {
     fn new(field: &str, rules: String) -> Self {
         Self { field: field.to_owned(), rules }
     }
@@ -34,7 +34,7 @@ impl Form {
     fn choice(field: &str, choices: &[Value]) -> Result<Self, ApiError> {
         let choice = |value: &Value| match value {
             Value::String(text) if !text.is_empty() => Ok(literal(text)),
-            _ => Err(wrong(field, "an array of non-empty strings", value)),
+            _ => Err(type_error(field, "an array of non-empty strings", value)),
         };
         let choices = choices.iter().map(choice).collect::<Result<Vec<_>, _>>()?;
         if choices.is_empty() {
@@ -58,7 +58,7 @@ impl Form {
 pub(super) fn json_rule(schema: &Value) -> String {
     const SPACE: &str = r"\x20|\x0A[\x20\x09]{0,32}";
     let mut schema = schema.clone();
-    bound(&mut schema, true);
+    tighten_schema(&mut schema, true);
     if let Value::Object(schema) = &mut schema {
         schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}));
     }
@@ -68,40 +68,41 @@ pub(super) fn json_rule(schema: &Value) -> String {
 /// Limits unbounded integers to the range that every JSON parser represents exactly and, with `close`, forbids
 /// properties that an object does not list: a small model could generate either forever. Also removes keywords that
 /// constrain nothing: unknown formats, and `propertyNames` that allow any string.
-fn bound(schema: &mut Value, close: bool) {
-    const MOST: i64 = (1 << 53) - 1;
+fn tighten_schema(schema: &mut Value, close: bool) {
+    const MAX_SAFE_INTEGER: i64 = (1 << 53) - 1;
     const BOUNDS: [&str; 6] = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "enum"];
     const FORMATS: [&str; 10] =
         ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
     // Keywords that can add properties beyond the object's own `properties`.
-    const PARTS: [&str; 7] = ["allOf", "anyOf", "oneOf", "$ref", "if", "patternProperties", "additionalProperties"];
+    const OPEN_KEYWORDS: [&str; 7] =
+        ["allOf", "anyOf", "oneOf", "$ref", "if", "patternProperties", "additionalProperties"];
     match schema {
-        Value::Array(schemas) => schemas.iter_mut().for_each(|schema| bound(schema, close)),
+        Value::Array(schemas) => schemas.iter_mut().for_each(|schema| tighten_schema(schema, close)),
         Value::Object(map) => {
             let is = |kind: &str| map.get("type").is_some_and(|given| given == kind);
             let has = |names: &[&str]| names.iter().any(|name| map.contains_key(*name));
             if is("integer") && !has(&BOUNDS) {
-                map.insert("minimum".into(), (-MOST).into());
-                map.insert("maximum".into(), MOST.into());
-            } else if close && is("object") && has(&["properties"]) && !has(&PARTS) {
+                map.insert("minimum".into(), (-MAX_SAFE_INTEGER).into());
+                map.insert("maximum".into(), MAX_SAFE_INTEGER.into());
+            } else if close && is("object") && has(&["properties"]) && !has(&OPEN_KEYWORDS) {
                 map.insert("additionalProperties".into(), false.into());
             }
             if map.get("format").and_then(Value::as_str).is_some_and(|format| !FORMATS.contains(&format)) {
                 map.remove("format");
             }
-            let any_text = |names: &Value| names == &json!({}) || names == &json!({"type": "string"});
-            if map.get("propertyNames").is_some_and(any_text) {
+            let any_string = |names: &Value| names == &json!({}) || names == &json!({"type": "string"});
+            if map.get("propertyNames").is_some_and(any_string) {
                 map.remove("propertyNames");
             }
-            let own = map.contains_key("properties");
+            let has_properties = map.contains_key("properties");
             for (name, inner) in map.iter_mut() {
                 match name.as_str() {
                     // These hold values, not schemas.
                     "const" | "enum" | "default" | "examples" => {}
                     // These subschemas apply to the same object, so closing one would forbid the others' properties.
-                    "allOf" | "if" | "then" | "else" | "not" => bound(inner, false),
-                    "anyOf" | "oneOf" => bound(inner, close && !own),
-                    _ => bound(inner, close),
+                    "allOf" | "if" | "then" | "else" | "not" => tighten_schema(inner, false),
+                    "anyOf" | "oneOf" => tighten_schema(inner, close && !has_properties),
+                    _ => tighten_schema(inner, close),
                 }
             }
         }
@@ -115,39 +116,39 @@ pub(super) fn literal(text: &str) -> String {
 }
 
 /// Reads the request's structured output constraint, if any. At most one is allowed.
-pub(super) fn read(fields: &Fields) -> Result<Option<Form>, ApiError> {
-    let mut forms = Vec::new();
+pub(super) fn read(fields: &Fields) -> Result<Option<StructuredOutput>, ApiError> {
+    let mut outputs = Vec::new();
     if let Some(format) = fields.object("response_format")? {
-        forms.extend(response_format(format)?);
+        outputs.extend(response_format(format)?);
     }
     if let Some(options) = fields.object("structured_outputs")? {
-        forms.extend(structured_outputs(options)?);
+        outputs.extend(structured_outputs(options)?);
     }
     for field in ["guided_json", "json_schema"] {
         if let Some(schema) = fields.get(field) {
-            forms.push(Form::json(field, &as_schema(field, schema)?));
+            outputs.push(StructuredOutput::json(field, &as_schema(field, schema)?));
         }
     }
     for field in ["guided_regex", "regex"] {
-        forms.extend(fields.string(field)?.map(|regex| Form::regex(field, regex)));
+        outputs.extend(fields.string(field)?.map(|regex| StructuredOutput::regex(field, regex)));
     }
     if let Some(choices) = fields.array("guided_choice")? {
-        forms.push(Form::choice("guided_choice", choices)?);
+        outputs.push(StructuredOutput::choice("guided_choice", choices)?);
     }
     for field in ["guided_grammar", "grammar"] {
         // llama-server clients send an empty grammar.
         if let Some(grammar) = fields.string(field)?.filter(|grammar| !grammar.trim().is_empty()) {
-            forms.push(Form::grammar(field, grammar)?);
+            outputs.push(StructuredOutput::grammar(field, grammar)?);
         }
     }
-    if let [first, second, ..] = forms.as_slice() {
+    if let [first, second, ..] = outputs.as_slice() {
         let message = format!("`{}` and `{}` both constrain the output; set only one", first.field, second.field);
         return Err(ApiError::field(&second.field, message));
     }
-    Ok(forms.pop())
+    Ok(outputs.pop())
 }
 
-fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError> {
+fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
     const FIELD: &str = "response_format";
     let object = || json!({"type": "object"});
     match format.get("type") {
@@ -156,12 +157,12 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError
             // llama-server accepts a schema here.
             "json_object" => {
                 let schema = format.get("schema").filter(|schema| !schema.is_null()).cloned();
-                Ok(Some(Form::json(FIELD, &schema.unwrap_or_else(object))))
+                Ok(Some(StructuredOutput::json(FIELD, &schema.unwrap_or_else(object))))
             }
             "json_schema" => {
                 let inner = format.get("json_schema").or(format.get("schema")).unwrap_or(&Value::Null);
                 let Value::Object(inner) = inner else {
-                    return Err(wrong("response_format.json_schema", "an object", inner));
+                    return Err(type_error("response_format.json_schema", "an object", inner));
                 };
                 let schema = inner.get("schema").filter(|schema| schema.is_object()).cloned();
                 // Some clients send the schema without the `{name, schema}` wrapper.
@@ -172,41 +173,41 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<Form>, ApiError
                         "`response_format.json_schema.schema` is required",
                     )
                 })?;
-                Ok(Some(Form::json(FIELD, &schema)))
+                Ok(Some(StructuredOutput::json(FIELD, &schema)))
             }
             other => Err(ApiError::unsupported(
                 "response_format",
                 &format!("its type is {other:?}; use text, json_object or json_schema"),
             )),
         },
-        other => Err(wrong("response_format.type", "a string", other.unwrap_or(&Value::Null))),
+        other => Err(type_error("response_format.type", "a string", other.unwrap_or(&Value::Null))),
     }
 }
 
 /// Reads vLLM's `structured_outputs` object, which may set one constraint.
-fn structured_outputs(options: &Map<String, Value>) -> Result<Option<Form>, ApiError> {
-    let mut forms = Vec::new();
+fn structured_outputs(options: &Map<String, Value>) -> Result<Option<StructuredOutput>, ApiError> {
+    let mut outputs = Vec::new();
     for (name, value) in options.iter().filter(|(_, value)| !value.is_null() && **value != Value::Bool(false)) {
         let field = format!("structured_outputs.{name}");
-        let text = || value.as_str().ok_or_else(|| wrong(&field, "a string", value));
+        let text = || value.as_str().ok_or_else(|| type_error(&field, "a string", value));
         match name.as_str() {
-            "json" => forms.push(Form::json(&field, &as_schema(&field, value)?)),
-            "json_object" => forms.push(Form::json(&field, &json!({"type": "object"}))),
-            "regex" => forms.push(Form::regex(&field, text()?)),
-            "grammar" => forms.push(Form::grammar(&field, text()?)?),
+            "json" => outputs.push(StructuredOutput::json(&field, &as_schema(&field, value)?)),
+            "json_object" => outputs.push(StructuredOutput::json(&field, &json!({"type": "object"}))),
+            "regex" => outputs.push(StructuredOutput::regex(&field, text()?)),
+            "grammar" => outputs.push(StructuredOutput::grammar(&field, text()?)?),
             "choice" => {
-                let choices = value.as_array().ok_or_else(|| wrong(&field, "an array", value))?;
-                forms.push(Form::choice(&field, choices)?);
+                let choices = value.as_array().ok_or_else(|| type_error(&field, "an array", value))?;
+                outputs.push(StructuredOutput::choice(&field, choices)?);
             }
             // vLLM backend options, which do not change what counts as valid output.
             "disable_fallback" | "disable_any_whitespace" | "disable_additional_properties" => {}
             _ => return Err(ApiError::unsupported(&field, "it is not json, json_object, regex, choice or grammar")),
         }
     }
-    if forms.len() > 1 {
+    if outputs.len() > 1 {
         return Err(ApiError::field("structured_outputs", "`structured_outputs` must set only one constraint"));
     }
-    Ok(forms.pop())
+    Ok(outputs.pop())
 }
 
 /// Accepts a schema as an object or as a JSON string.
@@ -216,7 +217,7 @@ fn as_schema(field: &str, value: &Value) -> Result<Value, ApiError> {
             .map_err(|error| ApiError::field(field, format!("`{field}` is not valid JSON: {error}")))?,
         other => other.clone(),
     };
-    if schema.is_object() { Ok(schema) } else { Err(wrong(field, "a JSON schema", value)) }
+    if schema.is_object() { Ok(schema) } else { Err(type_error(field, "a JSON schema", value)) }
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value};
 
-use super::answer::{Reading, Style, Thinking, control};
 use super::error::ApiError;
-use super::fields::{Fields, wrong};
+use super::fields::{Fields, type_error};
+use super::parser::{ParserConfig, ReasoningMode, ToolCallFormat, control_token};
 use super::request::Options;
 use super::state::TextModel;
 use super::tools::Tools;
@@ -17,7 +17,7 @@ pub(super) struct Conversation {
     /// Overrides the model's chat template.
     template: Option<String>,
     /// Add the tokenizer's BOS and EOS tokens to the prompt.
-    special: bool,
+    add_special: bool,
 }
 
 impl Conversation {
@@ -35,13 +35,13 @@ impl Conversation {
                     "`continue_final_message` needs `add_generation_prompt` to be false",
                 ));
             }
-            (Some(true), _) => Ending::Open,
+            (Some(true), _) => Ending::ContinueMessage,
             (_, Some(false)) => Ending::Message,
-            _ => Ending::Answer,
+            _ => Ending::GenerationPrompt,
         };
         let chat = Chat {
             messages: messages.iter().enumerate().map(|(i, m)| message(i, m)).collect::<Result<_, _>>()?,
-            tools: (!tools.shown.is_empty()).then(|| tools.shown.clone()),
+            tools: (!tools.definitions.is_empty()).then(|| tools.definitions.clone()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
             variables: variables(fields)?,
             ending,
@@ -51,42 +51,42 @@ impl Conversation {
             tools,
             template: fields.string("chat_template")?.map(str::to_owned),
             // Off by default, because the template emits BOS itself.
-            special: fields.bool("add_special_tokens")?.unwrap_or(false),
+            add_special: fields.bool("add_special_tokens")?.unwrap_or(false),
         })
     }
 
     /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
     /// the grammar.
-    pub(super) fn ready(
+    pub(super) fn prepare(
         &self,
         mut options: Options,
         text: &dyn TextModel,
-    ) -> Result<(Options, Vec<u32>, Reading), ApiError> {
+    ) -> Result<(Options, Vec<u32>, ParserConfig), ApiError> {
         let prompt = self.prompt(text)?;
         let template = self.template.as_deref().or(text.template()).unwrap_or_default();
-        let calls = (!self.tools.callable.is_empty()).then(|| Style::of(template));
-        let reading = Reading {
-            thinking: Thinking::of(template, &prompt.text),
-            calls,
+        let calls = (!self.tools.callable.is_empty()).then(|| ToolCallFormat::detect(template));
+        let parser_config = ParserConfig {
+            reasoning_mode: ReasoningMode::detect(template, &prompt.text),
+            call_format: calls,
             tools: self.tools.callable.clone(),
-            several: self.tools.several,
-            may_call: self.tools.strict && !self.tools.required && !self.tools.callable.is_empty(),
+            parallel: self.tools.parallel,
+            strict_auto: self.tools.strict && !self.tools.required && !self.tools.callable.is_empty(),
             channels: template.contains("<|channel|>"),
         };
-        options.stop.marks = reading.marks().filter_map(|mark| control(text, mark)).collect();
-        options.compile(&reading, self.tools.required, text)?;
-        Ok((options, prompt.tokens, reading))
+        options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
+        options.compile(&parser_config, self.tools.required, text)?;
+        Ok((options, prompt.tokens, parser_config))
     }
 
     /// Renders the prompt. Fails if the template silently ignores `tools` or `documents`, because the model would never
     /// see them.
     pub(super) fn prompt(&self, text: &dyn TextModel) -> Result<Prompt, ApiError> {
         if self.template.is_some() && !text.trusts_templates() {
-            let because = "the server was started without --trust-request-chat-template";
-            return Err(ApiError::unsupported("chat_template", because));
+            let reason = "the server was started without --trust-request-chat-template";
+            return Err(ApiError::unsupported("chat_template", reason));
         }
         let render = |chat: &Chat| {
-            text.prompt(chat, self.template.as_deref(), self.special).map_err(|error| {
+            text.prompt(chat, self.template.as_deref(), self.add_special).map_err(|error| {
                 ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}"))
             })
         };
@@ -108,7 +108,7 @@ impl Conversation {
 
 /// Reads extra template variables. The reserved ones have their own request fields and cannot be overridden.
 fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
-    const OWN: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
+    const RESERVED: [&str; 4] = ["messages", "tools", "documents", "add_generation_prompt"];
     let mut variables = fields.object("chat_template_kwargs")?.cloned().unwrap_or_default();
     if let Some(effort) = fields.string("reasoning_effort")? {
         // Templates use either `enable_thinking` or `reasoning_effort`.
@@ -117,7 +117,7 @@ fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
         }
         variables.entry("reasoning_effort").or_insert_with(|| effort.into());
     }
-    match OWN.iter().find(|name| variables.contains_key(**name)) {
+    match RESERVED.iter().find(|name| variables.contains_key(**name)) {
         Some(name) => {
             let message = format!("`chat_template_kwargs` must not contain `{name}`; use the top-level field");
             Err(ApiError::field("chat_template_kwargs", message))
@@ -129,7 +129,7 @@ fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
 /// Normalizes one message, flattening its content to a string.
 fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
     let field = |name: &str| format!("messages[{index}]{name}");
-    let Value::Object(message) = value else { return Err(wrong(&field(""), "an object", value)) };
+    let Value::Object(message) = value else { return Err(type_error(&field(""), "an object", value)) };
     let mut message = message.clone();
     match message.get("role") {
         // Chat templates expect the older name, `system`.
@@ -137,13 +137,13 @@ fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
             message.insert("role".into(), "system".into());
         }
         Some(Value::String(_)) => {}
-        other => return Err(wrong(&field(".role"), "a string", other.unwrap_or(&Value::Null))),
+        other => return Err(type_error(&field(".role"), "a string", other.unwrap_or(&Value::Null))),
     }
     let content = match message.get("content") {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),
         Some(Value::Array(parts)) => text_parts(&field(".content"), parts)?,
-        Some(other) => return Err(wrong(&field(".content"), "a string or an array of parts", other)),
+        Some(other) => return Err(type_error(&field(".content"), "a string or an array of parts", other)),
     };
     message.insert("content".into(), content.into());
     // Clients echo back nulls and empty lists. Drop them, because templates test whether a key is present.
@@ -163,7 +163,7 @@ fn text_parts(field: &str, parts: &[Value]) -> Result<String, ApiError> {
         match (kind, part.get(name)) {
             (Some("text" | "input_text" | "output_text" | "refusal"), text) => match text {
                 Some(Value::String(text)) => texts.push(text.as_str()),
-                text => return Err(wrong(&format!("{field}.{name}"), "a string", text.unwrap_or(&Value::Null))),
+                text => return Err(type_error(&format!("{field}.{name}"), "a string", text.unwrap_or(&Value::Null))),
             },
             (Some(kind), _) => {
                 return Err(ApiError::unsupported(
@@ -171,7 +171,7 @@ fn text_parts(field: &str, parts: &[Value]) -> Result<String, ApiError> {
                     &format!("only text input is supported, not content parts of type {kind:?}"),
                 ));
             }
-            (None, _) => return Err(wrong(field, "an array of parts with a `type`", part)),
+            (None, _) => return Err(type_error(field, "an array of parts with a `type`", part)),
         }
     }
     Ok(texts.join("\n"))

@@ -37,6 +37,6 @@ pub(super) fn arguments(input: &Value) -> Value {
 
 /// Extracts a custom tool's input from function arguments. Falls back to the raw text if `input` is missing.
 pub(super) fn input(arguments: &str) -> String {
-    let read = serde_json::from_str::<Value>(arguments).ok();
-    read.and_then(|all| Some(all[INPUT].as_str()?.to_owned())).unwrap_or_else(|| arguments.to_owned())
+    let parsed = serde_json::from_str::<Value>(arguments).ok();
+    parsed.and_then(|all| Some(all[INPUT].as_str()?.to_owned())).unwrap_or_else(|| arguments.to_owned())
 }

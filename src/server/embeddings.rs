@@ -9,78 +9,78 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::completions::{Source, sources};
+use super::completions::{Input, read_inputs};
 use super::error::ApiError;
 use super::fields::Fields;
-use super::reply::blocking;
+use super::job::blocking;
 use super::state::{ServerState, TextModel};
 use crate::engine::{Output, Request, Stream};
 use crate::model::sampler::SamplingParams;
 
 /// Maximum inputs per request, as in OpenAI's API.
-const MOST: usize = 2048;
+const MAX_INPUTS: usize = 2048;
 /// Inputs submitted to the engine at once: enough to batch, few enough not to fill its queue.
-const TOGETHER: usize = 32;
+const BATCH_SIZE: usize = 32;
 
 pub(super) async fn embeddings(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
-    let fields = Fields::of(body).await?;
+    let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     if !model.embeds {
         return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
     }
     let _admitted = state.admit()?;
-    let packed = match fields.string("encoding_format")? {
+    let use_base64 = match fields.string("encoding_format")? {
         None | Some("float") => false,
         Some("base64") => true,
         Some(other) => {
-            let problem = format!("`encoding_format` must be \"float\" or \"base64\", not \"{other}\"");
-            return Err(ApiError::field("encoding_format", problem));
+            let message = format!("`encoding_format` must be \"float\" or \"base64\", not \"{other}\"");
+            return Err(ApiError::field("encoding_format", message));
         }
     };
     let dimensions = fields.count("dimensions")?;
-    let sources = sources(&fields, "input", model)?;
-    if sources.len() > MOST {
-        return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MOST}", sources.len())));
+    let sources = read_inputs(&fields, "input", model)?;
+    if sources.len() > MAX_INPUTS {
+        return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MAX_INPUTS}", sources.len())));
     }
     let text = model.text.clone();
     let inputs = blocking(move || tokens(sources, &*text)).await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
     if let Some(long) = inputs.iter().map(Vec::len).find(|len| *len > model.max_len) {
-        let problem = format!("an input has {long} tokens; the model's limit is {}", model.max_len);
-        return Err(ApiError::too_long(problem, "input"));
+        let message = format!("an input has {long} tokens; the model's limit is {}", model.max_len);
+        return Err(ApiError::too_long(message, "input"));
     }
-    let mut found = Vec::with_capacity(inputs.len());
-    for inputs in inputs.chunks(TOGETHER) {
+    let mut embeddings = Vec::with_capacity(inputs.len());
+    for inputs in inputs.chunks(BATCH_SIZE) {
         let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone())));
         for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
-            found.push(embedding(stream).await?);
+            embeddings.push(embedding(stream).await?);
         }
     }
-    let mut data = Vec::with_capacity(found.len());
-    for (index, mut embedding) in found.into_iter().enumerate() {
+    let mut data = Vec::with_capacity(embeddings.len());
+    for (index, mut embedding) in embeddings.into_iter().enumerate() {
         if let Some(dimensions) = dimensions {
             if dimensions == 0 || dimensions > embedding.len() {
-                let problem = format!("`dimensions` must be from 1 to {}, not {dimensions}", embedding.len());
-                return Err(ApiError::field("dimensions", problem));
+                let message = format!("`dimensions` must be from 1 to {}, not {dimensions}", embedding.len());
+                return Err(ApiError::field("dimensions", message));
             }
             embedding.truncate(dimensions);
         }
-        normalise(&mut embedding);
+        normalize(&mut embedding);
         let embedding =
-            if packed { STANDARD.encode(bytemuck::cast_slice(&embedding)).into() } else { json!(embedding) };
+            if use_base64 { STANDARD.encode(bytemuck::cast_slice(&embedding)).into() } else { json!(embedding) };
         data.push(json!({"object": "embedding", "index": index, "embedding": embedding}));
     }
     let usage = json!({"prompt_tokens": prompt_tokens, "total_tokens": prompt_tokens});
-    let answer: Value = json!({"object": "list", "model": model.name, "data": data, "usage": usage});
-    Ok(Json(answer).into_response())
+    let response: Value = json!({"object": "list", "model": model.name, "data": data, "usage": usage});
+    Ok(Json(response).into_response())
 }
 
-fn tokens(sources: Vec<Source>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, ApiError> {
+fn tokens(sources: Vec<Input>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, ApiError> {
     let tokens = sources.into_iter().map(|source| match source {
-        Source::Text(input) => text
+        Input::Text(input) => text
             .encode(&input, true)
             .map_err(|error| ApiError::field("input", format!("cannot tokenize `input`: {error:#}"))),
-        Source::Tokens(tokens) => Ok(tokens),
+        Input::Tokens(tokens) => Ok(tokens),
     });
     tokens
         .map(|tokens| match tokens {
@@ -107,7 +107,7 @@ async fn embedding(mut stream: Stream) -> Result<Vec<f32>, ApiError> {
 }
 
 /// Scales to unit length, which clients that compare by dot product expect.
-fn normalise(embedding: &mut [f32]) {
+fn normalize(embedding: &mut [f32]) {
     let length = embedding.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>().sqrt().max(f64::MIN_POSITIVE);
     embedding.iter_mut().for_each(|x| *x = (f64::from(*x) / length) as f32);
 }

@@ -38,8 +38,8 @@ impl ApiError {
     }
 
     /// 400: `field` requests an unsupported feature. `reason` must read well after "because".
-    pub fn unsupported(field: &str, because: &str) -> Self {
-        Self { code: Some("unsupported"), ..Self::field(field, format!("unsupported: {field} because {because}")) }
+    pub fn unsupported(field: &str, reason: &str) -> Self {
+        Self { code: Some("unsupported"), ..Self::field(field, format!("unsupported: {field} because {reason}")) }
     }
 
     /// 400: context length exceeded.
@@ -65,11 +65,11 @@ impl ApiError {
     }
 
     /// 404: this node does not serve the requested model.
-    pub fn unknown_model(asked: &str, served: &str) -> Self {
+    pub fn unknown_model(requested: &str, served: &str) -> Self {
         Self {
             code: Some("model_not_found"),
             param: Some("model".to_owned()),
-            ..Self::not_found(format!("the model `{asked}` does not exist; this node serves `{served}`"))
+            ..Self::not_found(format!("the model `{requested}` does not exist; this node serves `{served}`"))
         }
     }
 
@@ -102,18 +102,18 @@ impl ApiError {
     }
 
     /// 503: the device was lost and the node is shutting down.
-    pub fn lost(reason: &str) -> Self {
+    pub fn device_lost(reason: &str) -> Self {
         let message = format!("{reason}; this node is shutting down");
         Self { code: Some("device_lost"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
     /// Translates field names in `param` and `message` into those of another API. Each `(internal, external)` pair also
     /// applies to nested paths such as `internal.x` and `internal[0]`. The first match wins.
-    pub fn renamed(mut self, names: &[(String, String)]) -> Self {
+    pub fn rename_fields(mut self, names: &[(String, String)]) -> Self {
         let rename = |field: &str| {
-            names.iter().find_map(|(here, there)| {
-                let rest = field.strip_prefix(here.as_str())?;
-                (rest.is_empty() || rest.starts_with(['.', '['])).then(|| format!("{there}{rest}"))
+            names.iter().find_map(|(internal, external)| {
+                let rest = field.strip_prefix(internal.as_str())?;
+                (rest.is_empty() || rest.starts_with(['.', '['])).then(|| format!("{external}{rest}"))
             })
         };
         let mut parts: Vec<String> = self.message.split('`').map(str::to_owned).collect();
@@ -122,10 +122,10 @@ impl ApiError {
             *part = rename(part).unwrap_or_else(|| part.clone());
         }
         self.message = parts.join("`");
-        if let Some(there) = self.param.as_deref().and_then(rename) {
-            let here = self.param.replace(there.clone()).unwrap_or_default();
+        if let Some(external) = self.param.as_deref().and_then(rename) {
+            let internal = self.param.replace(external.clone()).unwrap_or_default();
             self.message =
-                self.message.replacen(&format!("unsupported: {here} "), &format!("unsupported: {there} "), 1);
+                self.message.replacen(&format!("unsupported: {internal} "), &format!("unsupported: {external} "), 1);
         }
         self
     }
@@ -170,14 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_called_as_the_client_calls_them() {
+    fn errors_use_the_field_names_of_the_clients_api() {
         let names = [("messages[1]", "input[0]"), ("stop", "stop_sequences")].map(|(a, b)| (a.into(), b.into()));
         let error = ApiError::field("messages[1].content", "`messages[1].content` must be text, not `stop_at`");
-        let error = error.renamed(&names);
+        let error = error.rename_fields(&names);
         assert_eq!(error.param.as_deref(), Some("input[0].content"));
         assert_eq!(error.message, "`input[0].content` must be text, not `stop_at`");
-        let error = ApiError::unsupported("stop", "it is").renamed(&names);
+        let error = ApiError::unsupported("stop", "it is").rename_fields(&names);
         assert_eq!(error.message, "unsupported: stop_sequences because it is");
-        assert_eq!(ApiError::invalid("stop").renamed(&names), ApiError::invalid("stop"));
+        assert_eq!(ApiError::invalid("stop").rename_fields(&names), ApiError::invalid("stop"));
     }
 }

@@ -4,31 +4,35 @@ use axum::body::Bytes;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
-use super::reply::blocking;
+use super::job::blocking;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
-const LARGE: usize = 64 << 10;
+const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 pub(super) struct Fields(Map<String, Value>);
 
 impl Fields {
     /// Parses a body. Large bodies are parsed on the blocking pool.
-    pub(super) async fn of(body: Bytes) -> Result<Self, ApiError> {
-        if body.len() <= LARGE { Self::parse(&body) } else { blocking(move || Self::parse(&body)).await }
+    pub(super) async fn from_body(body: Bytes) -> Result<Self, ApiError> {
+        if body.len() <= MAX_INLINE_PARSE_BYTES {
+            Self::parse(&body)
+        } else {
+            blocking(move || Self::parse(&body)).await
+        }
     }
 
     fn parse(body: &[u8]) -> Result<Self, ApiError> {
         // Some Windows programs prepend a UTF-8 byte order mark.
         match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
             Ok(Value::Object(map)) => Ok(Self(map)),
-            Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", name(&other)))),
+            Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
             // serde_json's message ends with the line and the column.
             Err(error) => Err(ApiError::invalid(format!("the body is not valid JSON: {error}"))),
         }
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = (&String, &Value)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.0.iter()
     }
 
@@ -36,10 +40,10 @@ impl Fields {
         self.0.get(field).filter(|value| !value.is_null())
     }
 
-    fn read<T>(&self, field: &str, what: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, ApiError> {
+    fn read<T>(&self, field: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, ApiError> {
         match self.get(field) {
             None => Ok(None),
-            Some(value) => read(value).map(Some).ok_or_else(|| wrong(field, what, value)),
+            Some(value) => read(value).map(Some).ok_or_else(|| type_error(field, expected, value)),
         }
     }
 
@@ -52,7 +56,7 @@ impl Fields {
     }
 
     pub(super) fn i64(&self, field: &str) -> Result<Option<i64>, ApiError> {
-        self.read(field, "an integer", whole)
+        self.read(field, "an integer", integer)
     }
 
     /// A non-negative integer.
@@ -62,14 +66,14 @@ impl Fields {
 
     /// A 64-bit seed; negative values wrap around.
     pub(super) fn seed(&self, field: &str) -> Result<Option<u64>, ApiError> {
-        self.read(field, "an integer", |value| value.as_u64().or_else(|| whole(value).map(|v| v as u64)))
+        self.read(field, "an integer", |value| value.as_u64().or_else(|| integer(value).map(|v| v as u64)))
     }
 
     pub(super) fn string(&self, field: &str) -> Result<Option<&str>, ApiError> {
         match self.get(field) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(value) => Err(wrong(field, "a string", value)),
+            Some(value) => Err(type_error(field, "a string", value)),
         }
     }
 
@@ -77,7 +81,7 @@ impl Fields {
         match self.get(field) {
             None => Ok(None),
             Some(Value::Array(values)) => Ok(Some(values)),
-            Some(value) => Err(wrong(field, "an array", value)),
+            Some(value) => Err(type_error(field, "an array", value)),
         }
     }
 
@@ -85,7 +89,7 @@ impl Fields {
         match self.get(field) {
             None => Ok(None),
             Some(Value::Object(map)) => Ok(Some(map)),
-            Some(value) => Err(wrong(field, "an object", value)),
+            Some(value) => Err(type_error(field, "an object", value)),
         }
     }
 }
@@ -97,7 +101,7 @@ impl From<Map<String, Value>> for Fields {
 }
 
 /// Reads an integer, also accepting integral floats such as 20.0, which JavaScript and spreadsheets may send.
-fn whole(value: &Value) -> Option<i64> {
+fn integer(value: &Value) -> Option<i64> {
     // An f64 represents every integer up to 2^53 exactly.
     const EXACT: f64 = (1u64 << 53) as f64;
     let float = || value.as_f64().filter(|x| x.fract() == 0.0 && x.abs() <= EXACT).map(|x| x as i64);
@@ -106,17 +110,17 @@ fn whole(value: &Value) -> Option<i64> {
 
 /// A non-negative integer.
 fn count(value: &Value) -> Option<usize> {
-    let count = value.as_u64().or_else(|| whole(value).and_then(|v| u64::try_from(v).ok()));
+    let count = value.as_u64().or_else(|| integer(value).and_then(|v| u64::try_from(v).ok()));
     count.and_then(|count| usize::try_from(count).ok())
 }
 
 /// The error for a `field` of the wrong type.
-pub(super) fn wrong(field: &str, what: &str, value: &Value) -> ApiError {
-    ApiError::field(field, format!("`{field}` must be {what}, not {}", name(value)))
+pub(super) fn type_error(field: &str, expected: &str, value: &Value) -> ApiError {
+    ApiError::field(field, format!("`{field}` must be {expected}, not {}", describe(value)))
 }
 
 /// Describes a value for an error message: its type, plus the value if it is short.
-fn name(value: &Value) -> String {
+fn describe(value: &Value) -> String {
     match value {
         Value::Null => "null".into(),
         Value::Bool(_) => format!("the boolean {value}"),
@@ -137,7 +141,7 @@ pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<V
             Some(id) => {
                 Err(ApiError::field(field, format!("`{field}`: token {id} is outside the vocabulary of {vocab}")))
             }
-            None => Err(wrong(field, "an array of token ids", value)),
+            None => Err(type_error(field, "an array of token ids", value)),
         })
         .collect()
 }

@@ -6,34 +6,34 @@ use std::time::Instant;
 
 use super::metrics::Metrics;
 use super::state::{TextModel, TextStream};
-use super::stop::{Passed, StopMatcher};
+use super::stop::{StopMatcher, StopResult};
 use crate::engine::{self, FinishReason, Output, Request};
 use crate::model::sampler::TokenLogprobs;
 
 /// A choice before it is submitted.
-pub(super) struct Spec {
+pub(super) struct ChoiceSpec {
     pub request: Request,
-    pub stop: Stop,
+    pub stop: StopOptions,
     /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
     pub prompt_only: bool,
 }
 
 /// Stop strings and the options that control which output text is returned.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stop {
+pub(super) struct StopOptions {
     /// Stop strings, none empty.
     pub strings: Vec<String>,
     /// Include the matched stop string in the output.
-    pub included: bool,
+    pub include_in_output: bool,
     /// Include control tokens in the output.
-    pub with_control: bool,
+    pub keep_control_tokens: bool,
     /// Control tokens that are always included, because the output parser needs them.
-    pub marks: Vec<u32>,
+    pub marker_tokens: Vec<u32>,
 }
 
 /// An output token with its logprobs and text offset.
 #[derive(Clone, Debug)]
-pub(super) struct Piece {
+pub(super) struct OutputToken {
     pub id: u32,
     pub logprobs: TokenLogprobs,
     /// Offset in the generated text, in characters.
@@ -42,7 +42,7 @@ pub(super) struct Piece {
 
 /// Why a choice ended.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct End {
+pub(super) struct Finish {
     /// OpenAI's finish_reason.
     pub reason: &'static str,
     /// The stop string that matched, if any.
@@ -59,9 +59,9 @@ pub(super) enum Event {
     Text {
         text: String,
         /// Empty unless logprobs were requested.
-        tokens: Vec<Piece>,
+        tokens: Vec<OutputToken>,
     },
-    Finished(End),
+    Finished(Finish),
     Failed(String),
 }
 
@@ -73,18 +73,18 @@ pub(super) struct Generation<'a> {
     stop: StopMatcher,
     /// Stop strings are ignored within the first `min_tokens` tokens.
     min_tokens: usize,
-    with_control: bool,
-    marks: Vec<u32>,
+    keep_control_tokens: bool,
+    marker_tokens: Vec<u32>,
     wants_prompt_logprobs: bool,
     prompt_only: bool,
     /// Tokens whose text has not been emitted yet.
-    pending: VecDeque<Piece>,
+    pending: VecDeque<OutputToken>,
     /// Characters decoded so far; `emitted` counts those that were also emitted.
     decoded: usize,
-    passed: usize,
+    emitted: usize,
     /// Events to return before polling the engine again.
-    due: VecDeque<Event>,
-    clock: Clock,
+    queued: VecDeque<Event>,
+    timings: Timings,
     prompt_tokens: usize,
     /// Prompt tokens found in the prefix cache.
     pub cached_tokens: usize,
@@ -97,25 +97,25 @@ impl<'a> Generation<'a> {
     pub(super) fn new(
         stream: engine::Stream,
         text: &'a dyn TextModel,
-        plan: Plan,
+        params: OutputParams,
         arrived: Instant,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
             stream,
             model: text,
-            text: text.stream(!plan.stop.with_control),
-            stop: StopMatcher::new(plan.stop.strings, plan.stop.included),
-            min_tokens: plan.min_tokens,
-            with_control: plan.stop.with_control,
-            marks: plan.stop.marks,
-            wants_prompt_logprobs: plan.prompt_logprobs,
-            prompt_only: plan.prompt_only,
+            text: text.stream(!params.stop.keep_control_tokens),
+            stop: StopMatcher::new(params.stop.strings, params.stop.include_in_output),
+            min_tokens: params.min_tokens,
+            keep_control_tokens: params.stop.keep_control_tokens,
+            marker_tokens: params.stop.marker_tokens,
+            wants_prompt_logprobs: params.prompt_logprobs,
+            prompt_only: params.prompt_only,
             pending: VecDeque::new(),
             decoded: 0,
-            passed: 0,
-            due: VecDeque::new(),
-            clock: Clock {
+            emitted: 0,
+            queued: VecDeque::new(),
+            timings: Timings {
                 metrics,
                 arrived,
                 submitted: Instant::now(),
@@ -124,7 +124,7 @@ impl<'a> Generation<'a> {
                 last: None,
                 ended: false,
             },
-            prompt_tokens: plan.prompt_tokens,
+            prompt_tokens: params.prompt_tokens,
             cached_tokens: 0,
             generated: 0,
         }
@@ -133,42 +133,42 @@ impl<'a> Generation<'a> {
     /// Returns the next event. Must not be called after `Finished` or `Failed`.
     pub(super) async fn next(&mut self) -> Event {
         loop {
-            if let Some(event) = self.due.pop_front() {
+            if let Some(event) = self.queued.pop_front() {
                 return event;
             }
             match self.stream.next().await {
-                Some(output) => self.take(output),
+                Some(output) => self.handle_output(output),
                 None => self.fail("the engine dropped the request before it finished; try again".into()),
             }
         }
     }
 
-    fn take(&mut self, output: Output) {
+    fn handle_output(&mut self, output: Output) {
         match output {
             Output::Started { cached_tokens } => {
                 self.cached_tokens = cached_tokens;
-                self.clock.started();
+                self.timings.started();
                 if !self.wants_prompt_logprobs {
-                    self.due.push_back(Event::Started { prompt_logprobs: None });
+                    self.queued.push_back(Event::Started { prompt_logprobs: None });
                 }
             }
             Output::PromptLogprobs(logprobs) => {
                 if self.wants_prompt_logprobs {
-                    self.due.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
+                    self.queued.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
             // Only sent for embedding requests.
             Output::Embedding(_) => {}
             Output::Token { .. } if self.prompt_only => self.finish("length"),
-            Output::Token { id, logprobs } => self.token(id, logprobs),
+            Output::Token { id, logprobs } => self.handle_token(id, logprobs),
             Output::Finished { reason } => {
                 let rest = self.text.finish();
-                let passed = self.stop.push(&rest);
-                if passed.stopped {
-                    return self.stopped(passed.text);
+                let result = self.stop.push(&rest);
+                if result.stopped {
+                    return self.finish_at_stop(result.text);
                 }
                 let held = self.stop.finish();
-                self.pass(passed.text + &held, true);
+                self.emit(result.text + &held, true);
                 self.finish(match reason {
                     FinishReason::Stop => "stop",
                     FinishReason::Length => "length",
@@ -178,70 +178,70 @@ impl<'a> Generation<'a> {
         }
     }
 
-    fn token(&mut self, id: u32, logprobs: Option<TokenLogprobs>) {
+    fn handle_token(&mut self, id: u32, logprobs: Option<TokenLogprobs>) {
         self.generated += 1;
-        self.clock.token();
+        self.timings.token();
         if let Some(logprobs) = logprobs {
-            self.pending.push_back(Piece { id, logprobs, offset: self.decoded });
+            self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });
         }
         let text = match self.text.push(id) {
-            Ok(None) if !self.with_control && self.marks.contains(&id) => self.model.token_text(id),
+            Ok(None) if !self.keep_control_tokens && self.marker_tokens.contains(&id) => self.model.token_text(id),
             Ok(text) => text.unwrap_or_default(),
             Err(error) => return self.fail(format!("cannot detokenize token {id}: {error:#}")),
         };
         self.decoded += text.chars().count();
-        let passed = if self.generated <= self.min_tokens {
-            Passed { text, stopped: false }
-        } else if text.is_empty() && !self.with_control && !self.stop.is_idle() && self.model.is_control(id) {
+        let result = if self.generated <= self.min_tokens {
+            StopResult { text, stopped: false }
+        } else if text.is_empty() && !self.keep_control_tokens && !self.stop.is_empty() && self.model.is_control(id) {
             self.stop.push_hidden(&self.model.token_text(id))
         } else if text.is_empty() {
             return;
         } else {
             self.stop.push(&text)
         };
-        if passed.stopped {
-            self.stopped(passed.text);
+        if result.stopped {
+            self.finish_at_stop(result.text);
         } else {
-            self.pass(passed.text, false);
+            self.emit(result.text, false);
         }
     }
 
     /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped.
-    fn stopped(&mut self, text: String) {
-        self.pass(text, false);
+    fn finish_at_stop(&mut self, text: String) {
+        self.emit(text, false);
         self.pending.clear();
         self.finish("stop");
     }
 
     /// Emits `text` with the tokens that start in it, or with all pending tokens if `all` is set.
-    fn pass(&mut self, text: String, all: bool) {
-        self.passed += text.chars().count();
+    fn emit(&mut self, text: String, all: bool) {
+        self.emitted += text.chars().count();
         let count = if all {
             self.pending.len()
         } else {
-            self.pending.iter().take_while(|piece| piece.offset < self.passed).count()
+            self.pending.iter().take_while(|token| token.offset < self.emitted).count()
         };
         if !text.is_empty() || count > 0 {
             let tokens = self.pending.drain(..count).collect();
-            self.due.push_back(Event::Text { text, tokens });
+            self.queued.push_back(Event::Text { text, tokens });
         }
     }
 
     fn finish(&mut self, reason: &'static str) {
-        self.clock.finished(reason, self.prompt_tokens, self.generated);
-        self.due.push_back(Event::Finished(End { reason, stop: self.stop.found().map(str::to_owned) }));
+        self.timings.finished(reason, self.prompt_tokens, self.generated);
+        self.queued.push_back(Event::Finished(Finish { reason, stop: self.stop.found().map(str::to_owned) }));
     }
 
     fn fail(&mut self, message: String) {
         tracing::warn!(%message, tokens = self.generated, "request failed");
-        self.clock.failed();
-        self.due.push_back(Event::Failed(message));
+        self.timings.failed();
+        self.queued.push_back(Event::Failed(message));
     }
 }
 
 /// The parts of a [`ChoiceSpec`] that the server keeps after submitting the request.
-pub(super) struct Plan {
-    pub stop: Stop,
+pub(super) struct OutputParams {
+    pub stop: StopOptions,
     pub min_tokens: usize,
     pub prompt_tokens: usize,
     pub prompt_logprobs: bool,
@@ -249,7 +249,7 @@ pub(super) struct Plan {
 }
 
 /// Timestamps of a choice, for the latency metrics.
-struct Clock {
+struct Timings {
     metrics: Arc<Metrics>,
     arrived: Instant,
     submitted: Instant,
@@ -259,7 +259,7 @@ struct Clock {
     ended: bool,
 }
 
-impl Clock {
+impl Timings {
     fn started(&mut self) {
         self.started = Some(Instant::now());
         self.metrics.queue.observe(self.submitted.elapsed());
@@ -278,7 +278,7 @@ impl Clock {
     fn finished(&mut self, reason: &'static str, prompt: usize, tokens: usize) {
         self.ended = true;
         self.metrics.prompt_length.observe(prompt as f64);
-        self.metrics.answer_length.observe(tokens as f64);
+        self.metrics.completion_length.observe(tokens as f64);
         if let (Some(started), Some(first), Some(last)) = (self.started, self.first, self.last) {
             self.metrics.prefill.observe(first.saturating_duration_since(started));
             self.metrics.decode.observe(last - first);
@@ -297,7 +297,7 @@ impl Clock {
     }
 }
 
-impl Drop for Clock {
+impl Drop for Timings {
     fn drop(&mut self) {
         if !self.ended {
             self.metrics.succeeded("abort");

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
+use super::job::blocking;
 use super::prometheus;
-use super::reply::blocking;
 use super::state::{ServerState, no_model};
 
 type Shared = State<Arc<ServerState>>;
@@ -22,7 +22,7 @@ type Shared = State<Arc<ServerState>>;
 /// Liveness probe: fails only if the device was lost.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
     match state.stats().lost {
-        Some(reason) => Err(ApiError::lost(&reason)),
+        Some(reason) => Err(ApiError::device_lost(&reason)),
         None => Ok(Json(json!({"status": "ok"}))),
     }
 }
@@ -30,7 +30,7 @@ pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError
 /// Readiness probe: succeeds while the node accepts requests.
 pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError> {
     if let Some(reason) = state.stats().lost {
-        return Err(ApiError::lost(&reason));
+        return Err(ApiError::device_lost(&reason));
     }
     if state.is_draining() {
         return Err(ApiError::draining());
@@ -55,7 +55,7 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
         return Ok(([(header::CONTENT_TYPE, kind)], text).into_response());
     }
     let kind = "text/plain; version=0.0.4; charset=utf-8";
-    Ok(([(header::CONTENT_TYPE, kind)], prometheus::text(&text)).into_response())
+    Ok(([(header::CONTENT_TYPE, kind)], prometheus::from_openmetrics(&text)).into_response())
 }
 
 /// This node's view of the cluster, plus its own latency percentiles.
@@ -68,7 +68,7 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
 }
 
 /// One entry for the model's name and one for each alias.
-fn listed(state: &ServerState) -> Vec<Value> {
+fn model_entries(state: &ServerState) -> Vec<Value> {
     let Some(model) = &state.model else { return Vec::new() };
     std::iter::once(&model.name)
         .chain(&model.aliases)
@@ -86,18 +86,18 @@ fn listed(state: &ServerState) -> Vec<Value> {
 }
 
 pub(super) async fn models(State(state): Shared) -> Json<Value> {
-    Json(json!({"object": "list", "data": listed(&state)}))
+    Json(json!({"object": "list", "data": model_entries(&state)}))
 }
 
 pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
     let served = state.model.as_ref().ok_or_else(no_model)?;
-    let found = listed(&state).into_iter().find(|entry| entry["id"] == id.as_str());
+    let found = model_entries(&state).into_iter().find(|entry| entry["id"] == id.as_str());
     found.map(Json).ok_or_else(|| ApiError::unknown_model(&id, &served.name))
 }
 
 /// `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
 pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
-    let fields = Fields::of(body).await?;
+    let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let text = model.text.clone();
     let special = fields.bool("add_special_tokens")?;
@@ -113,17 +113,17 @@ pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Res
         })
         .await?
     };
-    let mut answer = json!({"count": tokens.len(), "max_model_len": model.max_len, "tokens": tokens});
+    let mut response = json!({"count": tokens.len(), "max_model_len": model.max_len, "tokens": tokens});
     if fields.bool("return_token_strs")?.unwrap_or(false) {
-        answer["token_strs"] = tokens.iter().map(|&id| model.text.token_text(id)).collect();
+        response["token_strs"] = tokens.iter().map(|&id| model.text.token_text(id)).collect();
     }
-    Ok(Json(answer).into_response())
+    Ok(Json(response).into_response())
 }
 
 /// Tokenizer metadata for clients that tokenize locally.
 pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, ApiError> {
     let model = state.model(None)?;
-    let [bos, eos] = model.text.ends();
+    let [bos, eos] = model.text.bos_eos();
     Ok(Json(json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.vocab, "model_max_length": model.max_len,
         "bos_token": bos, "eos_token": eos, "chat_template": model.text.template(),
@@ -132,7 +132,7 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
 
 /// `{tokens}` to `{prompt}`.
 pub(super) async fn detokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
-    let fields = Fields::of(body).await?;
+    let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
     let tokens = token_ids("tokens", tokens, model.vocab)?;

@@ -12,36 +12,36 @@ type Hashes = Vec<blake3::Hash>;
 /// The accepted API keys. With none configured, all requests are allowed.
 #[derive(Default)]
 pub(super) struct ApiKeys {
-    one: Option<blake3::Hash>,
+    key_hash: Option<blake3::Hash>,
     file: Option<KeyFile>,
 }
 
 /// A file with one key per line, reloaded when it changes.
 struct KeyFile {
     path: PathBuf,
-    read: Mutex<(Option<(SystemTime, u64)>, Hashes)>,
+    cache: Mutex<(Option<(SystemTime, u64)>, Hashes)>,
 }
 
 impl ApiKeys {
     pub(super) fn set(&mut self, key: Option<&str>) {
-        self.one = key.map(|key| blake3::hash(key.as_bytes()));
+        self.key_hash = key.map(|key| blake3::hash(key.as_bytes()));
     }
 
     /// Fails if the file cannot be read or contains no key.
     pub(super) fn set_file(&mut self, path: PathBuf) -> std::io::Result<()> {
-        let file = KeyFile { path, read: Mutex::default() };
+        let file = KeyFile { path, cache: Mutex::default() };
         let (stamp, hashes) = file.load()?;
         if hashes.is_empty() {
             return Err(std::io::Error::other("the file contains no API key; write one key per line"));
         }
-        *file.read.lock().unwrap_or_else(PoisonError::into_inner) = (Some(stamp), hashes);
+        *file.cache.lock().unwrap_or_else(PoisonError::into_inner) = (Some(stamp), hashes);
         self.file = Some(file);
         Ok(())
     }
 
     /// Whether a request with these headers is authorized.
-    pub(super) fn admit(&self, headers: &HeaderMap) -> bool {
-        if self.one.is_none() && self.file.is_none() {
+    pub(super) fn is_authorized(&self, headers: &HeaderMap) -> bool {
+        if self.key_hash.is_none() && self.file.is_none() {
             return true;
         }
         let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
@@ -49,10 +49,10 @@ impl ApiKeys {
             scheme.eq_ignore_ascii_case("bearer").then_some(key)
         });
         // Anthropic clients use `x-api-key` instead.
-        let own = || headers.get("x-api-key").and_then(|value| value.to_str().ok());
-        let Some(given) = bearer.or_else(own) else { return false };
+        let x_api_key = || headers.get("x-api-key").and_then(|value| value.to_str().ok());
+        let Some(given) = bearer.or_else(x_api_key) else { return false };
         let given = blake3::hash(given.trim().as_bytes());
-        self.one == Some(given) || self.file.as_ref().is_some_and(|file| file.holds(given))
+        self.key_hash == Some(given) || self.file.as_ref().is_some_and(|file| file.contains(given))
     }
 }
 
@@ -64,21 +64,21 @@ impl KeyFile {
         Ok(((meta.modified()?, meta.len()), keys.map(|key| blake3::hash(key.as_bytes())).collect()))
     }
 
-    fn holds(&self, given: blake3::Hash) -> bool {
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+    fn contains(&self, given: blake3::Hash) -> bool {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = std::fs::metadata(&self.path).and_then(|meta| Ok((meta.modified()?, meta.len()))).ok();
         // While the file is missing, the last loaded keys stay valid.
-        if stamp.is_some() && stamp != read.0 {
+        if stamp.is_some() && stamp != cache.0 {
             match self.load() {
                 Ok((stamp, hashes)) => {
                     tracing::info!(keys = hashes.len(), "reloaded the API key file");
-                    *read = (Some(stamp), hashes);
+                    *cache = (Some(stamp), hashes);
                 }
                 Err(error) => tracing::warn!(%error, "cannot reload the API key file; keeping the old keys"),
             }
         }
         // No early exit, so that timing reveals nothing.
-        read.1.iter().fold(false, |found, hash| found | (*hash == given))
+        cache.1.iter().fold(false, |found, hash| found | (*hash == given))
     }
 }
 
@@ -89,27 +89,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_come_and_go_with_their_file() {
+    fn key_file_is_reloaded_when_it_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut keys = ApiKeys::default();
-        assert!(keys.admit(&HeaderMap::new()));
+        assert!(keys.is_authorized(&HeaderMap::new()));
         assert!(keys.set_file(path.clone()).is_err());
         std::fs::write(&path, "# nobody\n\n").unwrap();
         assert!(keys.set_file(path.clone()).is_err());
         std::fs::write(&path, "# two\nalpha\n beta \n").unwrap();
         keys.set_file(path.clone()).unwrap();
         keys.set(Some("first"));
-        let sends = |name: &'static str, value: &str| {
+        let accepts = |name: &'static str, value: &str| {
             let headers = HeaderMap::from_iter([(name.parse().unwrap(), HeaderValue::from_str(value).unwrap())]);
-            keys.admit(&headers)
+            keys.is_authorized(&headers)
         };
-        assert!(sends("authorization", "Bearer alpha") && sends("x-api-key", "beta") && sends("x-api-key", "first"));
-        assert!(!sends("authorization", "Bearer gamma") && !sends("authorization", "alpha"));
-        assert!(!keys.admit(&HeaderMap::new()));
+        assert!(
+            accepts("authorization", "Bearer alpha") && accepts("x-api-key", "beta") && accepts("x-api-key", "first")
+        );
+        assert!(!accepts("authorization", "Bearer gamma") && !accepts("authorization", "alpha"));
+        assert!(!keys.is_authorized(&HeaderMap::new()));
         std::fs::write(&path, "gamma delta\n").unwrap();
-        assert!(sends("x-api-key", "gamma delta") && !sends("x-api-key", "alpha"));
+        assert!(accepts("x-api-key", "gamma delta") && !accepts("x-api-key", "alpha"));
         std::fs::remove_file(&path).unwrap();
-        assert!(sends("x-api-key", "gamma delta"));
+        assert!(accepts("x-api-key", "gamma delta"));
     }
 }

@@ -89,7 +89,7 @@ pub struct Metrics {
     /// Prompt length in tokens.
     pub prompt_length: Histogram,
     /// Completion length in tokens.
-    pub answer_length: Histogram,
+    pub completion_length: Histogram,
     success: Family<FinishLabels, Counter>,
     failure: Counter,
 }
@@ -107,11 +107,11 @@ const LENGTH_BOUNDS: [f64; 20] =
 impl Metrics {
     /// Creates the server's metrics. `stats` is called on every scrape.
     pub fn new(stats: Stats) -> Self {
-        Self::named(stats, "")
+        Self::with_model_name(stats, "")
     }
 
     /// Like [`new`](Self::new), with `model` as the `model_name` label of the vLLM metrics.
-    pub fn named(stats: Stats, model: &str) -> Self {
+    pub fn with_model_name(stats: Stats, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
             time_to_first_token: Latency::new(&REQUEST_BOUNDS),
@@ -123,7 +123,7 @@ impl Metrics {
             decode: Latency::new(&REQUEST_BOUNDS),
             inference: Latency::new(&REQUEST_BOUNDS),
             prompt_length: Histogram::new(LENGTH_BOUNDS),
-            answer_length: Histogram::new(LENGTH_BOUNDS),
+            completion_length: Histogram::new(LENGTH_BOUNDS),
             success: Family::default(),
             failure: Counter::default(),
         };
@@ -266,7 +266,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn the_names_that_dashboards_know_are_there() {
+    fn exports_the_metric_names_that_dashboards_use() {
         let stats = EngineStats {
             running: 3,
             blocks_total: 10,

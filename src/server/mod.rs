@@ -7,27 +7,28 @@
 //! JSON. A client disconnect drops the engine streams, which cancels the requests.
 
 mod accept;
-mod access;
-mod answer;
+mod access_log;
 mod blocks;
 mod chat;
 mod completions;
 mod constraint;
 mod conversation;
+mod cors;
 mod custom_tools;
 mod embeddings;
 mod error;
 mod fields;
 mod generation;
 mod health;
+mod job;
 mod keys;
 mod messages;
 mod metrics;
-mod origins;
 mod page;
+mod parsed;
+mod parser;
 mod peer;
 mod prometheus;
-mod reply;
 mod request;
 mod responses;
 mod state;
@@ -37,7 +38,6 @@ mod tls;
 mod token_names;
 mod tools;
 mod vllm_metrics;
-mod whole;
 
 use std::future::Future;
 use std::io;
@@ -88,21 +88,21 @@ pub fn router(state: Arc<ServerState>) -> Router {
         .route("/ready", get(health::ready))
         .route("/version", get(health::version))
         .route("/metrics", get(health::metrics))
-        .merge(peers(&state))
+        .merge(peer_routes(&state))
         .fallback(unknown_path)
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(state.max_body_bytes))
         .layer(RequestDecompressionLayer::new())
-        .layer(origins::layer(state.origins.clone()))
-        .layer(middleware::from_fn(access::log))
+        .layer(cors::layer(state.origins.clone()))
+        .layer(middleware::from_fn(access_log::log))
         .with_state(state)
 }
 
 /// Node-to-node routes.
-fn peers(state: &ServerState) -> Router<Arc<ServerState>> {
+fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     match &state.runner {
         Some(runner) => {
-            let limit = DefaultBodyLimit::max(runner.longest_order());
+            let limit = DefaultBodyLimit::max(runner.max_request_bytes());
             Router::new().route(ingress::PATH, post(peer_request).layer(limit))
         }
         None => Router::new(),
@@ -110,10 +110,10 @@ fn peers(state: &ServerState) -> Router<Arc<ServerState>> {
 }
 
 /// Routes for plaintext connections to a TLS server: only the peer routes, which encrypt their own payloads.
-fn bare_router(state: Arc<ServerState>) -> Router {
-    peers(&state)
+fn plaintext_router(state: Arc<ServerState>) -> Router {
+    peer_routes(&state)
         .fallback(async || ApiError::invalid("this server requires TLS; use https://"))
-        .layer(middleware::from_fn(access::log))
+        .layer(middleware::from_fn(access_log::log))
         .with_state(state)
 }
 
@@ -125,7 +125,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let (drained, stop) = oneshot::channel::<()>();
-    let server = listener.into().serve(router(state.clone()), bare_router(state.clone()), async {
+    let server = listener.into().serve(router(state.clone()), plaintext_router(state.clone()), async {
         // The sender is only dropped if this future is dropped.
         let _ = stop.await;
     });
@@ -148,62 +148,66 @@ pub async fn serve(
 }
 
 type Body = Result<Bytes, BytesRejection>;
-type Answer = Result<Response, ApiError>;
+type HandlerResult = Result<Response, ApiError>;
 
-fn read(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
+fn read_body(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
     body.map_err(|rejection| match rejection.status() {
         StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
         _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
     })
 }
 
-async fn completions(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn completions(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     completions::completions(state, body).await
 }
 
-async fn chat_completions(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn chat_completions(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     chat::chat_completions(state, body).await
 }
 
-async fn responses(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn responses(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     responses::responses(state, body).await
 }
 
-async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     Ok(messages::count_tokens(state, body).await)
 }
 
-async fn embeddings(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn embeddings(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     embeddings::embeddings(state, body).await
 }
 
-async fn messages(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn messages(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     Ok(messages::messages(state, body).await)
 }
 
-async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     health::tokenize(state, body).await
 }
 
-async fn detokenize(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn detokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     health::detokenize(state, body).await
 }
 
-async fn peer_request(State(state): State<Arc<ServerState>>, body: Body) -> Answer {
-    let body = read(&state, body)?;
+async fn peer_request(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
     peer::run(state, body).await
 }
 
-async fn authorize(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> Answer {
-    if state.api_keys.admit(request.headers()) { Ok(next.run(request).await) } else { Err(ApiError::unauthorized()) }
+async fn authorize(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {
+    if state.api_keys.is_authorized(request.headers()) {
+        Ok(next.run(request).await)
+    } else {
+        Err(ApiError::unauthorized())
+    }
 }
 
 async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiError {

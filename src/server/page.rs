@@ -25,7 +25,7 @@ const BODY: &str = include_str!("page/page.html");
 struct Page {
     html: String,
     policy: String,
-    tag: String,
+    etag: String,
 }
 
 static PAGE: LazyLock<Page> = LazyLock::new(|| {
@@ -42,7 +42,7 @@ static PAGE: LazyLock<Page> = LazyLock::new(|| {
         hash(SCRIPT),
         hash(STYLE)
     );
-    Page { tag: format!("\"{}\"", &blake3::hash(html.as_bytes()).to_hex()[..16]), html, policy }
+    Page { etag: format!("\"{}\"", &blake3::hash(html.as_bytes()).to_hex()[..16]), html, policy }
 });
 
 pub(super) async fn page(headers: HeaderMap) -> Response {
@@ -50,13 +50,13 @@ pub(super) async fn page(headers: HeaderMap) -> Response {
     let common = [
         // Browsers revalidate on every load (usually a 304), so an upgraded server's page appears immediately.
         (header::CACHE_CONTROL, "no-cache"),
-        (header::ETAG, &page.tag),
+        (header::ETAG, &page.etag),
         (header::CONTENT_SECURITY_POLICY, &page.policy),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
     ];
     let known = headers.get(header::IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
-    if known.is_some_and(|tags| tags.contains(&page.tag)) {
+    if known.is_some_and(|tags| tags.contains(&page.etag)) {
         return (StatusCode::NOT_MODIFIED, common).into_response();
     }
     (common, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], page.html.as_str()).into_response()

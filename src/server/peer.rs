@@ -12,23 +12,23 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::ApiError;
 use super::state::ServerState;
-use crate::ingress::Unheard;
+use crate::ingress::OpenError;
 
 pub(super) async fn run(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let Some(runner) = &state.runner else { return Err(ApiError::not_found("request forwarding is disabled")) };
-    let order = runner.open(&body).map_err(|unheard| match unheard {
-        Unheard::Stranger => ApiError {
+    let forwarded = runner.open(&body).map_err(|error| match error {
+        OpenError::Unauthenticated => ApiError {
             status: StatusCode::FORBIDDEN,
             ..ApiError::invalid("this route requires the cluster key; clients should use /v1")
         },
-        Unheard::Misdirected => ApiError {
+        OpenError::Misdirected => ApiError {
             status: StatusCode::MISDIRECTED_REQUEST,
             ..ApiError::invalid("the request is addressed to another instance or model")
         },
     })?;
     let admitted = state.admit()?;
     let draining = state.clone();
-    let frames = runner.run(order, move || draining.is_draining(), admitted);
+    let frames = runner.run(forwarded, move || draining.is_draining(), admitted);
     let frames = ReceiverStream::new(frames).map(Ok::<_, Infallible>);
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(frames)).into_response())
 }

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use super::answer::{self, Reading};
-use super::constraint::{self, Form};
+use super::constraint::{self, StructuredOutput};
 use super::error::ApiError;
-use super::fields::{Fields, token_ids, wrong};
-use super::generation::{Spec, Stop};
+use super::fields::{Fields, token_ids, type_error};
+use super::generation::{ChoiceSpec, StopOptions};
+use super::parser::{self, ParserConfig};
 use super::state::{Model, TextModel};
 use crate::engine::Request;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
@@ -18,75 +18,75 @@ const MAX_STOPS: usize = 32;
 
 /// The requested completion length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum MaxTokens {
     Tokens(usize),
     /// Up to the end of the context window.
-    All,
+    Unlimited,
     /// Not set in the request; each endpoint has its own default.
-    Unsaid,
+    Unset,
 }
 
 /// The common fields of a request.
 pub(super) struct Options {
     /// The caller sets `logprobs`, because the two endpoints use different fields for it.
     pub sampling: SamplingParams,
-    pub max_tokens: Room,
+    pub max_tokens: MaxTokens,
     /// The request field that set `max_tokens`, for error messages.
     pub max_tokens_field: &'static str,
     pub n: usize,
-    pub stop: Stop,
+    pub stop: StopOptions,
     pub stop_tokens: Vec<u32>,
     /// Not enforced until the caller runs `compile`.
-    pub form: Option<Form>,
+    pub structured_output: Option<StructuredOutput>,
     pub stream: bool,
     pub include_usage: bool,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
 /// non-neutral values are rejected rather than ignored.
-const NOT_DONE: [(&str, f64, &str); 27] = [
+const UNSUPPORTED_FIELDS: [(&str, f64, &str); 27] = [
     ("allowed_token_ids", 0.0, "token allowlists are not implemented; use logit_bias"),
     ("audio", 0.0, "only text output is supported"),
     ("bad_words", 0.0, "word blocklists are not implemented; use logit_bias"),
-    ("dry_multiplier", 0.0, SAMPLER),
-    ("dynatemp_range", 0.0, SAMPLER),
+    ("dry_multiplier", 0.0, UNSUPPORTED_SAMPLER),
+    ("dynatemp_range", 0.0, UNSUPPORTED_SAMPLER),
     ("function_call", 0.0, "it is deprecated; use tool_choice"),
     ("functions", 0.0, "it is deprecated; use tools"),
     ("guided_whitespace_pattern", 0.0, "the JSON whitespace pattern is fixed"),
     ("length_penalty", 1.0, "beam search is not implemented"),
     ("logits_processors", 0.0, "this server does not run client-supplied code"),
     ("lora", 0.0, "LoRA adapters are not implemented"),
-    ("mirostat", 0.0, SAMPLER),
+    ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
     ("mm_processor_kwargs", 0.0, "only text input is supported"),
     ("prompt_embeds", 0.0, "prompts must be text or token ids"),
     ("prompt_logprobs", 0.0, "it is not implemented; use /v1/completions with echo and logprobs"),
     ("return_token_ids", 0.0, "it is not implemented; use logprobs with return_tokens_as_token_ids"),
     ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
     ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),
-    ("tfs_z", 1.0, SAMPLER),
-    ("top_a", 0.0, SAMPLER),
-    ("top_n_sigma", -1.0, SAMPLER),
+    ("tfs_z", 1.0, UNSUPPORTED_SAMPLER),
+    ("top_a", 0.0, UNSUPPORTED_SAMPLER),
+    ("top_n_sigma", -1.0, UNSUPPORTED_SAMPLER),
     ("truncate_prompt_tokens", 0.0, "prompts are never truncated"),
     ("truncation", 0.0, "prompts are never truncated"),
-    ("typical_p", 1.0, SAMPLER),
+    ("typical_p", 1.0, UNSUPPORTED_SAMPLER),
     ("use_beam_search", 0.0, "beam search is not implemented"),
     ("web_search_options", 0.0, "web search is not implemented"),
-    ("xtc_probability", 0.0, SAMPLER),
+    ("xtc_probability", 0.0, UNSUPPORTED_SAMPLER),
 ];
-const SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
+const UNSUPPORTED_SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
 
-fn refuse_unsupported(fields: &Fields) -> Result<(), ApiError> {
-    for (field, nothing, because) in NOT_DONE {
-        let asks = match fields.get(field) {
+fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
+    for (field, neutral, reason) in UNSUPPORTED_FIELDS {
+        let is_set = match fields.get(field) {
             None | Some(Value::Bool(false)) => false,
-            Some(Value::Number(number)) => number.as_f64().is_some_and(|x| x != nothing && x != 0.0),
+            Some(Value::Number(number)) => number.as_f64().is_some_and(|x| x != neutral && x != 0.0),
             Some(Value::Array(values)) => !values.is_empty(),
             Some(Value::Object(map)) => !map.is_empty(),
             Some(Value::String(text)) => !["", "disabled", "auto"].contains(&text.as_str()),
             Some(_) => true,
         };
-        if asks {
-            return Err(ApiError::unsupported(field, because));
+        if is_set {
+            return Err(ApiError::unsupported(field, reason));
         }
     }
     let text_only = |modes: &Vec<Value>| modes.iter().all(|mode| mode == "text");
@@ -97,24 +97,24 @@ fn refuse_unsupported(fields: &Fields) -> Result<(), ApiError> {
 }
 
 /// Reads the completion length limit and the field that set it. `max_completion_tokens` takes precedence.
-fn max_tokens(fields: &Fields) -> Result<(&'static str, Room), ApiError> {
+fn max_tokens(fields: &Fields) -> Result<(&'static str, MaxTokens), ApiError> {
     for field in ["max_completion_tokens", "max_tokens", "n_predict"] {
         // llama-server clients send -1 for "no limit".
         match fields.i64(field) {
-            Ok(Some(-1)) => return Ok((field, Room::All)),
+            Ok(Some(-1)) => return Ok((field, MaxTokens::Unlimited)),
             _ => {
                 if let Some(tokens) = fields.count(field)? {
-                    return Ok((field, Room::Tokens(tokens)));
+                    return Ok((field, MaxTokens::Tokens(tokens)));
                 }
             }
         }
     }
-    Ok(("max_tokens", Room::Unsaid))
+    Ok(("max_tokens", MaxTokens::Unset))
 }
 
 impl Options {
     pub(super) fn read(fields: &Fields, model: &Model) -> Result<Self, ApiError> {
-        refuse_unsupported(fields)?;
+        reject_unsupported(fields)?;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
             None => false,
@@ -124,7 +124,7 @@ impl Options {
             Some(options) => match options.get("include_usage") {
                 None | Some(Value::Null) => false,
                 Some(Value::Bool(include)) => *include,
-                Some(value) => return Err(wrong("stream_options.include_usage", "true or false", value)),
+                Some(value) => return Err(type_error("stream_options.include_usage", "true or false", value)),
             },
         };
         let n = fields.count("n")?.unwrap_or(1);
@@ -144,14 +144,14 @@ impl Options {
             max_tokens,
             max_tokens_field,
             n,
-            stop: Stop {
+            stop: StopOptions {
                 strings: stop(fields)?,
-                included: fields.bool("include_stop_str_in_output")?.unwrap_or(false),
-                with_control: !fields.bool("skip_special_tokens")?.unwrap_or(true),
-                marks: Vec::new(),
+                include_in_output: fields.bool("include_stop_str_in_output")?.unwrap_or(false),
+                keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
+                marker_tokens: Vec::new(),
             },
             stop_tokens,
-            form: constraint::read(fields)?,
+            structured_output: constraint::read(fields)?,
             stream,
             include_usage,
         })
@@ -159,7 +159,7 @@ impl Options {
 
     /// Returns the token budget for a prompt of `prompt` tokens taken from `field`: the requested limit, else
     /// `default`, else the rest of the context window.
-    pub(super) fn room(
+    pub(super) fn resolve_max_tokens(
         &self,
         prompt: usize,
         field: &str,
@@ -181,7 +181,7 @@ impl Options {
         }
         let left = limit - prompt;
         match self.max_tokens {
-            Room::Tokens(asked) if asked > left => Err(ApiError::too_long(
+            MaxTokens::Tokens(asked) if asked > left => Err(ApiError::too_long(
                 format!(
                     "this model's maximum context length is {limit} tokens, but {} were requested ({prompt} in \
                      `{field}`, {asked} as `{}`); ask for at most {left}",
@@ -190,22 +190,27 @@ impl Options {
                 ),
                 self.max_tokens_field,
             )),
-            Room::Tokens(asked) => Ok(asked),
-            Room::All => Ok(left),
-            Room::Unsaid => Ok(default.unwrap_or(left).min(left)),
+            MaxTokens::Tokens(requested) => Ok(requested),
+            MaxTokens::Unlimited => Ok(left),
+            MaxTokens::Unset => Ok(default.unwrap_or(left).min(left)),
         }
     }
 
     /// Compiles the grammar that constrains the output: the structured output, a required tool call (`must_call`), or
     /// the schemas of strict tools. May be slow.
-    pub(super) fn compile(&mut self, reading: &Reading, must_call: bool, text: &dyn TextModel) -> Result<(), ApiError> {
-        let (field, rules) = match &self.form {
+    pub(super) fn compile(
+        &mut self,
+        parser_config: &ParserConfig,
+        must_call: bool,
+        text: &dyn TextModel,
+    ) -> Result<(), ApiError> {
+        let (field, rules) = match &self.structured_output {
             _ if must_call => ("tool_choice", None),
-            Some(form) => (form.field.as_str(), Some(form.rules.as_str())),
-            None if reading.may_call => ("tools", None),
+            Some(output) => (output.field.as_str(), Some(output.rules.as_str())),
+            None if parser_config.strict_auto => ("tools", None),
             None => return Ok(()),
         };
-        let constraint = text.compile(&answer::grammar(reading, rules, text)).map_err(|error| ApiError {
+        let constraint = text.compile(&parser::grammar(parser_config, rules, text)).map_err(|error| ApiError {
             code: Some("unsupported"),
             ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
         })?;
@@ -214,13 +219,13 @@ impl Options {
     }
 
     /// The `n` choices of one prompt.
-    pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, prompt_logprobs: bool) -> Vec<Spec> {
+    pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, prompt_logprobs: bool) -> Vec<ChoiceSpec> {
         (0..self.n)
-            .map(|index| Spec {
+            .map(|index| ChoiceSpec {
                 request: Request {
                     prompt: prompt.to_vec(),
                     sampling: SamplingParams {
-                        seed: self.sampling.seed.map(|seed| derive(seed, index as u64)),
+                        seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
                         ..self.sampling.clone()
                     },
                     max_tokens: max_tokens.max(1),
@@ -248,7 +253,7 @@ pub(super) fn check_choices(prompts: usize, n: usize) -> Result<(), ApiError> {
 
 /// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random
 /// streams independent.
-fn derive(seed: u64, index: u64) -> u64 {
+fn derive_seed(seed: u64, index: u64) -> u64 {
     if index == 0 {
         return seed;
     }
@@ -301,7 +306,7 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
                         format!("`logit_bias`: {token:?} is not a token id below the vocabulary size {}", model.vocab),
                     )
                 })?;
-                let value = value.as_f64().ok_or_else(|| wrong("logit_bias", "a map to numbers", value))?;
+                let value = value.as_f64().ok_or_else(|| type_error("logit_bias", "a map to numbers", value))?;
                 Ok((id, value as f32))
             })
             .collect::<Result<Vec<_>, ApiError>>()?;
@@ -310,12 +315,12 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     }
     sampling.min_tokens = fields.count("min_tokens")?.unwrap_or(0);
     sampling.logprobs = None;
-    check(&sampling)?;
+    validate_sampling(&sampling)?;
     Ok(sampling)
 }
 
 /// Rejects out-of-range parameters.
-pub(super) fn check(sampling: &SamplingParams) -> Result<(), ApiError> {
+pub(super) fn validate_sampling(sampling: &SamplingParams) -> Result<(), ApiError> {
     sampling.validate().map_err(|error| ApiError::field(error.field(), error.to_string()))
 }
 
@@ -327,10 +332,10 @@ fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
             .iter()
             .map(|stop| match stop {
                 Value::String(stop) => Ok(stop.clone()),
-                other => Err(wrong("stop", "a string or an array of strings", other)),
+                other => Err(type_error("stop", "a string or an array of strings", other)),
             })
             .collect::<Result<_, _>>()?,
-        Some(other) => return Err(wrong("stop", "a string or an array of strings", other)),
+        Some(other) => return Err(type_error("stop", "a string or an array of strings", other)),
     };
     if stops.iter().any(String::is_empty) {
         return Err(ApiError::field("stop", "`stop` must not contain an empty string"));
@@ -345,16 +350,16 @@ fn stop(fields: &Fields) -> Result<Vec<String>, ApiError> {
 }
 
 /// Converts a logprob to JSON, which has no infinity: non-finite values become -9999.
-pub(super) fn finite(logprob: f32) -> Value {
+pub(super) fn logprob_json(logprob: f32) -> Value {
     let logprob = if logprob.is_finite() { logprob } else { -9999.0 };
     serde_json::Number::from_f64(f64::from(logprob)).map_or(Value::Null, Value::Number)
 }
 
 /// Returns the top logprobs. With `with_sampled`, the sampled token is appended if it is not among them.
-pub(super) fn alternatives(id: u32, logprobs: &TokenLogprobs, with_chosen: bool) -> Vec<(u32, f32)> {
+pub(super) fn top_logprobs(id: u32, logprobs: &TokenLogprobs, with_sampled: bool) -> Vec<(u32, f32)> {
     let mut top = logprobs.top.clone();
-    if with_chosen && !top.iter().any(|(token, _)| *token == id) {
-        top.push((id, logprobs.chosen));
+    if with_sampled && !top.iter().any(|(token, _)| *token == id) {
+        top.push((id, logprobs.sampled));
     }
     top
 }
@@ -364,8 +369,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn choices_have_seeds_of_their_own() {
-        let mut seeds: Vec<u64> = (0..2).flat_map(|seed| (0..100).map(move |index| derive(seed, index))).collect();
+    fn choices_get_distinct_seeds() {
+        let mut seeds: Vec<u64> = (0..2).flat_map(|seed| (0..100).map(move |index| derive_seed(seed, index))).collect();
         assert_eq!(seeds[0], 0);
         seeds.sort_unstable();
         seeds.dedup();

@@ -9,19 +9,19 @@ use axum::body::Bytes;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use super::answer::{Part, Reader, Reading};
 use super::blocks::{Block, Blocks, Change, Kind};
-use super::chat::{call_id, one_answer};
+use super::chat::{call_id, require_single_choice};
 use super::custom_tools;
 use super::error::ApiError;
-use super::fields::{Fields, wrong};
-use super::generation::{End, Piece};
-use super::reply::{Collected, Frame, Shape, Usage, item_id};
+use super::fields::{Fields, type_error};
+use super::generation::{Finish, OutputToken};
+use super::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use super::parser::{OutputParser, ParserConfig, Part};
 use super::state::{ServerState, unix_time};
 use crate::model::sampler::TokenLogprobs;
 
 /// Fields that need stored state or background execution, with the reason for rejecting each.
-const NOT_DONE: [(&str, &str); 4] = [
+const UNSUPPORTED_FIELDS: [(&str, &str); 4] = [
     ("previous_response_id", "responses are not stored; send the whole conversation as `input`"),
     ("conversation", "responses are not stored; send the whole conversation as `input`"),
     ("background", "responses are not stored for later retrieval; use `stream`"),
@@ -30,40 +30,40 @@ const NOT_DONE: [(&str, &str); 4] = [
 
 pub(super) async fn responses(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
-    let fields = Fields::of(body).await?;
-    one_answer(&fields)?;
-    for (field, because) in NOT_DONE {
+    let fields = Fields::from_body(body).await?;
+    require_single_choice(&fields)?;
+    for (field, reason) in UNSUPPORTED_FIELDS {
         if fields.get(field).is_some_and(|value| *value != Value::Bool(false)) {
-            return Err(ApiError::unsupported(field, because));
+            return Err(ApiError::unsupported(field, reason));
         }
     }
-    let (chat, names) = chat(&fields)?;
-    let asked = asked(&fields);
+    let (chat, names) = to_chat_request(&fields)?;
+    let echoed_fields = echoed_fields(&fields);
     let custom = custom_tools::names(fields.get("tools"));
-    let answer = super::chat::run(state, Fields::from(chat), arrived, |model, _, reading| {
-        Box::new(Reply {
+    let response = super::chat::run(state, Fields::from(chat), arrived, |model, _, parser_config| {
+        Box::new(ResponsesFormatter {
             id: item_id("resp"),
             created: unix_time(),
             model: model.name.clone(),
-            asked,
-            reader: Reader::new(reading),
-            reading: reading.clone(),
+            echoed_fields,
+            parser: OutputParser::new(parser_config),
+            parser_config: parser_config.clone(),
             blocks: Blocks::default(),
             ids: Vec::new(),
             custom,
             events: 0,
-            cut: false,
+            truncated: false,
         })
     });
-    answer.await.map_err(|error| error.renamed(&names))
+    response.await.map_err(|error| error.rename_fields(&names))
 }
 
 /// Pairs of (chat field, Responses API field), for error messages.
-type Names = Vec<(String, String)>;
+type FieldNames = Vec<(String, String)>;
 
 /// The request fields that the response echoes, with their defaults.
-fn asked(fields: &Fields) -> Map<String, Value> {
-    let usual = [
+fn echoed_fields(fields: &Fields) -> Map<String, Value> {
+    let defaults = [
         ("instructions", Value::Null),
         ("max_output_tokens", Value::Null),
         ("metadata", json!({})),
@@ -76,26 +76,29 @@ fn asked(fields: &Fields) -> Map<String, Value> {
         ("top_p", 1.0.into()),
         ("truncation", "disabled".into()),
     ];
-    usual.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value))).collect()
+    defaults.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value))).collect()
 }
 
 /// Translates the request to a chat completion request.
-fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
-    const OWN: [&str; 8] =
+fn to_chat_request(fields: &Fields) -> Result<(Map<String, Value>, FieldNames), ApiError> {
+    const TRANSLATED: [&str; 8] =
         ["input", "instructions", "max_output_tokens", "text", "reasoning", "tools", "tool_choice", "truncation"];
     let mut chat = Map::new();
-    chat.extend(fields.all().filter(|(name, _)| !OWN.contains(&name.as_str())).map(|(n, v)| (n.clone(), v.clone())));
+    chat.extend(
+        fields.iter().filter(|(name, _)| !TRANSLATED.contains(&name.as_str())).map(|(n, v)| (n.clone(), v.clone())),
+    );
     if fields.count("top_logprobs")?.is_some_and(|count| count > 0) {
         return Err(ApiError::unsupported("top_logprobs", "this API has no logprobs; use /v1/chat/completions"));
     }
     chat.remove("top_logprobs");
-    let alike = [
+    let equivalents = [
         ("max_tokens", "max_output_tokens"),
         ("response_format.json_schema", "text.format"),
         ("response_format", "text.format"),
         ("reasoning_effort", "reasoning.effort"),
     ];
-    let mut names: Names = alike.map(|(here, there)| (here.to_owned(), there.to_owned())).into();
+    let mut names: FieldNames =
+        equivalents.map(|(internal, external)| (internal.to_owned(), external.to_owned())).into();
     let mut messages = Vec::new();
     // The request field that each message came from.
     let mut sources = Vec::new();
@@ -112,11 +115,11 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
                 sources.resize(messages.len(), field);
             }
         }
-        other => return Err(wrong("input", "a string or an array", other.unwrap_or(&Value::Null))),
+        other => return Err(type_error("input", "a string or an array", other.unwrap_or(&Value::Null))),
     }
     sources.resize(messages.len(), "input".into());
     let count = messages.len();
-    let messages = one_beginning(messages);
+    let messages = merge_system_messages(messages);
     let joined = count - messages.len();
     names.extend(sources.into_iter().skip(joined).enumerate().map(|(i, field)| (format!("messages[{i}]"), field)));
     chat.insert("messages".into(), messages.into());
@@ -162,9 +165,9 @@ fn chat(fields: &Fields) -> Result<(Map<String, Value>, Names), ApiError> {
 }
 
 /// Merges leading system and developer messages into one, because many chat templates accept only one.
-fn one_beginning(mut messages: Vec<Value>) -> Vec<Value> {
-    let instructs = |message: &&Value| message["role"] == "system" || message["role"] == "developer";
-    let count = messages.iter().take_while(instructs).count();
+fn merge_system_messages(mut messages: Vec<Value>) -> Vec<Value> {
+    let is_system = |message: &&Value| message["role"] == "system" || message["role"] == "developer";
+    let count = messages.iter().take_while(is_system).count();
     if count < 2 {
         return messages;
     }
@@ -201,8 +204,8 @@ fn item(field: &str, item: &Value, out: &mut Vec<Value>) -> Result<(), ApiError>
         // Reasoning from earlier turns is not passed to the model.
         "reasoning" => {}
         "item_reference" => {
-            let because = "responses are not stored; set `store` to false so that the client sends full items";
-            return Err(ApiError::unsupported(field, because));
+            let reason = "responses are not stored; set `store` to false so that the client sends full items";
+            return Err(ApiError::unsupported(field, reason));
         }
         kind => return Err(ApiError::unsupported(field, &format!("item type {kind:?} is unknown"))),
     }
@@ -210,13 +213,13 @@ fn item(field: &str, item: &Value, out: &mut Vec<Value>) -> Result<(), ApiError>
 }
 
 /// Formats Responses API responses.
-struct Reply {
+struct ResponsesFormatter {
     id: String,
     created: u64,
     model: String,
-    asked: Map<String, Value>,
-    reader: Reader,
-    reading: Reading,
+    echoed_fields: Map<String, Value>,
+    parser: OutputParser,
+    parser_config: ParserConfig,
     blocks: Blocks,
     /// Item ID and call ID (empty unless a tool call) of each output item.
     ids: Vec<(String, String)>,
@@ -225,16 +228,16 @@ struct Reply {
     /// Number of events sent, which is the next `sequence_number`.
     events: u64,
     /// The output was cut off by the token limit.
-    cut: bool,
+    truncated: bool,
 }
 
-impl Reply {
+impl ResponsesFormatter {
     fn body(&self, status: &str, usage: Option<&Usage>) -> Value {
         let output: Vec<Value> =
             self.blocks.all.iter().zip(&self.ids).map(|(block, ids)| self.output(block, ids, status)).collect();
         let mut body = json!({
             "id": self.id, "object": "response", "created_at": self.created, "status": status, "error": null,
-            "incomplete_details": self.cut.then(|| json!({"reason": "max_output_tokens"})),
+            "incomplete_details": self.truncated.then(|| json!({"reason": "max_output_tokens"})),
             "model": self.model, "output": output, "previous_response_id": null, "store": false,
             "usage": usage.map(|usage| json!({
                 "input_tokens": usage.prompt_tokens,
@@ -245,25 +248,25 @@ impl Reply {
             })),
         });
         if let Value::Object(body) = &mut body {
-            body.extend(self.asked.clone());
+            body.extend(self.echoed_fields.clone());
         }
         body
     }
 
-    fn frame(&mut self, kind: &str, mut event: Value) -> Frame {
+    fn frame(&mut self, kind: &str, mut event: Value) -> SseEvent {
         event["type"] = kind.into();
         event["sequence_number"] = self.events.into();
         self.events += 1;
-        Frame::named(&event)
+        SseEvent::named(&event)
     }
 
-    fn parts(&mut self, parts: Vec<Part>, end: bool) -> Vec<Frame> {
+    fn parts(&mut self, parts: Vec<Part>, end: bool) -> Vec<SseEvent> {
         let mut changes = Vec::new();
         let mut blocks = std::mem::take(&mut self.blocks);
-        let mut tell = |change: Change, index: usize, block: &Block| changes.push((change, index, block.clone()));
-        blocks.push(parts, &mut tell);
+        let mut on_change = |change: Change, index: usize, block: &Block| changes.push((change, index, block.clone()));
+        blocks.push(parts, &mut on_change);
         if end {
-            blocks.end(&mut tell);
+            blocks.end(&mut on_change);
         }
         self.blocks = blocks;
         changes.into_iter().flat_map(|(change, index, block)| self.change(&change, index, &block)).collect()
@@ -272,7 +275,7 @@ impl Reply {
     /// Like [`output`], but also handles custom tool calls.
     fn output(&self, block: &Block, ids: &(String, String), status: &str) -> Value {
         match &block.kind {
-            Kind::Call(name) if self.custom.contains(name) => {
+            Kind::ToolCall(name) if self.custom.contains(name) => {
                 let input = custom_tools::input(&block.content);
                 json!({"type": "custom_tool_call", "id": ids.0, "call_id": ids.1, "name": name, "input": input})
             }
@@ -281,38 +284,38 @@ impl Reply {
     }
 
     /// Events of a custom tool call. Its input can only be extracted once the arguments are complete.
-    fn custom_call(&mut self, change: &Change, index: usize, block: &Block) -> Vec<Frame> {
-        if *change == Change::Begins {
-            self.ids.push((item_id("ctc"), call_id(self.reading.calls)));
+    fn custom_call(&mut self, change: &Change, index: usize, block: &Block) -> Vec<SseEvent> {
+        if *change == Change::Start {
+            self.ids.push((item_id("ctc"), call_id(self.parser_config.call_format)));
         }
         let ids = self.ids[index].clone();
         let item = self.output(block, &ids, "completed");
         match change {
-            Change::Begins => {
+            Change::Start => {
                 vec![self.frame("response.output_item.added", json!({"output_index": index, "item": item}))]
             }
-            Change::Grows(_) => Vec::new(),
-            Change::Ends => {
-                let said = |field: &str| json!({"item_id": ids.0, "output_index": index, field: item["input"]});
+            Change::Delta(_) => Vec::new(),
+            Change::Stop => {
+                let input_event = |field: &str| json!({"item_id": ids.0, "output_index": index, field: item["input"]});
                 vec![
-                    self.frame("response.custom_tool_call_input.delta", said("delta")),
-                    self.frame("response.custom_tool_call_input.done", said("input")),
+                    self.frame("response.custom_tool_call_input.delta", input_event("delta")),
+                    self.frame("response.custom_tool_call_input.done", input_event("input")),
                     self.frame("response.output_item.done", json!({"output_index": index, "item": item})),
                 ]
             }
         }
     }
 
-    fn change(&mut self, change: &Change, index: usize, block: &Block) -> Vec<Frame> {
-        if matches!(&block.kind, Kind::Call(name) if self.custom.contains(name)) {
+    fn change(&mut self, change: &Change, index: usize, block: &Block) -> Vec<SseEvent> {
+        if matches!(&block.kind, Kind::ToolCall(name) if self.custom.contains(name)) {
             return self.custom_call(change, index, block);
         }
         let (prefix, call) = match block.kind {
             Kind::Text => ("msg", String::new()),
-            Kind::Thought => ("rs", String::new()),
-            Kind::Call(_) => ("fc", call_id(self.reading.calls)),
+            Kind::Reasoning => ("rs", String::new()),
+            Kind::ToolCall(_) => ("fc", call_id(self.parser_config.call_format)),
         };
-        if *change == Change::Begins {
+        if *change == Change::Start {
             self.ids.push((item_id(prefix), call));
         }
         let ids = self.ids[index].clone();
@@ -325,13 +328,13 @@ impl Reply {
         };
         let name = match block.kind {
             Kind::Text => "response.output_text",
-            Kind::Thought => "response.reasoning_text",
-            Kind::Call(_) => "response.function_call_arguments",
+            Kind::Reasoning => "response.reasoning_text",
+            Kind::ToolCall(_) => "response.function_call_arguments",
         };
         let has_parts = block.kind == Kind::Text;
         let part = |text: &str| json!({"type": "output_text", "text": text, "annotations": [], "logprobs": []});
         match change {
-            Change::Begins => {
+            Change::Start => {
                 let item = output(&Block { content: String::new(), ..block.clone() }, &ids, "in_progress");
                 let mut frames =
                     vec![self.frame("response.output_item.added", json!({"output_index": index, "item": item}))];
@@ -341,16 +344,16 @@ impl Reply {
                 }
                 frames
             }
-            Change::Grows(more) => {
+            Change::Delta(more) => {
                 let event = at(match block.kind {
-                    Kind::Call(_) => json!({"delta": more}),
+                    Kind::ToolCall(_) => json!({"delta": more}),
                     _ => json!({"content_index": 0, "delta": more, "logprobs": []}),
                 });
                 vec![self.frame(&format!("{name}.delta"), event)]
             }
-            Change::Ends => {
+            Change::Stop => {
                 let event = at(match &block.kind {
-                    Kind::Call(name) => json!({"name": name, "arguments": block.content}),
+                    Kind::ToolCall(name) => json!({"name": name, "arguments": block.content}),
                     _ => json!({"content_index": 0, "text": block.content, "logprobs": []}),
                 });
                 let mut frames = vec![self.frame(&format!("{name}.done"), event)];
@@ -375,50 +378,50 @@ fn output(block: &Block, (id, call): &(String, String), status: &str) -> Value {
             let content = if status == "in_progress" { json!([]) } else { content };
             json!({"type": "message", "id": id, "status": status, "role": "assistant", "content": content})
         }
-        Kind::Thought => {
+        Kind::Reasoning => {
             let content = json!([{"type": "reasoning_text", "text": text}]);
             let content = if status == "in_progress" { json!([]) } else { content };
             json!({"type": "reasoning", "id": id, "summary": [], "content": content, "status": status})
         }
-        Kind::Call(name) => json!({
+        Kind::ToolCall(name) => json!({
             "type": "function_call", "id": id, "call_id": call, "name": name, "arguments": text, "status": status,
         }),
     }
 }
 
-impl Shape for Reply {
-    fn opening(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<Frame> {
+impl ResponseFormatter for ResponsesFormatter {
+    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
         let response = self.body("in_progress", None);
         ["response.created", "response.in_progress"].map(|kind| self.frame(kind, json!({"response": response}))).into()
     }
 
-    fn chunk(&mut self, _: usize, text: &str, _: &[Piece]) -> Vec<Frame> {
-        let parts = self.reader.push(text);
+    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken]) -> Vec<SseEvent> {
+        let parts = self.parser.push(text);
         self.parts(parts, false)
     }
 
-    fn closing(&mut self, _: usize, end: &End) -> Vec<Frame> {
-        self.cut = end.reason == "length";
-        let parts = self.reader.finish();
+    fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
+        self.truncated = end.reason == "length";
+        let parts = self.parser.finish();
         self.parts(parts, true)
     }
 
-    fn epilogue(&mut self, usage: &Usage) -> Vec<Frame> {
-        let status = if self.cut { "incomplete" } else { "completed" };
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
+        let status = if self.truncated { "incomplete" } else { "completed" };
         let response = self.body(status, Some(usage));
         vec![self.frame(&format!("response.{status}"), json!({"response": response}))]
     }
 
-    fn failure(&mut self, error: &ApiError) -> Frame {
+    fn on_error(&mut self, error: &ApiError) -> SseEvent {
         let mut response = self.body("failed", None);
         response["error"] = json!({"code": "server_error", "message": error.message});
         self.frame("response.failed", json!({"response": response}))
     }
 
-    fn whole(&mut self, choices: &[Collected], usage: &Usage) -> Value {
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
         let Some(choice) = choices.first() else { return Value::Null };
-        drop(self.chunk(0, &choice.text, &[]));
-        drop(self.closing(0, &choice.end));
-        self.body(if self.cut { "incomplete" } else { "completed" }, Some(usage))
+        drop(self.on_text(0, &choice.text, &[]));
+        drop(self.on_finish(0, &choice.end));
+        self.body(if self.truncated { "incomplete" } else { "completed" }, Some(usage))
     }
 }

@@ -14,8 +14,8 @@ use super::metrics::Metrics;
 use crate::engine::{EngineHandle, EngineStats};
 use crate::ingress::Runner;
 use crate::model::chat::{Chat, Prompt};
-use crate::model::guide::Constraint;
 use crate::model::sampler::SamplingParams;
+use crate::model::structured_output::Constraint;
 
 /// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
 pub trait TextModel: Send + Sync {
@@ -36,7 +36,7 @@ pub trait TextModel: Send + Sync {
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
     fn compile(&self, grammar: &str) -> Result<Constraint, String>;
     /// The text of the BOS and EOS tokens.
-    fn ends(&self) -> [Option<String>; 2];
+    fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
     fn trusts_templates(&self) -> bool;
     /// The source of the chat template, if the model has one.
@@ -104,7 +104,7 @@ impl ServerState {
     /// `ready` once the node can accept requests.
     pub fn new(model: Option<Model>, stats: Stats, cluster: Cluster, ready: Arc<AtomicBool>) -> Self {
         let name = model.as_ref().map(|model| model.name.as_str()).unwrap_or_default();
-        let metrics = Arc::new(Metrics::named(stats.clone(), name));
+        let metrics = Arc::new(Metrics::with_model_name(stats.clone(), name));
         Self {
             model,
             stats,
@@ -190,10 +190,10 @@ impl ServerState {
     }
 
     /// Admits a request, which counts as in flight until the guard is dropped.
-    pub(super) fn admit(self: &Arc<Self>) -> Result<Admitted, ApiError> {
+    pub(super) fn admit(self: &Arc<Self>) -> Result<InflightGuard, ApiError> {
         // Increment before checking, so that `drain` followed by `idle` cannot miss a request.
         self.inflight.send_modify(|count| *count += 1);
-        let admitted = Admitted(self.clone());
+        let admitted = InflightGuard(self.clone());
         if self.is_draining() {
             return Err(ApiError::draining());
         }
@@ -204,11 +204,11 @@ impl ServerState {
     }
 
     /// Returns the model, unless `requested` is neither its name nor an alias.
-    pub(super) fn model(&self, asked: Option<&str>) -> Result<&Model, ApiError> {
+    pub(super) fn model(&self, requested: Option<&str>) -> Result<&Model, ApiError> {
         let model = self.model.as_ref().ok_or_else(no_model)?;
-        match asked {
-            Some(asked) if asked != model.name && !model.aliases.iter().any(|alias| alias == asked) => {
-                Err(ApiError::unknown_model(asked, &model.name))
+        match requested {
+            Some(requested) if requested != model.name && !model.aliases.iter().any(|alias| alias == requested) => {
+                Err(ApiError::unknown_model(requested, &model.name))
             }
             _ => Ok(model),
         }
@@ -216,9 +216,9 @@ impl ServerState {
 }
 
 /// Guard that counts a request as in flight.
-pub(super) struct Admitted(Arc<ServerState>);
+pub(super) struct InflightGuard(Arc<ServerState>);
 
-impl Drop for Admitted {
+impl Drop for InflightGuard {
     fn drop(&mut self) {
         self.0.inflight.send_modify(|count| *count -= 1);
     }

@@ -10,7 +10,7 @@ use std::ops::Range;
 pub(super) struct StopMatcher {
     stops: Vec<String>,
     /// Include the matched stop string in the output.
-    included: bool,
+    include_in_output: bool,
     held: String,
     /// Byte ranges of `held` that must not be emitted, in order.
     hidden: Vec<Range<usize>>,
@@ -19,7 +19,7 @@ pub(super) struct StopMatcher {
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) struct Passed {
+pub(super) struct StopResult {
     /// Text that can no longer be part of a stop string.
     pub text: String,
     /// A stop string matched, and `text` is the last output.
@@ -28,8 +28,8 @@ pub(super) struct Passed {
 
 impl StopMatcher {
     /// No stop string may be empty.
-    pub(super) fn new(stops: Vec<String>, included: bool) -> Self {
-        Self { stops, included, held: String::new(), hidden: Vec::new(), found: None }
+    pub(super) fn new(stops: Vec<String>, include_in_output: bool) -> Self {
+        Self { stops, include_in_output, held: String::new(), hidden: Vec::new(), found: None }
     }
 
     /// The stop string that matched, if any.
@@ -38,41 +38,41 @@ impl StopMatcher {
     }
 
     /// True if there are no stop strings.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.stops.is_empty()
     }
 
     /// Feeds the next piece of text. Must not be called after a match.
-    pub(super) fn push(&mut self, piece: &str) -> Passed {
+    pub(super) fn push(&mut self, piece: &str) -> StopResult {
         if self.stops.is_empty() {
-            return Passed { text: piece.to_owned(), stopped: false };
+            return StopResult { text: piece.to_owned(), stopped: false };
         }
         self.held.push_str(piece);
         self.search()
     }
 
     /// Feeds text that is searched but not emitted.
-    pub(super) fn push_hidden(&mut self, piece: &str) -> Passed {
+    pub(super) fn push_hidden(&mut self, piece: &str) -> StopResult {
         if self.stops.is_empty() {
-            return Passed { text: String::new(), stopped: false };
+            return StopResult { text: String::new(), stopped: false };
         }
         self.hidden.push(self.held.len()..self.held.len() + piece.len());
         self.held.push_str(piece);
         self.search()
     }
 
-    fn search(&mut self) -> Passed {
+    fn search(&mut self) -> StopResult {
         // The match that ends first wins; ties go to the one that starts first.
         let text = &self.held;
         let ends = |(i, stop): (usize, &String)| text.find(stop.as_str()).map(|at| (at + stop.len(), at, i));
         if let Some((end, start, stop)) = self.stops.iter().enumerate().filter_map(ends).min() {
             self.found = Some(stop);
-            let text = self.take(if self.included { end } else { start });
-            return Passed { text, stopped: true };
+            let text = self.take(if self.include_in_output { end } else { start });
+            return StopResult { text, stopped: true };
         }
-        let free = text.len() - self.stops.iter().map(|stop| overlap(text, stop)).max().unwrap_or(0);
-        let text = self.take(free);
-        Passed { text, stopped: false }
+        let safe_len = text.len() - self.stops.iter().map(|stop| overlap(text, stop)).max().unwrap_or(0);
+        let text = self.take(safe_len);
+        StopResult { text, stopped: false }
     }
 
     /// Flushes the held-back text at the end of the output.
@@ -112,9 +112,9 @@ mod tests {
         let mut matcher = StopMatcher::new(stops.iter().map(|s| s.to_string()).collect(), false);
         let mut out = Vec::new();
         for piece in pieces {
-            let passed = matcher.push(piece);
-            out.push(passed.text);
-            if passed.stopped {
+            let result = matcher.push(piece);
+            out.push(result.text);
+            if result.stopped {
                 return (out, true);
             }
         }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_possible_beginning_is_held_back_until_it_is_decided() {
+    fn a_partial_match_is_held_back_until_resolved() {
         assert_eq!(run(&["END"], &["a E", "N", "x"]), (vec!["a ".into(), "".into(), "ENx".into(), "".into()], false));
         assert_eq!(run(&["END"], &["a E", "ND b"]), (vec!["a ".into(), "".into()], true));
         assert_eq!(run(&["END"], &["a EN"]), (vec!["a ".into(), "EN".into()], false));
@@ -138,21 +138,21 @@ mod tests {
 
     #[test]
     fn hidden_text_is_searched_and_never_shown() {
-        let matcher = |stop: &str, included| StopMatcher::new(vec![stop.to_owned()], included);
-        let passed = |text: &str, stopped| Passed { text: text.into(), stopped };
+        let matcher = |stop: &str, include_in_output| StopMatcher::new(vec![stop.to_owned()], include_in_output);
+        let result = |text: &str, stopped| StopResult { text: text.into(), stopped };
         let mut m = matcher("<|end|>", false);
-        assert_eq!(m.push("a"), passed("a", false));
-        assert_eq!(m.push_hidden("<|end|>"), passed("", true));
+        assert_eq!(m.push("a"), result("a", false));
+        assert_eq!(m.push_hidden("<|end|>"), result("", true));
         // A stop string that spans hidden and visible text; a possible prefix is held back.
         let mut m = matcher("<s>b", false);
-        assert_eq!(m.push("x<"), passed("x", false));
-        assert_eq!(m.push_hidden("<s>"), passed("<", false));
-        assert_eq!(m.push("c"), passed("c", false));
-        assert_eq!(m.push_hidden("<s>"), passed("", false));
-        assert_eq!(m.push("b"), passed("", true));
+        assert_eq!(m.push("x<"), result("x", false));
+        assert_eq!(m.push_hidden("<s>"), result("<", false));
+        assert_eq!(m.push("c"), result("c", false));
+        assert_eq!(m.push_hidden("<s>"), result("", false));
+        assert_eq!(m.push("b"), result("", true));
         let mut m = matcher("<s>b", true);
         m.push_hidden("<s>");
-        assert_eq!(m.push("bc"), passed("b", true));
+        assert_eq!(m.push("bc"), result("b", true));
         let mut m = matcher("<s>b", false);
         m.push_hidden("<s>");
         assert_eq!(m.finish(), "");

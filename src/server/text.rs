@@ -6,26 +6,26 @@ use serde_json::{Map, Value};
 
 use super::state::{TextModel, TextStream};
 use crate::model::chat::{Chat, ChatTemplate, Prompt};
-use crate::model::guide::{Constraint, Guides};
+use crate::model::structured_output::{Constraint, GrammarCompiler};
 use crate::model::tokenizer::{DecodeStream, Tokenizer};
 
 /// A model's tokenizer, grammar compiler and optional chat template.
 pub struct ModelText {
     tokenizer: Tokenizer,
     chat: Option<ChatTemplate>,
-    guides: Arc<Guides>,
+    compiler: Arc<GrammarCompiler>,
     /// Default chat template variables; a request's own take precedence.
     variables: Map<String, Value>,
     trusts_templates: bool,
 }
 
 impl ModelText {
-    pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, guides: Arc<Guides>) -> Self {
-        Self { tokenizer, chat, guides, variables: Map::new(), trusts_templates: false }
+    pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, compiler: Arc<GrammarCompiler>) -> Self {
+        Self { tokenizer, chat, compiler, variables: Map::new(), trusts_templates: false }
     }
 
     /// Sets whether requests may supply their own chat template.
-    pub fn trusting_templates(mut self, trusts: bool) -> Self {
+    pub fn with_trusted_templates(mut self, trusts: bool) -> Self {
         self.trusts_templates = trusts;
         self
     }
@@ -48,7 +48,7 @@ impl TextModel for ModelText {
 
     fn stream(&self, skip_special: bool) -> Box<dyn TextStream + '_> {
         let stream = if skip_special { self.tokenizer.stream() } else { self.tokenizer.stream_with_special() };
-        Box::new(Decoding(Some(stream)))
+        Box::new(Detokenizer(Some(stream)))
     }
 
     fn token_text(&self, id: u32) -> String {
@@ -60,31 +60,31 @@ impl TextModel for ModelText {
     }
 
     fn is_control(&self, id: u32) -> bool {
-        self.tokenizer.is_control(id)
+        self.tokenizer.is_special(id)
     }
 
     fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt> {
         let replaced = match (template, &self.chat) {
             (None, _) => None,
-            (Some(template), Some(own)) => Some(own.replaced_by(template)?),
+            (Some(template), Some(chat_template)) => Some(chat_template.replaced_by(template)?),
             (Some(template), None) => Some(ChatTemplate::with_tokenizer("chat_template", template, &self.tokenizer)?),
         };
-        let Some(own) = replaced.as_ref().or(self.chat.as_ref()) else {
+        let Some(chat_template) = replaced.as_ref().or(self.chat.as_ref()) else {
             anyhow::bail!("this model has no chat template; pass --chat-template or use /v1/completions");
         };
         if self.variables.is_empty() {
-            return Ok(own.prompt(&self.tokenizer, chat, add_special)?);
+            return Ok(chat_template.prompt(&self.tokenizer, chat, add_special)?);
         }
         let mut variables = self.variables.clone();
         variables.extend(chat.variables.clone());
-        Ok(own.prompt(&self.tokenizer, &Chat { variables, ..chat.clone() }, add_special)?)
+        Ok(chat_template.prompt(&self.tokenizer, &Chat { variables, ..chat.clone() }, add_special)?)
     }
 
     fn compile(&self, grammar: &str) -> Result<Constraint, String> {
-        self.guides.compile(grammar)
+        self.compiler.compile(grammar)
     }
 
-    fn ends(&self) -> [Option<String>; 2] {
+    fn bos_eos(&self) -> [Option<String>; 2] {
         [self.tokenizer.bos(), self.tokenizer.eos()].map(|id| id.map(|id| self.tokenizer.token_text(id)))
     }
 
@@ -98,9 +98,9 @@ impl TextModel for ModelText {
 }
 
 /// Holds `None` after `finish`.
-struct Decoding(Option<DecodeStream>);
+struct Detokenizer(Option<DecodeStream>);
 
-impl TextStream for Decoding {
+impl TextStream for Detokenizer {
     fn push(&mut self, id: u32) -> anyhow::Result<Option<String>> {
         Ok(match &mut self.0 {
             Some(stream) => stream.push(id)?,

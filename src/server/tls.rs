@@ -16,18 +16,19 @@ pub(super) const HANDSHAKE: u8 = 0x16;
 /// Builds a TLS acceptor from two PEM files: the certificate chain and the private key.
 #[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
 pub fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor> {
-    let told = |path: &Path, problem: &dyn std::fmt::Display| Error::other(format!("{}: {problem}", path.display()));
+    let file_error =
+        |path: &Path, problem: &dyn std::fmt::Display| Error::other(format!("{}: {problem}", path.display()));
     let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
         .and_then(Iterator::collect)
-        .map_err(|error| told(certificate, &error))?;
+        .map_err(|error| file_error(certificate, &error))?;
     if chain.is_empty() {
-        return Err(told(certificate, &"no certificate found in the PEM file"));
+        return Err(file_error(certificate, &"no certificate found in the PEM file"));
     }
-    let key_of = PrivateKeyDer::from_pem_file(key).map_err(|error| told(key, &error))?;
+    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key_of))
-        .map_err(|error| told(certificate, &error))?;
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key))
+        .map_err(|error| file_error(certificate, &error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

@@ -2,20 +2,20 @@
 
 use serde_json::{Value, json};
 
-use super::answer::Tool;
 use super::error::ApiError;
-use super::fields::{Fields, wrong};
+use super::fields::{Fields, type_error};
+use super::parser::Tool;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tools {
     /// Tool definitions for the chat template; empty if `tool_choice` is `none`.
-    pub shown: Vec<Value>,
+    pub definitions: Vec<Value>,
     /// The tools that `tool_choice` allows.
     pub callable: Vec<Tool>,
     /// The model must call a tool.
     pub required: bool,
     /// The model may make more than one call per response.
-    pub several: bool,
+    pub parallel: bool,
     /// At least one tool has `strict: true`.
     pub strict: bool,
 }
@@ -27,15 +27,21 @@ impl Tools {
         }
         let given = fields.array("tools")?.map(Vec::as_slice).unwrap_or_default();
         let mut callable =
-            given.iter().enumerate().map(|(i, tool)| function(i, tool)).collect::<Result<Vec<_>, _>>()?;
+            given.iter().enumerate().map(|(i, tool)| parse_tool(i, tool)).collect::<Result<Vec<_>, _>>()?;
         let strict = given.iter().any(|tool| tool["function"]["strict"] == true);
-        let several = fields.bool("parallel_tool_calls")?.unwrap_or(true);
+        let parallel = fields.bool("parallel_tool_calls")?.unwrap_or(true);
         let required = match fields.get("tool_choice") {
             None => false,
             Some(Value::String(choice)) => match choice.as_str() {
                 "auto" => false,
                 "required" | "any" => true,
-                _ => return Err(wrong("tool_choice", "auto, none, required or a function", &choice.as_str().into())),
+                _ => {
+                    return Err(type_error(
+                        "tool_choice",
+                        "auto, none, required or a function",
+                        &choice.as_str().into(),
+                    ));
+                }
             },
             Some(choice @ Value::Object(_)) => {
                 let name = choice.pointer("/function/name").or(choice.get("name")).and_then(Value::as_str);
@@ -47,39 +53,39 @@ impl Tools {
                     let message = format!("`tool_choice` names {name:?}, which is not among `tools`");
                     return Err(ApiError::field("tool_choice", message));
                 }
-                return Ok(Self { shown: given.to_vec(), callable, required: true, several: false, strict });
+                return Ok(Self { definitions: given.to_vec(), callable, required: true, parallel: false, strict });
             }
-            Some(other) => return Err(wrong("tool_choice", "a string or an object", other)),
+            Some(other) => return Err(type_error("tool_choice", "a string or an object", other)),
         };
         if required && callable.is_empty() {
             return Err(ApiError::field("tool_choice", "`tool_choice` requires a tool call, but `tools` is empty"));
         }
-        Ok(Self { shown: given.to_vec(), callable, required, several, strict })
+        Ok(Self { definitions: given.to_vec(), callable, required, parallel, strict })
     }
 }
 
-fn function(index: usize, tool: &Value) -> Result<Tool, ApiError> {
+fn parse_tool(index: usize, tool: &Value) -> Result<Tool, ApiError> {
     let field = |name: &str| format!("tools[{index}]{name}");
     if !tool.is_object() {
-        return Err(wrong(&field(""), "an object", tool));
+        return Err(type_error(&field(""), "an object", tool));
     }
     match tool["type"].as_str() {
         Some("function") => {}
         // Some clients omit `type`.
         None if tool["function"].is_object() => {}
         Some(kind) => {
-            let because = format!("only function tools are supported, not type {kind:?}");
-            return Err(ApiError::unsupported(&field(""), &because));
+            let reason = format!("only function tools are supported, not type {kind:?}");
+            return Err(ApiError::unsupported(&field(""), &reason));
         }
-        None => return Err(wrong(&field(".type"), "a string", &tool["type"])),
+        None => return Err(type_error(&field(".type"), "a string", &tool["type"])),
     }
     let function = &tool["function"];
     let name = function["name"].as_str().filter(|name| !name.is_empty());
-    let name = name.ok_or_else(|| wrong(&field(".function.name"), "a non-empty string", &function["name"]))?;
+    let name = name.ok_or_else(|| type_error(&field(".function.name"), "a non-empty string", &function["name"]))?;
     let parameters = match function.get("parameters") {
         None | Some(Value::Null) => json!({"type": "object", "properties": {}}),
         Some(parameters @ Value::Object(_)) => parameters.clone(),
-        Some(other) => return Err(wrong(&field(".function.parameters"), "a JSON schema", other)),
+        Some(other) => return Err(type_error(&field(".function.parameters"), "a JSON schema", other)),
     };
     Ok(Tool { name: name.to_owned(), parameters })
 }

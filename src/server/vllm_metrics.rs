@@ -33,8 +33,8 @@ pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats,
     }
     for (name, help, tokens) in [
         ("request_prompt_tokens", "Prompt length in tokens", &metrics.prompt_length),
-        ("request_generation_tokens", "Completion length in tokens", &metrics.answer_length),
-        ("request_max_num_generation_tokens", "Same as request_generation_tokens", &metrics.answer_length),
+        ("request_generation_tokens", "Completion length in tokens", &metrics.completion_length),
+        ("request_max_num_generation_tokens", "Same as request_generation_tokens", &metrics.completion_length),
     ] {
         registry.register(format!("vllm:{name}"), help, tokens.clone());
     }

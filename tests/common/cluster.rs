@@ -128,12 +128,12 @@ impl Setup {
         let logits = Logits::default();
         let seen = logits.clone();
         let config = NodeConfig {
-            cluster: format!("test-{}", rand_name()),
+            cluster: format!("test-{}", unique_name()),
             key: None,
             insecure_fabric: false,
             rdma: Default::default(),
             // libfabric's tcp provider is available on every machine.
-            ofi: ofi::Choice { provider: Some("tcp".into()), ..Default::default() },
+            ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },
             require_rdma: false,
             rank: 0,
             join: Vec::new(),
@@ -257,9 +257,9 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
 }
 
 /// Polls `condition` until it is true; panics after 60 s.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out after 60 s waiting for {what}");
         std::thread::yield_now();
         std::thread::park_timeout(Duration::from_millis(2));
@@ -277,7 +277,7 @@ pub fn prompt(seed: u64, len: usize) -> Vec<u32> {
         .collect()
 }
 
-fn rand_name() -> String {
+fn unique_name() -> String {
     use std::sync::atomic::{AtomicU32, Ordering};
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))

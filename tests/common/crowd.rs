@@ -16,7 +16,7 @@ pub struct Crowd {
 }
 
 /// Each output token, with the bit patterns of the top logprobs at its position.
-type Answer = Vec<(u32, Vec<u32>)>;
+type Completion = Vec<(u32, Vec<u32>)>;
 
 /// Only this many requests, the first ones, are compared.
 const COMPARED: usize = 6;
@@ -24,11 +24,11 @@ const COMPARED: usize = 6;
 impl Crowd {
     /// Submits request `number`; even numbers are greedy. `generated` holds earlier output tokens, which are appended
     /// to the prompt.
-    fn ask(&self, cluster: &Cluster, number: usize, begun: &[u32]) -> Stream {
+    fn submit(&self, cluster: &Cluster, number: usize, generated: &[u32]) -> Stream {
         let (temperature, seed) = ((number % 2) as f32, Some(number as u64));
         let sampling = SamplingParams { temperature, seed, logprobs: Some(5), ..SamplingParams::default() };
-        let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), begun].concat();
-        let max_tokens = self.answer - begun.len();
+        let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), generated].concat();
+        let max_tokens = self.answer - generated.len();
         let request = Request {
             prompt,
             sampling,
@@ -47,24 +47,25 @@ impl Crowd {
         let tokens = vec![8 * self.longest + self.requests * (self.answer + 32)];
         let setup = Setup { taps: false, sequences: self.requests, tokens, ..setup.clone() };
         let one = Setup { chunk: 37, ..setup.clone() }.start(files);
-        let alone: Vec<_> = (0..COMPARED).map(|number| hear(self.ask(&one, number, &[]))).collect();
+        let alone: Vec<_> = (0..COMPARED).map(|number| collect_completion(self.submit(&one, number, &[]))).collect();
         assert!(alone.iter().all(|answer| answer.len() == self.answer), "completions ended early");
         one.stop();
         let all = setup.start(files);
-        let [among, cached] = [(); 2].map(|()| {
+        let [batched, cached] = [(); 2].map(|()| {
             // The compared requests are submitted last, when the others have already started.
-            let streams: Vec<_> = (0..self.requests).rev().map(|number| self.ask(&all, number, &[])).collect();
-            let answers: Vec<_> = streams.into_iter().rev().map(hear).collect();
-            answers.iter().zip(&alone).filter(|(among, alone)| among != alone).count()
+            let streams: Vec<_> = (0..self.requests).rev().map(|number| self.submit(&all, number, &[])).collect();
+            let completions: Vec<_> = streams.into_iter().rev().map(collect_completion).collect();
+            completions.iter().zip(&alone).filter(|(batched, alone)| batched != alone).count()
         });
-        let (begun, last) = alone[0].split_at(self.answer - 1);
-        let again = hear(self.ask(&all, 0, &begun.iter().map(|(token, _)| *token).collect::<Vec<_>>()));
+        let (generated, last) = alone[0].split_at(self.answer - 1);
+        let again =
+            collect_completion(self.submit(&all, 0, &generated.iter().map(|(token, _)| *token).collect::<Vec<_>>()));
         all.stop();
-        [among, cached, usize::from(again != last)]
+        [batched, cached, usize::from(again != last)]
     }
 }
 
-fn hear(mut stream: Stream) -> Answer {
+fn collect_completion(mut stream: Stream) -> Completion {
     let token = |output| match output {
         Output::Token { id, logprobs } => Some((
             id,

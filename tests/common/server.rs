@@ -5,7 +5,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Long enough that only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server process that is killed on drop.
 pub struct Server {
@@ -40,11 +40,11 @@ impl Server {
 
     /// Waits for the server to exit by itself and returns its exit code.
     pub fn end(&mut self) -> Option<i32> {
-        let begun = Instant::now();
+        let start = Instant::now();
         let status = loop {
             match self.child.try_wait().unwrap() {
                 Some(status) => break status,
-                None => assert!(begun.elapsed() < PATIENCE, "the server did not exit"),
+                None => assert!(start.elapsed() < TIMEOUT, "the server did not exit"),
             }
             std::thread::sleep(Duration::from_millis(5));
         };

@@ -39,7 +39,7 @@ pub struct Greedy {
 
 /// Below this gap between the two largest logits, arithmetic less precise than f32 may pick a different token, as
 /// llama.cpp does; see `golden/README.md`.
-const SMALL_LEAD: f32 = 0.3;
+const SMALL_MARGIN: f32 = 0.3;
 
 impl Greedy {
     /// Returns the length of the common prefix of `found` and the float32 continuation, and the length of that
@@ -51,9 +51,9 @@ impl Greedy {
     pub fn common(&self, found: &[u32], eos: &[u32]) -> Result<(usize, usize), String> {
         let end = self.float32.iter().position(|t| eos.contains(t)).unwrap_or(self.float32.len());
         let same = found.iter().zip(&self.float32[..end]).take_while(|(a, b)| a == b).count();
-        if same < end && self.float32_margins[same] >= SMALL_LEAD {
-            let lead = self.float32_margins[same];
-            return Err(format!("{:?}: tokens diverge at step {same} despite a logit margin of {lead}", self.prompt));
+        if same < end && self.float32_margins[same] >= SMALL_MARGIN {
+            let margin = self.float32_margins[same];
+            return Err(format!("{:?}: tokens diverge at step {same} despite a logit margin of {margin}", self.prompt));
         }
         Ok((same, end))
     }

@@ -12,7 +12,7 @@ namespace distkv {
 
 struct Sequences {
     uint32_t d, kv_heads, group, tokens, window, pairs, blocks = 0;
-    uint32_t spread = 1; // as in cuda/api.h
+    uint32_t block_stride = 1; // as in cuda/api.h
     bool interleaved, normed, fp8 = false;
     // True: the kernel applies norm and RoPE and appends the rows' KV. False: that KV is already in the pool.
     bool own = true;
@@ -47,7 +47,7 @@ struct Sequences {
 
     // Fills all inputs with random values, and the pool's unused slots with NaN.
     void fill() {
-        pool.assign(size_t(blocks) * spread * 2 * kv_heads * tokens * d * (fp8 ? 1 : 2), 0xff);
+        pool.assign(size_t(blocks) * block_stride * 2 * kv_heads * tokens * d * (fp8 ? 1 : 2), 0xff);
         for (const Page &page : pages)
             for (uint32_t i = 0; i < 2 * kv_heads; i++)
                 for (uint32_t e = 0; e < page.tokens * d; e++)
@@ -74,7 +74,7 @@ struct Sequences {
     }
 
     size_t place(uint32_t block, bool value, uint32_t head) const {
-        return kv_offset(block * spread, value, head, kv_heads, tokens, d);
+        return kv_offset(block * block_stride, value, head, kv_heads, tokens, d);
     }
     float get(const std::vector<uint8_t> &pool, size_t at) const {
         Element x;

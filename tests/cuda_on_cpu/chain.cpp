@@ -220,7 +220,7 @@ static void launch(const Case &c, Data &data, std::vector<uint32_t> &relay, bool
                 : l.end == LOGITS ? static_cast<void *>(data.logits.data()) : static_cast<void *>(data.out.data());
         p.next = feeds ? data.normed.data() : nullptr, p.next_norm = feeds ? c.norms[n / 2].data() : nullptr;
         p.squares = feeds ? data.squares.data() : nullptr;
-        p.rows = &rows, p.in_features = l.ins, p.out_features = l.outs, p.end = l.end;
+        p.rows = &rows, p.in_features = l.ins, p.out_features = l.outs, p.epilogue = l.end;
         p.tile_units = l.tile_units, p.depth = l.depth, p.splits = l.splits, p.eps = 1e-5f;
         p.pace = c.pace, p.scales = l.scales.data(), p.scale_shift = l.scale_shift, p.scale_cols = l.scale_cols, p.unit = 0.25f;
         uint32_t *const table = p.numbers;

@@ -13,14 +13,14 @@
 using namespace distkv;
 
 struct Case : Sequences {
-    uint32_t grid, slots_of_ring, box_rows, together;
+    uint32_t grid, slots_of_ring, box_rows, heads_per_box;
     bool narrow;
 
     Case() {
         const uint32_t sizes[] = {16, 32, 48, 64, 256};
         d = one_in(2) ? 64 : 128, kv_heads = pick(1, 5), tokens = sizes[pick(0, 5)], fp8 = one_in(3);
         narrow = one_in(2), group = pick(1, narrow ? 9 : 17), window = one_in(3) ? pick(1, 200) : 0;
-        own = false, normed = false, interleaved = false, pairs = d / 2, spread = one_in(3) ? 2 : 1;
+        own = false, normed = false, interleaved = false, pairs = d / 2, block_stride = one_in(3) ? 2 : 1;
         grid = pick(1, 6), slots_of_ring = pick(2, 6);
         const bool shared = one_in(4); // one sequence in many parts, for `merge_slices`
         if (shared) {
@@ -33,11 +33,11 @@ struct Case : Sequences {
         }
         fill();
         // Box shape, chosen like compute/src/device/cuda/attention/tiles.rs does.
-        together = 1, box_rows = tokens % 64 == 0 ? 64 : tokens % 32 == 0 ? 32 : 16;
+        heads_per_box = 1, box_rows = tokens % 64 == 0 ? 64 : tokens % 32 == 0 ? 32 : 16;
         if (64 % tokens == 0) {
-            for (together = 8; kv_heads % together != 0 || together > 64 / tokens;)
-                together /= 2;
-            box_rows = together * tokens;
+            for (heads_per_box = 8; kv_heads % heads_per_box != 0 || heads_per_box > 64 / tokens;)
+                heads_per_box /= 2;
+            box_rows = heads_per_box * tokens;
         }
     }
 };
@@ -53,7 +53,7 @@ static CUtensorMap map_of(const Case &c, const std::vector<uint8_t> &pool) {
 // Kernel arguments; static so that they outlive the fibers.
 static DecodePlan plan;
 static Decode decode_arguments;
-static DecodeJoin join_arguments;
+static DecodeMerge join_arguments;
 
 template <class K, uint32_t D> void run(const Case &c, uint64_t seed) {
     gpu::launch(seed, c.grid, Shape<K, D>::THREADS, [&c] {
@@ -72,31 +72,31 @@ static bool check(uint32_t seed, double &worst) {
     std::vector<uint8_t> pool = c.pool;
     c.clear_own(pool);
     std::vector<Element> o(c.rows() * c.heads() * c.d, Element{0xffff}), qkv(c.qkv.size(), Element{0xffff});
-    std::vector<float> lse(c.rows() * c.heads(), NAN), parts(c.grid * 2 * c.together * DECODE_TILE * (c.d + 2), NAN);
-    std::vector<DecodeItem> items(c.grid + c.seqs.size() * c.kv_heads / c.together);
+    std::vector<float> lse(c.rows() * c.heads(), NAN), parts(c.grid * 2 * c.heads_per_box * DECODE_TILE * (c.d + 2), NAN);
+    std::vector<DecodeItem> items(c.grid + c.seqs.size() * c.kv_heads / c.heads_per_box);
     std::vector<DecodeSpan> spans(c.seqs.size() + 1);
-    std::vector<DecodeCut> cuts(c.grid + 1);
+    std::vector<DecodeSplit> cuts(c.grid + 1);
     memset(items.data(), 0xff, items.size() * sizeof(DecodeItem));
     const Step step{c.rows(), uint32_t(c.seqs.size()), c.rows(), 0};
     const float scale = 1 / sqrtf(c.d);
     plan = {&step, c.seqs.data(), c.pages.data(), items.data(), spans.data(), cuts.data(), c.heads(), c.kv_heads, c.d, c.tokens,
-            c.window, c.box_rows, c.together, c.grid, 1, 0};
+            c.window, c.box_rows, c.heads_per_box, c.grid, 1, 0};
     gpu::previous = nullptr;
     gpu::launch(seed * 3, 1, 1024, [] { decode_plan(plan); });
 
     const CUtensorMap map = map_of(c, pool);
     decode_arguments = {qkv.data(), pool.data(), &map, o.data(), lse.data(), c.pages.data(), items.data(), parts.data(), 0, c.heads(),
-                        c.kv_heads, c.tokens, c.window, c.box_rows, c.together, c.slots_of_ring, scale,
-                        (c.heads() + 2 * c.kv_heads) * c.d, c.spread, seed % 3 == 0};
+                        c.kv_heads, c.tokens, c.window, c.box_rows, c.heads_per_box, c.slots_of_ring, scale,
+                        (c.heads() + 2 * c.kv_heads) * c.d, c.block_stride, seed % 3 == 0};
     gpu::previous = [&] { qkv = c.qkv, pool = c.pool; };
-    if (decode_arguments.beside) // the previous kernel handles other rows
+    if (decode_arguments.skip_wait) // the previous kernel handles other rows
         gpu::previous();
     if (c.fp8)
         c.d == 64 ? run<E4m3, 64>(c, seed * 3 + 1) : run<E4m3, 128>(c, seed * 3 + 1);
     else
         c.d == 64 ? run<Element, 64>(c, seed * 3 + 1) : run<Element, 128>(c, seed * 3 + 1);
 
-    join_arguments = {cuts.data(), parts.data(), o.data(), lse.data(), c.heads(), c.kv_heads, c.d, c.together};
+    join_arguments = {cuts.data(), parts.data(), o.data(), lse.data(), c.heads(), c.kv_heads, c.d, c.heads_per_box};
     const std::vector<float> decoded = parts;
     gpu::previous = [&] { parts = decoded; };
     // One thread block at a time, because shared memory is a static variable in this build.

@@ -51,12 +51,12 @@ struct Layer {
             std::transform(before.begin(), before.end(), narrow.begin(), from_float<Element>);
         };
         GemmArgs a = {};
-        LinearMany &p = a.p;
+        GemmSm90 &p = a.p;
         p.bias = bias.empty() ? nullptr : bias.data(), p.rows = &rows, p.most_rows = most_rows;
         p.in_features = ins, p.results = p.stride = results, p.band = pick(1, 4);
         p.tile_rows = 8 * pick(most_rows > 70 ? 7 : 1, 17), p.paired = pick(0, 2);
         p.stages = min(pick(2, 6), 228352 / (depth * (p.tile_rows + n) * 128));
-        p.splits = splits = min(splits, ceil_div(ins, 64 * depth)), p.end = splits > 1 ? SINGLE : end;
+        p.splits = splits = min(splits, ceil_div(ins, 64 * depth)), p.epilogue = splits > 1 ? SINGLE : end;
         p.out = splits > 1 ? sums.data() : end >= ADD ? single.data() : static_cast<void *>(narrow.data());
         a.weights = matrix(weights.data(), {ins, features}, {ins}, {64, end == SWIGLU || p.paired ? n / 2 : n});
         a.x = matrix(late.data(), {ins, most_rows}, {ins}, {64, p.tile_rows});
@@ -64,7 +64,7 @@ struct Layer {
         gpu::launch(seed, gpu::cluster * pick(1, 4), GEMM_THREADS, [&] { kernels[kind](a); });
         gpu::previous = nullptr, gpu::cluster = 1;
         if (splits > 1) {
-            const SumSplits sum = {single.data(), sums.data(), nullptr, nullptr, &rows, most_rows, results, splits, 0};
+            const SplitKReduce sum = {single.data(), sums.data(), nullptr, nullptr, &rows, most_rows, results, splits, 0};
             gpu::launch(seed, most_rows, 32, [&] { sum_splits<Element>(sum); });
         }
         if (end < ADD)

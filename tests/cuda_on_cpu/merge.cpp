@@ -64,7 +64,7 @@ template <class T> static bool check(uint32_t seed, double &worst) {
     std::vector<float> remote_lse(count * heads), own_lse(rows * heads), lse(own_lse.size(), NAN);
     // Mailbox layout: all of o, then the lse.
     std::vector<T> remote(count * heads * (d + 4 / sizeof(T)));
-    uint32_t gate = 1, begun = 0;
+    uint32_t gate = 1, start_time = 0;
     memset(o.data(), 0xff, o.size() * sizeof(T));
     for (uint32_t i = 0; i < rows * heads; i++) {
         const bool none = lse_of_part(own_lse[i]);
@@ -78,11 +78,11 @@ template <class T> static bool check(uint32_t seed, double &worst) {
     }
     if (count != 0)
         memcpy(remote.data() + count * heads * d, remote_lse.data(), count * heads * 4);
-    arguments = {remote.data(), index.data(), &gate, &begun, o.data(), lse.data(), heads, d};
+    arguments = {remote.data(), index.data(), &gate, &start_time, o.data(), lse.data(), heads, d};
     gpu::previous = [&] { o = own, lse = own_lse; };
     gpu::launch(seed, pick(1, 5), 32 * MERGE_WARPS, [] { merge<T>(arguments); });
 
-    if (gate != 0 || begun == 0) {
+    if (gate != 0 || start_time == 0) {
         printf("merge did not close the gate or record its start time\n");
         return false;
     }

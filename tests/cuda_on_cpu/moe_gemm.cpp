@@ -30,7 +30,7 @@ static bool check(uint32_t seed, double &worst) {
     std::vector<std::vector<float>> biases(experts, std::vector<float>(outs));
     std::vector<CUtensorMap> maps;
     std::vector<uint64_t> addresses;
-    const Coding coding = random_format();
+    const QuantFormat coding = random_format();
     for (uint32_t expert = 0; expert < experts; expert++) {
         weights.emplace_back(outs, ins, is_quantized ? &coding : nullptr);
         maps.push_back(matrix(weights.back().values.data(), {ins, outs}, {ins}, {64, 128}));
@@ -41,7 +41,7 @@ static bool check(uint32_t seed, double &worst) {
     }
     std::vector<Element> out((places + 1) * cols, {0xffff});
 
-    static ExpertsMany p;
+    static MoeGemmSm90 p;
     p = {x.data(), gathers ? source.data() : nullptr, maps.data(), addresses.data(), out.data(), first.data(), counters, ins, outs, chosen, experts,
          is_gated, gating, weights[0].bytes, 0, coding};
     gpu::launch(seed, pick(1, 6), 384, is_quantized ? [] { experts_many_packed<Element>(p); } : [] { experts_many<Element>(p); });

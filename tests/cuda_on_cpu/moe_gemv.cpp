@@ -13,7 +13,7 @@ struct Expert {
     Features gate_up, down;
     std::vector<float> gate_up_bias, down_bias;
 
-    Expert(uint32_t ins, uint32_t inner, bool biased, const Coding *codings)
+    Expert(uint32_t ins, uint32_t inner, bool biased, const QuantFormat *codings)
         : gate_up(2 * inner, ins, codings), down(ins, inner, codings ? codings + 1 : nullptr),
           gate_up_bias(biased ? 2 * inner : 0), down_bias(biased ? ins : 0) {
         for (std::vector<float> *bias : {&gate_up_bias, &down_bias})
@@ -55,11 +55,11 @@ static uint32_t barrier_word[1];
 
 static bool check(uint32_t seed, double &worst) {
     const bool fused = one_in(2), packed = one_in(2);
-    const Coding codings[2] = {random_format(), random_format()};
+    const QuantFormat codings[2] = {random_format(), random_format()};
     static uint32_t rows;
-    rows = pick(1, (fused ? EXPERTS_FEW_CHOOSERS : 50) + 1);
+    rows = pick(1, (fused ? MOE_FUSED_MAX_ROWS : 50) + 1);
     const uint32_t count = pick(1, one_in(3) ? 129 : 12);
-    const uint32_t chosen = pick(1, min(count, fused ? min(EXPERTS_FEW_CHOSEN / rows, 32u) : 6u) + 1);
+    const uint32_t chosen = pick(1, min(count, fused ? min(MOE_FUSED_MAX_PICKS / rows, 32u) : 6u) + 1);
     const uint32_t ins = 32 * pick(1, count < 12 && one_in(2) ? 20 : 6), inner = packed ? 32 * pick(1, 6) : 8 * pick(1, 21);
     const uint32_t blocks = 2 * pick(1, 4), gating = pick(0, 3);
     const bool biased = one_in(2), scaled = one_in(2);
@@ -82,9 +82,9 @@ static bool check(uint32_t seed, double &worst) {
 
     static MoeFused both;
     both = {};
-    ExpertsFew &gate = both.gate, &down = both.down;
+    MoeGemv &gate = both.gate, &down = both.down;
     gate.x = x.data(), gate.squares = scaled ? squares.data() : nullptr, gate.weights = gates.data(), gate.out = activated.data();
-    gate.rows = &rows, gate.meeting = barrier_word, gate.scores = scores.data(), gate.in_features = ins, gate.out_features = 2 * inner;
+    gate.rows = &rows, gate.grid_barrier = barrier_word, gate.scores = scores.data(), gate.in_features = ins, gate.out_features = 2 * inner;
     gate.chosen = chosen, gate.experts = count, gate.gating = gating;
     gate.eps = 1e-5f, gate.logistic = one_in(2), gate.normalised = one_in(2), gate.scale = 1.5f;
     down = gate;
@@ -92,7 +92,7 @@ static bool check(uint32_t seed, double &worst) {
     down.in_features = inner, down.out_features = ins;
     gate.feature_bytes = experts[0].gate_up.bytes, gate.coding = codings[0];
     down.feature_bytes = experts[0].down.bytes, down.coding = codings[1];
-    for (ExpertsFew *half : {&gate, &down})
+    for (MoeGemv *half : {&gate, &down})
         half->tile = 2 * pick(1, 9), half->slots = min(pick(1, 13), 160000 / moe_gemv::item_bytes(*half));
 
     // Reference routing: each row's top-k experts, in ascending order, and their weights.

@@ -25,7 +25,7 @@ struct Case : Sequences {
 #ifndef HOPPER
         fp8 = one_in(3);
 #endif
-        own = false, normed = false, interleaved = false, pairs = d / 2, spread = one_in(3) ? 2 : 1;
+        own = false, normed = false, interleaved = false, pairs = d / 2, block_stride = one_in(3) ? 2 : 1;
         for (uint32_t left = pick(1, 4); left > 0; left--)
             add(one_in(2) ? 0 : pick(0, 300), pick(one_in(3) ? 1 : DECODE_TILE / group + 1, (one_in(3) ? 300 : 100) / group + 3));
         fill();
@@ -82,7 +82,7 @@ static bool check(uint32_t seed, double &worst) {
     const float scale = 1 / sqrtf(c.d);
     planned = {&step, c.seqs.data(), c.pages.data(), work.data(), capacity, c.group, c.kv_heads, c.d, c.tokens, c.window};
     arguments = {c.qkv.data(), pool.data(), o.data(), lse.data(), c.seqs.data(), c.pages.data(), work.data(),
-                 (c.heads() + 2 * c.kv_heads) * c.d, c.heads(), c.kv_heads, c.tokens, c.window, scale, NOT_GATHERED, c.spread};
+                 (c.heads() + 2 * c.kv_heads) * c.d, c.heads(), c.kv_heads, c.tokens, c.window, scale, NOT_GATHERED, c.block_stride};
     // Plan once, then run twice with that plan, as consecutive layers do.
     for (uint32_t turn = 0; turn < 3; turn++) {
 #define RUN(D)                                                                                                         \

@@ -3,9 +3,9 @@
 #include "api.h"
 #include "cases.h"
 
-static distkv::Coding random_format() {
-    distkv::Coding coding = {std::min(pick(0, 4), distkv::PACKED_TABLE), pick(0, 2)};
-    coding.floats = coding.form == distkv::PACKED_TABLE && one_in(2);
+static distkv::QuantFormat random_format() {
+    distkv::QuantFormat coding = {std::min(pick(0, 4), distkv::QUANT_LUT4), pick(0, 2)};
+    coding.floats = coding.form == distkv::QUANT_LUT4 && one_in(2);
     const uint32_t doubled[8] = {0, 1, 2, 3, 4, 6, 8, 12};
     for (uint32_t i = 0; i < 16; i++) {
         const uint32_t number = !coding.floats ? pick(0, 256) : i < 8 ? 16 + doubled[i] : 16 - doubled[i - 8];
@@ -20,12 +20,12 @@ struct Features {
     std::vector<uint32_t> words; // empty unless quantized
     uint32_t bytes;              // per feature
 
-    Features(uint32_t outs, uint32_t ins, const distkv::Coding *coding) : values(elements(outs * ins, 1.7f / sqrtf(ins))), bytes(2 * ins) {
+    Features(uint32_t outs, uint32_t ins, const distkv::QuantFormat *coding) : values(elements(outs * ins, 1.7f / sqrtf(ins))), bytes(2 * ins) {
         using namespace distkv;
         if (coding == nullptr)
             return;
-        const uint32_t codes = coding->form == PACKED_BYTES ? 32 : 16, shared = coding->halves ? 16 : 32, chunk = codes + 128 / shared;
-        const uint32_t levels = coding->form == PACKED_NIBBLES ? 16 : coding->floats ? 32 : 256;
+        const uint32_t codes = coding->form == QUANT_INT8 ? 32 : 16, shared = coding->halves ? 16 : 32, chunk = codes + 128 / shared;
+        const uint32_t levels = coding->form == QUANT_INT4 ? 16 : coding->floats ? 32 : 256;
         bytes = (ins + 127) / 128 * chunk * 4;
         words.resize(outs * bytes / 4);
         Element qparams[2];
@@ -39,7 +39,7 @@ struct Features {
             }
             for (uint32_t plane = 0; plane < codes / 16; plane++)
                 its[plane * 16 + k / 8] |= (code >> 4 * plane & 15) << (k % 8 / 2 * 4 + k % 2 * 16);
-            const uint32_t number = coding->form == PACKED_TABLE ? coding->table[code / 4] >> code % 4 * 8 & 255 : code;
+            const uint32_t number = coding->form == QUANT_LUT4 ? coding->table[code / 4] >> code % 4 * 8 & 255 : code;
             values[i] = from_float<Element>(to_float(qparams[0]) * number + to_float(qparams[1]));
         }
     }

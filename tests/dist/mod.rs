@@ -1,6 +1,6 @@
 //! DistAttention end to end: a cluster produces the same completions as one large node.
 
-mod help;
+mod helpers;
 mod moves;
 mod paths;
 mod recovery;
@@ -23,9 +23,9 @@ fn difference(a: &Logits, b: &Logits) -> f32 {
     assert_eq!(a.iter().map(|r| r.0).collect::<Vec<_>>(), b.iter().map(|r| r.0).collect::<Vec<_>>());
     let mut worst = 0.0f32;
     for ((_, a), (_, b)) in a.iter().zip(&b) {
-        let spread = a.iter().copied().fold(f32::MIN, f32::max) - a.iter().copied().fold(f32::MAX, f32::min);
-        let apart = a.iter().zip(b).map(|(x, y)| (x - y).abs()).fold(0.0, f32::max);
-        worst = worst.max(apart / spread);
+        let range = a.iter().copied().fold(f32::MIN, f32::max) - a.iter().copied().fold(f32::MAX, f32::min);
+        let error = a.iter().zip(b).map(|(x, y)| (x - y).abs()).fold(0.0, f32::max);
+        worst = worst.max(error / range);
     }
     worst
 }
@@ -45,9 +45,9 @@ fn same_as_one_node(fabric: FabricChoice, dtype: KvDtype, nodes: &[usize], promp
     let (found, many) = run(&files, &Setup::new(fabric, dtype, nodes), prompt_len);
     assert_eq!(expected.len(), 64);
     assert_eq!(found, expected);
-    let apart = difference(&one.logits, &many.logits);
-    println!("{fabric:?} {dtype:?} {nodes:?}: logits within {apart:.1e} of their range");
-    assert!(apart <= tolerance, "logits differ by {apart} of their range");
+    let error = difference(&one.logits, &many.logits);
+    println!("{fabric:?} {dtype:?} {nodes:?}: logits within {error:.1e} of their range");
+    assert!(error <= tolerance, "logits differ by {error} of their range");
     // `Stage::Device` is timed only on GPUs, so its histogram stays empty here.
     let timed = |(stage, h): &(Stage, Histogram<u64>)| (h.len() > 64) == (*stage != Stage::Device);
     assert!(many.node.exchange().histograms().iter().all(timed), "exchange timings are missing");
@@ -99,9 +99,9 @@ fn a_prompt_over_four_nodes_over_shm_fp8() {
     // greedy token and everything after it, so only the prompt's logits are compared.
     one.logits.lock().unwrap().retain(|(position, _)| *position < 6_100);
     many.logits.lock().unwrap().retain(|(position, _)| *position < 6_100);
-    let apart = difference(&one.logits, &many.logits);
-    println!("fp8: logits within {apart:.1e} of their range");
-    assert!(apart <= 5e-2, "logits differ by {apart} of their range");
+    let error = difference(&one.logits, &many.logits);
+    println!("fp8: logits within {error:.1e} of their range");
+    assert!(error <= 5e-2, "logits differ by {error} of their range");
     one.stop();
     many.stop();
 }
@@ -129,21 +129,21 @@ fn uneven_splits_make_no_difference() {
 }
 
 #[test]
-fn a_sliding_window_reaches_over_the_wire_as_far_as_at_home() {
+fn a_sliding_window_covers_remote_kv_like_local_kv() {
     let dir = tempfile::tempdir().unwrap();
     let mistral = json!({"architectures": ["MistralForCausalLM"], "model_type": "mistral", "sliding_window": 300});
     let files = model(dir.path(), mistral);
     let (expected, one) = run(&files, &Setup::new(FabricChoice::Shm, KvDtype::F32, &[2048]), 1_200);
     let (found, many) = run(&files, &Setup::new(FabricChoice::Shm, KvDtype::F32, &[512, 512, 512]), 1_200);
     assert_eq!(found, expected);
-    let apart = difference(&one.logits, &many.logits);
-    assert!(apart <= 1e-4, "logits differ by {apart} of their range");
+    let error = difference(&one.logits, &many.logits);
+    assert!(error <= 1e-4, "logits differ by {error} of their range");
     one.stop();
     many.stop();
 }
 
 #[test]
-fn a_sequence_that_outgrows_its_node_while_decoding_moves_on() {
+fn a_sequence_that_outgrows_its_node_during_decode_borrows() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let one = Setup::new(FabricChoice::Shm, KvDtype::F32, &[2048]).start(&files);
@@ -157,7 +157,7 @@ fn a_sequence_that_outgrows_its_node_while_decoding_moves_on() {
 }
 
 #[test]
-fn many_requests_at_once_answer_as_they_would_alone() {
+fn concurrent_requests_match_their_runs_alone() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let lengths = [900, 17, 300, 1500, 64, 640, 5, 1100, 33, 450, 128, 720];
@@ -175,7 +175,7 @@ fn many_requests_at_once_answer_as_they_would_alone() {
 }
 
 #[test]
-fn a_request_whose_client_goes_gives_everything_back() {
+fn a_client_disconnect_frees_all_memory() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[256, 1024]).start(&files);
@@ -188,7 +188,7 @@ fn a_request_whose_client_goes_gives_everything_back() {
 }
 
 #[test]
-fn an_answer_that_outgrows_the_cluster_ends_there() {
+fn a_completion_that_outgrows_the_cluster_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[256, 512]).start(&files);

@@ -11,23 +11,23 @@ use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
 
 const PROMPT: usize = 2_700;
 
-fn lent(lender: &Node) -> bool {
+fn has_lent_blocks(lender: &Node) -> bool {
     lender.lent_pool().is_some_and(|pool| pool.table().counts().free < pool.blocks())
 }
 
 /// Asserts that rBlocks were moved for one of the `reasons`, and that nothing was recomputed.
-fn moved_only(cluster: &Cluster, why: &[&str]) {
+fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
     let stats = cluster.node.stats();
     let view = cluster.node.view().ledger();
     assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
     assert!(stats.blocks_fetched > 0);
     assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
-    assert!(view.decisions.iter().any(|d| why.contains(&d.why.as_str())), "{:?}", view.decisions);
+    assert!(view.decisions.iter().any(|d| reasons.contains(&d.why.as_str())), "{:?}", view.decisions);
     println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);
 }
 
 /// Reads 300 tokens, stops the cluster, and compares the tokens with those of a single node.
-fn ended(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
+fn finish_and_compare(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
     let found: Vec<_> = (0..300).map_while(|_| next(&mut stream)).collect();
     assert_eq!(found.len(), 300);
     drop(stream);
@@ -39,7 +39,7 @@ fn ended(cluster: Cluster, mut stream: Stream, requests: &[(u64, usize)]) {
 }
 
 /// Drains `drains` creditors in turn during a long completion. The remaining creditors have capacity for their rBlocks.
-fn drained(fabric: FabricChoice, drains: usize) {
+fn drain_creditors(fabric: FabricChoice, drains: usize) {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(fabric, KvDtype::F32, &[1_024, 4_096, 4_096, 4_096]).start(&files);
@@ -50,24 +50,24 @@ fn drained(fabric: FabricChoice, drains: usize) {
         let most = (0..left.len()).max_by_key(|&i| held(left[i])).unwrap();
         let leaving = left.remove(most);
         leaving.drain();
-        until("the creditor's rBlocks to move away", || leaving.view().drained() && !lent(leaving));
-        moved_only(&cluster, &["creditor_leaves"]);
+        until("the creditor's rBlocks to move away", || leaving.view().drained() && !has_lent_blocks(leaving));
+        assert_moved_without_recompute(&cluster, &["creditor_leaves"]);
     }
-    ended(cluster, stream, &[(1, PROMPT)]);
+    finish_and_compare(cluster, stream, &[(1, PROMPT)]);
 }
 
 #[test]
-fn what_lies_with_a_creditor_that_drains_goes_to_others_over_shm() {
-    drained(FabricChoice::Shm, 1);
+fn kv_of_a_draining_creditor_moves_to_others_over_shm() {
+    drain_creditors(FabricChoice::Shm, 1);
 }
 
 #[test]
-fn what_lies_with_a_creditor_that_drains_goes_to_others_over_tcp() {
-    drained(FabricChoice::Tcp, 1);
+fn kv_of_a_draining_creditor_moves_to_others_over_tcp() {
+    drain_creditors(FabricChoice::Tcp, 1);
 }
 
 #[test]
-fn what_lies_with_the_only_creditor_comes_home_when_it_drains_and_there_is_room() {
+fn kv_returns_to_the_debtor_when_the_only_creditor_drains() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[8_192, 4_096]).start(&files);
@@ -77,8 +77,10 @@ fn what_lies_with_the_only_creditor_comes_home_when_it_drains_and_there_is_room(
     tokens(first);
     // The debtor now has free blocks, and there is no other creditor to move the KV to.
     cluster.lenders[0].drain();
-    until("the KV to return to the debtor", || !lent(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0);
+    until("the KV to return to the debtor", || {
+        !has_lent_blocks(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0
+    });
     // The KV may have returned before the drain, if the cost model predicted higher throughput.
-    moved_only(&cluster, &["creditor_leaves", "throughput"]);
-    ended(cluster, stream, &[(1, PROMPT)]);
+    assert_moved_without_recompute(&cluster, &["creditor_leaves", "throughput"]);
+    finish_and_compare(cluster, stream, &[(1, PROMPT)]);
 }

@@ -47,13 +47,13 @@ impl Lender {
 
     fn poll(&mut self) {
         let mut new = Vec::new();
-        let heard = &mut |event: Event<'_>| {
+        let on_event = &mut |event: Event<'_>| {
             if let Event::Accepted { peer, hello } = event {
                 assert_eq!(LaneHello::decode(hello).unwrap().debtor, InstanceId(1));
                 new.push(peer);
             }
         };
-        self.transport.poll(heard).unwrap();
+        self.transport.poll(on_event).unwrap();
         for peer in new {
             self.lanes += 1;
             let (query_key, pool_key) = (self.key.clone(), self.key.clone());
@@ -65,10 +65,10 @@ impl Lender {
 }
 
 fn debtor(kinds: &[Kind], deadline: Duration) -> Debtor {
-    debtor_of(kinds, deadline, Leases::default())
+    debtor_with_leases(kinds, deadline, Leases::default())
 }
 
-fn debtor_of(kinds: &[Kind], deadline: Duration, leases: Leases) -> Debtor {
+fn debtor_with_leases(kinds: &[Kind], deadline: Duration, leases: Leases) -> Debtor {
     let config = DebtorConfig {
         strict: true,
         instance: InstanceId(1),
@@ -90,13 +90,13 @@ fn debtor_of(kinds: &[Kind], deadline: Duration, leases: Leases) -> Debtor {
 }
 
 /// An address on which nothing listens.
-fn nobody(scheme: &str) -> Address {
+fn closed_address(scheme: &str) -> Address {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     Address(format!("{scheme}://{free}"))
 }
 
 /// An address that accepts TCP connections but never replies.
-fn mute(scheme: &str) -> (Address, std::net::TcpListener) {
+fn silent_address(scheme: &str) -> (Address, std::net::TcpListener) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     (Address(format!("{scheme}://{}", listener.local_addr().unwrap())), listener)
 }
@@ -119,9 +119,9 @@ fn opens_over_tcp(debtor: &mut Debtor, lender: &mut Lender, first: &Address) {
 }
 
 #[test]
-fn a_renewal_that_comes_during_a_step_counts() {
+fn a_lease_renewal_takes_effect_during_a_step() {
     let (leases, mut lender) = (Leases::default(), Lender::new(Kind::Tcp));
-    let mut debtor = debtor_of(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
+    let mut debtor = debtor_with_leases(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
     debtor.open(CREDITOR, &[lender.transport.address()], false, true);
     until("the lane to open", || {
         lender.poll();
@@ -144,7 +144,7 @@ fn a_renewal_that_comes_during_a_step_counts() {
 #[test]
 fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     let (leases, mut lender) = (Leases::default(), Lender::new(Kind::Tcp));
-    let mut debtor = debtor_of(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
+    let mut debtor = debtor_with_leases(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
     debtor.open(CREDITOR, &[lender.transport.address()], false, true);
     until("the lane to open", || {
         lender.poll();
@@ -172,33 +172,33 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
 }
 
 #[test]
-fn a_lane_that_verbs_does_not_open_is_opened_over_tcp() {
+fn a_lane_falls_back_from_verbs_to_tcp() {
     with_software_hca();
     let mut lender = Lender::new(Kind::Tcp);
     let mut debtor = debtor(&[Kind::Verbs, Kind::Tcp], Duration::from_secs(20));
-    opens_over_tcp(&mut debtor, &mut lender, &nobody("verbs"));
+    opens_over_tcp(&mut debtor, &mut lender, &closed_address("verbs"));
 }
 
 #[test]
-fn a_transport_that_hears_nothing_in_time_is_passed_over() {
+fn a_transport_that_times_out_is_skipped() {
     with_software_hca();
     let mut lender = Lender::new(Kind::Tcp);
     let mut debtor = debtor(&[Kind::Verbs, Kind::Tcp], Duration::from_millis(300));
-    let (silent, _listener) = mute("verbs");
+    let (silent, _listener) = silent_address("verbs");
     opens_over_tcp(&mut debtor, &mut lender, &silent);
 }
 
 #[test]
-fn a_transport_whose_connect_fails_at_once_is_passed_over() {
+fn a_transport_whose_connect_fails_immediately_is_skipped() {
     let mut lender = Lender::new(Kind::Tcp);
     let mut debtor = debtor(&[Kind::Shm, Kind::Tcp], Duration::from_secs(20));
     opens_over_tcp(&mut debtor, &mut lender, &Address("shm:///nonexistent/distkv.socket".into()));
 }
 
 #[test]
-fn where_every_transport_fails_the_creditor_is_lost_once_and_may_be_tried_again() {
+fn failure_of_all_transports_is_reported_once_and_can_be_retried() {
     let mut debtor = debtor(&[Kind::Shm, Kind::Tcp], Duration::from_secs(20));
-    let addresses = [Address("shm:///nonexistent/distkv.socket".into()), nobody("tcp")];
+    let addresses = [Address("shm:///nonexistent/distkv.socket".into()), closed_address("tcp")];
     for _ in 0..2 {
         debtor.open(CREDITOR, &addresses, false, true);
         let mut lost = Vec::new();
@@ -213,6 +213,6 @@ fn where_every_transport_fails_the_creditor_is_lost_once_and_may_be_tried_again(
             "{lost:?}"
         );
     }
-    debtor.open(CREDITOR, &[nobody("verbs")], false, true);
+    debtor.open(CREDITOR, &[closed_address("verbs")], false, true);
     assert_eq!(debtor.debtor().take_lost(), [(CREDITOR, "no lane opens: no transport in common".to_string())]);
 }

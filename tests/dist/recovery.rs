@@ -50,15 +50,15 @@ fn kill(cluster: &mut Cluster) -> usize {
     lost
 }
 
-pub fn alone(files: &ModelFiles, tokens_of: usize, requests: &[(u64, usize)], count: usize) -> Vec<Vec<u32>> {
-    let big = Setup::new(FabricChoice::Shm, KvDtype::F32, &[tokens_of]).start(files);
+pub fn alone(files: &ModelFiles, kv_tokens: usize, requests: &[(u64, usize)], count: usize) -> Vec<Vec<u32>> {
+    let big = Setup::new(FabricChoice::Shm, KvDtype::F32, &[kv_tokens]).start(files);
     let found = requests.iter().map(|&(seed, len)| tokens(big.submit(prompt(seed, len), count, false))).collect();
     big.stop();
     found
 }
 
 /// Runs one long request on four nodes and kills a creditor once `wait` returns the tokens it has read.
-fn killed(fabric: FabricChoice, when: impl Fn(&Cluster, &mut Stream) -> Vec<u32>) {
+fn kill_during_request(fabric: FabricChoice, wait: impl Fn(&Cluster, &mut Stream) -> Vec<u32>) {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let expected = alone(&files, 4096, &[(1, PROMPT)], 64).remove(0);
@@ -67,7 +67,7 @@ fn killed(fabric: FabricChoice, when: impl Fn(&Cluster, &mut Stream) -> Vec<u32>
     let setup = Setup { move_blocks: 0, ..Setup::new(fabric, KvDtype::F32, &FOUR_NODES) };
     let mut cluster = setup.start(&files);
     let mut stream = cluster.submit(prompt(1, PROMPT), 64, false);
-    let mut found = when(&cluster, &mut stream);
+    let mut found = wait(&cluster, &mut stream);
     let lost = kill(&mut cluster);
     while let Some(token) = next(&mut stream) {
         found.push(token);
@@ -93,27 +93,27 @@ fn while_prefilling(cluster: &Cluster, _: &mut Stream) -> Vec<u32> {
 
 #[test]
 fn a_creditor_is_killed_while_its_debtor_decodes_over_shm() {
-    killed(FabricChoice::Shm, while_decoding);
+    kill_during_request(FabricChoice::Shm, while_decoding);
 }
 
 #[test]
 fn a_creditor_is_killed_while_its_debtor_decodes_over_tcp() {
-    killed(FabricChoice::Tcp, while_decoding);
+    kill_during_request(FabricChoice::Tcp, while_decoding);
 }
 
 #[test]
 fn a_creditor_is_killed_while_its_debtor_decodes_over_ofi() {
-    killed(FabricChoice::Ofi, while_decoding);
+    kill_during_request(FabricChoice::Ofi, while_decoding);
 }
 
 #[test]
-fn a_creditor_is_killed_while_the_prompt_is_computed_over_shm() {
-    killed(FabricChoice::Shm, while_prefilling);
+fn a_creditor_is_killed_during_prefill_over_shm() {
+    kill_during_request(FabricChoice::Shm, while_prefilling);
 }
 
 #[test]
-fn a_creditor_is_killed_while_the_prompt_is_computed_over_tcp() {
-    killed(FabricChoice::Tcp, while_prefilling);
+fn a_creditor_is_killed_during_prefill_over_tcp() {
+    kill_during_request(FabricChoice::Tcp, while_prefilling);
 }
 
 #[test]
@@ -171,8 +171,8 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         let mut found: Vec<_> = (0..20).map(|_| next(&mut stream).unwrap()).collect();
         assert_eq!(cluster.node.stats().unreplicated_blocks, 0);
         // Kill the creditor that serves the queries, not the one that holds the replica.
-        let asked = |l: &Node| l.creditor_stats().answered.load(Ordering::Relaxed);
-        let victim = (0..3).max_by_key(|&i| asked(&cluster.lenders[i])).unwrap();
+        let queries_served = |l: &Node| l.creditor_stats().answered.load(Ordering::Relaxed);
+        let victim = (0..3).max_by_key(|&i| queries_served(&cluster.lenders[i])).unwrap();
         cluster.lenders.remove(victim).vanish();
         while let Some(token) = next(&mut stream) {
             found.push(token);
@@ -186,7 +186,7 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
 }
 
 #[test]
-fn a_request_that_nobody_can_hold_any_more_ends_and_takes_nobody_along() {
+fn a_request_that_no_longer_fits_ends_without_affecting_others() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
@@ -234,7 +234,7 @@ impl Drop for Process {
 }
 
 #[test]
-fn a_creditor_that_falls_silent_is_done_without_and_frees_what_it_lent_when_it_is_back() {
+fn an_unresponsive_creditor_is_replaced_and_frees_its_loans_on_return() {
     // Long enough for the loan to appear in the ledger while it is active.
     const TOKENS: usize = 700;
     let dir = tempfile::tempdir().unwrap();

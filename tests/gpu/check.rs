@@ -97,7 +97,7 @@ const CHECKS: &[(&str, Check)] = &[
 
 fn main() {
     // SAFETY: the process has begun just now.
-    unsafe { distkv::device::cuda::driver::have_queues() };
+    unsafe { distkv::device::cuda::driver::set_max_connections() };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
     let mut settings = Settings { device: DeviceName::Cuda(0), seconds: 60, models: Vec::new() };
     let mut wanted = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distkv::device::cuda::WholePages;
+use distkv::device::cuda::ExportableMemory;
 use distkv::device::cuda::driver::Context;
 use distkv_fabric::nccl::{NcclTransport, library};
 use distkv_fabric::secure::{Secret, Security};
@@ -28,9 +28,9 @@ impl Side {
         let lib = library::Lib::get().map_err(str::to_owned)?;
         let security = Security::Sealed(Secret::new([1; 32]));
         let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let transport = NcclTransport::over(lib, any, TcpConfig::new(security)).map_err(|e| e.to_string())?;
+        let transport = NcclTransport::with_library(lib, any, TcpConfig::new(security)).map_err(|e| e.to_string())?;
         let mut side = Self { transport, region: RegionId(0), peer: None, come: 0 };
-        let memory = Arc::new(WholePages::new(context, LEN, "copies").map_err(|e| e.to_string())?);
+        let memory = Arc::new(ExportableMemory::new(context, LEN, "copies").map_err(|e| e.to_string())?);
         side.region = side.transport.register_gpu(&(memory as _), Access::RemoteWrite).map_err(|e| e.to_string())?;
         Ok(side)
     }

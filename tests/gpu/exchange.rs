@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use distkv::device::cuda::driver::Event;
 use distkv::device::cuda::{CudaDevice, Element};
-use distkv::device::inbox::{InboxMaker, InboxSize, PeerInbox};
+use distkv::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
 use distkv::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use distkv::device::{
-    AttentionShape, AttnSeq, Device, DirectEnds, HeldStep, HolderKernel, LaneRows, LayerAttention, Pass, RowSlot,
+    AttentionShape, AttnSeq, Device, DirectEndpoints, HeldStep, HolderKernel, LaneRows, LayerAttention, Pass, RowSlot,
     StepInput,
 };
 use distkv::kv::pool::KvPool;
@@ -37,15 +37,15 @@ struct Side {
 
 impl Side {
     /// With an inbox on the GPU where `inboxes` makes one.
-    fn new(size: InboxSize, inboxes: Option<&dyn InboxMaker>) -> Result<Self, String> {
+    fn new(size: InboxSize, inboxes: Option<&dyn InboxAllocator>) -> Result<Self, String> {
         let text = |e: distkv_fabric::Error| e.to_string();
         let inbox = Arc::new(Mailbox::new(size.geometry).map_err(text)?);
         let words = Arc::new(LaneWords::new(size.layers).map_err(text)?);
         let told = match inboxes {
             Some(inboxes) => {
-                let own = inboxes.make(size).map_err(|e| e.to_string())?;
+                let own = inboxes.allocate(size).map_err(|e| e.to_string())?;
                 words.offer(own.clone(), b"of this process");
-                LaneWords::take(words.memory());
+                LaneWords::accept_offer(words.memory());
                 PeerInbox::Device(own)
             }
             // Mapped once more, as by another process.
@@ -62,22 +62,22 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
     let geometry =
         Geometry { heads: SHAPE.heads, head_dim: SHAPE.head_dim, max_rows: rows, dtype: device.query_dtype() };
     let size = InboxSize { layers: LAYERS, geometry, ring: 0 };
-    let inboxes = device.inboxes().filter(|_| on_gpu);
+    let inboxes = device.inbox_allocator().filter(|_| on_gpu);
     let [debtor, creditor] = [Side::new(size, inboxes.as_deref())?, Side::new(size, inboxes.as_deref())?];
     let mut holder = device.holder().map_err(failed)?;
     // Until it is opened nothing begins: what is measured is the GPU's time, not that of launches.
     let brake = LaneWords::new(1).map_err(text)?;
-    holder.reach(brake.memory()).map_err(failed)?;
+    holder.register_memory(brake.memory()).map_err(failed)?;
     let begin = brake.memory().as_ptr() as u64 + LaneWords::gate_at(0) as u64;
 
     let (id, outbox) = (InstanceId(1), Arc::new(Mailbox::new(geometry).map_err(text)?));
-    let port = LanePort { outbox, inbox: debtor.inbox, words: debtor.words.clone(), room: None };
+    let port = LanePort { outbox, inbox: debtor.inbox, words: debtor.words.clone(), gpudirect: None };
     device.open_lane(id, port).map_err(failed)?;
     device.join_lane(id, creditor.told).map_err(failed)?;
-    holder.reach(creditor.inbox.memory()).map_err(failed)?;
+    holder.register_memory(creditor.inbox.memory()).map_err(failed)?;
     let layers = [LayerAttention { heads: SHAPE, window: None, kv: 0 }; LAYERS].into();
     let (inbox, words) = (creditor.inbox.memory().clone(), creditor.words.clone());
-    holder.join(1, DirectEnds { layers, geometry, inbox, words, theirs: debtor.told }).map_err(failed)?;
+    holder.join(1, DirectEndpoints { layers, geometry, inbox, words, peer_inbox: debtor.told }).map_err(failed)?;
 
     let mut qkv = device.buffer(rows, SHAPE.qkv_width()).map_err(failed)?;
     let mut o = device.buffer(rows, SHAPE.q_width()).map_err(failed)?;
@@ -94,7 +94,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         logit_rows: &wanted,
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
-    let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), near: true }];
+    let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true }];
     let [first, last] = [(); 2].map(|()| Event::new(stream.context(), true));
     let (first, last) = (first.map_err(failed)?, last.map_err(failed)?);
     let mut steps = || -> Result<f32, String> {
@@ -102,7 +102,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         for round in 0..ROUNDS {
             let held = HeldStep { id: round, seqs: &seqs, runs: &[] };
             if is_replayed {
-                holder.answer_ahead(1, pool, &held).map_err(failed)?;
+                holder.enqueue_step(1, pool, &held).map_err(failed)?;
                 // SAFETY: page-locked by `reach`, and opened below.
                 unsafe {
                     stream.wait_for_word(begin, 1).map_err(failed)?;
@@ -120,11 +120,11 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
                     device.send_queries(&SHAPE, id, layer, &qkv);
                     device.merge_partials(&SHAPE, id, layer, &mut o, &mut lse);
                 }
-                let recorded = device.is_recording();
+                let recorded = device.is_capturing();
                 device.end_step().map_err(failed)?;
                 is_replayed = recorded;
                 if recorded {
-                    holder.answer_ahead(1, pool, &held).map_err(failed)?;
+                    holder.enqueue_step(1, pool, &held).map_err(failed)?;
                 }
                 stream.synchronize().map_err(failed)?;
                 continue;
@@ -139,10 +139,10 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
     let least = steps();
     // Nothing waits any more, also where that went wrong.
     brake.open(0);
-    debtor.words.lose();
+    debtor.words.open_all_gates();
     device.close_lane(id);
-    creditor.words.lose();
-    holder.part(1);
+    creditor.words.open_all_gates();
+    holder.leave(1);
     least
 }
 

@@ -139,7 +139,7 @@ impl Case {
         let seqs = [distkv::device::AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
         let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
         assert!(matches!(made(device.begin_step(&ROPE(8), &step, pool, &[]))?, Pass::Run { .. }));
-        // As a model does: see `FeedForward::begins_linear`.
+        // As a model does: see `FeedForward::accepts_fused_norm`.
         let next = Norm { weight: &norm, eps: 0.0 };
         if self.experts.is_multiple_of(4) {
             device.linear_add_norm(&attended, rows, &output, None, &mut residual, next, &mut x);

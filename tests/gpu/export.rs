@@ -3,7 +3,7 @@
 use std::os::fd::AsRawFd;
 
 use distkv::device::cuda::driver::Context;
-use distkv::device::cuda::{CudaDevice, CudaOptions, Element, WholePages};
+use distkv::device::cuda::{CudaDevice, CudaOptions, Element, ExportableMemory};
 use distkv::kv::rblock::{KvDtype, KvShape};
 use distkv::node::device::DeviceName;
 use rustix::fs::SeekFrom;
@@ -64,12 +64,12 @@ pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
     }
 
     let context = Context::open(ordinal).map_err(|e| e.to_string())?;
-    let new = || WholePages::new(&context, PIECE, "a piece").map_err(|e| e.to_string());
+    let new = || ExportableMemory::new(&context, PIECE, "a piece").map_err(|e| e.to_string());
     let memory = new()?;
     for (at, len) in [(512, page), (0, page + 512), (page / 2, page / 2), (PIECE - page, 2 * page), (0, 0)] {
         match memory.export_part(at, len) {
             Ok(_) => return Err(format!("{len} bytes from {at} on were exported")),
-            Err(why) if why.to_string().contains("no dmabuf of the GPU's memory: ") => {}
+            Err(why) if why.to_string().contains("cannot export GPU memory as a dmabuf: ") => {}
             Err(why) => return Err(format!("{len} bytes from {at} on: an error that is not ours: {why}")),
         }
     }

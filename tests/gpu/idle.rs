@@ -39,9 +39,9 @@ fn late_choice(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, D
     let waiting = Instant::now();
     let prompt: Vec<u32> = (0..VOCAB as u32).cycle().take(1 << 20).collect();
     let sampler = Sampler::new(&SamplingParams { repetition_penalty: 1.1, ..Default::default() }, &prompt, 0);
-    let choice = sampler.choice(0, VOCAB);
+    let choice = sampler.device_params(0, VOCAB);
     let late = waiting.elapsed();
-    device.choose(&mut logits, &[choice])?;
-    device.chosen(&mut Vec::new())?;
+    device.sample(&mut logits, &[choice])?;
+    device.read_sampled(&mut Vec::new())?;
     Ok((device.step_time()?.unwrap_or_default(), late, begun.elapsed()))
 }

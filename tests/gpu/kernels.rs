@@ -6,7 +6,7 @@ use distkv::device::cpu::reference;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, Choice, Device, HeadNorms, Norm, Pass, Rope, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, Norm, Pass, Rope, RowSlot, SampleRequest, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv::model::sampler::{Sampler, SamplingParams};
@@ -452,13 +452,16 @@ pub fn choices(settings: &Settings) -> Result<String, String> {
         let masks: Vec<Option<Vec<u32>>> = (0..rows)
             .map(|_| random.random_bool(0.3).then(|| (0..vocab.div_ceil(32)).map(|_| random.random()).collect()))
             .collect();
-        let asked: Vec<Choice<'_>> = there
+        let asked: Vec<SampleRequest<'_>> = there
             .iter()
             .enumerate()
-            .map(|(row, sampler)| Choice { allowed: masks[row].as_deref(), ..sampler.choice(row as u32, vocab) })
+            .map(|(row, sampler)| SampleRequest {
+                allowed: masks[row].as_deref(),
+                ..sampler.device_params(row as u32, vocab)
+            })
             .collect();
         let mut chosen = Vec::new();
-        device.choose(&mut buffer, &asked).and_then(|_| device.chosen(&mut chosen)).map_err(|e| e.to_string())?;
+        device.sample(&mut buffer, &asked).and_then(|_| device.read_sampled(&mut chosen)).map_err(|e| e.to_string())?;
         for ((row, params), chosen) in params.iter().enumerate().zip(chosen) {
             let mut here = Sampler::new(params, &prompt, 0);
             let want = here.sample_allowed(&mut logits[row * vocab..][..vocab], masks[row].as_deref());
@@ -472,7 +475,7 @@ pub fn choices(settings: &Settings) -> Result<String, String> {
                     let close = |a: f32, b: f32| (a - b).abs() < 1e-3;
                     let tops = theirs.top.iter().zip(&ours.top).all(|(a, b)| a.0 == b.0 && close(a.1, b.1));
                     let right = theirs.top.len() == ours.top.len() && tops;
-                    if !right || (want == got && !close(theirs.chosen, ours.chosen)) {
+                    if !right || (want == got && !close(theirs.sampled, ours.sampled)) {
                         return Err(format!("logprobs {ours:?}, not {theirs:?}"));
                     }
                 }

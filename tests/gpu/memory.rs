@@ -68,7 +68,7 @@ pub fn is_taken(settings: &Settings) -> Result<String, String> {
         Err(refused) => {
             let refused = refused.to_string();
             println!("    {refused}");
-            let advised = ["out of memory", "the KV pool", "are free", "less --kv-memory"];
+            let advised = ["out of memory", "the KV pool", " free)", "reduce --kv-memory"];
             match advised.iter().find(|word| !refused.contains(**word)) {
                 Some(missing) => Err(format!("the refusal does not say {missing:?}: {refused}")),
                 None => Ok(found),

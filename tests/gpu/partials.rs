@@ -94,7 +94,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             let mut lanes = Vec::new();
             for creditor in (1..=random.random_range(1..5)).map(InstanceId) {
                 let words = Arc::new(LaneWords::new(LAYERS).map_err(|e| e.to_string())?);
-                let port = LanePort { outbox: mailbox()?, inbox: mailbox()?, words, room: None };
+                let port = LanePort { outbox: mailbox()?, inbox: mailbox()?, words, gpudirect: None };
                 device.open_lane(creditor, port.clone()).map_err(failed)?;
                 let lost = random.random_bool(0.1);
                 lanes.push(Lane { creditor, port, rows: some_of(&mut random, rows), lost });
@@ -106,7 +106,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             let step =
                 StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
             let asked: Vec<_> =
-                lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, near: false }).collect();
+                lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, peer_mapped: false }).collect();
             device.begin_step(&ROPE(8), &step, &pool, &asked).map_err(failed)?;
             let mut merged = vec![false; rows * heads];
             for layer in 0..LAYERS {
@@ -129,7 +129,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                         }
                     }
                     if *lost {
-                        port.words.lose();
+                        port.words.open_all_gates();
                         continue;
                     }
                     let mut remote = noise(&mut random, index.len() * width, 1.0);
@@ -212,15 +212,15 @@ pub fn held(settings: &Settings) -> Result<String, String> {
             let pool = Arc::new(device.pool(case.kv, case.blocks as usize).map_err(failed)?);
             // By way of a debtor's ring.
             let ring = distkv_fabric::Memory::new(case.kv.block_bytes() * case.blocks as usize).map_err(text)?;
-            holder.reach(&ring).map_err(failed)?;
+            holder.register_memory(&ring).map_err(failed)?;
             let blocks: Vec<u32> = (0..case.blocks).collect();
             for layer in 0..case.kv.layers as usize {
                 let len = case.kv.layer_bytes() * case.blocks as usize;
                 host.memory().copy_to(host.offset(layer, 0), &ring, 0, len).map_err(text)?;
-                holder.take_in(&pool, layer, &blocks, &ring, 0).map_err(failed)?;
+                holder.import_layer(&pool, layer, &blocks, &ring, 0).map_err(failed)?;
             }
             let last = case.blocks - 1;
-            holder.give_back(&pool, last, &ring, 0).map_err(failed)?;
+            holder.export_block(&pool, last, &ring, 0).map_err(failed)?;
             let (mut here, mut there) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
             for layer in 0..case.kv.layers as usize {
                 ring.read(layer * here.len(), &mut here).map_err(text)?;
@@ -229,7 +229,7 @@ pub fn held(settings: &Settings) -> Result<String, String> {
                     return Err(format!("{:?}: an rBlock came back as another", case.kv));
                 }
             }
-            holder.release(&ring);
+            holder.unregister_memory(&ring);
 
             let dtype =
                 *[QueryDtype::F32, device.query_dtype(), device.query_dtype()].choose(&mut random).expect("some");
@@ -246,8 +246,8 @@ pub fn held(settings: &Settings) -> Result<String, String> {
             let step = HeldStep { id, seqs: &case.seqs, runs: &runs };
             let answer = |kernel: &mut dyn HolderKernel, pool: &Arc<KvPool>| -> Result<_, String> {
                 let mut outbox = Mailbox::new(geometry).map_err(text)?;
-                kernel.reach(inbox.memory()).map_err(failed)?;
-                kernel.reach(outbox.memory()).map_err(failed)?;
+                kernel.register_memory(inbox.memory()).map_err(failed)?;
+                kernel.register_memory(outbox.memory()).map_err(failed)?;
                 let body =
                     SlotBody { dtype, queries: inbox.body(1, q_bytes), partials: outbox.body_mut(1, partial_bytes) };
                 let layer = LayerAttention { heads: shape, window: case.window, kv: LAYER };
@@ -256,8 +256,8 @@ pub fn held(settings: &Settings) -> Result<String, String> {
                 let (o_bytes, lse_bytes) = outbox.body(1, partial_bytes).split_at(q_bytes);
                 dtype.each(o_bytes, |i, x| o[i] = x);
                 QueryDtype::F32.each(lse_bytes, |i, x| lse[i] = x);
-                kernel.release(inbox.memory());
-                kernel.release(outbox.memory());
+                kernel.unregister_memory(inbox.memory());
+                kernel.unregister_memory(outbox.memory());
                 Ok((o, lse))
             };
             let (want, want_lse) = answer(&mut cpu, &host)?;

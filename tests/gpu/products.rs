@@ -56,11 +56,11 @@ impl Bench {
 
     /// The fast ways to multiply FP8 weights that were taken; an error names one that is off.
     pub fn ways(&mut self) -> Result<Vec<String>, String> {
-        let taken = self.device.trials().into_iter().filter(|(_, trial)| *trial != Trial::Due);
+        let taken = self.device.trials().into_iter().filter(|(_, trial)| *trial != Trial::Pending);
         taken
             .map(
                 |(way, trial)| {
-                    if trial == Trial::Held { Ok(format!("{way:?}")) } else { Err(format!("{way:?} is off")) }
+                    if trial == Trial::Passed { Ok(format!("{way:?}")) } else { Err(format!("{way:?} is off")) }
                 },
             )
             .collect()

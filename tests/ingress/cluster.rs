@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 /// Long enough that only a hang reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Writes a small Llama model with random weights, and a tokenizer so that completions stream as text.
 pub fn model(dir: &Path) {
@@ -65,19 +65,19 @@ impl Node {
         }
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        let (said, hears) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let log = Arc::new(Mutex::new(String::new()));
         let kept = log.clone();
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 *kept.lock().unwrap() += &format!("{line}\n");
                 // The receiver is dropped once the node is ready.
-                let _ = said.send(line);
+                let _ = sender.send(line);
             }
         });
         let mut node = Self { child, instance: String::new(), http: String::new(), fabric: String::new(), log };
         loop {
-            let line = hears.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("not ready: {}", node.log()));
+            let line = receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("not ready: {}", node.log()));
             if line == "distkv: ready" {
                 return node;
             }
@@ -98,7 +98,7 @@ impl Node {
     }
 
     /// Waits for the process to exit.
-    pub fn ended(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         until("the process to end", || {
             status = self.child.try_wait().unwrap();
@@ -109,7 +109,7 @@ impl Node {
 
     fn open(&self, method: &str, path: &str, body: &str) -> TcpStream {
         let mut socket = TcpStream::connect(&self.http).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let length = body.len();
         write!(socket, "{method} {path} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}").unwrap();
         socket
@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Waits until the node's ledger shows `count` serving instances with a peer address.
-    pub fn knows(&self, count: usize) {
+    pub fn wait_for_peers(&self, count: usize) {
         until("the nodes to discover each other", || {
             let known = |i: &&Value| i["state"] == "serving" && i["peers"] != Value::Null;
             self.cluster()["instances"].as_array().unwrap().iter().filter(known).count() == count
@@ -204,12 +204,12 @@ impl Client {
         self.seen.lock().unwrap().clone()
     }
 
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.seen.lock().unwrap().end.is_none()
     }
 
     /// Waits for `events` events, and fails if the stream ends first.
-    pub fn after(&self, events: usize) {
+    pub fn wait_for_events(&self, events: usize) {
         until("stream events", || {
             let seen = self.seen();
             assert!(seen.end.is_none(), "the stream ended early: {:?}", seen.end);
@@ -218,14 +218,14 @@ impl Client {
     }
 
     /// Waits for the stream to finish with reason `length`, and returns everything received.
-    pub fn whole(&self) -> Seen {
-        until("the stream to end", || !self.runs());
+    pub fn finish(&self) -> Seen {
+        until("the stream to end", || !self.is_running());
         let seen = self.seen();
         assert_eq!(seen.end, Some(Ok("length".into())), "{}", seen.text);
         seen
     }
 
-    pub fn go(self) {
+    pub fn disconnect(self) {
         self.socket.shutdown(std::net::Shutdown::Both).unwrap();
     }
 }
@@ -259,9 +259,9 @@ fn read(reader: impl BufRead, seen: &Mutex<Seen>) -> Result<String, String> {
 
 /// Polls until `holds` returns true; panics after `TIMEOUT`.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "waited {PATIENCE:?} for {what}");
+        assert!(Instant::now() < deadline, "waited {TIMEOUT:?} for {what}");
         std::thread::park_timeout(Duration::from_millis(5));
     }
 }

@@ -2,8 +2,8 @@
 //! and drained.
 
 mod cluster;
-mod deaths;
-mod losses;
+mod crashes;
+mod failover;
 mod peers;
-mod placing;
+mod placement;
 mod scripted;

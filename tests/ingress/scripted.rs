@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use distkv::control::placement::{Candidate, Load};
 use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
-use distkv::ingress::wire::{Order, Said};
-use distkv::ingress::{Answer, Directory, Identity, Ingress, IngressStats, Keys};
+use distkv::ingress::wire::{Event, ForwardedRequest};
+use distkv::ingress::{Directory, Identity, Ingress, IngressStats, Keys, ReplyCodec};
 use distkv::kv::rblock::InstanceId;
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,7 +19,7 @@ use tokio::sync::mpsc::UnboundedSender;
 pub const VOCAB: usize = 1000;
 pub const MAX_TOKENS: usize = 40;
 /// Long enough that only a hang reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The `k`-th output token that every mock engine generates for `prompt`.
 pub fn token(prompt: &[u32], k: usize) -> u32 {
@@ -28,7 +28,7 @@ pub fn token(prompt: &[u32], k: usize) -> u32 {
 
 /// The mock logprobs of the `k`-th token.
 pub fn logprobs(k: usize) -> TokenLogprobs {
-    TokenLogprobs { chosen: -(k as f32), top: vec![(k as u32, -0.5)] }
+    TokenLogprobs { sampled: -(k as f32), top: vec![(k as u32, -0.5)] }
 }
 
 pub fn request(prompt: &[u32]) -> Request {
@@ -64,7 +64,7 @@ impl Submit for Engine {
         if let Some(rejected) = self.refuses.lock().unwrap().clone() {
             return Err(rejected);
         }
-        for output in rest(&request) {
+        for output in expected_outputs(&request) {
             // The client may have disconnected.
             let _ = outputs.send(output);
         }
@@ -77,7 +77,7 @@ impl Submit for Engine {
 }
 
 /// The outputs that an engine produces for a request, starting after its resumed tokens.
-pub fn rest(request: &Request) -> Vec<Output> {
+pub fn expected_outputs(request: &Request) -> Vec<Output> {
     let Request { prompt, resume, .. } = request;
     assert!(
         resume.iter().enumerate().all(|(k, &id)| id == token(prompt, k)),
@@ -94,15 +94,15 @@ pub fn rest(request: &Request) -> Vec<Output> {
 }
 
 /// The same outputs as reply events, preceded by `Accepted`.
-pub fn frames(request: &Request) -> Vec<Said> {
+pub fn frames(request: &Request) -> Vec<Event> {
     let mut index = request.resume.len() as u32;
-    let mut said = vec![Said::Taken];
-    for output in rest(request) {
+    let mut events = vec![Event::Accepted];
+    for output in expected_outputs(request) {
         let token = matches!(output, Output::Token { .. });
-        said.extend(Said::of(output, index));
+        events.extend(Event::from_output(output, index));
         index += u32::from(token);
     }
-    said
+    events
 }
 
 /// A mock ledger that lists instances and their addresses.
@@ -131,14 +131,14 @@ impl Directory for Ledger {
 }
 
 /// An ingress with its mocks. The local engine reports a waiting request, so placement prefers peers.
-pub struct Stage {
+pub struct Harness {
     pub handle: EngineHandle,
     pub engine: Arc<Engine>,
     pub ledger: Arc<Ledger>,
     pub stats: IngressStats,
 }
 
-impl Stage {
+impl Harness {
     pub fn new() -> Self {
         let engine = Arc::new(Engine { waiting: 1, ..Engine::default() });
         let (ledger, stats) = (Arc::new(Ledger::default()), IngressStats::default());
@@ -150,13 +150,13 @@ impl Stage {
     pub async fn peer<F: Future<Output = ()> + Send + 'static>(
         &self,
         instance: u64,
-        script: impl Fn(Heard) -> F + Send + Sync + 'static,
+        script: impl Fn(Incoming) -> F + Send + Sync + 'static,
     ) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.ledger.add(instance, listener.local_addr().unwrap());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                script(Heard::read(socket).await).await;
+                script(Incoming::read(socket).await).await;
             }
         });
     }
@@ -176,13 +176,13 @@ impl Stage {
 }
 
 /// A forwarded request as a scripted peer received it, with the connection to reply on.
-pub struct Heard {
-    pub order: Order,
-    pub answer: Answer,
+pub struct Incoming {
+    pub forwarded: ForwardedRequest,
+    pub codec: ReplyCodec,
     pub socket: TcpStream,
 }
 
-impl Heard {
+impl Incoming {
     async fn read(mut socket: TcpStream) -> Self {
         let mut bytes = Vec::new();
         let body = loop {
@@ -194,9 +194,9 @@ impl Heard {
                 break bytes.split_off(text.find("\r\n\r\n").unwrap() + 4);
             }
         };
-        let order = keys().open_order(&body).unwrap().unwrap();
-        let answer = keys().answer(&order.id);
-        Self { order, answer, socket }
+        let forwarded = keys().open_request(&body).unwrap().unwrap();
+        let codec = keys().reply_codec(&forwarded.id);
+        Self { forwarded, codec, socket }
     }
 
     pub async fn write(&mut self, bytes: &[u8]) {
@@ -208,27 +208,27 @@ impl Heard {
         self.write(b"HTTP/1.0 200 OK\r\n\r\n").await;
     }
 
-    pub async fn say(&mut self, said: Said) {
-        let frame = self.answer.say(said);
+    pub async fn send(&mut self, event: Event) {
+        let frame = self.codec.encode(event);
         self.write(&frame).await;
     }
 
     /// Replies correctly up to and including `count` tokens, without a final frame.
     pub async fn begin(&mut self, count: usize) {
         self.accept().await;
-        let mut said = 0;
-        for frame in frames(&self.order.request) {
-            said += usize::from(matches!(frame, Said::Token { .. }));
-            if said > count || frame.is_last() {
+        let mut tokens = 0;
+        for frame in frames(&self.forwarded.request) {
+            tokens += usize::from(matches!(frame, Event::Token { .. }));
+            if tokens > count || frame.is_last() {
                 return;
             }
-            self.say(frame).await;
+            self.send(frame).await;
         }
     }
 
     /// Waits until the ingress closes the connection.
     pub async fn closed(&mut self) {
-        let read = tokio::time::timeout(PATIENCE, self.socket.read(&mut [0; 16])).await;
+        let read = tokio::time::timeout(TIMEOUT, self.socket.read(&mut [0; 16])).await;
         assert!(matches!(read, Ok(Ok(0) | Err(_))), "the ingress should close the connection");
     }
 }
@@ -236,7 +236,7 @@ impl Heard {
 /// Collects all outputs of a stream, and asserts that the last one is final.
 pub async fn outputs(mut stream: Stream) -> Vec<Output> {
     let mut outputs = Vec::new();
-    while let Some(output) = tokio::time::timeout(PATIENCE, stream.next()).await.expect("the stream ends") {
+    while let Some(output) = tokio::time::timeout(TIMEOUT, stream.next()).await.expect("the stream ends") {
         outputs.push(output);
     }
     assert!(matches!(outputs.last(), Some(Output::Finished { .. } | Output::Failed { .. })), "{outputs:?}");
@@ -253,7 +253,7 @@ impl Flag {
     }
 
     pub async fn wait(&self) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while !self.0.load(Ordering::Acquire) {
             assert!(tokio::time::Instant::now() < deadline);
             tokio::task::yield_now().await;

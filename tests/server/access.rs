@@ -10,8 +10,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream, crypto};
 
-use super::http::{PATIENCE, Server};
-use super::toy::{self, says};
+use super::http::{Server, TIMEOUT};
+use super::toy::{self, fixed_model};
 
 /// Sends a CORS preflight request from `origin` and returns the allowed origin, if any.
 fn preflight(server: &Server, origin: &str) -> Option<String> {
@@ -26,8 +26,9 @@ fn preflight(server: &Server, origin: &str) -> Option<String> {
 }
 
 #[test]
-fn pages_of_this_machine_and_named_ones_may_ask() {
-    let state = toy::state(Some(says("x"))).with_api_key(Some("key")).with_origins(vec!["https://chat.example".into()]);
+fn cors_allows_localhost_and_configured_origins() {
+    let state =
+        toy::state(Some(fixed_model("x"))).with_api_key(Some("key")).with_origins(vec!["https://chat.example".into()]);
     let server = Server::with(state);
     for origin in ["http://localhost:3000", "http://127.0.0.1:8080", "https://chat.example"] {
         assert_eq!(preflight(&server, origin).as_deref(), Some(origin));
@@ -42,11 +43,11 @@ fn pages_of_this_machine_and_named_ones_may_ask() {
 
 #[test]
 #[expect(deprecated, reason = "the alternative to ring is a C library that would have to be built")]
-fn with_tls_nothing_is_said_without() {
+fn a_tls_server_rejects_plaintext_requests() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);
     assert!(tls_acceptor(&file("key.pem"), &file("key.pem")).is_err());
     let acceptor = tls_acceptor(&file("cert.pem"), &file("key.pem")).unwrap();
-    let mut server = Server::secure(toy::state(Some(says("hello"))), acceptor);
+    let mut server = Server::with_tls(toy::state(Some(fixed_model("hello"))), acceptor);
 
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(file("cert.pem")).unwrap()).unwrap();
@@ -58,13 +59,13 @@ fn with_tls_nothing_is_said_without() {
     let name = ServerName::try_from("localhost").unwrap();
     let mut connection = ClientConnection::new(Arc::new(config), name).unwrap();
     let mut socket = TcpStream::connect(server.address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut stream = Stream::new(&mut connection, &mut socket);
     stream.write_all(b"GET /v1/models HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
+    let mut response = String::new();
     // The server may close the connection without a TLS close_notify.
-    let _ = stream.read_to_string(&mut answer);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"toy\""), "{answer}");
+    let _ = stream.read_to_string(&mut response);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"toy\""), "{response}");
 
     let reply = server.get("/v1/models");
     assert_eq!(reply.status, 400);
@@ -73,15 +74,15 @@ fn with_tls_nothing_is_said_without() {
     // A client that connects but sends nothing must not block shutdown.
     let _silent = TcpStream::connect(server.address).unwrap();
     assert_eq!(server.get("/health").status, 400, "ensures the silent connection was accepted");
-    let began = Instant::now();
+    let start = Instant::now();
     server.shut_down();
     server.join();
-    assert!(began.elapsed() < PATIENCE);
+    assert!(start.elapsed() < TIMEOUT);
 }
 
 #[test]
 fn metrics_are_prometheus_text_unless_openmetrics_is_asked_for() {
-    let server = Server::start(says("x"));
+    let server = Server::start(fixed_model("x"));
     server.post("/v1/completions", &serde_json::json!({"prompt": "a"}));
     let plain = server.get("/metrics");
     assert!(plain.header("content-type").unwrap().starts_with("text/plain"));
@@ -111,8 +112,8 @@ fn metrics_are_prometheus_text_unless_openmetrics_is_asked_for() {
 }
 
 #[test]
-fn the_dashboard_asks_for_what_there_is() {
-    let server = Server::start(says("x"));
+fn grafana_dashboard_uses_only_exported_metrics() {
+    let server = Server::start(fixed_model("x"));
     server.post("/v1/completions", &serde_json::json!({"prompt": "a"}));
     let metrics = server.get("/metrics").body;
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/grafana.json");

@@ -5,7 +5,7 @@ use distkv::bench::serve;
 use serde_json::Value;
 
 use super::http::Server;
-use super::toy::says;
+use super::toy::fixed_model;
 
 #[derive(Parser)]
 struct Cli {
@@ -22,15 +22,15 @@ fn bench(server: &Server, args: &[&str]) -> anyhow::Result<Value> {
     Ok(serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap())
 }
 
-fn figure(told: &Value, name: &str) -> f64 {
-    let figures = told["figures"].as_array().unwrap();
-    let one = figures.iter().find(|figure| figure["name"] == name).unwrap_or_else(|| panic!("no {name}: {told:#}"));
+fn figure(report: &Value, name: &str) -> f64 {
+    let figures = report["figures"].as_array().unwrap();
+    let one = figures.iter().find(|figure| figure["name"] == name).unwrap_or_else(|| panic!("no {name}: {report:#}"));
     one["value"].as_f64().unwrap()
 }
 
 #[test]
-fn our_server_is_measured() {
-    let server = Server::start(says("abc"));
+fn bench_measures_every_load_mode() {
+    let server = Server::start(fixed_model("abc"));
     let trace = tempfile::NamedTempFile::new().unwrap();
     let line = |ms: usize| format!("{{\"timestamp\": {ms}, \"input_length\": 80, \"output_length\": 3}}\n");
     std::fs::write(trace.path(), (0..20).map(line).collect::<String>()).unwrap();
@@ -41,18 +41,18 @@ fn our_server_is_measured() {
         [&["--rate", "1000"], &lengths[..]].concat(),
         vec!["--trace", trace.path().to_str().unwrap()],
     ] {
-        let told = bench(&server, &load).unwrap();
-        assert_eq!((figure(&told, "requests answered"), figure(&told, "answer, mean")), (20.0, 3.0));
+        let report = bench(&server, &load).unwrap();
+        assert_eq!((figure(&report, "requests answered"), figure(&report, "answer, mean")), (20.0, 3.0));
         // Words of four letters and a space between them.
-        assert!((figure(&told, "prompt, mean") - 80.0).abs() <= 3.0, "{told:#}");
-        assert_eq!(told["latencies"][0]["count"], 20, "one TTFT sample per request");
-        assert_eq!(told["latencies"][1]["count"], 40, "two inter-token samples per request");
+        assert!((figure(&report, "prompt, mean") - 80.0).abs() <= 3.0, "{report:#}");
+        assert_eq!(report["latencies"][0]["count"], 20, "one TTFT sample per request");
+        assert_eq!(report["latencies"][1]["count"], 40, "two inter-token samples per request");
     }
 }
 
 #[test]
-fn what_cannot_be_measured_is_said() {
-    let server = Server::start(says("abc"));
+fn bench_reports_server_errors() {
+    let server = Server::start(fixed_model("abc"));
     let error = |args: &[&str]| format!("{:#}", bench(&server, args).unwrap_err());
     assert!(error(&["--prompt", "1K"]).contains("400"), "{}", error(&["--prompt", "1K"]));
     let unknown = error(&["--model", "none"]);

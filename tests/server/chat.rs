@@ -7,16 +7,16 @@ use distkv::model::sampler::SamplingParams;
 use serde_json::{Value, json};
 
 use super::http::Server;
-use super::toy::{self, says};
+use super::toy::{self, fixed_model};
 
 /// A server that generates "fine" and records the engine requests.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let kept = requests.clone();
+    let recorded = requests.clone();
     let mut model = toy::model(move |submitted| {
-        kept.lock().unwrap().push(submitted.request.clone());
+        recorded.lock().unwrap().push(submitted.request.clone());
         submitted.started(5);
-        submitted.say("fine");
+        submitted.emit("fine");
         submitted.finish(FinishReason::Stop);
         Ok(())
     });
@@ -30,15 +30,15 @@ fn prompt(request: &Request) -> String {
 }
 
 #[test]
-fn an_answer_is_openais_object() {
+fn response_matches_openais_chat_completion_object() {
     let (server, requests) = recording();
     let body = json!({"model": "org/toy", "messages": [{"role": "user", "content": "hi"}]});
-    let mut answer = server.post("/v1/chat/completions", &body).json();
-    assert!(answer["id"].as_str().unwrap().starts_with("chatcmpl-"));
-    answer["id"].take();
-    answer["created"].take();
+    let mut response = server.post("/v1/chat/completions", &body).json();
+    assert!(response["id"].as_str().unwrap().starts_with("chatcmpl-"));
+    response["id"].take();
+    response["created"].take();
     assert_eq!(
-        answer,
+        response,
         json!({
             "id": null, "object": "chat.completion", "created": null, "model": "toy",
             "choices": [{
@@ -74,7 +74,7 @@ fn a_stream_begins_with_the_role_and_ends_with_the_reason() {
 }
 
 #[test]
-fn messages_reach_the_template_as_it_knows_them() {
+fn messages_are_normalized_for_the_chat_template() {
     let (server, requests) = recording();
     let body = json!({
         "messages": [
@@ -98,7 +98,7 @@ fn messages_reach_the_template_as_it_knows_them() {
 }
 
 #[test]
-fn tools_that_may_not_be_used_are_not_shown() {
+fn tool_choice_none_hides_the_tools() {
     let (server, requests) = recording();
     let body = json!({"messages": [{"role": "user", "content": "a"}], "tools": [{}], "tool_choice": "none"});
     assert_eq!(server.post("/v1/chat/completions", &body).status, 200);
@@ -107,10 +107,10 @@ fn tools_that_may_not_be_used_are_not_shown() {
 
 #[test]
 fn logprobs_have_tokens_bytes_and_alternatives() {
-    let server = Server::start(says("hé"));
+    let server = Server::start(fixed_model("hé"));
     let body = json!({"messages": [{"role": "user", "content": "a"}], "logprobs": true, "top_logprobs": 2});
-    let whole = server.post("/v1/chat/completions", &body).json();
-    let content = whole["choices"][0]["logprobs"]["content"].as_array().unwrap().clone();
+    let full = server.post("/v1/chat/completions", &body).json();
+    let content = full["choices"][0]["logprobs"]["content"].as_array().unwrap().clone();
     assert_eq!(content.len(), 3);
     assert_eq!(
         content[0],
@@ -137,10 +137,10 @@ fn logprobs_have_tokens_bytes_and_alternatives() {
 }
 
 #[test]
-fn choices_of_a_stream_are_interleaved_under_their_numbers() {
+fn streamed_choices_are_interleaved_by_index() {
     let server = Server::start(toy::model(|submitted| {
         submitted.started(0);
-        submitted.say(["zero", "one", "two"][submitted.index]);
+        submitted.emit(["zero", "one", "two"][submitted.index]);
         submitted.finish(FinishReason::Stop);
         Ok(())
     }));

@@ -6,16 +6,16 @@ use distkv::engine::{FinishReason, Output, Request};
 use serde_json::{Value, json};
 
 use super::http::Server;
-use super::toy::{self, BOS, EOS, says};
+use super::toy::{self, BOS, EOS, fixed_model};
 
 /// A server that generates `text` and records the engine requests.
 fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let kept = requests.clone();
+    let recorded = requests.clone();
     let server = Server::start(toy::model(move |submitted| {
-        kept.lock().unwrap().push(submitted.request.clone());
+        recorded.lock().unwrap().push(submitted.request.clone());
         submitted.started(submitted.index);
-        submitted.say(text);
+        submitted.emit(text);
         submitted.finish(FinishReason::Length);
         Ok(())
     }));
@@ -23,15 +23,15 @@ fn recording(text: &'static str) -> (Server, Arc<Mutex<Vec<Request>>>) {
 }
 
 #[test]
-fn a_completion_is_openais_object() {
+fn response_matches_openais_completion_object() {
     let (server, requests) = recording("hello");
-    let mut answer = server.post("/v1/completions", &json!({"model": "toy", "prompt": "ab"})).json();
-    assert!(answer["id"].as_str().unwrap().starts_with("cmpl-"));
-    assert!(answer["created"].as_u64().unwrap() > 1_700_000_000);
-    answer["id"].take();
-    answer["created"].take();
+    let mut response = server.post("/v1/completions", &json!({"model": "toy", "prompt": "ab"})).json();
+    assert!(response["id"].as_str().unwrap().starts_with("cmpl-"));
+    assert!(response["created"].as_u64().unwrap() > 1_700_000_000);
+    response["id"].take();
+    response["created"].take();
     assert_eq!(
-        answer,
+        response,
         json!({
             "id": null, "object": "text_completion", "created": null, "model": "toy",
             "choices": [{"index": 0, "text": "hello", "logprobs": null, "finish_reason": "length"}],
@@ -72,13 +72,13 @@ fn every_sampling_field_reaches_the_engine() {
 fn several_prompts_times_n_are_numbered_and_prompts_count_once() {
     let (server, requests) = recording("ok");
     let body = json!({"prompt": ["a", "bcd"], "n": 2, "best_of": 2, "seed": 9, "add_special_tokens": false});
-    let answer = server.post("/v1/completions", &body).json();
-    let indices: Vec<&Value> = answer["choices"].as_array().unwrap().iter().map(|choice| &choice["index"]).collect();
+    let response = server.post("/v1/completions", &body).json();
+    let indices: Vec<&Value> = response["choices"].as_array().unwrap().iter().map(|choice| &choice["index"]).collect();
     assert_eq!(indices, [0, 1, 2, 3]);
-    assert_eq!(answer["usage"]["prompt_tokens"], 4);
-    assert_eq!(answer["usage"]["completion_tokens"], 8);
+    assert_eq!(response["usage"]["prompt_tokens"], 4);
+    assert_eq!(response["usage"]["completion_tokens"], 8);
     // The script reports the request index as cached tokens: 0 and 2 for the first choice of each prompt.
-    assert_eq!(answer["usage"]["prompt_tokens_details"]["cached_tokens"], 2);
+    assert_eq!(response["usage"]["prompt_tokens_details"]["cached_tokens"], 2);
     let requests = requests.lock().unwrap();
     let seeds: Vec<u64> = requests.iter().map(|request| request.sampling.seed.unwrap()).collect();
     assert_eq!(seeds[0], 9);
@@ -97,7 +97,7 @@ fn arrays_of_token_arrays_are_prompts() {
 
 #[test]
 fn a_stream_carries_the_same_text_and_its_usage() {
-    let server = Server::start(says("héllo"));
+    let server = Server::start(fixed_model("héllo"));
     let body = json!({"prompt": "ab", "stream": true, "stream_options": {"include_usage": true}});
     let (events, done) = server.post("/v1/completions", &body).events();
     assert!(done);
@@ -125,12 +125,12 @@ fn a_stream_carries_the_same_text_and_its_usage() {
 fn a_stop_string_across_tokens_ends_the_text_before_it_and_cancels() {
     for stream in [false, true] {
         let cancelled = Arc::new(Mutex::new(None));
-        let kept = cancelled.clone();
+        let recorded = cancelled.clone();
         // The engine never finishes by itself.
         let server = Server::start(toy::model(move |submitted| {
             submitted.started(0);
-            submitted.say("one ENough. END and more");
-            *kept.lock().unwrap() = Some(submitted);
+            submitted.emit("one ENough. END and more");
+            *recorded.lock().unwrap() = Some(submitted);
             Ok(())
         }));
         let body = json!({"prompt": "ab", "stop": ["END", "never"], "logprobs": 0, "stream": stream});
@@ -155,8 +155,8 @@ fn a_stop_string_across_tokens_ends_the_text_before_it_and_cancels() {
 }
 
 #[test]
-fn text_that_only_looked_like_a_stop_is_not_lost() {
-    let server = Server::start(says("an EN"));
+fn a_partial_stop_string_is_flushed_at_the_end() {
+    let server = Server::start(fixed_model("an EN"));
     for stream in [false, true] {
         let reply = server.post("/v1/completions", &json!({"prompt": "a", "stop": "END", "stream": stream}));
         let chunks = if stream { reply.events().0 } else { vec![reply.json()] };
@@ -167,9 +167,9 @@ fn text_that_only_looked_like_a_stop_is_not_lost() {
 
 #[test]
 fn logprobs_are_four_parallel_arrays() {
-    let server = Server::start(says("aé"));
-    let answer = server.post("/v1/completions", &json!({"prompt": "x", "logprobs": 2})).json();
-    let logprobs = &answer["choices"][0]["logprobs"];
+    let server = Server::start(fixed_model("aé"));
+    let response = server.post("/v1/completions", &json!({"prompt": "x", "logprobs": 2})).json();
+    let logprobs = &response["choices"][0]["logprobs"];
     assert_eq!(logprobs["tokens"].as_array().unwrap().len(), 3);
     assert_eq!(logprobs["tokens"][0], "a");
     assert_eq!(logprobs["token_logprobs"], json!([-0.25, -0.25, -0.25]));
@@ -193,25 +193,25 @@ fn echo_repeats_the_prompt_with_its_logprobs() {
             let rest = &submitted.request.prompt[1..];
             submitted.send(Output::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
         }
-        submitted.say("!");
+        submitted.emit("!");
         submitted.finish(FinishReason::Length);
         Ok(())
     }));
-    let answer = server.post("/v1/completions", &json!({"prompt": [97, 98], "echo": true})).json();
-    assert_eq!(answer["choices"][0]["text"], "ab!");
+    let response = server.post("/v1/completions", &json!({"prompt": [97, 98], "echo": true})).json();
+    assert_eq!(response["choices"][0]["text"], "ab!");
 
     let body = json!({"prompt": [97, 98], "echo": true, "logprobs": 1, "stream": false});
-    let whole = server.post("/v1/completions", &body).json();
-    let logprobs = &whole["choices"][0]["logprobs"];
+    let full = server.post("/v1/completions", &body).json();
+    let logprobs = &full["choices"][0]["logprobs"];
     assert_eq!(logprobs["tokens"], json!(["a", "b", "!"]));
     assert_eq!(logprobs["token_logprobs"], json!([null, -0.25, -0.25]));
     assert_eq!(logprobs["text_offset"], json!([0, 1, 2]));
 
     // BOS is not part of the text, and é is one character.
     let body = json!({"prompt": "éb", "echo": true, "logprobs": 1});
-    let whole = server.post("/v1/completions", &body).json();
-    assert_eq!(whole["choices"][0]["text"], "éb!");
-    assert_eq!(whole["choices"][0]["logprobs"]["text_offset"], json!([0, 0, 0, 1, 2]));
+    let full = server.post("/v1/completions", &body).json();
+    assert_eq!(full["choices"][0]["text"], "éb!");
+    assert_eq!(full["choices"][0]["logprobs"]["text_offset"], json!([0, 0, 0, 1, 2]));
 
     // lm-eval sends this to score the prompt only.
     let body = json!({"prompt": [97, 98], "echo": true, "logprobs": 1, "max_tokens": 0});
@@ -229,12 +229,12 @@ fn echo_repeats_the_prompt_with_its_logprobs() {
 }
 
 #[test]
-fn tokens_go_both_ways() {
-    let server = Server::start(says(""));
-    let answer = server.post("/tokenize", &json!({"prompt": "hé", "return_token_strs": true})).json();
-    assert_eq!(answer["tokens"], json!([BOS, 104, 195, 169]));
-    assert_eq!((answer["count"].as_u64(), answer["max_model_len"].as_u64()), (Some(4), Some(128)));
-    assert_eq!(answer["token_strs"][1], "h");
+fn tokenize_and_detokenize_round_trip() {
+    let server = Server::start(fixed_model(""));
+    let response = server.post("/tokenize", &json!({"prompt": "hé", "return_token_strs": true})).json();
+    assert_eq!(response["tokens"], json!([BOS, 104, 195, 169]));
+    assert_eq!((response["count"].as_u64(), response["max_model_len"].as_u64()), (Some(4), Some(128)));
+    assert_eq!(response["token_strs"][1], "h");
     let chat = server.post("/tokenize", &json!({"messages": [{"role": "user", "content": "x"}]})).json();
     let text = server.post("/detokenize", &json!({"tokens": chat["tokens"]})).json();
     assert_eq!(text["prompt"], "<user>x<assistant>");

@@ -6,11 +6,11 @@ use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 
 use super::http::Server;
-use super::toy::{self, says};
+use super::toy::{self, fixed_model};
 
 #[test]
 fn bad_requests_name_the_field() {
-    let server = Server::start(says("x"));
+    let server = Server::start(fixed_model("x"));
     let chat = |field: &str, value: Value| {
         let mut body = json!({"messages": [{"role": "user", "content": "a"}]});
         body[field] = value;
@@ -110,8 +110,8 @@ fn bad_requests_name_the_field() {
 }
 
 #[test]
-fn what_is_not_asked_for_is_not_refused() {
-    let server = Server::start(says("x"));
+fn neutral_values_of_unsupported_fields_are_accepted() {
+    let server = Server::start(fixed_model("x"));
     let body = json!({"prompt": "a", "min_tokens": 0, "use_beam_search": false, "bad_words": [], "prompt_logprobs": null,
                       "suffix": "", "typical_p": 1.0, "xtc_probability": 0, "top_n_sigma": -1, "modalities": ["text"],
                       "thinking_token_budget": -1, "response_format": {"type": "text"}});
@@ -142,7 +142,7 @@ fn any_json() -> impl Strategy<Value = Value> {
 
 /// Any field value gives either a 200 or a client error that names the field.
 #[test]
-fn no_value_of_any_field_is_a_server_error() {
+fn no_field_value_causes_a_server_error() {
     const FIELDS: [&str; 24] = [
         "prompt",
         "messages",
@@ -175,7 +175,7 @@ fn no_value_of_any_field_is_a_server_error() {
             let rest = &submitted.request.prompt[1..];
             submitted.send(Output::PromptLogprobs(rest.iter().map(|&id| toy::logprobs(id, 1)).collect()));
         }
-        submitted.say("x");
+        submitted.emit("x");
         submitted.finish(FinishReason::Stop);
         Ok(())
     }));
@@ -206,8 +206,8 @@ fn no_value_of_any_field_is_a_server_error() {
 }
 
 #[test]
-fn what_is_no_json_is_refused_with_its_place() {
-    let server = Server::start(says("x"));
+fn invalid_json_is_rejected_with_its_position() {
+    let server = Server::start(fixed_model("x"));
     for (body, message) in [
         (&b"{\"prompt\": \"a\",\n  oops}"[..], "line 2 column 3"),
         (b"", "line 1 column 0"),
@@ -222,8 +222,8 @@ fn what_is_no_json_is_refused_with_its_place() {
 }
 
 #[test]
-fn an_unknown_model_is_told_the_one_served() {
-    let server = Server::start(says("x"));
+fn unknown_model_error_names_the_served_model() {
+    let server = Server::start(fixed_model("x"));
     for (path, rest) in [("/v1/completions", json!({})), ("/v1/chat/completions", json!({})), ("/tokenize", json!({}))]
     {
         let mut body = rest;
@@ -240,7 +240,7 @@ fn an_unknown_model_is_told_the_one_served() {
 
 #[test]
 fn unknown_paths_and_methods_have_error_bodies() {
-    let server = Server::start(says("x"));
+    let server = Server::start(fixed_model("x"));
     let reply = server.get("/v1/images");
     assert_eq!((reply.status, reply.json()["error"]["message"].as_str()), (404, Some("unknown path /v1/images")));
     let reply = server.get("/v1/completions");
@@ -250,7 +250,7 @@ fn unknown_paths_and_methods_have_error_bodies() {
 
 #[test]
 fn a_body_beyond_the_limit_is_413() {
-    let server = Server::with(toy::state(Some(says("x"))).with_max_body_bytes(100));
+    let server = Server::with(toy::state(Some(fixed_model("x"))).with_max_body_bytes(100));
     let reply = server.post("/v1/completions", &json!({"prompt": "x".repeat(200)}));
     assert_eq!(reply.status, 413);
     assert!(reply.json()["error"]["message"].as_str().unwrap().contains("limit of 100 bytes"));
@@ -258,8 +258,8 @@ fn a_body_beyond_the_limit_is_413() {
 }
 
 #[test]
-fn an_api_key_is_asked_for_where_it_matters() {
-    let server = Server::with(toy::state(Some(says("x"))).with_api_key(Some("secret")));
+fn api_key_is_required_except_for_probes_and_metrics() {
+    let server = Server::with(toy::state(Some(fixed_model("x"))).with_api_key(Some("secret")));
     for path in ["/v1/models", "/cluster"] {
         assert_eq!(server.get(path).status, 401);
         assert_eq!(server.send("GET", path, &[("Authorization", "Bearer wrong")], b"").status, 401);
@@ -274,8 +274,8 @@ fn an_api_key_is_asked_for_where_it_matters() {
 }
 
 #[test]
-fn the_page_needs_no_key_and_what_it_asks_for_does() {
-    let server = Server::with(toy::state(Some(says("x"))).with_api_key(Some("secret")));
+fn dashboard_needs_no_api_key_but_its_data_does() {
+    let server = Server::with(toy::state(Some(fixed_model("x"))).with_api_key(Some("secret")));
     let page = server.get("/");
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
     assert_eq!(
@@ -296,7 +296,7 @@ fn the_page_needs_no_key_and_what_it_asks_for_does() {
 }
 
 #[test]
-fn the_engines_refusals_become_statuses() {
+fn engine_rejections_map_to_http_statuses() {
     let server = Server::start(toy::model(|submitted| {
         Err(match submitted.request.prompt[0] {
             1 => Rejected::Overloaded { waiting: 12 },
@@ -314,7 +314,7 @@ fn the_engines_refusals_become_statuses() {
 }
 
 #[test]
-fn a_refused_choice_cancels_those_before_it() {
+fn a_rejected_choice_cancels_earlier_choices() {
     let (sender, receiver) = std::sync::mpsc::channel();
     let server = Server::start(toy::model(move |submitted| {
         if submitted.index == 1 {
@@ -328,10 +328,10 @@ fn a_refused_choice_cancels_those_before_it() {
 }
 
 #[test]
-fn an_engine_failure_is_told_and_ends_the_answer() {
+fn an_engine_failure_ends_the_response_with_an_error() {
     let server = Server::start(toy::model(|submitted| {
         submitted.started(0);
-        submitted.say("par");
+        submitted.emit("par");
         if submitted.index < 2 {
             submitted.send(distkv::engine::Output::Failed { message: "creditor 3 is gone".into() });
         }
@@ -354,7 +354,7 @@ fn an_engine_failure_is_told_and_ends_the_answer() {
 }
 
 #[test]
-fn a_lender_serves_its_condition_only() {
+fn a_lender_serves_only_status_endpoints() {
     let server = Server::with(toy::state(None));
     for path in ["/health", "/ready", "/metrics", "/cluster", "/version"] {
         assert_eq!(server.get(path).status, 200, "{path}");
@@ -366,13 +366,13 @@ fn a_lender_serves_its_condition_only() {
 }
 
 #[test]
-fn an_empty_answer_is_an_answer() {
+fn an_empty_completion_is_valid() {
     let server = Server::start(toy::model(|submitted| {
         submitted.started(0);
         submitted.finish(FinishReason::Stop);
         Ok(())
     }));
-    let answer = server.post("/v1/completions", &json!({"prompt": "a"})).json();
-    assert_eq!(answer["choices"][0]["text"], "");
-    assert_eq!(answer["usage"]["completion_tokens"], 0);
+    let response = server.post("/v1/completions", &json!({"prompt": "a"})).json();
+    assert_eq!(response["choices"][0]["text"], "");
+    assert_eq!(response["usage"]["completion_tokens"], 0);
 }

@@ -11,11 +11,11 @@ use super::toy;
 /// A server that records the engine requests.
 fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let kept = requests.clone();
+    let recorded = requests.clone();
     let server = Server::start(toy::model(move |submitted| {
-        kept.lock().unwrap().push(submitted.request.clone());
+        recorded.lock().unwrap().push(submitted.request.clone());
         submitted.started(0);
-        submitted.say("one two");
+        submitted.emit("one two");
         submitted.finish(FinishReason::Stop);
         Ok(())
     }));
@@ -23,7 +23,7 @@ fn recording() -> (Server, Arc<Mutex<Vec<Request>>>) {
 }
 
 #[test]
-fn whole_floats_and_other_names_are_taken() {
+fn integral_floats_and_field_aliases_are_accepted() {
     let (server, requests) = recording();
     let bodies = [
         json!({"prompt": "a", "max_tokens": 7.0, "top_k": 4.0, "seed": 5.0, "repetition_penalty": 1.5, "n": 1.0}),
@@ -39,7 +39,7 @@ fn whole_floats_and_other_names_are_taken() {
 }
 
 #[test]
-fn minus_one_is_all_that_fits() {
+fn max_tokens_minus_one_fills_the_context() {
     let (server, requests) = recording();
     for field in ["max_tokens", "n_predict", "max_completion_tokens"] {
         assert_eq!(server.post("/v1/completions", &json!({"prompt": "a", field: -1})).status, 200);
@@ -49,15 +49,15 @@ fn minus_one_is_all_that_fits() {
 }
 
 #[test]
-fn a_body_may_begin_with_a_mark_and_be_compressed() {
+fn a_body_may_have_a_bom_or_be_gzipped() {
     let (server, requests) = recording();
     let body = json!({"prompt": "a"}).to_string().into_bytes();
-    let marked = [b"\xef\xbb\xbf".as_slice(), &body].concat();
-    assert_eq!(server.send("POST", "/v1/completions", &[], &marked).status, 200);
+    let with_bom = [b"\xef\xbb\xbf".as_slice(), &body].concat();
+    assert_eq!(server.send("POST", "/v1/completions", &[], &with_bom).status, 200);
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     std::io::Write::write_all(&mut gzip, &body).unwrap();
-    let packed = gzip.finish().unwrap();
-    assert_eq!(server.send("POST", "/v1/completions", &[("Content-Encoding", "gzip")], &packed).status, 200);
+    let compressed = gzip.finish().unwrap();
+    assert_eq!(server.send("POST", "/v1/completions", &[("Content-Encoding", "gzip")], &compressed).status, 200);
     assert_eq!(requests.lock().unwrap().len(), 2);
     // The body limit applies to the decompressed size.
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
@@ -69,7 +69,7 @@ fn a_body_may_begin_with_a_mark_and_be_compressed() {
 }
 
 #[test]
-fn histories_of_clients_are_taken_as_they_are() {
+fn echoed_chat_histories_are_accepted() {
     let (server, requests) = recording();
     let messages = json!([
         {"role": "user", "content": [{"type": "input_text", "text": "a"}]},
@@ -83,7 +83,7 @@ fn histories_of_clients_are_taken_as_they_are() {
 }
 
 #[test]
-fn a_request_may_bring_its_template_and_variables() {
+fn a_request_may_supply_its_template_and_variables() {
     let (server, requests) = recording();
     let mut body = json!({"messages": [{"role": "user", "content": "a"}], "chat_template": "T",
                           "chat_template_kwargs": {"enable_thinking": false}});
@@ -97,7 +97,7 @@ fn a_request_may_bring_its_template_and_variables() {
 }
 
 #[test]
-fn a_stop_string_is_shown_where_asked_and_late_enough() {
+fn stop_strings_honor_include_in_output_and_min_tokens() {
     let (server, _) = recording();
     let text = |fields: Value| {
         let mut body = json!({"prompt": "a", "stop": [" "]});

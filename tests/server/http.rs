@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::toy;
 
 /// Long enough that only a hang reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server that runs until it is dropped.
 pub struct Server {
@@ -33,7 +33,7 @@ impl Server {
         Self::on(state, |listener| listener)
     }
 
-    pub fn secure(state: ServerState, acceptor: TlsAcceptor) -> Self {
+    pub fn with_tls(state: ServerState, acceptor: TlsAcceptor) -> Self {
         Self::on(state, |listener| listener.with_tls(acceptor))
     }
 
@@ -70,22 +70,22 @@ impl Server {
         self.thread.take().unwrap().join().unwrap().unwrap();
     }
 
-    pub fn get(&self, path: &str) -> Reply {
+    pub fn get(&self, path: &str) -> HttpResponse {
         self.send("GET", path, &[], b"")
     }
 
-    pub fn post(&self, path: &str, body: &Value) -> Reply {
+    pub fn post(&self, path: &str, body: &Value) -> HttpResponse {
         self.send("POST", path, &[], body.to_string().as_bytes())
     }
 
-    pub fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Reply {
-        Reply::read(self.open(method, path, headers, body))
+    pub fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> HttpResponse {
+        HttpResponse::read(self.open(method, path, headers, body))
     }
 
     /// Sends a request and returns the connection without reading the response.
     pub fn open(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> TcpStream {
         let mut socket = TcpStream::connect(self.address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut request = format!("{method} {path} HTTP/1.1\r\nHost: toy\r\nConnection: close\r\n");
         for (name, value) in headers {
             request += &format!("{name}: {value}\r\n");
@@ -110,20 +110,20 @@ impl Drop for Server {
 }
 
 /// An HTTP response.
-pub struct Reply {
+pub struct HttpResponse {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
-impl Reply {
+impl HttpResponse {
     pub fn read(socket: TcpStream) -> Self {
         let mut reader = BufReader::new(socket);
-        let (status, headers) = head(&mut reader);
+        let (status, headers) = read_head(&mut reader);
         let chunked = headers.iter().any(|(name, value)| name == "transfer-encoding" && value == "chunked");
         let mut body = Vec::new();
         if chunked {
-            while let Some(chunk) = chunk(&mut reader) {
+            while let Some(chunk) = read_chunk(&mut reader) {
                 body.extend(chunk);
             }
         } else {
@@ -172,7 +172,7 @@ impl Reply {
 }
 
 /// Reads the status and headers, with header names in lower case.
-pub fn head(reader: &mut impl BufRead) -> (u16, Vec<(String, String)>) {
+pub fn read_head(reader: &mut impl BufRead) -> (u16, Vec<(String, String)>) {
     let mut line = String::new();
     reader.read_line(&mut line).unwrap();
     let status = line.split(' ').nth(1).unwrap_or_else(|| panic!("no status in {line:?}")).parse().unwrap();
@@ -186,7 +186,7 @@ pub fn head(reader: &mut impl BufRead) -> (u16, Vec<(String, String)>) {
 }
 
 /// One chunk of a chunked body; `None` at its end.
-pub fn chunk(reader: &mut impl BufRead) -> Option<Vec<u8>> {
+pub fn read_chunk(reader: &mut impl BufRead) -> Option<Vec<u8>> {
     let mut line = String::new();
     reader.read_line(&mut line).unwrap();
     let size = usize::from_str_radix(line.trim_end(), 16).unwrap_or_else(|_| panic!("no chunk size: {line:?}"));

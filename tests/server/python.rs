@@ -19,7 +19,7 @@ const BLOCK: usize = 16;
 
 /// A fake language model with pseudo-random logits. Each request runs on its own thread and uses the real sampler.
 #[derive(Default)]
-struct Babbler {
+struct FakeEngine {
     running: Arc<AtomicUsize>,
     generated: Arc<AtomicU64>,
     /// Block-aligned prompt prefixes seen so far.
@@ -48,7 +48,7 @@ fn logits(context: &[u32]) -> Vec<f32> {
         .collect()
 }
 
-impl Babbler {
+impl FakeEngine {
     fn cached(&self, prompt: &[u32]) -> usize {
         let mut cache = self.cache.lock().unwrap();
         // At least one token is always computed, to produce the first logits.
@@ -59,7 +59,7 @@ impl Babbler {
     }
 }
 
-fn babble(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: impl Fn(Output) -> bool) {
+fn generate(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: impl Fn(Output) -> bool) {
     let mut sampler = Sampler::new(&request.sampling, &request.prompt, rand::random());
     emit(Output::Started { cached_tokens });
     let mut context = request.prompt.clone();
@@ -85,7 +85,7 @@ fn babble(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit: 
     emit(Output::Finished { reason: FinishReason::Length });
 }
 
-impl Submit for Babbler {
+impl Submit for FakeEngine {
     fn submit(
         &self,
         request: Request,
@@ -96,7 +96,7 @@ impl Submit for Babbler {
         let (running, generated) = (self.running.clone(), self.generated.clone());
         running.fetch_add(1, Ordering::SeqCst);
         std::thread::spawn(move || {
-            babble(&request, cached, &generated, |output| {
+            generate(&request, cached, &generated, |output| {
                 outputs.send(output).is_ok() && !cancelled.load(Ordering::Acquire)
             });
             running.fetch_sub(1, Ordering::SeqCst);
@@ -115,8 +115,9 @@ impl Submit for Babbler {
 
 #[test]
 #[ignore = "needs python3 with tests/openai/requirements.txt; DISTKV_PYTHON selects the interpreter"]
-fn the_official_client_is_content() {
-    let model = Model { engine: EngineHandle::new(Arc::new(Babbler::default())), max_len: 2048, ..toy::says("") };
+fn openai_client_suite_passes() {
+    let model =
+        Model { engine: EngineHandle::new(Arc::new(FakeEngine::default())), max_len: 2048, ..toy::fixed_model("") };
     let server = Server::start(model);
     let python = std::env::var("DISTKV_PYTHON").unwrap_or_else(|_| "python3".into());
     let suite = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/openai/test_openai.py");

@@ -8,10 +8,10 @@ use super::http::Server;
 use super::toy::{self, ToyText};
 
 /// A server that always generates `output`, parsed in the format detected from `template`.
-fn styled(template: &'static str, says: &'static str) -> Server {
+fn server_with_template(template: &'static str, output: &'static str) -> Server {
     let model = toy::model(move |submitted| {
         submitted.started(0);
-        submitted.say(says);
+        submitted.emit(output);
         submitted.finish(FinishReason::Stop);
         Ok(())
     });
@@ -20,7 +20,7 @@ fn styled(template: &'static str, says: &'static str) -> Server {
 }
 
 const HERMES: &str = "<think></think><tool_call>";
-const SAYS: &str = "<think>\nWhich city?\n</think>\n\nI look.\n<tool_call>\n{\"name\": \"weather\", \"arguments\": {\"city\": \"Łódź\"}}\n</tool_call>\n<tool_call>{\"name\": \"now\", \"arguments\": {}}</tool_call>";
+const OUTPUT: &str = "<think>\nWhich city?\n</think>\n\nI look.\n<tool_call>\n{\"name\": \"weather\", \"arguments\": {\"city\": \"Łódź\"}}\n</tool_call>\n<tool_call>{\"name\": \"now\", \"arguments\": {}}</tool_call>";
 
 fn body() -> Value {
     let tool = |name: &str| json!({"type": "function", "function": {"name": name, "parameters": {"type": "object"}}});
@@ -28,8 +28,8 @@ fn body() -> Value {
 }
 
 #[test]
-fn calls_and_thoughts_come_back_as_fields() {
-    let server = styled(HERMES, SAYS);
+fn tool_calls_and_reasoning_are_returned_as_fields() {
+    let server = server_with_template(HERMES, OUTPUT);
     let choice = server.post("/v1/chat/completions", &body()).json()["choices"][0].take();
     assert_eq!(choice["finish_reason"], "tool_calls");
     let message = &choice["message"];
@@ -49,16 +49,16 @@ fn calls_and_thoughts_come_back_as_fields() {
 }
 
 #[test]
-fn a_stream_of_calls_joins_to_the_same() {
-    let server = styled(HERMES, SAYS);
+fn streamed_tool_calls_concatenate_to_the_full_calls() {
+    let server = server_with_template(HERMES, OUTPUT);
     let mut body = body();
     body["stream"] = json!(true);
     let (events, done) = server.post("/v1/chat/completions", &body).events();
     assert!(done);
-    let (mut text, mut thought, mut calls) = (String::new(), String::new(), Vec::<(String, String)>::new());
+    let (mut text, mut reasoning, mut calls) = (String::new(), String::new(), Vec::<(String, String)>::new());
     for delta in events.iter().map(|event| &event["choices"][0]["delta"]) {
         text += delta["content"].as_str().unwrap_or_default();
-        thought += delta["reasoning_content"].as_str().unwrap_or_default();
+        reasoning += delta["reasoning_content"].as_str().unwrap_or_default();
         for call in delta["tool_calls"].as_array().into_iter().flatten() {
             let index = call["index"].as_u64().unwrap() as usize;
             if let Some(name) = call["function"]["name"].as_str() {
@@ -69,14 +69,14 @@ fn a_stream_of_calls_joins_to_the_same() {
             calls[index].1 += call["function"]["arguments"].as_str().unwrap();
         }
     }
-    assert_eq!((text.as_str(), thought.as_str()), ("I look.", "Which city?"));
+    assert_eq!((text.as_str(), reasoning.as_str()), ("I look.", "Which city?"));
     assert_eq!(calls, [("weather".into(), "{\"city\": \"Łódź\"}".into()), ("now".into(), "{}".to_owned())]);
     assert_eq!(events.last().unwrap()["choices"][0]["finish_reason"], "tool_calls");
 }
 
 #[test]
-fn what_cannot_be_called_is_named() {
-    let server = styled(HERMES, "x");
+fn invalid_tools_name_their_field() {
+    let server = server_with_template(HERMES, "x");
     let with = |field: &str, value: Value| {
         let mut body = body();
         body[field] = value;
@@ -96,23 +96,23 @@ fn what_cannot_be_called_is_named() {
 }
 
 #[test]
-fn messages_are_anthropics() {
-    let server = styled(HERMES, SAYS);
+fn messages_api_follows_anthropics_format() {
+    let server = server_with_template(HERMES, OUTPUT);
     let tool = json!({"name": "weather", "input_schema": {"type": "object"}});
     let search = json!({"type": "web_search_20250305", "name": "web_search"});
     let mut body = json!({"model": "toy", "max_tokens": 500, "system": "Be brief.", "tools": [tool, search],
         "messages": [{"role": "user", "content": [{"type": "text", "text": "Hi"}]},
             {"role": "assistant", "content": [{"type": "tool_use", "id": "t1", "name": "weather", "input": {"city": "x"}}]},
             {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "t1", "content": "grey"}]}]});
-    let answer = server.post("/v1/messages", &body).json();
-    assert_eq!((&answer["type"], &answer["stop_reason"]), (&json!("message"), &json!("tool_use")));
-    let kinds: Vec<&Value> = answer["content"].as_array().unwrap().iter().map(|block| &block["type"]).collect();
+    let response = server.post("/v1/messages", &body).json();
+    assert_eq!((&response["type"], &response["stop_reason"]), (&json!("message"), &json!("tool_use")));
+    let kinds: Vec<&Value> = response["content"].as_array().unwrap().iter().map(|block| &block["type"]).collect();
     assert_eq!(kinds, ["thinking", "text", "tool_use", "tool_use"]);
-    assert_eq!(answer["content"][2]["input"], json!({"city": "Łódź"}));
-    assert!(answer["usage"]["output_tokens"].as_u64().unwrap() > 20);
+    assert_eq!(response["content"][2]["input"], json!({"city": "Łódź"}));
+    assert!(response["usage"]["output_tokens"].as_u64().unwrap() > 20);
 
     let counted = server.post("/v1/messages/count_tokens", &body).json();
-    assert_eq!(counted["input_tokens"], answer["usage"]["input_tokens"]);
+    assert_eq!(counted["input_tokens"], response["usage"]["input_tokens"]);
 
     body["stream"] = json!(true);
     let events = server.post("/v1/messages", &body).named_events();
@@ -127,28 +127,28 @@ fn messages_are_anthropics() {
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), json!({"city": "Łódź"}));
 
     let stopped = json!({"max_tokens": 50, "stop_sequences": ["city"], "messages": [{"role": "user", "content": "a"}]});
-    let answer = server.post("/v1/messages", &stopped).json();
-    assert_eq!((&answer["stop_reason"], &answer["stop_sequence"]), (&json!("stop_sequence"), &json!("city")));
+    let response = server.post("/v1/messages", &stopped).json();
+    assert_eq!((&response["stop_reason"], &response["stop_sequence"]), (&json!("stop_sequence"), &json!("city")));
 
     let reply = server.post("/v1/messages", &json!({"messages": []}));
     assert_eq!((reply.status, &reply.json()["error"]["type"]), (400, &json!("invalid_request_error")));
 }
 
 #[test]
-fn responses_are_openais_newer_ones() {
-    let server = styled(HERMES, SAYS);
+fn responses_api_follows_openais_format() {
+    let server = server_with_template(HERMES, OUTPUT);
     let tool = json!({"type": "function", "name": "weather", "parameters": {"type": "object"}});
     let mut body = json!({"model": "toy", "instructions": "Be brief.", "tools": [tool, {"type": "web_search"}], "input": [
         {"role": "developer", "content": "Be kind."},
         {"role": "user", "content": [{"type": "input_text", "text": "Hi"}]},
         {"type": "function_call", "call_id": "c1", "name": "weather", "arguments": "{}"},
         {"type": "function_call_output", "call_id": "c1", "output": "grey"}]});
-    let answer = server.post("/v1/responses", &body).json();
-    assert_eq!((&answer["object"], &answer["status"]), (&json!("response"), &json!("completed")));
-    let kinds: Vec<&Value> = answer["output"].as_array().unwrap().iter().map(|item| &item["type"]).collect();
+    let response = server.post("/v1/responses", &body).json();
+    assert_eq!((&response["object"], &response["status"]), (&json!("response"), &json!("completed")));
+    let kinds: Vec<&Value> = response["output"].as_array().unwrap().iter().map(|item| &item["type"]).collect();
     assert_eq!(kinds, ["reasoning", "message", "function_call", "function_call"]);
-    assert_eq!(answer["output"][1]["content"][0]["text"], "I look.");
-    assert_eq!(answer["output"][2]["arguments"], "{\"city\": \"Łódź\"}");
+    assert_eq!(response["output"][1]["content"][0]["text"], "I look.");
+    assert_eq!(response["output"][2]["arguments"], "{\"city\": \"Łódź\"}");
 
     body["stream"] = json!(true);
     let events = server.post("/v1/responses", &body).named_events();

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::bail;
 use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submit};
 use distkv::model::chat::{Chat, Ending, Prompt};
-use distkv::model::guide::Constraint;
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
+use distkv::model::structured_output::Constraint;
 use distkv::server::{Model, ServerState, TextModel, TextStream};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
@@ -67,7 +67,7 @@ impl TextModel for ToyText {
                 prompt += &calls.to_string();
             }
         }
-        prompt += if *ending == Ending::Answer { "<assistant>" } else { "" };
+        prompt += if *ending == Ending::GenerationPrompt { "<assistant>" } else { "" };
         Ok(Prompt { tokens: self.encode(&prompt, add_special)?, text: prompt })
     }
 
@@ -75,7 +75,7 @@ impl TextModel for ToyText {
         Ok(Constraint::from_text(grammar))
     }
 
-    fn ends(&self) -> [Option<String>; 2] {
+    fn bos_eos(&self) -> [Option<String>; 2] {
         [None, None]
     }
 
@@ -128,7 +128,7 @@ impl Submitted {
     }
 
     /// Emits `text`, one token per byte, with logprobs if requested.
-    pub fn say(&self, text: &str) {
+    pub fn emit(&self, text: &str) {
         for byte in text.bytes() {
             let id = u32::from(byte);
             let logprobs = self.request.sampling.logprobs.map(|count| logprobs(id, count));
@@ -147,7 +147,7 @@ impl Submitted {
 
 /// Logprob -0.25 for token `id`, with `count` top logprobs: `id`, `id + 1`, and so on.
 pub fn logprobs(id: u32, count: u32) -> TokenLogprobs {
-    TokenLogprobs { chosen: -0.25, top: (0..count).map(|i| (id + i, -0.25 - i as f32)).collect() }
+    TokenLogprobs { sampled: -0.25, top: (0..count).map(|i| (id + i, -0.25 - i as f32)).collect() }
 }
 
 type Script = dyn Fn(Submitted) -> Result<(), Rejected> + Send + Sync;
@@ -194,10 +194,10 @@ pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 
 }
 
 /// A model that generates `text` for every request and stops.
-pub fn says(text: &'static str) -> Model {
+pub fn fixed_model(text: &'static str) -> Model {
     model(move |submitted| {
         submitted.started(0);
-        submitted.say(text);
+        submitted.emit(text);
         submitted.finish(FinishReason::Stop);
         Ok(())
     })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::controller::Controller;
-use super::debts::{Ask, BorrowError, Lender, Lenders, Loan, Progress};
+use super::debts::{BorrowError, Lender, Lenders, Loan, LoanRequest, Progress};
 use super::event::Output;
 use super::message::Message;
 use super::perf::PerfModel;
@@ -12,8 +12,8 @@ use super::row::{Row, TierRow};
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// Assumed round-trip times in µs to an unmeasured creditor on this host and on another host.
-const NEAR_US: u32 = 5;
-const FAR_US: u32 = 50;
+const SAME_HOST_RTT_US: u32 = 5;
+const REMOTE_RTT_US: u32 = 50;
 
 impl Controller {
     /// Adjusts the local copy of a creditor's row after a grant, refusal or repayment, until its next row arrives.
@@ -29,21 +29,21 @@ impl Controller {
         let Some(shape) = self.config.shape else { return Lenders::new() };
         let links: BTreeMap<_, _> = self.links.rows().map(|link| (link.peer, link)).collect();
         let lender = |row: &Row| {
-            let near = row.profile.host == self.config.profile.host;
+            let same_host = row.profile.host == self.config.profile.host;
             // Within a host, lanes use a different transport than the control plane. A link without a bandwidth was
             // measured only by heartbeats, so its round-trip time does not apply.
-            let measured = links.get(&row.instance).filter(|link| link.mb_s > 0 || !near);
-            let rtt_us = measured.map_or(if near { NEAR_US } else { FAR_US }, |link| link.rtt_us);
+            let measured = links.get(&row.instance).filter(|link| link.mb_s > 0 || !same_host);
+            let rtt_us = measured.map_or(if same_host { SAME_HOST_RTT_US } else { REMOTE_RTT_US }, |link| link.rtt_us);
             let perf = PerfModel::of(row, self.local.perf, self.config.tier);
             let asked = self.debts.outstanding(row.instance);
             Lender {
                 blocks: row.lendable(&shape).saturating_sub(asked),
-                near,
+                same_host,
                 step_ns: f64::from(shape.layers) * f64::from(rtt_us) * 1e3,
                 block_ns: f64::from(shape.block_tokens) * f64::from(perf.key_ns),
             }
         };
-        self.in_reach().map(|row| (row.instance, lender(row))).collect()
+        self.reachable_creditors().map(|row| (row.instance, lender(row))).collect()
     }
 
     pub(super) fn borrow(
@@ -66,18 +66,19 @@ impl Controller {
             }
         };
         match asks {
-            Ok(asks) => self.ask(now, &asks),
+            Ok(asks) => self.send_loan_requests(now, &asks),
             Err(reason) => self.outputs.push_back(Output::Refused { request, reason }),
         }
     }
 
     /// Like [`borrow`](Self::borrow), but only from idle instances.
-    pub(super) fn ask_for_help(&mut self, now: Duration, request: u64, blocks: u32) {
-        let busy: Vec<_> = self.in_reach().filter(|row| !self.helps(row)).map(|row| row.instance).collect();
+    pub(super) fn borrow_from_helpers(&mut self, now: Duration, request: u64, blocks: u32) {
+        let busy: Vec<_> =
+            self.reachable_creditors().filter(|row| !self.can_help(row)).map(|row| row.instance).collect();
         self.borrow(now, request, blocks, &busy, None);
     }
 
-    fn ask(&mut self, now: Duration, asks: &[Ask]) {
+    fn send_loan_requests(&mut self, now: Duration, asks: &[LoanRequest]) {
         let Some(shape) = self.config.shape else { return };
         for ask in asks {
             let (ticket, request, blocks) = (ask.ticket, ask.request, ask.blocks);
@@ -88,7 +89,7 @@ impl Controller {
     pub(super) fn refused(&mut self, now: Duration, creditor: InstanceId, ticket: u64) {
         let lendable = self.lendable();
         let (progress, asks) = self.debts.refused(now + self.config.ask_timeout, creditor, ticket, &lendable);
-        self.ask(now, &asks);
+        self.send_loan_requests(now, &asks);
         self.progress(now, progress);
     }
 
@@ -126,7 +127,7 @@ impl Controller {
     pub(super) fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: u32) {
         if self.debts.shrink(creditor, loan, keep) {
             // Send all of this creditor's loans, because the acknowledgment counts as a renewal of every one.
-            self.beat(now, creditor);
+            self.send_heartbeat(now, creditor);
         }
     }
 
@@ -134,7 +135,7 @@ impl Controller {
     /// fails instead.
     pub(super) fn lost(&mut self, now: Duration, loans: Vec<Loan>) {
         self.stats.lost += loans.len() as u64;
-        let (unfinished, told): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));
+        let (unfinished, reported): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));
         for loan in unfinished {
             let request = loan.request;
             let wanted = self.debts.wanted(request).unwrap_or(0);
@@ -144,8 +145,8 @@ impl Controller {
                 self.outputs.push_back(Output::Refused { request, reason });
             }
         }
-        if !told.is_empty() {
-            self.outputs.push_back(Output::LoansLost { loans: told });
+        if !reported.is_empty() {
+            self.outputs.push_back(Output::LoansLost { loans: reported });
         }
     }
 }

@@ -12,7 +12,7 @@ const PROTOCOL: &str = "control protocol";
 
 const HELLO: u8 = 1;
 const HEARTBEAT: u8 = 2;
-const HEARD: u8 = 3;
+const HEARTBEAT_ACK: u8 = 3;
 const TRY_MOVE: u8 = 4;
 const GRANTED: u8 = 5;
 const REFUSED: u8 = 6;
@@ -137,7 +137,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message> {
                 Ok(Renewal { loan, epoch, blocks: r.u32()? })
             })?,
         },
-        HEARD => Message::Heard { sent_us: r.u64()? },
+        HEARTBEAT_ACK => Message::HeartbeatAck { sent_us: r.u64()? },
         TRY_MOVE => {
             Message::TryMoveKvCache { ticket: r.u64()?, request: r.u64()?, blocks: r.u32()?, shape: r.shape()? }
         }
@@ -166,7 +166,7 @@ pub(super) fn decode_packet(bytes: &[u8]) -> Result<Packet> {
             from: r.instance()?,
             until: r.option(Reader::instance)?,
             stamps: r.list("stamps", MAX_STAMPS, 16, |r| Ok((r.instance()?, r.stamp()?)))?,
-            answer: r.bool()?,
+            is_reply: r.bool()?,
         }),
         ROWS => Packet::Rows(r.list("rows", MAX_ROWS, 8, Reader::row)?),
         _ => return Err(DecodeError::Invalid("unknown control datagram type")),
@@ -262,7 +262,7 @@ pub(super) fn encode_packet(packet: &Packet, out: &mut Vec<u8>) {
                 out.put_u64(instance.0);
                 put_stamp(out, *stamp);
             });
-            out.put_u8(digest.answer.into());
+            out.put_u8(digest.is_reply.into());
         }
         Packet::Rows(rows) => {
             out.put_u8(ROWS);
@@ -287,8 +287,8 @@ pub(super) fn encode(message: &Message, out: &mut Vec<u8>) {
                 out.put_u32(renewal.blocks);
             });
         }
-        Message::Heard { sent_us } => {
-            out.put_u8(HEARD);
+        Message::HeartbeatAck { sent_us } => {
+            out.put_u8(HEARTBEAT_ACK);
             out.put_u64(*sent_us);
         }
         Message::TryMoveKvCache { ticket, request, blocks, shape } => {

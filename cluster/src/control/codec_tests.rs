@@ -71,7 +71,7 @@ fn packet() -> impl Strategy<Value = Packet> {
         .prop_map(|(i, n)| (InstanceId(i), Stamp { incarnation: n[0], version: n[1] }));
     let digest = (any::<u64>(), prop::option::of(any::<u64>()), vec(stamp, 0..=MAX_STAMPS), any::<bool>()).prop_map(
         |(from, until, stamps, answer)| {
-            Packet::Digest(Digest { from: InstanceId(from), until: until.map(InstanceId), stamps, answer })
+            Packet::Digest(Digest { from: InstanceId(from), until: until.map(InstanceId), stamps, is_reply: answer })
         },
     );
     let join = (any::<u64>(), vec(any::<u8>(), 0..99)).prop_map(|(job, swim)| Packet::Join { job, swim });
@@ -102,7 +102,7 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
         (any::<[u8; 16]>(), any::<u64>())
             .prop_map(|(cluster, instance)| Message::Hello { cluster, instance: InstanceId(instance) }),
         (any::<u64>(), vec(renewal, 0..9)).prop_map(|(sent_us, loans)| Message::Heartbeat { sent_us, loans }),
-        any::<u64>().prop_map(|sent_us| Message::Heard { sent_us }),
+        any::<u64>().prop_map(|sent_us| Message::HeartbeatAck { sent_us }),
         (any::<u64>(), any::<u64>(), any::<u32>(), shape()).prop_map(|(ticket, request, blocks, shape)| {
             Message::TryMoveKvCache { ticket, request, blocks, shape }
         }),

@@ -20,7 +20,7 @@ pub use super::config::{Config, ConfigError};
 use super::debts::Debts;
 pub use super::debts::{BorrowError, Loan};
 pub use super::event::{ControlStats, Input, LocalStats, Note, Output};
-use super::gossip::{Gossip, pace};
+use super::gossip::{Gossip, publish_interval};
 use super::ledger::Ledger;
 use super::links::{Links, Route};
 use super::message::{MAX_RENEWALS, Message, Packet, Role, Service};
@@ -32,15 +32,15 @@ use super::swim::{Member, Swim};
 use crate::kv::rblock::InstanceId;
 
 /// Minimum interval between publications of this instance's row after an urgent change (memory lent or repaid).
-const SOON: Duration = Duration::from_millis(20);
+const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a creditor's memory is ignored after the engine fails to open a lane to it.
-const OUT_OF_REACH: Duration = Duration::from_secs(30);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Rejected datagrams are logged at most once per host in this interval.
-const UNHEARD: Duration = Duration::from_secs(60);
+const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of hosts logged per interval.
-const MAX_UNHEARD: usize = 16;
+const MAX_REJECT_LOG_HOSTS: usize = 16;
 
 pub struct Controller {
     pub(super) config: Config,
@@ -59,16 +59,16 @@ pub struct Controller {
     pub(super) local: LocalStats,
     pub(super) stamp: Stamp,
     /// Time of the last update of each instance's row.
-    pub(super) news: BTreeMap<InstanceId, Duration>,
+    pub(super) row_updated: BTreeMap<InstanceId, Duration>,
     /// Hosts whose datagrams were rejected, with the time at which that was logged.
-    unheard: BTreeMap<IpAddr, Duration>,
+    reject_logged: BTreeMap<IpAddr, Duration>,
     /// Creditors reported to the engine (up, with a known row), mapped to their incarnation.
     pub(super) announced: BTreeMap<InstanceId, u32>,
     /// Announced creditors to which the engine could not open a lane, with the end of their backoff.
     pub(super) out_of_reach: BTreeMap<InstanceId, Duration>,
     /// Time of the last call to `handle`.
     pub(super) last: Duration,
-    pub(super) beat_next: Duration,
+    pub(super) next_heartbeat: Duration,
     pub(super) row_last: Duration,
     pub(super) row_next: Duration,
     pub(super) announce_next: Duration,
@@ -98,12 +98,12 @@ impl Controller {
             stats: ControlStats::default(),
             local: LocalStats::default(),
             stamp: Stamp::default(),
-            news: BTreeMap::new(),
-            unheard: BTreeMap::new(),
+            row_updated: BTreeMap::new(),
+            reject_logged: BTreeMap::new(),
             announced: BTreeMap::new(),
             out_of_reach: BTreeMap::new(),
             last: Duration::ZERO,
-            beat_next: Duration::ZERO,
+            next_heartbeat: Duration::ZERO,
             row_last: Duration::ZERO,
             row_next: Duration::ZERO,
             announce_next: Duration::ZERO,
@@ -115,13 +115,13 @@ impl Controller {
 
     /// Processes one input. `now` is monotonic time since an arbitrary origin.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
-        self.forgive(now);
+        self.compensate_for_pause(now);
         self.out_of_reach.retain(|_, until| now < *until);
         match input {
             Input::Datagram { from, bytes } => self.datagram(now, from, bytes),
             Input::PeerConnected { conn, address } => {
                 self.links.connected(now, conn, address);
-                self.greet(conn);
+                self.send_hello(conn);
             }
             Input::ConnectFailed { address } => self.links.failed(now, address),
             Input::PeerAccepted { conn } => self.links.accepted(now, conn),
@@ -129,7 +129,7 @@ impl Controller {
             Input::PeerClosed { conn } => self.links.closed(conn),
             Input::LaneMeasured(row) if self.gossip.ledger().get(row.peer).is_none() => {}
             Input::LaneMeasured(row) => self.links.lane_measured(row),
-            Input::Help { request, blocks } => self.ask_for_help(now, request, blocks),
+            Input::Help { request, blocks } => self.borrow_from_helpers(now, request, blocks),
             Input::Borrow { request, blocks, avoid, only } => self.borrow(now, request, blocks, avoid, only),
             Input::Plan { requests, queue } => self.plan(now, requests, queue),
             Input::ShrinkLoan { creditor, loan, keep } => self.shrink(now, creditor, loan, keep),
@@ -141,7 +141,7 @@ impl Controller {
             }
             Input::OutOfReach { creditor } => {
                 if self.announced.contains_key(&creditor) {
-                    self.out_of_reach.insert(creditor, now + OUT_OF_REACH);
+                    self.out_of_reach.insert(creditor, now + UNREACHABLE_BACKOFF);
                 }
             }
             Input::Join(address) => {
@@ -155,7 +155,7 @@ impl Controller {
             Input::Drain => {
                 self.draining = true;
                 self.rmanager.drain();
-                self.tell_soon();
+                self.publish_soon();
             }
             Input::Leave => self.leave(now),
         }
@@ -173,7 +173,7 @@ impl Controller {
             return None;
         }
         let fixed = [self.row_next, self.announce_next, self.gossip.deadline()];
-        let beat = self.debts.creditors().next().map(|_| self.beat_next);
+        let beat = self.debts.creditors().next().map(|_| self.next_heartbeat);
         let links =
             self.links.deadline(self.config.hello_timeout, self.config.lost_after, |peer| self.debts.owes(peer));
         let rest = [beat, links, self.swim.deadline(), self.rmanager.next_expiry(), self.debts.next_overdue()];
@@ -213,7 +213,7 @@ impl Controller {
     }
 
     /// The [`creditors`](Self::creditors) that are not in backoff after a failed lane connection.
-    pub(super) fn in_reach(&self) -> impl Iterator<Item = &Row> {
+    pub(super) fn reachable_creditors(&self) -> impl Iterator<Item = &Row> {
         self.creditors().filter(|row| !self.out_of_reach.contains_key(&row.instance))
     }
 
@@ -222,42 +222,43 @@ impl Controller {
     fn datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
         let Some(plain) = self.seal.open(bytes) else {
             self.stats.unsealed += 1;
-            if self.unheard(now, from, "decryption failed: the sender uses a different cluster name or key".into()) {
+            if self.log_rejected(now, from, "decryption failed: the sender uses a different cluster name or key".into())
+            {
                 // The sender cannot decrypt this reply either, so it logs the mismatch too.
-                self.post(from, &Packet::Rows(Vec::new()));
+                self.send_datagram(from, &Packet::Rows(Vec::new()));
             }
             return;
         };
         let packet = Packet::decode(&plain);
         if packet.is_ok() {
-            self.swim.hear(now);
+            self.swim.mark_received(now);
         }
         match packet {
-            Ok(Packet::Swim(bytes)) => self.swim_says(now, &bytes),
+            Ok(Packet::Swim(bytes)) => self.handle_swim(now, &bytes),
             Ok(Packet::Join { job, swim }) => {
                 if self.config.job == Some(job) {
-                    self.swim_says(now, &swim);
+                    self.handle_swim(now, &swim);
                 }
             }
             Ok(Packet::Digest(digest)) => {
                 let mut replies = Vec::new();
                 self.gossip.compare(&digest, &mut |packet| replies.push(packet));
-                replies.iter().for_each(|packet| self.post(from, packet));
+                replies.iter().for_each(|packet| self.send_datagram(from, packet));
             }
             Ok(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
             Err(error) => {
                 self.stats.garbage += 1;
-                self.unheard(now, from, error.to_string());
+                self.log_rejected(now, from, error.to_string());
             }
         }
     }
 
     /// Logs a rejected datagram, rate-limited per host. Returns true if it was logged.
-    pub(super) fn unheard(&mut self, now: Duration, from: SocketAddr, reason: String) -> bool {
-        self.unheard.retain(|_, at| now.saturating_sub(*at) < UNHEARD);
-        let new = self.unheard.len() < MAX_UNHEARD && !self.unheard.contains_key(&from.ip());
+    pub(super) fn log_rejected(&mut self, now: Duration, from: SocketAddr, reason: String) -> bool {
+        self.reject_logged.retain(|_, at| now.saturating_sub(*at) < REJECT_LOG_INTERVAL);
+        let new = self.reject_logged.len() < MAX_REJECT_LOG_HOSTS && !self.reject_logged.contains_key(&from.ip());
         if new {
-            self.unheard.insert(from.ip(), now);
+            self.reject_logged.insert(from.ip(), now);
             self.outputs.push_back(Output::Note(Note::Unheard { from, reason }));
         }
         new
@@ -267,7 +268,7 @@ impl Controller {
         let instance = row.instance;
         // Rows of dead members keep circulating for a short time; ignore them.
         if self.swim.up().contains_key(&instance) && self.gossip.learn(row) {
-            self.news.insert(instance, now);
+            self.row_updated.insert(instance, now);
             self.announce_creditor(instance);
         }
     }
@@ -283,7 +284,7 @@ impl Controller {
         }
     }
 
-    pub(super) fn post(&mut self, to: SocketAddr, packet: &Packet) {
+    pub(super) fn send_datagram(&mut self, to: SocketAddr, packet: &Packet) {
         let mut plain = Vec::with_capacity(1300);
         packet.encode(&mut plain);
         let nonce: [u8; NONCE_BYTES] = self.rng.random();
@@ -295,7 +296,7 @@ impl Controller {
 
     // ---- messages -------------------------------------------------------------
 
-    fn greet(&mut self, conn: u64) {
+    fn send_hello(&mut self, conn: u64) {
         let (cluster, instance) = (self.config.cluster, self.config.instance);
         self.send(conn, &Message::Hello { cluster, instance });
     }
@@ -305,17 +306,17 @@ impl Controller {
         let known = link.instance;
         let message = match Message::decode(bytes) {
             Ok(message) => message,
-            Err(error) => return self.garbage(conn, error.to_string()),
+            Err(error) => return self.reject_malformed(conn, error.to_string()),
         };
         match (known, message) {
             (None, Message::Hello { cluster, instance }) => self.hello(now, conn, cluster, instance),
-            (None, _) => self.garbage(conn, "received a message before the Hello handshake".into()),
+            (None, _) => self.reject_malformed(conn, "received a message before the Hello handshake".into()),
             (Some(_), Message::Hello { .. }) => {
-                self.garbage(conn, "received a second Hello on the same connection".into())
+                self.reject_malformed(conn, "received a second Hello on the same connection".into())
             }
             (Some(from), message) => {
-                self.links.heard(now, conn);
-                self.peer_says(now, conn, from, message);
+                self.links.mark_received(now, conn);
+                self.handle_peer_message(now, conn, from, message);
             }
         }
     }
@@ -330,7 +331,7 @@ impl Controller {
             return self.drop_link(conn, "the peer is this instance itself".into());
         }
         if accepted {
-            self.greet(conn);
+            self.send_hello(conn);
         }
         match self.links.hello(now, conn, instance) {
             Ok(waiting) => {
@@ -340,7 +341,7 @@ impl Controller {
         }
     }
 
-    fn peer_says(&mut self, now: Duration, conn: u64, from: InstanceId, message: Message) {
+    fn handle_peer_message(&mut self, now: Duration, conn: u64, from: InstanceId, message: Message) {
         match message {
             // Handled by the caller.
             Message::Hello { .. } => {}
@@ -353,11 +354,11 @@ impl Controller {
                     }
                 }
                 if self.rmanager.lent() != lent {
-                    self.tell_soon();
+                    self.publish_soon();
                 }
-                self.send(conn, &Message::Heard { sent_us });
+                self.send(conn, &Message::HeartbeatAck { sent_us });
             }
-            Message::Heard { sent_us } => {
+            Message::HeartbeatAck { sent_us } => {
                 let sent = Duration::from_micros(sent_us);
                 if let Some(rtt) = now.checked_sub(sent) {
                     self.links.measured(from, rtt);
@@ -366,10 +367,10 @@ impl Controller {
                 }
             }
             Message::TryMoveKvCache { ticket, request, blocks, shape } => {
-                let answer = match self.rmanager.reserve(now, from, request, blocks, &shape) {
+                let reply = match self.rmanager.reserve(now, from, request, blocks, &shape) {
                     Ok(grant) => {
                         self.stats.granted += 1;
-                        self.tell_soon();
+                        self.publish_soon();
                         let lease_ms = u32::try_from(self.rmanager.lease().as_millis()).unwrap_or(u32::MAX);
                         Message::Granted {
                             ticket,
@@ -384,7 +385,7 @@ impl Controller {
                         Message::Refused { ticket, reason, free: self.row().lendable(&shape) }
                     }
                 };
-                self.send(conn, &answer);
+                self.send(conn, &reply);
             }
             Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
                 // The lease began no earlier than the loan request. If older loans exist, they expire first, so their
@@ -416,12 +417,12 @@ impl Controller {
                 self.refused(now, from, ticket);
             }
             Message::Repay { loan, epoch } => {
-                let answer = match self.rmanager.repay(from, loan, epoch) {
+                let reply = match self.rmanager.repay(from, loan, epoch) {
                     true => Message::Repaid { loan, epoch },
                     false => Message::Lapsed { loan, epoch },
                 };
-                self.tell_soon();
-                self.send(conn, &answer);
+                self.publish_soon();
+                self.send(conn, &reply);
             }
             Message::Repaid { .. } => {}
             Message::Lapsed { loan, epoch } => {
@@ -438,7 +439,7 @@ impl Controller {
         }
     }
 
-    fn garbage(&mut self, conn: u64, reason: String) {
+    fn reject_malformed(&mut self, conn: u64, reason: String) {
         self.stats.garbage += 1;
         self.drop_link(conn, reason);
     }
@@ -454,15 +455,15 @@ impl Controller {
         let mine = self.config.shape?;
         let row = self.gossip.ledger().get(instance)?;
         // A memory-only lender can reformat its pool; an engine's shape is fixed by its model.
-        let suits = row.profile.role == Role::Lender || row.shape == Some(mine);
-        (suits && !row.profile.creditor.is_empty()).then(|| (row.profile.host, row.profile.creditor.clone()))
+        let compatible = row.profile.role == Role::Lender || row.shape == Some(mine);
+        (compatible && !row.profile.creditor.is_empty()).then(|| (row.profile.host, row.profile.creditor.clone()))
     }
 
     // ---- time -----------------------------------------------------------------
 
     /// Extends timeouts after this process was stopped, starved or suspended. It could not receive anything in that
     /// time, so the silence says nothing about its peers.
-    fn forgive(&mut self, now: Duration) {
+    fn compensate_for_pause(&mut self, now: Duration) {
         let gap = now.saturating_sub(self.last);
         if gap > self.config.heartbeat * 2 && self.last > Duration::ZERO {
             self.links.prolong(gap);
@@ -478,7 +479,7 @@ impl Controller {
         }
         let mut changes = Vec::new();
         self.swim.tick(now, &mut changes);
-        self.changed(now, changes);
+        self.apply_membership_changes(now, changes);
         let (hello, lost) = (self.config.hello_timeout, self.config.lost_after);
         for conn in self.links.stale(now, hello, lost, |peer| self.debts.owes(peer)) {
             self.outputs.push_back(Output::Disconnect { conn });
@@ -493,19 +494,19 @@ impl Controller {
                     self.send_to(now, record.debtor, &Message::Lapsed { loan, epoch });
                 }
             }
-            self.tell_soon();
+            self.publish_soon();
         }
         for ask in self.debts.overdue(now) {
             self.refused(now, ask.creditor, ask.ticket);
         }
-        if self.beat_next <= now {
-            self.beat_next = now + self.config.heartbeat;
+        if self.next_heartbeat <= now {
+            self.next_heartbeat = now + self.config.heartbeat;
             let creditors: Vec<_> = self.debts.creditors().collect();
-            creditors.into_iter().for_each(|creditor| self.beat(now, creditor));
+            creditors.into_iter().for_each(|creditor| self.send_heartbeat(now, creditor));
         }
         if self.row_next <= now {
             self.row_last = now;
-            self.row_next = now + pace(self.swim.up().len());
+            self.row_next = now + publish_interval(self.swim.up().len());
             self.publish();
         }
         if self.announce_next <= now {
@@ -514,7 +515,7 @@ impl Controller {
         self.flush_swim();
         let mut packets = Vec::new();
         self.gossip.round(now, self.swim.up(), &mut self.rng, &mut |to, packet| packets.push((to, packet)));
-        packets.iter().for_each(|(to, packet)| self.post(*to, packet));
+        packets.iter().for_each(|(to, packet)| self.send_datagram(*to, packet));
         let settled = self.draining && self.rmanager.lent() == 0 && self.debts.is_empty();
         if settled && !self.drained {
             self.drained = true;
@@ -524,7 +525,7 @@ impl Controller {
 
     pub(super) fn flush_swim(&mut self) {
         while let Some((to, bytes)) = self.swim.next_datagram() {
-            self.post(to, &Packet::Swim(bytes));
+            self.send_datagram(to, &Packet::Swim(bytes));
         }
     }
 
@@ -541,11 +542,12 @@ impl Controller {
     }
 
     /// Schedules the next row publication as early as the rate limit allows.
-    pub(super) fn tell_soon(&mut self) {
-        self.row_next = self.row_next.min(self.row_last + SOON.max(pace(self.swim.up().len()) / 4));
+    pub(super) fn publish_soon(&mut self) {
+        self.row_next =
+            self.row_next.min(self.row_last + MIN_PUBLISH_INTERVAL.max(publish_interval(self.swim.up().len()) / 4));
     }
 
-    pub(super) fn beat(&mut self, now: Duration, to: InstanceId) {
+    pub(super) fn send_heartbeat(&mut self, now: Duration, to: InstanceId) {
         let renewals = self.debts.renewals(to);
         let sent_us = now.as_micros() as u64;
         for part in renewals.chunks(MAX_RENEWALS) {

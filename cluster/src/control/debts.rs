@@ -22,7 +22,7 @@ pub struct Loan {
 
 /// A request for a loan from one creditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct LoanRequest {
     /// Matches the reply to this request.
     pub ticket: u64,
     pub creditor: InstanceId,
@@ -91,7 +91,7 @@ impl Borrowing {
 #[derive(Default)]
 pub struct Debts {
     next_ticket: u64,
-    tickets: BTreeMap<u64, Ask>,
+    tickets: BTreeMap<u64, LoanRequest>,
     borrowings: BTreeMap<u64, Borrowing>,
     loans: BTreeMap<(InstanceId, LoanId), Loan>,
 }
@@ -137,7 +137,7 @@ impl Debts {
     }
 
     /// Looks up a pending loan request.
-    pub fn asked(&self, creditor: InstanceId, ticket: u64) -> Option<&Ask> {
+    pub fn asked(&self, creditor: InstanceId, ticket: u64) -> Option<&LoanRequest> {
         self.tickets.get(&ticket).filter(|ask| ask.creditor == creditor)
     }
 
@@ -155,16 +155,16 @@ impl Debts {
         wanted: u32,
         lendable: &Lenders,
         avoid: &[InstanceId],
-    ) -> Result<Vec<Ask>, BorrowError> {
+    ) -> Result<Vec<LoanRequest>, BorrowError> {
         if self.borrowings.contains_key(&request) {
             return Err(BorrowError::Busy);
         }
         // Treat the creditors to avoid as if they had already refused.
         let borrowing = Borrowing { wanted, refused: avoid.iter().copied().collect(), ..Borrowing::default() };
         let others = borrowing.others(lendable);
-        let shares = choose(wanted, &others).map_err(|lendable| BorrowError::Short { wanted, lendable })?;
+        let shares = select_creditors(wanted, &others).map_err(|lendable| BorrowError::Short { wanted, lendable })?;
         self.borrowings.insert(request, borrowing);
-        Ok(self.ask(until, request, shares))
+        Ok(self.create_loan_requests(until, request, shares))
     }
 
     /// Records a grant. On [`Progress::Unknown`] no borrow is waiting for the loan, and the caller must repay it.
@@ -176,7 +176,7 @@ impl Debts {
         epoch: u32,
         ranges: &[BlockRange],
     ) -> Progress {
-        let Some(ask) = self.answered(creditor, ticket) else { return Progress::Unknown };
+        let Some(ask) = self.take_pending(creditor, ticket) else { return Progress::Unknown };
         let mut blocks = Vec::with_capacity(ask.blocks as usize);
         let granted: u64 = ranges.iter().map(|r| u64::from(r.count)).sum();
         let key = (creditor, loan);
@@ -204,8 +204,8 @@ impl Debts {
         creditor: InstanceId,
         ticket: u64,
         lendable: &Lenders,
-    ) -> (Progress, Vec<Ask>) {
-        match self.answered(creditor, ticket) {
+    ) -> (Progress, Vec<LoanRequest>) {
+        match self.take_pending(creditor, ticket) {
             Some(ask) => self.refuse(until, ask, lendable),
             None => (Progress::Unknown, Vec::new()),
         }
@@ -272,7 +272,7 @@ impl Debts {
     }
 
     /// Loan requests that have timed out.
-    pub fn overdue(&self, now: Duration) -> Vec<Ask> {
+    pub fn overdue(&self, now: Duration) -> Vec<LoanRequest> {
         self.tickets.values().filter(|ask| ask.until <= now).copied().collect()
     }
 
@@ -281,7 +281,7 @@ impl Debts {
         self.tickets.values().map(|ask| ask.until).min()
     }
 
-    fn answered(&mut self, creditor: InstanceId, ticket: u64) -> Option<Ask> {
+    fn take_pending(&mut self, creditor: InstanceId, ticket: u64) -> Option<LoanRequest> {
         let ask = *self.tickets.get(&ticket).filter(|ask| ask.creditor == creditor)?;
         self.tickets.remove(&ticket);
         if let Some(borrowing) = self.borrowings.get_mut(&ask.request) {
@@ -290,14 +290,14 @@ impl Debts {
         Some(ask)
     }
 
-    fn refuse(&mut self, until: Duration, ask: Ask, lendable: &Lenders) -> (Progress, Vec<Ask>) {
+    fn refuse(&mut self, until: Duration, ask: LoanRequest, lendable: &Lenders) -> (Progress, Vec<LoanRequest>) {
         let Some(borrowing) = self.borrowings.get_mut(&ask.request) else {
             return (Progress::Unknown, Vec::new());
         };
         borrowing.refused.insert(ask.creditor);
         let others = borrowing.others(lendable);
-        match choose(ask.blocks, &others) {
-            Ok(shares) => (Progress::Waiting, self.ask(until, ask.request, shares)),
+        match select_creditors(ask.blocks, &others) {
+            Ok(shares) => (Progress::Waiting, self.create_loan_requests(until, ask.request, shares)),
             Err(lendable) => {
                 let wanted = borrowing.wanted;
                 let repay = self.cancel(ask.request).unwrap_or_default();
@@ -307,11 +307,16 @@ impl Debts {
         }
     }
 
-    fn ask(&mut self, until: Duration, request: u64, shares: Vec<(InstanceId, u32)>) -> Vec<Ask> {
+    fn create_loan_requests(
+        &mut self,
+        until: Duration,
+        request: u64,
+        shares: Vec<(InstanceId, u32)>,
+    ) -> Vec<LoanRequest> {
         let mut asks = Vec::with_capacity(shares.len());
         for (creditor, blocks) in shares {
             self.next_ticket += 1;
-            let ask = Ask { ticket: self.next_ticket, creditor, request, blocks, until };
+            let ask = LoanRequest { ticket: self.next_ticket, creditor, request, blocks, until };
             self.tickets.insert(ask.ticket, ask);
             if let Some(borrowing) = self.borrowings.get_mut(&request) {
                 borrowing.outstanding.insert(ask.ticket);
@@ -321,8 +326,8 @@ impl Debts {
         asks
     }
 
-    fn remove_where(&mut self, which: impl Fn(&Loan) -> bool) -> Vec<Loan> {
-        let keys: Vec<_> = self.loans.iter().filter(|(_, loan)| which(loan)).map(|(key, _)| *key).collect();
+    fn remove_where(&mut self, predicate: impl Fn(&Loan) -> bool) -> Vec<Loan> {
+        let keys: Vec<_> = self.loans.iter().filter(|(_, loan)| predicate(loan)).map(|(key, _)| *key).collect();
         keys.iter().filter_map(|key| self.loans.remove(key)).collect()
     }
 }
@@ -333,14 +338,14 @@ const MIN_PART: u32 = 512;
 
 /// Ratio of estimated step times that separates speed classes of creditors, such as CPUs from GPUs, or a network from
 /// shared memory.
-const CLASS: f64 = 4.0;
+const SPEED_CLASS_RATIO: f64 = 4.0;
 
 /// A debtor's estimate of a potential creditor.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Lender {
     /// Lendable rBlocks.
     pub blocks: u32,
-    pub near: bool,
+    pub same_host: bool,
     /// Communication time per step for queries and partials, in ns.
     pub step_ns: f64,
     /// Attention time per rBlock, in ns.
@@ -355,14 +360,14 @@ pub type Lenders = BTreeMap<InstanceId, Lender>;
 /// blocks. A large loan is spread over the fastest same-host creditors in proportion to their free blocks, so that they
 /// attend in parallel and none is exhausted. Queries to the remaining creditors are expensive, so as few of them as
 /// possible are used.
-pub fn choose(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>, u32> {
+pub fn select_creditors(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>, u32> {
     let time = |of: &Lender| (of.step_ns + of.block_ns * f64::from(wanted)).max(1.0);
     let mut creditors: Vec<_> = lendable.iter().filter(|(_, of)| of.blocks > 0).collect();
     let fastest = creditors.iter().map(|(_, of)| time(of)).fold(f64::INFINITY, f64::min);
-    let class = |of: &Lender| (time(of) / fastest).log(CLASS) as u32;
-    creditors.sort_by_key(|(instance, of)| (class(of), !of.near, std::cmp::Reverse(of.blocks), **instance));
-    let near = creditors.iter().take_while(|(_, of)| of.near && class(of) == 0);
-    let together: Vec<_> = near.take((wanted / MIN_PART) as usize).map(|(_, of)| u64::from(of.blocks)).collect();
+    let class = |of: &Lender| (time(of) / fastest).log(SPEED_CLASS_RATIO) as u32;
+    creditors.sort_by_key(|(instance, of)| (class(of), !of.same_host, std::cmp::Reverse(of.blocks), **instance));
+    let same_host = creditors.iter().take_while(|(_, of)| of.same_host && class(of) == 0);
+    let together: Vec<_> = same_host.take((wanted / MIN_PART) as usize).map(|(_, of)| u64::from(of.blocks)).collect();
     let mut free: u64 = together.iter().sum();
     let mut shared = u64::from(wanted).min(free);
     let mut left = wanted;
@@ -370,9 +375,9 @@ pub fn choose(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>,
     for (index, (instance, of)) in creditors.into_iter().enumerate() {
         let share = match together.get(index) {
             // The share never exceeds this creditor's blocks, because `shared <= free`.
-            Some(its) => {
-                let share = (shared * its).div_ceil(free);
-                (shared, free) = (shared - share, free - its);
+            Some(available) => {
+                let share = (shared * available).div_ceil(free);
+                (shared, free) = (shared - share, free - available);
                 share as u32
             }
             None => of.blocks.min(left),
@@ -389,8 +394,8 @@ pub fn choose(wanted: u32, lendable: &Lenders) -> Result<Vec<(InstanceId, u32)>,
 mod tests {
     use super::*;
 
-    fn lender(blocks: u32, near: bool) -> Lender {
-        Lender { blocks, near, ..Lender::default() }
+    fn lender(blocks: u32, same_host: bool) -> Lender {
+        Lender { blocks, same_host, ..Lender::default() }
     }
 
     #[test]
@@ -414,7 +419,7 @@ mod tests {
     fn only_large_loans_are_spread_over_same_host_creditors() {
         let lendable =
             [(1, 9000), (2, 2000), (3, 4000), (4, 8000)].map(|(i, n)| (InstanceId(i), lender(n, i > 1))).into();
-        let choose = |wanted| choose(wanted, &lendable).map(|s| s.iter().map(|(i, n)| (i.0, *n)).collect());
+        let choose = |wanted| select_creditors(wanted, &lendable).map(|s| s.iter().map(|(i, n)| (i.0, *n)).collect());
         assert_eq!(choose(300), Ok(vec![(4, 300)]));
         assert_eq!(choose(7000), Ok(vec![(4, 4000), (3, 2000), (2, 1000)]));
         assert_eq!(choose(14_100), Ok(vec![(4, 8000), (3, 4000), (2, 2000), (1, 100)]));
@@ -423,15 +428,19 @@ mod tests {
     #[test]
     fn gpu_creditors_are_preferred_unless_latency_dominates() {
         // An rBlock of an 8B model is 2 MiB: 0.5 µs to read from GPU memory, 40 µs from host memory.
-        let gpu =
-            |blocks, near| Lender { block_ns: 500.0, step_ns: if near { 3e5 } else { 2e6 }, ..lender(blocks, near) };
+        let gpu = |blocks, same_host| Lender {
+            block_ns: 500.0,
+            step_ns: if same_host { 3e5 } else { 2e6 },
+            ..lender(blocks, same_host)
+        };
         let cores = Lender { block_ns: 4e4, step_ns: 1e5, ..lender(100_000, true) };
         let lendable =
             [(1, cores), (2, gpu(4000, true)), (3, gpu(3000, false))].map(|(i, of)| (InstanceId(i), of)).into();
-        let whom = |wanted| choose(wanted, &lendable).unwrap().into_iter().map(|(i, _)| i.0).collect::<Vec<_>>();
-        assert_eq!(whom(4), [1], "latency dominates for a small loan");
-        assert_eq!(whom(3000), [2]);
-        assert_eq!(whom(6000), [2, 3]);
-        assert_eq!(whom(9000), [2, 3, 1]);
+        let selected =
+            |wanted| select_creditors(wanted, &lendable).unwrap().into_iter().map(|(i, _)| i.0).collect::<Vec<_>>();
+        assert_eq!(selected(4), [1], "latency dominates for a small loan");
+        assert_eq!(selected(3000), [2]);
+        assert_eq!(selected(6000), [2, 3]);
+        assert_eq!(selected(9000), [2, 3, 1]);
     }
 }

@@ -61,12 +61,12 @@ impl Gossip {
     /// Merges a local or received row. Returns true if it was newer, in which case it becomes hot.
     pub fn learn(&mut self, row: Row) -> bool {
         let instance = row.instance;
-        let news = self.ledger.merge(row);
-        if news {
+        let updated = self.ledger.merge(row);
+        if updated {
             self.learned += 1;
             self.hot.insert(instance, (PUSH_ROUNDS, self.learned));
         }
-        news
+        updated
     }
 
     pub fn forget(&mut self, instance: InstanceId) {
@@ -97,7 +97,7 @@ impl Gossip {
         let batches = batches(hot, MAX_PUSH);
         let pushed: usize = batches.iter().map(Vec::len).sum();
         for _ in 0..PUSH_PEERS.min(up.len()) {
-            let peer = choose(up, rng);
+            let peer = random_member(up, rng);
             for rows in &batches {
                 send(peer.address, Packet::Rows(rows.clone()));
             }
@@ -111,24 +111,24 @@ impl Gossip {
         }
         let (digest, next) = self.page(InstanceId(self.page), None);
         self.page = next.map_or(0, |instance| instance.0);
-        send(choose(up, rng).address, Packet::Digest(digest));
+        send(random_member(up, rng).address, Packet::Digest(digest));
     }
 
     /// Replies to a digest page with the rows that are newer locally. If the peer has newer rows, also replies with the
     /// local stamps, unless the page is itself a reply.
     pub fn compare(&self, digest: &Digest, reply: &mut impl FnMut(Packet)) {
-        let theirs: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
+        let peer_stamps: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
         let mine = || self.ledger.range(digest.from, digest.until);
         let newer: Vec<&Row> =
-            mine().filter(|row| theirs.get(&row.instance).is_none_or(|stamp| *stamp < row.stamp)).collect();
+            mine().filter(|row| peer_stamps.get(&row.instance).is_none_or(|stamp| *stamp < row.stamp)).collect();
         for rows in batches(newer, usize::MAX) {
             reply(Packet::Rows(rows));
         }
         let known: BTreeMap<InstanceId, Stamp> = mine().map(|row| (row.instance, row.stamp)).collect();
-        let lacking = theirs.iter().any(|(instance, stamp)| known.get(instance).is_none_or(|mine| mine < stamp));
-        if lacking && !digest.answer {
+        let lacking = peer_stamps.iter().any(|(instance, stamp)| known.get(instance).is_none_or(|mine| mine < stamp));
+        if lacking && !digest.is_reply {
             let (mut page, _) = self.page(digest.from, digest.until);
-            page.answer = true;
+            page.is_reply = true;
             reply(Packet::Digest(page));
         }
     }
@@ -138,24 +138,24 @@ impl Gossip {
         let mut rows = self.ledger.range(from, until);
         let stamps: Vec<_> = rows.by_ref().take(MAX_STAMPS).map(|row| (row.instance, row.stamp)).collect();
         let next = rows.next().map(|row| row.instance);
-        (Digest { from, until: next.or(until), stamps, answer: false }, next)
+        (Digest { from, until: next.or(until), stamps, is_reply: false }, next)
     }
 }
 
 /// Packs rows into at most `max_batches` groups that each fit in one datagram.
-fn batches(rows: Vec<&Row>, most: usize) -> Vec<Vec<Row>> {
+fn batches(rows: Vec<&Row>, max_batches: usize) -> Vec<Vec<Row>> {
     let mut groups: Vec<Vec<Row>> = Vec::new();
-    let mut room = 0;
+    let mut remaining = 0;
     for row in rows {
         let bytes = row.encoded_len();
-        if bytes > room || groups.is_empty() {
-            if groups.len() == most {
+        if bytes > remaining || groups.is_empty() {
+            if groups.len() == max_batches {
                 break;
             }
             groups.push(Vec::new());
-            room = MAX_ROW_BYTES;
+            remaining = MAX_ROW_BYTES;
         }
-        room = room.saturating_sub(bytes);
+        remaining = remaining.saturating_sub(bytes);
         if let Some(group) = groups.last_mut() {
             group.push(row.clone());
         }
@@ -163,13 +163,13 @@ fn batches(rows: Vec<&Row>, most: usize) -> Vec<Vec<Row>> {
     groups
 }
 
-fn choose<'a, R: Rng>(up: &'a BTreeMap<InstanceId, Member>, rng: &mut R) -> &'a Member {
+fn random_member<'a, R: Rng>(up: &'a BTreeMap<InstanceId, Member>, rng: &mut R) -> &'a Member {
     let n = rng.random_range(0..up.len());
     up.values().nth(n).expect("the random index is less than the number of members")
 }
 
 /// Interval between updates of an instance's own row in a cluster of `members`. It grows with the cluster, so that
 /// gossip traffic per node stays at tens of kilobytes per second and within the capacity of the rounds.
-pub fn pace(members: usize) -> Duration {
+pub fn publish_interval(members: usize) -> Duration {
     Duration::from_millis(15 * members as u64).clamp(Duration::from_millis(100), Duration::from_secs(15))
 }

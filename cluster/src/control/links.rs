@@ -9,9 +9,9 @@ use super::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
 /// A connection without traffic for this long is closed.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Backoff before redialing an unreachable address.
-const REDIAL: Duration = Duration::from_millis(100);
+const REDIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of messages queued per instance while connecting.
 const MAX_QUEUE: usize = 1024;
 
@@ -25,7 +25,7 @@ pub struct Link {
     pub instance: Option<InstanceId>,
     pub opened: Duration,
     /// Time of the last received message.
-    pub heard: Duration,
+    pub last_received: Duration,
     /// Time of the last message in either direction.
     used: Duration,
 }
@@ -33,7 +33,7 @@ pub struct Link {
 struct Dial {
     instance: InstanceId,
     /// Earliest time to retry; `None` while the dial is in progress.
-    again: Option<Duration>,
+    retry_at: Option<Duration>,
 }
 
 /// The connection table.
@@ -41,7 +41,7 @@ struct Dial {
 pub struct Links {
     links: BTreeMap<u64, Link>,
     /// The connection used to send to each instance.
-    of: BTreeMap<InstanceId, u64>,
+    by_instance: BTreeMap<InstanceId, u64>,
     dials: BTreeMap<String, Dial>,
     queues: BTreeMap<InstanceId, Vec<Vec<u8>>>,
     rtt_us: BTreeMap<InstanceId, u32>,
@@ -77,9 +77,9 @@ impl Links {
 
     /// Link measurements for this instance's row. Lane measurements take precedence over heartbeat round trips.
     pub fn rows(&self) -> impl Iterator<Item = LinkRow> + '_ {
-        let here = self.rtt_us.iter().filter(|(peer, _)| !self.lanes.contains_key(peer));
-        let here = here.map(|(peer, rtt_us)| LinkRow { peer: *peer, rtt_us: *rtt_us, mb_s: 0 });
-        self.lanes.values().copied().chain(here)
+        let heartbeats = self.rtt_us.iter().filter(|(peer, _)| !self.lanes.contains_key(peer));
+        let heartbeats = heartbeats.map(|(peer, rtt_us)| LinkRow { peer: *peer, rtt_us: *rtt_us, mb_s: 0 });
+        self.lanes.values().copied().chain(heartbeats)
     }
 
     /// Records the latency and bandwidth of a lane's fastest path.
@@ -94,26 +94,26 @@ impl Links {
 
     /// Decides how to deliver `bytes` to `instance` at `address`, and queues them if there is no connection yet.
     pub fn route(&mut self, now: Duration, instance: InstanceId, address: Option<&str>, bytes: &[u8]) -> Route {
-        if let Some(conn) = self.of.get(&instance) {
+        if let Some(conn) = self.by_instance.get(&instance) {
             if let Some(link) = self.links.get_mut(conn) {
                 link.used = now;
             }
             return Route::Send(*conn);
         }
         let queue = self.queues.entry(instance).or_default();
-        let coming = self.links.values().any(|l| l.wanted == Some(instance) && l.instance.is_none());
+        let handshaking = self.links.values().any(|l| l.wanted == Some(instance) && l.instance.is_none());
         let Some(address) = address.filter(|_| queue.len() < MAX_QUEUE) else {
-            return if coming { Route::Wait } else { Route::Unreachable };
+            return if handshaking { Route::Wait } else { Route::Unreachable };
         };
         let dial = self.dials.get(address);
-        if dial.is_some_and(|d| d.again.is_some_and(|again| again > now)) {
+        if dial.is_some_and(|d| d.retry_at.is_some_and(|again| again > now)) {
             return Route::Unreachable;
         }
         queue.push(bytes.to_vec());
-        if coming || dial.is_some_and(|d| d.again.is_none() && d.instance == instance) {
+        if handshaking || dial.is_some_and(|d| d.retry_at.is_none() && d.instance == instance) {
             return Route::Wait;
         }
-        self.dials.insert(address.to_owned(), Dial { instance, again: None });
+        self.dials.insert(address.to_owned(), Dial { instance, retry_at: None });
         Route::Connect
     }
 
@@ -121,19 +121,19 @@ impl Links {
     pub fn connected(&mut self, now: Duration, conn: u64, address: &str) {
         let wanted = self.dials.remove(address).map(|dial| dial.instance);
         let dialed = Some(address.to_owned());
-        self.links.insert(conn, Link { dialed, wanted, instance: None, opened: now, heard: now, used: now });
+        self.links.insert(conn, Link { dialed, wanted, instance: None, opened: now, last_received: now, used: now });
     }
 
     /// Registers an incoming connection.
     pub fn accepted(&mut self, now: Duration, conn: u64) {
-        let link = Link { dialed: None, wanted: None, instance: None, opened: now, heard: now, used: now };
+        let link = Link { dialed: None, wanted: None, instance: None, opened: now, last_received: now, used: now };
         self.links.insert(conn, link);
     }
 
     /// Records a failed dial and drops the messages queued for that instance.
     pub fn failed(&mut self, now: Duration, address: &str) {
         if let Some(dial) = self.dials.get_mut(address) {
-            dial.again = Some(now + REDIAL);
+            dial.retry_at = Some(now + REDIAL_BACKOFF);
             self.queues.remove(&dial.instance);
         }
     }
@@ -146,15 +146,15 @@ impl Links {
             return Err("another instance answers at its address");
         }
         link.instance = Some(instance);
-        link.heard = now;
+        link.last_received = now;
         link.used = now;
-        self.of.entry(instance).or_insert(conn);
+        self.by_instance.entry(instance).or_insert(conn);
         Ok(self.queues.remove(&instance).unwrap_or_default())
     }
 
-    pub fn heard(&mut self, now: Duration, conn: u64) {
+    pub fn mark_received(&mut self, now: Duration, conn: u64) {
         if let Some(link) = self.links.get_mut(&conn) {
-            link.heard = now;
+            link.last_received = now;
             link.used = now;
         }
     }
@@ -169,7 +169,7 @@ impl Links {
     /// Extends all timeouts by `gap`, a period in which this instance was paused.
     pub fn prolong(&mut self, gap: Duration) {
         for link in self.links.values_mut() {
-            link.heard += gap;
+            link.last_received += gap;
             link.opened += gap;
             link.used += gap;
         }
@@ -181,10 +181,10 @@ impl Links {
         if let Some(wanted) = link.wanted.filter(|_| link.instance.is_none()) {
             self.queues.remove(&wanted);
         }
-        let Some(instance) = link.instance.filter(|i| self.of.get(i) == Some(&conn)) else { return };
+        let Some(instance) = link.instance.filter(|i| self.by_instance.get(i) == Some(&conn)) else { return };
         match self.links.iter().find(|(_, l)| l.instance == Some(instance)) {
-            Some((other, _)) => self.of.insert(instance, *other),
-            None => self.of.remove(&instance),
+            Some((other, _)) => self.by_instance.insert(instance, *other),
+            None => self.by_instance.remove(&instance),
         };
     }
 
@@ -194,8 +194,8 @@ impl Links {
         self.rtt_us.remove(&instance);
         self.lanes.remove(&instance);
         self.dials.retain(|_, dial| dial.instance != instance);
-        let its = |l: &Link| l.instance == Some(instance) || l.wanted == Some(instance);
-        let conns: Vec<_> = self.links.iter().filter(|(_, l)| its(l)).map(|(conn, _)| *conn).collect();
+        let belongs = |l: &Link| l.instance == Some(instance) || l.wanted == Some(instance);
+        let conns: Vec<_> = self.links.iter().filter(|(_, l)| belongs(l)).map(|(conn, _)| *conn).collect();
         conns.iter().for_each(|conn| self.closed(*conn));
         conns
     }
@@ -209,8 +209,8 @@ impl Links {
         lost_after: Duration,
         beating: impl Fn(InstanceId) -> bool,
     ) -> Vec<u64> {
-        let over = |link: &Link| now >= self.end(link, hello_timeout, lost_after, &beating);
-        self.links.iter().filter(|(_, link)| over(link)).map(|(conn, _)| *conn).collect()
+        let expired = |link: &Link| now >= self.expiry(link, hello_timeout, lost_after, &beating);
+        self.links.iter().filter(|(_, link)| expired(link)).map(|(conn, _)| *conn).collect()
     }
 
     /// Time at which the next connection becomes stale.
@@ -220,10 +220,10 @@ impl Links {
         lost_after: Duration,
         beating: impl Fn(InstanceId) -> bool,
     ) -> Option<Duration> {
-        self.links.values().map(|link| self.end(link, hello_timeout, lost_after, &beating)).min()
+        self.links.values().map(|link| self.expiry(link, hello_timeout, lost_after, &beating)).min()
     }
 
-    fn end(
+    fn expiry(
         &self,
         link: &Link,
         hello_timeout: Duration,
@@ -232,8 +232,8 @@ impl Links {
     ) -> Duration {
         match link.instance {
             None => link.opened + hello_timeout,
-            Some(instance) if beating(instance) => link.heard + lost_after,
-            Some(_) => link.used + IDLE,
+            Some(instance) if beating(instance) => link.last_received + lost_after,
+            Some(_) => link.used + IDLE_TIMEOUT,
         }
     }
 }

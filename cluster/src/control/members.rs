@@ -10,22 +10,22 @@ use super::swim::Change;
 use crate::kv::rblock::InstanceId;
 
 /// Maximum number of members to which a leaving instance sends its final row.
-const FAREWELLS: usize = 32;
+const LEAVE_FANOUT: usize = 32;
 
 impl Controller {
-    pub(super) fn swim_says(&mut self, now: Duration, bytes: &[u8]) {
+    pub(super) fn handle_swim(&mut self, now: Duration, bytes: &[u8]) {
         let mut changes = Vec::new();
         self.swim.receive(now, bytes, &mut changes);
-        self.changed(now, changes);
+        self.apply_membership_changes(now, changes);
     }
 
-    pub(super) fn changed(&mut self, now: Duration, changes: Vec<Change>) {
+    pub(super) fn apply_membership_changes(&mut self, now: Duration, changes: Vec<Change>) {
         for change in changes {
             match change {
                 Change::Up(member) => {
                     self.outputs.push_back(Output::Note(Note::Up(member.instance)));
                     // The new member does not have this instance's row yet.
-                    self.tell_soon();
+                    self.publish_soon();
                 }
                 Change::Down(member) => self.down(now, member.instance),
                 Change::Replaced(member) => self.replaced(now, member.instance),
@@ -48,7 +48,7 @@ impl Controller {
         let left = row.is_some_and(|row| row.service == Service::Draining);
         self.outputs.push_back(Output::Note(if left { Note::Left(instance) } else { Note::Down(instance) }));
         self.gossip.forget(instance);
-        self.news.remove(&instance);
+        self.row_updated.remove(&instance);
         self.leases.remove(&instance);
         self.out_of_reach.remove(&instance);
         if self.announced.remove(&instance).is_some() {
@@ -67,7 +67,7 @@ impl Controller {
         self.down(now, instance);
         let ended = self.rmanager.debtor_gone(instance);
         self.note_lapsed(&ended);
-        self.tell_soon();
+        self.publish_soon();
     }
 
     pub(super) fn leave(&mut self, now: Duration) {
@@ -75,8 +75,8 @@ impl Controller {
         self.draining = true;
         self.publish();
         let last = Packet::Rows(self.gossip.ledger().get(self.config.instance).cloned().into_iter().collect());
-        let some: Vec<_> = self.swim.up().values().take(FAREWELLS).map(|member| member.address).collect();
-        some.into_iter().for_each(|to| self.post(to, &last));
+        let recipients: Vec<_> = self.swim.up().values().take(LEAVE_FANOUT).map(|member| member.address).collect();
+        recipients.into_iter().for_each(|to| self.send_datagram(to, &last));
         self.swim.leave(now);
         self.flush_swim();
         let conns: Vec<_> = self.links.open().keys().copied().collect();
@@ -102,7 +102,7 @@ impl Controller {
         unknown.into_iter().for_each(|address| self.swim.announce(now, address));
         if let Some(job) = self.config.job {
             while let Some((to, swim)) = self.swim.next_datagram() {
-                self.post(to, &Packet::Join { job, swim });
+                self.send_datagram(to, &Packet::Join { job, swim });
             }
         }
         if alone {

@@ -83,7 +83,7 @@ pub enum Message {
     },
     /// Creditor → debtor: acknowledges a heartbeat. Its loans were renewed, except those reported by a preceding
     /// [`Lapsed`](Self::Lapsed).
-    Heard {
+    HeartbeatAck {
         /// Copied from the heartbeat.
         sent_us: u64,
     },
@@ -146,7 +146,7 @@ pub struct Digest {
     /// The sender's stamps in this range, ascending by id.
     pub stamps: Vec<(InstanceId, Stamp)>,
     /// True if this digest replies to another digest. The receiver then sends only rows.
-    pub answer: bool,
+    pub is_reply: bool,
 }
 
 impl Packet {

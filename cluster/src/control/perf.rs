@@ -22,7 +22,7 @@ pub struct PerfModel {
 /// Default for an instance that has not published a model.
 pub const NOMINAL: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
 /// Approximate speedup of attention on a GPU over attention on a CPU.
-const GPU_FASTER: f32 = 50.0;
+const GPU_SPEEDUP: f32 = 50.0;
 
 impl PerfModel {
     /// The model published in `row`. If there is none, estimates it from the local model `own`, scaled for the
@@ -30,8 +30,8 @@ impl PerfModel {
     pub fn of(row: &Row, own: Option<Self>, tier: Tier) -> Self {
         let own = own.unwrap_or(NOMINAL);
         let slower = match (tier, row.tier()) {
-            (Tier::Device, Tier::Host) => GPU_FASTER,
-            (Tier::Host, Tier::Device) => 1.0 / GPU_FASTER,
+            (Tier::Device, Tier::Host) => GPU_SPEEDUP,
+            (Tier::Host, Tier::Device) => 1.0 / GPU_SPEEDUP,
             _ => 1.0,
         };
         row.perf.unwrap_or(Self { key_ns: own.key_ns * slower, ..own })
@@ -95,8 +95,8 @@ impl Fit {
         let predicted: f64 = self.theta.iter().zip(x).map(|(t, x)| t * x).sum();
         if self.steps >= MIN_STEPS && predicted > 0.0 {
             // The bound has a floor and clipped samples widen it, so the fit still follows a lasting change.
-            let far = OUTLIER * self.spread.max(1e-3);
-            let distance = ((y - predicted) / predicted).clamp(-far, far);
+            let bound = OUTLIER * self.spread.max(1e-3);
+            let distance = ((y - predicted) / predicted).clamp(-bound, bound);
             y = predicted * (1.0 + distance);
             self.spread += (distance.abs() - self.spread) / 32.0;
         }
@@ -198,7 +198,7 @@ mod tests {
 
     const TRUTH: PerfModel = PerfModel { fixed_ns: 6.0e6, row_ns: 4.0e4, key_ns: 110.0 };
 
-    fn near(got: f32, truth: f32, share: f32) -> bool {
+    fn within(got: f32, truth: f32, share: f32) -> bool {
         (got - truth).abs() <= share * truth
     }
 
@@ -220,9 +220,9 @@ mod tests {
             fit.step(rows, keys, ns);
         }
         let got = fit.model().unwrap();
-        assert!(near(got.fixed_ns, TRUTH.fixed_ns, 0.05), "{got:?}");
-        assert!(near(got.row_ns, TRUTH.row_ns, 0.3), "{got:?}");
-        assert!(near(got.key_ns, TRUTH.key_ns, 0.03), "{got:?}");
+        assert!(within(got.fixed_ns, TRUTH.fixed_ns, 0.05), "{got:?}");
+        assert!(within(got.row_ns, TRUTH.row_ns, 0.3), "{got:?}");
+        assert!(within(got.key_ns, TRUTH.key_ns, 0.03), "{got:?}");
     }
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
             fit.step(rows % 7 + 1, 0, 1_000_000 + u64::from(rows % 7 + 1) * 1000);
         }
         let got = fit.model().unwrap();
-        assert!(near(got.fixed_ns, 1e6, 0.01) && got.key_ns == 0.0, "{got:?}");
+        assert!(within(got.fixed_ns, 1e6, 0.01) && got.key_ns == 0.0, "{got:?}");
     }
 
     #[test]
@@ -272,6 +272,6 @@ mod tests {
             let (rows, keys, ns) = step(&mut rng, &slower, 0.02);
             fit.step(rows, keys, ns);
         }
-        assert!(near(fit.model().unwrap().key_ns, slower.key_ns, 0.1), "{:?}", fit.model());
+        assert!(within(fit.model().unwrap().key_ns, slower.key_ns, 0.1), "{:?}", fit.model());
     }
 }

@@ -14,11 +14,11 @@ use crate::kv::rblock::InstanceId;
 
 /// `(factor, margin)`: a request that fits locally is forwarded only if the local request count exceeds `factor *
 /// remote + margin`. A smaller imbalance costs less than losing a prefix cache hit.
-const BUSIER: (u32, u32) = (2, 8);
+const LOAD_IMBALANCE: (u32, u32) = (2, 8);
 /// Instances whose request counts differ by at most this much count as equally loaded.
-const ABOUT: u32 = 2;
+const LOAD_TOLERANCE: u32 = 2;
 /// Like [`LOAD_IMBALANCE`], but for queue lengths when no instance has free capacity.
-const LONGER: (u32, u32) = (2, 1);
+const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
 
 /// The properties of a request that determine its placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Demand {
     /// KV cache capacity needed, in tokens.
     pub tokens: usize,
     /// Hash of the start of the prompt; equal for prompts that share a prefix.
-    pub beginning: u64,
+    pub prefix_hash: u64,
 }
 
 /// An instance's load and KV cache usage.
@@ -54,18 +54,18 @@ impl Load {
 
     /// Returns true if a request of `tokens` can start immediately without borrowing. `queued` requests are assumed to
     /// be of the same size.
-    fn has_room(&self, tokens: usize) -> bool {
+    fn has_capacity(&self, tokens: usize) -> bool {
         let wanted = self.blocks(tokens).saturating_mul(u64::from(self.queued) + 1);
         self.waiting == 0 && wanted <= u64::from(self.free)
     }
 
     /// Running, waiting and queued requests.
     fn requests(&self) -> u32 {
-        self.running.saturating_add(self.line())
+        self.running.saturating_add(self.queue_len())
     }
 
     /// Number of requests ahead of a new arrival.
-    fn line(&self) -> u32 {
+    fn queue_len(&self) -> u32 {
         self.waiting.saturating_add(self.queued)
     }
 
@@ -108,28 +108,28 @@ pub fn candidates(own: InstanceId, ledger: &Ledger) -> Vec<Candidate> {
 pub fn place<'a>(demand: Demand, here: &Load, others: &'a [Candidate]) -> Option<&'a Candidate> {
     let tokens = demand.tokens;
     let much_less = |a: u32, b: u32, (times, more): (u32, u32)| a.saturating_mul(times).saturating_add(more) < b;
-    let roomy = with_room(demand, others);
-    if here.has_room(tokens) {
-        return roomy.filter(|other| much_less(other.load.requests(), here.requests(), BUSIER));
+    let available = with_capacity(demand, others);
+    if here.has_capacity(tokens) {
+        return available.filter(|other| much_less(other.load.requests(), here.requests(), LOAD_IMBALANCE));
     }
     let shorter = || {
         let holding = others.iter().filter(|other| other.load.holds(tokens));
-        let shortest = holding.min_by_key(|other| (other.load.line(), other.load.running, other.instance))?;
+        let shortest = holding.min_by_key(|other| (other.load.queue_len(), other.load.running, other.instance))?;
         // A request that could only run here by borrowing counts as one place further back in the local queue.
-        let line = if here.holds(tokens) { here.line() } else { here.line().saturating_add(1) };
-        much_less(shortest.load.line(), line, LONGER).then_some(shortest)
+        let queue_len = if here.holds(tokens) { here.queue_len() } else { here.queue_len().saturating_add(1) };
+        much_less(shortest.load.queue_len(), queue_len, QUEUE_IMBALANCE).then_some(shortest)
     };
-    roomy.or_else(shorter)
+    available.or_else(shorter)
 }
 
 /// Selects one of the least loaded instances in `others` that can start the request immediately.
-pub fn with_room(demand: Demand, others: &[Candidate]) -> Option<&Candidate> {
-    let roomy = || others.iter().filter(|other| other.load.has_room(demand.tokens));
-    let least = roomy().map(|other| other.load.requests()).min()?;
-    let about = roomy().filter(|other| other.load.requests() <= least.saturating_add(ABOUT));
+pub fn with_capacity(demand: Demand, others: &[Candidate]) -> Option<&Candidate> {
+    let available = || others.iter().filter(|other| other.load.has_capacity(demand.tokens));
+    let least = available().map(|other| other.load.requests()).min()?;
+    let least_loaded = available().filter(|other| other.load.requests() <= least.saturating_add(LOAD_TOLERANCE));
     // Rendezvous hashing: every node picks the same instance for a prefix, and when an instance joins or leaves, only
     // its own prefixes move.
-    about.max_by_key(|other| (mix(demand.beginning ^ mix(other.instance.0)), other.instance))
+    least_loaded.max_by_key(|other| (mix(demand.prefix_hash ^ mix(other.instance.0)), other.instance))
 }
 
 /// The SplitMix64 finalizer.
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn placed(tokens: usize, here: Load, loads: &[Load]) -> Option<u64> {
-        place(Demand { tokens, beginning: 0 }, &here, &others(loads)).map(|c| c.instance.0)
+        place(Demand { tokens, prefix_hash: 0 }, &here, &others(loads)).map(|c| c.instance.0)
     }
 
     #[test]
@@ -195,7 +195,7 @@ mod tests {
             let mut counts = vec![0; loads.len()];
             let others = others(loads);
             for beginning in (0..4000).map(mix) {
-                let at = place(Demand { tokens: 160, beginning }, &full, &others).unwrap();
+                let at = place(Demand { tokens: 160, prefix_hash: beginning }, &full, &others).unwrap();
                 counts[at.instance.0 as usize - 1] += 1;
             }
             counts
@@ -205,7 +205,7 @@ mod tests {
         // Removing an instance only moves the prefixes that mapped to it.
         let all = others(&[load(90, 0, 0); 5]);
         for beginning in (0..200).map(mix) {
-            let demand = Demand { tokens: 160, beginning };
+            let demand = Demand { tokens: 160, prefix_hash: beginning };
             let at = place(demand, &full, &all).unwrap();
             assert_eq!(Some(at), place(demand, &full, &all));
             if at.instance != all[4].instance {
@@ -231,19 +231,19 @@ mod tests {
         /// A request is forwarded only to a better instance, which does not forward it back.
         #[test]
         fn forwarding_improves_placement_and_does_not_bounce(
-            tokens in 1usize..4000, beginning in any::<u64>(), here in any_load(), loads in vec(any_load(), 0..6)
+            tokens in 1usize..4000, prefix_hash in any::<u64>(), here in any_load(), loads in vec(any_load(), 0..6)
         ) {
             let others = others(&loads);
-            let demand = Demand { tokens, beginning };
+            let demand = Demand { tokens, prefix_hash };
             let Some(other) = place(demand, &here, &others) else { return Ok(()) };
-            let gains = other.load.has_room(tokens) && !here.has_room(tokens)
+            let gains = other.load.has_capacity(tokens) && !here.has_capacity(tokens)
                 || other.load.requests() < here.requests()
-                || other.load.line() < here.line()
+                || other.load.queue_len() < here.queue_len()
                 || other.load.holds(tokens) && !here.holds(tokens);
             prop_assert!(gains, "{here:?} -> {other:?}");
             let back = Candidate { instance: InstanceId(0), address: String::new(), load: here };
             let there = Load { queued: other.load.queued + 1, ..other.load };
-            if other.load.has_room(tokens) && there.has_room(tokens) {
+            if other.load.has_capacity(tokens) && there.has_capacity(tokens) {
                 prop_assert!(place(demand, &there, &[back]).is_none());
             }
         }

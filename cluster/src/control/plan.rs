@@ -28,7 +28,7 @@ pub use crate::kv::moves::Held;
 use crate::kv::rblock::{InstanceId, KvShape};
 
 /// Maximum number of waiting requests that a plan considers.
-const QUEUE: usize = 256;
+const MAX_QUEUED: usize = 256;
 /// Number of creditors tried for a request before giving up.
 const TRIES: usize = 4;
 
@@ -56,7 +56,7 @@ impl Default for Limits {
 
 /// The planning instance's local state, which is more detailed than its ledger row. Counts are in rBlocks.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct LocalState {
     pub instance: InstanceId,
     pub shape: KvShape,
     /// Pool size.
@@ -141,19 +141,19 @@ impl From<&Move> for Errand {
 }
 
 /// Plans this instance's migrations. The result is deterministic, and once it has been executed the next plan is empty.
-pub fn plan(ledger: &Ledger, own: &Own) -> Vec<Move> {
+pub fn plan(ledger: &Ledger, own: &LocalState) -> Vec<Move> {
     let mut planner = Planner::new(ledger, own);
     // An instance without debtors cannot be part of a debt cycle.
-    let mut graph = (!own.lent.is_empty()).then(|| Debts::new(ledger, own));
+    let mut graph = (!own.lent.is_empty()).then(|| DebtGraph::new(ledger, own));
     // Repeat until no pass adds a move: offloading can free the capacity that lets other blocks move home.
     loop {
         let before = planner.moves.len();
         if let Some(graph) = &mut graph {
-            planner.circles(graph);
+            planner.cancel_cycles(graph);
         }
         planner.recall();
         planner.greedy();
-        planner.homecoming();
+        planner.repatriate();
         if planner.moves.len() == before {
             return planner.moves;
         }
@@ -167,7 +167,7 @@ struct Creditor {
     free: u32,
     low_water: u32,
     /// Blocks that this instance stores on the creditor.
-    mine: u32,
+    borrowed: u32,
     /// True if this instance is the creditor's largest debtor.
     largest: bool,
     leaves: bool,
@@ -178,26 +178,26 @@ struct Creditor {
 }
 
 impl Creditor {
-    fn new(row: &Row, own: &Own, mine: u32) -> Self {
-        let low_water = water(row.total(), own.limits.low_water);
+    fn new(row: &Row, own: &LocalState, borrowed: u32) -> Self {
+        let low_water = watermark(row.total(), own.limits.low_water);
         let block = f64::from(own.shape.block_tokens);
         let rtt = own.links.iter().find(|link| link.peer == row.instance).map_or(own.limits.rtt_us, |l| l.rtt_us);
         // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
-        let suits = !own.refused.contains(&row.instance) && !owes && row.waiting == 0;
+        let eligible = !own.refused.contains(&row.instance) && !owes && row.waiting == 0;
         // Blocks already lent to this instance but not filled are still available to it.
         let reserved = own.reserved.get(&row.instance).copied().unwrap_or(0);
-        let lendable = if suits { row.lendable(&own.shape).saturating_add(reserved) } else { 0 };
+        let lendable = if eligible { row.lendable(&own.shape).saturating_add(reserved) } else { 0 };
         // A memory-only lender that is not formatted for this shape reports no usable free blocks, but is not low on
         // memory.
-        let cut = row.shape.as_ref() == Some(&own.shape);
-        let free = if cut { row.free().saturating_add(reserved) } else { lendable };
+        let same_shape = row.shape.as_ref() == Some(&own.shape);
+        let free = if same_shape { row.free().saturating_add(reserved) } else { lendable };
         let owed = row.owed_by(own.instance);
         Self {
             spare: lendable.min(free.saturating_sub(low_water * 2)),
             free,
-            low_water: if cut { low_water } else { 0 },
-            mine,
+            low_water: if same_shape { low_water } else { 0 },
+            borrowed,
             largest: row.debts.iter().map(|d| (d.blocks, d.debtor)).max() == Some((owed, own.instance)),
             leaves: row.service == Service::Draining,
             batch: f64::from(row.running),
@@ -213,19 +213,19 @@ impl Creditor {
 }
 
 /// The low watermark, in blocks, of a pool of `total` blocks.
-fn water(total: u32, share: f64) -> u32 {
+fn watermark(total: u32, share: f64) -> u32 {
     (f64::from(total) * share).ceil() as u32
 }
 
 struct Planner<'a> {
-    own: &'a Own,
+    own: &'a LocalState,
     free: u32,
     /// Local requests that may be moved: the longest ones, and all that have remote blocks.
     requests: BTreeMap<u64, Held>,
     creditors: BTreeMap<InstanceId, Creditor>,
     /// Keys of all running requests that are stored locally and on creditors, respectively.
-    keys_here: f64,
-    keys_away: f64,
+    local_keys: f64,
+    remote_keys: f64,
     /// rBlocks that the running requests will fill within the horizon.
     growth: u32,
     perf: PerfModel,
@@ -233,34 +233,34 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(ledger: &Ledger, own: &'a Own) -> Self {
+    fn new(ledger: &Ledger, own: &'a LocalState) -> Self {
         let block = f64::from(own.shape.block_tokens);
         let away: u64 = own.requests.iter().flat_map(|r| r.remote.values()).map(|b| u64::from(*b)).sum();
         let tokens: u64 = own.requests.iter().map(|r| u64::from(r.tokens)).sum();
-        let keys_away = away as f64 * block;
+        let remote_keys = away as f64 * block;
         let growth =
             own.requests.len() as u64 * u64::from(own.limits.horizon) / u64::from(own.shape.block_tokens.max(1));
         // Keep only as many of the longest requests as a plan can move, plus all with remote blocks.
         let mut longest: Vec<&Held> = own.requests.iter().filter(|r| r.local > 0).collect();
-        let most = own.limits.max_moves + 1;
-        if longest.len() > most {
-            longest.select_nth_unstable_by_key(most, |r| (std::cmp::Reverse(r.local), r.request));
-            longest.truncate(most);
+        let limit = own.limits.max_moves + 1;
+        if longest.len() > limit {
+            longest.select_nth_unstable_by_key(limit, |r| (std::cmp::Reverse(r.local), r.request));
+            longest.truncate(limit);
         }
         let owing = own.requests.iter().filter(|r| !r.remote.is_empty());
-        let mut mine: BTreeMap<InstanceId, u32> = BTreeMap::new();
+        let mut borrowed: BTreeMap<InstanceId, u32> = BTreeMap::new();
         for (creditor, blocks) in own.requests.iter().flat_map(|r| &r.remote) {
-            *mine.entry(*creditor).or_default() += blocks;
+            *borrowed.entry(*creditor).or_default() += blocks;
         }
         let creditors = ledger.rows().filter(|row| row.instance != own.instance);
-        let creditor = |row: &Row| Creditor::new(row, own, mine.get(&row.instance).copied().unwrap_or(0));
+        let creditor = |row: &Row| Creditor::new(row, own, borrowed.get(&row.instance).copied().unwrap_or(0));
         Self {
             own,
             free: own.free,
             requests: longest.into_iter().chain(owing).map(|r| (r.request, r.clone())).collect(),
             creditors: creditors.map(|row| (row.instance, creditor(row))).collect(),
-            keys_here: (tokens as f64 - keys_away).max(0.0),
-            keys_away,
+            local_keys: (tokens as f64 - remote_keys).max(0.0),
+            remote_keys,
             growth: u32::try_from(growth).unwrap_or(u32::MAX),
             perf: own.perf.unwrap_or(NOMINAL),
             moves: Vec::new(),
@@ -281,29 +281,29 @@ impl<'a> Planner<'a> {
             let preempted = f64::from(self.growth - free) / each;
             return ((running - preempted).max(0.0), 0.0);
         }
-        let mut room = free - self.growth;
+        let mut available = free - self.growth;
         let mut fits = 0.0;
-        for need in self.own.queue.iter().take(QUEUE) {
-            if *need > room {
-                fits += f64::from(room) / f64::from(*need);
-                room = 0;
+        for need in self.own.queue.iter().take(MAX_QUEUED) {
+            if *need > available {
+                fits += f64::from(available) / f64::from(*need);
+                available = 0;
                 break;
             }
             fits += 1.0;
-            room -= need;
+            available -= need;
         }
-        (running + fits, f64::from(free - self.growth - room))
+        (running + fits, f64::from(free - self.growth - available))
     }
 
     /// Free blocks needed to admit all waiting requests and let the running ones grow.
     fn wanted(&self) -> u32 {
-        let queue = self.own.queue.iter().take(QUEUE).fold(0u32, |sum, need| sum.saturating_add(*need));
+        let queue = self.own.queue.iter().take(MAX_QUEUED).fold(0u32, |sum, need| sum.saturating_add(*need));
         self.growth.saturating_add(queue)
     }
 
     /// Number of blocks that can move home without leaving this instance short of memory.
-    fn room(&self) -> u32 {
-        let kept = self.wanted().saturating_add(water(self.own.total, self.own.limits.low_water));
+    fn home_capacity(&self) -> u32 {
+        let kept = self.wanted().saturating_add(watermark(self.own.total, self.own.limits.low_water));
         self.free.saturating_sub(kept)
     }
 
@@ -313,16 +313,16 @@ impl<'a> Planner<'a> {
         let moved = blocks as f64 * f64::from(self.own.shape.block_tokens);
         let free = (i64::from(self.free) + blocks).clamp(0, i64::from(u32::MAX)) as u32;
         let (batch, filled) = self.batch_with(free);
-        let here = self.keys_here - moved + filled * f64::from(self.own.shape.block_tokens);
+        let here = self.local_keys - moved + filled * f64::from(self.own.shape.block_tokens);
         let local = f64::from(self.perf.key_ns) * here.max(0.0);
-        let remote = self.away_ns(creditor, blocks).max(others);
+        let remote = self.remote_ns(creditor, blocks).max(others);
         batch / (self.perf.step_ns(batch, 0.0) + local.max(remote)) * 1e9
     }
 
     /// Time in ns per step that `creditor` needs for this instance's keys after receiving `blocks` more blocks,
     /// including the round trips.
-    fn away_ns(&self, creditor: &Creditor, blocks: i64) -> f64 {
-        let blocks = (i64::from(creditor.mine) + blocks).max(0);
+    fn remote_ns(&self, creditor: &Creditor, blocks: i64) -> f64 {
+        let blocks = (i64::from(creditor.borrowed) + blocks).max(0);
         if blocks == 0 {
             return 0.0;
         }
@@ -332,36 +332,36 @@ impl<'a> Planner<'a> {
 
     /// Time in ns per step of the slowest creditor other than `instance`.
     fn others_ns(&self, instance: InstanceId) -> f64 {
-        let others = self.creditors.iter().filter(|(id, c)| **id != instance && c.mine > 0);
-        others.map(|(_, c)| self.away_ns(c, 0)).fold(0.0, f64::max)
+        let others = self.creditors.iter().filter(|(id, c)| **id != instance && c.borrowed > 0);
+        others.map(|(_, c)| self.remote_ns(c, 0)).fold(0.0, f64::max)
     }
 
     // ---- the four passes ---------------------------------------------------------
 
-    fn circles(&mut self, graph: &mut Debts) {
-        if self.keys_away == 0.0 {
+    fn cancel_cycles(&mut self, graph: &mut DebtGraph) {
+        if self.remote_keys == 0.0 {
             return;
         }
-        while self.moves.len() < self.own.limits.max_moves && self.room() > 0 {
+        while self.moves.len() < self.own.limits.max_moves && self.home_capacity() > 0 {
             let Some((circle, blocks)) = graph.circle(self.own.instance) else { return };
             let creditor = circle[1];
             // Visit each cycle only once, even if not all of its blocks fit at home.
             graph.cancel(&circle, blocks);
             let why = Reason::DebtCircle { circle, blocks };
-            let room = self.room();
-            self.bring_home(creditor, blocks.min(room), &why);
+            let capacity = self.home_capacity();
+            self.bring_home(creditor, blocks.min(capacity), &why);
         }
     }
 
     fn recall(&mut self) {
-        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.mine > 0).map(|(i, _)| *i).collect();
+        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.borrowed > 0).map(|(i, _)| *i).collect();
         for instance in creditors {
             let c = &self.creditors[&instance];
             let (mut blocks, why) = if c.leaves {
-                (c.mine, Reason::CreditorLeaves)
+                (c.borrowed, Reason::CreditorLeaves)
             } else if c.largest && c.free < c.low_water {
                 let why = Reason::CreditorShort { free: c.free, low_water: c.low_water };
-                (c.mine.min(c.low_water * 2 - c.free), why)
+                (c.borrowed.min(c.low_water * 2 - c.free), why)
             } else {
                 continue;
             };
@@ -369,12 +369,12 @@ impl<'a> Planner<'a> {
                 let third = self.best(|id, c| id != instance && c.spare > 0).first().copied();
                 let moved = match third {
                     Some(third) => {
-                        let most = blocks.min(self.creditors[&third].spare);
-                        self.rehome(instance, third, most, &why)
+                        let limit = blocks.min(self.creditors[&third].spare);
+                        self.rehome(instance, third, limit, &why)
                     }
                     None => {
-                        let most = blocks.min(self.room());
-                        self.bring_home(instance, most, &why)
+                        let limit = blocks.min(self.home_capacity());
+                        self.bring_home(instance, limit, &why)
                     }
                 };
                 if moved == 0 {
@@ -397,26 +397,26 @@ impl<'a> Planner<'a> {
             let found = pairs.filter_map(|creditor| Some((creditor, self.best_count(creditor, local)?))).next();
             let Some((creditor, (blocks, before, after))) = found else { return };
             let why = Reason::Throughput { before, after };
-            self.lend_out(request, creditor, blocks, why);
+            self.offload(request, creditor, blocks, why);
         }
     }
 
     /// Moves remote blocks home if they fit and the saved round trips raise the combined throughput.
-    fn homecoming(&mut self) {
-        if self.own.perf.is_none() || self.keys_away <= 0.0 {
+    fn repatriate(&mut self) {
+        if self.own.perf.is_none() || self.remote_keys <= 0.0 {
             return;
         }
-        let low_water = water(self.own.total, self.own.limits.low_water);
-        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.mine > 0).map(|(i, _)| *i).collect();
+        let low_water = watermark(self.own.total, self.own.limits.low_water);
+        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.borrowed > 0).map(|(i, _)| *i).collect();
         for instance in creditors {
             let c = &self.creditors[&instance];
-            let blocks = c.mine.min(self.room().saturating_sub(low_water));
+            let blocks = c.borrowed.min(self.home_capacity().saturating_sub(low_water));
             let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
             let others = self.others_ns(instance);
             let before = self.throughput(c, 0, others) + c.throughput(0.0);
             let after = self.throughput(c, -i64::from(blocks), others) + c.throughput(-keys);
-            let worth = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
-            if after > before * (1.0 + worth) {
+            let min_gain = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
+            if after > before * (1.0 + min_gain) {
                 self.bring_home(instance, blocks, &Reason::Throughput { before, after });
             }
         }
@@ -426,7 +426,7 @@ impl<'a> Planner<'a> {
     /// and after. Returns `None` if the gain is below the hysteresis threshold.
     fn best_count(&self, creditor: InstanceId, local: u32) -> Option<(u32, f64, f64)> {
         let c = &self.creditors[&creditor];
-        let most = local.min(c.spare);
+        let limit = local.min(c.spare);
         let others = self.others_ns(creditor);
         let pair = |blocks: u32| {
             let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
@@ -434,32 +434,32 @@ impl<'a> Planner<'a> {
         };
         // Candidates: each count at which another request fits in the batch, plus successive halves of the limit, which
         // approximate the best split of the attention work in between.
-        let mut counts: BTreeSet<u32> = (0..8).map(|half| most >> half).collect();
+        let mut counts: BTreeSet<u32> = (0..8).map(|half| limit >> half).collect();
         let mut need = self.growth;
         counts.insert(need.saturating_sub(self.free));
-        for queued in self.own.queue.iter().take(QUEUE) {
+        for queued in self.own.queue.iter().take(MAX_QUEUED) {
             need = need.saturating_add(*queued);
             counts.insert(need.saturating_sub(self.free));
         }
         let before = pair(0);
         let mut best: Option<(u32, f64)> = None;
-        for blocks in counts.into_iter().filter(|n| (1..=most).contains(n)) {
+        for blocks in counts.into_iter().filter(|n| (1..=limit).contains(n)) {
             let after = pair(blocks);
             if best.is_none_or(|(_, greatest)| after > greatest) {
                 best = Some((blocks, after));
             }
         }
         let (blocks, after) = best?;
-        let worth = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
-        (after > before * (1.0 + worth)).then_some((blocks, before, after))
+        let min_gain = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
+        (after > before * (1.0 + min_gain)).then_some((blocks, before, after))
     }
 
     /// The best `TRIES` eligible creditors, ranked by spare blocks, latency and attention speed.
-    fn best(&self, suits: impl Fn(InstanceId, &Creditor) -> bool) -> Vec<InstanceId> {
+    fn best(&self, eligible: impl Fn(InstanceId, &Creditor) -> bool) -> Vec<InstanceId> {
         let usual = f64::from(self.own.limits.rtt_us.max(1)) * 1e3;
         let slower = |c: &Creditor| f64::from(c.perf.key_ns / self.perf.key_ns.max(1e-3)).max(1.0);
         let score = |c: &Creditor| f64::from(c.spare) / (1.0 + c.rtt_ns / usual) / slower(c);
-        let found = self.creditors.iter().filter(|(i, c)| suits(**i, c));
+        let found = self.creditors.iter().filter(|(i, c)| eligible(**i, c));
         let mut found: Vec<_> = found.map(|(i, c)| (score(c), *i)).collect();
         let order = |a: &(f64, InstanceId), b: &(f64, InstanceId)| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1));
         if found.len() > TRIES {
@@ -472,7 +472,7 @@ impl<'a> Planner<'a> {
 
     // ---- recording moves ---------------------------------------------------------
 
-    fn lend_out(&mut self, request: u64, creditor: InstanceId, blocks: u32, why: Reason) {
+    fn offload(&mut self, request: u64, creditor: InstanceId, blocks: u32, why: Reason) {
         let (Some(held), Some(c)) = (self.requests.get_mut(&request), self.creditors.get_mut(&creditor)) else {
             return;
         };
@@ -485,9 +485,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans to move up to `limit` blocks home from `creditor`. Returns the number of blocks planned.
-    fn bring_home(&mut self, creditor: InstanceId, most: u32, why: &Reason) -> u32 {
+    fn bring_home(&mut self, creditor: InstanceId, limit: u32, why: &Reason) -> u32 {
         let mut moved = 0;
-        for (request, blocks) in self.owed(creditor, most) {
+        for (request, blocks) in self.owed(creditor, limit) {
             if let Some(held) = self.requests.get_mut(&request) {
                 held.local += blocks;
             }
@@ -502,9 +502,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans to move up to `limit` blocks from one creditor to another. Returns the number of blocks planned.
-    fn rehome(&mut self, from: InstanceId, to: InstanceId, most: u32, why: &Reason) -> u32 {
+    fn rehome(&mut self, from: InstanceId, to: InstanceId, limit: u32, why: &Reason) -> u32 {
         let mut moved = 0;
-        for (request, blocks) in self.owed(from, most) {
+        for (request, blocks) in self.owed(from, limit) {
             if let Some(held) = self.requests.get_mut(&request) {
                 *held.remote.entry(to).or_default() += blocks;
             }
@@ -521,14 +521,14 @@ impl<'a> Planner<'a> {
 
     /// Selects up to `limit` blocks on `creditor` as `(request, blocks)` pairs. Requests with the fewest blocks there
     /// go first, so that as few requests as possible still depend on the creditor.
-    fn owed(&self, creditor: InstanceId, most: u32) -> Vec<(u64, u32)> {
+    fn owed(&self, creditor: InstanceId, limit: u32) -> Vec<(u64, u32)> {
         let of = |r: &Held| Some((*r.remote.get(&creditor)?, r.request));
         let mut owing: Vec<_> = self.requests.values().filter_map(of).collect();
         owing.sort_unstable();
-        let mut left = most;
-        let room = self.own.limits.max_moves - self.moves.len();
+        let mut left = limit;
+        let moves_left = self.own.limits.max_moves - self.moves.len();
         let mut chosen = Vec::new();
-        for (blocks, request) in owing.into_iter().take(room) {
+        for (blocks, request) in owing.into_iter().take(moves_left) {
             let blocks = blocks.min(left);
             if blocks > 0 {
                 chosen.push((request, blocks));
@@ -548,34 +548,34 @@ impl<'a> Planner<'a> {
         if let Some(c) = self.creditors.get_mut(&creditor) {
             // Do not add to `spare`, so that the same plan does not borrow these blocks again.
             c.free += blocks;
-            c.mine -= blocks.min(c.mine);
+            c.borrowed -= blocks.min(c.borrowed);
             c.keys -= f64::from(blocks) * f64::from(self.own.shape.block_tokens);
         }
     }
 
     fn shift_keys(&mut self, blocks: u32, away: f64) {
         let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens) * away;
-        self.keys_here -= keys;
-        self.keys_away += keys;
+        self.local_keys -= keys;
+        self.remote_keys += keys;
     }
 }
 
-fn take(c: &mut Creditor, blocks: u32, own: &Own) {
+fn take(c: &mut Creditor, blocks: u32, own: &LocalState) {
     c.spare -= blocks.min(c.spare);
     c.free -= blocks.min(c.free);
-    c.mine += blocks;
+    c.borrowed += blocks;
     c.keys += f64::from(blocks) * f64::from(own.shape.block_tokens);
 }
 
 /// Directed graph of debts, with edges from debtor to creditor.
-struct Debts {
+struct DebtGraph {
     names: Vec<InstanceId>,
     /// For each debtor: `(creditor index, rBlocks)`, sorted by creditor.
     owes: Vec<Vec<(usize, u32)>>,
 }
 
-impl Debts {
-    fn new(ledger: &Ledger, own: &Own) -> Self {
+impl DebtGraph {
+    fn new(ledger: &Ledger, own: &LocalState) -> Self {
         let mut names: Vec<_> = ledger.rows().map(|row| row.instance).collect();
         if let Err(at) = names.binary_search(&own.instance) {
             names.insert(at, own.instance);
@@ -594,13 +594,13 @@ impl Debts {
                 }
             }
         }
-        let mut mine: BTreeMap<usize, u32> = BTreeMap::new();
+        let mut borrowed: BTreeMap<usize, u32> = BTreeMap::new();
         for (creditor, blocks) in own.requests.iter().flat_map(|r| &r.remote) {
             if let Ok(creditor) = names.binary_search(creditor) {
-                *mine.entry(creditor).or_default() += blocks;
+                *borrowed.entry(creditor).or_default() += blocks;
             }
         }
-        owes[me] = mine.into_iter().collect();
+        owes[me] = borrowed.into_iter().collect();
         Self { names, owes }
     }
 

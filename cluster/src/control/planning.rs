@@ -6,14 +6,14 @@ use std::time::Duration;
 use super::controller::Controller;
 use super::event::Output;
 use super::message::Service;
-use super::plan::{Held, Limits, Move, Own, Reason, plan};
+use super::plan::{Held, Limits, LocalState, Move, Reason, plan};
 use super::view::DecisionEntry;
 use crate::kv::rblock::InstanceId;
 
 /// How long the planner avoids a creditor after a refusal.
-const REFUSED: Duration = Duration::from_secs(2);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 /// Number of recent decisions kept for `distkv status`.
-const REMEMBERED: usize = 64;
+const MAX_DECISIONS: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Planning {
@@ -25,7 +25,7 @@ pub(super) struct Planning {
 
 impl Planning {
     pub(super) fn refused(&mut self, now: Duration, creditor: InstanceId) {
-        self.refused.insert(creditor, now + REFUSED);
+        self.refused.insert(creditor, now + REFUSAL_BACKOFF);
     }
 
     /// Recent decisions, newest first.
@@ -37,7 +37,7 @@ impl Planning {
 }
 
 /// Returns true if `a` and `b` have the same request, source, destination and kind of reason.
-fn alike(a: &Move, b: &Move) -> bool {
+fn same_decision(a: &Move, b: &Move) -> bool {
     let kind = std::mem::discriminant::<Reason>;
     a.request == b.request && a.from == b.from && a.to == b.to && kind(&a.why) == kind(&b.why)
 }
@@ -52,7 +52,7 @@ impl Controller {
                 *blocks = blocks.saturating_sub(*placed);
             }
         }
-        let own = Own {
+        let own = LocalState {
             reserved,
             instance: self.config.instance,
             shape,
@@ -68,7 +68,7 @@ impl Controller {
             limits: Limits::default(),
         };
         let moves = plan(self.gossip.ledger(), &own);
-        for new in moves.iter().filter(|new| !self.planning.current.iter().any(|old| alike(old, new))) {
+        for new in moves.iter().filter(|new| !self.planning.current.iter().any(|old| same_decision(old, new))) {
             match new.why {
                 Reason::Throughput { .. } => self.stats.planned_throughput += 1,
                 Reason::DebtCircle { .. } => self.stats.planned_circles += 1,
@@ -76,7 +76,7 @@ impl Controller {
                 Reason::CreditorLeaves => self.stats.planned_leaves += 1,
             }
             self.planning.decisions.push_back((now, new.clone()));
-            if self.planning.decisions.len() > REMEMBERED {
+            if self.planning.decisions.len() > MAX_DECISIONS {
                 self.planning.decisions.pop_front();
             }
         }

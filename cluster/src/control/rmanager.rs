@@ -294,11 +294,11 @@ impl RManager {
 
     /// Ends a loan at its debtor's request. Returns false if the debtor holds no such loan.
     pub fn repay(&mut self, debtor: InstanceId, loan: LoanId, epoch: u32) -> bool {
-        let its = self.loans.get(&loan).is_some_and(|l| l.record.debtor == debtor && l.record.epoch == epoch);
-        if its {
+        let held = self.loans.get(&loan).is_some_and(|l| l.record.debtor == debtor && l.record.epoch == epoch);
+        if held {
             self.end(loan);
         }
-        its
+        held
     }
 
     /// Ends and returns the loans whose lease has expired.
@@ -355,8 +355,8 @@ impl RManager {
         Ok(pool)
     }
 
-    fn end_where(&mut self, over: impl Fn(&Lent) -> bool) -> Vec<Arc<LoanRecord>> {
-        let ended: Vec<_> = self.loans.values().filter(|l| over(l)).map(|l| l.record.clone()).collect();
+    fn end_where(&mut self, should_end: impl Fn(&Lent) -> bool) -> Vec<Arc<LoanRecord>> {
+        let ended: Vec<_> = self.loans.values().filter(|l| should_end(l)).map(|l| l.record.clone()).collect();
         ended.iter().for_each(|record| self.end(record.loan));
         ended
     }

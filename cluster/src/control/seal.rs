@@ -65,9 +65,9 @@ mod tests {
         assert_eq!(Seal::new(&[7; 32], [2; 16]).open(&sealed), None, "wrong cluster");
         for byte in 0..sealed.len() {
             for bit in 0..8 {
-                let mut bent = sealed.clone();
-                bent[byte] ^= 1 << bit;
-                assert_eq!(seal.open(&bent), None, "byte {byte}, bit {bit}");
+                let mut tampered = sealed.clone();
+                tampered[byte] ^= 1 << bit;
+                assert_eq!(seal.open(&tampered), None, "byte {byte}, bit {bit}");
             }
             assert_eq!(seal.open(&sealed[..byte]), None);
         }

@@ -23,22 +23,22 @@ pub struct Slack {
 
 impl Controller {
     /// Returns true if the instance of `row` can help with a long prompt. A debtor cannot, because it must not lend.
-    pub(super) fn helps(&self, row: &Row) -> bool {
+    pub(super) fn can_help(&self, row: &Row) -> bool {
         let idle = row.running == 0 && row.waiting == 0 && row.borrowed == 0 && row.service == Service::Serving;
-        let near = row.profile.host == self.config.profile.host && row.tier() == self.config.tier;
+        let same_host_and_tier = row.profile.host == self.config.profile.host && row.tier() == self.config.tier;
         // Helping would use up the remaining memory of a nearly full instance.
-        let roomy = || self.config.shape.is_some_and(|shape| row.lendable(&shape) > row.total() / 4);
-        idle && near && roomy()
+        let has_capacity = || self.config.shape.is_some_and(|shape| row.lendable(&shape) > row.total() / 4);
+        idle && same_host_and_tier && has_capacity()
     }
 
     pub fn slack(&self) -> Slack {
         let Some(shape) = self.config.shape else { return Slack::default() };
         let mut slack = Slack::default();
-        for row in self.in_reach() {
+        for row in self.reachable_creditors() {
             let free = row.lendable(&shape);
             slack.free += free as usize;
             slack.spare += if row.waiting == 0 { free as usize } else { 0 };
-            if self.helps(row) {
+            if self.can_help(row) {
                 let least = if slack.help.instances == 0 { usize::MAX } else { slack.help.blocks };
                 slack.help.blocks = least.min(free as usize);
                 slack.help.instances += 1;
@@ -59,9 +59,9 @@ impl Controller {
         if let Some((_, wanted)) = others.chain(own).min() {
             // Reserve a proportional share. `slack.cap` includes the requester's cap instead of the local one; the two
             // are assumed to be equal.
-            let (mine, lent) = (u64::from(self.rmanager.lend_cap()), self.rmanager.lent());
-            let share = (u64::from(wanted) * mine).div_ceil((slack.cap as u64).max(1));
-            slack.hold = (share.min(mine) as usize).saturating_sub(lent as usize);
+            let (local_cap, lent) = (u64::from(self.rmanager.lend_cap()), self.rmanager.lent());
+            let share = (u64::from(wanted) * local_cap).div_ceil((slack.cap as u64).max(1));
+            slack.hold = (share.min(local_cap) as usize).saturating_sub(lent as usize);
         }
         slack
     }

@@ -29,14 +29,14 @@ pub const PROBE_RTT: Duration = Duration::from_millis(80);
 /// Minimum time that a suspect has to refute the suspicion.
 pub const SUSPICION: Duration = Duration::from_millis(1000);
 /// Half of [`SUSPICION`]; the suspicion is rebroadcast after the first half.
-const HALF: Duration = Duration::from_millis(500);
+const HALF_SUSPICION: Duration = Duration::from_millis(500);
 /// A member that receives nothing for this long considers itself isolated. Normally several messages arrive in this
 /// time.
-const DEAF: Duration = Duration::from_millis(300);
+const ISOLATION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum size of a SWIM message before encryption.
 pub const MAX_PACKET: usize = 1200;
 
-const fn some(n: usize) -> NonZeroUsize {
+const fn nonzero(n: usize) -> NonZeroUsize {
     NonZeroUsize::new(n).expect("the argument is a nonzero constant")
 }
 
@@ -85,21 +85,21 @@ pub struct Swim {
     foca: Foca<Member, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
     io: Io,
     up: BTreeMap<InstanceId, Member>,
-    accused: BTreeMap<InstanceId, Accused>,
+    suspects: BTreeMap<InstanceId, Suspect>,
     /// Members dropped locally while this instance was isolated.
     out_of_reach: VecDeque<Member>,
     /// Time of the last message from any member.
-    heard: Duration,
+    last_received: Duration,
     size: usize,
     refused: u64,
 }
 
 /// A suspect that has not refuted within the first half of the suspicion period.
-struct Accused {
+struct Suspect {
     member: Member,
     token: u8,
     /// True once the suspicion has been broadcast a second time.
-    told: bool,
+    rebroadcast: bool,
     /// Time of the second broadcast or, before it, the end of the first half.
     since: Duration,
 }
@@ -111,10 +111,10 @@ struct Io {
     datagrams: VecDeque<(SocketAddr, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<Member>>,
     timer_count: u64,
-    heard: Vec<Heard>,
+    notifications: Vec<MemberEvent>,
 }
 
-enum Heard {
+enum MemberEvent {
     Up(Member),
     Down(Member),
     Rename(Member, Member),
@@ -123,11 +123,11 @@ enum Heard {
 
 impl Runtime<Member> for &mut Io {
     fn notify(&mut self, notification: Notification<'_, Member>) {
-        self.heard.push(match notification {
-            Notification::MemberUp(member) => Heard::Up(member.clone()),
-            Notification::MemberDown(member) => Heard::Down(member.clone()),
-            Notification::Rename(before, after) => Heard::Rename(before.clone(), after.clone()),
-            Notification::Rejoin(me) => Heard::Renewed(me.clone()),
+        self.notifications.push(match notification {
+            Notification::MemberUp(member) => MemberEvent::Up(member.clone()),
+            Notification::MemberDown(member) => MemberEvent::Down(member.clone()),
+            Notification::Rename(before, after) => MemberEvent::Rename(before.clone(), after.clone()),
+            Notification::Rejoin(me) => MemberEvent::Renewed(me.clone()),
             // Redundant with the member count and with `Rejoin`.
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         });
@@ -150,9 +150,9 @@ impl Swim {
             foca,
             io: Io::default(),
             up: BTreeMap::new(),
-            accused: BTreeMap::new(),
+            suspects: BTreeMap::new(),
             out_of_reach: VecDeque::new(),
-            heard: Duration::ZERO,
+            last_received: Duration::ZERO,
             size: 2,
             refused: 0,
         }
@@ -186,44 +186,44 @@ impl Swim {
 
     /// Sends join requests to up to three of the members dropped during isolation, in rotation.
     pub fn announce_to_lost(&mut self, now: Duration) {
-        let some = self.out_of_reach.len().min(3);
-        self.out_of_reach.rotate_left(some);
-        let lost: Vec<_> = self.out_of_reach.iter().take(some).map(|member| member.address).collect();
+        let count = self.out_of_reach.len().min(3);
+        self.out_of_reach.rotate_left(count);
+        let lost: Vec<_> = self.out_of_reach.iter().take(count).map(|member| member.address).collect();
         lost.into_iter().for_each(|address| self.announce(now, address));
     }
 
     /// Records traffic from another member, which proves that this instance is not isolated. Pending suspicions are
     /// rebroadcast, and the suspects get time to refute them.
-    pub fn hear(&mut self, now: Duration) {
-        (self.io.now, self.heard) = (now, now);
-        let untold: Vec<_> = self.accused.values().filter(|a| !a.told).map(|a| a.member.clone()).collect();
-        for member in untold {
+    pub fn mark_received(&mut self, now: Duration) {
+        (self.io.now, self.last_received) = (now, now);
+        let pending: Vec<_> = self.suspects.values().filter(|a| !a.rebroadcast).map(|a| a.member.clone()).collect();
+        for member in pending {
             let Some(incarnation) = self.suspected(&member) else { continue };
             // foca only disseminates state changes, so increment the incarnation.
             let suspect = foca::Member::new(member.clone(), incarnation.saturating_add(1), State::Suspect);
             let done = self.foca.apply_many(std::iter::once(suspect), true, &mut self.io);
             self.count(done);
-            if let Some(suspect) = self.accused.get_mut(&member.instance) {
-                (suspect.told, suspect.since) = (true, now);
+            if let Some(suspect) = self.suspects.get_mut(&member.instance) {
+                (suspect.rebroadcast, suspect.since) = (true, now);
             }
         }
     }
 
     /// Extends the isolation and suspicion timeouts by `gap`, a period in which this instance was paused.
     pub fn prolong(&mut self, gap: Duration) {
-        self.heard += gap;
-        self.accused.values_mut().for_each(|suspect| suspect.since += gap);
+        self.last_received += gap;
+        self.suspects.values_mut().for_each(|suspect| suspect.since += gap);
     }
 
     /// Processes a decrypted SWIM message.
     pub fn receive(&mut self, now: Duration, bytes: &[u8], changes: &mut Vec<Change>) {
-        self.hear(now);
+        self.mark_received(now);
         let done = self.foca.handle_data(bytes, &mut self.io);
         self.count(done);
-        let refuted = |suspect: &&Accused| self.suspected(&suspect.member).is_none();
-        let refuted: Vec<_> = self.accused.values().filter(refuted).map(|suspect| suspect.member.instance).collect();
+        let refuted = |suspect: &&Suspect| self.suspected(&suspect.member).is_none();
+        let refuted: Vec<_> = self.suspects.values().filter(refuted).map(|suspect| suspect.member.instance).collect();
         for instance in refuted {
-            self.accused.remove(&instance);
+            self.suspects.remove(&instance);
         }
         self.collect(changes);
     }
@@ -238,8 +238,8 @@ impl Swim {
                 Timer::ChangeSuspectToDown { member_id, incarnation, token } => {
                     if self.suspected(&member_id) == Some(incarnation) {
                         let name = member_id.instance;
-                        let suspect = Accused { member: member_id, token, told: false, since: now };
-                        self.accused.entry(name).or_insert(suspect);
+                        let suspect = Suspect { member: member_id, token, rebroadcast: false, since: now };
+                        self.suspects.entry(name).or_insert(suspect);
                     }
                 }
                 timer => {
@@ -248,21 +248,23 @@ impl Swim {
                 }
             }
         }
-        while let Some(name) = self.accused.values().find(|a| a.since + HALF <= now).map(|a| a.member.instance) {
-            if let Some(suspect) = self.accused.remove(&name) {
-                self.judge(now, suspect);
+        while let Some(name) =
+            self.suspects.values().find(|a| a.since + HALF_SUSPICION <= now).map(|a| a.member.instance)
+        {
+            if let Some(suspect) = self.suspects.remove(&name) {
+                self.expire_suspicion(now, suspect);
             }
         }
         self.collect(changes);
     }
 
     /// Handles a suspect whose time to refute has expired.
-    fn judge(&mut self, now: Duration, suspect: Accused) {
-        let Accused { member, token, told, .. } = suspect;
+    fn expire_suspicion(&mut self, now: Duration, suspect: Suspect) {
+        let Suspect { member, token, rebroadcast, .. } = suspect;
         let Some(incarnation) = self.suspected(&member) else { return };
-        if told && now.saturating_sub(self.heard) < DEAF {
-            let convict = Timer::ChangeSuspectToDown { member_id: member, incarnation, token };
-            let done = self.foca.handle_timer(convict, &mut self.io);
+        if rebroadcast && now.saturating_sub(self.last_received) < ISOLATION_TIMEOUT {
+            let declare_down = Timer::ChangeSuspectToDown { member_id: member, incarnation, token };
+            let done = self.foca.handle_timer(declare_down, &mut self.io);
             return self.count(done);
         }
         // This instance is isolated: mark the member down locally and forget it, without any broadcast.
@@ -282,13 +284,13 @@ impl Swim {
         let done = self.foca.leave_cluster(&mut self.io);
         self.count(done);
         self.io.timers.clear();
-        self.io.heard.clear();
+        self.io.notifications.clear();
     }
 
     /// Time at which [`tick`](Self::tick) is next due.
     pub fn deadline(&self) -> Option<Duration> {
         let timer = self.io.timers.keys().next().map(|(at, _)| *at);
-        timer.into_iter().chain(self.accused.values().map(|suspect| suspect.since + HALF)).min()
+        timer.into_iter().chain(self.suspects.values().map(|suspect| suspect.since + HALF_SUSPICION)).min()
     }
 
     /// The next SWIM message to encrypt and send.
@@ -308,23 +310,23 @@ impl Swim {
     }
 
     fn collect(&mut self, changes: &mut Vec<Change>) {
-        for heard in self.io.heard.drain(..) {
-            match heard {
-                Heard::Up(member) => {
+        for notification in self.io.notifications.drain(..) {
+            match notification {
+                MemberEvent::Up(member) => {
                     let before = self.out_of_reach.iter().position(|before| before.address == member.address);
                     let before = before.and_then(|at| self.out_of_reach.remove(at));
                     changes.extend(before.filter(|b| b.instance != member.instance).map(Change::Replaced));
                     self.up.insert(member.instance, member.clone());
                     changes.push(Change::Up(member));
                 }
-                Heard::Down(member) => {
+                MemberEvent::Down(member) => {
                     if self.up.remove(&member.instance).is_some() {
                         changes.push(Change::Down(member));
                     }
                 }
                 // A new process or incarnation at the same address. If the old identity was up, the new one is too, and
                 // foca sends no separate notification.
-                Heard::Rename(before, after) => {
+                MemberEvent::Rename(before, after) => {
                     let was_up = self.up.remove(&before.instance).is_some();
                     if before.instance != after.instance {
                         changes.push(Change::Replaced(before));
@@ -336,7 +338,7 @@ impl Swim {
                         changes.push(Change::Up(after));
                     }
                 }
-                Heard::Renewed(me) => changes.push(Change::Renewed(me)),
+                MemberEvent::Renewed(me) => changes.push(Change::Renewed(me)),
             }
         }
         let size = (self.up.len() + 1).next_power_of_two().max(2);
@@ -355,14 +357,15 @@ fn config(size: usize) -> foca::Config {
     // each other. A factor of 4 missed 1 in 2000 pairs at 256 members, which took tens of seconds to repair. The
     // minimum is for small clusters, where a suspicion cannot be refuted if every transmission of it is lost.
     let transmissions = (6.0 * ((size + 1) as f64).log10()).max(6.0);
-    let every = |ms, members| Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: some(members) });
+    let every =
+        |ms, members| Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: nonzero(members) });
     foca::Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
-        num_indirect_probes: some(3),
+        num_indirect_probes: nonzero(3),
         max_transmissions: NonZeroU8::new(transmissions.ceil() as u8).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: HALF,
-        max_packet_size: some(MAX_PACKET),
+        suspect_to_down_after: HALF_SUSPICION,
+        max_packet_size: nonzero(MAX_PACKET),
         notify_down_members: true,
         periodic_announce: every(2000, 1),
         periodic_announce_to_down_members: every(2000, 2),

@@ -147,7 +147,7 @@ impl Controller {
                 me: false,
                 life: member.life,
                 row: row.map(RowEntry::from),
-                row_age_ms: self.news.get(&member.instance).map_or(0, |at| ms(*at)),
+                row_age_ms: self.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
             });
             let debts = row.map_or(&[][..], |row| &row.debts);
             view.debts.extend(debts.iter().map(|debt| DebtEntry::new(member.instance, debt)));

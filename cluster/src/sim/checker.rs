@@ -130,8 +130,8 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
-pub fn over(it: &mut Instance) -> Result<(), String> {
-    it.forget_prefixes();
+pub fn no_leaks(it: &mut Instance) -> Result<(), String> {
+    it.clear_prefix_cache();
     let counts = it.pool.table().check_invariants()?;
     let debts = it.control.controller().debts().borrowed();
     match counts.free == counts.total && debts == 0 {

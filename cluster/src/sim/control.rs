@@ -38,7 +38,7 @@ pub enum Call {
 
 /// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum EngineEvent {
     /// A borrow succeeded in full.
     Granted {
         request: u64,
@@ -85,7 +85,7 @@ pub struct Control {
     slack: Option<Slack>,
     lent: u32,
     calls: Vec<Call>,
-    news: Vec<News>,
+    events: Vec<EngineEvent>,
     notes: Vec<String>,
 }
 
@@ -135,7 +135,7 @@ impl Control {
             slack: Some(Slack::default()),
             lent: 0,
             calls: Vec::new(),
-            news: Vec::new(),
+            events: Vec::new(),
             notes: Vec::new(),
         }
     }
@@ -158,7 +158,7 @@ impl Control {
     pub fn tick(&mut self, now: Duration, stats: LocalStats) {
         self.feed(now, Input::LocalRow(stats));
         self.feed(now, Input::Tick);
-        self.look();
+        self.refresh_slack();
     }
 
     /// Handles a datagram or an event on a control connection.
@@ -183,7 +183,7 @@ impl Control {
         }
         let lent = self.controller.rmanager().lent();
         if lent < self.lent {
-            self.news.push(News::MemoryReturned);
+            self.events.push(EngineEvent::MemoryReturned);
         }
         self.lent = lent;
     }
@@ -222,8 +222,8 @@ impl Control {
     }
 
     /// Drains the pending notifications for the engine.
-    pub fn take_news(&mut self) -> Vec<News> {
-        std::mem::take(&mut self.news)
+    pub fn take_events(&mut self) -> Vec<EngineEvent> {
+        std::mem::take(&mut self.events)
     }
 
     /// Drains the pending log lines.
@@ -232,11 +232,11 @@ impl Control {
     }
 
     /// Notifies the engine if the summary of remote memory has changed.
-    fn look(&mut self) {
+    fn refresh_slack(&mut self) {
         let slack = self.controller.slack();
         if self.slack.as_ref() != Some(&slack) {
             self.slack = Some(slack.clone());
-            self.news.push(News::Slack(slack));
+            self.events.push(EngineEvent::Slack(slack));
         }
     }
 
@@ -261,18 +261,18 @@ impl Control {
             Output::Disconnect { conn } => self.calls.push(Call::Close { conn }),
             Output::Granted { request, loans } => {
                 let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks);
-                self.news.push(News::Granted { request, loans: loans.into_iter().map(held).collect() });
+                self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {
                 // After a refusal the scheduler stops borrowing until the next `Slack` update, so force one at the next
                 // tick.
                 self.slack = None;
-                self.news.push(News::Refused { request, reason: reason.to_string() });
+                self.events.push(EngineEvent::Refused { request, reason: reason.to_string() });
             }
-            Output::CreditorLeaves { creditor } => self.news.push(News::CreditorLeaves(creditor)),
-            Output::Moves(moves) => self.news.push(News::Moves(moves.iter().map(Into::into).collect())),
+            Output::CreditorLeaves { creditor } => self.events.push(EngineEvent::CreditorLeaves(creditor)),
+            Output::Moves(moves) => self.events.push(EngineEvent::Moves(moves.iter().map(Into::into).collect())),
             Output::LoansLost { loans } => {
-                self.news.push(News::LoansLost(loans.iter().map(|l| (l.creditor, l.loan)).collect()));
+                self.events.push(EngineEvent::LoansLost(loans.iter().map(|l| (l.creditor, l.loan)).collect()));
             }
             Output::CreditorUp { instance, endpoints, .. } => {
                 let slot = endpoints.first().and_then(|endpoint| slot_of(endpoint));
@@ -280,10 +280,10 @@ impl Control {
             }
             Output::CreditorDown { instance } => {
                 self.creditors.remove(&instance);
-                self.news.push(News::CreditorLost(instance));
+                self.events.push(EngineEvent::CreditorLost(instance));
             }
             Output::Note(note) => self.notes.push(format!("{note:?}")),
-            Output::LeaseUntil { creditor, until } => self.news.push(News::LeaseUntil(creditor, until)),
+            Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
             Output::Drained => {}
         }
     }

@@ -144,7 +144,7 @@ impl CostModel {
 
     /// Models `n` instances as one tensor-parallel instance. Memory and attention speed scale linearly. The rest of the
     /// model has a per-device efficiency of 1 / (1 + ⅔ log₂ n), which matches the paper's ⅓ at `n` = 8.
-    pub fn whole(&self, n: u32) -> Self {
+    pub fn tensor_parallel(&self, n: u32) -> Self {
         let n = f64::from(n.max(1));
         let split = n / (1.0 + n.log2() * 2.0 / 3.0);
         Self {
@@ -168,8 +168,8 @@ impl CostModel {
     }
 
     /// Total round-trip time in ns over all layers to a creditor, excluding attention.
-    pub fn exchanges_ns(&self, near: bool) -> f64 {
-        f64::from(self.layers) * if near { self.host_layer_rtt_ns } else { self.layer_rtt_ns }
+    pub fn exchanges_ns(&self, same_host: bool) -> f64 {
+        f64::from(self.layers) * if same_host { self.host_layer_rtt_ns } else { self.layer_rtt_ns }
     }
 
     /// Time in ns to transfer `bytes` between two hosts.
@@ -202,9 +202,9 @@ mod tests {
     #[test]
     fn paper_splitting_eight_ways_leaves_a_third_of_the_speed() {
         let one = CostModel::preset("a100").unwrap();
-        let whole = one.whole(8);
+        let whole = one.tensor_parallel(8);
         assert!((one.fixed_ns / whole.fixed_ns / 8.0 - 1.0 / 3.0).abs() < 1e-9);
         assert_eq!(whole.blocks, one.blocks * 8);
-        assert_eq!(one.whole(1), one);
+        assert_eq!(one.tensor_parallel(1), one);
     }
 }

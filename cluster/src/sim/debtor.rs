@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// Name of the only simulated transport.
 const TRANSPORT: &str = "lane";
 /// Transport overhead per message, in bytes.
-const MESSAGE: u64 = 64;
+const MESSAGE_OVERHEAD: u64 = 64;
 
 /// A connection to a creditor, with the buffers that the creditor writes into.
 pub struct Link {
@@ -64,7 +64,7 @@ pub struct Debtor {
     /// Start time of the current step.
     begun: Duration,
     /// Estimated time that the creditors need for the current step.
-    away: Duration,
+    remote_time: Duration,
 }
 
 impl Debtor {
@@ -95,7 +95,7 @@ impl Debtor {
             calls: Vec::new(),
             cost: cost.clone(),
             begun: Duration::ZERO,
-            away: Duration::ZERO,
+            remote_time: Duration::ZERO,
         }
     }
 
@@ -113,7 +113,7 @@ impl Debtor {
         };
         lane.link.conn = Some(conn);
         let held = std::mem::take(&mut lane.link.held);
-        lane.link.send(&mut self.calls, MESSAGE, None, Packet::Hello(self.hello.clone()));
+        lane.link.send(&mut self.calls, MESSAGE_OVERHEAD, None, Packet::Hello(self.hello.clone()));
         for call in held {
             if let LaneCall::Send { bytes, since, packet, .. } = call {
                 lane.link.send(&mut self.calls, bytes, since, packet);
@@ -127,8 +127,8 @@ impl Debtor {
     }
 
     /// Fails the lane whose link matches `predicate`.
-    fn broken(&mut self, is: impl Fn(&Link) -> bool, reason: &str) {
-        if let Some(creditor) = self.lanes.find(is).map(|(creditor, _)| creditor) {
+    fn broken(&mut self, predicate: impl Fn(&Link) -> bool, reason: &str) {
+        if let Some(creditor) = self.lanes.find(predicate).map(|(creditor, _)| creditor) {
             self.lanes.fail(self.now, creditor, reason);
             self.carry_out();
         }
@@ -180,8 +180,8 @@ impl Debtor {
     }
 
     /// Estimated time that the creditors need for the current step, including transfers.
-    pub fn away(&self) -> Duration {
-        self.away
+    pub fn remote_time(&self) -> Duration {
+        self.remote_time
     }
 
     /// Times out the partials still outstanding in this step.
@@ -240,27 +240,27 @@ impl Lanes for Debtor {
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, _: &[BlockMove]) {
         let Self { lanes, calls, cost, .. } = self;
-        let mut away = 0.0;
+        let mut remote_time = 0.0;
         let parts = parts.inspect(|part| {
             let rows = part.rows.len();
             let blocks: u32 = part.entry.loans.iter().map(|view| view.visible).sum();
-            away += cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
-            away += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
+            remote_time += cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
+            remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         lanes.begin_step(self.now, parts);
         lanes.send_plans(true, |link, plan| {
-            link.send(calls, MESSAGE + plan.len() as u64, None, Packet::Message(plan.to_vec()));
+            link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
             Ok(())
         });
         // A single exchange models the exchanges of all layers.
         for (_, lane) in lanes.asked() {
             let post = lane.post(0, self.now.as_nanos() as u64);
-            let bytes = MESSAGE + u64::from(post.header.rows) * cost.query_bytes;
+            let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
             let notify = SlotNotify::Query(post.slot).encode();
             let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
             post.link.send(calls, bytes, None, packet);
         }
-        (self.begun, self.away) = (self.now, Duration::from_nanos(away as u64));
+        (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
         self.carry_out();
     }
 
@@ -275,7 +275,7 @@ impl Lanes for Debtor {
     fn fetch(&mut self, fetch: &Fetch) -> bool {
         let calls = &mut self.calls;
         let asked = self.lanes.fetch(self.now, fetch, |link, ask| {
-            link.send(calls, MESSAGE + ask.len() as u64, None, Packet::Message(ask.to_vec()));
+            link.send(calls, MESSAGE_OVERHEAD + ask.len() as u64, None, Packet::Message(ask.to_vec()));
             Ok(())
         });
         self.carry_out();

@@ -36,7 +36,7 @@ pub struct Timed {
 
 impl Timed {
     /// Time at which the fault ends.
-    pub fn heals(&self) -> Duration {
+    pub fn end(&self) -> Duration {
         let (Fault::Crash { back_ms: ms, .. }
         | Fault::Pause { ms, .. }
         | Fault::Cut { ms, .. }
@@ -68,14 +68,14 @@ pub fn read(text: &str, instances: usize) -> Result<Vec<Timed>, String> {
 
 /// Generates random faults within `span`: two, plus one per four seconds. Their durations fall on both sides of the
 /// cluster's timeouts.
-pub fn chance(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Vec<Timed> {
+pub fn random_faults(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Vec<Timed> {
     let count = 2 + span.as_secs() / 4;
-    let mut faults: Vec<_> = (0..count).map(|_| one(rng, instances, span)).collect();
+    let mut faults: Vec<_> = (0..count).map(|_| random_fault(rng, instances, span)).collect();
     faults.sort_by_key(|timed| timed.at_ms);
     faults
 }
 
-fn one(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Timed {
+fn random_fault(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Timed {
     let at_ms = rng.random_range(0..=span.as_millis() as u64);
     let node = rng.random_range(0..instances);
     let ms = match rng.random_range(0..3) {
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn fault_file_round_trips_and_reports_errors() {
-        let faults = chance(&mut ChaCha8Rng::seed_from_u64(3), 4, Duration::from_secs(60));
+        let faults = random_faults(&mut ChaCha8Rng::seed_from_u64(3), 4, Duration::from_secs(60));
         let text = serde_json::to_string(&faults).unwrap();
         assert_eq!(read(&text, 4).unwrap(), faults);
         assert!(read(&text, 1).unwrap_err().contains("of 1 instances"));

@@ -36,11 +36,11 @@ pub struct Setup {
 }
 
 /// Measured results. All times are virtual.
-pub struct Figures {
+pub struct Measurements {
     /// Time until every node knew every other node and its row; `None` if that took more than two minutes.
     pub joined: Option<Duration>,
     /// Time in ns from publishing a row until a peer has it or a newer one; one sample per peer.
-    pub one: Histogram<u64>,
+    pub per_peer: Histogram<u64>,
     /// Time in ns from publishing a row until all peers have it or a newer one.
     pub all: Histogram<u64>,
     /// Datagram bytes sent per second by each node.
@@ -50,7 +50,7 @@ pub struct Figures {
     /// Time in ns from a node's death until a peer detects it; one sample per peer.
     pub death: Histogram<u64>,
     /// Number of times a live node was declared dead.
-    pub mistaken: u64,
+    pub false_positives: u64,
 }
 
 struct Node {
@@ -61,7 +61,7 @@ struct Node {
 }
 
 /// A published row that is still propagating.
-struct Made {
+struct Published {
     at: Duration,
     version: u32,
     lacking: BTreeSet<usize>,
@@ -77,11 +77,11 @@ struct World {
     armed: Vec<Option<Duration>>,
     count: u64,
     /// For each measured node, the rows that have not reached all peers yet.
-    made: Vec<Vec<Made>>,
+    published: Vec<Vec<Published>>,
     following: bool,
     dead: Option<(usize, Duration)>,
     knows: BTreeSet<usize>,
-    figures: Figures,
+    results: Measurements,
 }
 
 fn address(i: usize) -> SocketAddr {
@@ -102,12 +102,12 @@ fn histogram() -> Histogram<u64> {
 }
 
 /// Runs the simulation. The same setup gives the same results.
-pub fn run(setup: Setup) -> Figures {
+pub fn run(setup: Setup) -> Measurements {
     let mut world = World::new(setup);
     world.join();
     world.watch();
     world.kill();
-    world.figures
+    world.results
 }
 
 impl World {
@@ -136,14 +136,14 @@ impl World {
             Node { controller, address: address(i), alive: true, counter: 0 }
         });
         let nodes: Vec<_> = nodes.collect();
-        let figures = Figures {
+        let results = Measurements {
             joined: None,
-            one: histogram(),
+            per_peer: histogram(),
             all: histogram(),
             bytes_s: Vec::new(),
             rows_s: 0.0,
             death: histogram(),
-            mistaken: 0,
+            false_positives: 0,
         };
         Self {
             setup,
@@ -154,11 +154,11 @@ impl World {
             queue: BTreeMap::new(),
             timers: BTreeSet::new(),
             count: 0,
-            made: (0..FOLLOWED.min(n)).map(|_| Vec::new()).collect(),
+            published: (0..FOLLOWED.min(n)).map(|_| Vec::new()).collect(),
             following: false,
             dead: None,
             knows: BTreeSet::new(),
-            figures,
+            results,
         }
     }
 
@@ -166,15 +166,15 @@ impl World {
         for i in 0..self.nodes.len() {
             self.input(i, None);
         }
-        let whole = |w: &Self| {
+        let converged = |w: &Self| {
             let known = |n: &Node| n.controller.members() + 1 == w.nodes.len();
             let rows = |n: &Node| n.controller.ledger().len() == w.nodes.len();
             w.nodes.iter().all(|n| known(n) && rows(n))
         };
-        while self.now < JOIN && !whole(self) {
+        while self.now < JOIN && !converged(self) {
             self.run_until(self.now + Duration::from_millis(100));
         }
-        self.figures.joined = whole(self).then_some(self.now);
+        self.results.joined = converged(self).then_some(self.now);
     }
 
     fn watch(&mut self) {
@@ -186,10 +186,10 @@ impl World {
         let begun = self.now;
         self.run_until(begun + self.setup.time);
         let seconds = self.setup.time.as_secs_f64();
-        self.figures.bytes_s =
+        self.results.bytes_s =
             sent(self).iter().zip(before).map(|(after, before)| (after - before) as f64 / seconds).collect();
-        let made = self.figures.all.len() as usize + self.made.iter().map(Vec::len).sum::<usize>();
-        self.figures.rows_s = made as f64 / seconds / self.made.len() as f64;
+        let published = self.results.all.len() as usize + self.published.iter().map(Vec::len).sum::<usize>();
+        self.results.rows_s = published as f64 / seconds / self.published.len() as f64;
         self.following = false;
     }
 
@@ -239,7 +239,7 @@ impl World {
         while let Some(output) = node.controller.poll_output() {
             match output {
                 Output::Datagram { to, bytes } => posts.push((to, bytes)),
-                Output::Note(crate::control::controller::Note::Renewed(_)) => self.figures.mistaken += 1,
+                Output::Note(crate::control::controller::Note::Renewed(_)) => self.results.false_positives += 1,
                 _ => {}
             }
         }
@@ -260,48 +260,48 @@ impl World {
             self.armed[i] = due;
             self.timers.extend(due.map(|at| (at, i)));
         }
-        self.look(i);
+        self.observe(i);
     }
 
     /// Records which measured rows, or which death, node `i` has learned of by now.
-    fn look(&mut self, i: usize) {
+    fn observe(&mut self, i: usize) {
         let ns = |since: Duration| ((self.now - since).as_nanos() as u64).max(1);
         let id = |w: &Self, i: usize| w.nodes[i].controller.own();
         if let Some((victim, died)) = self.dead {
             if !self.knows.contains(&i) && self.nodes[i].controller.ledger().get(id(self, victim)).is_none() {
                 self.knows.insert(i);
                 let after = ns(died);
-                self.figures.death.saturating_record(after);
+                self.results.death.saturating_record(after);
             }
             return;
         }
         if !self.following {
             return;
         }
-        for subject in 0..self.made.len() {
+        for subject in 0..self.published.len() {
             let instance = id(self, subject);
             let Some(version) = self.nodes[i].controller.ledger().get(instance).map(|row| row.stamp.version) else {
                 continue;
             };
             if subject == i {
-                if self.made[i].last().is_none_or(|last| last.version < version) {
+                if self.published[i].last().is_none_or(|last| last.version < version) {
                     let lacking = (0..self.nodes.len()).filter(|n| *n != i).collect();
-                    self.made[i].push(Made { at: self.now, version, lacking });
+                    self.published[i].push(Published { at: self.now, version, lacking });
                 }
                 continue;
             }
-            for made in self.made[subject].iter_mut().filter(|made| made.version <= version) {
-                if made.lacking.remove(&i) {
-                    let after = ((self.now - made.at).as_nanos() as u64).max(1);
-                    self.figures.one.saturating_record(after);
-                    if made.lacking.is_empty() {
-                        self.figures.all.saturating_record(after);
+            for published in self.published[subject].iter_mut().filter(|published| published.version <= version) {
+                if published.lacking.remove(&i) {
+                    let after = ((self.now - published.at).as_nanos() as u64).max(1);
+                    self.results.per_peer.saturating_record(after);
+                    if published.lacking.is_empty() {
+                        self.results.all.saturating_record(after);
                     }
                 }
             }
             // Keep the newest row, in order to recognize the next version.
-            let newest = self.made[subject].last().map_or(0, |made| made.version);
-            self.made[subject].retain(|made| !made.lacking.is_empty() || made.version == newest);
+            let newest = self.published[subject].last().map_or(0, |published| published.version);
+            self.published[subject].retain(|published| !published.lacking.is_empty() || published.version == newest);
         }
     }
 }
@@ -314,18 +314,18 @@ mod tests {
     fn every_row_reaches_every_node_and_a_death_is_known_within_two_seconds() {
         let ms = Duration::from_millis;
         let setup = Setup { instances: 24, seed: 3, time: ms(6000), delay: ms(2), loss: 0.01 };
-        let figures = run(setup);
-        assert!(figures.joined.is_some_and(|time| time < ms(5000)), "{:?}", figures.joined);
-        assert!(figures.all.len() > 50 && figures.mistaken == 0);
-        assert!(figures.all.max() < 3_000_000_000, "the slowest row took {} ms", figures.all.max() / 1_000_000);
-        assert_eq!(figures.death.len(), 23, "every peer must detect the death");
-        assert!(figures.death.max() < 2_500_000_000, "{} ms", figures.death.max() / 1_000_000);
+        let results = run(setup);
+        assert!(results.joined.is_some_and(|time| time < ms(5000)), "{:?}", results.joined);
+        assert!(results.all.len() > 50 && results.false_positives == 0);
+        assert!(results.all.max() < 3_000_000_000, "the slowest row took {} ms", results.all.max() / 1_000_000);
+        assert_eq!(results.death.len(), 23, "every peer must detect the death");
+        assert!(results.death.max() < 2_500_000_000, "{} ms", results.death.max() / 1_000_000);
         let again = run(setup);
         assert_eq!(
-            (figures.one.len(), figures.one.max()),
-            (again.one.len(), again.one.max()),
+            (results.per_peer.len(), results.per_peer.max()),
+            (again.per_peer.len(), again.per_peer.max()),
             "the same seed must give the same run"
         );
-        assert_eq!(figures.bytes_s, again.bytes_s);
+        assert_eq!(results.bytes_s, again.bytes_s);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::control::{Call, Control, Identity, News, slot_of};
+use super::control::{Call, Control, EngineEvent, Identity, slot_of};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
 use super::lender::{Lender, Work};
@@ -26,12 +26,12 @@ use crate::schedule::scheduler::{Ask, Scheduler, SchedulerConfig};
 use crate::schedule::sequence::SeqId;
 
 /// Minimum time to wait for a creditor's partial before the creditor counts as lost.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Mask of the bits of an instance id that hold its slot.
 const SLOT_BITS: u64 = 0xff;
 
-pub fn place(instance: InstanceId) -> Slot {
+pub fn slot_of_instance(instance: InstanceId) -> Slot {
     (instance.0 & SLOT_BITS) as Slot
 }
 
@@ -81,7 +81,7 @@ pub enum Effect {
     /// A request completed.
     Finished {
         request: u64,
-        answer: Vec<u32>,
+        output: Vec<u32>,
     },
     /// A request failed on this instance.
     Failed {
@@ -119,7 +119,7 @@ pub struct Setup {
 struct Running {
     request: u64,
     prompt: Vec<u32>,
-    answer: Vec<u32>,
+    output: Vec<u32>,
     want: usize,
     started: bool,
 }
@@ -148,7 +148,7 @@ pub struct Instance {
     lender: Lender,
     running: BTreeMap<SeqId, Running>,
     next_seq: SeqId,
-    inbox: Vec<News>,
+    inbox: Vec<EngineEvent>,
     step: Option<Step>,
     /// Device time spent on debtors' queries during the last step.
     lent_time: Duration,
@@ -172,7 +172,7 @@ impl Instance {
         let prefix = Arc::new(Mutex::new(PrefixCache::new(b"toy", block_tokens as usize)));
         let source = PoolSource::Pool { pool: pool.clone(), prefix: Some(prefix.clone()) };
         let rmanager = RManager::new(source, setup.lend, setup.lease);
-        let book = rmanager.lent_pool().clone();
+        let lent_pool = rmanager.lent_pool().clone();
         // The low bits hold the slot, which keeps logs readable.
         let id = InstanceId(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
@@ -184,7 +184,7 @@ impl Instance {
             turn: Turn::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
             debtor: Debtor::new(id, life, shape, &setup.cost),
-            lender: Lender::new(slot, book, &setup.cost),
+            lender: Lender::new(slot, lent_pool, &setup.cost),
             pool,
             prefix,
             setup,
@@ -211,7 +211,7 @@ impl Instance {
 
     /// Returns the numbers of queries served as a creditor, refusals as a creditor, and partials rejected as a debtor.
     pub fn exchanges(&self) -> (u64, u64, u64) {
-        (self.lender.answered, self.lender.refused, self.debtor.lanes.rejected())
+        (self.lender.served, self.lender.refused, self.debtor.lanes.rejected())
     }
 
     /// Number of rBlocks moved to creditors.
@@ -236,7 +236,7 @@ impl Instance {
 
     /// Submits a request for `want` output tokens.
     pub fn submit(&mut self, now: Duration, request: u64, prompt: Vec<u32>, want: usize) {
-        self.start(Running { request, prompt, answer: Vec::new(), want, started: false });
+        self.start(Running { request, prompt, output: Vec::new(), want, started: false });
         self.work(now);
     }
 
@@ -263,13 +263,13 @@ impl Instance {
     }
 
     /// Handles a timer set by [`Effect::Wake`].
-    pub fn woken(&mut self, now: Duration, what: Wake) {
+    pub fn on_timer(&mut self, now: Duration, what: Wake) {
         self.debtor.now = now;
         let current = self.step.as_ref().map(|step| step.number);
         match what {
             Wake::StepEnd(step) if current == Some(step) => self.finish_step(now),
             Wake::StepDeadline(step) if current == Some(step) => self.debtor.give_up(),
-            Wake::Answer(conn) => self.lender.answer(&self.debtor.memory, conn),
+            Wake::Answer(conn) => self.lender.finish_query(&self.debtor.memory, conn),
             Wake::Lanes => self.lanes_wake = None,
             Wake::StepEnd(_) | Wake::StepDeadline(_) => {}
         }
@@ -332,7 +332,7 @@ impl Instance {
             });
         }
         self.effects.extend(self.control.take_notes().into_iter().map(Effect::Log));
-        self.inbox.extend(self.control.take_news());
+        self.inbox.extend(self.control.take_events());
     }
 
     fn turn(&mut self, now: Duration) {
@@ -341,8 +341,8 @@ impl Instance {
             if self.inbox.is_empty() {
                 break;
             }
-            for news in std::mem::take(&mut self.inbox) {
-                self.hear(news);
+            for event in std::mem::take(&mut self.inbox) {
+                self.handle_event(event);
             }
             self.asks(now);
         }
@@ -358,26 +358,26 @@ impl Instance {
         }
     }
 
-    fn hear(&mut self, news: News) {
-        match news {
-            News::Granted { request, loans } => {
+    fn handle_event(&mut self, event: EngineEvent) {
+        match event {
+            EngineEvent::Granted { request, loans } => {
                 for loan in &loans {
                     self.debtor.open(loan.creditor, self.control.creditor(loan.creditor));
                 }
                 self.turn.granted(request, loans);
             }
-            News::Refused { request, reason } => self.turn.refused(request, &reason),
-            News::LoansLost(loans) => self.turn.loans_lost(loans),
-            News::CreditorLost(creditor) => self.turn.creditor_lost(&mut self.debtor, creditor),
-            News::Slack(Slack { free, spare, cap, hold, help }) => {
+            EngineEvent::Refused { request, reason } => self.turn.refused(request, &reason),
+            EngineEvent::LoansLost(loans) => self.turn.loans_lost(loans),
+            EngineEvent::CreditorLost(creditor) => self.turn.creditor_lost(&mut self.debtor, creditor),
+            EngineEvent::Slack(Slack { free, spare, cap, hold, help }) => {
                 self.turn.scheduler.set_helpers(help);
                 self.turn.scheduler.set_lendable(free, cap);
                 self.turn.scheduler.set_slack(spare, hold);
             }
-            News::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
-            News::CreditorLeaves(creditor) => self.turn.scheduler.creditor_leaves(creditor),
-            News::Moves(errands) => self.turn.scheduler.direct(errands),
-            News::MemoryReturned => self.turn.scheduler.memory_changed(),
+            EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
+            EngineEvent::CreditorLeaves(creditor) => self.turn.scheduler.creditor_leaves(creditor),
+            EngineEvent::Moves(migrations) => self.turn.scheduler.direct(migrations),
+            EngineEvent::MemoryReturned => self.turn.scheduler.memory_changed(),
         }
     }
 
@@ -420,7 +420,7 @@ impl Instance {
         let (number, ending) = (self.steps, !self.debtor.awaits());
         let (at, what) = match ending {
             true => (local, Wake::StepEnd(number)),
-            false => (now + PATIENCE + self.debtor.away() * 8, Wake::StepDeadline(number)),
+            false => (now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8, Wake::StepDeadline(number)),
         };
         self.effects.push(Effect::Wake { at, what });
         self.step = Some(Step { number, local, rows, ending });
@@ -451,16 +451,16 @@ impl Instance {
             let tokens = run.tokens.min(start - run.position);
             KvRun { tokens, ..*run }
         });
-        let mut whole = self.debtor.memory.attend(before, start, end);
-        self.debtor.partials(&item.rows).for_each(|partial| whole.merge(partial));
-        let mut total = whole.before;
+        let mut merged = self.debtor.memory.attend(before, start, end);
+        self.debtor.partials(&item.rows).for_each(|partial| merged.merge(partial));
+        let mut total = merged.before;
         for row in item.rows.clone() {
             let slot = batch.slots[row as usize];
             let value = toy::kv(batch.tokens[row as usize], slot.position, total);
             self.debtor.memory.set(slot.block, slot.offset, value);
             total = total.wrapping_add(value);
             // A remote duplicate of this row's position is counted twice, as in real attention.
-            for (_, value) in whole.within.iter().filter(|(position, _)| *position == slot.position) {
+            for (_, value) in merged.within.iter().filter(|(position, _)| *position == slot.position) {
                 total = total.wrapping_add(*value);
             }
         }
@@ -478,13 +478,13 @@ impl Instance {
         if !std::mem::replace(&mut running.started, true) {
             self.effects.push(Effect::Started { request });
         }
-        running.answer.push(token);
-        if running.answer.len() < running.want {
+        running.output.push(token);
+        if running.output.len() < running.want {
             return self.turn.scheduler.push_token(item.seq, token);
         }
         self.turn.scheduler.remove(item.seq);
         if let Some(running) = self.running.remove(&item.seq) {
-            self.effects.push(Effect::Finished { request, answer: running.answer });
+            self.effects.push(Effect::Finished { request, output: running.output });
         }
     }
 
@@ -492,14 +492,14 @@ impl Instance {
         let seq = self.next_seq;
         self.next_seq += 1;
         let limit = running.prompt.len() + running.want;
-        let tokens = running.prompt.iter().chain(&running.answer).copied().collect();
+        let tokens = running.prompt.iter().chain(&running.output).copied().collect();
         let sequence = self.turn.scheduler.sequence(seq, tokens, limit, false);
         self.turn.scheduler.add(sequence);
         self.running.insert(seq, running);
     }
 
     /// Clears the prefix cache, as a node does at shutdown.
-    pub fn forget_prefixes(&mut self) {
+    pub fn clear_prefix_cache(&mut self) {
         self.prefix.lock().unwrap_or_else(PoisonError::into_inner).clear(self.pool.table());
     }
 }

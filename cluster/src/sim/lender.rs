@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_fabric::RemoteKey;
 
 use super::cost::CostModel;
-use super::instance::place;
+use super::instance::slot_of_instance;
 use super::network::Slot;
 use super::packet::{LaneCall, Packet};
 use super::toy::Memory;
@@ -45,15 +45,15 @@ pub struct Lender {
     conns: BTreeSet<u64>,
     calls: Vec<LaneCall>,
     /// Number of queries served.
-    pub answered: u64,
+    pub served: u64,
     /// Number of step plans, queries, fetches and writes refused.
     pub refused: u64,
 }
 
 impl Lender {
-    pub fn new(slot: Slot, book: Arc<LentPool>, cost: &CostModel) -> Self {
-        let (lanes, conns) = (Creditor::new(book), BTreeSet::new());
-        Self { slot, cost: cost.clone(), lanes, conns, calls: Vec::new(), answered: 0, refused: 0 }
+    pub fn new(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
+        let (lanes, conns) = (Creditor::new(lent_pool), BTreeSet::new());
+        Self { slot, cost: cost.clone(), lanes, conns, calls: Vec::new(), served: 0, refused: 0 }
     }
 
     pub fn accepted(&mut self, conn: u64) {
@@ -109,10 +109,11 @@ impl Lender {
     }
 
     fn open(&mut self, conn: u64, hello: Vec<u8>) -> Result<LaneMessage, String> {
-        let (said, pool) = self.lanes.greet(&hello)?;
-        let link = Link { debtor: place(said.debtor), hello, guard: self.lanes.guard(&pool), query: None };
+        let (request, pool) = self.lanes.greet(&hello)?;
+        let link =
+            Link { debtor: slot_of_instance(request.debtor), hello, guard: self.lanes.guard(&pool), query: None };
         let (key, blocks) = (RemoteKey(Vec::new()), pool.blocks());
-        for (earlier, _) in self.lanes.open(conn, (said, pool), link) {
+        for (earlier, _) in self.lanes.open(conn, (request, pool), link) {
             self.conns.remove(&earlier);
             self.calls.push(LaneCall::Close { conn: earlier });
         }
@@ -131,9 +132,9 @@ impl Lender {
                 let keys = |runs: &[KvRun]| runs.iter().map(|run| u64::from(run.tokens)).sum();
                 let times =
                     entries(query.plan).map(|(_, rows, runs)| self.cost.attention_ns(rows as usize, keys(runs)));
-                let near = self.cost.host(self.slot) == self.cost.host(query.link.debtor);
+                let same_host = self.cost.host(self.slot) == self.cost.host(query.link.debtor);
                 let ns = |ns: f64| Duration::from_nanos(ns as u64);
-                Some(Work { busy: ns(times.sum()), exchanges: ns(self.cost.exchanges_ns(near)) })
+                Some(Work { busy: ns(times.sum()), exchanges: ns(self.cost.exchanges_ns(same_host)) })
             }
             Err(reason) => {
                 self.refuse(conn, header.step, reason);
@@ -143,7 +144,7 @@ impl Lender {
     }
 
     /// Computes and sends the partials of the pending query, unless one of its loans has ended meanwhile.
-    pub fn answer(&mut self, memory: &Memory, conn: u64) {
+    pub fn finish_query(&mut self, memory: &Memory, conn: u64) {
         let Some(lane) = self.lanes.lane(conn) else { return };
         let Some((header, slot)) = lane.link.query.take() else { return };
         let attended = lane.admit(&header).map(|query| {
@@ -157,7 +158,7 @@ impl Lender {
                 let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * self.cost.query_bytes;
                 let (notify, header) = (SlotNotify::Partial(slot).encode(), header.encode());
                 self.send(conn, bytes, Packet::Slot { notify, header, partials });
-                self.answered += 1;
+                self.served += 1;
             }
             Err(reason) => self.refuse(conn, header.step, reason),
         }

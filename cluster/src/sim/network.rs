@@ -20,7 +20,7 @@ pub enum Port {
 
 /// Latency, bandwidth and loss parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Weather {
+pub struct NetworkConfig {
     /// Minimum latency of a control message.
     pub delay: Duration,
     /// Maximum random addition to `delay`.
@@ -34,7 +34,7 @@ pub struct Weather {
     /// Fraction of datagrams that are lost.
     pub loss: f64,
     /// Fraction of datagrams that are duplicated.
-    pub doubled: f64,
+    pub duplicated: f64,
 }
 
 /// A network event delivered to a slot. `M` is the type of the messages on connections.
@@ -92,7 +92,7 @@ pub struct Traffic {
 
 /// Turns sends into timed arrivals, which the caller collects with [`take`](Self::take) and delivers.
 pub struct Network<M> {
-    weather: Weather,
+    config: NetworkConfig,
     ends: BTreeMap<u64, End>,
     /// Number of active partitions between each ordered pair of slots.
     cuts: BTreeMap<(Slot, Slot), u32>,
@@ -104,9 +104,9 @@ pub struct Network<M> {
 }
 
 impl<M> Network<M> {
-    pub fn new(weather: Weather) -> Self {
+    pub fn new(config: NetworkConfig) -> Self {
         Self {
-            weather,
+            config,
             ends: BTreeMap::new(),
             cuts: BTreeMap::new(),
             busy: BTreeMap::new(),
@@ -167,9 +167,9 @@ impl<M> Network<M> {
             }
             Port::Lane => {
                 self.traffic.lane_bytes += bytes;
-                let near = self.near(from, to);
-                let time = Duration::from_secs_f64(bytes as f64 / self.weather.bytes_s[usize::from(near)]);
-                for end in [(from, near, true), (to, near, false)] {
+                let same_host = self.same_host(from, to);
+                let time = Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[usize::from(same_host)]);
+                for end in [(from, same_host, true), (to, same_host, false)] {
                     let busy = self.busy.entry(end).or_default();
                     *busy = (*busy).max(since) + time;
                     start = start.max(*busy);
@@ -184,10 +184,10 @@ impl<M> Network<M> {
     pub fn datagram(&mut self, now: Duration, rng: &mut ChaCha8Rng, from: Slot, to: Slot, bytes: Vec<u8>) {
         self.traffic.control_messages += 1;
         self.traffic.control_bytes += bytes.len() as u64;
-        let copies = 1 + u32::from(rng.random_bool(self.weather.doubled));
+        let copies = 1 + u32::from(rng.random_bool(self.config.duplicated));
         for _ in 0..copies {
             let at = now + self.delay(rng, Port::Control, from, to);
-            if !rng.random_bool(self.weather.loss) && !self.is_cut(from, to) {
+            if !rng.random_bool(self.config.loss) && !self.is_cut(from, to) {
                 self.posts.push((at, to, Arrival::Datagram { from, bytes: bytes.clone() }));
             }
         }
@@ -207,8 +207,8 @@ impl<M> Network<M> {
 
     /// Closes all connections of a crashed process, as the OS would.
     pub fn crash(&mut self, now: Duration, rng: &mut ChaCha8Rng, slot: Slot) {
-        let its: Vec<_> = self.ends.iter().filter(|(_, e)| e.slot == slot && e.open).map(|(conn, _)| *conn).collect();
-        its.into_iter().for_each(|conn| self.close(now, rng, conn));
+        let conns: Vec<_> = self.ends.iter().filter(|(_, e)| e.slot == slot && e.open).map(|(conn, _)| *conn).collect();
+        conns.into_iter().for_each(|conn| self.close(now, rng, conn));
     }
 
     /// Partitions two slots. Connections between them stop delivering at once and report the close after a random
@@ -251,16 +251,16 @@ impl<M> Network<M> {
         self.ends.get(&self.ends.get(&conn)?.peer).map(|end| end.slot)
     }
 
-    fn near(&self, a: Slot, b: Slot) -> bool {
-        a / self.weather.host_slots == b / self.weather.host_slots
+    fn same_host(&self, a: Slot, b: Slot) -> bool {
+        a / self.config.host_slots == b / self.config.host_slots
     }
 
     fn delay(&self, rng: &mut ChaCha8Rng, port: Port, from: Slot, to: Slot) -> Duration {
         match port {
-            Port::Lane => self.weather.lane_delay[usize::from(self.near(from, to))],
+            Port::Lane => self.config.lane_delay[usize::from(self.same_host(from, to))],
             Port::Control => {
-                let jitter = self.weather.jitter.as_nanos() as u64;
-                self.weather.delay + Duration::from_nanos(rng.random_range(0..=jitter))
+                let jitter = self.config.jitter.as_nanos() as u64;
+                self.config.delay + Duration::from_nanos(rng.random_range(0..=jitter))
             }
         }
     }
@@ -291,8 +291,9 @@ mod tests {
     fn network(loss: f64) -> (Network<u32>, ChaCha8Rng) {
         let ms = Duration::from_millis;
         let (lane_delay, bytes_s) = ([ms(1); 2], [1e6, 4e6]);
-        let weather = Weather { delay: ms(1), jitter: ms(30), host_slots: 2, lane_delay, bytes_s, loss, doubled: loss };
-        (Network::new(weather), ChaCha8Rng::seed_from_u64(1))
+        let config =
+            NetworkConfig { delay: ms(1), jitter: ms(30), host_slots: 2, lane_delay, bytes_s, loss, duplicated: loss };
+        (Network::new(config), ChaCha8Rng::seed_from_u64(1))
     }
 
     #[test]

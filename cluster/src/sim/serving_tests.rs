@@ -85,17 +85,17 @@ impl Model {
 }
 
 /// Results of closed-loop clients that start within `spread` ms and send a new request soon after each response.
-struct Seen {
+struct Results {
     clients: u64,
     tokens_per_s: f64,
     /// TTFTs and inter-token latencies in ms, sorted.
-    first: Vec<f64>,
-    between: Vec<f64>,
+    ttft: Vec<f64>,
+    inter_token: Vec<f64>,
 }
 
-impl Seen {
+impl Results {
     const SECONDS: f64 = 18.0;
-    const ANSWER: u32 = 256;
+    const OUTPUT_TOKENS: u32 = 256;
 
     fn of(model: &Model, clients: u64, spread: f64) -> Self {
         Self::with_prompts(model, clients, spread, (1000, 1000))
@@ -103,8 +103,9 @@ impl Seen {
 
     /// Prompt lengths are drawn from `prompt` in the same way as in `distkv bench serve`.
     fn with_prompts(model: &Model, clients: u64, spread: f64, prompt: (u32, u32)) -> Self {
-        let answer = (Self::ANSWER, Self::ANSWER);
-        let jobs = Synthetic { requests: 1000, rate: 1.0, prompt, answer, long_share: 0.0, long: prompt }.jobs(1);
+        let answer = (Self::OUTPUT_TOKENS, Self::OUTPUT_TOKENS);
+        let jobs =
+            Synthetic { requests: 1000, rate: 1.0, prompt, output: answer, long_share: 0.0, long: prompt }.jobs(1);
         let config = SchedulerConfig {
             max_rows: 4096 + 256,
             chunk_rows: 4096,
@@ -117,20 +118,20 @@ impl Seen {
             move_blocks: 0,
             share_prompts: 0,
         };
-        let mut world = World::with(config, clients as u32 * (prompt.1 + Self::ANSWER + 16).div_ceil(16), 0);
+        let mut world = World::with(config, clients as u32 * (prompt.1 + Self::OUTPUT_TOKENS + 16).div_ceil(16), 0);
         let (mut now, mut tokens, mut next) = (0.0, 0, clients);
         let mut random = ChaCha8Rng::seed_from_u64(clients);
         // `pending`: the send time of each future request. `active`: each request's send time and last token time.
-        let mut coming: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..spread), id)).collect();
-        let mut asked: BTreeMap<u64, (f64, Option<f64>)> = BTreeMap::new();
-        let (mut first, mut between) = (Vec::new(), Vec::new());
-        while !asked.is_empty() || !coming.is_empty() {
-            if asked.is_empty() {
-                now = coming.iter().map(|(time, _)| *time).fold(f64::MAX, f64::min).max(now);
+        let mut pending: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..spread), id)).collect();
+        let mut active: BTreeMap<u64, (f64, Option<f64>)> = BTreeMap::new();
+        let (mut ttft, mut inter_token) = (Vec::new(), Vec::new());
+        while !active.is_empty() || !pending.is_empty() {
+            if active.is_empty() {
+                now = pending.iter().map(|(time, _)| *time).fold(f64::MAX, f64::min).max(now);
             }
-            for (time, id) in coming.extract_if(.., |(time, _)| *time <= now) {
-                asked.insert(id, (time, None));
-                world.add(id, jobs[id as usize].prompt as usize, Self::ANSWER as usize);
+            for (time, id) in pending.extract_if(.., |(time, _)| *time <= now) {
+                active.insert(id, (time, None));
+                world.add(id, jobs[id as usize].prompt as usize, Self::OUTPUT_TOKENS as usize);
             }
             let done = world.step();
             let items = &world.batch.items;
@@ -140,35 +141,35 @@ impl Seen {
             };
             now += model.step(world.batch.tokens.len()) + items.iter().map(attended).sum::<f64>() + HOST;
             for item in items.iter().filter(|item| !item.logits.is_empty()) {
-                let (begin, last) = asked.get_mut(&item.seq).unwrap();
+                let (begin, last) = active.get_mut(&item.seq).unwrap();
                 match last.replace(now) {
-                    None => first.push(now - *begin),
-                    Some(last) => between.push(now - last),
+                    None => ttft.push(now - *begin),
+                    Some(last) => inter_token.push(now - last),
                 }
                 tokens += 1;
             }
             for id in done {
-                asked.remove(&id);
+                active.remove(&id);
                 if now < Self::SECONDS * 1e3 {
-                    coming.push((now + random.random_range(0.3..1.8), next));
+                    pending.push((now + random.random_range(0.3..1.8), next));
                     next += 1;
                 }
             }
         }
-        first.sort_by(f64::total_cmp);
-        between.sort_by(f64::total_cmp);
-        Self { clients, tokens_per_s: f64::from(tokens) / now * 1e3, first, between }
+        ttft.sort_by(f64::total_cmp);
+        inter_token.sort_by(f64::total_cmp);
+        Self { clients, tokens_per_s: f64::from(tokens) / now * 1e3, ttft, inter_token }
     }
 }
 
 /// Asserts a minimum throughput in tokens/s, and upper bounds in ms on p50 TTFT, p99 TTFT and p99 inter-token latency.
-fn holds(seen: Seen, least: f64, [median, slowest, gap]: [f64; 3]) {
-    let Seen { clients, tokens_per_s, first, between } = seen;
+fn assert_bounds(results: Results, min_tokens_s: f64, [median, slowest, gap]: [f64; 3]) {
+    let Results { clients, tokens_per_s, ttft, inter_token } = results;
     let at = |of: &[f64], share: f64| of[(of.len() as f64 * share) as usize];
-    let seen = (at(&first, 0.5), at(&first, 0.99), at(&between, 0.99));
-    println!("{clients} clients: {tokens_per_s:.0} tokens/s; TTFT p50, TTFT p99, inter-token p99 (ms): {seen:.1?}");
-    assert!(tokens_per_s > least, "{clients} clients: {tokens_per_s} tokens/s");
-    assert!(seen.0 < median && seen.1 < slowest && seen.2 < gap, "{clients} clients: {seen:?}");
+    let results = (at(&ttft, 0.5), at(&ttft, 0.99), at(&inter_token, 0.99));
+    println!("{clients} clients: {tokens_per_s:.0} tokens/s; TTFT p50, TTFT p99, inter-token p99 (ms): {results:.1?}");
+    assert!(tokens_per_s > min_tokens_s, "{clients} clients: {tokens_per_s} tokens/s");
+    assert!(results.0 < median && results.1 < slowest && results.2 < gap, "{clients} clients: {results:?}");
 }
 
 /// Throughput must stay near the device's limit without sacrificing TTFT. For comparison, vLLM 0.24 on the same GPU
@@ -176,24 +177,24 @@ fn holds(seen: Seen, least: f64, [median, slowest, gap]: [f64; 3]) {
 /// 3,081 and 6,312 ms.
 #[test]
 fn dense_model_meets_throughput_and_latency_bounds() {
-    holds(Seen::of(&LLAMA, 8, AT_ONCE), 1640.0, [120.0, 200.0, 5.9]);
-    holds(Seen::of(&LLAMA, 32, AT_ONCE), 3800.0, [250.0, 754.0, 12.5]);
-    holds(Seen::of(&LLAMA, 128, AT_ONCE), 5600.0, [1000.0, 3300.0, 120.0]);
-    holds(Seen::of(&LLAMA, 256, AT_ONCE), 5950.0, [2000.0, 6700.0, 120.0]);
+    assert_bounds(Results::of(&LLAMA, 8, AT_ONCE), 1640.0, [120.0, 200.0, 5.9]);
+    assert_bounds(Results::of(&LLAMA, 32, AT_ONCE), 3800.0, [250.0, 754.0, 12.5]);
+    assert_bounds(Results::of(&LLAMA, 128, AT_ONCE), 5600.0, [1000.0, 3300.0, 120.0]);
+    assert_bounds(Results::of(&LLAMA, 256, AT_ONCE), 5950.0, [2000.0, 6700.0, 120.0]);
 }
 
 /// vLLM gave 796 and 1,742 tokens/s, a p50 TTFT of 143 and 292 ms, and a p99 TTFT of 152 and 510 ms.
 #[test]
 fn moe_model_meets_throughput_and_latency_bounds() {
-    holds(Seen::of(&QWEN, 8, AT_ONCE), 1250.0, [100.0, 200.0, 15.0]);
-    holds(Seen::of(&QWEN, 32, AT_ONCE), 2450.0, [292.0, 700.0, 18.0]);
+    assert_bounds(Results::of(&QWEN, 8, AT_ONCE), 1250.0, [100.0, 200.0, 15.0]);
+    assert_bounds(Results::of(&QWEN, 32, AT_ONCE), 2450.0, [292.0, 700.0, 18.0]);
 }
 
 /// Synchronized clients rarely interrupt each other's decode with a prefill. Staggered clients must do as well.
 #[test]
 fn staggered_clients_meet_throughput_and_latency_bounds() {
     for spread in [30.0, 100.0, 300.0, 1200.0] {
-        holds(Seen::of(&LLAMA, 8, spread), 1550.0, [181.0, 200.0, 5.9]);
+        assert_bounds(Results::of(&LLAMA, 8, spread), 1550.0, [181.0, 200.0, 5.9]);
     }
 }
 
@@ -201,5 +202,5 @@ fn staggered_clients_meet_throughput_and_latency_bounds() {
 /// a p99 inter-token latency of 28 ms.
 #[test]
 fn mixed_prompt_lengths_meet_throughput_and_latency_bounds() {
-    holds(Seen::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000)), 3000.0, [200.0, 1800.0, 25.0]);
+    assert_bounds(Results::with_prompts(&LLAMA, 32, AT_ONCE, (64, 8000)), 3000.0, [200.0, 1800.0, 25.0]);
 }

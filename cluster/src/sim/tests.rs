@@ -27,7 +27,7 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
 
 /// Asserts that the checker detects `bug` within `seeds` seeds, and that the seeds up to the detecting one pass without
 /// it. docs/testing.md lists the first detecting seed of each bug.
-fn found(bug: Bug, seeds: u64) {
+fn assert_detected(bug: Bug, seeds: u64) {
     let first = (0..seeds).find_map(|seed| Some((seed, world(seed, bug, true).report.violation?)));
     let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {seeds} seeds"));
     println!("{bug:?}: seed {seed}, event {}: {}: {}", violation.event, violation.what, violation.broken);
@@ -38,28 +38,28 @@ fn found(bug: Bug, seeds: u64) {
 
 #[test]
 fn detects_a_grant_without_a_reservation() {
-    found(Bug::Reservation, 3);
+    assert_detected(Bug::Reservation, 3);
 }
 
 #[test]
 fn detects_a_loan_used_after_it_ended() {
     // Few seeds hold a loan for long enough.
-    found(Bug::Lease, 150);
+    assert_detected(Bug::Lease, 150);
 }
 
 #[test]
 fn detects_a_restarted_creditor_serving_old_loans() {
-    found(Bug::Epoch, 20);
+    assert_detected(Bug::Epoch, 20);
 }
 
 #[test]
 fn detects_an_older_row_replacing_a_newer_one() {
-    found(Bug::Merge, 3);
+    assert_detected(Bug::Merge, 3);
 }
 
 #[test]
 fn detects_a_merged_late_partial() {
-    found(Bug::LatePartial, 120);
+    assert_detected(Bug::LatePartial, 120);
 }
 
 #[test]

@@ -33,21 +33,21 @@ pub fn next(total: u64) -> u32 {
 /// The `count` output tokens that a single fault-free instance generates for `prompt`.
 pub fn reference(prompt: &[u32], count: usize) -> Vec<u32> {
     let mut total = 0u64;
-    let mut answer = Vec::with_capacity(count);
+    let mut output = Vec::with_capacity(count);
     for position in 0.. {
         let token = match prompt.get(position) {
             Some(token) => *token,
             None => {
-                answer.push(next(total));
-                if answer.len() == count {
+                output.push(next(total));
+                if output.len() == count {
                     break;
                 }
-                answer[position - prompt.len()]
+                output[position - prompt.len()]
             }
         };
         total = total.wrapping_add(kv(token, position as u32, total));
     }
-    answer
+    output
 }
 
 /// The KV values of a pool, by physical block.
@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn reference_output_is_consistent_with_a_longer_prompt() {
         let prompt = [3, 1, 4, 1, 5];
-        let answer = reference(&prompt, 10);
-        let longer: Vec<u32> = prompt.iter().chain(&answer[..4]).copied().collect();
-        assert_eq!(reference(&longer, 6), answer[4..]);
+        let output = reference(&prompt, 10);
+        let longer: Vec<u32> = prompt.iter().chain(&output[..4]).copied().collect();
+        assert_eq!(reference(&longer, 6), output[4..]);
     }
 }

@@ -37,7 +37,7 @@ impl Format {
 }
 
 /// Reads up to `limit` requests of a trace, shifted so that the first arrives at time 0.
-pub fn read(format: Format, text: &str, most: usize) -> Result<Vec<Job>, String> {
+pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, String> {
     let text = text.trim_start_matches('\u{feff}');
     let jobs: Box<dyn Iterator<Item = Result<Job, String>>> = match format {
         Format::Mooncake => {
@@ -48,8 +48,8 @@ pub fn read(format: Format, text: &str, most: usize) -> Result<Vec<Job>, String>
         _ => Box::new(Table::open(format, text)?.jobs()),
     };
     // Skip requests with an empty prompt or output; they failed when the trace was recorded.
-    let answered = jobs.filter(|job| job.as_ref().map_or(true, |job| job.prompt > 0 && job.answer > 0));
-    let mut jobs = answered.take(most).collect::<Result<Vec<_>, _>>()?;
+    let completed = jobs.filter(|job| job.as_ref().map_or(true, |job| job.prompt > 0 && job.output > 0));
+    let mut jobs = completed.take(limit).collect::<Result<Vec<_>, _>>()?;
     let first =
         jobs.iter().map(|job| job.at).min().ok_or("the trace has no requests with a non-empty prompt and output")?;
     jobs.iter_mut().for_each(|job| job.at -= first);
@@ -88,10 +88,10 @@ impl<'a> Table<'a> {
                 if !rows.read_record(&mut row).map_err(|error| error.to_string())? {
                     break;
                 }
-                let find = |name| row.iter().position(|field| plain(field) == plain(name)).ok_or(name);
+                let find = |name| row.iter().position(|field| normalize(field) == normalize(name)).ok_or(name);
                 match format.columns().map(find) {
-                    [Ok(time), Ok(prompt), Ok(answer)] => {
-                        return Ok(Self { format, rows, delimiter, columns: [time, prompt, answer] });
+                    [Ok(time), Ok(prompt), Ok(output)] => {
+                        return Ok(Self { format, rows, delimiter, columns: [time, prompt, output] });
                     }
                     found => {
                         let name = found.into_iter().find_map(Result::err).unwrap_or_default();
@@ -119,7 +119,7 @@ impl<'a> Table<'a> {
 }
 
 /// Normalizes a column name by dropping case and punctuation.
-fn plain(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
@@ -136,7 +136,7 @@ fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) 
         _ => seconds(time, delimiter == b';').and_then(|s| Duration::try_from_secs_f64(s).ok()),
     };
     let at = at.ok_or(format!("{time:?} is not a valid timestamp"))?;
-    Ok(Job { at, prompt: number(1)?, answer: number(2)?, shared: Vec::new(), shared_tokens: 0 })
+    Ok(Job { at, prompt: number(1)?, output: number(2)?, shared: Vec::new(), shared_tokens: 0 })
 }
 
 /// Parses an integer such as `1087`, `1,087`, `1 087` or `1087.0`. If `points` is true, `1.087` is also read as 1087;
@@ -205,9 +205,9 @@ fn mooncake(line: &str) -> Result<Job, String> {
     let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
     let at = Duration::try_from_secs_f64(line.timestamp / 1e3).map_err(|_| "timestamp is negative or too large")?;
     let tokens = |Whole(n)| u32::try_from(n).map_err(|_| format!("{n} is not a number of tokens"));
-    let (prompt, answer) = (tokens(line.input_length)?, tokens(line.output_length)?);
+    let (prompt, output) = (tokens(line.input_length)?, tokens(line.output_length)?);
     let shared = line.hash_ids.iter().map(|name| name.0).collect();
-    Ok(Job { at, prompt, answer, shared, shared_tokens: 512 })
+    Ok(Job { at, prompt, output, shared, shared_tokens: 512 })
 }
 
 /// An integer that may be written as a float, such as `32.0`.
@@ -232,11 +232,11 @@ mod tests {
                      2023-11-17 00:00:01.0000000,396,109\n2023-11-17 00:00:02.0000000,5,0\n";
         let jobs = read(Format::Azure, azure, 10).unwrap();
         assert_eq!(jobs.len(), 2, "a request without output must be skipped");
-        assert_eq!((jobs[1].at, jobs[1].prompt, jobs[1].answer), (Duration::from_millis(1500), 396, 109));
+        assert_eq!((jobs[1].at, jobs[1].prompt, jobs[1].output), (Duration::from_millis(1500), 396, 109));
         let burst = "Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type\n\
                      5,ChatGPT,472,18,490,Conversation log\n45.5,GPT-4,1087,230,1317,API log\n";
         let jobs = read(Format::BurstGpt, burst, 10).unwrap();
-        assert_eq!((jobs[1].at, jobs[1].prompt, jobs[1].answer), (Duration::from_millis(40_500), 1087, 230));
+        assert_eq!((jobs[1].at, jobs[1].prompt, jobs[1].output), (Duration::from_millis(40_500), 1087, 230));
         let mooncake = r#"{"timestamp": 0, "input_length": 1030, "output_length": 5, "hash_ids": [0, 1, 2]}
             {"timestamp": 27, "input_length": 1100, "output_length": 7, "hash_ids": [0, 1, 9]}"#;
         let jobs = read(Format::Mooncake, mooncake, 10).unwrap();

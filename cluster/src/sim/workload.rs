@@ -15,7 +15,7 @@ pub struct Job {
     /// Prompt length in tokens, at least 1.
     pub prompt: u32,
     /// Output length in tokens, at least 1.
-    pub answer: u32,
+    pub output: u32,
     /// Prefix hashes: one id per chunk of [`shared_tokens`](Self::shared_tokens) prompt tokens. Equal ids produce equal
     /// tokens. Empty if the prompt shares no prefix.
     pub shared: Vec<u64>,
@@ -25,12 +25,12 @@ pub struct Job {
 
 impl Job {
     /// Generates the prompt's tokens. `request_id` seeds the part that is not shared.
-    pub fn tokens(&self, own: u64) -> Vec<u32> {
+    pub fn tokens(&self, request_id: u64) -> Vec<u32> {
         let token = |i: u32| {
             let run = self.shared.get((i / self.shared_tokens.max(1)) as usize);
             let word = match run {
                 Some(name) => mix(*name, u64::from(i % self.shared_tokens.max(1))),
-                None => mix(own | 1 << 63, u64::from(i)),
+                None => mix(request_id | 1 << 63, u64::from(i)),
             };
             (word % u64::from(VOCAB)) as u32
         };
@@ -47,7 +47,7 @@ pub struct Synthetic {
     /// Minimum and maximum prompt length in tokens.
     pub prompt: (u32, u32),
     /// Minimum and maximum output length in tokens.
-    pub answer: (u32, u32),
+    pub output: (u32, u32),
     /// Fraction of requests whose prompt length is drawn from `long` instead.
     pub long_share: f64,
     /// Minimum and maximum length of a long prompt in tokens.
@@ -61,8 +61,8 @@ impl Synthetic {
         let job = |_| {
             at += -(1.0 - rng.random::<f64>()).ln() / self.rate;
             let range = if rng.random_bool(self.long_share) { self.long } else { self.prompt };
-            let (prompt, answer) = (length(&mut rng, range), length(&mut rng, self.answer));
-            Job { at: Duration::from_secs_f64(at), prompt, answer, shared: Vec::new(), shared_tokens: 0 }
+            let (prompt, output) = (length(&mut rng, range), length(&mut rng, self.output));
+            Job { at: Duration::from_secs_f64(at), prompt, output, shared: Vec::new(), shared_tokens: 0 }
         };
         (0..self.requests).map(job).collect()
     }
@@ -80,10 +80,10 @@ impl Synthetic {
     }
 }
 
-fn length(rng: &mut ChaCha8Rng, (least, most): (u32, u32)) -> u32 {
-    let (low, high) = (f64::from(least.max(1)).ln(), f64::from(most.max(least).max(1)).ln());
+fn length(rng: &mut ChaCha8Rng, (min, max): (u32, u32)) -> u32 {
+    let (low, high) = (f64::from(min.max(1)).ln(), f64::from(max.max(min).max(1)).ln());
     let drawn = (low + (high - low) * rng.random::<f64>()).exp();
-    (drawn.round() as u32).clamp(least.max(1), most.max(least).max(1))
+    (drawn.round() as u32).clamp(min.max(1), max.max(min).max(1))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
             requests: 2000,
             rate: 10.0,
             prompt: (10, 1000),
-            answer: (1, 50),
+            output: (1, 50),
             long_share: 0.1,
             long: (100_000, 2_000_000),
         };
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(jobs, synthetic.jobs(7));
         let long = jobs.iter().filter(|job| job.prompt >= 100_000).count();
         assert!((120..300).contains(&long), "{long}");
-        assert!(jobs.iter().all(|job| job.prompt <= 2_000_000 && (1..=50).contains(&job.answer)));
+        assert!(jobs.iter().all(|job| job.prompt <= 2_000_000 && (1..=50).contains(&job.output)));
         assert!((150.0..260.0).contains(&jobs.last().unwrap().at.as_secs_f64()));
         assert_eq!(jobs[0].tokens(1), jobs[0].tokens(1));
         assert_ne!(jobs[0].tokens(1), jobs[0].tokens(2));

@@ -13,7 +13,7 @@ use super::checker;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::instance::{Effect, Instance, Payload, Setup, Wake};
-use super::network::{Arrival, Network, Slot, Weather};
+use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::report::{Report, Times, Violation};
 use super::toy;
 use super::workload::{Job, Synthetic};
@@ -22,11 +22,11 @@ use crate::kv::rblock::InstanceId;
 use crate::schedule::scheduler::SchedulerConfig;
 
 /// Delay before a client retries a failed request.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time allowed for all ledgers to converge after a member was wrongly declared dead.
-const RETURN: Duration = Duration::from_secs(20);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of events between progress callbacks and periodic audits.
-const SELDOM: u64 = 2000;
+const AUDIT_INTERVAL: u64 = 2000;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -45,7 +45,7 @@ pub struct Config {
     /// If true, keep the log text in addition to its hash.
     pub keep_log: bool,
     /// The run fails if no request arrives or completes for this long (virtual time) after all faults have ended.
-    pub patience: Duration,
+    pub stall_timeout: Duration,
     /// If true, a failed request is counted as too long instead of being retried.
     pub give_up: bool,
 }
@@ -63,7 +63,7 @@ impl Config {
             requests: 24,
             rate: 1.5,
             prompt: (4, tokens / 3),
-            answer: (4, tokens / 2),
+            output: (4, tokens / 2),
             long_share: 0.25,
             long: (tokens / 2, tokens * 5 / 4),
         };
@@ -85,7 +85,7 @@ impl Config {
                 share_prompts: 32,
             },
         };
-        let faults = fault::chance(&mut rng, instances, Duration::from_secs(25));
+        let faults = fault::random_faults(&mut rng, instances, Duration::from_secs(25));
         Self {
             mode: "pooled".into(),
             seed,
@@ -95,7 +95,7 @@ impl Config {
             faults,
             every_event: true,
             keep_log: false,
-            patience: Duration::from_secs(600),
+            stall_timeout: Duration::from_secs(600),
             give_up: false,
         }
     }
@@ -122,7 +122,7 @@ enum Event {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Outside,
+    Unassigned,
     At(Slot),
     Done,
     TooLong,
@@ -134,7 +134,7 @@ struct Request {
     first: Option<Duration>,
 }
 
-struct Place {
+struct Node {
     life: u64,
     instance: Option<Instance>,
     /// The process is paused until this time.
@@ -152,25 +152,25 @@ pub struct World {
     config: Config,
     now: Duration,
     rng: ChaCha8Rng,
-    places: Vec<Place>,
+    nodes: Vec<Node>,
     network: Network<Payload>,
     events: BTreeMap<(Duration, u64), Event>,
     queued: u64,
     done: u64,
     requests: Vec<Request>,
     open: usize,
-    heals: Duration,
+    faults_end: Duration,
     /// Time of the last request arrival or completion.
     progress: Duration,
     hasher: blake3::Hasher,
     log: String,
     report: Report,
-    first: Histogram<u64>,
-    whole: Histogram<u64>,
-    between: Histogram<u64>,
+    ttft: Histogram<u64>,
+    latency: Histogram<u64>,
+    inter_token: Histogram<u64>,
     tokens: u64,
     generated: u64,
-    last_answer: Duration,
+    last_completion: Duration,
 }
 
 fn histogram() -> Histogram<u64> {
@@ -182,7 +182,7 @@ impl World {
     pub fn new(config: Config) -> Self {
         let cost = &config.setup.cost;
         let ns = |ns: f64| Duration::from_nanos(ns as u64);
-        let weather = Weather {
+        let weather = NetworkConfig {
             delay: ns(cost.control_ns),
             jitter: ns(cost.control_ns * 4.0),
             // One-way latency of one layer; the creditor adds the round trips of all layers to its reply time.
@@ -190,20 +190,20 @@ impl World {
             host_slots: cost.host_instances as usize,
             bytes_s: [cost.link_bytes_s, cost.host_link_bytes_s],
             loss: 0.01,
-            doubled: 0.01,
+            duplicated: 0.01,
         };
-        let place = |_| Place { life: 0, instance: None, paused: None, tick: None, load: 0, seen: BTreeMap::new() };
+        let node = |_| Node { life: 0, instance: None, paused: None, tick: None, load: 0, seen: BTreeMap::new() };
         let mut world = Self {
             now: Duration::ZERO,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
-            places: (0..config.instances).map(place).collect(),
+            nodes: (0..config.instances).map(node).collect(),
             network: Network::new(weather),
             events: BTreeMap::new(),
             queued: 0,
             done: 0,
             requests: Vec::new(),
             open: 0,
-            heals: config.faults.iter().map(Timed::heals).max().unwrap_or_default(),
+            faults_end: config.faults.iter().map(Timed::end).max().unwrap_or_default(),
             progress: Duration::ZERO,
             hasher: blake3::Hasher::new(),
             log: String::new(),
@@ -213,28 +213,28 @@ impl World {
                 mode: config.mode.clone(),
                 ..Report::default()
             },
-            first: histogram(),
-            whole: histogram(),
-            between: histogram(),
+            ttft: histogram(),
+            latency: histogram(),
+            inter_token: histogram(),
             tokens: 0,
             generated: 0,
-            last_answer: Duration::ZERO,
+            last_completion: Duration::ZERO,
             config,
         };
         // Instances start one after another, before the first request arrives.
-        for slot in 0..world.places.len() {
+        for slot in 0..world.nodes.len() {
             world.push(Duration::from_millis(10) * slot as u32, Event::Restart(slot));
         }
-        let start = Duration::from_millis(10) * world.places.len() as u32 + Duration::from_secs(1);
+        let start = Duration::from_millis(10) * world.nodes.len() as u32 + Duration::from_secs(1);
         for index in 0..world.config.jobs.len() {
             let arrived = start + world.config.jobs[index].at;
-            world.requests.push(Request { state: State::Outside, arrived, first: None });
+            world.requests.push(Request { state: State::Unassigned, arrived, first: None });
             world.push(arrived, Event::Job(index));
         }
         for index in 0..world.config.faults.len() {
             world.push(start + Duration::from_millis(world.config.faults[index].at_ms), Event::Fault(index));
         }
-        world.heals += start;
+        world.faults_end += start;
         world.open = world.requests.len();
         world
     }
@@ -252,15 +252,15 @@ impl World {
     }
 
     fn run_to_end(&mut self, progress: &mut impl FnMut(usize)) -> Option<Violation> {
-        while self.open > 0 || self.now < self.heals {
-            if self.done.is_multiple_of(SELDOM) {
+        while self.open > 0 || self.now < self.faults_end {
+            if self.done.is_multiple_of(AUDIT_INTERVAL) {
                 progress(self.open);
             }
             if let Err(violation) = self.step() {
                 return Some(violation);
             }
-            let since = self.progress.max(self.heals);
-            if self.now > since + self.config.patience {
+            let since = self.progress.max(self.faults_end);
+            if self.now > since + self.config.stall_timeout {
                 let open: Vec<_> = (0..self.requests.len())
                     .filter(|i| !matches!(self.requests[*i].state, State::Done | State::TooLong))
                     .take(8)
@@ -278,15 +278,15 @@ impl World {
             }
         }
         let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), String>| {
-            check(&world.places.iter().filter_map(|place| place.instance.as_ref()).collect::<Vec<_>>())
+            check(&world.nodes.iter().filter_map(|node| node.instance.as_ref()).collect::<Vec<_>>())
         };
         if let Err(broken) = alive(self, checker::settled) {
             return Some(self.violation("settled", broken));
         }
         // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
-        let patience = self.now + RETURN;
+        let deadline = self.now + CONVERGENCE_TIMEOUT;
         while let Err(broken) = alive(self, checker::ledgers) {
-            if self.now > patience {
+            if self.now > deadline {
                 return Some(self.violation("ledgers", broken));
             }
             if let Err(violation) = self.step() {
@@ -294,7 +294,7 @@ impl World {
             }
         }
         let over =
-            self.places.iter_mut().filter_map(|place| place.instance.as_mut()).find_map(|it| checker::over(it).err());
+            self.nodes.iter_mut().filter_map(|node| node.instance.as_mut()).find_map(|it| checker::no_leaks(it).err());
         over.map(|broken| self.violation("the end", broken))
     }
 
@@ -329,7 +329,7 @@ impl World {
             _ => None,
         };
         // Defer the events of a paused process, preserving their order.
-        if let Some(until) = slot.and_then(|slot| self.places[slot].paused) {
+        if let Some(until) = slot.and_then(|slot| self.nodes[slot].paused) {
             self.push(until, event);
             return Ok(());
         }
@@ -349,7 +349,7 @@ impl World {
         self.apply(event).map_err(|broken| self.violation(&name, broken))?;
         let audited: Vec<Slot> = match slot {
             Some(slot) if self.config.every_event => vec![slot],
-            _ if self.done.is_multiple_of(SELDOM) => (0..self.places.len()).collect(),
+            _ if self.done.is_multiple_of(AUDIT_INTERVAL) => (0..self.nodes.len()).collect(),
             _ => Vec::new(),
         };
         for slot in audited {
@@ -359,16 +359,16 @@ impl World {
     }
 
     fn audit(&mut self, slot: Slot) -> Result<(), String> {
-        let mut seen = std::mem::take(&mut self.places[slot].seen);
-        if let Some(it) = &self.places[slot].instance {
+        let mut seen = std::mem::take(&mut self.nodes[slot].seen);
+        if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
             // Between periodic audits a row can be removed and learned again, so its stamp may go back.
             if self.config.every_event {
-                let all: Vec<_> = self.places.iter().filter_map(|place| place.instance.as_ref()).collect();
+                let all: Vec<_> = self.nodes.iter().filter_map(|node| node.instance.as_ref()).collect();
                 checker::ledger(it, &all, &mut seen)?;
             }
         }
-        self.places[slot].seen = seen;
+        self.nodes[slot].seen = seen;
         Ok(())
     }
 
@@ -387,8 +387,8 @@ impl World {
             }
             Event::Restart(slot) => self.restart(slot),
             Event::Resume(slot) => {
-                if self.places[slot].paused.is_some_and(|until| until <= self.now) {
-                    self.places[slot].paused = None;
+                if self.nodes[slot].paused.is_some_and(|until| until <= self.now) {
+                    self.nodes[slot].paused = None;
                 }
                 Ok(())
             }
@@ -397,47 +397,47 @@ impl World {
                 Ok(())
             }
             Event::Tick(slot) => {
-                self.places[slot].tick = None;
-                self.touch(slot, |it, now| match it.control.deadline() {
+                self.nodes[slot].tick = None;
+                self.drive(slot, |it, now| match it.control.deadline() {
                     Some(deadline) if deadline <= now => it.tick(now),
                     _ => {}
                 })
             }
             Event::Net(slot, arrival) => match self.network.admits(&arrival) {
-                true => self.touch(slot, |it, now| it.arrived(now, arrival)),
+                true => self.drive(slot, |it, now| it.arrived(now, arrival)),
                 false => Ok(()),
             },
-            Event::Wake(slot, life, what) if self.places[slot].life == life => {
-                self.touch(slot, |it, now| it.woken(now, what))
+            Event::Wake(slot, life, what) if self.nodes[slot].life == life => {
+                self.drive(slot, |it, now| it.on_timer(now, what))
             }
             Event::Wake(..) => Ok(()),
         }
     }
 
     /// Runs `act` on an instance, executes the resulting effects and schedules the instance's next tick.
-    fn touch(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
-        let Some(it) = self.places[slot].instance.as_mut() else { return Ok(()) };
+    fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
+        let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
         act(it, self.now);
         let effects = it.take_effects();
         let deadline = it.control.deadline();
         for effect in effects {
-            self.carry_out(slot, effect)?;
+            self.apply_effect(slot, effect)?;
         }
         for (at, to, arrival) in self.network.take() {
             self.push(at, Event::Net(to, arrival));
         }
-        if let Some(at) = deadline.filter(|at| self.places[slot].tick.is_none_or(|tick| *at < tick)) {
-            self.places[slot].tick = Some(at);
+        if let Some(at) = deadline.filter(|at| self.nodes[slot].tick.is_none_or(|tick| *at < tick)) {
+            self.nodes[slot].tick = Some(at);
             self.push(at, Event::Tick(slot));
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, slot: Slot, effect: Effect) -> Result<(), String> {
+    fn apply_effect(&mut self, slot: Slot, effect: Effect) -> Result<(), String> {
         let (now, rng) = (self.now, &mut self.rng);
         match effect {
             Effect::Dial { to, port, ask } => {
-                let there = to.filter(|to| self.places.get(*to).is_some_and(|place| place.instance.is_some()));
+                let there = to.filter(|to| self.nodes.get(*to).is_some_and(|node| node.instance.is_some()));
                 self.network.dial(now, rng, slot, there, port, ask);
             }
             Effect::Send { conn, bytes, since, payload } => {
@@ -446,14 +446,14 @@ impl World {
             Effect::Datagram { to, bytes } => self.network.datagram(now, rng, slot, to, bytes),
             Effect::Close { conn } => self.network.close(now, rng, conn),
             Effect::Wake { at, what } => {
-                let life = self.places[slot].life;
+                let life = self.nodes[slot].life;
                 self.push(at, Event::Wake(slot, life, what));
             }
             Effect::Started { request } => {
                 let request = &mut self.requests[request as usize];
                 request.first.get_or_insert(now);
             }
-            Effect::Finished { request, answer } => return self.answered(slot, request as usize, &answer),
+            Effect::Finished { request, output: answer } => return self.complete(slot, request as usize, &answer),
             Effect::Failed { request, reason } => {
                 self.note(format_args!("request {request} failed at {slot}: {reason}"));
                 let index = request as usize;
@@ -461,7 +461,7 @@ impl World {
                     self.unload(slot, index);
                     self.too_long(index);
                 } else {
-                    self.leave(index);
+                    self.requeue(index);
                 }
             }
             Effect::Log(line) => self.note(format_args!("{slot}: {line}")),
@@ -472,33 +472,33 @@ impl World {
     // ---- requests -----------------------------------------------------------------
 
     fn route(&mut self, index: usize) -> Result<(), String> {
-        if self.requests[index].state != State::Outside {
+        if self.requests[index].state != State::Unassigned {
             return Ok(());
         }
         let job = &self.config.jobs[index];
-        let (tokens, want) = (u64::from(job.prompt) + u64::from(job.answer), job.answer as usize);
+        let (tokens, want) = (u64::from(job.prompt) + u64::from(job.output), job.output as usize);
         if !self.fits(tokens) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
             return Ok(());
         }
-        let up = self.places.iter().enumerate().filter(|(_, place)| place.instance.is_some());
-        let Some((slot, _)) = up.min_by_key(|(slot, place)| (place.load, *slot)) else {
-            self.push(self.now + RETRY, Event::Retry(index));
+        let up = self.nodes.iter().enumerate().filter(|(_, node)| node.instance.is_some());
+        let Some((slot, _)) = up.min_by_key(|(slot, node)| (node.load, *slot)) else {
+            self.push(self.now + RETRY_DELAY, Event::Retry(index));
             return Ok(());
         };
         let prompt = job.tokens(index as u64);
         self.requests[index].state = State::At(slot);
-        self.places[slot].load += tokens;
+        self.nodes[slot].load += tokens;
         self.note(format_args!("request {index} to {slot}: {tokens} tokens"));
-        if let Some(until) = self.places[slot].paused {
+        if let Some(until) = self.nodes[slot].paused {
             // A paused process cannot accept the request; retry when it resumes.
             self.push(until, Event::Retry(index));
-            self.requests[index].state = State::Outside;
-            self.places[slot].load -= tokens;
+            self.requests[index].state = State::Unassigned;
+            self.nodes[slot].load -= tokens;
             return Ok(());
         }
-        self.touch(slot, |it, now| it.submit(now, index as u64, prompt, want))
+        self.drive(slot, |it, now| it.submit(now, index as u64, prompt, want))
     }
 
     /// Returns true if `tokens` fit in one pool plus everything that the other instances may lend.
@@ -516,47 +516,47 @@ impl World {
     }
 
     /// Detaches a request from its instance and schedules the client's retry.
-    fn leave(&mut self, index: usize) {
+    fn requeue(&mut self, index: usize) {
         if let State::At(slot) = self.requests[index].state {
             self.unload(slot, index);
-            self.requests[index].state = State::Outside;
+            self.requests[index].state = State::Unassigned;
             self.report.retries += 1;
-            self.push(self.now + RETRY, Event::Retry(index));
+            self.push(self.now + RETRY_DELAY, Event::Retry(index));
         }
     }
 
     fn unload(&mut self, slot: Slot, index: usize) {
         let job = &self.config.jobs[index];
-        let place = &mut self.places[slot];
-        place.load = place.load.saturating_sub(u64::from(job.prompt) + u64::from(job.answer));
+        let node = &mut self.nodes[slot];
+        node.load = node.load.saturating_sub(u64::from(job.prompt) + u64::from(job.output));
     }
 
-    fn answered(&mut self, slot: Slot, index: usize, answer: &[u32]) -> Result<(), String> {
+    fn complete(&mut self, slot: Slot, index: usize, output: &[u32]) -> Result<(), String> {
         self.unload(slot, index);
         let job = &self.config.jobs[index];
-        let expected = toy::reference(&job.tokens(index as u64), job.answer as usize);
-        if let Some(at) = answer.iter().zip(&expected).position(|(a, b)| a != b) {
+        let expected = toy::reference(&job.tokens(index as u64), job.output as usize);
+        if let Some(at) = output.iter().zip(&expected).position(|(a, b)| a != b) {
             return Err(format!(
                 "request {index}: output token {at} of {} differs from the single-instance reference",
                 expected.len()
             ));
         }
-        if answer.len() != expected.len() {
-            return Err(format!("request {index}: got {} output tokens, expected {}", answer.len(), expected.len()));
+        if output.len() != expected.len() {
+            return Err(format!("request {index}: got {} output tokens, expected {}", output.len(), expected.len()));
         }
-        let (tokens, count) = (job.prompt as usize + job.answer as usize, answer.len() as u64);
+        let (tokens, count) = (job.prompt as usize + job.output as usize, output.len() as u64);
         let request = &mut self.requests[index];
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
         let first = request.first.unwrap_or(self.now);
-        self.first.saturating_record(us(request.arrived, first).max(1));
-        self.whole.saturating_record(us(request.arrived, self.now).max(1));
+        self.ttft.saturating_record(us(request.arrived, first).max(1));
+        self.latency.saturating_record(us(request.arrived, self.now).max(1));
         if count > 1 {
-            self.between.saturating_record((us(first, self.now) / (count - 1)).max(1));
+            self.inter_token.saturating_record((us(first, self.now) / (count - 1)).max(1));
         }
         self.open -= 1;
         self.progress = self.now;
-        self.last_answer = self.now;
+        self.last_completion = self.now;
         self.report.finished += 1;
         self.report.longest = self.report.longest.max(tokens);
         self.tokens += tokens as u64;
@@ -571,20 +571,20 @@ impl World {
         let ms = Duration::from_millis;
         match fault {
             Fault::Crash { node, back_ms } => {
-                let Some(it) = self.places[node].instance.take() else { return };
+                let Some(it) = self.nodes[node].instance.take() else { return };
                 self.count(&it);
-                self.places[node].paused = None;
+                self.nodes[node].paused = None;
                 self.network.crash(self.now, &mut self.rng, node);
                 for index in 0..self.requests.len() {
                     if self.requests[index].state == State::At(node) {
-                        self.leave(index);
+                        self.requeue(index);
                     }
                 }
                 self.push(self.now + ms(back_ms), Event::Restart(node));
             }
             Fault::Pause { node, ms: length } => {
                 let until = self.now + ms(length);
-                let target = &mut self.places[node];
+                let target = &mut self.nodes[node];
                 if target.instance.is_some() {
                     target.paused = Some(target.paused.map_or(until, |other| other.max(until)));
                     self.push(until, Event::Resume(node));
@@ -592,7 +592,7 @@ impl World {
             }
             Fault::Cut { a, b, ms: length } => self.cut(a, b, ms(length)),
             Fault::Isolate { node, ms: length } => {
-                (0..self.places.len())
+                (0..self.nodes.len())
                     .filter(|other| *other != node)
                     .for_each(|other| self.cut(node, other, ms(length)));
             }
@@ -610,25 +610,25 @@ impl World {
     }
 
     fn restart(&mut self, slot: Slot) -> Result<(), String> {
-        if self.places[slot].instance.is_some() {
+        if self.nodes[slot].instance.is_some() {
             return Ok(());
         }
         let seed = self.rng.random();
-        let place = &mut self.places[slot];
-        place.life += 1;
-        place.tick = None;
-        place.load = 0;
-        place.seen.clear();
+        let node = &mut self.nodes[slot];
+        node.life += 1;
+        node.tick = None;
+        node.load = 0;
+        node.seen.clear();
         let setup = self.config.setup.clone();
-        place.instance = Some(Instance::new(setup, slot, place.life, self.config.instances, seed));
-        self.touch(slot, |it, now| it.tick(now))
+        node.instance = Some(Instance::new(setup, slot, node.life, self.config.instances, seed));
+        self.drive(slot, |it, now| it.tick(now))
     }
 
     // ---- statistics ---------------------------------------------------------------
 
     fn count(&mut self, it: &Instance) {
         let control = it.control.controller().stats();
-        let (answered, refused, rejected) = it.exchanges();
+        let (complete, refused, rejected) = it.exchanges();
         let report = &mut self.report;
         report.steps += it.steps;
         report.loans += control.granted;
@@ -636,7 +636,7 @@ impl World {
         report.lapsed += control.lapsed;
         report.lost += control.lost;
         report.moves += it.moves();
-        report.exchanges += answered;
+        report.exchanges += complete;
         report.failed_closed += refused + rejected;
         report.preemptions += it.turn.scheduler.preemptions();
         report.recoveries += it.turn.scheduler.recoveries();
@@ -645,21 +645,21 @@ impl World {
     }
 
     fn finish(mut self) -> Outcome {
-        for slot in 0..self.places.len() {
-            if let Some(it) = self.places[slot].instance.take() {
+        for slot in 0..self.nodes.len() {
+            if let Some(it) = self.nodes[slot].instance.take() {
                 self.count(&it);
             }
         }
         let begun = self.requests.iter().map(|request| request.arrived).min().unwrap_or_default();
-        let seconds = self.last_answer.saturating_sub(begun).as_secs_f64();
+        let seconds = self.last_completion.saturating_sub(begun).as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let report = &mut self.report;
         report.seconds = seconds;
         report.tokens_s = rate(self.tokens);
         report.generated_s = rate(self.generated);
-        report.first_token_ms = Times::of(&self.first);
-        report.whole_ms = Times::of(&self.whole);
-        report.between_ms = Times::of(&self.between);
+        report.first_token_ms = Times::of(&self.ttft);
+        report.whole_ms = Times::of(&self.latency);
+        report.between_ms = Times::of(&self.inter_token);
         report.lane_bytes = self.network.traffic.lane_bytes;
         report.control_messages = self.network.traffic.control_messages;
         report.control_bytes = self.network.traffic.control_bytes;

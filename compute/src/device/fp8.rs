@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_and_scales_must_fit_each_other() {
+    fn invalid_codes_and_scales_are_rejected() {
         let codes = [0u8, 0x38, 0x7e, 0xfe, 0x01, 0x80];
         let check = |dtype, bytes: &[u8], scales: Option<(usize, usize, &[f32])>| {
             let scales = scales.map(|(rows, cols, values)| Scales { block: (rows, cols), values });

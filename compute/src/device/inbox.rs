@@ -29,18 +29,18 @@ pub trait DeviceInbox: Send + Sync {
 }
 
 /// Allocates device memory that other devices or NICs can access.
-pub trait InboxMaker: Send + Sync {
+pub trait InboxAllocator: Send + Sync {
     /// Allocates a local inbox for a peer to write to, with all gates closed.
-    fn make(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
+    fn allocate(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
 
     /// Maps a peer's inbox from its file descriptor.
-    fn open(&self, file: OwnedFd, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
+    fn import(&self, file: OwnedFd, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
 
     /// Allocates the memory of a [`GpuDirectBuffer`](super::gpudirect::GpuDirectBuffer), for registration with a NIC.
-    fn make_room(&self, bytes: usize) -> Result<Arc<dyn GpuRange>>;
+    fn allocate_gpudirect(&self, bytes: usize) -> Result<Arc<dyn GpuRange>>;
 
     /// Makes completed NIC writes to such memory visible to the device.
-    fn see_writes(&self) -> Result<()>;
+    fn flush_nic_writes(&self) -> Result<()>;
 }
 
 /// The layout of a device-resident inbox.
@@ -85,7 +85,7 @@ impl PeerInbox {
     pub fn fits(&self, size: InboxSize) -> bool {
         match self {
             Self::Host { slots, words } => {
-                slots.len() >= SLOTS * size.geometry.stride() && LaneWords::fit(words, size.layers)
+                slots.len() >= SLOTS * size.geometry.stride() && LaneWords::has_gates_for(words, size.layers)
             }
             // Importing a smaller inbox would have failed.
             Self::Device(_) => true,

@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 
 use distkv_fabric::Memory;
 
+use super::gpudirect::GpuDirectBuffer;
 use super::inbox::DeviceInbox;
-use super::room::Room;
 use crate::kv::exchange::{QueryDtype, SLOTS};
 
 /// Size of a slot's header in bytes.
@@ -37,8 +37,8 @@ pub struct Geometry {
 
 impl Geometry {
     /// The row layout of a layer with this head dimension.
-    pub const fn with(&self, head_dim: usize) -> Rows {
-        Rows { heads: self.heads, width: self.heads * head_dim, dtype: self.dtype }
+    pub const fn row_layout(&self, head_dim: usize) -> RowLayout {
+        RowLayout { heads: self.heads, width: self.heads * head_dim, dtype: self.dtype }
     }
 
     /// Elements per row of queries, or of `o`.
@@ -48,17 +48,17 @@ impl Geometry {
 
     /// Bytes of `rows` rows of queries, or of `o`.
     pub const fn rows_bytes(&self, rows: usize) -> usize {
-        self.with(self.head_dim).bytes(rows)
+        self.row_layout(self.head_dim).bytes(rows)
     }
 
     /// Message size for `rows` queries, including the header.
     pub const fn query_bytes(&self, rows: usize) -> usize {
-        self.with(self.head_dim).query_bytes(rows)
+        self.row_layout(self.head_dim).query_bytes(rows)
     }
 
     /// Message size for the partials of `rows` queries: header, `o`, `lse`.
     pub const fn partial_bytes(&self, rows: usize) -> usize {
-        self.with(self.head_dim).partial_bytes(rows)
+        self.row_layout(self.head_dim).partial_bytes(rows)
     }
 
     /// Distance between slots in bytes; the same for queries and partials.
@@ -74,7 +74,7 @@ impl Geometry {
 
 /// The row sizes of one layer's exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rows {
+pub struct RowLayout {
     /// Query heads.
     pub heads: usize,
     /// Elements per row of queries, or of `o`.
@@ -83,7 +83,7 @@ pub struct Rows {
     pub dtype: QueryDtype,
 }
 
-impl Rows {
+impl RowLayout {
     /// Bytes of `rows` rows of queries, or of `o`.
     pub const fn bytes(&self, rows: usize) -> usize {
         rows * self.width * self.dtype.size()
@@ -178,7 +178,7 @@ pub struct LanePort {
     pub inbox: Arc<Mailbox>,
     pub words: Arc<LaneWords>,
     /// With GPUDirect RDMA, holds the payloads of both mailboxes instead.
-    pub room: Option<Arc<Room>>,
+    pub gpudirect: Option<Arc<GpuDirectBuffer>>,
 }
 
 /// A lane's synchronization words, in host memory that the device can access. An asynchronous device increments
@@ -199,13 +199,13 @@ impl LaneWords {
     const PASSED: usize = 128;
     const GATES: usize = 192;
     /// Set by the peer when it accepts the device inbox.
-    const TAKEN: usize = 64;
+    const ACCEPTED: usize = 64;
     /// A length byte (0: no offer), followed by the key of the device inbox.
     const OFFER: usize = Self::PASSED + 4;
 
     /// All counters start at zero and all gates closed.
     pub fn new(layers: usize) -> distkv_fabric::Result<Self> {
-        let memory = Memory::new(Self::stamps_at(layers) + layers * 2 * size_of::<u32>())?;
+        let memory = Memory::new(Self::timestamps_at(layers) + layers * 2 * size_of::<u32>())?;
         Ok(Self { memory, layers, device: OnceLock::new() })
     }
 
@@ -220,7 +220,7 @@ impl LaneWords {
     }
 
     /// True if `memory`, which a peer claims holds its words, is large enough for `layers` gates.
-    pub fn fit(memory: &Memory, layers: usize) -> bool {
+    pub fn has_gates_for(memory: &Memory, layers: usize) -> bool {
         memory.len() >= Self::GATES + layers * 4
     }
 
@@ -229,27 +229,27 @@ impl LaneWords {
     pub fn offer(&self, inbox: Arc<dyn DeviceInbox>, key: &[u8]) -> bool {
         let fits = Self::OFFER + 1 + key.len() <= Self::GATES && self.device.set(inbox).is_ok();
         if fits {
-            let said = [&[key.len() as u8], key].concat();
-            self.memory.write(Self::OFFER, &said).expect("the offer ends before the gates");
+            let encoded = [&[key.len() as u8], key].concat();
+            self.memory.write(Self::OFFER, &encoded).expect("the offer ends before the gates");
         }
         fits
     }
 
     /// Reads the key of the device inbox that a peer offers. The value is untrusted.
-    pub fn offered(theirs: &Memory) -> Option<Vec<u8>> {
-        let mut said = [0; Self::GATES - Self::OFFER];
-        theirs.read(Self::OFFER, &mut said).ok()?;
-        said[1..].get(..said[0] as usize).filter(|key| !key.is_empty()).map(<[u8]>::to_vec)
+    pub fn offered(peer_words: &Memory) -> Option<Vec<u8>> {
+        let mut encoded = [0; Self::GATES - Self::OFFER];
+        peer_words.read(Self::OFFER, &mut encoded).ok()?;
+        encoded[1..].get(..encoded[0] as usize).filter(|key| !key.is_empty()).map(<[u8]>::to_vec)
     }
 
     /// Marks a peer's offer as accepted: our device writes to its device inbox from now on.
-    pub fn take(theirs: &Memory) {
-        theirs.write(Self::TAKEN, &1u32.to_ne_bytes()).expect("memory has at least a page");
+    pub fn accept_offer(peer_words: &Memory) {
+        peer_words.write(Self::ACCEPTED, &1u32.to_ne_bytes()).expect("memory has at least a page");
     }
 
     /// The local device inbox, if the peer has accepted it. Its gates then replace the gates in these words.
     pub fn device_inbox(&self) -> Option<&Arc<dyn DeviceInbox>> {
-        self.device.get().filter(|_| self.word(Self::TAKEN).load(Ordering::Acquire) != 0)
+        self.device.get().filter(|_| self.word(Self::ACCEPTED).load(Ordering::Acquire) != 0)
     }
 
     /// Number of times that a layer's queries were written to the outbox, modulo 2³².
@@ -258,7 +258,7 @@ impl LaneWords {
     }
 
     /// Increments [`sent`](Self::sent) on behalf of a device that runs on the host.
-    pub fn raise_sent(&self) {
+    pub fn increment_sent(&self) {
         self.word(Self::SENT).fetch_add(1, Ordering::Release);
     }
 
@@ -279,7 +279,7 @@ impl LaneWords {
     }
 
     /// Opens every gate of a lost or closed lane, so that the device continues without its partials.
-    pub fn lose(&self) {
+    pub fn open_all_gates(&self) {
         (0..self.layers).for_each(|layer| self.open(layer));
         if let Some(inbox) = self.device.get() {
             inbox.open_gates();
@@ -297,27 +297,27 @@ impl LaneWords {
     }
 
     /// Offset of the timestamps, which follow the gates: two per layer, in device nanoseconds modulo 2³².
-    const fn stamps_at(layers: usize) -> usize {
+    const fn timestamps_at(layers: usize) -> usize {
         (Self::GATES + layers * size_of::<u32>()).next_multiple_of(64)
     }
 
     /// Offset of the time at which a layer's queries were sent.
-    pub const fn left_at(&self, layer: usize) -> usize {
-        Self::stamps_at(self.layers) + layer * 2 * size_of::<u32>()
+    pub const fn send_time_at(&self, layer: usize) -> usize {
+        Self::timestamps_at(self.layers) + layer * 2 * size_of::<u32>()
     }
 
     /// Offset of the time at which the merge of a layer's partials began.
-    pub const fn merged_at(&self, layer: usize) -> usize {
-        self.left_at(layer) + size_of::<u32>()
+    pub const fn merge_time_at(&self, layer: usize) -> usize {
+        self.send_time_at(layer) + size_of::<u32>()
     }
 
     /// Nanoseconds from sending a layer's queries to merging its partials; `None` if the latest exchange does not have
     /// both timestamps yet.
     pub fn exchange_ns(&self, layer: usize) -> Option<u64> {
-        let [left, merged] =
-            [self.left_at(layer), self.merged_at(layer)].map(|at| self.word(at).load(Ordering::Acquire));
-        let passed = merged.wrapping_sub(left);
-        (left != 0 && passed < 1 << 31).then_some(passed.into())
+        let [sent_time, merged] =
+            [self.send_time_at(layer), self.merge_time_at(layer)].map(|at| self.word(at).load(Ordering::Acquire));
+        let elapsed = merged.wrapping_sub(sent_time);
+        (sent_time != 0 && elapsed < 1 << 31).then_some(elapsed.into())
     }
 
     /// Offset of a layer's gate.
@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_do_not_touch_each_other_and_keep_to_their_size() {
+    fn slots_are_disjoint_and_bounds_checked() {
         let geometry = Geometry { heads: 3, head_dim: 8, max_rows: 5, dtype: QueryDtype::Bf16 };
         assert_eq!(geometry.partial_bytes(5), 64 + 5 * 24 * 2 + 5 * 3 * 4);
         let mut mailbox = Mailbox::new(geometry).unwrap();
@@ -374,43 +374,43 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_learns_of_the_devices_own_inbox_and_takes_it() {
+    fn peer_reads_and_accepts_a_device_inbox_offer() {
         let (words, inbox) = (LaneWords::new(1000).unwrap(), Arc::new(Inbox::default()));
-        let theirs = words.memory();
-        assert_eq!(LaneWords::offered(theirs), None);
-        LaneWords::take(theirs);
+        let peer_words = words.memory();
+        assert_eq!(LaneWords::offered(peer_words), None);
+        LaneWords::accept_offer(peer_words);
         assert!(words.device_inbox().is_none(), "no inbox was offered");
         let key: Vec<u8> = (1..=59).collect();
         assert!(!words.offer(inbox.clone(), &[1; 60]));
         let words = LaneWords::new(1000).unwrap();
-        let theirs = words.memory();
+        let peer_words = words.memory();
         assert!(words.offer(inbox.clone(), &key));
-        assert_eq!((LaneWords::offered(theirs), words.sent(), words.is_passed()), (Some(key), 0, false));
+        assert_eq!((LaneWords::offered(peer_words), words.sent(), words.is_passed()), (Some(key), 0, false));
         assert!(words.device_inbox().is_none(), "the peer has not accepted the offer yet");
-        LaneWords::take(theirs);
+        LaneWords::accept_offer(peer_words);
         assert!(words.device_inbox().is_some());
-        words.lose();
+        words.open_all_gates();
         assert_eq!(inbox.0.load(Ordering::Relaxed), 1);
         // A malformed offer is ignored.
-        theirs.write(LaneWords::OFFER, &[255; 60]).unwrap();
-        assert_eq!(LaneWords::offered(theirs), None);
+        peer_words.write(LaneWords::OFFER, &[255; 60]).unwrap();
+        assert_eq!(LaneWords::offered(peer_words), None);
     }
 
     #[test]
     fn a_lost_lane_opens_every_gate() {
         let words = LaneWords::new(3).unwrap();
         let gates = |words: &LaneWords| [0, 1, 2].map(|l| words.word(LaneWords::gate_at(l)).load(Ordering::Relaxed));
-        words.raise_sent();
+        words.increment_sent();
         words.open(1);
         assert_eq!((words.sent(), gates(&words)), (1, [0, 1, 0]));
-        words.lose();
+        words.open_all_gates();
         assert_eq!((words.sent(), gates(&words)), (1, [1, 1, 1]));
         assert_eq!(words.exchange_ns(2), None);
-        for (at, time) in [(words.left_at(2), 500u32), (words.merged_at(2), 730)] {
+        for (at, time) in [(words.send_time_at(2), 500u32), (words.merge_time_at(2), 730)] {
             words.memory().write(at, &time.to_ne_bytes()).unwrap();
         }
         assert_eq!((words.exchange_ns(1), words.exchange_ns(2)), (None, Some(230)));
-        words.memory().write(words.left_at(2), &900u32.to_ne_bytes()).unwrap();
+        words.memory().write(words.send_time_at(2), &900u32.to_ne_bytes()).unwrap();
         assert_eq!(words.exchange_ns(2), None, "the next step has only its send time");
         assert_eq!(gates(&words), [1, 1, 1]);
     }

@@ -9,16 +9,16 @@
 //! (`tests/cpu_allocations.rs`). On CUDA, a step may make small heap allocations, and allocates GPU or pinned memory
 //! when it is the first to need a cuBLASLt shape, an attention plan, or a larger scratch or staging buffer.
 
-mod choice;
 pub mod cpu;
 pub mod cuda;
 pub mod disk;
 pub mod experts;
 pub mod fp8;
+pub mod gpudirect;
 pub mod inbox;
 pub mod mailbox;
 pub mod nvtx;
-pub mod room;
+mod sampling;
 pub mod tensor;
 
 use std::ops::Range;
@@ -32,10 +32,10 @@ pub use crate::kv::heads::{AttentionShape, LayerAttention};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun};
 pub use crate::kv::step::{AttnSeq, RowSlot, StepInput};
-pub use choice::{Choice, Chosen, Logprobs};
 use experts::{Experts, Gating};
-use inbox::{InboxMaker, PeerInbox};
+use inbox::{InboxAllocator, PeerInbox};
 use mailbox::{Geometry, LanePort, LaneWords};
+pub use sampling::{Logprobs, SampleRequest, SampledToken};
 use tensor::RawTensor;
 
 #[derive(Debug, thiserror::Error)]
@@ -86,22 +86,22 @@ pub struct Rope {
 
 /// Position-dependent query scaling for long contexts (Llama 4 style).
 #[derive(Clone, Copy, PartialEq)]
-pub struct Growth {
-    pub by: f32,
+pub struct QueryScaling {
+    pub beta: f32,
     /// Number of consecutive positions that share a factor.
-    pub every: u32,
+    pub interval: u32,
 }
 
 // The model fingerprint hashes this text, so it must not follow renames.
-impl std::fmt::Debug for Growth {
+impl std::fmt::Debug for QueryScaling {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Growth").field("by", &self.by).field("every", &self.every).finish()
+        f.debug_struct("Growth").field("by", &self.beta).field("every", &self.interval).finish()
     }
 }
 
-impl Growth {
-    pub fn at(&self, position: u32) -> f32 {
-        1.0 + self.by * (1.0 + (position / self.every) as f32).ln()
+impl QueryScaling {
+    pub fn factor(&self, position: u32) -> f32 {
+        1.0 + self.beta * (1.0 + (position / self.interval) as f32).ln()
     }
 }
 
@@ -121,7 +121,7 @@ pub struct LaneRows<'a> {
     /// Ascending, disjoint.
     pub rows: &'a [Range<u32>],
     /// The queries go directly to the creditor's inbox; see [`Device::join_lane`].
-    pub near: bool,
+    pub peer_mapped: bool,
 }
 
 /// The parameters of an RMSNorm.
@@ -256,12 +256,12 @@ pub trait Device: Send {
     );
 
     /// Called at load time for models whose steps call [`scale_queries`](Self::scale_queries).
-    fn expect_growth(&mut self, growth: Growth) {
-        let _ = growth;
+    fn enable_query_scaling(&mut self, scaling: QueryScaling) {
+        let _ = scaling;
     }
 
     /// Multiplies each row's query heads by the [factor](QueryScaling::factor) for its position.
-    fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Self::Buffer);
+    fn scale_queries(&mut self, shape: &AttentionShape, scaling: QueryScaling, qkv: &mut Self::Buffer);
 
     /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to the last `window` positions
     /// if given. Each row gets `[heads · head_dim]` in `o` and `[heads]` natural-log values in `lse`; a row without
@@ -281,15 +281,15 @@ pub trait Device: Send {
     /// [`LaneWords::sent`](mailbox::LaneWords::sent) has advanced, not when [`send_queries`](Self::send_queries)
     /// returns. Partials must have arrived before [`merge_partials`](Self::merge_partials) is called, except while
     /// [capturing](Self::is_capturing): a CUDA graph waits at the layer's [gate](mailbox::LaneWords) instead.
-    const AHEAD: bool = false;
+    const IS_ASYNC: bool = false;
 
     /// True while the current step is being captured as a CUDA graph: nothing runs before [`end_step`](Self::end_step).
-    fn is_recording(&self) -> bool {
+    fn is_capturing(&self) -> bool {
         false
     }
 
     /// False after an error that keeps the enqueued work from completing.
-    fn is_well(&mut self) -> bool {
+    fn is_healthy(&mut self) -> bool {
         true
     }
 
@@ -302,15 +302,15 @@ pub trait Device: Send {
     fn open_lane(&mut self, creditor: InstanceId, port: LanePort) -> Result<()>;
 
     /// The allocator of device-resident inboxes; `None` if peers cannot access this device's memory.
-    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
         None
     }
 
     /// Joins a lane, i.e. connects the two devices directly: peer-mapped steps then write queries into `peer_inbox` and
     /// signal the creditor's device there. Partials arrive in [this device's inbox](mailbox::LaneWords::device_inbox)
     /// if the creditor has accepted it.
-    fn join_lane(&mut self, creditor: InstanceId, theirs: PeerInbox) -> Result<()> {
-        let _ = theirs;
+    fn join_lane(&mut self, creditor: InstanceId, peer_inbox: PeerInbox) -> Result<()> {
+        let _ = peer_inbox;
         Err(DeviceError::Unsupported(format!("this device cannot exchange directly with the device of {creditor}")))
     }
 
@@ -337,13 +337,13 @@ pub trait Device: Send {
     fn copy(&mut self, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 
     /// `out[r] = gelu(gate[r]) · up[r][part]`, where a row of `up` consists of slices as wide as `gate`.
-    fn gate_by(&mut self, gate: &Self::Buffer, rows: usize, up: &Self::Buffer, part: usize, out: &mut Self::Buffer);
+    fn gelu_mul(&mut self, gate: &Self::Buffer, rows: usize, up: &Self::Buffer, part: usize, out: &mut Self::Buffer);
 
     /// `x[r] *= factor`. A factor of 0 zeroes `x`, even if it held NaN.
     fn scale(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32);
 
     /// Logit soft-capping: `x[r] = limit · tanh(x[r] / limit)`.
-    fn cap(&mut self, x: &mut Self::Buffer, rows: usize, limit: f32);
+    fn softcap(&mut self, x: &mut Self::Buffer, rows: usize, limit: f32);
 
     /// `out[r] += x[r] / rms(x[r]) · weight`. If `weight` is shorter than a row, each slice of that length is
     /// normalized separately.
@@ -364,10 +364,10 @@ pub trait Device: Send {
 
     /// Attention sinks: rescales `o` as if each head had one more key, with the score in `sinks` and a zero value.
     /// `lse` must cover all keys, so remote partials are merged first.
-    fn sink(&mut self, rows: usize, sinks: &Self::Vector, lse: &Self::Buffer, o: &mut Self::Buffer);
+    fn apply_sinks(&mut self, rows: usize, sinks: &Self::Vector, lse: &Self::Buffer, o: &mut Self::Buffer);
 
     /// Selects the RoPE of the following layers, which must have been [reserved](Self::reserve_rope).
-    fn turn_by(&mut self, rope: &Rope);
+    fn select_rope(&mut self, rope: &Rope);
 
     /// Allocates the cos/sin table of `rope`, for [`select_rope`](Self::select_rope).
     fn reserve_rope(&mut self, rope: &Rope) -> Result<()> {
@@ -382,26 +382,26 @@ pub trait Device: Send {
     fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
 
     /// True if the device implements [`sample`](Self::sample).
-    const CHOOSES: bool = false;
+    const SAMPLES_ON_DEVICE: bool = false;
 
     /// Starts sampling one token per request from `logits`, which may be overwritten.
     /// [`read_sampled`](Self::read_sampled) returns the tokens; the next step can use them before that, through
     /// [`CHOSEN`](crate::kv::step::CHOSEN) placeholders. Returns false if this device leaves sampling to the host.
-    fn choose(&mut self, logits: &mut Self::Buffer, choices: &[Choice<'_>]) -> Result<bool> {
-        let _ = (logits, choices);
+    fn sample(&mut self, logits: &mut Self::Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
+        let _ = (logits, requests);
         Ok(false)
     }
 
     /// Waits for the tokens of the last [`sample`](Self::sample) call and appends them to `out` in request order. A
     /// step begun since then keeps running.
-    fn chosen(&mut self, out: &mut Vec<Chosen>) -> Result<()> {
+    fn read_sampled(&mut self, out: &mut Vec<SampledToken>) -> Result<()> {
         let _ = out;
         Ok(())
     }
 
     /// True if the device has deferred work (frees) that can only run while it is idle. The caller should then wait for
     /// the last sampled tokens before it begins another step.
-    fn needs_rest(&self) -> bool {
+    fn needs_drain(&self) -> bool {
         false
     }
 
@@ -441,7 +441,7 @@ pub struct SlotBody<'a> {
 }
 
 /// The memory through which a creditor's device exchanges queries and partials directly with a debtor's.
-pub struct DirectEnds {
+pub struct DirectEndpoints {
     /// The layers of the debtor's model.
     pub layers: Arc<[LayerAttention]>,
     pub geometry: Geometry,
@@ -451,24 +451,24 @@ pub struct DirectEnds {
     /// Holds the gates that the debtor opens, unless it has accepted the device inbox.
     pub words: Arc<LaneWords>,
     /// The debtor's inbox, which receives partials.
-    pub theirs: PeerInbox,
+    pub peer_inbox: PeerInbox,
 }
 
 /// The attention backend of a creditor, which holds lent rBlocks. Computes the same MicroAttention as
 /// [`Device::attention`], for queries received from a debtor.
 pub trait HolderKernel: Send {
     /// True if this backend can read KV from `pool`.
-    fn holds(&self, pool: &KvPool) -> bool {
+    fn supports_pool(&self, pool: &KvPool) -> bool {
         pool.on_host().is_some()
     }
 
     /// Makes a lane's host memory accessible to the device, until it is [unregistered](Self::unregister_memory).
-    fn reach(&mut self, memory: &Arc<Memory>) -> Result<()> {
+    fn register_memory(&mut self, memory: &Arc<Memory>) -> Result<()> {
         let _ = memory;
         Ok(())
     }
 
-    fn release(&mut self, memory: &Arc<Memory>) {
+    fn unregister_memory(&mut self, memory: &Arc<Memory>) {
         let _ = memory;
     }
 
@@ -483,7 +483,7 @@ pub trait HolderKernel: Send {
     ) -> Result<()>;
 
     /// True if [`attend_in_place`](Self::attend_in_place) supports queries of `dtype`.
-    fn takes_in_place(&self, dtype: QueryDtype) -> bool {
+    fn supports_in_place(&self, dtype: QueryDtype) -> bool {
         let _ = dtype;
         false
     }
@@ -507,13 +507,13 @@ pub trait HolderKernel: Send {
     }
 
     /// See [`Device::inbox_allocator`].
-    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
         None
     }
 
     /// Joins a lane whose two devices can access each other's mailboxes. Later calls identify it by `lane`.
-    fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
-        let _ = ends;
+    fn join(&mut self, lane: u64, endpoints: DirectEndpoints) -> Result<()> {
+        let _ = endpoints;
         Err(DeviceError::Unsupported(format!("lane {lane}: this backend cannot reply directly to a device")))
     }
 
@@ -531,18 +531,18 @@ pub trait HolderKernel: Send {
     }
 
     /// Enqueues all layers of a joined lane's step and returns. Each layer runs as soon as its queries arrive.
-    fn answer_ahead(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
+    fn enqueue_step(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         let _ = (pool, step);
         Err(DeviceError::System(format!("lane {lane} was not joined")))
     }
 
     /// Releases a joined lane. The caller has opened all its gates, so that enqueued work can finish.
-    fn part(&mut self, lane: u64) {
+    fn leave(&mut self, lane: u64) {
         let _ = lane;
     }
 
     /// Copies one layer of `blocks` into the pool. The debtor wrote them contiguously at offset `at` of `from`.
-    fn take_in(
+    fn import_layer(
         &mut self,
         pool: &Arc<KvPool>,
         layer: usize,
@@ -551,26 +551,32 @@ pub trait HolderKernel: Send {
         at: usize,
     ) -> Result<()> {
         let bytes = pool.shape().layer_bytes();
-        let copied = |(i, &block)| pool.copy_layer_from(layer, block, from, at + i * bytes);
-        blocks.iter().enumerate().try_for_each(copied).map_err(|e| DeviceError::System(e.to_string()))
+        let copy = |(i, &block)| pool.copy_layer_from(layer, block, from, at + i * bytes);
+        blocks.iter().enumerate().try_for_each(copy).map_err(|e| DeviceError::System(e.to_string()))
     }
 
     /// Like [`import_layer`](Self::import_layer), from a device address.
-    fn take_over(&mut self, pool: &Arc<KvPool>, layer: usize, blocks: &[BlockIndex], from: u64) -> Result<()> {
+    fn import_layer_from_device(
+        &mut self,
+        pool: &Arc<KvPool>,
+        layer: usize,
+        blocks: &[BlockIndex],
+        from: u64,
+    ) -> Result<()> {
         let _ = (pool, layer, from);
         Err(DeviceError::System(format!("this backend cannot copy {} rBlocks from device memory", blocks.len())))
     }
 
     /// Like [`export_block`](Self::export_block), to a device address.
-    fn give_over(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
+    fn export_block_to_device(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
         let _ = (pool, to);
         Err(DeviceError::System(format!("cannot copy rBlock {block} to device memory: the pool is not on a GPU")))
     }
 
     /// Copies all layers of an rBlock, contiguously, to offset `at` of `to`.
-    fn give_back(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
+    fn export_block(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
         let bytes = pool.shape().layer_bytes();
-        let copied = |layer| pool.copy_layer_to(layer, block, to, at + layer * bytes);
-        (0..pool.shape().layers as usize).try_for_each(copied).map_err(|e| DeviceError::System(e.to_string()))
+        let copy = |layer| pool.copy_layer_to(layer, block, to, at + layer * bytes);
+        (0..pool.shape().layers as usize).try_for_each(copy).map_err(|e| DeviceError::System(e.to_string()))
     }
 }

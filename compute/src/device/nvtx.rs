@@ -47,7 +47,7 @@ pub fn open() {
 pub struct Range {
     open: bool,
     /// A range must end on the thread that began it.
-    _stays: PhantomData<*const ()>,
+    _not_send: PhantomData<*const ()>,
 }
 
 /// Begins a range.
@@ -59,7 +59,7 @@ pub fn range(name: &'static CStr) -> Range {
         // SAFETY: `push` is `nvtxRangePushA`, whose documented signature is `Push`; `name` is a static C string.
         unsafe { std::mem::transmute::<*mut c_void, Push>(push)(name.as_ptr()) };
     }
-    Range { open, _stays: PhantomData }
+    Range { open, _not_send: PhantomData }
 }
 
 impl Drop for Range {

@@ -37,7 +37,7 @@ struct Config {
 const MAGIC: u32 = 0xcafe_beef;
 const VERSION: u32 = 21_700;
 /// `NCCL_CONFIG_UNDEF_INT`: use the library's default.
-const OPEN: c_int = c_int::MIN;
+const UNDEFINED: c_int = c_int::MIN;
 
 /// The default configuration (`NCCL_CONFIG_INITIALIZER`).
 const CONFIG: Config = Config {
@@ -45,9 +45,9 @@ const CONFIG: Config = Config {
     magic: MAGIC,
     version: VERSION,
     blocking: 1,
-    cga_cluster_size: OPEN,
-    min_ctas: OPEN,
-    max_ctas: OPEN,
+    cga_cluster_size: UNDEFINED,
+    min_ctas: UNDEFINED,
+    max_ctas: UNDEFINED,
     net_name: std::ptr::null(),
 };
 
@@ -59,8 +59,8 @@ pub struct Lib {
     abort: unsafe extern "C" fn(*mut c_void) -> c_int,
     send: unsafe extern "C" fn(*const c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     receive: unsafe extern "C" fn(*mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
-    begin: unsafe extern "C" fn() -> c_int,
-    end: unsafe extern "C" fn() -> c_int,
+    group_start: unsafe extern "C" fn() -> c_int,
+    group_end: unsafe extern "C" fn() -> c_int,
     text: unsafe extern "C" fn(c_int) -> *const c_char,
 }
 
@@ -97,8 +97,8 @@ impl Lib {
             abort: function!("ncclCommAbort"),
             send: function!("ncclSend"),
             receive: function!("ncclRecv"),
-            begin: function!("ncclGroupStart"),
-            end: function!("ncclGroupEnd"),
+            group_start: function!("ncclGroupStart"),
+            group_end: function!("ncclGroupEnd"),
             text: function!("ncclGetErrorString"),
         };
         // Never unload the library: the function pointers refer to it.
@@ -154,7 +154,7 @@ impl Communicator {
     }
 
     /// Opens a communicator with NCCL's defaults, so that each call blocks until its operation is enqueued.
-    pub fn open_waiting(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
+    pub fn open_blocking(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
         Self::configured(lib, id, second, CONFIG)
     }
 
@@ -191,8 +191,8 @@ impl Communicator {
     ) -> Result<(), String> {
         let (lib, other) = (self.lib, 1 - self.rank);
         // SAFETY: `ncclGroupStart` has no preconditions.
-        lib.check("starting a group of copies", unsafe { (lib.begin)() })?;
-        let mut given = Ok(());
+        lib.check("starting a group of copies", unsafe { (lib.group_start)() })?;
+        let mut enqueued = Ok(());
         for (address, len) in parts {
             let (at, len) = (address as *mut c_void, len as usize);
             // SAFETY: the caller guarantees the memory; the communicator and the stream are live.
@@ -202,11 +202,11 @@ impl Communicator {
                     false => (lib.receive)(at, len, BYTES, other, self.comm, queue.handle()),
                 }
             };
-            given = given.and_then(|()| lib.check("copying between GPUs", result));
+            enqueued = enqueued.and_then(|()| lib.check("copying between GPUs", result));
         }
         // SAFETY: ends the group started above, which is required even after an error.
-        let ended = lib.check("copying between GPUs", unsafe { (lib.end)() });
-        given.and(ended)
+        let ended = lib.check("copying between GPUs", unsafe { (lib.group_end)() });
+        enqueued.and(ended)
     }
 }
 
@@ -239,8 +239,8 @@ impl Lib {
             abort: fails!(*mut c_void),
             send: fails!(*const c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             receive: fails!(*mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
-            begin: fails!(),
-            end: fails!(),
+            group_start: fails!(),
+            group_end: fails!(),
             text,
         }))
     }

@@ -15,7 +15,7 @@ pub struct Pair {
 }
 
 /// Creates the unique id that both ranks pass to [`Pair::open`].
-pub fn name(memory: &dyn GpuRange) -> Result<Id, String> {
+pub fn unique_id(memory: &dyn GpuRange) -> Result<Id, String> {
     memory.queue()?.bind()?;
     Lib::get()?.id()
 }
@@ -25,7 +25,7 @@ impl Pair {
     pub fn open(memory: [Arc<dyn GpuRange>; 2], name: Id, second: bool) -> Result<Self, String> {
         let queue = memory[0].queue()?;
         queue.bind()?;
-        Ok(Self { communicator: Communicator::open_waiting(Lib::get()?, name, second)?, queue, memory })
+        Ok(Self { communicator: Communicator::open_blocking(Lib::get()?, name, second)?, queue, memory })
     }
 
     /// Enqueues a send or receive of `len` bytes at offset `at`.

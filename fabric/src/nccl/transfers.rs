@@ -24,13 +24,13 @@ use crate::{
 };
 
 /// Maximum number of copies, and of bytes, in one group.
-const TOGETHER: (usize, u64) = (256, 64 << 20);
+const MAX_GROUP: (usize, u64) = (256, 64 << 20);
 /// The region id that marks a warm-up copy, which uses the stream's scratch buffer.
-const SPARE: u32 = u32::MAX;
+const WARMUP_REGION: u32 = u32::MAX;
 /// Sent by the accepting side before its first message if it has no GPU.
 const NO_GPU: &[u8] = &[0];
 /// Size of one copy's announcement: region, token, offset, length, notification flag, notification.
-const TOLD: usize = 4 + 16 + 8 + 8 + 1 + 4;
+const ANNOUNCEMENT_BYTES: usize = 4 + 16 + 8 + 8 + 1 + 4;
 
 /// A GPU copy that has not started.
 pub struct Copy {
@@ -58,15 +58,15 @@ pub enum Post {
 }
 
 /// An inbox entry: announced copies, or an event that must wait for the copies before it.
-enum Came {
+enum Incoming {
     Copies(Vec<(Arc<dyn GpuRange>, u64, u64)>),
     Message(Vec<u8>),
     Notified(Notify),
 }
 
 /// The indices of a connection's outgoing and incoming communicators.
-const LEAVES: usize = 0;
-const COMES: usize = 1;
+const SEND: usize = 0;
+const RECV: usize = 1;
 
 /// The state of one connection.
 #[derive(Default)]
@@ -75,29 +75,29 @@ struct Peer {
     /// until its greeting arrives.
     token: Option<Token>,
     /// The ids of the communicators that the peer has started opening, in local order (outgoing, incoming).
-    invited: Option<[Id; 2]>,
+    offered_ids: Option<[Id; 2]>,
     communicators: Option<[Communicator; 2]>,
     /// This is an outgoing connection.
-    dialled: bool,
-    first: First,
+    outgoing: bool,
+    warmup: Warmup,
     outbox: VecDeque<Post>,
-    inbox: VecDeque<Came>,
+    inbox: VecDeque<Incoming>,
     /// Bytes queued in the outbox and in the inbox.
     held: [usize; 2],
 }
 
 /// The progress of a connection's warm-up copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum First {
+enum Warmup {
     /// Not started; the connecting side sends first.
     #[default]
-    Due,
+    NotStarted,
     /// The local copy has been sent.
-    Left,
+    Sent,
     /// The peer's copy is in flight.
-    Comes,
+    Receiving,
     /// The peer's copy has arrived, and the local one is next.
-    Answer,
+    ReplyDue,
     /// Both copies are done, or one side has no GPU.
     Done,
 }
@@ -107,7 +107,7 @@ struct Flight {
     peer: PeerId,
     count: usize,
     /// NCCL has enqueued all of the copies on the stream.
-    given: bool,
+    enqueued: bool,
     _memory: Vec<Arc<dyn GpuRange>>,
 }
 
@@ -115,25 +115,25 @@ impl Flight {
     /// Clears `flight` if its copies have finished, and returns its peer.
     fn end(
         flight: &mut Option<Self>,
-        way: usize,
+        direction: usize,
         queue: &dyn GpuQueue,
         peers: &BTreeMap<PeerId, Peer>,
         failed: &mut Vec<(PeerId, Error)>,
     ) -> Result<Option<PeerId>> {
-        let Some(under_way) = flight else { return Ok(None) };
-        let peer = under_way.peer;
-        if !under_way.given {
+        let Some(in_flight) = flight else { return Ok(None) };
+        let peer = in_flight.peer;
+        if !in_flight.enqueued {
             // The communicators of a closed connection were aborted, so they count as ready.
-            let communicators = peers.get(&peer).and_then(|its| its.communicators.as_ref());
-            match communicators.map_or(Ok(true), |ways| ways[way].is_ready()) {
-                Ok(given) => under_way.given = given,
+            let communicators = peers.get(&peer).and_then(|state| state.communicators.as_ref());
+            match communicators.map_or(Ok(true), |directions| directions[direction].is_ready()) {
+                Ok(enqueued) => in_flight.enqueued = enqueued,
                 Err(error) => {
-                    under_way.given = true;
+                    in_flight.enqueued = true;
                     failed.push((peer, Error::Lost(error)));
                 }
             }
         }
-        if !under_way.given || !queue.is_done().map_err(Error::Device)? {
+        if !in_flight.enqueued || !queue.is_done().map_err(Error::Device)? {
             return Ok(None);
         }
         *flight = None;
@@ -148,8 +148,8 @@ pub struct Transfers {
     /// The send stream and the receive stream, on the GPU whose memory was registered first.
     queues: Option<[Box<dyn GpuQueue>; 2]>,
     peers: BTreeMap<PeerId, Peer>,
-    leaving: Option<Flight>,
-    coming: Option<Flight>,
+    sending: Option<Flight>,
+    receiving: Option<Flight>,
     /// The peer of the last outgoing group, for round-robin scheduling.
     last: PeerId,
     /// Connections to close because of an error detected here.
@@ -163,8 +163,8 @@ impl Transfers {
             regions: Regions::default(),
             queues: None,
             peers: BTreeMap::new(),
-            leaving: None,
-            coming: None,
+            sending: None,
+            receiving: None,
             last: PeerId(0),
             failed: Vec::new(),
         }
@@ -183,7 +183,7 @@ impl Transfers {
     pub fn greet(&mut self, peer: PeerId) -> Result<Vec<u8>> {
         let token = Token::random()?;
         let mut greeting = token.0.to_vec();
-        let mut its = Peer { token: Some(token), dialled: true, first: First::Done, ..Peer::default() };
+        let mut state = Peer { token: Some(token), outgoing: true, warmup: Warmup::Done, ..Peer::default() };
         if let Some([queue, _]) = &self.queues {
             let open = || {
                 queue.bind()?;
@@ -192,26 +192,26 @@ impl Transfers {
             };
             let (ids, communicators) = open().map_err(Error::Lost)?;
             greeting.extend(ids.iter().flat_map(|id| id.0));
-            (its.communicators, its.first) = (Some(communicators), First::Due);
+            (state.communicators, state.warmup) = (Some(communicators), Warmup::NotStarted);
         }
-        self.peers.insert(peer, its);
+        self.peers.insert(peer, state);
         Ok(greeting)
     }
 
     /// Opens the local ranks of a connection's two communicators.
     fn open(&self, ids: [Id; 2], second: bool) -> std::result::Result<[Communicator; 2], String> {
-        let [leaves, comes] = ids.map(|id| Communicator::open(self.lib, id, second));
-        Ok([leaves?, comes?])
+        let [send, recv] = ids.map(|id| Communicator::open(self.lib, id, second));
+        Ok([send?, recv?])
     }
 
     /// Returns the [`NO_GPU`] notice if it must precede the first message on this incoming connection.
-    pub fn first_word(&mut self, peer: PeerId) -> Option<Vec<u8>> {
-        let its = self.peers.get_mut(&peer).filter(|its| !its.dialled && its.first == First::Due)?;
+    pub fn no_gpu_notice(&mut self, peer: PeerId) -> Option<Vec<u8>> {
+        let state = self.peers.get_mut(&peer).filter(|state| !state.outgoing && state.warmup == Warmup::NotStarted)?;
         if self.queues.is_some() {
             return None;
         }
-        (its.first, its.invited) = (First::Done, None);
-        its.token.as_ref().map(|token| [&token.0, NO_GPU].concat())
+        (state.warmup, state.offered_ids) = (Warmup::Done, None);
+        state.token.as_ref().map(|token| [&token.0, NO_GPU].concat())
     }
 
     pub fn forget(&mut self, peer: PeerId) {
@@ -219,45 +219,46 @@ impl Transfers {
     }
 
     /// Returns true if a new post must queue behind earlier ones in the outbox.
-    pub fn is_behind(&self, peer: PeerId) -> bool {
-        self.peers.get(&peer).is_some_and(|its| !its.outbox.is_empty())
+    pub fn has_backlog(&self, peer: PeerId) -> bool {
+        self.peers.get(&peer).is_some_and(|state| !state.outbox.is_empty())
     }
 
     /// Appends a post to the connection's outbox.
     pub fn post(&mut self, peer: PeerId, post: Post) -> Result<()> {
-        let its = self.peers.get_mut(&peer).ok_or(Error::UnknownPeer(peer))?;
-        if matches!(post, Post::Copy(_)) && its.communicators.is_none() && its.invited.is_none() {
+        let state = self.peers.get_mut(&peer).ok_or(Error::UnknownPeer(peer))?;
+        if matches!(post, Post::Copy(_)) && state.communicators.is_none() && state.offered_ids.is_none() {
             let because = "one of the two sides has no GPU".into();
-            return Err(Error::Unavailable { transport: "nccl", because });
+            return Err(Error::Unavailable { transport: "nccl", reason: because });
         }
         let bytes = post.bytes();
-        if its.held[0] + bytes > QUEUE_LIMIT && !its.outbox.is_empty() {
-            return Err(Error::Full { peer, queued: its.held[0] });
+        if state.held[0] + bytes > QUEUE_LIMIT && !state.outbox.is_empty() {
+            return Err(Error::Full { peer, queued: state.held[0] });
         }
-        its.held[0] += bytes;
-        its.outbox.push_back(post);
+        state.held[0] += bytes;
+        state.outbox.push_back(post);
         Ok(())
     }
 
     /// The number of writes whose source bytes are still in use here.
     pub fn pending(&self, peer: PeerId) -> usize {
-        let leaving = self.leaving.as_ref().filter(|flight| flight.peer == peer).map_or(0, |flight| flight.count);
-        let posts = self.peers.get(&peer).map(|its| its.outbox.iter());
-        leaving + posts.map_or(0, |posts| posts.filter(|post| !matches!(post, Post::Message(_))).count())
+        let sending = self.sending.as_ref().filter(|flight| flight.peer == peer).map_or(0, |flight| flight.count);
+        let posts = self.peers.get(&peer).map(|state| state.outbox.iter());
+        sending + posts.map_or(0, |posts| posts.filter(|post| !matches!(post, Post::Message(_))).count())
     }
 
     /// Returns true if there is work in progress whose completion raises no socket event.
     pub fn is_busy(&self) -> bool {
-        let waits = |its: &Peer| !its.outbox.is_empty() || (its.communicators.is_some() && its.first != First::Done);
-        self.leaving.is_some() || self.coming.is_some() || self.peers.values().any(waits)
+        let waits =
+            |state: &Peer| !state.outbox.is_empty() || (state.communicators.is_some() && state.warmup != Warmup::Done);
+        self.sending.is_some() || self.receiving.is_some() || self.peers.values().any(waits)
     }
 
     /// Advances the copies, and the posts and events that wait behind them.
-    pub fn move_on(&mut self, tcp: &mut TcpTransport, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    pub fn advance(&mut self, tcp: &mut TcpTransport, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         self.end_flights(sink)?;
-        self.accept_invitations();
-        self.begin_to_leave(tcp);
-        self.begin_to_come();
+        self.join_communicators();
+        self.start_sends(tcp);
+        self.start_receives();
         for (peer, reason) in self.failed.drain(..) {
             tcp.disconnect(peer);
             if self.peers.remove(&peer).is_some() {
@@ -268,15 +269,15 @@ impl Transfers {
     }
 
     fn end_flights(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let Some([leaves, comes]) = &self.queues else { return Ok(()) };
-        let Self { peers, failed, leaving, coming, .. } = self;
-        Flight::end(leaving, LEAVES, &**leaves, peers, failed)?;
-        if let Some(its) = Flight::end(coming, COMES, &**comes, peers, failed)?.and_then(|peer| peers.get_mut(&peer))
-            && its.first == First::Comes
+        let Some([send, recv]) = &self.queues else { return Ok(()) };
+        let Self { peers, failed, sending, receiving, .. } = self;
+        Flight::end(sending, SEND, &**send, peers, failed)?;
+        if let Some(state) = Flight::end(receiving, RECV, &**recv, peers, failed)?.and_then(|peer| peers.get_mut(&peer))
+            && state.warmup == Warmup::Receiving
         {
-            its.first = if its.dialled { First::Done } else { First::Answer };
+            state.warmup = if state.outgoing { Warmup::Done } else { Warmup::ReplyDue };
         }
-        if self.coming.is_none() {
+        if self.receiving.is_none() {
             self.deliver(sink);
         }
         Ok(())
@@ -284,25 +285,25 @@ impl Transfers {
 
     /// Emits the events that were waiting for copies that have now arrived.
     fn deliver(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        for (&peer, its) in self.peers.iter_mut().filter(|(_, its)| !its.is_held()) {
-            while its.inbox.front().is_some_and(|came| !matches!(came, Came::Copies(_))) {
-                match its.inbox.pop_front().expect("the loop condition saw an entry") {
-                    Came::Message(payload) => {
-                        its.held[1] -= payload.len();
+        for (&peer, state) in self.peers.iter_mut().filter(|(_, state)| !state.is_held()) {
+            while state.inbox.front().is_some_and(|incoming| !matches!(incoming, Incoming::Copies(_))) {
+                match state.inbox.pop_front().expect("the loop condition saw an entry") {
+                    Incoming::Message(payload) => {
+                        state.held[1] -= payload.len();
                         sink(Event::Message { peer, payload: &payload });
                     }
-                    Came::Notified(notify) => sink(Event::Notified { peer, notify }),
-                    Came::Copies(_) => unreachable!("the loop stops at copies"),
+                    Incoming::Notified(notify) => sink(Event::Notified { peer, notify }),
+                    Incoming::Copies(_) => unreachable!("the loop stops at copies"),
                 }
             }
         }
     }
 
     /// Joins the communicators that peers have offered, once a local GPU is registered.
-    fn accept_invitations(&mut self) {
+    fn join_communicators(&mut self) {
         let Some([queue, _]) = &self.queues else { return };
         let invited: Vec<_> =
-            self.peers.iter_mut().filter_map(|(peer, its)| Some((*peer, its.invited.take()?))).collect();
+            self.peers.iter_mut().filter_map(|(peer, state)| Some((*peer, state.offered_ids.take()?))).collect();
         for (peer, ids) in invited {
             match queue.bind().and_then(|()| self.open(ids, true)) {
                 Ok(opened) => self.peers.entry(peer).or_default().communicators = Some(opened),
@@ -313,47 +314,51 @@ impl Transfers {
 
     /// If no outgoing group is in flight, starts one for the next connection with copies, round-robin. Also sends the
     /// posts that no longer wait behind a copy.
-    pub fn begin_to_leave(&mut self, tcp: &mut TcpTransport) {
+    pub fn start_sends(&mut self, tcp: &mut TcpTransport) {
         let Some([queue, _]) = &self.queues else { return };
         let mut peer = self.last;
         for _ in 0..self.peers.len() {
             let after = self.peers.range((Bound::Excluded(peer), Bound::Unbounded)).next();
             let Some((&next, _)) = after.or_else(|| self.peers.first_key_value()) else { return };
             peer = next;
-            let Some(its) = self.peers.get_mut(&peer) else { return };
-            let left = its.post_first(peer, tcp).and_then(|copies| {
-                let is_first = its.first == if its.dialled { First::Due } else { First::Answer };
+            let Some(state) = self.peers.get_mut(&peer) else { return };
+            let left = state.flush_until_copy(peer, tcp).and_then(|copies| {
+                let is_warmup = state.warmup == if state.outgoing { Warmup::NotStarted } else { Warmup::ReplyDue };
                 let ready = || {
-                    its.communicators.as_ref().map_or(Ok(false), |ways| ways[LEAVES].is_ready()).map_err(Error::Lost)
+                    state
+                        .communicators
+                        .as_ref()
+                        .map_or(Ok(false), |directions| directions[SEND].is_ready())
+                        .map_err(Error::Lost)
                 };
-                if self.leaving.is_some() || !(copies || is_first) || !ready()? {
+                if self.sending.is_some() || !(copies || is_warmup) || !ready()? {
                     return Ok(None);
                 }
-                let flight = its.leave(peer, tcp, &**queue, is_first)?;
-                if is_first && flight.is_some() {
-                    its.first = if its.dialled { First::Left } else { First::Done };
+                let flight = state.start_group(peer, tcp, &**queue, is_warmup)?;
+                if is_warmup && flight.is_some() {
+                    state.warmup = if state.outgoing { Warmup::Sent } else { Warmup::Done };
                 }
-                its.post_first(peer, tcp)?;
+                state.flush_until_copy(peer, tcp)?;
                 Ok(flight)
             });
             match left {
                 Ok(None) => {}
-                Ok(Some(flight)) => (self.leaving, self.last) = (Some(flight), peer),
+                Ok(Some(flight)) => (self.sending, self.last) = (Some(flight), peer),
                 Err(reason) => self.failed.push((peer, reason)),
             }
         }
     }
 
     /// If no incoming group is in flight, starts receiving one that a peer has announced.
-    fn begin_to_come(&mut self) {
+    fn start_receives(&mut self) {
         let Some([_, queue]) = &self.queues else { return };
-        if self.coming.is_some() {
+        if self.receiving.is_some() {
             return;
         }
-        for (&peer, its) in &mut self.peers {
-            let is_first = its.first == First::Comes;
-            let Some([_, communicator]) = &its.communicators else { continue };
-            if !is_first && !matches!(its.inbox.front(), Some(Came::Copies(_))) {
+        for (&peer, state) in &mut self.peers {
+            let is_warmup = state.warmup == Warmup::Receiving;
+            let Some([_, communicator]) = &state.communicators else { continue };
+            if !is_warmup && !matches!(state.inbox.front(), Some(Incoming::Copies(_))) {
                 continue;
             }
             match communicator.is_ready() {
@@ -364,9 +369,9 @@ impl Transfers {
                     continue;
                 }
             }
-            let copies = match if is_first { None } else { its.inbox.pop_front() } {
-                Some(Came::Copies(copies)) => copies,
-                _ => vec![(queue.spare(), 0, FIRST)],
+            let copies = match if is_warmup { None } else { state.inbox.pop_front() } {
+                Some(Incoming::Copies(copies)) => copies,
+                _ => vec![(queue.spare(), 0, WARMUP_BYTES)],
             };
             let parts = copies.iter().map(|(memory, offset, len)| (memory.device_address() + offset, *len));
             #[allow(unsafe_code)]
@@ -376,14 +381,14 @@ impl Transfers {
                 self.failed.push((peer, Error::Lost(error)));
             }
             let (count, memory) = (copies.len(), copies.into_iter().map(|(memory, ..)| memory).collect());
-            self.coming = Some(Flight { peer, count, given: false, _memory: memory });
+            self.receiving = Some(Flight { peer, count, enqueued: false, _memory: memory });
             return;
         }
     }
 
     /// Handles an event of the tcp transport: consumes control messages, and forwards or queues the rest.
-    pub fn take(&mut self, event: Event<'_>, sink: &mut dyn FnMut(Event<'_>)) {
-        let (peer, came) = match event {
+    pub fn handle_event(&mut self, event: Event<'_>, sink: &mut dyn FnMut(Event<'_>)) {
+        let (peer, incoming) = match event {
             Event::Accepted { peer, .. } => {
                 self.peers.insert(peer, Peer::default());
                 return sink(event);
@@ -396,94 +401,99 @@ impl Transfers {
             Event::Message { peer, payload } => (peer, payload),
             Event::Notified { peer, .. } => (peer, &[][..]),
         };
-        let Some(its) = self.peers.get_mut(&peer) else { return };
+        let Some(state) = self.peers.get_mut(&peer) else { return };
         if let Event::Message { .. } = event {
-            let Some(token) = &its.token else {
-                return its.greeted(came).unwrap_or_else(|reason| self.failed.push((peer, reason)));
+            let Some(token) = &state.token else {
+                return state.handle_greeting(incoming).unwrap_or_else(|reason| self.failed.push((peer, reason)));
             };
-            if let Some(told) = came.strip_prefix(&token.0) {
-                return its.told(&self.regions, told).unwrap_or_else(|reason| self.failed.push((peer, reason)));
+            if let Some(announcement) = incoming.strip_prefix(&token.0) {
+                return state
+                    .handle_announcement(&self.regions, announcement)
+                    .unwrap_or_else(|reason| self.failed.push((peer, reason)));
             }
         }
-        if its.inbox.is_empty() && !its.is_held() && self.coming.as_ref().is_none_or(|flight| flight.peer != peer) {
+        if state.inbox.is_empty()
+            && !state.is_held()
+            && self.receiving.as_ref().is_none_or(|flight| flight.peer != peer)
+        {
             return sink(event);
         }
-        its.held[1] += came.len();
-        if its.held[1] > 2 * QUEUE_LIMIT {
+        state.held[1] += incoming.len();
+        if state.held[1] > 2 * QUEUE_LIMIT {
             self.failed.push((peer, Error::Protocol("too much data queued behind GPU copies".into())));
         }
-        its.inbox.push_back(match event {
-            Event::Notified { notify, .. } => Came::Notified(notify),
-            _ => Came::Message(came.to_vec()),
+        state.inbox.push_back(match event {
+            Event::Notified { notify, .. } => Incoming::Notified(notify),
+            _ => Incoming::Message(incoming.to_vec()),
         });
     }
 }
 
 /// Size of a warm-up copy in bytes.
-const FIRST: u64 = 16;
+const WARMUP_BYTES: u64 = 16;
 
 impl Peer {
     /// Returns true while an outgoing connection's events are held back for the warm-up.
     fn is_held(&self) -> bool {
-        self.dialled && self.first != First::Done
+        self.outgoing && self.warmup != Warmup::Done
     }
 
     /// Handles the greeting of an incoming connection.
-    fn greeted(&mut self, greeting: &[u8]) -> Result<()> {
+    fn handle_greeting(&mut self, greeting: &[u8]) -> Result<()> {
         let mut fields = Fields(greeting);
         let mut take = || -> std::result::Result<_, &'static str> {
             let token = Token(fields.take()?);
             // The first id is the peer's outgoing communicator, which is the local incoming one.
             let ids = if fields.0.is_empty() { None } else { Some([Id(fields.take()?), Id(fields.take()?)]) };
-            let ids = ids.map(|[theirs, ours]| [ours, theirs]);
+            let ids = ids.map(|[peer_send, peer_recv]| [peer_recv, peer_send]);
             if fields.0.is_empty() { Ok((token, ids)) } else { Err("trailing bytes in the NCCL greeting") }
         };
         let (token, ids) = take().map_err(|what| Error::Protocol(what.into()))?;
-        (self.token, self.invited) = (Some(token), ids);
+        (self.token, self.offered_ids) = (Some(token), ids);
         Ok(())
     }
 
     /// Handles a control message: an announcement of copies, or [`NO_GPU`].
-    fn told(&mut self, regions: &Regions, told: &[u8]) -> Result<()> {
+    fn handle_announcement(&mut self, regions: &Regions, handle_announcement: &[u8]) -> Result<()> {
         let protocol = |what: &str| Error::Protocol(what.into());
-        if self.dialled && told == NO_GPU {
+        if self.outgoing && handle_announcement == NO_GPU {
             // The peer has no GPU, so drop the queued copies.
             self.outbox.retain(|post| !matches!(post, Post::Copy(_)));
             self.held[0] = self.outbox.iter().map(Post::bytes).sum();
-            (self.first, self.communicators) = (First::Done, None);
+            (self.warmup, self.communicators) = (Warmup::Done, None);
             return Ok(());
         }
-        if (self.communicators.is_none() && self.invited.is_none())
-            || told.is_empty()
-            || !told.len().is_multiple_of(TOLD)
+        if (self.communicators.is_none() && self.offered_ids.is_none())
+            || handle_announcement.is_empty()
+            || !handle_announcement.len().is_multiple_of(ANNOUNCEMENT_BYTES)
         {
             return Err(protocol("malformed or unexpected announcement of GPU copies"));
         }
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
-        for told in told.chunks_exact(TOLD) {
-            let mut fields = Fields(told);
+        for announcement in handle_announcement.chunks_exact(ANNOUNCEMENT_BYTES) {
+            let mut fields = Fields(announcement);
             let mut take = || -> std::result::Result<_, &'static str> {
                 let (region, token) = (fields.u32()?, Token(fields.take()?));
                 Ok((region, token, fields.u64()?, fields.u64()?, fields.u8()? != 0, fields.u32()?))
             };
             let (region, token, offset, len, notifies, notify) = take().map_err(protocol)?;
-            if region == SPARE {
-                let due = if self.dialled { First::Left } else { First::Due };
-                let is_first = self.first == due && len == FIRST;
-                self.first = First::Comes;
-                return if is_first { Ok(()) } else { Err(protocol("unexpected warm-up copy")) };
+            if region == WARMUP_REGION {
+                let due = if self.outgoing { Warmup::Sent } else { Warmup::NotStarted };
+                let is_warmup = self.warmup == due && len == WARMUP_BYTES;
+                self.warmup = Warmup::Receiving;
+                return if is_warmup { Ok(()) } else { Err(protocol("unexpected warm-up copy")) };
             }
             let memory = regions.gpu_target(region, &token, offset, len)?;
             copies.push((memory.clone(), offset, len));
-            notified.extend(notifies.then_some(Came::Notified(Notify(notify))));
+            notified.extend(notifies.then_some(Incoming::Notified(Notify(notify))));
         }
-        self.inbox.push_back(Came::Copies(copies));
+        self.inbox.push_back(Incoming::Copies(copies));
         self.inbox.extend(notified);
         Ok(())
     }
 
     /// Sends the posts ahead of the first copy in the outbox over tcp. Returns true if a copy is now at the front.
-    fn post_first(&mut self, peer: PeerId, tcp: &mut TcpTransport) -> Result<bool> {
+    fn flush_until_copy(&mut self, peer: PeerId, tcp: &mut TcpTransport) -> Result<bool> {
         while let Some(post) = self.outbox.front() {
             let posted = match post {
                 Post::Copy(_) => return Ok(true),
@@ -507,59 +517,59 @@ impl Peer {
 
     /// Announces a group of copies to the peer and enqueues the sends: the copies at the front of the outbox, or the
     /// warm-up copy if `warmup`.
-    fn leave(
+    fn start_group(
         &mut self,
         peer: PeerId,
         tcp: &mut TcpTransport,
         queue: &dyn GpuQueue,
-        first: bool,
+        warmup: bool,
     ) -> Result<Option<Flight>> {
         let (Some(token), Some([communicator, _])) = (&self.token, &self.communicators) else { return Ok(None) };
         let spare = || Copy {
             from: queue.spare(),
             from_offset: 0,
-            len: FIRST,
-            region: SPARE,
+            len: WARMUP_BYTES,
+            region: WARMUP_REGION,
             token: Token([0; 16]),
             offset: 0,
             notify: None,
         };
-        let spare = first.then(spare);
+        let spare = warmup.then(spare);
         let posted = self.outbox.iter().map_while(|post| if let Post::Copy(copy) = post { Some(copy) } else { None });
-        let (mut told, mut parts, mut memory, mut bytes) = (token.0.to_vec(), Vec::new(), Vec::new(), 0);
-        for copy in spare.iter().chain(posted.take(if first { 0 } else { TOGETHER.0 })) {
+        let (mut announcement, mut parts, mut memory, mut bytes) = (token.0.to_vec(), Vec::new(), Vec::new(), 0);
+        for copy in spare.iter().chain(posted.take(if warmup { 0 } else { MAX_GROUP.0 })) {
             bytes += copy.len;
-            if !parts.is_empty() && bytes > TOGETHER.1 {
+            if !parts.is_empty() && bytes > MAX_GROUP.1 {
                 break;
             }
-            told.extend(copy.region.to_le_bytes());
-            told.extend(copy.token.0);
-            told.extend(copy.offset.to_le_bytes());
-            told.extend(copy.len.to_le_bytes());
-            told.push(copy.notify.is_some().into());
-            told.extend(copy.notify.map_or(0, |notify| notify.0).to_le_bytes());
+            announcement.extend(copy.region.to_le_bytes());
+            announcement.extend(copy.token.0);
+            announcement.extend(copy.offset.to_le_bytes());
+            announcement.extend(copy.len.to_le_bytes());
+            announcement.push(copy.notify.is_some().into());
+            announcement.extend(copy.notify.map_or(0, |notify| notify.0).to_le_bytes());
             parts.push((copy.from.device_address() + copy.from_offset, copy.len));
             memory.push(copy.from.clone());
         }
-        match tcp.send(peer, &told) {
+        match tcp.send(peer, &announcement) {
             Ok(()) => {}
             Err(Error::Full { .. }) => return Ok(None),
             Err(error) => return Err(error),
         }
-        let count = if first { 0 } else { parts.len() };
+        let count = if warmup { 0 } else { parts.len() };
         #[allow(unsafe_code)]
         // SAFETY: the flight keeps the memory alive, and its owner does not modify it while the write is pending.
         let begun = queue.bind().and_then(|()| unsafe { communicator.copy(queue, parts.into_iter(), true) });
         begun.map_err(Error::Lost)?;
         self.held[0] -= self.outbox.drain(..count).map(|post| post.bytes()).sum::<usize>();
-        Ok(Some(Flight { peer, count, given: false, _memory: memory }))
+        Ok(Some(Flight { peer, count, enqueued: false, _memory: memory }))
     }
 }
 
 impl Post {
     /// The bytes that the post counts toward the queue limit.
     fn bytes(&self) -> usize {
-        TOLD + if let Self::Message(message) = self { message.len() } else { 0 }
+        ANNOUNCEMENT_BYTES + if let Self::Message(message) = self { message.len() } else { 0 }
     }
 }
 

@@ -12,31 +12,31 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::slots::Slots;
-use super::wire::{End, HEADER, Header, WINDOW, Word};
+use super::wire::{Control, EndpointInfo, HEADER, Header, WINDOW};
 use crate::inbox::Inbox;
 use crate::key::Token;
 use crate::link::Link;
-use crate::queue::{Queue, Room};
+use crate::queue::{Queue, SendBuffer};
 use crate::regions::Regions;
 use crate::{Address, Error, Event, PeerId, Result};
 
 /// The time to wait for a peer's last messages after its `Bye`.
-const LAST_MESSAGES: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// With this many credits owed, they are returned in a message of their own.
-const RETURN: u16 = WINDOW / 2;
+const CREDIT_RETURN_THRESHOLD: u16 = WINDOW / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The handshake is in progress and times out at `until`.
-    Greeting { until: Instant },
+    Handshake { until: Instant },
     /// The handshake is complete.
     Open,
     /// The peer disconnected after sending `messages` messages, which must arrive before `until`.
-    Ending { messages: u64, until: Instant },
+    Draining { messages: u64, until: Instant },
 }
 
 /// The remote end of the connection.
-struct Far {
+struct Remote {
     /// The peer's entry in the address vector.
     address: u64,
     name: u64,
@@ -44,13 +44,13 @@ struct Far {
 }
 
 pub struct Connection {
-    pub link: Link<Word>,
+    pub link: Link<Control>,
     pub phase: Phase,
     /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
     /// The token that incoming messages must carry.
     pub token: Token,
-    far: Option<Far>,
+    remote: Option<Remote>,
     pub queue: Queue,
     inbox: Inbox,
     /// The next sequence number, the remaining credits, and a filled slot (index, length) that the endpoint's send
@@ -59,73 +59,81 @@ pub struct Connection {
     credits: u16,
     unsent: Option<(u32, usize)>,
     /// Sends that have not completed.
-    pub under_way: usize,
+    pub in_flight: usize,
     /// The number of messages consumed, the credits owed to the peer, and messages that arrived out of order.
     taken: u64,
-    due: u16,
-    early: BTreeMap<u64, (u32, usize)>,
+    credits_owed: u16,
+    out_of_order: BTreeMap<u64, (u32, usize)>,
     /// The connection is on the transport's active list.
-    pub listed: bool,
+    pub active: bool,
     /// The control socket may be readable.
     pub ready: bool,
     /// An error that the next [`advance`](Self::advance) reports as the close reason.
     pub broken: Option<Error>,
     /// The control socket is registered with epoll for writability.
-    pub told_writable: bool,
+    pub watches_writable: bool,
 }
 
 impl Connection {
     /// Creates a connection in the handshake phase. `target` is set for an outgoing connection.
-    pub fn new(link: Link<Word>, target: Option<Address>, until: Instant) -> Result<Self> {
+    pub fn new(link: Link<Control>, target: Option<Address>, until: Instant) -> Result<Self> {
         Ok(Self {
             link,
-            phase: Phase::Greeting { until },
+            phase: Phase::Handshake { until },
             target,
             token: Token::random()?,
-            far: None,
+            remote: None,
             queue: Queue::default(),
             inbox: Inbox::default(),
             sent: 0,
             credits: WINDOW,
             unsent: None,
-            under_way: 0,
+            in_flight: 0,
             taken: 0,
-            due: 0,
-            early: BTreeMap::new(),
-            listed: true,
+            credits_owed: 0,
+            out_of_order: BTreeMap::new(),
+            active: true,
             ready: true,
             broken: None,
-            told_writable: false,
+            watches_writable: false,
         })
     }
 
     /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
-        self.target.is_some() || !matches!(self.phase, Phase::Greeting { .. })
+        self.target.is_some() || !matches!(self.phase, Phase::Handshake { .. })
     }
 
     /// Describes the local endpoint for the handshake.
-    fn end(&self, peer: PeerId, slots: &Slots) -> Result<End> {
+    fn local_endpoint(&self, peer: PeerId, slots: &Slots) -> Result<EndpointInfo> {
         let (info, address) = (slots.endpoint.info(), slots.endpoint.address()?);
-        Ok(End { speaks: info.speaks(), provider: info.provider(), address, name: peer.0, token: self.token })
+        Ok(EndpointInfo {
+            protocol: info.protocol(),
+            provider: info.provider(),
+            address,
+            name: peer.0,
+            token: self.token,
+        })
     }
 
     /// Starts the handshake of an outgoing connection.
     pub fn offer(&mut self, peer: PeerId, slots: &Slots, hello: &[u8]) -> Result<()> {
-        let end = self.end(peer, slots)?;
-        self.link.send(&Word::Offer { end, hello: hello.to_vec() })
+        let end = self.local_endpoint(peer, slots)?;
+        self.link.send(&Control::Offer { end, hello: hello.to_vec() })
     }
 
     /// Returns true if a poll could make progress right now.
-    pub fn has_moves(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         let open = self.phase == Phase::Open;
-        let posts = self.unsent.is_some() || self.due >= RETURN || (self.credits > 0 && !self.queue.is_empty());
+        let posts = self.unsent.is_some()
+            || self.credits_owed >= CREDIT_RETURN_THRESHOLD
+            || (self.credits > 0 && !self.queue.is_empty());
         self.ready || self.broken.is_some() || (open && posts)
     }
 
     /// Returns true if there is work to do even without new input.
     pub fn needs_attention(&self) -> bool {
-        self.has_moves() || self.link.has_output()
+        self.has_work() || self.link.has_output()
     }
 
     /// Handles control messages and sends queued posts. An error is the reason to close the connection.
@@ -134,43 +142,43 @@ impl Connection {
             return Err(broken);
         }
         if std::mem::take(&mut self.ready) {
-            self.listen(peer, slots, sink)?;
+            self.read_control(peer, slots, sink)?;
         }
         match self.phase {
-            Phase::Ending { messages, .. } if self.taken >= messages => return Err(Error::PeerGone),
+            Phase::Draining { messages, .. } if self.taken >= messages => return Err(Error::PeerGone),
             Phase::Open => self.post(peer, slots)?,
             // The peer is no longer, or not yet, receiving.
-            Phase::Ending { .. } | Phase::Greeting { .. } => {}
+            Phase::Draining { .. } | Phase::Handshake { .. } => {}
         }
         self.link.flush()
     }
 
     /// Sends queued frames as far as the credits and the endpoint's send queue allow.
     pub fn post(&mut self, peer: PeerId, slots: &mut Slots) -> Result<()> {
-        let Some(Far { address, name, token }) = self.far else { return Ok(()) };
+        let Some(Remote { address, name, token }) = self.remote else { return Ok(()) };
         loop {
             if let Some((slot, len)) = self.unsent {
                 if !slots.send(slot, len, (peer, address))? {
                     return Ok(());
                 }
                 self.unsent = None;
-                self.under_way += 1;
+                self.in_flight += 1;
             }
             let carries = self.credits > 0 && !self.queue.is_empty();
-            if !carries && self.due < RETURN {
+            if !carries && self.credits_owed < CREDIT_RETURN_THRESHOLD {
                 return Ok(());
             }
             let slot = slots.begin()?;
             let number = carries.then_some(self.sent);
-            let header = Header { name, token, number, returned: std::mem::take(&mut self.due) };
-            slots.endpoint.fill(slot, 0).pour(&header.encode());
-            let mut filling = slots.endpoint.fill(slot, HEADER);
+            let header = Header { name, token, number, returned: std::mem::take(&mut self.credits_owed) };
+            slots.endpoint.fill(slot, 0).append(&header.encode());
+            let mut writer = slots.endpoint.fill(slot, HEADER);
             if carries {
-                self.queue.pour(&mut filling).map_err(|e| Error::os("filling a message", e))?;
+                self.queue.drain_into(&mut writer).map_err(|e| Error::os("filling a message", e))?;
                 self.sent += 1;
                 self.credits -= 1;
             }
-            self.unsent = Some((slot, filling.filled));
+            self.unsent = Some((slot, writer.filled));
         }
     }
 
@@ -186,38 +194,40 @@ impl Connection {
         let returned = self.credits.checked_add(header.returned).filter(|credits| *credits <= WINDOW);
         let window = self.taken..self.taken + u64::from(WINDOW);
         let number = match (returned, header.number) {
-            (Some(credits), number) if number.is_none_or(|n| window.contains(&n) && !self.early.contains_key(&n)) => {
+            (Some(credits), number)
+                if number.is_none_or(|n| window.contains(&n) && !self.out_of_order.contains_key(&n)) =>
+            {
                 self.credits = credits;
                 number
             }
             _ => {
-                slots.give_back(slot);
+                slots.repost(slot);
                 return Err(Error::Protocol("invalid sequence number or credit count".into()));
             }
         };
-        if matches!(self.phase, Phase::Greeting { .. }) {
+        if matches!(self.phase, Phase::Handshake { .. }) {
             // Data may overtake `Ready` on an incoming connection; in any other case it is a violation.
-            if self.target.is_some() || self.far.is_none() {
-                slots.give_back(slot);
+            if self.target.is_some() || self.remote.is_none() {
+                slots.repost(slot);
                 return Err(Error::Protocol("data message before the end of the handshake".into()));
             }
             self.start(peer, sink);
         }
         let Some(number) = number else {
-            slots.give_back(slot);
+            slots.repost(slot);
             return Ok(());
         };
-        self.early.insert(number, (slot, len));
-        while let Some((slot, len)) = self.early.remove(&self.taken) {
+        self.out_of_order.insert(number, (slot, len));
+        while let Some((slot, len)) = self.out_of_order.remove(&self.taken) {
             let frames = &slots.endpoint.bytes(slot, len)[HEADER..];
             let all = frames.len();
             let taken = self.inbox.take(peer, regions, frames, sink);
-            slots.give_back(slot);
+            slots.repost(slot);
             if taken? < all {
                 return Err(Error::Protocol("frame header is split across messages".into()));
             }
             self.taken += 1;
-            self.due += 1;
+            self.credits_owed += 1;
         }
         Ok(())
     }
@@ -232,11 +242,11 @@ impl Connection {
     }
 
     /// Reads and handles control messages.
-    fn listen(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let mut words = Vec::new();
-        let ended = self.link.receive(&mut words);
-        for word in words {
-            self.hear(peer, word, slots, sink)?;
+    fn read_control(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+        let mut messages = Vec::new();
+        let ended = self.link.receive(&mut messages);
+        for message in messages {
+            self.handle_control(peer, message, slots, sink)?;
         }
         match ended {
             Ok(more) => {
@@ -244,40 +254,46 @@ impl Connection {
                 Ok(())
             }
             // After `Bye`, the control channel may close while the last messages are still in flight.
-            Err(_) if matches!(self.phase, Phase::Ending { .. }) => Ok(()),
+            Err(_) if matches!(self.phase, Phase::Draining { .. }) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
-    fn hear(&mut self, peer: PeerId, word: Word, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        let greeting = matches!(self.phase, Phase::Greeting { .. });
+    fn handle_control(
+        &mut self,
+        peer: PeerId,
+        message: Control,
+        slots: &mut Slots,
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<()> {
+        let greeting = matches!(self.phase, Phase::Handshake { .. });
         let connecting = self.target.is_some();
-        match word {
-            Word::Offer { end, hello } if greeting && !connecting && self.far.is_none() => {
-                if let Err(reason) = self.meet(&end, slots) {
-                    self.link.send(&Word::Refuse(reason.clone()))?;
+        match message {
+            Control::Offer { end, hello } if greeting && !connecting && self.remote.is_none() => {
+                if let Err(reason) = self.add_remote(&end, slots) {
+                    self.link.send(&Control::Refuse(reason.clone()))?;
                     self.link.flush()?;
                     return Err(Error::Protocol(reason));
                 }
                 self.inbox.hello = hello;
-                let end = self.end(peer, slots)?;
-                self.link.send(&Word::Answer(end))
+                let end = self.local_endpoint(peer, slots)?;
+                self.link.send(&Control::Reply(end))
             }
-            Word::Answer(end) if greeting && connecting => {
-                self.meet(&end, slots).map_err(Error::Lost)?;
-                self.link.send(&Word::Ready)?;
+            Control::Reply(end) if greeting && connecting => {
+                self.add_remote(&end, slots).map_err(Error::Lost)?;
+                self.link.send(&Control::Ready)?;
                 self.start(peer, sink);
                 Ok(())
             }
-            Word::Refuse(reason) if greeting && connecting => Err(Error::Lost(reason)),
-            Word::Ready if !connecting && self.far.is_some() => {
+            Control::Refuse(reason) if greeting && connecting => Err(Error::Lost(reason)),
+            Control::Ready if !connecting && self.remote.is_some() => {
                 if greeting {
                     self.start(peer, sink);
                 }
                 Ok(())
             }
-            Word::Bye { messages } if self.phase == Phase::Open => {
-                self.phase = Phase::Ending { messages, until: Instant::now() + LAST_MESSAGES };
+            Control::Bye { messages } if self.phase == Phase::Open => {
+                self.phase = Phase::Draining { messages, until: Instant::now() + DRAIN_TIMEOUT };
                 Ok(())
             }
             _ => Err(Error::Protocol("unexpected control message".into())),
@@ -285,21 +301,21 @@ impl Connection {
     }
 
     /// Adds the peer's endpoint to the address vector and posts receive buffers. The error is shown on both sides.
-    fn meet(&mut self, end: &End, slots: &mut Slots) -> std::result::Result<(), String> {
-        let ours = slots.endpoint.info();
-        if ours.speaks() != end.speaks {
-            let (ours, theirs) = (ours.provider(), &end.provider);
-            return Err(format!("libfabric provider mismatch: one side uses {ours}, the other {theirs}"));
+    fn add_remote(&mut self, end: &EndpointInfo, slots: &mut Slots) -> std::result::Result<(), String> {
+        let local = slots.endpoint.info();
+        if local.protocol() != end.protocol {
+            let (local, remote) = (local.provider(), &end.provider);
+            return Err(format!("libfabric provider mismatch: one side uses {local}, the other {remote}"));
         }
         let address = slots.endpoint.peer(&end.address).map_err(|e| e.to_string())?;
-        slots.expect().map_err(|e| e.to_string())?;
-        self.far = Some(Far { address, name: end.name, token: end.token });
+        slots.add_connection().map_err(|e| e.to_string())?;
+        self.remote = Some(Remote { address, name: end.name, token: end.token });
         Ok(())
     }
 
     /// Converts an error to the close reason: a failure during an outgoing handshake becomes `Unreachable`.
-    pub fn gone(&self, reason: Error) -> Error {
-        let (Some(address), Phase::Greeting { .. }) = (&self.target, self.phase) else { return reason };
+    pub fn close_reason(&self, reason: Error) -> Error {
+        let (Some(address), Phase::Handshake { .. }) = (&self.target, self.phase) else { return reason };
         match reason {
             Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
             Error::PeerGone => Error::Unreachable(
@@ -312,33 +328,33 @@ impl Connection {
     }
 
     /// Drops the queued posts and sends `Bye` with the number of messages sent.
-    pub fn say_bye(&mut self) {
+    pub fn send_bye(&mut self) {
         self.queue = Queue::default();
         // If `Bye` cannot be sent, the peer sees the control channel close instead.
-        let _ = self.link.send(&Word::Bye { messages: self.sent });
+        let _ = self.link.send(&Control::Bye { messages: self.sent });
         let _ = self.link.flush();
     }
 
     /// Advances a disconnected connection. Returns true while output is still in flight to a live peer.
-    pub fn is_leaving(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
-        let mut last_words = Vec::new();
-        let ended = self.link.receive(&mut last_words).is_err();
-        if ended || last_words.iter().any(|word| matches!(word, Word::Bye { .. })) {
+    pub fn is_draining(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
+        let mut messages = Vec::new();
+        let ended = self.link.receive(&mut messages).is_err();
+        if ended || messages.iter().any(|message| matches!(message, Control::Bye { .. })) {
             return false;
         }
-        self.due = 0;
+        self.credits_owed = 0;
         let posted = self.post(peer, slots).is_ok() && self.link.flush().is_ok();
-        posted && (self.under_way > 0 || self.unsent.is_some() || self.link.has_output())
+        posted && (self.in_flight > 0 || self.unsent.is_some() || self.link.has_output())
     }
 
     /// Returns the connection's slots to the pool.
-    pub fn leave(&mut self, slots: &mut Slots) {
-        std::mem::take(&mut self.early).into_values().for_each(|(slot, _)| slots.give_back(slot));
+    pub fn release(&mut self, slots: &mut Slots) {
+        std::mem::take(&mut self.out_of_order).into_values().for_each(|(slot, _)| slots.repost(slot));
         if let Some((slot, _)) = self.unsent.take() {
-            slots.forget(slot);
+            slots.release(slot);
         }
-        if self.far.take().is_some() {
-            slots.expect_less();
+        if self.remote.take().is_some() {
+            slots.remove_connection();
         }
     }
 }
@@ -347,12 +363,12 @@ impl Connection {
 #[cfg(test)]
 impl Connection {
     /// Replaces the token in outgoing messages and returns the previous one.
-    pub fn show(&mut self, token: Token) -> Token {
-        std::mem::replace(&mut self.far.as_mut().expect("the connection is open").token, token)
+    pub fn replace_token(&mut self, token: Token) -> Token {
+        std::mem::replace(&mut self.remote.as_mut().expect("the connection is open").token, token)
     }
 
     /// Resets the sequence number and the credits.
-    pub fn begin_anew(&mut self) {
+    pub fn reset_sequence(&mut self) {
         (self.sent, self.credits) = (0, WINDOW);
     }
 
@@ -361,6 +377,6 @@ impl Connection {
     }
 
     pub fn return_too_much(&mut self) {
-        self.due = 1;
+        self.credits_owed = 1;
     }
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use super::sys::*;
 use super::{Config, unavailable};
 use crate::Result;
-use crate::verbs::device::{Distance, Place, SYSFS};
+use crate::verbs::device::{Distance, Location, SYSFS};
 
 /// Providers built on sockets, shared memory or verbs, for which DistKV has better native transports.
-const OTHERS: [&str; 12] =
+const REDUNDANT_PROVIDERS: [&str; 12] =
     ["tcp", "udp", "sockets", "net", "shm", "sm2", "lnx", "verbs", "ofi_rxm", "ofi_rxd", "ofi_mrail", "xnet"];
 /// Providers whose endpoints bind to one of the host's IP addresses.
-const BY_ADDRESS: [&str; 5] = ["tcp", "udp", "sockets", "net", "verbs"];
+const IP_PROVIDERS: [&str; 5] = ["tcp", "udp", "sockets", "net", "verbs"];
 /// The supported memory registration modes. They affect only message buffers; regions are never registered.
 const MODES: c_int = FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PROV_KEY | FI_MR_ENDPOINT;
 
@@ -73,7 +73,7 @@ impl Info {
     }
 
     /// The address format and the wire protocol, which must match at both ends.
-    pub fn speaks(&self) -> [u32; 2] {
+    pub fn protocol(&self) -> [u32; 2] {
         // SAFETY: as above.
         [self.get().addr_format, unsafe { (*self.get().ep_attr).protocol }]
     }
@@ -89,12 +89,12 @@ impl Info {
     }
 
     /// Returns true if message buffers must be registered.
-    pub fn registers(&self) -> bool {
+    pub fn needs_registration(&self) -> bool {
         self.modes() & FI_MR_LOCAL != 0
     }
 
     /// Returns true if registrations must also be bound to the endpoint.
-    pub fn binds(&self) -> bool {
+    pub fn needs_endpoint_binding(&self) -> bool {
         self.modes() & FI_MR_ENDPOINT != 0
     }
 
@@ -120,13 +120,13 @@ unsafe fn text(at: *const c_char) -> String {
 }
 
 /// A domain on which an endpoint can be opened.
-pub struct Offer {
+pub struct Interface {
     pub(super) info: Info,
     distance: Distance,
     gigabits: Option<u32>,
 }
 
-impl std::fmt::Display for Offer {
+impl std::fmt::Display for Interface {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} ({}", self.info.provider(), self.info.domain())?;
         if let Some(gigabits) = self.gigabits {
@@ -138,30 +138,30 @@ impl std::fmt::Display for Offer {
 
 /// Lists the interfaces that match `config`, best first. Fails if there is none. `host` is the source address for
 /// IP-based providers.
-pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Offer>> {
-    let near = config.near.place(Path::new(SYSFS)).map_err(unavailable)?;
+pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
+    let near = config.near.locate(Path::new(SYSFS)).map_err(unavailable)?;
     let all = list(lib, config, host)?;
     let core = |info: &Info| info.provider().split(';').next().unwrap_or_default().to_string();
-    let wanted = |info: &Info| match &config.choice.provider {
+    let wanted = |info: &Info| match &config.selection.provider {
         Some(provider) => core(info) == *provider,
-        None => !OTHERS.contains(&core(info).as_str()),
+        None => !REDUNDANT_PROVIDERS.contains(&core(info).as_str()),
     };
-    let named = |info: &Info| config.choice.domains.is_empty() || config.choice.domains.contains(&info.domain());
-    let mut offers: Vec<Offer> = Vec::new();
+    let named = |info: &Info| config.selection.domains.is_empty() || config.selection.domains.contains(&info.domain());
+    let mut offers: Vec<Interface> = Vec::new();
     for info in all.iter().filter(|info| wanted(info)).filter(|info| named(info)) {
         // A domain may be listed several times; libfabric lists its best entry first.
         if offers.iter().any(|offer| offer.info.domain() == info.domain()) {
             continue;
         }
         let (pci, gigabits) = info.device();
-        let place = pci.map(|address| Place::of_pci(Path::new(SYSFS), &address)).unwrap_or_default();
-        offers.push(Offer { info: info.clone(), distance: place.distance(&near), gigabits });
+        let place = pci.map(|address| Location::of_pci(Path::new(SYSFS), &address)).unwrap_or_default();
+        offers.push(Interface { info: info.clone(), distance: place.distance(&near), gigabits });
     }
     let Some(first) = offers.first().map(|offer| core(&offer.info)) else {
-        return Err(unavailable(nothing(config, all.iter().map(core).collect())));
+        return Err(unavailable(no_match_message(config, all.iter().map(core).collect())));
     };
     offers.retain(|offer| core(&offer.info) == first);
-    let class = |offer: &Offer| (offer.distance, Reverse(offer.gigabits));
+    let class = |offer: &Interface| (offer.distance, Reverse(offer.gigabits));
     offers.sort_by_key(class);
     for alike in offers.chunk_by_mut(|a, b| class(a) == class(b)) {
         alike.rotate_left(config.local_rank as usize % alike.len());
@@ -170,23 +170,23 @@ pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<
 }
 
 /// The error message when no interface matches.
-fn nothing(config: &Config, mut providers: Vec<String>) -> String {
+fn no_match_message(config: &Config, mut providers: Vec<String>) -> String {
     providers.sort();
     providers.dedup();
-    let there = match providers.is_empty() {
+    let found = match providers.is_empty() {
         true => "libfabric found no provider".to_string(),
         false => format!("libfabric found the providers {}", providers.join(", ")),
     };
-    match (&config.choice.provider, config.choice.domains.is_empty()) {
-        (None, true) => format!("{there}; there is no network that needs ofi instead of verbs or tcp"),
-        (Some(provider), true) => format!("{there}; there is no provider `{provider}`"),
-        (_, false) => format!("{there}; none has any of the domains {}", config.choice.domains.join(", ")),
+    match (&config.selection.provider, config.selection.domains.is_empty()) {
+        (None, true) => format!("{found}; there is no network that needs ofi instead of verbs or tcp"),
+        (Some(provider), true) => format!("{found}; there is no provider `{provider}`"),
+        (_, false) => format!("{found}; none has any of the domains {}", config.selection.domains.join(", ")),
     }
 }
 
 /// Lists all entries that support reliable, ordered messages.
 fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
-    let by_address = config.choice.provider.as_deref().is_some_and(|provider| BY_ADDRESS.contains(&provider));
+    let by_address = config.selection.provider.as_deref().is_some_and(|provider| IP_PROVIDERS.contains(&provider));
     let host = CString::new(host.to_string()).map_err(|_| unavailable("the host address has a NUL byte".into()))?;
     let (node, flags) = if by_address { (host.as_ptr(), FI_SOURCE) } else { (null(), 0) };
     // SAFETY: with a null argument, `fi_dupinfo` allocates an empty `fi_info` with all attribute structs.
@@ -211,7 +211,7 @@ fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
         return Ok(Vec::new());
     }
     let Some(first) = NonNull::new(found).filter(|_| result == 0) else {
-        return Err(unavailable(format!("fi_getinfo failed: {}", lib.text(result))));
+        return Err(unavailable(format!("fi_getinfo failed: {}", lib.strerror(result))));
     };
     let list = Arc::new(List { lib, first });
     let mut all = Vec::new();

@@ -12,18 +12,18 @@ use std::sync::Arc;
 
 use arrayvec::ArrayVec;
 
-use super::discovery::{Info, Offer};
+use super::discovery::{Info, Interface};
 use super::sys::*;
-use super::wire::MESSAGE;
-use crate::queue::Room;
+use super::wire::MAX_MESSAGE;
+use crate::queue::SendBuffer;
 use crate::{Error, Memory, Result};
 
 /// Slots per allocation.
-const TOGETHER: usize = 16;
+const SLOTS_PER_SLAB: usize = 16;
 /// Completions read per call.
-pub const TAKE: usize = 16;
+pub const CQ_BATCH: usize = 16;
 /// Maximum length of an endpoint address in bytes.
-const LONGEST: usize = 255;
+const MAX_ADDRESS: usize = 255;
 
 /// A libfabric object, closed on drop.
 struct Object<T>(NonNull<T>);
@@ -106,12 +106,12 @@ fn open_cq(lib: &Lib, domain: &Object<fid_domain>, size: usize, wait_obj: c_int)
 }
 
 fn check(lib: &Lib, what: &'static str, result: c_int) -> Result<()> {
-    if result == 0 { Ok(()) } else { Err(Error::os(what, lib.text(result))) }
+    if result == 0 { Ok(()) } else { Err(Error::os(what, lib.strerror(result))) }
 }
 
 /// The context of an operation in flight. The provider may use `reserved` (`FI_CONTEXT2`).
 #[repr(C)]
-struct Ticket {
+struct OpContext {
     reserved: [*mut c_void; 8],
     slot: u32,
 }
@@ -121,12 +121,12 @@ struct Slab {
     registered: Option<Object<fid_mr>>,
     memory: Arc<Memory>,
     /// One context per slot; their addresses must not change.
-    tickets: Box<[UnsafeCell<Ticket>]>,
+    contexts: Box<[UnsafeCell<OpContext>]>,
 }
 
 /// The completion of a send or receive.
 #[derive(Debug)]
-pub struct Done {
+pub struct CqEntry {
     pub slot: u32,
     /// The length of a received message, or the error.
     pub outcome: std::result::Result<usize, String>,
@@ -145,14 +145,14 @@ pub struct Endpoint {
     /// Maps endpoint addresses to address vector entries. Entries are never removed, as sends may be in flight.
     peers: HashMap<Vec<u8>, u64>,
     /// The completion queue's wait descriptor, if the provider has one.
-    signal: Option<RawFd>,
+    wait_fd: Option<RawFd>,
 }
 
 // SAFETY: only the owning thread uses the handles, and `FI_THREAD_DOMAIN` allows any one thread at a time.
 unsafe impl Send for Endpoint {}
 
 impl Endpoint {
-    pub fn open(lib: &'static Lib, offer: Offer) -> Result<Self> {
+    pub fn open(lib: &'static Lib, offer: Interface) -> Result<Self> {
         let info = offer.info;
         let raw = info.raw();
         // SAFETY: `fi_getinfo` filled in all attribute structs.
@@ -169,7 +169,7 @@ impl Endpoint {
             unsafe { ((*(*fabric.raw()).ops).domain)(fabric.raw(), raw, to, null_mut()) }
         })?;
         let av = open_av(lib, &domain, domain_attr.av_type)?;
-        let (cq, signals) = match open_cq(lib, &domain, sizes, FI_WAIT_FD) {
+        let (cq, waitable) = match open_cq(lib, &domain, sizes, FI_WAIT_FD) {
             Ok(cq) => (cq, true),
             Err(_) => (open_cq(lib, &domain, sizes, FI_WAIT_NONE)?, false),
         };
@@ -180,17 +180,17 @@ impl Endpoint {
         ep.bind(lib, "binding a completion queue to an endpoint", &cq, FI_SEND | FI_RECV)?;
         ep.bind(lib, "binding an address vector to an endpoint", &av, 0)?;
         ep.enable(lib, "enabling an endpoint")?;
-        let mut signal: c_int = -1;
+        let mut wait_fd: c_int = -1;
         // SAFETY: `FI_GETWAIT` on an `FI_WAIT_FD` queue writes one int.
-        let told = signals && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut signal).cast()) } == 0;
-        let signal = (told && signal >= 0).then_some(signal);
+        let has_fd = waitable && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut wait_fd).cast()) } == 0;
+        let wait_fd = (has_fd && wait_fd >= 0).then_some(wait_fd);
         let (slabs, peers) = Default::default();
-        Ok(Self { ep, cq, av, slabs, domain, fabric, lib, info, peers, signal })
+        Ok(Self { ep, cq, av, slabs, domain, fabric, lib, info, peers, wait_fd })
     }
 
     /// The endpoint's address, for peers to send to.
     pub fn address(&self) -> Result<Vec<u8>> {
-        let (mut address, mut len) = (vec![0u8; LONGEST], LONGEST);
+        let (mut address, mut len) = (vec![0u8; MAX_ADDRESS], MAX_ADDRESS);
         // SAFETY: `fi_getname` writes at most `len` bytes and stores the actual length in `len`.
         let got = unsafe { ((*(*self.ep.raw()).cm).getname)(self.ep.fid(), address.as_mut_ptr().cast(), &mut len) };
         check(self.lib, "getting the endpoint's address", got)?;
@@ -203,16 +203,17 @@ impl Endpoint {
     }
 
     /// A file descriptor that becomes readable on completions, if the provider has one.
-    pub fn signal(&self) -> Option<BorrowedFd<'_>> {
+    pub fn wait_fd(&self) -> Option<BorrowedFd<'_>> {
         // SAFETY: libfabric keeps the descriptor open as long as the completion queue.
-        self.signal.map(|file| unsafe { BorrowedFd::borrow_raw(file) })
+        self.wait_fd.map(|file| unsafe { BorrowedFd::borrow_raw(file) })
     }
 
     /// Returns true if it is safe to block on the wait descriptor, that is, no completion is pending (`fi_trywait`).
     pub fn may_sleep(&self) -> bool {
         let mut queue = self.cq.fid();
         // SAFETY: the list holds one open completion queue.
-        self.signal.is_some() && unsafe { ((*(*self.fabric.raw()).ops).trywait)(self.fabric.raw(), &mut queue, 1) } == 0
+        self.wait_fd.is_some()
+            && unsafe { ((*(*self.fabric.raw()).ops).trywait)(self.fabric.raw(), &mut queue, 1) } == 0
     }
 
     /// Returns the address vector entry for a peer's endpoint address, inserting it if new.
@@ -237,19 +238,19 @@ impl Endpoint {
 
     /// The number of slots allocated.
     pub fn slots(&self) -> u32 {
-        (self.slabs.len() * TOGETHER) as u32
+        (self.slabs.len() * SLOTS_PER_SLAB) as u32
     }
 
     /// Allocates another slab and returns the indices of its slots.
     pub fn add_slots(&mut self) -> Result<std::ops::Range<u32>> {
-        let memory = Memory::new(TOGETHER * MESSAGE)?;
-        let registered = match self.info.registers() {
+        let memory = Memory::new(SLOTS_PER_SLAB * MAX_MESSAGE)?;
+        let registered = match self.info.needs_registration() {
             true => Some(self.register(&memory)?),
             false => None,
         };
         let first = self.slots();
-        let ticket = |slot| UnsafeCell::new(Ticket { reserved: [null_mut(); 8], slot });
-        self.slabs.push(Slab { registered, memory, tickets: (first..).take(TOGETHER).map(ticket).collect() });
+        let context = |slot| UnsafeCell::new(OpContext { reserved: [null_mut(); 8], slot });
+        self.slabs.push(Slab { registered, memory, contexts: (first..).take(SLOTS_PER_SLAB).map(context).collect() });
         Ok(first..self.slots())
     }
 
@@ -260,7 +261,7 @@ impl Endpoint {
             let register = (*(*self.domain.raw()).mr).reg;
             register(self.domain.fid(), base, len, FI_SEND | FI_RECV, 0, key, 0, to, null_mut())
         })?;
-        if self.info.binds() {
+        if self.info.needs_endpoint_binding() {
             registered.bind(self.lib, "binding a memory region to an endpoint", &self.ep, 0)?;
             registered.enable(self.lib, "enabling a memory region")?;
         }
@@ -268,39 +269,39 @@ impl Endpoint {
     }
 
     /// Returns a slot's memory, its offset in that memory, and the registration descriptor.
-    fn place(&self, slot: u32) -> (&Memory, usize, *mut c_void) {
-        let slab = &self.slabs[slot as usize / TOGETHER];
+    fn locate(&self, slot: u32) -> (&Memory, usize, *mut c_void) {
+        let slab = &self.slabs[slot as usize / SLOTS_PER_SLAB];
         // SAFETY: the registration is open.
-        let known = slab.registered.as_ref().map_or(null_mut(), |of| unsafe { (*of.raw()).mem_desc });
-        (&slab.memory, slot as usize % TOGETHER * MESSAGE, known)
+        let descriptor = slab.registered.as_ref().map_or(null_mut(), |of| unsafe { (*of.raw()).mem_desc });
+        (&slab.memory, slot as usize % SLOTS_PER_SLAB * MAX_MESSAGE, descriptor)
     }
 
-    fn ticket(&self, slot: u32) -> *mut c_void {
-        self.slabs[slot as usize / TOGETHER].tickets[slot as usize % TOGETHER].get().cast()
+    fn context(&self, slot: u32) -> *mut c_void {
+        self.slabs[slot as usize / SLOTS_PER_SLAB].contexts[slot as usize % SLOTS_PER_SLAB].get().cast()
     }
 
     /// Posts a send of the first `len` bytes of a slot. Returns false if the send queue is full. libfabric owns the
     /// slot until its [completion](Self::read_completions).
     pub fn send(&mut self, slot: u32, len: usize, to: u64) -> Result<bool> {
-        assert!(len <= MESSAGE, "message is longer than its slot");
-        let (memory, at, known) = self.place(slot);
-        let ticket = self.ticket(slot);
+        assert!(len <= MAX_MESSAGE, "message is longer than its slot");
+        let (memory, at, descriptor) = self.locate(slot);
+        let context = self.context(slot);
         // SAFETY: the range is within the slot. The slot and its context stay valid and untouched until the completion.
         let sent = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
-            ((*(*self.ep.raw()).msg).send)(self.ep.raw(), bytes, len, known, to, ticket)
+            ((*(*self.ep.raw()).msg).send)(self.ep.raw(), bytes, len, descriptor, to, context)
         };
         self.posted(sent, "sending a message")
     }
 
     /// Posts a slot as a receive buffer. Returns false if the receive queue is full.
     pub fn receive(&mut self, slot: u32) -> Result<bool> {
-        let (memory, at, known) = self.place(slot);
-        let ticket = self.ticket(slot);
+        let (memory, at, descriptor) = self.locate(slot);
+        let context = self.context(slot);
         // SAFETY: the range is within the slot, which is not read until the completion; its context stays valid.
         let given = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
-            ((*(*self.ep.raw()).msg).recv)(self.ep.raw(), bytes, MESSAGE, known, FI_ADDR_UNSPEC, ticket)
+            ((*(*self.ep.raw()).msg).recv)(self.ep.raw(), bytes, MAX_MESSAGE, descriptor, FI_ADDR_UNSPEC, context)
         };
         self.posted(given, "posting a receive buffer")
     }
@@ -309,93 +310,95 @@ impl Endpoint {
         match result {
             0 => Ok(true),
             result if result == -FI_EAGAIN => Ok(false),
-            result => Err(Error::os(what, self.lib.text(result as c_int))),
+            result => Err(Error::os(what, self.lib.strerror(result as c_int))),
         }
     }
 
     /// The message received into a slot.
     pub fn bytes(&self, slot: u32, len: usize) -> &[u8] {
-        let (memory, at, _) = self.place(slot);
+        let (memory, at, _) = self.locate(slot);
         // SAFETY: the range is within the slot. The receive has completed, and reposting the slot needs `&mut self`.
-        unsafe { std::slice::from_raw_parts(memory.as_ptr().add(at), len.min(MESSAGE)) }
+        unsafe { std::slice::from_raw_parts(memory.as_ptr().add(at), len.min(MAX_MESSAGE)) }
     }
 
     /// Returns a writer that appends after the first `filled` bytes of a slot. The slot must not be posted.
-    pub fn fill(&self, slot: u32, filled: usize) -> Filling<'_> {
-        let (memory, at, _) = self.place(slot);
-        Filling { memory, at, filled }
+    pub fn fill(&self, slot: u32, filled: usize) -> SlotWriter<'_> {
+        let (memory, at, _) = self.locate(slot);
+        SlotWriter { memory, at, filled }
     }
 
     /// Reads completions, which also drives the provider's progress.
-    pub fn take(&mut self, done: &mut ArrayVec<Done, TAKE>) -> Result<()> {
-        const NOTHING: fi_cq_msg_entry = fi_cq_msg_entry { op_context: null_mut(), flags: 0, len: 0 };
-        let mut entries = [NOTHING; TAKE];
+    pub fn read_completions(&mut self, done: &mut ArrayVec<CqEntry, CQ_BATCH>) -> Result<()> {
+        const EMPTY: fi_cq_msg_entry = fi_cq_msg_entry { op_context: null_mut(), flags: 0, len: 0 };
+        let mut entries = [EMPTY; CQ_BATCH];
         // SAFETY: `fi_cq_read` writes at most `entries.len()` entries, in the format that the queue was opened with.
-        let got = unsafe { ((*(*self.cq.raw()).ops).read)(self.cq.raw(), entries.as_mut_ptr().cast(), TAKE) };
+        let got = unsafe { ((*(*self.cq.raw()).ops).read)(self.cq.raw(), entries.as_mut_ptr().cast(), CQ_BATCH) };
         match got {
             1.. => {
                 let all = entries.iter().take(got as usize);
-                done.extend(all.filter_map(|of| Some(Done { slot: self.slot(of.op_context)?, outcome: Ok(of.len) })));
+                done.extend(
+                    all.filter_map(|of| Some(CqEntry { slot: self.slot(of.op_context)?, outcome: Ok(of.len) })),
+                );
                 Ok(())
             }
             got if got == 0 || got == -FI_EAGAIN => Ok(()),
             got if got == -FI_EAVAIL => {
-                done.extend(self.failed()?);
+                done.extend(self.read_error()?);
                 Ok(())
             }
-            got => Err(Error::os("reading the completion queue", self.lib.text(got as c_int))),
+            got => Err(Error::os("reading the completion queue", self.lib.strerror(got as c_int))),
         }
     }
 
-    fn failed(&self) -> Result<Option<Done>> {
+    fn read_error(&self) -> Result<Option<CqEntry>> {
         // SAFETY: the struct holds only integers and raw pointers, for which zero is valid.
         let mut error: fi_cq_err_entry = unsafe { std::mem::zeroed() };
         // SAFETY: `fi_cq_readerr` writes one entry.
         let got = unsafe { ((*(*self.cq.raw()).ops).readerr)(self.cq.raw(), &mut error, 0) };
         if got < 0 && got != -FI_EAGAIN {
-            return Err(Error::os("reading an error completion", self.lib.text(got as c_int)));
+            return Err(Error::os("reading an error completion", self.lib.strerror(got as c_int)));
         }
-        Ok(self.slot(error.op_context).map(|slot| Done { slot, outcome: Err(self.lib.text(error.err)) }))
+        Ok(self.slot(error.op_context).map(|slot| CqEntry { slot, outcome: Err(self.lib.strerror(error.err)) }))
     }
 
     /// The slot that a completion's context belongs to.
-    fn slot(&self, ticket: *mut c_void) -> Option<u32> {
+    fn slot(&self, context: *mut c_void) -> Option<u32> {
         // SAFETY: libfabric returns the context that was posted, which lives as long as the endpoint. Its `slot` field
         // is never modified.
-        (!ticket.is_null()).then(|| unsafe { (&raw const (*ticket.cast::<Ticket>()).slot).read() })
+        (!context.is_null()).then(|| unsafe { (&raw const (*context.cast::<OpContext>()).slot).read() })
     }
 }
 
 impl Drop for Endpoint {
     fn drop(&mut self) {
-        if self.info.binds() {
+        if self.info.needs_endpoint_binding() {
             self.slabs.iter_mut().for_each(|slab| slab.registered = None);
         }
     }
 }
 
 /// Writes an outgoing message into a slot.
-pub struct Filling<'a> {
+pub struct SlotWriter<'a> {
     memory: &'a Memory,
     at: usize,
     /// Bytes written so far.
     pub filled: usize,
 }
 
-impl Room for Filling<'_> {
-    fn left(&self) -> usize {
-        MESSAGE - self.filled
+impl SendBuffer for SlotWriter<'_> {
+    fn remaining(&self) -> usize {
+        MAX_MESSAGE - self.filled
     }
 
-    fn pour(&mut self, bytes: &[u8]) -> usize {
-        let n = bytes.len().min(self.left());
+    fn append(&mut self, bytes: &[u8]) -> usize {
+        let n = bytes.len().min(self.remaining());
         self.memory.write(self.at + self.filled, &bytes[..n]).expect("a slot is within its slab");
         self.filled += n;
         n
     }
 
-    fn pour_region(&mut self, memory: &Memory, offset: usize, len: usize) -> std::io::Result<usize> {
-        let n = len.min(self.left());
+    fn append_region(&mut self, memory: &Memory, offset: usize, len: usize) -> std::io::Result<usize> {
+        let n = len.min(self.remaining());
         memory.copy_to(offset, self.memory, self.at + self.filled, n).map_err(std::io::Error::other)?;
         self.filled += n;
         Ok(n)

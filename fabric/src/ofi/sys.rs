@@ -215,7 +215,7 @@ impl Lib {
     }
 
     /// The description of an error code.
-    pub fn text(&self, error: c_int) -> String {
+    pub fn strerror(&self, error: c_int) -> String {
         // SAFETY: `fi_strerror` accepts any code.
         let text = unsafe { (self.fi_strerror)(error.abs()) };
         if text.is_null() {

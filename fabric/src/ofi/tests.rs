@@ -4,8 +4,8 @@ use super::*;
 use crate::key::Token;
 
 fn transport() -> OfiTransport {
-    let choice = Choice { provider: Some("tcp".into()), ..Choice::default() };
-    let config = Config { choice, ..Config::default() };
+    let choice = Selection { provider: Some("tcp".into()), ..Selection::default() };
+    let config = Config { selection: choice, ..Config::default() };
     OfiTransport::bind(([127, 0, 0, 1], 0).into(), Secret::new([3; 32]), config).unwrap()
 }
 
@@ -22,38 +22,38 @@ fn pair() -> (OfiTransport, OfiTransport, PeerId) {
 }
 
 /// Polls until `b` receives a message or its connection closes.
-fn heard(a: &mut OfiTransport, b: &mut OfiTransport) -> Result<Vec<u8>> {
-    let mut heard = None;
-    while heard.is_none() {
+fn receive_one(a: &mut OfiTransport, b: &mut OfiTransport) -> Result<Vec<u8>> {
+    let mut received = None;
+    while received.is_none() {
         a.poll(&mut |_| {}).unwrap();
         b.poll(&mut |event| match event {
-            Event::Message { payload, .. } => heard = Some(Ok(payload.to_vec())),
-            Event::Closed { reason, .. } => heard = Some(Err(reason)),
+            Event::Message { payload, .. } => received = Some(Ok(payload.to_vec())),
+            Event::Closed { reason, .. } => received = Some(Err(reason)),
             _ => {}
         })
         .unwrap();
     }
-    heard.unwrap()
+    received.unwrap()
 }
 
 #[test]
-fn a_message_without_the_token_is_not_heard_and_ends_nothing() {
+fn message_with_wrong_token_is_ignored() {
     let (mut a, mut b, to_b) = pair();
-    let token = a.peers.get_mut(to_b).unwrap().show(Token([0; 16]));
+    let token = a.peers.get_mut(to_b).unwrap().replace_token(Token([0; 16]));
     a.send(to_b, b"forged").unwrap();
     let connection = a.peers.get_mut(to_b).unwrap();
-    connection.show(token);
-    connection.begin_anew();
+    connection.replace_token(token);
+    connection.reset_sequence();
     a.send(to_b, b"genuine").unwrap();
-    assert_eq!(heard(&mut a, &mut b), Ok(b"genuine".to_vec()));
+    assert_eq!(receive_one(&mut a, &mut b), Ok(b"genuine".to_vec()));
 }
 
 #[test]
-fn a_message_out_of_turn_ends_its_connection() {
-    for bend in [Connection::skip_a_window, Connection::return_too_much] {
+fn message_outside_the_window_closes_the_connection() {
+    for corrupt in [Connection::skip_a_window, Connection::return_too_much] {
         let (mut a, mut b, to_b) = pair();
-        bend(a.peers.get_mut(to_b).unwrap());
+        corrupt(a.peers.get_mut(to_b).unwrap());
         a.send(to_b, b"bent").unwrap();
-        assert!(matches!(heard(&mut a, &mut b), Err(Error::Protocol(_))));
+        assert!(matches!(receive_one(&mut a, &mut b), Err(Error::Protocol(_))));
     }
 }

@@ -25,35 +25,35 @@
 use crate::fields::Fields;
 use crate::frame::WRITE_HEADER;
 use crate::key::Token;
-use crate::link::Words;
+use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
 /// The protocol version, sent in every offer and reply.
 const VERSION: u8 = 1;
 
 const OFFER: u8 = 1;
-const ANSWER: u8 = 2;
+const REPLY: u8 = 2;
 const REFUSE: u8 = 3;
 const READY: u8 = 4;
 const BYE: u8 = 5;
 
 /// Maximum length of an endpoint address or a provider name.
-const LONGEST: usize = 255;
+const MAX_FIELD: usize = 255;
 
 /// Size of a data message's header in bytes.
 pub const HEADER: usize = 80;
 /// Maximum size of a data message, chosen so that a 64 KiB write fits in one.
-pub const MESSAGE: usize = HEADER + WRITE_HEADER + (64 << 10);
+pub const MAX_MESSAGE: usize = HEADER + WRITE_HEADER + (64 << 10);
 /// Maximum unacknowledged messages per direction.
 pub const WINDOW: u16 = 8;
 /// The sequence number of a message that only returns credits.
-const RETURNS: u64 = u64::MAX;
+const CREDITS_ONLY: u64 = u64::MAX;
 
 /// The description of one side of a connection, exchanged in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct End {
+pub struct EndpointInfo {
     /// libfabric's address format and wire protocol.
-    pub speaks: [u32; 2],
+    pub protocol: [u32; 2],
     /// The provider's name, for error messages.
     pub provider: String,
     /// The endpoint's address.
@@ -66,11 +66,11 @@ pub struct End {
 
 /// A control message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Word {
+pub enum Control {
     /// The connecting side's endpoint and hello.
-    Offer { end: End, hello: Vec<u8> },
+    Offer { end: EndpointInfo, hello: Vec<u8> },
     /// The accepting side's endpoint.
-    Answer(End),
+    Reply(EndpointInfo),
     /// The accepting side rejects the connection.
     Refuse(String),
     /// The connecting side is ready to receive.
@@ -79,14 +79,14 @@ pub enum Word {
     Bye { messages: u64 },
 }
 
-impl End {
+impl EndpointInfo {
     fn put(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
-        self.speaks.iter().for_each(|number| out.extend(number.to_le_bytes()));
+        self.protocol.iter().for_each(|number| out.extend(number.to_le_bytes()));
         out.extend(self.name.to_le_bytes());
         out.extend(self.token.0);
         for text in [self.provider.as_bytes(), &self.address] {
-            let text = &text[..text.len().min(LONGEST)];
+            let text = &text[..text.len().min(MAX_FIELD)];
             out.push(text.len() as u8);
             out.extend(text);
         }
@@ -99,11 +99,11 @@ impl End {
         let speaks = [fields.u32()?, fields.u32()?];
         let (name, token) = (fields.u64()?, Token(fields.take()?));
         let provider = String::from_utf8(fields.text()?.to_vec()).map_err(|_| "provider name is not UTF-8")?;
-        Ok(Self { speaks, provider, address: fields.text()?.to_vec(), name, token })
+        Ok(Self { protocol: speaks, provider, address: fields.text()?.to_vec(), name, token })
     }
 }
 
-impl Words for Word {
+impl ControlMessage for Control {
     const PURPOSE: Purpose = Purpose::Ofi;
 
     fn encode(&self) -> Vec<u8> {
@@ -114,8 +114,8 @@ impl Words for Word {
                 end.put(&mut out);
                 out.extend(hello);
             }
-            Self::Answer(end) => {
-                out.push(ANSWER);
+            Self::Reply(end) => {
+                out.push(REPLY);
                 end.put(&mut out);
             }
             Self::Refuse(reason) => {
@@ -134,8 +134,8 @@ impl Words for Word {
     fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut fields = Fields(bytes);
         let word = match fields.u8()? {
-            OFFER => Self::Offer { end: End::read(&mut fields)?, hello: fields.rest().to_vec() },
-            ANSWER => Self::Answer(End::read(&mut fields)?),
+            OFFER => Self::Offer { end: EndpointInfo::read(&mut fields)?, hello: fields.rest().to_vec() },
+            REPLY => Self::Reply(EndpointInfo::read(&mut fields)?),
             REFUSE => Self::Refuse(String::from_utf8_lossy(fields.rest()).into_owned()),
             READY => Self::Ready,
             BYE => Self::Bye { messages: fields.u64()? },
@@ -163,7 +163,7 @@ impl Header {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(&self.name.to_le_bytes());
         bytes[8..24].copy_from_slice(&self.token.0);
-        bytes[24..32].copy_from_slice(&self.number.unwrap_or(RETURNS).to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.number.unwrap_or(CREDITS_ONLY).to_le_bytes());
         bytes[32..34].copy_from_slice(&self.returned.to_le_bytes());
         bytes
     }
@@ -172,7 +172,7 @@ impl Header {
     pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), &'static str> {
         let (mut fields, rest) = (Fields(bytes.get(..HEADER).ok_or("truncated message header")?), &bytes[HEADER..]);
         let (name, token) = (fields.u64()?, Token(fields.take()?));
-        let number = Some(fields.u64()?).filter(|number| *number != RETURNS);
+        let number = Some(fields.u64()?).filter(|number| *number != CREDITS_ONLY);
         Ok((Self { name, token, number, returned: fields.u16()? }, rest))
     }
 }
@@ -183,11 +183,11 @@ mod tests {
 
     use super::*;
 
-    fn end() -> impl Strategy<Value = End> {
-        let address = prop::collection::vec(any::<u8>(), 0..LONGEST);
+    fn end() -> impl Strategy<Value = EndpointInfo> {
+        let address = prop::collection::vec(any::<u8>(), 0..MAX_FIELD);
         let parts = (any::<[u32; 2]>(), "[a-z;_]{0,40}", address, any::<u64>(), any::<[u8; 16]>());
-        parts.prop_map(|(speaks, provider, address, name, token)| End {
-            speaks,
+        parts.prop_map(|(speaks, provider, address, name, token)| EndpointInfo {
+            protocol: speaks,
             provider,
             address,
             name,
@@ -195,32 +195,32 @@ mod tests {
         })
     }
 
-    fn word() -> impl Strategy<Value = Word> {
+    fn word() -> impl Strategy<Value = Control> {
         prop_oneof![
-            (end(), prop::collection::vec(any::<u8>(), 0..99)).prop_map(|(end, hello)| Word::Offer { end, hello }),
-            end().prop_map(Word::Answer),
-            ".{0,50}".prop_map(Word::Refuse),
-            Just(Word::Ready),
-            any::<u64>().prop_map(|messages| Word::Bye { messages }),
+            (end(), prop::collection::vec(any::<u8>(), 0..99)).prop_map(|(end, hello)| Control::Offer { end, hello }),
+            end().prop_map(Control::Reply),
+            ".{0,50}".prop_map(Control::Refuse),
+            Just(Control::Ready),
+            any::<u64>().prop_map(|messages| Control::Bye { messages }),
         ]
     }
 
     proptest! {
         #[test]
         fn control_message_round_trips(word in word()) {
-            prop_assert!(Word::decode(&word.encode()) == Ok(word));
+            prop_assert!(Control::decode(&word.encode()) == Ok(word));
         }
 
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            if let Ok(word @ (Word::Ready | Word::Bye { .. } | Word::Answer(_))) = Word::decode(&bytes) {
+            if let Ok(word @ (Control::Ready | Control::Bye { .. } | Control::Reply(_))) = Control::decode(&bytes) {
                 prop_assert_eq!(&word.encode(), &bytes);
             }
             let _ = Header::decode(&bytes);
         }
 
         #[test]
-        fn header_round_trips(name: u64, token: [u8; 16], number in 0..RETURNS, returned: u16) {
+        fn header_round_trips(name: u64, token: [u8; 16], number in 0..CREDITS_ONLY, returned: u16) {
             let header = Header { name, token: Token(token), number: Some(number), returned };
             let bytes = [&header.encode()[..], b"frames"].concat();
             prop_assert!(Header::decode(&bytes) == Ok((header, b"frames")));

@@ -6,7 +6,7 @@ use super::{Purpose, Refused, Secret};
 use crate::MAX_SEND;
 
 /// Size of a greeting's header in bytes.
-const HEAD: usize = 12;
+const GREETING_HEADER: usize = 12;
 
 /// The information that each side sends about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Greeting {
 
 /// A complete bootstrap message from the peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum BootstrapEvent {
     /// The peer's greeting. It was encrypted with this session's keys, which proves that the peer has the cluster key
     /// and is not a replay. The responder must now [reply](Bootstrap::reply).
     Greeting(Greeting),
@@ -34,17 +34,17 @@ pub struct Bootstrap {
     greeting: Option<Greeting>,
     /// `ready` has been called; the ready record is sent after the greeting.
     ready: bool,
-    said_ready: bool,
-    said_greeting: bool,
-    heard_greeting: bool,
-    heard_ready: bool,
+    sent_ready: bool,
+    sent_greeting: bool,
+    received_greeting: bool,
+    received_ready: bool,
     /// The partially received record.
     record: Vec<u8>,
     /// The partially received greeting.
-    got: Vec<u8>,
+    peer_greeting: Vec<u8>,
     /// Records to send after the session's handshake output.
     out: Vec<u8>,
-    over: bool,
+    closed: bool,
 }
 
 impl Bootstrap {
@@ -64,70 +64,74 @@ impl Bootstrap {
             session,
             greeting,
             ready: false,
-            said_ready: false,
-            said_greeting: false,
-            heard_greeting: false,
-            heard_ready: false,
+            sent_ready: false,
+            sent_greeting: false,
+            received_greeting: false,
+            received_ready: false,
             record: Vec::new(),
-            got: Vec::new(),
+            peer_greeting: Vec::new(),
             out: Vec::new(),
-            over: false,
+            closed: false,
         }
     }
 
     /// Consumes a prefix of `bytes`, up to the end of the first complete message. Returns the number of bytes consumed,
     /// which is all of them unless a message was completed or the bootstrap is over. Any error is permanent.
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Heard>), Refused> {
-        if self.over {
-            return Err(Refused::Over);
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<BootstrapEvent>), Refused> {
+        if self.closed {
+            return Err(Refused::Closed);
         }
         let fed = self.try_feed(bytes);
         if fed.is_err() {
-            self.over = true;
-            self.session.end();
+            self.closed = true;
+            self.session.close();
             self.record = Vec::new();
-            self.got = Vec::new();
+            self.peer_greeting = Vec::new();
         }
         fed
     }
 
-    fn try_feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Heard>), Refused> {
-        let mut taken = 0;
+    fn try_feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<BootstrapEvent>), Refused> {
+        let mut consumed = 0;
         if !self.session.is_established() {
-            taken = self.session.feed(bytes)?;
+            consumed = self.session.feed(bytes)?;
             if !self.session.is_established() {
-                return Ok((taken, None));
+                return Ok((consumed, None));
             }
-            self.say()?;
+            self.seal_pending()?;
         }
-        while taken < bytes.len() && !self.heard_ready {
+        while consumed < bytes.len() && !self.received_ready {
             let wanted = self.session.length(&self.record)?.unwrap_or(HEADER);
-            let n = (wanted - self.record.len()).min(bytes.len() - taken);
-            self.record.extend_from_slice(&bytes[taken..taken + n]);
-            taken += n;
+            let n = (wanted - self.record.len()).min(bytes.len() - consumed);
+            self.record.extend_from_slice(&bytes[consumed..consumed + n]);
+            consumed += n;
             if let Some(opened) = self.session.open(&mut self.record)? {
-                let heard = self.hear(opened.kind, opened.content)?;
+                let event = self.handle_record(opened.kind, opened.content)?;
                 self.record.clear();
-                if heard.is_some() {
-                    return Ok((taken, heard));
+                if event.is_some() {
+                    return Ok((consumed, event));
                 }
             }
         }
-        Ok((taken, None))
+        Ok((consumed, None))
     }
 
-    fn hear(&mut self, kind: Kind, content: std::ops::Range<usize>) -> Result<Option<Heard>, Refused> {
+    fn handle_record(
+        &mut self,
+        kind: Kind,
+        content: std::ops::Range<usize>,
+    ) -> Result<Option<BootstrapEvent>, Refused> {
         match kind {
-            Kind::Greeting if !self.heard_greeting => self.got.extend_from_slice(&self.record[content]),
-            Kind::Ready if self.heard_greeting => {
-                self.heard_ready = true;
-                return Ok(Some(Heard::Ready));
+            Kind::Greeting if !self.received_greeting => self.peer_greeting.extend_from_slice(&self.record[content]),
+            Kind::Ready if self.received_greeting => {
+                self.received_ready = true;
+                return Ok(Some(BootstrapEvent::Ready));
             }
             Kind::Ready => return Err(Refused::Protocol("ready record before the greeting")),
             Kind::Greeting => return Err(Refused::Protocol("duplicate greeting")),
             Kind::Data => return Err(Refused::Protocol("data record before the ready record")),
         }
-        let Some((head, hello)) = self.got.split_first_chunk::<HEAD>() else {
+        let Some((head, hello)) = self.peer_greeting.split_first_chunk::<GREETING_HEADER>() else {
             return Err(Refused::Protocol("greeting header is truncated"));
         };
         let [i0, i1, i2, i3, i4, i5, i6, i7, l0, l1, l2, l3] = *head;
@@ -141,47 +145,47 @@ impl Bootstrap {
         if hello.len() < len {
             return Ok(None);
         }
-        self.heard_greeting = true;
+        self.received_greeting = true;
         let incarnation = u64::from_le_bytes([i0, i1, i2, i3, i4, i5, i6, i7]);
-        let hello = self.got.split_off(HEAD);
-        self.got = Vec::new();
-        Ok(Some(Heard::Greeting(Greeting { incarnation, hello })))
+        let hello = self.peer_greeting.split_off(GREETING_HEADER);
+        self.peer_greeting = Vec::new();
+        Ok(Some(BootstrapEvent::Greeting(Greeting { incarnation, hello })))
     }
 
     /// Sends the responder's greeting. Call once, after the initiator's greeting has been received.
-    pub fn answer(&mut self, greeting: Greeting) -> Result<(), Refused> {
+    pub fn reply(&mut self, greeting: Greeting) -> Result<(), Refused> {
         check(&greeting)?;
-        if !self.heard_greeting || self.said_greeting {
+        if !self.received_greeting || self.sent_greeting {
             return Err(Refused::Protocol("reply before the peer's greeting, or a second reply"));
         }
         self.greeting = Some(greeting);
-        self.say()
+        self.seal_pending()
     }
 
     /// Announces that this side can receive data. The ready record is sent after the greeting.
     pub fn ready(&mut self) -> Result<(), Refused> {
         self.ready = true;
-        self.say()
+        self.seal_pending()
     }
 
     /// Encrypts the pending greeting and ready record if the session is established.
-    fn say(&mut self) -> Result<(), Refused> {
+    fn seal_pending(&mut self) -> Result<(), Refused> {
         if !self.session.is_established() {
             return Ok(());
         }
         if let Some(greeting) = self.greeting.take() {
-            let mut head = [0; HEAD];
+            let mut head = [0; GREETING_HEADER];
             head[..8].copy_from_slice(&greeting.incarnation.to_le_bytes());
             head[8..].copy_from_slice(&(greeting.hello.len() as u32).to_le_bytes());
-            let (first, rest) = greeting.hello.split_at(greeting.hello.len().min(MAX_PLAIN - HEAD));
+            let (first, rest) = greeting.hello.split_at(greeting.hello.len().min(MAX_PLAIN - GREETING_HEADER));
             self.session.seal(Kind::Greeting, &[&head, first], &mut self.out)?;
             for piece in rest.chunks(MAX_PLAIN) {
                 self.session.seal(Kind::Greeting, &[piece], &mut self.out)?;
             }
-            self.said_greeting = true;
+            self.sent_greeting = true;
         }
-        if self.ready && self.said_greeting && !self.said_ready {
-            self.said_ready = true;
+        if self.ready && self.sent_greeting && !self.sent_ready {
+            self.sent_ready = true;
             self.session.seal(Kind::Ready, &[], &mut self.out)?;
         }
         Ok(())
@@ -203,7 +207,7 @@ impl Bootstrap {
 
     /// Returns true if both sides have announced that they are ready. Output may remain to be sent.
     pub fn is_complete(&self) -> bool {
-        !self.over && self.said_ready && self.heard_ready
+        !self.closed && self.sent_ready && self.received_ready
     }
 
     /// Returns the keys for data records, or `None` if the bootstrap is incomplete or has unsent output.

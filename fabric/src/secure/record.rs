@@ -20,7 +20,7 @@ pub const OVERHEAD: usize = HEADER + TAG;
 pub const REKEY: u64 = 1 << 20;
 
 /// The nonce that Noise reserves for rekeying.
-const LAST: u64 = u64::MAX;
+const REKEY_NONCE: u64 = u64::MAX;
 
 /// The content type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +35,14 @@ pub enum Kind {
 }
 
 /// The key and nonce counter of one direction (Noise's `CipherState`).
-struct Chain {
+struct CipherState {
     key: LessSafeKey,
     /// The nonce of the next record.
     nonce: u64,
     rekey: u64,
 }
 
-impl Chain {
+impl CipherState {
     fn new(mut bytes: [u8; 32], rekey: u64) -> Result<Self, Refused> {
         let key = key(&bytes);
         bytes.zeroize();
@@ -52,19 +52,19 @@ impl Chain {
     /// Returns the nonce for the next record, rekeying first if that is due.
     fn next(&mut self) -> Result<Nonce, Refused> {
         let nonce = self.nonce;
-        if nonce == LAST {
+        if nonce == REKEY_NONCE {
             return Err(Refused::Exhausted);
         }
         if nonce != 0 && nonce.is_multiple_of(self.rekey) {
             let mut bytes = [0; 32];
-            let sealed = self.key.seal_in_place_separate_tag(wire(LAST), Aad::empty(), &mut bytes);
+            let sealed = self.key.seal_in_place_separate_tag(encode_nonce(REKEY_NONCE), Aad::empty(), &mut bytes);
             sealed.map(drop).map_err(|_| Refused::Exhausted)?;
             let next = key(&bytes);
             bytes.zeroize();
             self.key = next?;
         }
         self.nonce += 1;
-        Ok(wire(nonce))
+        Ok(encode_nonce(nonce))
     }
 }
 
@@ -74,7 +74,7 @@ fn key(bytes: &[u8; 32]) -> Result<LessSafeKey, Refused> {
 }
 
 /// Encodes a nonce in Noise's format for AES-GCM.
-fn wire(nonce: u64) -> Nonce {
+fn encode_nonce(nonce: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&nonce.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
@@ -102,7 +102,7 @@ fn read_header(bytes: [u8; HEADER]) -> Result<(Kind, usize), Refused> {
 }
 
 /// Encrypts outgoing records.
-pub struct Sealer(Chain);
+pub struct Sealer(CipherState);
 
 impl Sealer {
     /// `key` must be unique to this session and direction.
@@ -111,7 +111,7 @@ impl Sealer {
     }
 
     pub(super) fn with_rekey(key: [u8; 32], rekey: u64) -> Result<Self, Refused> {
-        Chain::new(key, rekey).map(Self)
+        CipherState::new(key, rekey).map(Self)
     }
 
     /// Appends one record whose plaintext is the concatenation of `parts`: at most [`MAX_PLAIN`] bytes, and empty only
@@ -134,17 +134,17 @@ impl Sealer {
 
     /// Encrypts the `len` bytes at offset [`HEADER`] of `buffer` in place, and writes the header before and the [`TAG`]
     /// after them. Returns the record's length.
-    pub fn seal_in_place(&mut self, kind: Kind, len: usize, room: &mut [u8]) -> Result<usize, Refused> {
+    pub fn seal_in_place(&mut self, kind: Kind, len: usize, buffer: &mut [u8]) -> Result<usize, Refused> {
         let head = header(kind, len);
-        if read_header(head) != Ok((kind, len)) || room.len() < len + OVERHEAD {
+        if read_header(head) != Ok((kind, len)) || buffer.len() < len + OVERHEAD {
             return Err(Refused::Protocol("invalid record length"));
         }
         let nonce = self.0.next()?;
-        room[..HEADER].copy_from_slice(&head);
-        let content = &mut room[HEADER..HEADER + len];
+        buffer[..HEADER].copy_from_slice(&head);
+        let content = &mut buffer[HEADER..HEADER + len];
         let tag = self.0.key.seal_in_place_separate_tag(nonce, Aad::from(head), content);
         let tag = tag.map_err(|_| Refused::Exhausted)?;
-        room[HEADER + len..OVERHEAD + len].copy_from_slice(tag.as_ref());
+        buffer[HEADER + len..OVERHEAD + len].copy_from_slice(tag.as_ref());
         Ok(OVERHEAD + len)
     }
 
@@ -161,13 +161,13 @@ pub struct Opened {
     /// The position of the plaintext in the input buffer.
     pub content: Range<usize>,
     /// The record's total length in bytes.
-    pub taken: usize,
+    pub consumed: usize,
 }
 
 /// Authenticates and decrypts incoming records.
 pub struct Opener {
-    chain: Chain,
-    over: bool,
+    cipher: CipherState,
+    closed: bool,
 }
 
 impl Opener {
@@ -177,20 +177,20 @@ impl Opener {
     }
 
     pub(super) fn with_rekey(key: [u8; 32], rekey: u64) -> Result<Self, Refused> {
-        Ok(Self { chain: Chain::new(key, rekey)?, over: false })
+        Ok(Self { cipher: CipherState::new(key, rekey)?, closed: false })
     }
 
     /// Returns the length of the record at the start of `bytes`, or `None` if its header is incomplete. The length is
     /// not authenticated yet, but is at most [`MAX_PLAIN`] + [`OVERHEAD`].
     pub fn length(&mut self, bytes: &[u8]) -> Result<Option<usize>, Refused> {
-        if self.over {
-            return Err(Refused::Over);
+        if self.closed {
+            return Err(Refused::Closed);
         }
         let Some(head) = bytes.first_chunk() else { return Ok(None) };
         match read_header(*head) {
             Ok((_, len)) => Ok(Some(len + OVERHEAD)),
             Err(refused) => {
-                self.over = true;
+                self.closed = true;
                 Err(refused)
             }
         }
@@ -199,20 +199,20 @@ impl Opener {
     /// Decrypts the record at the start of `bytes` in place, or returns `None` if it is incomplete. Any error is
     /// permanent.
     pub fn open(&mut self, bytes: &mut [u8]) -> Result<Option<Opened>, Refused> {
-        let Some(taken) = self.length(bytes)? else { return Ok(None) };
-        let Some(record) = bytes.get_mut(..taken) else { return Ok(None) };
+        let Some(consumed) = self.length(bytes)? else { return Ok(None) };
+        let Some(record) = bytes.get_mut(..consumed) else { return Ok(None) };
         let opened = self.open_whole(record);
-        self.over |= opened.is_err();
+        self.closed |= opened.is_err();
         opened.map(Some)
     }
 
     fn open_whole(&mut self, record: &mut [u8]) -> Result<Opened, Refused> {
-        let taken = record.len();
+        let consumed = record.len();
         let Some((head, sealed)) = record.split_first_chunk_mut::<HEADER>() else { return Err(Refused::Tampered) };
         let (kind, len) = read_header(*head)?;
-        let nonce = self.chain.next()?;
-        let opened = self.chain.key.open_in_place(nonce, Aad::from(*head), sealed);
+        let nonce = self.cipher.next()?;
+        let opened = self.cipher.key.open_in_place(nonce, Aad::from(*head), sealed);
         opened.map_err(|_| Refused::Tampered)?;
-        Ok(Opened { kind, content: HEADER..HEADER + len, taken })
+        Ok(Opened { kind, content: HEADER..HEADER + len, consumed })
     }
 }

@@ -17,7 +17,7 @@ pub struct Session {
     purpose: Purpose,
     state: State,
     /// The partially received handshake message.
-    got: Vec<u8>,
+    received: Vec<u8>,
     /// Handshake bytes to send.
     out: Vec<u8>,
 }
@@ -28,39 +28,39 @@ enum State {
     /// The responder waits for the first handshake message, and computes nothing until it has arrived.
     Accepting(Secret),
     Established(Box<(Sealer, Opener)>),
-    Over,
+    Closed,
 }
 
 impl Session {
     /// Starts the initiator.
     pub fn connect(secret: &Secret, purpose: Purpose) -> Result<Self, Refused> {
         let preface = preface(purpose);
-        let mut noise = builder(secret, &preface)?.build_initiator().map_err(ours)?;
+        let mut noise = builder(secret, &preface)?.build_initiator().map_err(local_error)?;
         let mut out = vec![0; MESSAGE];
         out[..PREFACE].copy_from_slice(&preface);
-        noise.write_message(&[], &mut out[PREFACE..]).map_err(ours)?;
-        Ok(Self { purpose, state: State::Connecting(Box::new(noise)), got: Vec::new(), out })
+        noise.write_message(&[], &mut out[PREFACE..]).map_err(local_error)?;
+        Ok(Self { purpose, state: State::Connecting(Box::new(noise)), received: Vec::new(), out })
     }
 
     /// Starts the responder.
     pub fn accept(secret: &Secret, purpose: Purpose) -> Self {
-        Self { purpose, state: State::Accepting(secret.clone()), got: Vec::new(), out: Vec::new() }
+        Self { purpose, state: State::Accepting(secret.clone()), received: Vec::new(), out: Vec::new() }
     }
 
     /// Consumes the handshake bytes at the start of `bytes` and returns their number; the remaining bytes are records.
     /// Any error is permanent.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<usize, Refused> {
         match self.state {
-            State::Over => return Err(Refused::Over),
+            State::Closed => return Err(Refused::Closed),
             State::Established(_) => return Ok(0),
             State::Connecting(_) | State::Accepting(_) => {}
         }
-        let taken = bytes.len().min(MESSAGE - self.got.len());
-        self.got.extend_from_slice(&bytes[..taken]);
+        let consumed = bytes.len().min(MESSAGE - self.received.len());
+        self.received.extend_from_slice(&bytes[..consumed]);
         match self.advance() {
-            Ok(()) => Ok(taken),
+            Ok(()) => Ok(consumed),
             Err(refused) => {
-                self.state = State::Over;
+                self.state = State::Closed;
                 Err(refused)
             }
         }
@@ -68,31 +68,31 @@ impl Session {
 
     fn advance(&mut self) -> Result<(), Refused> {
         let preface = preface(self.purpose);
-        check_preface(&self.got, &preface)?;
-        let Some(message) = self.got.get(PREFACE..MESSAGE) else { return Ok(()) };
-        let mut noise = match std::mem::replace(&mut self.state, State::Over) {
+        check_preface(&self.received, &preface)?;
+        let Some(message) = self.received.get(PREFACE..MESSAGE) else { return Ok(()) };
+        let mut noise = match std::mem::replace(&mut self.state, State::Closed) {
             State::Connecting(mut noise) => {
-                noise.read_message(message, &mut []).map_err(theirs)?;
+                noise.read_message(message, &mut []).map_err(peer_error)?;
                 noise
             }
             State::Accepting(secret) => {
-                let mut noise = builder(&secret, &preface)?.build_responder().map_err(ours)?;
-                noise.read_message(message, &mut []).map_err(theirs)?;
+                let mut noise = builder(&secret, &preface)?.build_responder().map_err(local_error)?;
+                noise.read_message(message, &mut []).map_err(peer_error)?;
                 self.out.resize(MESSAGE, 0);
                 self.out[..PREFACE].copy_from_slice(&preface);
                 let written = noise.write_message(&[], &mut self.out[PREFACE..]);
                 if let Err(e) = written {
                     self.out.clear();
-                    return Err(theirs(e));
+                    return Err(peer_error(e));
                 }
                 Box::new(noise)
             }
-            State::Established(_) | State::Over => return Err(Refused::Over),
+            State::Established(_) | State::Closed => return Err(Refused::Closed),
         };
         let (first, second) = noise.dangerously_get_raw_split();
         let (sealing, opening) = if noise.is_initiator() { (first, second) } else { (second, first) };
         self.state = State::Established(Box::new((Sealer::new(sealing)?, Opener::new(opening)?)));
-        self.got = Vec::new();
+        self.received = Vec::new();
         Ok(())
     }
 
@@ -116,34 +116,34 @@ impl Session {
     pub fn seal(&mut self, kind: Kind, parts: &[&[u8]], out: &mut Vec<u8>) -> Result<(), Refused> {
         match &mut self.state {
             State::Established(keys) => keys.0.seal(kind, parts, out),
-            State::Over => Err(Refused::Over),
+            State::Closed => Err(Refused::Closed),
             _ => Err(Refused::Protocol("cannot encrypt a record before the handshake completes")),
         }
     }
 
     /// Decrypts a record: see [`Opener::open`].
     pub fn open(&mut self, bytes: &mut [u8]) -> Result<Option<Opened>, Refused> {
-        let State::Established(keys) = &mut self.state else { return Err(Refused::Over) };
+        let State::Established(keys) = &mut self.state else { return Err(Refused::Closed) };
         let opened = keys.1.open(bytes);
         if opened.is_err() {
-            self.state = State::Over;
+            self.state = State::Closed;
         }
         opened
     }
 
     /// Returns the length of the record at the start of `bytes`: see [`Opener::length`].
     pub fn length(&mut self, bytes: &[u8]) -> Result<Option<usize>, Refused> {
-        let State::Established(keys) = &mut self.state else { return Err(Refused::Over) };
+        let State::Established(keys) = &mut self.state else { return Err(Refused::Closed) };
         let length = keys.1.length(bytes);
         if length.is_err() {
-            self.state = State::Over;
+            self.state = State::Closed;
         }
         length
     }
 
     /// Closes the session permanently.
-    pub(super) fn end(&mut self) {
-        self.state = State::Over;
+    pub(super) fn close(&mut self) {
+        self.state = State::Closed;
     }
 
     /// Splits the session into its sending and receiving halves. Returns `None` unless it is established.
@@ -177,18 +177,18 @@ fn check_preface(got: &[u8], wanted: &[u8; PREFACE]) -> Result<(), Refused> {
 }
 
 fn builder<'a>(secret: &'a Secret, preface: &'a [u8]) -> Result<snow::Builder<'a>, Refused> {
-    let pattern = PATTERN.parse().map_err(ours)?;
-    snow::Builder::new(pattern).psk(0, &secret.0).and_then(|b| b.prologue(preface)).map_err(ours)
+    let pattern = PATTERN.parse().map_err(local_error)?;
+    snow::Builder::new(pattern).psk(0, &secret.0).and_then(|b| b.prologue(preface)).map_err(local_error)
 }
 
 /// Maps an error of a local operation. The pattern and all lengths are constants, so only the random number generator
 /// can fail.
-fn ours(_: snow::Error) -> Refused {
+fn local_error(_: snow::Error) -> Refused {
     Refused::Random
 }
 
 /// Maps an error that occurred while processing the peer's handshake message.
-fn theirs(error: snow::Error) -> Refused {
+fn peer_error(error: snow::Error) -> Refused {
     match error {
         snow::Error::Rng => Refused::Random,
         _ => Refused::Key,

@@ -18,25 +18,25 @@ fn greeting(incarnation: u64, hello: &[u8]) -> Greeting {
 /// One side of a bootstrap and the messages that it has received.
 struct Side {
     bootstrap: Bootstrap,
-    heard: Vec<Greeting>,
+    greetings: Vec<Greeting>,
     readies: usize,
-    answer: Option<Greeting>,
+    reply: Option<Greeting>,
 }
 
 impl Side {
     fn connect(secret: &Secret, hello: &[u8]) -> Self {
         let mut bootstrap = Bootstrap::connect(secret, Purpose::Tcp, greeting(1, hello)).unwrap();
         bootstrap.ready().unwrap();
-        Self { bootstrap, heard: Vec::new(), readies: 0, answer: None }
+        Self { bootstrap, greetings: Vec::new(), readies: 0, reply: None }
     }
 
     fn accept(secret: &Secret, hello: &[u8]) -> Self {
         let bootstrap = Bootstrap::accept(secret, Purpose::Tcp);
-        Self { bootstrap, heard: Vec::new(), readies: 0, answer: Some(greeting(2, hello)) }
+        Self { bootstrap, greetings: Vec::new(), readies: 0, reply: Some(greeting(2, hello)) }
     }
 
     /// Drains the pending output.
-    fn says(&mut self) -> Vec<u8> {
+    fn take_output(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         while !self.bootstrap.output().is_empty() {
             bytes.extend(self.bootstrap.output());
@@ -47,22 +47,22 @@ impl Side {
     }
 
     /// Feeds `bytes` in chunks of `cut` and returns the number consumed.
-    fn hears(&mut self, bytes: &[u8], cut: usize) -> Result<usize, Refused> {
+    fn feed(&mut self, bytes: &[u8], cut: usize) -> Result<usize, Refused> {
         let mut at = 0;
         while at < bytes.len() && !self.bootstrap.is_complete() {
             let piece = &bytes[at..bytes.len().min(at + cut)];
-            let (taken, heard) = self.bootstrap.feed(piece)?;
-            assert!(taken == piece.len() || heard.is_some() || self.bootstrap.is_complete());
+            let (taken, event) = self.bootstrap.feed(piece)?;
+            assert!(taken == piece.len() || event.is_some() || self.bootstrap.is_complete());
             at += taken;
-            match heard {
-                Some(Heard::Greeting(greeting)) => {
-                    self.heard.push(greeting);
-                    if let Some(answer) = self.answer.take() {
-                        self.bootstrap.answer(answer)?;
+            match event {
+                Some(BootstrapEvent::Greeting(greeting)) => {
+                    self.greetings.push(greeting);
+                    if let Some(reply) = self.reply.take() {
+                        self.bootstrap.reply(reply)?;
                         self.bootstrap.ready()?;
                     }
                 }
-                Some(Heard::Ready) => self.readies += 1,
+                Some(BootstrapEvent::Ready) => self.readies += 1,
                 None => {}
             }
         }
@@ -71,31 +71,31 @@ impl Side {
 }
 
 /// Runs the bootstrap to completion and returns the bytes sent in each direction.
-fn meet(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
-    let (mut there, mut back) = (Vec::new(), Vec::new());
+fn run_bootstrap(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
+    let (mut forward, mut back) = (Vec::new(), Vec::new());
     while !(a.bootstrap.is_complete() && b.bootstrap.is_complete()) {
-        let said = a.says();
-        assert_eq!(b.hears(&said, cut), Ok(said.len()));
-        let answered = b.says();
-        assert_eq!(a.hears(&answered, cut), Ok(answered.len()));
-        assert!(!said.is_empty() || !answered.is_empty(), "deadlock: neither side has output");
-        there.extend(said);
-        back.extend(answered);
+        let sent = a.take_output();
+        assert_eq!(b.feed(&sent, cut), Ok(sent.len()));
+        let replied = b.take_output();
+        assert_eq!(a.feed(&replied, cut), Ok(replied.len()));
+        assert!(!sent.is_empty() || !replied.is_empty(), "deadlock: neither side has output");
+        forward.extend(sent);
+        back.extend(replied);
     }
-    (there, back)
+    (forward, back)
 }
 
 /// Returns the keys of both sides of a completed bootstrap.
 fn session() -> ((Sealer, Opener), (Sealer, Opener)) {
     let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::accept(&secret(), b"b"));
-    meet(&mut a, &mut b, usize::MAX >> 1);
+    run_bootstrap(&mut a, &mut b, usize::MAX >> 1);
     (a.bootstrap.finish().unwrap(), b.bootstrap.finish().unwrap())
 }
 
-fn opens(opener: &mut Opener, record: &[u8]) -> Result<Vec<u8>, Refused> {
+fn decrypt(opener: &mut Opener, record: &[u8]) -> Result<Vec<u8>, Refused> {
     let mut bytes = record.to_vec();
     let opened = opener.open(&mut bytes)?.expect("the record is complete");
-    assert_eq!((opened.taken, opened.kind), (record.len(), Kind::Data));
+    assert_eq!((opened.consumed, opened.kind), (record.len(), Kind::Data));
     Ok(bytes[opened.content].to_vec())
 }
 
@@ -110,8 +110,8 @@ proptest! {
         data in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..50), 0..6),
     ) {
         let (mut a, mut b) = (Side::connect(&secret(), &hello), Side::accept(&secret(), &answer));
-        meet(&mut a, &mut b, cut);
-        prop_assert_eq!((&a.heard, &b.heard), (&vec![greeting(2, &answer)], &vec![greeting(1, &hello)]));
+        run_bootstrap(&mut a, &mut b, cut);
+        prop_assert_eq!((&a.greetings, &b.greetings), (&vec![greeting(2, &answer)], &vec![greeting(1, &hello)]));
         prop_assert_eq!((a.readies, b.readies), (1, 1));
         let (mut a, mut b) = (a.bootstrap.finish().unwrap(), b.bootstrap.finish().unwrap());
         let mut stream = Vec::new();
@@ -125,7 +125,7 @@ proptest! {
             window.extend(piece);
             while let Some(opened) = b.1.open(&mut window).unwrap() {
                 got.push(window[opened.content].to_vec());
-                window.drain(..opened.taken);
+                window.drain(..opened.consumed);
             }
         }
         prop_assert_eq!((got, window), (data, Vec::new()));
@@ -136,11 +136,11 @@ proptest! {
         for mut side in [Side::accept(&secret(), b""), Side::connect(&secret(), b"")] {
             let mut bytes = bytes.clone();
             if proper {
-                bytes[..12].copy_from_slice(&Side::connect(&secret(), b"").says()[..12]);
+                bytes[..12].copy_from_slice(&Side::connect(&secret(), b"").take_output()[..12]);
             }
-            let refused = side.hears(&bytes, 7).unwrap_err();
+            let refused = side.feed(&bytes, 7).unwrap_err();
             prop_assert_eq!(refused == Refused::Key, proper);
-            prop_assert_eq!(side.bootstrap.feed(&bytes).unwrap_err(), Refused::Over);
+            prop_assert_eq!(side.bootstrap.feed(&bytes).unwrap_err(), Refused::Closed);
         }
     }
 
@@ -154,56 +154,56 @@ proptest! {
 }
 
 #[test]
-fn a_hello_of_any_length_up_to_the_limit_arrives() {
+fn hello_up_to_the_size_limit_arrives() {
     for len in [MAX_PLAIN - 12, MAX_PLAIN - 11, MAX_SEND] {
         let hello: Vec<u8> = (0..len).map(|i| (i / 255) as u8).collect();
         let (mut a, mut b) = (Side::connect(&secret(), &hello), Side::accept(&secret(), b""));
-        meet(&mut a, &mut b, 5000);
-        assert_eq!(b.heard, [greeting(1, &hello)]);
+        run_bootstrap(&mut a, &mut b, 5000);
+        assert_eq!(b.greetings, [greeting(1, &hello)]);
     }
     assert!(Bootstrap::connect(&secret(), Purpose::Tcp, greeting(1, &vec![0; MAX_SEND + 1])).is_err());
 }
 
 #[test]
-fn any_changed_bit_is_refused_wherever_it_is() {
+fn any_flipped_bit_is_rejected() {
     let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
-    let (there, back) = meet(&mut a, &mut b, usize::MAX >> 1);
-    let (greeted, answered) = (there.len(), back.len());
+    let (forward, back) = run_bootstrap(&mut a, &mut b, usize::MAX >> 1);
+    let (initiator_bytes, replied) = (forward.len(), back.len());
     // Flip a bit in each byte of the initiator's handshake message and records, then do the same for the responder.
-    for at in 0..greeted {
+    for at in 0..initiator_bytes {
         let bit = 1 << (at % 8);
         let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
-        let mut first = a.says();
+        let mut first = a.take_output();
         if at < MESSAGE {
             first[at] ^= bit;
-            assert!(b.hears(&first, 9).is_err(), "byte {at} of the first message");
-            assert_eq!(b.says(), b"", "an unauthenticated peer must get no reply");
+            assert!(b.feed(&first, 9).is_err(), "byte {at} of the first message");
+            assert_eq!(b.take_output(), b"", "an unauthenticated peer must get no reply");
         } else {
-            b.hears(&first, 9).unwrap();
-            a.hears(&b.says(), 9).unwrap();
-            let mut records = a.says();
+            b.feed(&first, 9).unwrap();
+            a.feed(&b.take_output(), 9).unwrap();
+            let mut records = a.take_output();
             records[at - MESSAGE] ^= bit;
             // Pad the input: the flip may increase the length field, which would leave the record incomplete.
-            let refused = b.hears(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
+            let refused = b.feed(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
             assert_eq!(refused, Err(Refused::Tampered), "byte {at} from the initiator");
-            assert_eq!(b.bootstrap.feed(b"x"), Err(Refused::Over));
+            assert_eq!(b.bootstrap.feed(b"x"), Err(Refused::Closed));
         }
         assert!(!b.bootstrap.is_complete());
     }
-    for at in 0..answered {
+    for at in 0..replied {
         let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
-        b.hears(&a.says(), 9).unwrap();
-        let mut second = b.says();
+        b.feed(&a.take_output(), 9).unwrap();
+        let mut second = b.take_output();
         if at < MESSAGE {
             second[at] ^= 1 << (at % 8);
-            assert!(a.hears(&second, 9).is_err(), "byte {at} of the second message");
-            assert_eq!(a.says(), b"", "an unauthenticated peer must get no reply");
+            assert!(a.feed(&second, 9).is_err(), "byte {at} of the second message");
+            assert_eq!(a.take_output(), b"", "an unauthenticated peer must get no reply");
         } else {
-            a.hears(&second, 9).unwrap();
-            b.hears(&a.says(), 9).unwrap();
-            let mut records = b.says();
+            a.feed(&second, 9).unwrap();
+            b.feed(&a.take_output(), 9).unwrap();
+            let mut records = b.take_output();
             records[at - MESSAGE] ^= 1 << (at % 8);
-            let refused = a.hears(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
+            let refused = a.feed(&[&records[..], &[0; MAX_PLAIN + OVERHEAD]].concat(), 4096);
             assert_eq!(refused, Err(Refused::Tampered), "byte {at} from the responder");
         }
         assert!(!a.bootstrap.is_complete());
@@ -211,55 +211,55 @@ fn any_changed_bit_is_refused_wherever_it_is() {
 }
 
 #[test]
-fn a_handshake_played_again_gets_one_answer_and_is_nobody() {
+fn replayed_handshake_gets_one_reply_and_is_rejected() {
     let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
-    let (recorded, _) = meet(&mut a, &mut b, 99);
+    let (recorded, _) = run_bootstrap(&mut a, &mut b, 99);
     let mut again = Side::accept(&secret(), b"answer");
-    assert_eq!(again.hears(&recorded[..MESSAGE], 99), Ok(MESSAGE));
-    assert_eq!(again.says().len(), MESSAGE);
-    assert_eq!(again.hears(&recorded[MESSAGE..], 99), Err(Refused::Tampered));
-    assert_eq!((again.heard.len(), again.says().len()), (0, 0));
+    assert_eq!(again.feed(&recorded[..MESSAGE], 99), Ok(MESSAGE));
+    assert_eq!(again.take_output().len(), MESSAGE);
+    assert_eq!(again.feed(&recorded[MESSAGE..], 99), Err(Refused::Tampered));
+    assert_eq!((again.greetings.len(), again.take_output().len()), (0, 0));
     // The initiator rejects an echo of its own message, and a reply from another handshake.
     let mut echoed = Side::connect(&secret(), b"hello");
-    let said = echoed.says();
-    assert_eq!(echoed.hears(&said, 99), Err(Refused::Key));
+    let sent = echoed.take_output();
+    assert_eq!(echoed.feed(&sent, 99), Err(Refused::Key));
     let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
-    b.hears(&a.says(), 99).unwrap();
-    let other = b.says();
+    b.feed(&a.take_output(), 99).unwrap();
+    let other = b.take_output();
     let mut fooled = Side::connect(&secret(), b"hello");
-    fooled.says();
-    assert_eq!(fooled.hears(&other, 99), Err(Refused::Key));
+    fooled.take_output();
+    assert_eq!(fooled.feed(&other, 99), Err(Refused::Key));
 }
 
 #[test]
-fn another_secret_is_turned_away_without_a_word() {
+fn wrong_key_is_rejected_without_a_reply() {
     let (mut a, mut b) = (Side::connect(&Secret::new([8; 32]), b"hello"), Side::accept(&secret(), b"answer"));
-    assert_eq!(b.hears(&a.says(), 99), Err(Refused::Key));
-    assert_eq!((b.says().len(), b.heard.len()), (0, 0));
+    assert_eq!(b.feed(&a.take_output(), 99), Err(Refused::Key));
+    assert_eq!((b.take_output().len(), b.greetings.len()), (0, 0));
 }
 
 #[test]
-fn two_that_open_at_once_have_two_sessions() {
+fn simultaneous_connections_have_independent_keys() {
     let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::accept(&secret(), b"b"));
     let (mut c, mut d) = (Side::connect(&secret(), b"b"), Side::accept(&secret(), b"a"));
-    let (from_a, from_c) = (a.says(), c.says());
-    d.hears(&from_c, 99).unwrap();
-    b.hears(&from_a, 99).unwrap();
-    meet(&mut a, &mut b, 99);
-    meet(&mut c, &mut d, 99);
+    let (from_a, from_c) = (a.take_output(), c.take_output());
+    d.feed(&from_c, 99).unwrap();
+    b.feed(&from_a, 99).unwrap();
+    run_bootstrap(&mut a, &mut b, 99);
+    run_bootstrap(&mut c, &mut d, 99);
     let (mut ab, mut cd) = (a.bootstrap.finish().unwrap(), d.bootstrap.finish().unwrap());
     let mut record = Vec::new();
     ab.0.seal(Kind::Data, &[b"mine"], &mut record).unwrap();
-    assert_eq!(opens(&mut cd.1, &record), Err(Refused::Tampered));
+    assert_eq!(decrypt(&mut cd.1, &record), Err(Refused::Tampered));
     // Two initiators on one stream cannot complete a handshake.
     let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::connect(&secret(), b"b"));
-    assert_eq!(a.hears(&b.says(), 99), Err(Refused::Key));
+    assert_eq!(a.feed(&b.take_output(), 99), Err(Refused::Key));
 }
 
 #[test]
-fn the_first_bytes_tell_who_is_no_peer() {
-    let first = Side::connect(&secret(), b"").says();
-    let refused = |bytes: &[u8]| Side::accept(&secret(), b"").hears(bytes, 1).unwrap_err();
+fn preface_mismatch_is_detected_early() {
+    let first = Side::connect(&secret(), b"").take_output();
+    let refused = |bytes: &[u8]| Side::accept(&secret(), b"").feed(bytes, 1).unwrap_err();
     assert_eq!(refused(b"G"), Refused::Foreign);
     assert_eq!(refused(b"\x16\x03\x01"), Refused::Foreign);
     assert_eq!(refused(&crate::tcp::handshake::greeting(b"plain")), Refused::Insecure);
@@ -271,15 +271,15 @@ fn the_first_bytes_tell_who_is_no_peer() {
     let verbs = Session::connect(&secret(), Purpose::Verbs).unwrap();
     assert_eq!(refused(&verbs.output()[..12]), Refused::Purpose);
     // Changing the purpose in transit changes the Noise prologue.
-    let mut bent = verbs.output().to_vec();
-    bent[11] = Purpose::Tcp as u8;
-    assert_eq!(refused(&bent), Refused::Key);
+    let mut tampered = verbs.output().to_vec();
+    tampered[11] = Purpose::Tcp as u8;
+    assert_eq!(refused(&tampered), Refused::Key);
 }
 
 #[test]
-fn a_record_left_out_doubled_or_moved_ends_the_session() {
-    let lost: [&[usize]; 4] = [&[1], &[0, 0], &[0, 2], &[0, 1, 0]];
-    for order in lost {
+fn dropped_duplicated_or_reordered_record_ends_the_session() {
+    let orders: [&[usize]; 4] = [&[1], &[0, 0], &[0, 2], &[0, 1, 0]];
+    for order in orders {
         let ((mut sealer, _), (_, mut opener)) = session();
         let records: Vec<Vec<u8>> = (0..3u8)
             .map(|i| {
@@ -288,30 +288,30 @@ fn a_record_left_out_doubled_or_moved_ends_the_session() {
                 record
             })
             .collect();
-        let (last, well) = order.split_last().unwrap();
-        for at in well {
-            assert_eq!(opens(&mut opener, &records[*at]), Ok(vec![*at as u8]));
+        let (last, valid) = order.split_last().unwrap();
+        for at in valid {
+            assert_eq!(decrypt(&mut opener, &records[*at]), Ok(vec![*at as u8]));
         }
-        assert_eq!(opens(&mut opener, &records[*last]), Err(Refused::Tampered), "{order:?}");
-        assert_eq!(opens(&mut opener, &records[well.len()]), Err(Refused::Over), "{order:?}");
+        assert_eq!(decrypt(&mut opener, &records[*last]), Err(Refused::Tampered), "{order:?}");
+        assert_eq!(decrypt(&mut opener, &records[valid.len()]), Err(Refused::Closed), "{order:?}");
     }
     // A record from the opposite direction is rejected.
     let ((mut sealer, mut opener), _) = session();
     let mut record = Vec::new();
     sealer.seal(Kind::Data, &[b"x"], &mut record).unwrap();
-    assert_eq!(opens(&mut opener, &record), Err(Refused::Tampered));
+    assert_eq!(decrypt(&mut opener, &record), Err(Refused::Tampered));
 }
 
 #[test]
-fn keys_change_in_step_and_nonces_end() {
+fn rekeying_stays_in_sync_and_nonce_exhaustion_fails() {
     let (mut sealer, mut opener) = (Sealer::with_rekey([3; 32], 4).unwrap(), Opener::with_rekey([3; 32], 4).unwrap());
     let mut never = Opener::new([3; 32]).unwrap();
     for i in 0..40u8 {
         let mut record = Vec::new();
         sealer.seal(Kind::Data, &[&[i; 100]], &mut record).unwrap();
-        assert_eq!(opens(&mut opener, &record).unwrap(), [i; 100]);
+        assert_eq!(decrypt(&mut opener, &record).unwrap(), [i; 100]);
         if i <= 4 {
-            assert_eq!(opens(&mut never, &record).is_ok(), i < 4, "the key must change after four records");
+            assert_eq!(decrypt(&mut never, &record).is_ok(), i < 4, "the key must change after four records");
         }
     }
     const { assert!(REKEY.is_power_of_two()) };
@@ -323,7 +323,7 @@ fn keys_change_in_step_and_nonces_end() {
 }
 
 #[test]
-fn records_have_their_limits() {
+fn record_length_limits_are_enforced() {
     let (mut sealer, mut opener) = (Sealer::new([3; 32]).unwrap(), Opener::new([3; 32]).unwrap());
     let mut out = Vec::new();
     assert!(sealer.seal(Kind::Data, &[&vec![0; MAX_PLAIN + 1]], &mut out).is_err());
@@ -335,15 +335,15 @@ fn records_have_their_limits() {
     assert_eq!(opener.length(&out[..HEADER - 1]), Ok(None));
     assert_eq!(opener.length(&out), Ok(Some(out.len())));
     assert_eq!(opener.open(&mut out.clone()[..MAX_PLAIN]), Ok(None), "an incomplete record is not an error");
-    assert_eq!(opens(&mut opener, &out).unwrap(), vec![5; MAX_PLAIN]);
+    assert_eq!(decrypt(&mut opener, &out).unwrap(), vec![5; MAX_PLAIN]);
 }
 
 #[test]
-fn a_member_that_breaks_the_order_is_refused() {
+fn authenticated_peer_violating_the_protocol_is_rejected() {
     let head = |len: u32| [&9u64.to_le_bytes()[..], &len.to_le_bytes()].concat();
     let whole = [head(2), b"hi".to_vec()].concat();
-    type Said<'a> = &'a [(Kind, Vec<u8>)];
-    let cases: [(Said, &str); 7] = [
+    type Records<'a> = &'a [(Kind, Vec<u8>)];
+    let cases: [(Records, &str); 7] = [
         (&[(Kind::Ready, vec![])], "ready record before the greeting"),
         (&[(Kind::Data, vec![1])], "data record before the ready record"),
         (&[(Kind::Greeting, whole.clone()), (Kind::Data, vec![1])], "data record before the ready record"),
@@ -355,20 +355,20 @@ fn a_member_that_breaks_the_order_is_refused() {
     for (records, why) in cases {
         let mut member = Session::connect(&secret(), Purpose::Tcp).unwrap();
         let mut side = Side::accept(&secret(), b"answer");
-        side.hears(member.output(), 99).unwrap();
-        member.feed(&side.says()).unwrap();
+        side.feed(member.output(), 99).unwrap();
+        member.feed(&side.take_output()).unwrap();
         let mut bytes = Vec::new();
         for (kind, content) in records {
             member.seal(*kind, &[content], &mut bytes).unwrap();
         }
-        assert_eq!(side.hears(&bytes, 99), Err(Refused::Protocol(why)));
+        assert_eq!(side.feed(&bytes, 99), Err(Refused::Protocol(why)));
     }
     let mut early = Bootstrap::accept(&secret(), Purpose::Tcp);
-    assert!(early.answer(greeting(1, b"")).is_err(), "a reply requires the peer's greeting");
+    assert!(early.reply(greeting(1, b"")).is_err(), "a reply requires the peer's greeting");
     assert!(early.finish().is_none());
 }
 
 #[test]
-fn a_secret_does_not_show() {
+fn secret_is_redacted_in_debug_output() {
     assert_eq!(format!("{:?}", Security::Sealed(secret())), "Sealed(Secret(..))");
 }

@@ -5,12 +5,12 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::bell;
-use super::entry::{Entry, INLINE, PART, Part};
-use super::lane::{Receiver, Sender};
+use super::channel::{Receiver, Sender};
+use super::doorbell;
+use super::entry::{Entry, INLINE, MAX_PART, Part};
 use super::ring::LinkMemory;
 use super::socket::{self, Packet, Received};
-use crate::key::{Key, Maker, Token};
+use crate::key::{Issuer, Key, Token};
 use crate::regions::Regions;
 use crate::{Address, Error, Event, MAX_SEND, Memory, Notify, PeerId, QUEUE_LIMIT, RegionId, Result};
 
@@ -18,7 +18,7 @@ use crate::{Address, Error, Event, MAX_SEND, Memory, Notify, PeerId, QUEUE_LIMIT
 const BATCH: usize = 512;
 
 /// Maximum outstanding requests of a peer for region file descriptors.
-const GRANTS: usize = 1024;
+const MAX_GRANTS: usize = 1024;
 
 /// Bytes that a queued entry or write counts toward [`QUEUE_LIMIT`].
 const ENTRY_COST: usize = super::ring::ENTRY;
@@ -26,7 +26,7 @@ const ENTRY_COST: usize = super::ring::ENTRY;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The connecting side waits for the welcome and the accepting side for the hello, until the deadline.
-    Greeting {
+    Handshake {
         until: Instant,
     },
     Open,
@@ -64,7 +64,7 @@ struct Mapped {
 }
 
 /// A region whose file descriptor has been requested from the peer.
-struct Asked {
+struct RegionRequest {
     region: u32,
     token: Token,
     /// The descriptor is returned to the caller instead of being mapped.
@@ -91,14 +91,14 @@ pub(super) struct Connection {
     mapped: Vec<Mapped>,
     /// Index in `mapped` of the most recently used region, which is likely to be used next.
     recent: usize,
-    asked: Vec<Asked>,
+    requests: Vec<RegionRequest>,
     /// Received file descriptors that the caller has not taken yet.
     files: Vec<(u32, Token, OwnedFd)>,
     /// Local regions that the peer has been granted. `unsent_grants` lists the ones whose descriptors are not sent yet.
     granted: HashSet<u32>,
-    grants: VecDeque<u32>,
+    unsent_grants: VecDeque<u32>,
     /// The reason for closing the connection, reported once the remaining entries are consumed.
-    pub ended: Option<Error>,
+    pub close_reason: Option<Error>,
 }
 
 impl Connection {
@@ -107,7 +107,7 @@ impl Connection {
         let side = usize::from(target.is_none());
         Self {
             socket,
-            phase: Phase::Greeting { until },
+            phase: Phase::Handshake { until },
             target,
             side,
             sender: Sender::new(link.clone(), side),
@@ -115,17 +115,17 @@ impl Connection {
             link,
             hello: Vec::new(),
             partial: Vec::new(),
-            scratch: vec![0; PART].into(),
+            scratch: vec![0; MAX_PART].into(),
             queue: VecDeque::new(),
             queued: 0,
             writes: 0,
             mapped: Vec::new(),
             recent: 0,
-            asked: Vec::new(),
+            requests: Vec::new(),
             files: Vec::new(),
             granted: HashSet::new(),
-            grants: VecDeque::new(),
-            ended: None,
+            unsent_grants: VecDeque::new(),
+            close_reason: None,
         }
     }
 
@@ -160,10 +160,10 @@ impl Connection {
     fn fail(&mut self, error: Error) {
         self.queue.clear();
         (self.queued, self.writes) = (0, 0);
-        self.ended.get_or_insert(error);
+        self.close_reason.get_or_insert(error);
     }
 
-    pub fn greet(&mut self, hello: &[u8]) {
+    pub fn send_hello(&mut self, hello: &[u8]) {
         self.enqueue(Post::Payload { hello: true, bytes: hello.to_vec(), done: 0 });
         self.flush();
     }
@@ -172,14 +172,14 @@ impl Connection {
         if !self.queue.is_empty() {
             self.flush();
         }
-        if self.ended.is_some() {
+        if self.close_reason.is_some() {
             return Ok(());
         }
         let mut done = 0;
         if self.queue.is_empty() {
             match self.sender.push_payload(false, payload, 0) {
                 Ok(None) => {
-                    self.ring(bell::FOR_ENTRIES);
+                    self.ring(doorbell::FOR_ENTRIES);
                     return Ok(());
                 }
                 Ok(Some(published)) => done = published,
@@ -193,7 +193,7 @@ impl Connection {
         }
         self.enqueue(Post::Payload { hello: false, bytes: payload[done..].to_vec(), done: 0 });
         if done > 0 {
-            self.ring(bell::FOR_ENTRIES);
+            self.ring(doorbell::FOR_ENTRIES);
         }
         Ok(())
     }
@@ -203,7 +203,7 @@ impl Connection {
         if !self.queue.is_empty() {
             self.flush();
         }
-        if self.ended.is_some() {
+        if self.close_reason.is_some() {
             return Ok(());
         }
         if !self.queue.is_empty() {
@@ -221,7 +221,7 @@ impl Connection {
         if self.queue.is_empty() {
             match self.sender.push(&Entry::Notify(notify)) {
                 Ok(true) => {
-                    self.ring(bell::FOR_ENTRIES);
+                    self.ring(doorbell::FOR_ENTRIES);
                     return Ok(());
                 }
                 Ok(false) => {}
@@ -240,7 +240,7 @@ impl Connection {
         if let Some(at) = self.find(&key) {
             return Ok(Some(self.mapped[at].memory.clone()));
         }
-        self.ask_now(key, false)
+        self.request_and_ring(key, false)
     }
 
     /// Returns the peer's file descriptor for `key`, or requests it and returns `None`. Once it has been returned, the
@@ -248,13 +248,13 @@ impl Connection {
     pub fn take_file(&mut self, key: Key) -> Result<Option<OwnedFd>> {
         match self.files.iter().position(|(region, token, _)| (*region, *token) == (key.region, key.token)) {
             Some(at) => Ok(Some(self.files.swap_remove(at).2)),
-            None => self.ask_now(key, true),
+            None => self.request_and_ring(key, true),
         }
     }
 
-    fn ask_now<T>(&mut self, key: Key, is_file: bool) -> Result<Option<T>> {
-        if self.phase == Phase::Open && self.ask(key, is_file)? {
-            self.ring(bell::FOR_ENTRIES);
+    fn request_and_ring<T>(&mut self, key: Key, is_file: bool) -> Result<Option<T>> {
+        if self.phase == Phase::Open && self.request_region(key, is_file)? {
+            self.ring(doorbell::FOR_ENTRIES);
         }
         Ok(None)
     }
@@ -278,7 +278,7 @@ impl Connection {
     /// Publishes as many queued posts as fit in the rings.
     pub fn flush(&mut self) {
         match self.try_flush() {
-            Ok(true) => self.ring(bell::FOR_ENTRIES),
+            Ok(true) => self.ring(doorbell::FOR_ENTRIES),
             Ok(false) => {}
             Err(e) => self.fail(e),
         }
@@ -311,7 +311,7 @@ impl Connection {
                         }
                     }
                     None => {
-                        published |= self.ask(copy.key, false)?;
+                        published |= self.request_region(copy.key, false)?;
                         Some(front)
                     }
                 },
@@ -327,43 +327,45 @@ impl Connection {
     }
 
     /// Requests a region's file descriptor unless a request is outstanding. Returns true if an entry was published.
-    fn ask(&mut self, key: Key, is_file: bool) -> Result<bool> {
-        if self.asked.iter().any(|asked| asked.region == key.region && asked.token == key.token) {
+    fn request_region(&mut self, key: Key, is_file: bool) -> Result<bool> {
+        if self.requests.iter().any(|asked| asked.region == key.region && asked.token == key.token) {
             return Ok(false);
         }
         let mut bytes = [0; crate::key::LEN];
-        bytes.copy_from_slice(&key.encode(Maker::Shm).0);
-        if !self.sender.push(&Entry::Ask(bytes))? {
+        bytes.copy_from_slice(&key.encode(Issuer::Shm).0);
+        if !self.sender.push(&Entry::RequestRegion(bytes))? {
             return Ok(false);
         }
-        self.asked.push(Asked { region: key.region, token: key.token, is_file });
+        self.requests.push(RegionRequest { region: key.region, token: key.token, is_file });
         Ok(true)
     }
 
     /// Wakes the peer if its doorbell word is at least `threshold`.
-    fn ring(&self, least: u64) {
-        if bell::must_ring(&self.link.bell(1 - self.side), least) {
+    fn ring(&self, threshold: u64) {
+        if doorbell::must_ring(&self.link.doorbell(1 - self.side), threshold) {
             // Errors can be ignored: a full socket already holds doorbells that will wake the peer, and a broken socket
             // is detected on receive.
-            let _ = socket::send(&self.socket, &Packet::Bell, None);
+            let _ = socket::send(&self.socket, &Packet::Doorbell, None);
         }
     }
 
     // ---- sleeping ----
 
     /// This side's doorbell word, and the wake-up condition to store in it.
-    pub fn bell(&self) -> (&std::sync::atomic::AtomicU64, u64) {
+    pub fn doorbell(&self) -> (&std::sync::atomic::AtomicU64, u64) {
         let stuck = !self.queue.is_empty();
-        (self.link.bell(self.side), if stuck { bell::FOR_ENTRIES_OR_SPACE } else { bell::FOR_ENTRIES })
+        (self.link.doorbell(self.side), if stuck { doorbell::FOR_ENTRIES_OR_SPACE } else { doorbell::FOR_ENTRIES })
     }
 
     /// Returns true if there is work that does not depend on a packet from the socket.
     pub fn is_ready(&self) -> bool {
         // A queued post waits either for ring space or for a region's descriptor, which arrives on the socket.
-        self.ended.is_some() || self.receiver.is_ready() || (!self.queue.is_empty() && self.sender.is_freed())
+        self.close_reason.is_some()
+            || self.receiver.is_ready()
+            || (!self.queue.is_empty() && self.sender.has_freed_space())
     }
 
-    pub fn is_greeting(&self) -> bool {
+    pub fn is_handshaking(&self) -> bool {
         self.phase != Phase::Open
     }
 
@@ -371,12 +373,12 @@ impl Connection {
 
     /// Returns true if the socket must be serviced in every poll.
     pub fn expects_packets(&self) -> bool {
-        !self.asked.is_empty() || !self.grants.is_empty()
+        !self.requests.is_empty() || !self.unsent_grants.is_empty()
     }
 
     /// Sends the granted file descriptors and processes received packets.
-    pub fn exchange(&mut self, regions: &Regions) -> Result<()> {
-        while let Some(&region) = self.grants.front() {
+    pub fn service_socket(&mut self, regions: &Regions) -> Result<()> {
+        while let Some(&region) = self.unsent_grants.front() {
             // A region that was deregistered in the meantime is skipped; the peer gets a `Revoke` entry.
             if let Ok((file, size)) = regions.file(region) {
                 match socket::send(&self.socket, &Packet::Region { region, size }, Some(file)) {
@@ -385,21 +387,21 @@ impl Connection {
                     Err(_) => return Ok(()),
                 }
             }
-            self.grants.pop_front();
+            self.unsent_grants.pop_front();
         }
-        for _ in 0..GRANTS {
+        for _ in 0..MAX_GRANTS {
             match socket::receive(&self.socket)? {
                 Received::Nothing => break,
                 Received::End => {
-                    let end = self.end();
-                    self.ended.get_or_insert(end);
+                    let end = self.eof_reason();
+                    self.close_reason.get_or_insert(end);
                     break;
                 }
-                Received::Packet(Packet::Bell, None) => {}
+                Received::Packet(Packet::Doorbell, None) => {}
                 Received::Packet(Packet::Region { region, size }, Some(file)) => {
                     // A descriptor without an outstanding request is dropped.
-                    if let Some(at) = self.asked.iter().position(|asked| asked.region == region) {
-                        let Asked { token, is_file, .. } = self.asked.swap_remove(at);
+                    if let Some(at) = self.requests.iter().position(|asked| asked.region == region) {
+                        let RegionRequest { token, is_file, .. } = self.requests.swap_remove(at);
                         if is_file {
                             self.files.push((region, token, file));
                             continue;
@@ -416,9 +418,9 @@ impl Connection {
         Ok(())
     }
 
-    fn end(&self) -> Error {
+    fn eof_reason(&self) -> Error {
         match (&self.target, self.phase) {
-            (Some(address), Phase::Greeting { .. }) => {
+            (Some(address), Phase::Handshake { .. }) => {
                 Error::Unreachable(address.clone(), "the connection was closed during the handshake".into())
             }
             _ => Error::PeerGone,
@@ -428,30 +430,30 @@ impl Connection {
     /// Consumes entries and passes their events to `sink`. An error is the reason to close the connection.
     pub fn receive(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         // Read before the entries, so that everything the peer published before closing is still delivered.
-        let ended = self.ended.is_some();
+        let ended = self.close_reason.is_some();
         for _ in 0..BATCH {
             let Some((entry, words)) = self.receiver.next()? else {
-                self.tell(true);
-                return match &self.ended {
+                self.publish_head(true);
+                return match &self.close_reason {
                     Some(reason) if ended => Err(reason.clone()),
                     _ => Ok(()),
                 };
             };
-            self.take(peer, entry, &words, regions, sink)?;
-            self.tell(false);
+            self.handle_entry(peer, entry, &words, regions, sink)?;
+            self.publish_head(false);
         }
-        self.tell(true);
+        self.publish_head(true);
         Ok(())
     }
 
     /// Publishes the consumed position, and wakes the peer if it waits for ring space.
-    fn tell(&mut self, now: bool) {
-        if self.receiver.tell(now) {
-            self.ring(bell::FOR_ENTRIES_OR_SPACE);
+    fn publish_head(&mut self, now: bool) {
+        if self.receiver.publish_head(now) {
+            self.ring(doorbell::FOR_ENTRIES_OR_SPACE);
         }
     }
 
-    fn take(
+    fn handle_entry(
         &mut self,
         peer: PeerId,
         entry: Entry,
@@ -459,9 +461,9 @@ impl Connection {
         regions: &Regions,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        let greeting = self.phase != Phase::Open;
+        let in_handshake = self.phase != Phase::Open;
         match entry {
-            Entry::Hello(part) if greeting && self.target.is_none() => {
+            Entry::Hello(part) if in_handshake && self.target.is_none() => {
                 if self.collect(part, words)? {
                     self.hello = std::mem::take(&mut self.partial);
                     self.phase = Phase::Open;
@@ -470,17 +472,17 @@ impl Connection {
                     self.flush();
                 }
             }
-            Entry::Welcome if greeting && self.target.is_some() => {
+            Entry::Welcome if in_handshake && self.target.is_some() => {
                 self.phase = Phase::Open;
                 sink(Event::Connected { peer });
             }
-            Entry::Message(part) if !greeting => match part {
+            Entry::Message(part) if !in_handshake => match part {
                 // Fast path: a single-part message needs no reassembly.
                 Part { last: true, len, at } if self.partial.is_empty() => {
                     let payload = match at {
                         None => &words[..len],
                         Some(at) => {
-                            self.receiver.take(at, &mut self.scratch[..len])?;
+                            self.receiver.read_bytes(at, &mut self.scratch[..len])?;
                             &self.scratch[..len]
                         }
                     };
@@ -493,22 +495,22 @@ impl Connection {
                     }
                 }
             },
-            Entry::Notify(notify) if !greeting => sink(Event::Notified { peer, notify }),
-            Entry::Ask(bytes) if !greeting => {
+            Entry::Notify(notify) if !in_handshake => sink(Event::Notified { peer, notify }),
+            Entry::RequestRegion(bytes) if !in_handshake => {
                 let refused = |_| Error::Protocol("malformed region key".into());
-                let key = Key::decode(&bytes, Maker::Shm).map_err(refused)?;
-                regions.may_have(key.region, &key.token)?;
-                if self.grants.len() >= GRANTS {
+                let key = Key::decode(&bytes, Issuer::Shm).map_err(refused)?;
+                regions.check_access(key.region, &key.token)?;
+                if self.unsent_grants.len() >= MAX_GRANTS {
                     return Err(Error::Protocol("too many outstanding region requests".into()));
                 }
                 self.granted.insert(key.region);
-                self.grants.push_back(key.region);
-                self.exchange(regions)?;
+                self.unsent_grants.push_back(key.region);
+                self.service_socket(regions)?;
             }
-            Entry::Revoke(region) if !greeting => {
+            Entry::Revoke(region) if !in_handshake => {
                 // A descriptor that is still in flight will be dropped. The next write requests the region again and is
                 // rejected.
-                self.asked.retain(|asked| asked.region != region);
+                self.requests.retain(|asked| asked.region != region);
                 self.files.retain(|(offered, ..)| *offered != region);
                 self.mapped.retain(|m| m.region != region);
                 self.recent = 0;
@@ -526,7 +528,7 @@ impl Connection {
         match part.at {
             None => self.partial.extend(&words[..part.len]),
             Some(at) => {
-                self.receiver.take(at, &mut self.scratch[..part.len])?;
+                self.receiver.read_bytes(at, &mut self.scratch[..part.len])?;
                 self.partial.extend(&self.scratch[..part.len]);
             }
         }

@@ -17,13 +17,13 @@ use crate::key;
 /// Maximum inline payload of an entry, in bytes.
 pub const INLINE: usize = 56;
 /// Maximum payload of one entry, in bytes. Longer payloads are split into parts.
-pub const PART: usize = super::ring::BYTES / 4;
+pub const MAX_PART: usize = super::ring::BYTES / 4;
 
 const HELLO: u8 = 1;
 const WELCOME: u8 = 2;
 const MESSAGE: u8 = 3;
 const NOTIFY: u8 = 4;
-const ASK: u8 = 5;
+const REQUEST_REGION: u8 = 5;
 const REVOKE: u8 = 6;
 
 const LAST: u8 = 1;
@@ -41,7 +41,7 @@ pub enum Entry {
     /// A write notification: all earlier writes are complete.
     Notify(Notify),
     /// Requests the file descriptor of the region with this key.
-    Ask([u8; key::LEN]),
+    RequestRegion([u8; key::LEN]),
     /// A region was deregistered.
     Revoke(u32),
 }
@@ -81,9 +81,9 @@ pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
             payload[..4].copy_from_slice(&notify.0.to_le_bytes());
             control(NOTIFY, 0, 0)
         }
-        Entry::Ask(key) => {
+        Entry::RequestRegion(key) => {
             payload[..key::LEN].copy_from_slice(key);
-            control(ASK, 0, 0)
+            control(REQUEST_REGION, 0, 0)
         }
         Entry::Revoke(region) => {
             payload[..4].copy_from_slice(&region.to_le_bytes());
@@ -111,10 +111,10 @@ pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static st
     match kind {
         WELCOME => Ok(Entry::Welcome),
         NOTIFY => Ok(Entry::Notify(Notify(word(0)))),
-        ASK => {
+        REQUEST_REGION => {
             let mut key = [0; key::LEN];
             key.copy_from_slice(&payload[..key::LEN]);
-            Ok(Entry::Ask(key))
+            Ok(Entry::RequestRegion(key))
         }
         REVOKE => Ok(Entry::Revoke(word(0))),
         _ => Err("unknown kind of ring entry"),
@@ -129,7 +129,7 @@ fn part(flags: u8, len: u8, at: u32, ring_len: u32) -> Result<Part, &'static str
         IN_RING if len != 0 => Err("ring entry has both an inline and a byte ring payload"),
         IN_RING => {
             let (at, len) = (at as usize, ring_len as usize);
-            if len > PART || at > super::ring::BYTES - len {
+            if len > MAX_PART || at > super::ring::BYTES - len {
                 return Err("payload is outside the byte ring");
             }
             Ok(Part { last, len, at: Some(at) })
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_outside_the_byte_ring_is_refused() {
+    fn payload_outside_the_byte_ring_is_rejected() {
         let at = super::super::ring::BYTES - 100;
         let place = |len| encode(&Entry::Message(Part { last: true, len, at: Some(at) }), &[]);
         let (control, payload) = place(100);

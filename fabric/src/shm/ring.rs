@@ -18,7 +18,7 @@ pub(super) const BYTES: usize = 256 << 10;
 /// Each word that one side writes and the other polls gets its own pair of cache lines, because the CPU fetches lines
 /// in pairs.
 const LINE: usize = 128;
-const BELLS: usize = 0;
+const DOORBELLS: usize = 0;
 const HEADS: usize = 2 * LINE;
 const RINGS: usize = 4096;
 const RING: usize = ENTRIES as usize * ENTRY;
@@ -38,29 +38,29 @@ impl LinkMemory {
     }
 
     /// The doorbell word, which is nonzero while `side` sleeps; see [`doorbell`](super::doorbell).
-    pub fn bell(&self, side: usize) -> &AtomicU64 {
-        self.word(BELLS + (side & 1) * LINE)
+    pub fn doorbell(&self, side: usize) -> &AtomicU64 {
+        self.word(DOORBELLS + (side & 1) * LINE)
     }
 
     /// The number of entries that the channel's receiver has consumed.
-    pub fn head(&self, lane: usize) -> &AtomicU64 {
-        self.word(HEADS + (lane & 1) * LINE)
+    pub fn head(&self, channel: usize) -> &AtomicU64 {
+        self.word(HEADS + (channel & 1) * LINE)
     }
 
     /// Word `word` (0 to 7) of an entry; `index` wraps around the ring.
-    pub fn entry(&self, lane: usize, index: u32, word: usize) -> &AtomicU64 {
+    pub fn entry(&self, channel: usize, index: u32, word: usize) -> &AtomicU64 {
         let entry = (index % ENTRIES) as usize * ENTRY + (word & 7) * 8;
-        self.word(RINGS + (lane & 1) * RING + entry)
+        self.word(RINGS + (channel & 1) * RING + entry)
     }
 
     /// Copies bytes into a channel's byte ring. They must fit between `at` and the end of the ring.
-    pub fn put(&self, lane: usize, at: usize, from: &[u8]) -> Result<()> {
-        self.0.write(BYTE_RINGS + (lane & 1) * BYTES + at, from)
+    pub fn write_bytes(&self, channel: usize, at: usize, from: &[u8]) -> Result<()> {
+        self.0.write(BYTE_RINGS + (channel & 1) * BYTES + at, from)
     }
 
     /// Copies bytes out of a channel's byte ring.
-    pub fn take(&self, lane: usize, at: usize, into: &mut [u8]) -> Result<()> {
-        self.0.read(BYTE_RINGS + (lane & 1) * BYTES + at, into)
+    pub fn read_bytes(&self, channel: usize, at: usize, into: &mut [u8]) -> Result<()> {
+        self.0.read(BYTE_RINGS + (channel & 1) * BYTES + at, into)
     }
 
     fn word(&self, at: usize) -> &AtomicU64 {

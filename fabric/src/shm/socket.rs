@@ -35,14 +35,14 @@ pub enum Packet {
     /// The memory of a requested region.
     Region { region: u32, size: u64 },
     /// Wakes the peer.
-    Bell,
+    Doorbell,
 }
 
 pub fn encode(packet: &Packet) -> [u8; LEN] {
     let (kind, region, size) = match *packet {
         Packet::Link { size } => (1u32, 0, size),
         Packet::Region { region, size } => (2, region, size),
-        Packet::Bell => (3, 0, 0),
+        Packet::Doorbell => (3, 0, 0),
     };
     let mut bytes = [0; LEN];
     bytes[..8].copy_from_slice(&MAGIC);
@@ -63,7 +63,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
     match (word(8), word(12), size) {
         (1, 0, size) => Ok(Packet::Link { size }),
         (2, region, size) => Ok(Packet::Region { region, size }),
-        (3, 0, 0) => Ok(Packet::Bell),
+        (3, 0, 0) => Ok(Packet::Doorbell),
         _ => Err("unknown kind of shm packet"),
     }
 }
@@ -72,7 +72,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
 pub(super) fn listen(path: &Path) -> Result<OwnedFd> {
     let os = |e| Error::os("listening for peers on this host", e);
     let hidden = path.with_extension("new");
-    let socket = plain().map_err(os)?;
+    let socket = unconnected().map_err(os)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(&hidden).map_err(os)?).map_err(os)?;
     rustix::net::listen(&socket, BACKLOG).map_err(os)?;
     std::fs::rename(&hidden, path).map_err(|e| Error::os("listening for peers on this host", e))?;
@@ -81,13 +81,13 @@ pub(super) fn listen(path: &Path) -> Result<OwnedFd> {
 
 /// Connects to `path`. Fails with `EPERM` if the listener belongs to another user.
 pub(super) fn connect(path: &Path) -> std::result::Result<OwnedFd, Errno> {
-    let socket = plain()?;
+    let socket = unconnected()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
-    if is_ours(&socket) { Ok(socket) } else { Err(Errno::PERM) }
+    if is_same_user(&socket) { Ok(socket) } else { Err(Errno::PERM) }
 }
 
 /// Creates an unconnected socket.
-pub(super) fn plain() -> std::result::Result<OwnedFd, Errno> {
+pub(super) fn unconnected() -> std::result::Result<OwnedFd, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
 }
@@ -95,10 +95,10 @@ pub(super) fn plain() -> std::result::Result<OwnedFd, Errno> {
 /// Accepts a connection. Returns `None` if the peer belongs to another user.
 pub(super) fn accept(listener: &OwnedFd) -> std::result::Result<Option<OwnedFd>, Errno> {
     let socket = rustix::net::accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
-    Ok(is_ours(&socket).then_some(socket))
+    Ok(is_same_user(&socket).then_some(socket))
 }
 
-fn is_ours(socket: &OwnedFd) -> bool {
+fn is_same_user(socket: &OwnedFd) -> bool {
     sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
@@ -167,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn every_packet_survives_its_encoding() {
-        for packet in [Packet::Link { size: 1 << 33 }, Packet::Region { region: 3, size: u64::MAX }, Packet::Bell] {
+    fn every_packet_kind_round_trips() {
+        for packet in [Packet::Link { size: 1 << 33 }, Packet::Region { region: 3, size: u64::MAX }, Packet::Doorbell] {
             assert_eq!(decode(&encode(&packet)), Ok(packet));
         }
     }

@@ -20,7 +20,7 @@ impl Host {
         Self { transport: ShmTransport::bind(config).unwrap(), accepted: 0, messages: 0, closed: Vec::new() }
     }
 
-    fn knock(&self) -> OwnedFd {
+    fn connect_raw(&self) -> OwnedFd {
         socket::connect(&self.transport.path).unwrap()
     }
 
@@ -36,7 +36,7 @@ impl Host {
             .unwrap();
     }
 
-    fn until(&mut self, done: impl Fn(&Self, Stats) -> bool) {
+    fn poll_until(&mut self, done: impl Fn(&Self, Stats) -> bool) {
         while !done(self, self.transport.stats()) {
             self.transport.wait(Duration::from_millis(10)).unwrap();
             self.poll();
@@ -44,20 +44,20 @@ impl Host {
     }
 
     /// Checks that the transport still serves a well-behaved peer.
-    fn is_well(&mut self) {
+    fn assert_healthy(&mut self) {
         let (messages, closed) = (self.messages, self.closed.len());
         let mut peer = ShmTransport::bind(ShmConfig::default()).unwrap();
         let host = peer.connect(&self.transport.address(), b"me").unwrap();
         peer.send(host, b"hi").unwrap();
-        self.until(|host, _| host.messages == messages + 1);
+        self.poll_until(|host, _| host.messages == messages + 1);
         drop(peer);
-        self.until(|host, _| host.closed.len() == closed + 1);
+        self.poll_until(|host, _| host.closed.len() == closed + 1);
     }
 }
 
 /// Connects with a hand-made link, whose memory the test can corrupt.
 fn link(host: &Host) -> (OwnedFd, LinkMemory) {
-    let socket = host.knock();
+    let socket = host.connect_raw();
     let memory = Memory::new(LINK).unwrap();
     socket::send(&socket, &Packet::Link { size: LINK as u64 }, Some(memory.file())).unwrap();
     (socket, LinkMemory::new(memory).unwrap())
@@ -72,7 +72,7 @@ fn publish(link: &LinkMemory, index: u32, control: u32, words: &[u64]) {
 }
 
 #[test]
-fn strangers_at_the_socket_are_turned_away() {
+fn invalid_first_packets_are_rejected() {
     let mut host = Host::new(ShmConfig::default());
     let small = Memory::new(4096).unwrap();
     let pipe = rustix::pipe::pipe().unwrap().0;
@@ -80,54 +80,55 @@ fn strangers_at_the_socket_are_turned_away() {
     let mut foreign = good;
     foreign[0] ^= 1;
     // Garbage, an oversized packet, a wrong magic number, a link without a file, a doorbell before the link.
-    for (i, words) in [&b"hello"[..], &[7; 60], &foreign, &good, &socket::encode(&Packet::Bell)].into_iter().enumerate()
+    for (i, words) in
+        [&b"hello"[..], &[7; 60], &foreign, &good, &socket::encode(&Packet::Doorbell)].into_iter().enumerate()
     {
-        let socket = host.knock();
+        let socket = host.connect_raw();
         rustix::net::send(&socket, words, SendFlags::empty()).unwrap();
-        host.until(|_, stats| stats.protocol_errors == i as u64 + 1);
+        host.poll_until(|_, stats| stats.protocol_errors == i as u64 + 1);
     }
     // A file shorter than its declared size, a file too short for a link, and a file that is not memory.
     for (i, (size, file)) in [(LINK, small.file()), (4096, small.file()), (LINK, pipe.as_fd())].into_iter().enumerate()
     {
-        let socket = host.knock();
+        let socket = host.connect_raw();
         socket::send(&socket, &Packet::Link { size: size as u64 }, Some(file)).unwrap();
-        host.until(|_, stats| stats.half_open_dropped >= i as u64 + 6);
+        host.poll_until(|_, stats| stats.half_open_dropped >= i as u64 + 6);
     }
     for _ in 0..5 {
-        drop(host.knock());
+        drop(host.connect_raw());
     }
-    host.until(|_, stats| stats.half_open_dropped >= 13);
+    host.poll_until(|_, stats| stats.half_open_dropped >= 13);
     assert_eq!((host.accepted, host.closed.len()), (0, 0), "failed handshakes must emit no events");
-    host.is_well();
+    host.assert_healthy();
 }
 
 #[test]
-fn memory_that_could_shrink_is_refused() {
+fn unsealed_memfd_is_rejected() {
     let mut host = Host::new(ShmConfig::default());
     let file = rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
     rustix::fs::ftruncate(&file, LINK as u64).unwrap();
-    let socket = host.knock();
+    let socket = host.connect_raw();
     socket::send(&socket, &Packet::Link { size: LINK as u64 }, Some(file.as_fd())).unwrap();
-    host.until(|_, stats| stats.protocol_errors == 1);
-    host.is_well();
+    host.poll_until(|_, stats| stats.protocol_errors == 1);
+    host.assert_healthy();
 }
 
 #[test]
-fn handshakes_have_bounded_time() {
+fn handshakes_time_out() {
     let mut host = Host::new(ShmConfig { handshake_timeout: Duration::from_millis(20), ..ShmConfig::default() });
-    let _silent = host.knock();
+    let _silent = host.connect_raw();
     // A link without a hello also counts as a pending handshake.
     let _link = link(&host);
-    host.until(|_, stats| stats.half_open_dropped >= 2);
+    host.poll_until(|_, stats| stats.half_open_dropped >= 2);
     assert_eq!((host.accepted, host.closed.len()), (0, 0));
 }
 
 #[test]
 fn handshakes_are_bounded_in_number() {
     let mut host = Host::new(ShmConfig { max_half_open: 2, ..ShmConfig::default() });
-    let _crowd: Vec<_> = (0..6).map(|_| host.knock()).collect();
+    let _idle: Vec<_> = (0..6).map(|_| host.connect_raw()).collect();
     // A new peer is still served.
-    host.is_well();
+    host.assert_healthy();
     assert!(host.transport.stats().half_open_dropped >= 5, "excess handshakes must be evicted");
 }
 
@@ -138,20 +139,20 @@ fn hello(link: &LinkMemory) {
 }
 
 #[test]
-fn a_head_that_runs_ahead_closes_the_connection() {
+fn head_beyond_the_tail_closes_the_connection() {
     let mut host = Host::new(ShmConfig::default());
     let (_socket, link) = link(&host);
     hello(&link);
-    host.until(|host, _| host.accepted == 1);
+    host.poll_until(|host, _| host.accepted == 1);
     link.head(1).store(u64::from(ring::ENTRIES) * 3, Release);
     let peer = host.transport.peers.at(0).unwrap().0;
     // The sender reads the head only when its ring appears full.
     for _ in 0..=ring::ENTRIES {
         host.transport.send(peer, b"x").unwrap();
     }
-    host.until(|host, _| host.closed.len() == 1);
+    host.poll_until(|host, _| host.closed.len() == 1);
     assert!(matches!(host.closed[0], Error::Protocol(_)));
-    host.is_well();
+    host.assert_healthy();
 }
 
 proptest! {
@@ -171,8 +172,8 @@ proptest! {
             publish(&link, i as u32 + 1, u32::from_le_bytes([kind, flags, len, 0]), &words);
         }
         drop(socket);
-        host.until(|host, _| host.closed.len() == 1);
+        host.poll_until(|host, _| host.closed.len() == 1);
         prop_assert_eq!(host.accepted, 1);
-        host.is_well();
+        host.assert_healthy();
     }
 }

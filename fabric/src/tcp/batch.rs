@@ -13,7 +13,7 @@ use io_uring::{IoUring, opcode, types};
 const ENTRIES: u32 = 64;
 
 /// Below this many ready sockets, separate `recv` calls are just as fast.
-pub(super) const WORTH: usize = 32;
+pub(super) const MIN_BATCH: usize = 32;
 
 pub(super) struct Batch {
     ring: IoUring,

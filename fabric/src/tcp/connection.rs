@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::handshaker::Handshaker;
 use super::io::receive;
 use super::outbox::Outbox;
-use super::sealing::{ALIGN, lead};
+use super::sealing::{ALIGN, align_offset};
 use crate::frame::{self, WRITE_HEADER, WriteFrame};
 use crate::inbox::Inbox;
 use crate::queue::Outgoing;
@@ -31,7 +31,7 @@ const BUDGET: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// The handshake is in progress and times out at `until`.
-    Greeting { until: Instant },
+    Handshake { until: Instant },
     /// The handshake is complete.
     Open,
 }
@@ -42,7 +42,7 @@ pub(crate) struct Connection {
     /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
     /// The socket is registered with epoll for writability.
-    pub told_writable: bool,
+    pub watches_writable: bool,
     handshaker: Handshaker,
     /// Handshake bytes not yet written to the socket.
     greeting: Vec<u8>,
@@ -54,7 +54,7 @@ pub(crate) struct Connection {
     start: usize,
     end: usize,
     /// The offset that compaction moves unconsumed bytes to, chosen so that write payloads are aligned.
-    lead: usize,
+    align_offset: usize,
     /// Decrypts records; `None` on an insecure connection.
     opener: Option<Opener>,
     inbox: Inbox,
@@ -63,7 +63,7 @@ pub(crate) struct Connection {
     /// epoll reported a hang-up, so the socket stays ready until the end of stream is read.
     pub ending: bool,
     /// The connection is on the transport's active list.
-    listed: bool,
+    active: bool,
     /// The result of a batched io_uring receive into [`window`](Self::window), not yet processed.
     pub received: Option<io::Result<usize>>,
 }
@@ -78,12 +78,12 @@ impl Connection {
         until: Instant,
     ) -> Self {
         let buffer = vec![0; BUFFER + ALIGN];
-        let lead = lead(&buffer, WRITE_HEADER);
+        let lead = align_offset(&buffer, WRITE_HEADER);
         Self {
             socket,
-            phase: Phase::Greeting { until },
+            phase: Phase::Handshake { until },
             target,
-            told_writable: false,
+            watches_writable: false,
             handshaker,
             greeting,
             outbox: Outbox::default(),
@@ -91,12 +91,12 @@ impl Connection {
             buffer,
             start: lead,
             end: lead,
-            lead,
+            align_offset: lead,
             opener: None,
             inbox: Inbox::default(),
             ready: false,
             ending: false,
-            listed: true,
+            active: true,
             received: None,
         }
     }
@@ -122,14 +122,14 @@ impl Connection {
     }
 
     /// Marks the connection active. Returns true if the caller must add it to the active list.
-    pub fn must_list(&mut self) -> bool {
-        !std::mem::replace(&mut self.listed, true)
+    pub fn mark_active(&mut self) -> bool {
+        !std::mem::replace(&mut self.active, true)
     }
 
     /// Called after servicing. Returns true if the connection stays on the active list.
-    pub fn stays_listed(&mut self) -> bool {
-        self.listed = self.ready || self.needs_attention();
-        self.listed
+    pub fn stays_active(&mut self) -> bool {
+        self.active = self.ready || self.needs_attention();
+        self.active
     }
 
     fn direct(&self) -> bool {
@@ -151,7 +151,7 @@ impl Connection {
     pub fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         if self.direct() {
             let sent = self.outbox.send_message(self.socket.as_fd(), payload);
-            self.note(sent);
+            self.record_send_result(sent);
             return Ok(());
         }
         self.reserve(peer, frame::MESSAGE_HEADER + payload.len())?;
@@ -167,7 +167,7 @@ impl Connection {
         let (header, offset, len) = (frame::write_header(to), write.local_offset as usize, write.len as usize);
         if self.direct() {
             let sent = self.outbox.send_write(self.socket.as_fd(), header, memory, offset, len);
-            self.note(sent);
+            self.record_send_result(sent);
             return Ok(());
         }
         self.reserve(peer, frame::WRITE_HEADER)?;
@@ -180,7 +180,7 @@ impl Connection {
     /// Writes as much queued output as the socket accepts.
     pub fn flush(&mut self) {
         let sent = self.try_flush();
-        self.note(sent);
+        self.record_send_result(sent);
     }
 
     fn try_flush(&mut self) -> io::Result<()> {
@@ -197,31 +197,31 @@ impl Connection {
         Ok(())
     }
 
-    fn note(&mut self, sent: io::Result<()>) {
+    fn record_send_result(&mut self, sent: io::Result<()>) {
         if let Err(e) = sent {
             self.outbox.clear();
             self.greeting.clear();
-            self.broken = Some(self.gone(&e));
+            self.broken = Some(self.socket_error(&e));
         }
     }
 
     /// Converts a socket error to a close reason.
-    fn gone(&self, error: &dyn std::fmt::Display) -> Error {
+    fn socket_error(&self, error: &dyn std::fmt::Display) -> Error {
         match (&self.target, self.phase) {
-            (Some(address), Phase::Greeting { .. }) => Error::Unreachable(address.clone(), error.to_string()),
+            (Some(address), Phase::Handshake { .. }) => Error::Unreachable(address.clone(), error.to_string()),
             _ => Error::PeerGone,
         }
     }
 
     /// Returns true if the next receive can be batched into [`window`](Self::window), which is not the case while a
     /// write's payload is being received directly into its region.
-    pub fn takes_batch(&self) -> bool {
-        self.straight().is_none()
+    pub fn can_batch(&self) -> bool {
+        self.direct_target().is_none()
     }
 
     /// The region range that the next bytes can be received into directly. Always `None` on an encrypted connection,
     /// whose records must be authenticated first.
-    fn straight(&self) -> Option<(u32, u64, u64)> {
+    fn direct_target(&self) -> Option<(u32, u64, u64)> {
         if self.opener.is_some() { None } else { self.inbox.target() }
     }
 
@@ -233,8 +233,8 @@ impl Connection {
 
     /// Moves the unconsumed bytes, at most one incomplete header or record, to the front of the buffer.
     fn compact(&mut self) {
-        self.buffer.copy_within(self.start..self.end, self.lead);
-        (self.start, self.end) = (self.lead, self.lead + self.end - self.start);
+        self.buffer.copy_within(self.start..self.end, self.align_offset);
+        (self.start, self.end) = (self.align_offset, self.align_offset + self.end - self.start);
     }
 
     /// Receives the available input and passes events to `sink`. An error is the reason to close the connection.
@@ -243,39 +243,39 @@ impl Connection {
         self.ready = true;
         loop {
             // The rest of a partly received write goes directly into its region.
-            let target = match self.straight() {
+            let target = match self.direct_target() {
                 Some((region, at, left)) if self.start == self.end => {
                     let len = left.min(BUDGET as u64) as usize;
-                    Some((regions.still(region)?, at as usize, len))
+                    Some((regions.validated_target(region)?, at as usize, len))
                 }
                 _ => None,
             };
-            let straight = target.map_or(0, |(_, _, len)| len);
+            let direct_len = target.map_or(0, |(_, _, len)| len);
             self.compact();
-            let room = straight + self.buffer.len() - self.end;
+            let capacity = direct_len + self.buffer.len() - self.end;
             let memory = target.map(|(memory, at, len)| (&**memory, at, len));
             let received = match self.received.take() {
                 Some(received) => received,
                 None => receive(self.socket.as_fd(), memory, &mut self.buffer[self.end..]),
             };
             let got = match received {
-                Ok(0) => return Err(self.gone(&self.handshaker.cut_off())),
+                Ok(0) => return Err(self.socket_error(&self.handshaker.early_close_reason())),
                 Ok(got) => got,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                     self.ready = false;
                     return self.broken.clone().map_or(Ok(()), Err);
                 }
-                Err(e) => return Err(self.broken.take().unwrap_or_else(|| self.gone(&e))),
+                Err(e) => return Err(self.broken.take().unwrap_or_else(|| self.socket_error(&e))),
             };
-            self.end += got - got.min(straight);
-            if straight > 0 {
-                self.inbox.landed(got.min(straight));
+            self.end += got - got.min(direct_len);
+            if direct_len > 0 {
+                self.inbox.advance_target(got.min(direct_len));
             }
             self.consume(peer, regions, sink)?;
             budget = budget.saturating_sub(got);
             // A short read has drained the socket, so another call is needed only to read a pending end of stream.
-            self.ready = got >= room || self.ending;
-            if got < room || budget == 0 {
+            self.ready = got >= capacity || self.ending;
+            if got < capacity || budget == 0 {
                 return Ok(());
             }
         }
@@ -283,8 +283,8 @@ impl Connection {
 
     /// Processes the buffered input, up to an incomplete header or record.
     fn consume(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        if let Phase::Greeting { .. } = self.phase {
-            self.greet(peer, sink)?;
+        if let Phase::Handshake { .. } = self.phase {
+            self.advance_handshake(peer, sink)?;
         }
         if self.phase != Phase::Open {
             return Ok(());
@@ -303,19 +303,19 @@ impl Connection {
             if self.inbox.take(peer, regions, content, sink)? < content.len() {
                 return Err(Error::Refused(Refused::Protocol("frame header is split across records")));
             }
-            self.start += opened.taken;
+            self.start += opened.consumed;
         }
         let wanted = opener.length(&self.buffer[self.start..self.end]).map_err(Error::Refused)?;
         if wanted.is_some_and(|wanted| wanted > LONG_RECORD) && self.buffer.len() < LONG_BUFFER {
             self.buffer.resize(LONG_BUFFER, 0);
-            self.lead = lead(&self.buffer, HEADER + WRITE_HEADER);
+            self.align_offset = align_offset(&self.buffer, HEADER + WRITE_HEADER);
         }
         Ok(())
     }
 
-    fn greet(&mut self, peer: PeerId, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    fn advance_handshake(&mut self, peer: PeerId, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         let fed = self.handshaker.feed(&self.buffer[self.start..self.end], &mut self.greeting);
-        let (taken, greeted) = match fed {
+        let (taken, established) = match fed {
             Ok(fed) => fed,
             Err(refused) => {
                 self.flush();
@@ -323,18 +323,18 @@ impl Connection {
             }
         };
         self.start += taken;
-        if let Some(greeted) = greeted {
+        if let Some(established) = established {
             self.phase = Phase::Open;
-            if let Some((sealer, opener)) = greeted.keys {
+            if let Some((sealer, opener)) = established.keys {
                 self.outbox.seal_with(sealer);
                 self.opener = Some(opener);
-                self.lead = lead(&self.buffer, HEADER + WRITE_HEADER);
+                self.align_offset = align_offset(&self.buffer, HEADER + WRITE_HEADER);
             }
             if self.target.is_some() {
                 sink(Event::Connected { peer });
             } else {
-                sink(Event::Accepted { peer, hello: &greeted.hello });
-                self.inbox.hello = greeted.hello;
+                sink(Event::Accepted { peer, hello: &established.hello });
+                self.inbox.hello = established.hello;
             }
         }
         self.flush();

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_peer_is_told_from_a_foreign_one() {
+    fn encrypted_peer_is_distinguished_from_a_foreign_protocol() {
         let secret = crate::secure::Secret::new([1; 32]);
         let session = crate::secure::Session::connect(&secret, crate::secure::Purpose::Tcp).unwrap();
         assert_eq!(Reader::default().feed(session.output()), Err(Refused::Sealed));

@@ -2,10 +2,10 @@
 //! plaintext greeting of an insecure transport.
 
 use super::handshake::{Reader, greeting};
-use crate::secure::{Bootstrap, Greeting, Heard, Opener, Purpose, Refused, Sealer, Security};
+use crate::secure::{Bootstrap, BootstrapEvent, Greeting, Opener, Purpose, Refused, Sealer, Security};
 
 pub(crate) struct Handshaker {
-    form: Form,
+    state: State,
     /// The local transport's incarnation.
     incarnation: u64,
     /// True for an outgoing connection, where the peer's reply must not carry a hello.
@@ -13,14 +13,14 @@ pub(crate) struct Handshaker {
     hello: Vec<u8>,
 }
 
-enum Form {
+enum State {
     Plain(Reader),
     Sealed(Box<Bootstrap>),
     Done,
 }
 
 /// The result of a completed handshake.
-pub(crate) struct Greeted {
+pub(crate) struct Established {
     /// The peer's hello; empty for an outgoing connection.
     pub hello: Vec<u8>,
     /// The record keys; `None` on an insecure connection.
@@ -30,10 +30,10 @@ pub(crate) struct Greeted {
 impl Handshaker {
     /// Starts the handshake of an outgoing connection and appends its first bytes to `out`.
     pub fn connect(security: &Security, incarnation: u64, hello: &[u8], out: &mut Vec<u8>) -> Result<Self, Refused> {
-        let form = match security {
+        let state = match security {
             Security::Insecure => {
                 out.extend(greeting(hello));
-                Form::Plain(Reader::default())
+                State::Plain(Reader::default())
             }
             Security::Sealed(secret) => {
                 let greeting = Greeting { incarnation, hello: hello.to_vec() };
@@ -41,34 +41,34 @@ impl Handshaker {
                 // Ready can be sent right away: early posts stay queued until the peer's ready arrives.
                 bootstrap.ready()?;
                 take_output(&mut bootstrap, out);
-                Form::Sealed(Box::new(bootstrap))
+                State::Sealed(Box::new(bootstrap))
             }
         };
-        Ok(Self { form, incarnation, connecting: true, hello: Vec::new() })
+        Ok(Self { state, incarnation, connecting: true, hello: Vec::new() })
     }
 
     /// Starts the handshake of an incoming connection.
     pub fn accept(security: &Security, incarnation: u64) -> Self {
-        let form = match security {
-            Security::Insecure => Form::Plain(Reader::default()),
-            Security::Sealed(secret) => Form::Sealed(Box::new(Bootstrap::accept(secret, Purpose::Tcp))),
+        let state = match security {
+            Security::Insecure => State::Plain(Reader::default()),
+            Security::Sealed(secret) => State::Sealed(Box::new(Bootstrap::accept(secret, Purpose::Tcp))),
         };
-        Self { form, incarnation, connecting: false, hello: Vec::new() }
+        Self { state, incarnation, connecting: false, hello: Vec::new() }
     }
 
     /// The likely cause if the peer closes during the handshake. A peer that rejects a connection sends no reason.
-    pub fn cut_off(&self) -> &'static str {
-        match self.form {
-            Form::Sealed(_) => "closed during the handshake: the peer may have a different cluster key",
+    pub fn early_close_reason(&self) -> &'static str {
+        match self.state {
+            State::Sealed(_) => "closed during the handshake: the peer may have a different cluster key",
             _ => "closed during the handshake: the peer may require encryption, which is off here",
         }
     }
 
     /// Consumes handshake bytes from the front of `bytes` and appends any reply to `out`, which must be sent even after
     /// an error. Returns the number of bytes consumed and, once the handshake is complete, its result.
-    pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, Option<Greeted>), Refused> {
-        match &mut self.form {
-            Form::Plain(reader) => {
+    pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, Option<Established>), Refused> {
+        match &mut self.state {
+            State::Plain(reader) => {
                 let fed = reader.feed(bytes);
                 if fed == Err(Refused::Sealed) && !self.connecting {
                     // Reply in plaintext, so that the peer can report the mismatch. This reveals no secret.
@@ -80,43 +80,43 @@ impl Handshaker {
                 if !self.connecting {
                     out.extend(greeting(&[]));
                 }
-                self.form = Form::Done;
-                Ok((taken, Some(Greeted { hello, keys: None })))
+                self.state = State::Done;
+                Ok((taken, Some(Established { hello, keys: None })))
             }
-            Form::Sealed(_) => self.feed_sealed(bytes, out),
-            Form::Done => Err(Refused::Over),
+            State::Sealed(_) => self.feed_sealed(bytes, out),
+            State::Done => Err(Refused::Closed),
         }
     }
 
-    fn feed_sealed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, Option<Greeted>), Refused> {
+    fn feed_sealed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, Option<Established>), Refused> {
         let mut taken = 0;
         loop {
-            let Form::Sealed(bootstrap) = &mut self.form else { return Err(Refused::Over) };
-            let (n, heard) = bootstrap.feed(&bytes[taken..])?;
+            let State::Sealed(bootstrap) = &mut self.state else { return Err(Refused::Closed) };
+            let (n, received) = bootstrap.feed(&bytes[taken..])?;
             taken += n;
-            if let Some(Heard::Greeting(greeting)) = &heard {
+            if let Some(BootstrapEvent::Greeting(greeting)) = &received {
                 if !self.connecting {
-                    bootstrap.answer(Greeting { incarnation: self.incarnation, hello: Vec::new() })?;
+                    bootstrap.reply(Greeting { incarnation: self.incarnation, hello: Vec::new() })?;
                     bootstrap.ready()?;
                 }
                 self.hello.clone_from(&greeting.hello);
                 self.check(&greeting.hello)?;
             }
-            let Form::Sealed(bootstrap) = &mut self.form else { return Err(Refused::Over) };
+            let State::Sealed(bootstrap) = &mut self.state else { return Err(Refused::Closed) };
             take_output(bootstrap, out);
             if bootstrap.is_complete() {
                 break;
             }
-            if heard.is_none() {
+            if received.is_none() {
                 return Ok((taken, None));
             }
         }
-        let Form::Sealed(bootstrap) = std::mem::replace(&mut self.form, Form::Done) else {
-            return Err(Refused::Over);
+        let State::Sealed(bootstrap) = std::mem::replace(&mut self.state, State::Done) else {
+            return Err(Refused::Closed);
         };
         let hello = std::mem::take(&mut self.hello);
-        let keys = bootstrap.finish().ok_or(Refused::Over)?;
-        Ok((taken, Some(Greeted { hello, keys: Some(keys) })))
+        let keys = bootstrap.finish().ok_or(Refused::Closed)?;
+        Ok((taken, Some(Established { hello, keys: Some(keys) })))
     }
 
     fn check(&self, hello: &[u8]) -> Result<(), Refused> {

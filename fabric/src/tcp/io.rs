@@ -27,7 +27,7 @@ impl Part<'_> {
     }
 }
 
-const NOTHING: libc::iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
+const EMPTY_IOVEC: libc::iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
 
 fn region(memory: &Memory, offset: usize, len: usize) -> io::Result<libc::iovec> {
     if offset.checked_add(len).is_none_or(|end| end > memory.len()) {
@@ -40,7 +40,7 @@ fn region(memory: &Memory, offset: usize, len: usize) -> io::Result<libc::iovec>
 
 /// Sends one contiguous buffer without blocking, which is cheaper for the kernel than an iovec list. Returns the number
 /// of bytes sent.
-pub(super) fn send_run(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
+pub(super) fn send_contiguous(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
     // SAFETY: `bytes` is live memory, borrowed for this call.
     retry(|| unsafe { libc::send(socket.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), flags) })
@@ -63,7 +63,7 @@ fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
 
 /// Sends up to [`MAX_PARTS`] parts without blocking. Returns the number of bytes sent.
 pub(super) fn send(socket: BorrowedFd<'_>, parts: &[Part<'_>]) -> io::Result<usize> {
-    let mut vectors = [NOTHING; MAX_PARTS];
+    let mut vectors = [EMPTY_IOVEC; MAX_PARTS];
     let count = parts.len().min(MAX_PARTS);
     for (vector, part) in vectors.iter_mut().zip(parts) {
         *vector = part.iovec()?;

@@ -11,11 +11,11 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use super::io::{MAX_PARTS, Part, send, send_run};
-use super::sealing::Sealing;
+use super::io::{MAX_PARTS, Part, send, send_contiguous};
+use super::sealing::RecordWriter;
 use crate::Memory;
 use crate::frame::{MESSAGE_HEADER, WRITE_HEADER, message_header};
-use crate::queue::{Item, Outgoing, Queue, Room};
+use crate::queue::{Item, Outgoing, Queue, SendBuffer};
 use crate::secure::{MAX_PLAIN, Sealer};
 
 /// Payloads up to this size are copied behind their header and sent as one buffer, because the copy costs less than the
@@ -34,15 +34,15 @@ pub(crate) struct Outbox {
     /// The last flush stopped at [`FLUSH`] bytes, before the socket was full.
     unfinished: bool,
     /// The record being sent; `None` on an insecure connection.
-    sealing: Option<Box<Sealing>>,
+    sealing: Option<Box<RecordWriter>>,
     /// Staging buffer for a header and a small payload.
-    run: Vec<u8>,
+    staging: Vec<u8>,
 }
 
 impl Outbox {
     /// Encrypts all further output.
     pub fn seal_with(&mut self, sealer: Sealer) {
-        self.sealing = Some(Box::new(Sealing::new(sealer)));
+        self.sealing = Some(Box::new(RecordWriter::new(sealer)));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -76,11 +76,11 @@ impl Outbox {
     }
 
     /// Returns the first `len` bytes of the staging buffer, which only grows and is not cleared between uses.
-    fn room(run: &mut Vec<u8>, len: usize) -> &mut [u8] {
-        if run.len() < len {
-            run.resize(len, 0);
+    fn staging_slice(staging: &mut Vec<u8>, len: usize) -> &mut [u8] {
+        if staging.len() < len {
+            staging.resize(len, 0);
         }
-        &mut run[..len]
+        &mut staging[..len]
     }
 
     /// Sends a message now and queues the part that the socket does not accept. The queue must be empty.
@@ -91,9 +91,9 @@ impl Outbox {
             while sealed < total {
                 sealing.begin(total - sealed);
                 if sealed == 0 {
-                    sealed += sealing.pour(&header);
+                    sealed += sealing.append(&header);
                 }
-                sealed += sealing.pour(&payload[sealed - MESSAGE_HEADER..]);
+                sealed += sealing.append(&payload[sealed - MESSAGE_HEADER..]);
                 sealing.seal()?;
                 if !sealing.send(socket)? {
                     break;
@@ -105,12 +105,12 @@ impl Outbox {
             return Ok(());
         }
         let sent = if payload.len() <= SMALL {
-            let run = Self::room(&mut self.run, MESSAGE_HEADER + payload.len());
-            run[..MESSAGE_HEADER].copy_from_slice(&header);
-            run[MESSAGE_HEADER..].copy_from_slice(payload);
-            taken(send_run(socket, run))?
+            let staging = Self::staging_slice(&mut self.staging, MESSAGE_HEADER + payload.len());
+            staging[..MESSAGE_HEADER].copy_from_slice(&header);
+            staging[MESSAGE_HEADER..].copy_from_slice(payload);
+            bytes_sent(send_contiguous(socket, staging))?
         } else {
-            taken(send(socket, &[Part::Bytes(&header), Part::Bytes(payload)]))?
+            bytes_sent(send(socket, &[Part::Bytes(&header), Part::Bytes(payload)]))?
         };
         if sent < MESSAGE_HEADER + payload.len() {
             self.queue.push_message(payload, sent);
@@ -129,8 +129,8 @@ impl Outbox {
     ) -> io::Result<()> {
         if let Some(sealing) = &mut self.sealing {
             sealing.begin_write(WRITE_HEADER + len);
-            let header_len = sealing.pour(&header);
-            let sealed = header_len + sealing.pour_region(memory, offset, len)?;
+            let header_len = sealing.append(&header);
+            let sealed = header_len + sealing.append_region(memory, offset, len)?;
             sealing.seal()?;
             let all = sealing.send(socket)?;
             if sealed < WRITE_HEADER + len {
@@ -142,13 +142,13 @@ impl Outbox {
             return Ok(());
         }
         let sent = if len <= SMALL {
-            let run = Self::room(&mut self.run, WRITE_HEADER + len);
-            run[..WRITE_HEADER].copy_from_slice(&header);
-            memory.read(offset, &mut run[WRITE_HEADER..]).map_err(io::Error::other)?;
-            taken(send_run(socket, run))?
+            let staging = Self::staging_slice(&mut self.staging, WRITE_HEADER + len);
+            staging[..WRITE_HEADER].copy_from_slice(&header);
+            memory.read(offset, &mut staging[WRITE_HEADER..]).map_err(io::Error::other)?;
+            bytes_sent(send_contiguous(socket, staging))?
         } else {
             let parts = [Part::Bytes(&header), Part::Region(memory, offset, len.min(SLICE))];
-            taken(send(socket, &parts))?
+            bytes_sent(send(socket, &parts))?
         };
         if sent < WRITE_HEADER + len {
             self.push_write(Outgoing { header, memory: Arc::clone(memory), offset, len }, sent);
@@ -197,7 +197,7 @@ impl Outbox {
         let Some(sealing) = &mut self.sealing else { return Ok(()) };
         let mut wanted = 0;
         for queued in self.queue.iter() {
-            wanted += queued.left();
+            wanted += queued.remaining();
             if wanted >= MAX_PLAIN {
                 break;
             }
@@ -206,7 +206,7 @@ impl Outbox {
             Some(Item::Write(_)) => sealing.begin_write(wanted),
             _ => sealing.begin(wanted),
         }
-        self.queue.pour(&mut **sealing)?;
+        self.queue.drain_into(&mut **sealing)?;
         sealing.seal()
     }
 
@@ -239,12 +239,12 @@ impl Outbox {
                 }
             }
         }
-        Ok((offered, taken(send(socket, &parts[..count]))?))
+        Ok((offered, bytes_sent(send(socket, &parts[..count]))?))
     }
 }
 
 /// Maps `WouldBlock` to zero bytes sent.
-pub(super) fn taken(result: io::Result<usize>) -> io::Result<usize> {
+pub(super) fn bytes_sent(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(0),
         other => other,

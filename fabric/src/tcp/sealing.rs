@@ -8,11 +8,11 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use super::io::send_run;
-use super::outbox::taken;
+use super::io::send_contiguous;
+use super::outbox::bytes_sent;
 use crate::Memory;
 use crate::frame::WRITE_HEADER;
-use crate::queue::Room;
+use crate::queue::SendBuffer;
 use crate::secure::record::HEADER;
 use crate::secure::{Kind, MAX_PLAIN, OVERHEAD, Sealer};
 
@@ -26,30 +26,30 @@ pub(super) const ALIGN: usize = 64;
 /// decrypts the first half while the sender encrypts the second. Measured: a 64 KiB round trip takes 61 µs instead of
 /// 68, although each extra system call costs 3.4 µs. Smaller records, or halving every record of a long write, cost
 /// more than they save.
-const CUT: usize = 40 << 10;
+const SPLIT_THRESHOLD: usize = 40 << 10;
 
 /// Returns the offset in `memory`, below [`ALIGN`], at which `headers` bytes are followed by an aligned payload.
-pub(super) fn lead(memory: &[u8], headers: usize) -> usize {
+pub(super) fn align_offset(memory: &[u8], headers: usize) -> usize {
     let payload = memory.as_ptr().addr() + headers;
     payload.next_multiple_of(ALIGN) - payload
 }
 
-pub(super) struct Sealing {
+pub(super) struct RecordWriter {
     sealer: Sealer,
-    room: Vec<u8>,
+    buffer: Vec<u8>,
     /// The offset of the record in the buffer.
-    lead: usize,
+    record_offset: usize,
     /// The plaintext length of the record being built, and its limit.
     filled: usize,
-    most: usize,
+    limit: usize,
     /// The range of the encrypted record that is not sent yet.
     start: usize,
     end: usize,
 }
 
-impl Sealing {
+impl RecordWriter {
     pub fn new(sealer: Sealer) -> Self {
-        Self { sealer, room: Vec::new(), lead: 0, filled: 0, most: 0, start: 0, end: 0 }
+        Self { sealer, buffer: Vec::new(), record_offset: 0, filled: 0, limit: 0, start: 0, end: 0 }
     }
 
     /// Returns true if the whole record has been sent.
@@ -64,57 +64,57 @@ impl Sealing {
 
     /// Starts a record for `content` bytes of plaintext, capped at the maximum record size.
     pub fn begin(&mut self, content: usize) {
-        self.most = content.min(MAX_PLAIN);
-        let wanted = self.most + OVERHEAD;
-        if self.room.len() < self.lead + wanted {
+        self.limit = content.min(MAX_PLAIN);
+        let wanted = self.limit + OVERHEAD;
+        if self.buffer.len() < self.record_offset + wanted {
             let size = wanted.next_power_of_two().clamp(SMALL, MAX_PLAIN + OVERHEAD);
-            self.room = vec![0; size + ALIGN];
-            self.lead = lead(&self.room, HEADER + WRITE_HEADER);
-            self.room.truncate(self.lead + size);
+            self.buffer = vec![0; size + ALIGN];
+            self.record_offset = align_offset(&self.buffer, HEADER + WRITE_HEADER);
+            self.buffer.truncate(self.record_offset + size);
         }
         self.filled = 0;
     }
 
     /// Like [`begin`](Self::begin), for a write, which may be split in two (see [`SPLIT_THRESHOLD`]).
     pub fn begin_write(&mut self, content: usize) {
-        let cut = content > CUT && content <= MAX_PLAIN;
+        let cut = content > SPLIT_THRESHOLD && content <= MAX_PLAIN;
         // Round up so that the second half is aligned like the first.
         self.begin(if cut { (content / 2).next_multiple_of(ALIGN) } else { content });
     }
 
     /// Encrypts the record in place.
     pub fn seal(&mut self) -> io::Result<()> {
-        let sealed = self.sealer.seal_in_place(Kind::Data, self.filled, &mut self.room[self.lead..]);
-        (self.start, self.end) = (self.lead, self.lead + sealed.map_err(io::Error::other)?);
+        let sealed = self.sealer.seal_in_place(Kind::Data, self.filled, &mut self.buffer[self.record_offset..]);
+        (self.start, self.end) = (self.record_offset, self.record_offset + sealed.map_err(io::Error::other)?);
         Ok(())
     }
 
     /// Sends as much as the socket accepts. Returns true if the whole record has been sent.
     pub fn send(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         if !self.is_empty() {
-            self.start += taken(send_run(socket, &self.room[self.start..self.end]))?;
+            self.start += bytes_sent(send_contiguous(socket, &self.buffer[self.start..self.end]))?;
         }
         Ok(self.is_empty())
     }
 }
 
-impl Room for Sealing {
-    fn left(&self) -> usize {
-        self.most - self.filled
+impl SendBuffer for RecordWriter {
+    fn remaining(&self) -> usize {
+        self.limit - self.filled
     }
 
-    fn pour(&mut self, bytes: &[u8]) -> usize {
-        let n = bytes.len().min(self.left());
-        let at = self.lead + HEADER + self.filled;
-        self.room[at..at + n].copy_from_slice(&bytes[..n]);
+    fn append(&mut self, bytes: &[u8]) -> usize {
+        let n = bytes.len().min(self.remaining());
+        let at = self.record_offset + HEADER + self.filled;
+        self.buffer[at..at + n].copy_from_slice(&bytes[..n]);
         self.filled += n;
         n
     }
 
-    fn pour_region(&mut self, memory: &Memory, offset: usize, len: usize) -> io::Result<usize> {
-        let n = len.min(self.left());
-        let at = self.lead + HEADER + self.filled;
-        memory.read(offset, &mut self.room[at..at + n]).map_err(io::Error::other)?;
+    fn append_region(&mut self, memory: &Memory, offset: usize, len: usize) -> io::Result<usize> {
+        let n = len.min(self.remaining());
+        let at = self.record_offset + HEADER + self.filled;
+        memory.read(offset, &mut self.buffer[at..at + n]).map_err(io::Error::other)?;
         self.filled += n;
         Ok(n)
     }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::device;
-use super::later::Later;
 use super::rail::Rail;
+use super::standby::StandbyPort;
 use super::sys::Lib;
 use crate::{Error, Result};
 
@@ -35,37 +35,38 @@ impl Default for Config {
     }
 }
 
-pub fn unavailable(because: String) -> Error {
-    Error::Unavailable { transport: "verbs", because }
+pub fn unavailable(reason: String) -> Error {
+    Error::Unavailable { transport: "verbs", reason }
 }
 
 /// Opens the selected ports as rails, best first. If there are fewer than `max_rails`, also returns the standby ports.
 /// Fails if no port is usable, unless standby ports are allowed and exist.
-pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Result<(Vec<Rail>, Vec<Later>)> {
+pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Result<(Vec<Rail>, Vec<StandbyPort>)> {
     config.ports.check()?;
     let sysfs = Path::new(device::SYSFS);
-    let near = config.ports.near.place(sysfs).map_err(unavailable)?;
-    let survey = device::survey(lib, sysfs)?;
-    let chosen = device::rails(&survey.devices, &near, &config.ports);
+    let near = config.ports.near.locate(sysfs).map_err(unavailable)?;
+    let survey = device::discover(lib, sysfs)?;
+    let selection = device::rails(&survey.devices, &near, &config.ports);
     let mut rails = Vec::new();
-    for port in chosen.chosen {
+    for port in selection.selected {
         rails.push(Rail::open(lib, port, config, incarnation)?);
     }
     let missing = rails.len() < config.ports.max_rails;
     // A standby device that fails to open is skipped, so that the others remain usable.
-    let later = chosen.later.into_iter().filter(|_| missing).filter_map(|port| Later::open(lib, port).ok());
-    let later: Vec<_> = later.collect();
+    let standby =
+        selection.standby.into_iter().filter(|_| missing).filter_map(|port| StandbyPort::open(lib, port).ok());
+    let standby: Vec<_> = standby.collect();
     if rails.is_empty() {
-        let passed = chosen.passed_over.iter().chain(&survey.failed);
-        let because: Vec<_> = passed.map(|(name, because)| format!("{name}: {because}")).collect();
+        let skipped = selection.skipped.iter().chain(&survey.failed);
+        let because: Vec<_> = skipped.map(|(name, because)| format!("{name}: {because}")).collect();
         let because = because.join("; ");
         if because.is_empty() {
             return Err(unavailable("no RDMA device found".into()));
         }
-        if later.is_empty() || !config.ports.may_follow {
+        if standby.is_empty() || !config.ports.allow_standby {
             return Err(unavailable(because));
         }
         tracing::info!("no RDMA port is up yet; ports will be used as they come up ({because})");
     }
-    Ok((rails, later))
+    Ok((rails, standby))
 }

@@ -19,14 +19,14 @@ use super::sys::{
     IBV_WC_RECV, IBV_WC_RECV_RDMA_WITH_IMM, IBV_WC_REM_ACCESS_ERR, IBV_WC_RETRY_EXC_ERR, IBV_WC_SUCCESS,
     IBV_WC_WITH_IMM, ibv_wc,
 };
-use super::wire::{Control, Endpoint, Noted, Said};
+use super::wire::{Control, Endpoint, SendImmediate, WriteImmediate};
 use crate::key::Token;
 use crate::link::Link;
 use crate::regions::Regions;
 use crate::{Address, Error, Event, PeerId, RegionId, Result};
 
 /// How long to wait for a peer's in-flight posts after its bye.
-pub const LAST_POSTS: Duration = Duration::from_secs(2);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error text for a peer that closes the control channel during the handshake.
 const CLOSED: &str = "closed during the handshake: the peer may have another cluster key or no active RDMA port";
@@ -37,12 +37,12 @@ const DENIED: &str = "the local NIC rejected a malformed request or a write that
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The handshake is in progress, with a deadline.
-    Greeting {
+    Handshake {
         until: Instant,
     },
     Open,
     /// The peer has sent a bye. Waits until `posts` posts have arrived in total, or until the deadline.
-    Ending {
+    Draining {
         posts: u64,
         until: Instant,
     },
@@ -71,18 +71,18 @@ pub struct Connection {
     /// The peer's *ready-ack* has been received.
     acknowledged: bool,
     /// The connection is on the transport's active list.
-    pub listed: bool,
+    pub active: bool,
     /// The control channel may be readable.
     pub ready: bool,
     /// A failure found where no event could be emitted; reported by the next `advance`.
     pub broken: Option<Error>,
     /// The socket is registered for `EPOLLOUT`.
-    pub told_writable: bool,
+    pub watches_writable: bool,
 }
 
 /// The state change that a control message caused.
-enum Became {
-    Same,
+enum Transition {
+    Unchanged,
     Accepted,
     Connected,
 }
@@ -92,7 +92,7 @@ impl Connection {
     pub fn new(link: Link<Control>, target: Option<Address>, rail: usize, until: Instant) -> Self {
         Self {
             link,
-            phase: Phase::Greeting { until },
+            phase: Phase::Handshake { until },
             target,
             rail,
             sender: None,
@@ -102,38 +102,38 @@ impl Connection {
             incarnation: None,
             hello: Vec::new(),
             acknowledged: false,
-            listed: true,
+            active: true,
             ready: true,
             broken: None,
-            told_writable: false,
+            watches_writable: false,
         }
     }
 
     /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
     pub fn is_known(&self) -> bool {
-        self.target.is_some() || !matches!(self.phase, Phase::Greeting { .. })
+        self.target.is_some() || !matches!(self.phase, Phase::Handshake { .. })
     }
 
     /// Creates the queue pair and queues the offer.
     pub fn offer(&mut self, peer: PeerId, rail: &mut Rail, attempt: u32, hello: &[u8]) -> Result<()> {
-        let endpoint = self.make_queue(peer, rail)?;
+        let endpoint = self.create_queue_pair(peer, rail)?;
         self.link.send(&Control::Offer { endpoint, attempt, hello: hello.to_vec() })
     }
 
-    fn make_queue(&mut self, peer: PeerId, rail: &mut Rail) -> Result<Endpoint> {
+    fn create_queue_pair(&mut self, peer: PeerId, rail: &mut Rail) -> Result<Endpoint> {
         self.first_psn = random_psn()?;
-        let (sender, endpoint) = rail.sender(self.first_psn)?;
-        rail.enter(endpoint.queue_pair, peer);
+        let (sender, endpoint) = rail.create_sender(self.first_psn)?;
+        rail.add_peer(endpoint.queue_pair, peer);
         self.changes = rail.changes;
         self.sender = Some(sender);
         Ok(endpoint)
     }
 
     /// Releases the connection's memory windows, queue pair and receives.
-    pub fn leave(&mut self, rail: &mut Rail) {
+    pub fn release(&mut self, rail: &mut Rail) {
         self.receiver.close();
         if let Some(sender) = self.sender.take() {
-            rail.leave(sender);
+            rail.release(sender);
         }
     }
 
@@ -149,15 +149,15 @@ impl Connection {
     /// Handles the outcome of a post: errors that the caller can fix are returned, and all others break the connection.
     /// Marks the connection active if the post left work to do; other work does so when it arises.
     #[inline]
-    pub fn posted(&mut self, peer: PeerId, outcome: Result<()>, active: &mut Vec<PeerId>) -> Result<()> {
+    pub fn after_post(&mut self, peer: PeerId, outcome: Result<()>, active_list: &mut Vec<PeerId>) -> Result<()> {
         match outcome {
             Ok(()) => {}
             Err(e @ (Error::Full { .. } | Error::UnknownPeer(_))) => return Err(e),
             Err(e) => drop(self.broken.get_or_insert(e)),
         }
-        let attend = self.broken.is_some() || self.sender.as_ref().is_some_and(Sender::needs_attention);
-        if attend && !std::mem::replace(&mut self.listed, true) {
-            active.push(peer);
+        let needs_service = self.broken.is_some() || self.sender.as_ref().is_some_and(Sender::needs_attention);
+        if needs_service && !std::mem::replace(&mut self.active, true) {
+            active_list.push(peer);
         }
         Ok(())
     }
@@ -170,8 +170,11 @@ impl Connection {
     }
 
     /// Returns true if a poll would make progress immediately, so the transport must not sleep.
-    pub fn has_moves(&self) -> bool {
-        let posts = self.sender.as_ref().is_some_and(|s| !s.asks.is_empty() || !s.bound.is_empty() || s.owed.holds());
+    pub fn has_work(&self) -> bool {
+        let posts = self
+            .sender
+            .as_ref()
+            .is_some_and(|s| !s.open_requests.is_empty() || !s.bound.is_empty() || s.owed.is_deferred());
         posts || self.ready || self.broken.is_some()
     }
 
@@ -182,10 +185,10 @@ impl Connection {
             return Ok(false);
         }
         sender.queue.arm()?;
-        let under_way = sender.queue.room();
+        let free_before = sender.queue.free_entries();
         // The next poll finds the failure again and reports it.
         let failed = sender.reap()?.is_err();
-        Ok(failed || sender.queue.room() != under_way)
+        Ok(failed || sender.queue.free_entries() != free_before)
     }
 
     /// Handles a receive completion. An error is the reason to close the connection.
@@ -203,22 +206,22 @@ impl Connection {
             let text = super::objects::status_text(&rail.context, completion.status);
             return Err(Error::Lost(format!("{}: a receive failed: {text}", rail.name)));
         }
-        if self.heard_early()? {
+        if self.open_on_early_post()? {
             sink(Event::Connected { peer });
         }
         let immediate = u32::from_be(completion.imm_data);
         match completion.opcode {
             IBV_WC_RECV_RDMA_WITH_IMM => {
-                let sender = self.sender.as_mut().ok_or_else(out_of_turn)?;
-                self.receiver.notified(peer, Noted::decode(immediate), sender, sink)
+                let sender = self.sender.as_mut().ok_or_else(unexpected_message)?;
+                self.receiver.handle_write(peer, WriteImmediate::decode(immediate), sender, sink)
             }
             IBV_WC_RECV if completion.wc_flags & IBV_WC_WITH_IMM != 0 => {
-                let said = Said::decode(immediate).map_err(|what| Error::Protocol(what.into()))?;
+                let kind = SendImmediate::decode(immediate).map_err(|what| Error::Protocol(what.into()))?;
                 let payload = rail.receives.read(completion.wr_id, completion.byte_len, buffer);
                 let absent = || Error::Lost("receive completion has an invalid buffer id or length".into());
-                let sender = self.sender.as_mut().ok_or_else(out_of_turn)?;
-                let whose = (sender, regions, &self.hello[..]);
-                self.receiver.said(peer, said, payload.ok_or_else(absent)?, whose, sink)
+                let sender = self.sender.as_mut().ok_or_else(unexpected_message)?;
+                let context = (sender, regions, &self.hello[..]);
+                self.receiver.handle_send(peer, kind, payload.ok_or_else(absent)?, context, sink)
             }
             _ => Err(Error::Protocol("received a post without an immediate".into())),
         }
@@ -237,33 +240,33 @@ impl Connection {
         }
         if self.ready {
             self.ready = false;
-            self.listen(peer, rails, regions, sink)?;
+            self.read_control(peer, rails, regions, sink)?;
         }
         match self.phase {
-            Phase::Ending { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
+            Phase::Draining { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
             // The peer accepts no more posts.
-            Phase::Ending { .. } => Ok(()),
-            Phase::Greeting { .. } | Phase::Open => self.move_posts(&rails[self.rail]),
+            Phase::Draining { .. } => Ok(()),
+            Phase::Handshake { .. } | Phase::Open => self.service_send_queue(&rails[self.rail]),
         }
     }
 
     /// Reaps send completions, posts queued work, returns credits and binds memory windows.
-    pub fn move_posts(&mut self, rail: &Rail) -> Result<()> {
+    pub fn service_send_queue(&mut self, rail: &Rail) -> Result<()> {
         let Some(sender) = &mut self.sender else { return self.link.flush() };
         if let Err(failed) = sender.reap()? {
-            return Err(cause(failed, rail));
+            return Err(failure_reason(failed, rail));
         }
         if sender.has_output() {
             sender.flush()?;
         }
-        for (region, token) in sender.asks.drain(..) {
+        for (region, token) in sender.open_requests.drain(..) {
             self.link.send(&Control::Open { region, token: token.0 })?;
         }
         sender.return_credits()?;
         if self.receiver.is_opening() {
-            let mut told = Vec::new();
-            self.receiver.attend(sender, |message| told.push(message))?;
-            for message in told {
+            let mut replies = Vec::new();
+            self.receiver.advance_grants(sender, |message| replies.push(message))?;
+            for message in replies {
                 self.link.send(&message)?;
             }
         }
@@ -271,7 +274,7 @@ impl Connection {
     }
 
     /// Reads and handles control messages.
-    fn listen(
+    fn read_control(
         &mut self,
         peer: PeerId,
         rails: &mut [Rail],
@@ -281,10 +284,10 @@ impl Connection {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages);
         for message in messages {
-            match self.hear(peer, message, rails, regions)? {
-                Became::Same => {}
-                Became::Accepted => sink(Event::Accepted { peer, hello: &self.hello }),
-                Became::Connected => sink(Event::Connected { peer }),
+            match self.handle_control(peer, message, rails, regions)? {
+                Transition::Unchanged => {}
+                Transition::Accepted => sink(Event::Accepted { peer, hello: &self.hello }),
+                Transition::Connected => sink(Event::Connected { peer }),
             }
         }
         match ended {
@@ -293,9 +296,9 @@ impl Connection {
                 Ok(())
             }
             // The channel is expected to close after a bye; keep waiting for the earlier posts.
-            Err(_) if matches!(self.phase, Phase::Ending { .. }) => Ok(()),
+            Err(_) if matches!(self.phase, Phase::Draining { .. }) => Ok(()),
             Err(Error::PeerGone) if self.is_broken_by_peer() => Err(Error::Protocol(DENIED.into())),
-            Err(e) => Err(self.gone(e)),
+            Err(e) => Err(self.close_reason(e)),
         }
     }
 
@@ -303,14 +306,14 @@ impl Connection {
     /// async event for this (rxe does not).
     fn is_broken_by_peer(&mut self) -> bool {
         let Some(sender) = self.sender.as_mut().filter(|_| self.phase == Phase::Open) else { return false };
-        matches!(sender.reap(), Ok(Ok(()))) && sender.queue.was_ended_by_peer()
+        matches!(sender.reap(), Ok(Ok(()))) && sender.queue.was_broken_by_peer()
     }
 
     /// Converts a failure into the close reason for the caller: a network failure during an outgoing handshake becomes
     /// `Unreachable`.
-    pub fn gone(&self, reason: Error) -> Error {
+    pub fn close_reason(&self, reason: Error) -> Error {
         match (&self.target, self.phase) {
-            (Some(address), Phase::Greeting { .. })
+            (Some(address), Phase::Handshake { .. })
                 if !matches!(reason, Error::Protocol(_) | Error::Refused(_) | Error::Os { .. }) =>
             {
                 match reason {
@@ -323,78 +326,84 @@ impl Connection {
         }
     }
 
-    fn hear(&mut self, peer: PeerId, message: Control, rails: &mut [Rail], regions: &Regions) -> Result<Became> {
-        let greeting = matches!(self.phase, Phase::Greeting { .. });
+    fn handle_control(
+        &mut self,
+        peer: PeerId,
+        message: Control,
+        rails: &mut [Rail],
+        regions: &Regions,
+    ) -> Result<Transition> {
+        let in_handshake = matches!(self.phase, Phase::Handshake { .. });
         let connecting = self.target.is_some();
         match message {
-            Control::Offer { endpoint, attempt, hello } if greeting && !connecting && self.sender.is_none() => {
-                self.rail = choose(rails, attempt).map_err(|why| Error::os("accepting a peer", why))?;
+            Control::Offer { endpoint, attempt, hello } if in_handshake && !connecting && self.sender.is_none() => {
+                self.rail = select_rail(rails, attempt).map_err(|why| Error::os("accepting a peer", why))?;
                 let rail = &mut rails[self.rail];
-                let ours = self.make_queue(peer, rail)?;
+                let local = self.create_queue_pair(peer, rail)?;
                 if let Some(sender) = &mut self.sender {
-                    rail.join(sender, &endpoint, self.first_psn)?;
+                    rail.connect(sender, &endpoint, self.first_psn)?;
                 }
                 self.hello = hello;
                 self.incarnation = Some(endpoint.incarnation);
-                self.link.send(&Control::Answer(ours))?;
-                Ok(Became::Same)
+                self.link.send(&Control::Reply(local))?;
+                Ok(Transition::Unchanged)
             }
-            Control::Answer(endpoint) if greeting && connecting => {
-                let Some(sender) = &mut self.sender else { return Err(out_of_turn()) };
+            Control::Reply(endpoint) if in_handshake && connecting => {
+                let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
                 let rail = &mut rails[self.rail];
                 if !rail.is_usable() || rail.changes != self.changes {
                     return Err(Error::Lost(format!("{}: the port changed during the handshake", rail.name)));
                 }
-                rail.join(sender, &endpoint, self.first_psn)?;
+                rail.connect(sender, &endpoint, self.first_psn)?;
                 self.incarnation = Some(endpoint.incarnation);
                 self.link.send(&Control::Ready)?;
-                Ok(Became::Same)
+                Ok(Transition::Unchanged)
             }
-            Control::Ready if greeting && !connecting && self.sender.is_some() => {
+            Control::Ready if in_handshake && !connecting && self.sender.is_some() => {
                 self.link.send(&Control::ReadyAck)?;
                 self.start()?;
-                Ok(Became::Accepted)
+                Ok(Transition::Accepted)
             }
             Control::ReadyAck if connecting && !self.acknowledged => {
                 self.acknowledged = true;
-                if !greeting {
-                    return Ok(Became::Same);
+                if !in_handshake {
+                    return Ok(Transition::Unchanged);
                 }
                 self.start()?;
-                Ok(Became::Connected)
+                Ok(Transition::Connected)
             }
-            Control::Open { region, token } if !greeting => {
+            Control::Open { region, token } if !in_handshake => {
                 let rail = &rails[self.rail];
                 let registered = rail.registered(RegionId(region));
                 let device = (regions, &rail.pd, rail.windows);
                 self.receiver.open(region, Token(token), device, registered)?;
-                Ok(Became::Same)
+                Ok(Transition::Unchanged)
             }
-            Control::Opened { region, target } if !greeting => {
-                let Some(sender) = &mut self.sender else { return Err(out_of_turn()) };
+            Control::Opened { region, target } if !in_handshake => {
+                let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
                 sender.opened(region, target).map_err(|what| Error::Protocol(what.into()))?;
-                Ok(Became::Same)
+                Ok(Transition::Unchanged)
             }
             Control::Bye { posts } if self.phase == Phase::Open => {
-                self.phase = Phase::Ending { posts, until: Instant::now() + LAST_POSTS };
-                Ok(Became::Same)
+                self.phase = Phase::Draining { posts, until: Instant::now() + DRAIN_TIMEOUT };
+                Ok(Transition::Unchanged)
             }
-            _ => Err(out_of_turn()),
+            _ => Err(unexpected_message()),
         }
     }
 
     /// Opens the connection for posts.
     fn start(&mut self) -> Result<()> {
         self.phase = Phase::Open;
-        self.sender.as_mut().ok_or_else(out_of_turn)?.open = true;
+        self.sender.as_mut().ok_or_else(unexpected_message)?.open = true;
         Ok(())
     }
 
     /// Opens an outgoing connection if a post overtakes the *ready-ack*, and returns true if it did. This is safe
     /// because the peer posts only after receiving *ready*.
     #[inline]
-    pub fn heard_early(&mut self) -> Result<bool> {
-        if !matches!(self.phase, Phase::Greeting { .. }) || self.target.is_none() {
+    pub fn open_on_early_post(&mut self) -> Result<bool> {
+        if !matches!(self.phase, Phase::Handshake { .. }) || self.target.is_none() {
             return Ok(false);
         }
         self.start()?;
@@ -402,35 +411,35 @@ impl Connection {
     }
 
     /// Drops queued posts and sends a bye with the number of posts made. Posts in flight continue.
-    pub fn say_bye(&mut self) {
+    pub fn send_bye(&mut self) {
         let Some(sender) = &mut self.sender else { return };
-        sender.forget_queued();
+        sender.drop_queued();
         let posts = sender.posts;
         // Errors can be ignored: a peer that misses the bye sees the channel close.
-        let _ = sender.queue.settle();
+        let _ = sender.queue.signal_last();
         let _ = self.link.send(&Control::Bye { posts });
         let _ = self.link.flush();
     }
 
     /// Returns true if output is still in flight and the peer is still connected.
-    pub fn is_leaving(&mut self) -> bool {
-        let mut last_words = Vec::new();
-        let ended = self.link.receive(&mut last_words).is_err();
-        if ended || last_words.iter().any(|word| matches!(word, Control::Bye { .. })) {
+    pub fn is_draining(&mut self) -> bool {
+        let mut messages = Vec::new();
+        let ended = self.link.receive(&mut messages).is_err();
+        if ended || messages.iter().any(|message| matches!(message, Control::Bye { .. })) {
             return false;
         }
         let link = self.link.has_output() && self.link.flush().is_ok() && self.link.has_output();
         let Some(sender) = &mut self.sender else { return false };
-        link || (matches!(sender.reap(), Ok(Ok(()))) && sender.queue.settle().is_ok() && sender.queue.busy())
+        link || (matches!(sender.reap(), Ok(Ok(()))) && sender.queue.signal_last().is_ok() && sender.queue.busy())
     }
 }
 
-fn out_of_turn() -> Error {
+fn unexpected_message() -> Error {
     Error::Protocol("control message is invalid in this connection state".into())
 }
 
 /// Selects a usable rail, round-robin by `attempt`. The error explains why no rail is usable.
-pub fn choose(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, String> {
+pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, String> {
     if rails.is_empty() {
         return Err("no RDMA port has come up yet".into());
     }
@@ -443,7 +452,7 @@ pub fn choose(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, St
 }
 
 /// Converts a failed work request into a close reason.
-fn cause(failed: Failed, rail: &Rail) -> Error {
+fn failure_reason(failed: Failed, rail: &Rail) -> Error {
     let text = super::objects::status_text(&rail.context, failed.0);
     match failed.0 {
         IBV_WC_RETRY_EXC_ERR => Error::Lost(format!("{}: {text}", rail.name)),

@@ -3,11 +3,11 @@
 //! Receive credits are piggybacked on the next post to the peer, so request-reply traffic needs no extra messages. An
 //! explicit credit message is sent only when traffic is one-way and the peer could run out, or to return staging slots.
 
-use super::landing::{SLOTS, SLOTS_DUE};
-use super::receives::{CREDITS, LATE, SPARE};
+use super::receives::{CREDITS, MAX_DEFERRED, SPARE};
+use super::staging::{SLOT_RETURN_THRESHOLD, SLOTS};
 
 /// This many returnable receives trigger a credit message.
-const RECEIVES_DUE: u16 = CREDITS / 2;
+const RECEIVE_RETURN_THRESHOLD: u16 = CREDITS / 2;
 
 /// The credits that one connection owes its peer.
 #[derive(Debug, Default)]
@@ -15,9 +15,9 @@ pub struct Owed {
     receives: u16,
     slots: u16,
     /// A receive has been delivered since the last call of `message`.
-    handed: bool,
+    delivered: bool,
     /// A credit message is due but deferred to the next poll.
-    holds: bool,
+    deferred: bool,
 }
 
 impl Owed {
@@ -25,7 +25,7 @@ impl Owed {
     #[inline]
     pub fn receive(&mut self) -> Result<(), &'static str> {
         self.receives += 1;
-        self.handed = true;
+        self.delivered = true;
         // Owed credits have not been returned yet, so the peer cannot have spent more than its grant.
         if self.receives > CREDITS { Err("peer exceeded its receive credits") } else { Ok(()) }
     }
@@ -38,12 +38,12 @@ impl Owed {
     /// The owed receives that have certainly been reposted to the SRQ; up to [`MAX_DEFERRED`] may not have been.
     #[inline]
     fn free(&self) -> u16 {
-        self.receives.saturating_sub(LATE as u16)
+        self.receives.saturating_sub(MAX_DEFERRED as u16)
     }
 
     /// Takes the credits to piggyback on a post.
     #[inline]
-    pub fn ride(&mut self) -> u16 {
+    pub fn piggyback(&mut self) -> u16 {
         let free = self.free();
         self.receives -= free;
         free
@@ -52,21 +52,21 @@ impl Owed {
     /// Returns true if enough is owed to justify a credit message.
     #[inline]
     pub fn is_due(&self) -> bool {
-        self.free() >= RECEIVES_DUE || self.slots >= SLOTS_DUE
+        self.free() >= RECEIVE_RETURN_THRESHOLD || self.slots >= SLOT_RETURN_THRESHOLD
     }
 
     /// Returns true if the next poll will send a deferred credit message.
-    pub fn holds(&self) -> bool {
-        self.holds
+    pub fn is_deferred(&self) -> bool {
+        self.deferred
     }
 
     /// Returns the receives and slots to send in a credit message now, if any. Right after a delivery the message is
     /// deferred by one poll, because the caller may post a latency-critical reply that piggybacks the credits.
     pub fn message(&mut self) -> Option<(u16, u16)> {
-        let handed = std::mem::take(&mut self.handed);
+        let delivered = std::mem::take(&mut self.delivered);
         let due = self.is_due();
-        self.holds = due && handed && !self.holds;
-        (due && !self.holds).then(|| (self.free(), self.slots))
+        self.deferred = due && delivered && !self.deferred;
+        (due && !self.deferred).then(|| (self.free(), self.slots))
     }
 
     /// Records that the credit message was posted.
@@ -76,11 +76,15 @@ impl Owed {
     }
 }
 
-const _: () = assert!(SLOTS_DUE <= SLOTS / 2, "slots must return before the peer runs out");
-const _: () = assert!(RECEIVES_DUE + LATE as u16 <= CREDITS * 3 / 4, "credits must return before they run out");
+const _: () = assert!(SLOT_RETURN_THRESHOLD <= SLOTS / 2, "slots must return before the peer runs out");
+const _: () = assert!(
+    RECEIVE_RETURN_THRESHOLD + MAX_DEFERRED as u16 <= CREDITS * 3 / 4,
+    "credits must return before they run out"
+);
 // `SPARE` must cover every credit message that can be in flight, plus the receives that are not reposted yet. Each
 // message returns at least a threshold of receives or slots, which the peer cannot reuse before processing it.
-const _: () = assert!(CREDITS / RECEIVES_DUE + SLOTS / SLOTS_DUE + LATE as u16 <= SPARE);
+const _: () =
+    assert!(CREDITS / RECEIVE_RETURN_THRESHOLD + SLOTS / SLOT_RETURN_THRESHOLD + MAX_DEFERRED as u16 <= SPARE);
 
 #[cfg(test)]
 mod tests {
@@ -88,30 +92,30 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn where_posts_are_answered_no_message_is_due() {
+    fn request_reply_traffic_needs_no_credit_messages() {
         let mut owed = Owed::default();
         let mut returned = 0;
         for round in 1..1000 {
             owed.receive().unwrap();
-            assert_eq!((owed.message(), owed.is_due(), owed.holds()), (None, false, false));
-            returned += owed.ride();
-            assert!(returned + LATE as u16 >= round);
+            assert_eq!((owed.message(), owed.is_due(), owed.is_deferred()), (None, false, false));
+            returned += owed.piggyback();
+            assert!(returned + MAX_DEFERRED as u16 >= round);
         }
     }
 
     #[test]
-    fn a_message_waits_for_an_answer_once() {
+    fn credit_message_is_deferred_for_one_poll() {
         let mut owed = Owed::default();
-        (0..RECEIVES_DUE + LATE as u16).for_each(|_| owed.receive().unwrap());
-        assert_eq!((owed.message(), owed.holds()), (None, true));
+        (0..RECEIVE_RETURN_THRESHOLD + MAX_DEFERRED as u16).for_each(|_| owed.receive().unwrap());
+        assert_eq!((owed.message(), owed.is_deferred()), (None, true));
         // The reply piggybacks all returnable credits.
-        assert_eq!(owed.ride(), RECEIVES_DUE);
-        assert_eq!((owed.message(), owed.holds()), (None, false));
-        (0..RECEIVES_DUE).for_each(|_| owed.receive().unwrap());
-        assert_eq!((owed.message(), owed.holds()), (None, true));
+        assert_eq!(owed.piggyback(), RECEIVE_RETURN_THRESHOLD);
+        assert_eq!((owed.message(), owed.is_deferred()), (None, false));
+        (0..RECEIVE_RETURN_THRESHOLD).for_each(|_| owed.receive().unwrap());
+        assert_eq!((owed.message(), owed.is_deferred()), (None, true));
         // No reply follows, and another receive is delivered.
         owed.receive().unwrap();
-        assert_eq!((owed.message(), owed.holds()), (Some((RECEIVES_DUE + 1, 0)), false));
+        assert_eq!((owed.message(), owed.is_deferred()), (Some((RECEIVE_RETURN_THRESHOLD + 1, 0)), false));
     }
 
     proptest! {
@@ -130,7 +134,7 @@ mod tests {
                             owed.slot();
                         }
                     }
-                    2 => credits += owed.ride(),
+                    2 => credits += owed.piggyback(),
                     // Two polls, since the first may defer the message.
                     3 => for _ in 0..2 {
                         if let Some(message) = owed.message() {
@@ -138,7 +142,7 @@ mod tests {
                             owed.returned(message);
                             (credits, slots) = (credits + message.0, slots + message.1);
                         }
-                        prop_assert!(!owed.holds() || owed.is_due());
+                        prop_assert!(!owed.is_deferred() || owed.is_due());
                     },
                     _ => {}
                 }
@@ -153,7 +157,7 @@ mod tests {
             let (mut owed, mut credits) = (Owed::default(), i32::from(CREDITS));
             for ride in rides {
                 if ride {
-                    credits += i32::from(owed.ride());
+                    credits += i32::from(owed.piggyback());
                 }
                 credits -= 1;
                 prop_assert_eq!(owed.receive().is_ok(), credits >= 0);

@@ -2,9 +2,9 @@
 
 pub mod gid;
 mod gpu_direct;
+mod gpu_memory;
 mod open;
 pub mod pkey;
-mod reach;
 pub mod topology;
 
 use std::fmt;
@@ -12,10 +12,10 @@ use std::path::Path;
 
 pub use gid::{Gid, GidKind};
 pub use gpu_direct::{DmabufSupport, GpuDirect, peermem_loaded};
+pub use gpu_memory::{GpuRegistration, Registrar, register_gpu_direct, register_gpu_or_bounce, supports_gpu_direct};
 pub use open::{Context, Mr, MrAccess, Pd, check, names};
 pub use pkey::Pkey;
-pub use reach::{Reached, Registrar, may_reach, reach, reach_directly};
-pub use topology::{Distance, Near, Place};
+pub use topology::{Distance, Location, Near};
 
 use crate::verbs::sys::{self, Lib};
 use crate::{Error, Result};
@@ -52,7 +52,7 @@ pub struct VerbsConfig {
     /// Use only devices with GPUDirect RDMA, through dmabuf or nvidia-peermem.
     pub require_gpu_direct: bool,
     /// Start even if no port is usable yet, provided that one may come up later.
-    pub may_follow: bool,
+    pub allow_standby: bool,
 }
 
 impl Default for VerbsConfig {
@@ -72,7 +72,7 @@ impl Default for VerbsConfig {
             near: Near::Anywhere,
             local_rank: 0,
             require_gpu_direct: false,
-            may_follow: false,
+            allow_standby: false,
         }
     }
 }
@@ -95,13 +95,13 @@ impl VerbsConfig {
         } else {
             return Ok(());
         };
-        Err(Error::Unavailable { transport: "verbs", because: fault })
+        Err(Error::Unavailable { transport: "verbs", reason: fault })
     }
 
     /// Returns true if the `devices` filter allows this port.
-    fn lets(&self, device: &str, port: u8) -> bool {
+    fn allows(&self, device: &str, port: u8) -> bool {
         let names = |name: &String| match name.rsplit_once(':') {
-            Some((of, number)) => of == device && number.parse() == Ok(port),
+            Some((name_part, number)) => name_part == device && number.parse() == Ok(port),
             None => name == device,
         };
         self.devices.is_empty() || self.devices.iter().any(names)
@@ -119,7 +119,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    fn of_number(number: i32) -> Self {
+    fn from_raw(number: i32) -> Self {
         match number {
             sys::IBV_TRANSPORT_IB => Self::InfiniBand,
             sys::IBV_TRANSPORT_IWARP => Self::Iwarp,
@@ -138,7 +138,7 @@ pub enum Link {
 }
 
 impl Link {
-    fn of_number(number: u8) -> Self {
+    fn from_raw(number: u8) -> Self {
         match number {
             // Old kernels report no link layer, and support only InfiniBand.
             sys::IBV_LINK_LAYER_UNSPECIFIED | sys::IBV_LINK_LAYER_INFINIBAND => Self::InfiniBand,
@@ -171,7 +171,7 @@ pub enum PortState {
 }
 
 impl PortState {
-    fn of_number(number: u32) -> Self {
+    fn from_raw(number: u32) -> Self {
         match number {
             sys::IBV_PORT_ACTIVE => Self::Active,
             sys::IBV_PORT_DOWN => Self::Down,
@@ -221,7 +221,7 @@ pub struct Device {
     /// For example `mlx5_0`.
     pub name: String,
     pub transport: Transport,
-    pub place: Place,
+    pub location: Location,
     pub ports: Vec<Port>,
     pub dmabuf: DmabufSupport,
     /// A peer memory module is loaded, so GPU addresses can be registered.
@@ -231,37 +231,37 @@ pub struct Device {
 impl Device {
     /// The best method for this device to access GPU memory.
     pub fn gpu_direct(&self) -> GpuDirect {
-        GpuDirect::choose(&self.dmabuf, self.peermem)
+        GpuDirect::select(&self.dmabuf, self.peermem)
     }
 }
 
 /// The result of device discovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct Discovery {
     pub devices: Vec<Device>,
     /// The names of devices that could not be opened or queried, with the reason.
     pub failed: Vec<(String, String)>,
 }
 
 /// Queries every RDMA device. Fails if the devices cannot be listed; an empty list is not an error.
-pub fn survey(lib: &'static Lib, sysfs: &Path) -> Result<Survey> {
-    let mut survey = Survey::default();
+pub fn discover(lib: &'static Lib, sysfs: &Path) -> Result<Discovery> {
+    let mut discovery = Discovery::default();
     for (name, transport) in names(lib)? {
-        match look(lib, sysfs, &name, transport) {
-            Ok(device) => survey.devices.push(device),
-            Err(error) => survey.failed.push((name, error.to_string())),
+        match query_device(lib, sysfs, &name, transport) {
+            Ok(device) => discovery.devices.push(device),
+            Err(error) => discovery.failed.push((name, error.to_string())),
         }
     }
-    Ok(survey)
+    Ok(discovery)
 }
 
-fn look(lib: &'static Lib, sysfs: &Path, name: &str, transport: Transport) -> Result<Device> {
+fn query_device(lib: &'static Lib, sysfs: &Path, name: &str, transport: Transport) -> Result<Device> {
     let context = Context::open(lib, name)?;
     let count = context.attributes()?.phys_port_cnt;
     let ports = (1..=count).map(|number| context.port(number, sysfs)).collect::<Result<_>>()?;
     let dmabuf = Pd::new(&context)?.dmabuf();
-    let (place, peermem) = (Place::of_nic(sysfs, name), peermem_loaded(sysfs));
-    Ok(Device { name: name.to_string(), transport, place, ports, dmabuf, peermem })
+    let (location, peermem) = (Location::of_nic(sysfs, name), peermem_loaded(sysfs));
+    Ok(Device { name: name.to_string(), transport, location, ports, dmabuf, peermem })
 }
 
 /// A usable port, with its selected GID, P_Key and MTU.
@@ -288,7 +288,7 @@ pub struct Rail {
 impl Rail {
     /// Builds a rail from the port's current attributes. The error explains why the port is unusable, which may change
     /// later.
-    pub fn of(
+    pub fn from_port(
         device: &str,
         port: &Port,
         distance: Distance,
@@ -297,7 +297,7 @@ impl Rail {
         if port.state != PortState::Active {
             return Err(format!("the port is {}", port.state));
         }
-        let gid = gid::choose(port.link, &port.gids, config.gid_index)?;
+        let gid = gid::select(port.link, &port.gids, config.gid_index)?;
         if port.link == Link::InfiniBand && port.lid == 0 && !port.grh_required {
             return Err("the port has no LID: is a subnet manager running?".into());
         }
@@ -310,7 +310,7 @@ impl Rail {
             port: port.number,
             link: port.link,
             gid,
-            pkey_index: pkey::choose(&port.pkeys, config.pkey)?,
+            pkey_index: pkey::select(&port.pkeys, config.pkey)?,
             mtu,
             lid: port.lid,
             global: port.link != Link::InfiniBand || port.grh_required,
@@ -331,16 +331,16 @@ impl Rail {
 pub struct Rails {
     /// At most `max_rails`, ordered by distance, speed, link layer (InfiniBand first), port number and name. Rails that
     /// tie on the first three are rotated by the [local rank](VerbsConfig::local_rank).
-    pub chosen: Vec<Rail>,
+    pub selected: Vec<Rail>,
     /// Unused ports (`mlx5_0:1`) and unmatched filter entries, with the reason.
-    pub passed_over: Vec<(String, String)>,
+    pub skipped: Vec<(String, String)>,
     /// Skipped ports that may become usable later, closest first.
-    pub later: Vec<Later>,
+    pub standby: Vec<StandbyPort>,
 }
 
 /// A port that is not usable yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Later {
+pub struct StandbyPort {
     pub device: String,
     pub port: u8,
     /// The distance from [`VerbsConfig::near`].
@@ -348,47 +348,47 @@ pub struct Later {
 }
 
 /// Selects the rails among `devices`. `near` is the resolved location of [`VerbsConfig::near`].
-pub fn rails(devices: &[Device], near: &Place, config: &VerbsConfig) -> Rails {
+pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails {
     let mut rails = Rails::default();
     for device in devices {
-        let distance = device.place.distance(near);
+        let distance = device.location.distance(near);
         for port in &device.ports {
             let name = format!("{}:{}", device.name, port.number);
-            if let Err(because) = serves(device, port.number, config) {
-                rails.passed_over.push((name, because));
+            if let Err(reason) = check_eligible(device, port.number, config) {
+                rails.skipped.push((name, reason));
                 continue;
             }
-            match Rail::of(&device.name, port, distance, config) {
-                Ok(rail) => rails.chosen.push(rail),
-                Err(because) => {
-                    rails.passed_over.push((name, because));
-                    rails.later.push(Later { device: device.name.clone(), port: port.number, distance });
+            match Rail::from_port(&device.name, port, distance, config) {
+                Ok(rail) => rails.selected.push(rail),
+                Err(reason) => {
+                    rails.skipped.push((name, reason));
+                    rails.standby.push(StandbyPort { device: device.name.clone(), port: port.number, distance });
                 }
             }
         }
     }
-    rails.later.sort_by_key(|later| (later.distance, later.port, natural(&later.device)));
+    rails.standby.sort_by_key(|standby| (standby.distance, standby.port, natural(&standby.device)));
     // First ports come first, because an adapter's ports share its PCIe link.
-    rails.chosen.sort_by_key(|rail| (rail.class(), rail.port, natural(&rail.device), rail.device.clone()));
-    for alike in rails.chosen.chunk_by_mut(|a, b| a.class() == b.class()) {
-        alike.rotate_left(config.local_rank as usize % alike.len());
+    rails.selected.sort_by_key(|rail| (rail.class(), rail.port, natural(&rail.device), rail.device.clone()));
+    for tied in rails.selected.chunk_by_mut(|a, b| a.class() == b.class()) {
+        tied.rotate_left(config.local_rank as usize % tied.len());
     }
-    for spare in rails.chosen.split_off(rails.chosen.len().min(config.max_rails)) {
-        let because = format!("usable; not needed for {} rail(s)", config.max_rails);
-        rails.passed_over.push((format!("{}:{}", spare.device, spare.port), because));
+    for spare in rails.selected.split_off(rails.selected.len().min(config.max_rails)) {
+        let reason = format!("usable; not needed for {} rail(s)", config.max_rails);
+        rails.skipped.push((format!("{}:{}", spare.device, spare.port), reason));
     }
     for name in &config.devices {
         let alone = VerbsConfig { devices: vec![name.clone()], ..VerbsConfig::default() };
-        if !devices.iter().any(|device| device.ports.iter().any(|port| alone.lets(&device.name, port.number))) {
-            rails.passed_over.push((name.clone(), "no such device or port".into()));
+        if !devices.iter().any(|device| device.ports.iter().any(|port| alone.allows(&device.name, port.number))) {
+            rails.skipped.push((name.clone(), "no such device or port".into()));
         }
     }
     rails
 }
 
 /// Checks the conditions for using a port that cannot change at run time.
-fn serves(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), String> {
-    if !config.lets(&device.name, port) {
+fn check_eligible(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), String> {
+    if !config.allows(&device.name, port) {
         return Err("excluded by the device filter".into());
     }
     match device.transport {
@@ -397,9 +397,9 @@ fn serves(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Resul
         Transport::Other(number) => return Err(format!("transport {number} has no InfiniBand queue pairs")),
     }
     if config.require_gpu_direct
-        && let GpuDirect::Bounce { because } = device.gpu_direct()
+        && let GpuDirect::Bounce { reason } = device.gpu_direct()
     {
-        return Err(format!("GPUDirect RDMA is not available ({because})"));
+        return Err(format!("GPUDirect RDMA is not available ({reason})"));
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::wire::Endpoint;
 use crate::{Error, Result};
 
 /// Builds an error from `errno`.
-fn last(what: &'static str) -> Error {
+fn last_error(what: &'static str) -> Error {
     Error::os(what, std::io::Error::last_os_error())
 }
 
@@ -40,7 +40,7 @@ impl Channel {
         // SAFETY: the context is open.
         let raw = unsafe { (context.lib().ibv_create_comp_channel)(context.raw()) };
         if raw.is_null() {
-            return Err(last("creating a completion channel"));
+            return Err(last_error("creating a completion channel"));
         }
         let channel = Self { raw, context: Arc::clone(context) };
         let flags = rustix::fs::OFlags::NONBLOCK;
@@ -93,7 +93,7 @@ impl Cq {
         // SAFETY: context and channel are open.
         let raw = unsafe { (context.lib().ibv_create_cq)(context.raw(), entries, ptr::null_mut(), channel.raw, 0) };
         if raw.is_null() {
-            return Err(last("creating a completion queue"));
+            return Err(last_error("creating a completion queue"));
         }
         Ok(Self { raw, channel: Arc::clone(channel) })
     }
@@ -102,11 +102,11 @@ impl Cq {
     #[inline]
     pub fn poll<const N: usize>(&self, into: &mut ArrayVec<ibv_wc, N>) -> Result<()> {
         into.clear();
-        let room = N.min(i32::MAX as usize) as i32;
+        let capacity = N.min(i32::MAX as usize) as i32;
         // SAFETY: the queue is alive, and `into` has space for `capacity` entries.
-        let got = unsafe { poll_cq(self.raw, room, into.as_mut_ptr()) };
+        let got = unsafe { poll_cq(self.raw, capacity, into.as_mut_ptr()) };
         // SAFETY: `poll_cq` initialized `got` entries, at most `capacity`. A negative error code is clamped to 0.
-        unsafe { into.set_len(got.clamp(0, room) as usize) };
+        unsafe { into.set_len(got.clamp(0, capacity) as usize) };
         if got < 0 {
             return Err(Error::os("polling a completion queue", format!("error {got}")));
         }
@@ -160,7 +160,7 @@ impl Srq {
         // SAFETY: the protection domain is alive, and `init` is accessed only during the call.
         let raw = unsafe { (pd.context().lib().ibv_create_srq)(pd.raw(), &mut init) };
         if raw.is_null() {
-            return Err(last("creating a shared receive queue"));
+            return Err(last_error("creating a shared receive queue"));
         }
         Ok(Self { raw, pd: Arc::clone(pd) })
     }
@@ -168,16 +168,16 @@ impl Srq {
     /// Posts receives. Their memory must stay registered as long as the SRQ exists.
     pub fn post(&self, receives: &[Receive]) -> Result<()> {
         for receives in receives.chunks(CHAIN) {
-            let mut runs = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
+            let mut sges = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
             let mut requests = [const { MaybeUninit::<ibv_recv_wr>::uninit() }; CHAIN];
-            let (run, first) = (runs.as_mut_ptr().cast::<ibv_sge>(), requests.as_mut_ptr().cast::<ibv_recv_wr>());
+            let (sge, first) = (sges.as_mut_ptr().cast::<ibv_sge>(), requests.as_mut_ptr().cast::<ibv_recv_wr>());
             for (i, receive) in receives.iter().enumerate() {
                 // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
                 // until the post returns.
                 unsafe {
-                    run.add(i).write(ibv_sge { addr: receive.address, length: receive.len, lkey: receive.lkey });
+                    sge.add(i).write(ibv_sge { addr: receive.address, length: receive.len, lkey: receive.lkey });
                     let next = if i + 1 < receives.len() { first.add(i + 1) } else { ptr::null_mut() };
-                    first.add(i).write(ibv_recv_wr { wr_id: receive.id, next, sg_list: run.add(i), num_sge: 1 });
+                    first.add(i).write(ibv_recv_wr { wr_id: receive.id, next, sg_list: sge.add(i), num_sge: 1 });
                 }
             }
             let mut bad = ptr::null_mut();
@@ -215,7 +215,7 @@ impl Window {
         // SAFETY: the protection domain is alive.
         let raw = unsafe { alloc_mw(mr.pd().raw(), IBV_MW_TYPE_2) };
         if raw.is_null() {
-            return Err(last("allocating a memory window"));
+            return Err(last_error("allocating a memory window"));
         }
         // SAFETY: `raw` is a live window.
         let unbound = unsafe { (*raw).rkey };
@@ -317,7 +317,7 @@ impl Qp {
                 return Ok(Self { raw, pd: Arc::clone(pd), _srq: Arc::clone(srq), _cqs: cqs, inline, depth });
             }
         }
-        Err(last("creating a queue pair"))
+        Err(last_error("creating a queue pair"))
     }
 
     pub fn number(&self) -> u32 {
@@ -331,7 +331,7 @@ impl Qp {
     }
 
     /// Transitions RESET → INIT.
-    pub fn initialise(&self, port: u8, pkey_index: u16) -> Result<()> {
+    pub fn initialize(&self, port: u8, pkey_index: u16) -> Result<()> {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_INIT,
             pkey_index,
@@ -344,7 +344,7 @@ impl Qp {
     }
 
     /// Connects to `peer`: transitions INIT → RTR → RTS, sending from `first_psn`.
-    pub fn join(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
+    pub fn connect(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
         let grh = ibv_global_route {
             dgid: ibv_gid { raw: peer.gid },
             flow_label: 0,
@@ -406,14 +406,14 @@ impl Qp {
         self.modify("moving a queue pair to the error state", attr, IBV_QP_STATE)
     }
 
-    pub fn has_ended(&self) -> bool {
+    pub fn is_in_error_state(&self) -> bool {
         let mut attr = ibv_qp_attr::default();
         let mut init = MaybeUninit::<ibv_qp_init_attr>::uninit();
         let query = self.pd.context().lib().ibv_query_qp;
         // SAFETY: the queue pair is alive. `attr` and `init` are written only during the call, and `init` is never
         // read.
-        let told = unsafe { query(self.raw, &mut attr, IBV_QP_STATE, init.as_mut_ptr()) };
-        told == 0 && attr.qp_state == IBV_QPS_ERR
+        let status = unsafe { query(self.raw, &mut attr, IBV_QP_STATE, init.as_mut_ptr()) };
+        status == 0 && attr.qp_state == IBV_QPS_ERR
     }
 
     /// Posts up to [`CHAIN`] work requests in one call. The caller ensures that the send queue has space and that all
@@ -423,15 +423,15 @@ impl Qp {
         if requests.is_empty() {
             return Ok(());
         }
-        let mut runs = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
+        let mut sges = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
         let mut chain = [const { MaybeUninit::<ibv_send_wr>::uninit() }; CHAIN];
-        let (run, first) = (runs.as_mut_ptr().cast::<ibv_sge>(), chain.as_mut_ptr().cast::<ibv_send_wr>());
+        let (sge, first) = (sges.as_mut_ptr().cast::<ibv_sge>(), chain.as_mut_ptr().cast::<ibv_send_wr>());
         for (i, request) in requests.iter().take(CHAIN).enumerate() {
             // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
             // until the post returns.
             unsafe {
                 let next = if i + 1 < requests.len().min(CHAIN) { first.add(i + 1) } else { ptr::null_mut() };
-                request.lay_out(run.add(i), first.add(i), next);
+                request.write_raw(sge.add(i), first.add(i), next);
             }
         }
         self.post_chain(first)
@@ -440,10 +440,10 @@ impl Qp {
     /// Like [`post`](Self::post), for a single work request.
     #[inline(always)]
     pub fn post_one(&self, request: &Request<'_>) -> Result<()> {
-        let mut run = MaybeUninit::<ibv_sge>::uninit();
+        let mut sge = MaybeUninit::<ibv_sge>::uninit();
         let mut first = MaybeUninit::<ibv_send_wr>::uninit();
         // SAFETY: both locals are writable, and are accessed only through these pointers until the post returns.
-        unsafe { request.lay_out(run.as_mut_ptr(), first.as_mut_ptr(), ptr::null_mut()) };
+        unsafe { request.write_raw(sge.as_mut_ptr(), first.as_mut_ptr(), ptr::null_mut()) };
         self.post_chain(first.as_mut_ptr())
     }
 
@@ -476,7 +476,7 @@ pub fn status_text(context: &Context, status: u32) -> String {
 
 /// An asynchronous event of a device, port or queue pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Incident {
+pub enum AsyncEvent {
     /// A queue pair entered the error state.
     QueuePair {
         number: u32,
@@ -492,41 +492,41 @@ pub enum Incident {
 }
 
 /// Passes all pending async events to `handle`. Call [`nonblocking_async_fd`] first, or this blocks.
-pub fn incidents(context: &Context, mut tell: impl FnMut(Incident)) {
+pub fn drain_async_events(context: &Context, mut handle: impl FnMut(AsyncEvent)) {
     let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
     // SAFETY: the context is open and its async descriptor is non-blocking. An event's queue pair pointer is read
     // before the event is acknowledged, and `ibv_destroy_qp` waits for that acknowledgment.
     unsafe {
         while (context.lib().ibv_get_async_event)(context.raw(), &mut event) == 0 {
-            let incident = match event.event_type {
+            let async_event = match event.event_type {
                 // `LAST_WQE_REACHED` is the only event raised when an idle queue pair enters the error state.
                 IBV_EVENT_QP_FATAL | IBV_EVENT_QP_LAST_WQE_REACHED => {
-                    Some(Incident::QueuePair { number: (*event.element.qp).qp_num, by_peer: false })
+                    Some(AsyncEvent::QueuePair { number: (*event.element.qp).qp_num, by_peer: false })
                 }
                 IBV_EVENT_QP_REQ_ERR | IBV_EVENT_QP_ACCESS_ERR => {
-                    Some(Incident::QueuePair { number: (*event.element.qp).qp_num, by_peer: true })
+                    Some(AsyncEvent::QueuePair { number: (*event.element.qp).qp_num, by_peer: true })
                 }
-                IBV_EVENT_PORT_ERR => Some(Incident::PortDown(event.element.port_num as u8)),
-                IBV_EVENT_PORT_ACTIVE => Some(Incident::PortUp(event.element.port_num as u8)),
+                IBV_EVENT_PORT_ERR => Some(AsyncEvent::PortDown(event.element.port_num as u8)),
+                IBV_EVENT_PORT_ACTIVE => Some(AsyncEvent::PortUp(event.element.port_num as u8)),
                 // A new or restarted subnet manager may change any port attribute.
                 IBV_EVENT_LID_CHANGE
                 | IBV_EVENT_GID_CHANGE
                 | IBV_EVENT_PKEY_CHANGE
                 | IBV_EVENT_SM_CHANGE
-                | IBV_EVENT_CLIENT_REREGISTER => Some(Incident::PortChanged(event.element.port_num as u8)),
-                IBV_EVENT_DEVICE_FATAL | IBV_EVENT_CQ_ERR | IBV_EVENT_SRQ_ERR => Some(Incident::Device),
+                | IBV_EVENT_CLIENT_REREGISTER => Some(AsyncEvent::PortChanged(event.element.port_num as u8)),
+                IBV_EVENT_DEVICE_FATAL | IBV_EVENT_CQ_ERR | IBV_EVENT_SRQ_ERR => Some(AsyncEvent::Device),
                 _ => None,
             };
             (context.lib().ibv_ack_async_event)(&mut event);
-            if let Some(incident) = incident {
-                tell(incident);
+            if let Some(async_event) = async_event {
+                handle(async_event);
             }
         }
     }
 }
 
 /// Makes the device's async event descriptor non-blocking and returns it.
-pub fn unblock_incidents(context: &Context) -> Result<BorrowedFd<'_>> {
+pub fn nonblocking_async_fd(context: &Context) -> Result<BorrowedFd<'_>> {
     // SAFETY: the descriptor stays open as long as the context.
     let fd = unsafe { BorrowedFd::borrow_raw((*context.raw()).async_fd as RawFd) };
     let flags = rustix::fs::OFlags::NONBLOCK;

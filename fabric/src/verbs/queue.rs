@@ -17,7 +17,7 @@ use crate::Result;
 const SIGNAL_EVERY: u32 = 16;
 
 /// Completions read per `ibv_poll_cq` call.
-const TAKE: usize = 16;
+const POLL_BATCH: usize = 16;
 
 /// The resources that a work request holds until it completes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,10 +43,10 @@ pub struct SendQueue {
     posted: u64,
     done: u64,
     /// Work requests since the last signaled one.
-    quiet: u32,
+    unsignaled: u32,
     failed: Option<Failed>,
     /// This side moved the queue pair to the error state.
-    ended: bool,
+    failed_locally: bool,
 }
 
 /// Work requests that are posted in one call.
@@ -62,7 +62,7 @@ impl<'a> Batch<'a> {
 
     /// A batch holds at most [`CHAIN`] work requests.
     pub fn push(&mut self, work: Work<'a>, source: Source<'a>, holds: Holds) {
-        self.requests.push(Request { id: 0, work, source, signalled: false });
+        self.requests.push(Request { id: 0, work, source, signaled: false });
         self.holds.push(holds);
     }
 
@@ -84,7 +84,7 @@ impl SendQueue {
         let cq = Arc::new(Cq::new(channel, depth + 1)?);
         let qp = Qp::new(pd, srq, &cq, recv_cq, depth)?;
         let held = vec![Holds::default(); (qp.depth as usize).next_power_of_two()].into();
-        Ok(Self { qp, cq, held, posted: 0, done: 0, quiet: 0, failed: None, ended: false })
+        Ok(Self { qp, cq, held, posted: 0, done: 0, unsignaled: 0, failed: None, failed_locally: false })
     }
 
     /// The queue pair's number.
@@ -98,30 +98,30 @@ impl SendQueue {
     }
 
     /// Moves the queue pair to INIT on `port`.
-    pub fn initialise(&self, port: u8, pkey_index: u16) -> Result<()> {
-        self.qp.initialise(port, pkey_index)
+    pub fn initialize(&self, port: u8, pkey_index: u16) -> Result<()> {
+        self.qp.initialize(port, pkey_index)
     }
 
     /// Moves the queue pair to RTS, connected to `peer`.
-    pub fn join(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
-        self.qp.join(path, peer, first_psn)
+    pub fn connect(&self, path: &Path, peer: &Endpoint, first_psn: u32) -> Result<()> {
+        self.qp.connect(path, peer, first_psn)
     }
 
     /// Moves the queue pair to the error state, which flushes all outstanding work requests.
     pub fn fail(&mut self) -> Result<()> {
-        self.ended = true;
+        self.failed_locally = true;
         self.qp.fail()
     }
 
     /// Returns true if the queue pair is in the error state although [`reap`](Self::reap) saw no failure and `fail` was
     /// not called, which points to an invalid request from the peer.
-    pub fn was_ended_by_peer(&self) -> bool {
-        self.failed.is_none() && !self.ended && self.qp.has_ended()
+    pub fn was_broken_by_peer(&self) -> bool {
+        self.failed.is_none() && !self.failed_locally && self.qp.is_in_error_state()
     }
 
     /// The number of work requests that may be posted now.
     #[inline]
-    pub fn room(&self) -> usize {
+    pub fn free_entries(&self) -> usize {
         self.qp.depth as usize - (self.posted - self.done) as usize
     }
 
@@ -139,9 +139,9 @@ impl SendQueue {
 
     /// Posts a batch in one call. It must fit in [`free_entries`](Self::free_entries).
     pub fn post(&mut self, batch: &mut Batch<'_>) -> Result<()> {
-        debug_assert!(batch.len() <= self.room());
+        debug_assert!(batch.len() <= self.free_entries());
         for (request, holds) in batch.requests.iter_mut().zip(&batch.holds) {
-            (request.id, request.signalled) = self.hold(*holds);
+            (request.id, request.signaled) = self.hold(*holds);
         }
         self.qp.post(&batch.requests)
     }
@@ -150,40 +150,40 @@ impl SendQueue {
     /// `source` fold away.
     #[inline(always)]
     pub fn post_one(&mut self, work: Work<'_>, source: Source<'_>, holds: Holds) -> Result<()> {
-        debug_assert!(self.room() > 0);
-        let (id, signalled) = self.hold(holds);
-        self.qp.post_one(&Request { id, work, source, signalled })
+        debug_assert!(self.free_entries() > 0);
+        let (id, signaled) = self.hold(holds);
+        self.qp.post_one(&Request { id, work, source, signaled })
     }
 
     /// Records the resources of the next work request. Returns its `wr_id` and whether to signal it.
     #[inline(always)]
     fn hold(&mut self, holds: Holds) -> (u64, bool) {
-        self.quiet += 1;
+        self.unsignaled += 1;
         // Signal work requests whose completion is awaited, and others periodically to free send queue entries.
-        let signalled = holds.write || holds.window.is_some() || self.quiet >= SIGNAL_EVERY;
-        if signalled {
-            self.quiet = 0;
+        let signaled = holds.write || holds.window.is_some() || self.unsignaled >= SIGNAL_EVERY;
+        if signaled {
+            self.unsignaled = 0;
         }
         let id = self.posted;
-        let at = self.place(id);
+        let at = self.index(id);
         self.held[at] = holds;
         self.posted += 1;
-        (id, signalled)
+        (id, signaled)
     }
 
     /// The index in `held` for a `wr_id`.
     #[inline]
-    fn place(&self, id: u64) -> usize {
+    fn index(&self, id: u64) -> usize {
         id as usize & (self.held.len() - 1)
     }
 
     /// Ensures that a completion will cover the last work request: if it was unsignaled, posts a signaled zero-length
     /// write.
-    pub fn settle(&mut self) -> Result<()> {
-        if self.quiet == 0 || self.room() == 0 {
+    pub fn signal_last(&mut self) -> Result<()> {
+        if self.unsignaled == 0 || self.free_entries() == 0 {
             return Ok(());
         }
-        self.quiet = SIGNAL_EVERY;
+        self.unsignaled = SIGNAL_EVERY;
         self.post_one(Work::Write { address: 0, rkey: 0, immediate: None }, Source::Nothing, Holds::default())
     }
 
@@ -196,7 +196,7 @@ impl SendQueue {
         if let Some(failed) = self.failed {
             return Ok(Err(failed));
         }
-        let mut completions = ArrayVec::<ibv_wc, TAKE>::new();
+        let mut completions = ArrayVec::<ibv_wc, POLL_BATCH>::new();
         loop {
             self.cq.poll(&mut completions)?;
             for completion in &completions {
@@ -207,12 +207,12 @@ impl SendQueue {
                 }
                 // Bound `wr_id` by `posted`, in case a faulty device reports an id that was never posted.
                 while self.done <= completion.wr_id && self.done < self.posted {
-                    let at = self.place(self.done);
+                    let at = self.index(self.done);
                     free(std::mem::take(&mut self.held[at]));
                     self.done += 1;
                 }
             }
-            if completions.len() < TAKE {
+            if completions.len() < POLL_BATCH {
                 return Ok(Ok(()));
             }
         }

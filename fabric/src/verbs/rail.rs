@@ -8,12 +8,12 @@ use arrayvec::ArrayVec;
 
 use super::Config;
 use super::device::{self, Context, Link, Mr, MrAccess, Pd, VerbsConfig};
-use super::landing::writable;
 use super::objects::{CHAIN, Channel, Cq, Path, Srq};
 use super::queue::SendQueue;
 use super::receives::{PER_CONNECTION, Receives};
 use super::registrations::Registrations;
 use super::sender::Sender;
+use super::staging::writable;
 use super::sys::{self, Lib, ibv_wc};
 use super::wire::Endpoint;
 use crate::regions::{Bytes, Regions};
@@ -24,13 +24,13 @@ const SEND_DEPTH: u32 = 128;
 
 /// A map keyed by locally assigned numbers. Peers cannot choose the keys, so the hash need not resist collision
 /// attacks.
-pub type ByNumber<T> = HashMap<u32, T, BuildHasherDefault<Spread>>;
+pub type ByNumber<T> = HashMap<u32, T, BuildHasherDefault<NumberHasher>>;
 
 /// A fast multiplicative (Fibonacci) hasher.
 #[derive(Clone, Copy, Default)]
-pub struct Spread(u64);
+pub struct NumberHasher(u64);
 
-impl Hasher for Spread {
+impl Hasher for NumberHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -76,7 +76,7 @@ pub struct Rail {
     /// The reason that the rail failed permanently. A new transport may be able to use the port again.
     pub dead: Option<String>,
     /// Receive completions that were polled but are not handled yet.
-    taken: Vec<ibv_wc>,
+    backlog: Vec<ibv_wc>,
     pub incarnation: u64,
 }
 
@@ -89,8 +89,8 @@ impl Rail {
         let channel = Arc::new(Channel::new(&context)?);
         let (max_srq_wr, max_cqe) = (limits.max_srq_wr.max(0) as usize, limits.max_cqe.max(1) as usize);
         // The completion queue must have an entry for every posted receive.
-        let most = (max_srq_wr.min(max_cqe - 1) / PER_CONNECTION).max(1);
-        let connections = config.peers.clamp(1, most);
+        let max_connections = (max_srq_wr.min(max_cqe - 1) / PER_CONNECTION).max(1);
+        let connections = config.peers.clamp(1, max_connections);
         let depth = (connections * PER_CONNECTION) as u32;
         let srq = Arc::new(Srq::new(&pd, depth)?);
         let recv_cq = Arc::new(Cq::new(&channel, depth + 1)?);
@@ -117,7 +117,7 @@ impl Rail {
             fault: None,
             changes: 0,
             dead: None,
-            taken: Vec::new(),
+            backlog: Vec::new(),
             incarnation,
         })
     }
@@ -127,7 +127,7 @@ impl Rail {
         if self.down || self.dead.is_some() {
             return false;
         }
-        match self.regions.settle() {
+        match self.regions.try_finish() {
             Ok(true) => {}
             Ok(false) => return false,
             Err(error) => {
@@ -137,7 +137,7 @@ impl Rail {
             }
         }
         if self.stale {
-            self.look();
+            self.refresh_port();
         }
         !self.stale
     }
@@ -152,10 +152,11 @@ impl Rail {
         }
     }
 
-    fn look(&mut self) {
+    fn refresh_port(&mut self) {
         let port = self.context.port(self.port.port, std::path::Path::new(device::SYSFS)).map_err(|e| e.to_string());
-        let seen = port.and_then(|port| device::Rail::of(&self.port.device, &port, self.port.distance, &self.ports));
-        match seen {
+        let queried =
+            port.and_then(|port| device::Rail::from_port(&self.port.device, &port, self.port.distance, &self.ports));
+        match queried {
             Ok(port) => {
                 if port != self.port {
                     tracing::info!(rail = self.name, gid = %port.gid, lid = port.lid, "RDMA port attributes changed");
@@ -174,14 +175,14 @@ impl Rail {
     }
 
     /// Associates a queue pair number with a connection.
-    pub fn enter(&mut self, number: u32, peer: PeerId) {
+    pub fn add_peer(&mut self, number: u32, peer: PeerId) {
         self.last = None;
         self.peers.insert(number, peer);
     }
 
     /// Returns the connection that owns queue pair `number`.
     #[inline]
-    pub fn from(&mut self, number: u32) -> Option<PeerId> {
+    pub fn peer_of(&mut self, number: u32) -> Option<PeerId> {
         match self.last {
             Some((last, peer)) if last == number => Some(peer),
             _ => {
@@ -230,9 +231,9 @@ impl Rail {
     }
 
     /// Creates the queue pair of a new connection and posts its receives. Returns the endpoint to send to the peer.
-    pub fn sender(&mut self, first_psn: u32) -> Result<(Sender, Endpoint)> {
+    pub fn create_sender(&mut self, first_psn: u32) -> Result<(Sender, Endpoint)> {
         let queue = SendQueue::new(&self.pd, &self.channel, &self.srq, &self.recv_cq, SEND_DEPTH)?;
-        queue.initialise(self.port.port, self.port.pkey_index)?;
+        queue.initialize(self.port.port, self.port.pkey_index)?;
         let endpoint = Endpoint {
             ethernet: self.port.link == Link::Ethernet,
             gid: self.port.gid.raw.raw,
@@ -245,52 +246,52 @@ impl Rail {
             incarnation: self.incarnation,
         };
         let sender = Sender::new(queue, &self.pd, self.max_message)?;
-        self.receives.join(&self.pd)?;
+        self.receives.add_connection(&self.pd)?;
         Ok((sender, endpoint))
     }
 
     /// Connects a queue pair to the peer's.
-    pub fn join(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
+    pub fn connect(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
         if peer.ethernet != (self.port.link == Link::Ethernet) {
             return Err(Error::Protocol("link layer mismatch between InfiniBand and Ethernet".into()));
         }
-        sender.queue.join(&self.path, peer, first_psn)?;
+        sender.queue.connect(&self.path, peer, first_psn)?;
         sender.grant(peer.credits, peer.buffer);
         Ok(())
     }
 
     /// Destroys a connection's queue pair. Drains the completion queue first: destroying a queue pair discards its
     /// completions, which would leak their receive buffers.
-    pub fn leave(&mut self, mut sender: Sender) {
+    pub fn release(&mut self, mut sender: Sender) {
         let number = sender.queue.number();
         self.peers.remove(&number);
         self.last = None;
         // This fails only if the device is broken.
         let _ = sender.queue.fail();
-        let _ = self.take_all();
+        let _ = self.drain_completions();
         drop(sender);
         let receives = &mut self.receives;
         // Recycle this queue pair's completions now, because a later queue pair may reuse its number.
-        self.taken.retain(|completion| {
+        self.backlog.retain(|completion| {
             let other = completion.qp_num != number;
             if !other {
-                receives.give_back(completion.wr_id);
+                receives.recycle(completion.wr_id);
             }
             other
         });
         // A broken SRQ is reported by an async event.
-        let _ = self.receives.leave();
+        let _ = self.receives.remove_connection();
     }
 
     /// Drains the receive completion queue into a backlog for [`poll`](Self::poll). Returns true if the backlog is not
     /// empty.
-    pub fn take_all(&mut self) -> Result<bool> {
+    pub fn drain_completions(&mut self) -> Result<bool> {
         let mut completions = ArrayVec::<ibv_wc, CHAIN>::new();
         loop {
             self.recv_cq.poll(&mut completions)?;
-            self.taken.extend_from_slice(&completions);
+            self.backlog.extend_from_slice(&completions);
             if completions.len() < CHAIN {
-                return Ok(!self.taken.is_empty());
+                return Ok(!self.backlog.is_empty());
             }
         }
     }
@@ -298,17 +299,17 @@ impl Rail {
     /// Replaces the contents of `into` with receive completions, oldest first.
     #[inline]
     pub fn poll<const N: usize>(&mut self, into: &mut ArrayVec<ibv_wc, N>) -> Result<()> {
-        if self.taken.is_empty() {
+        if self.backlog.is_empty() {
             return self.recv_cq.poll(into);
         }
         into.clear();
-        let got = N.min(self.taken.len());
-        into.extend(self.taken.drain(..got));
+        let got = N.min(self.backlog.len());
+        into.extend(self.backlog.drain(..got));
         Ok(())
     }
 
-    pub fn has_taken(&self) -> bool {
-        !self.taken.is_empty()
+    pub fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
     }
 
     /// Requests an event for the next receive completion.

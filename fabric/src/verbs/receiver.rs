@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use super::device::{Mr, Pd};
-use super::landing::Landing;
 use super::objects::Window;
 use super::sender::Sender;
-use super::wire::{Control, Landed, Noted, Said, Target};
+use super::staging::StagingBuffer;
+use super::wire::{Control, SendImmediate, StagedWrite, Target, WriteImmediate};
 use crate::key::Token;
 use crate::regions::Regions;
 use crate::{Error, Event, MAX_SEND, Notify, PeerId, Result};
@@ -21,9 +21,9 @@ struct Grant {
     /// `None` for guarded regions, GPU memory, and devices without memory windows.
     window: Option<Window>,
     target: Target,
-    bound: Bound,
+    bind_state: BindState,
     /// The `Opened` reply has been sent.
-    told: bool,
+    replied: bool,
     /// The region was deregistered. The grant is kept until a pending bind completes, because binding a freed window
     /// breaks the queue pair.
     revoked: bool,
@@ -31,17 +31,17 @@ struct Grant {
 
 /// The state of a memory window's bind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bound {
+pub enum BindState {
     /// Waiting for space in the send queue.
-    No,
+    Pending,
     /// The bind work request is in flight.
-    Underway,
+    InFlight,
     /// The window is bound, or there is none to bind.
-    Yes,
+    Bound,
 }
 
 /// The pseudo region id of the staging buffer's window.
-const ZONE: u32 = u32::MAX;
+const STAGING_WINDOW: u32 = u32::MAX;
 
 #[derive(Default)]
 pub struct Receiver {
@@ -49,7 +49,7 @@ pub struct Receiver {
     /// Bytes still missing from the current message.
     rest: usize,
     grants: Vec<Grant>,
-    landing: Option<Landing>,
+    staging: Option<StagingBuffer>,
     /// Total SENDs and WRITEs WITH IMMEDIATE received.
     pub posts: u64,
 }
@@ -61,15 +61,15 @@ fn violation(what: &'static str) -> Error {
 impl Receiver {
     /// Handles an RDMA WRITE WITH IMMEDIATE.
     #[inline]
-    pub fn notified(
+    pub fn handle_write(
         &mut self,
         peer: PeerId,
-        noted: Noted,
+        immediate: WriteImmediate,
         sender: &mut Sender,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        self.consumed(sender, noted.receives)?;
-        self.notify(peer, noted.notify, sink)
+        self.consumed(sender, immediate.receives)?;
+        self.notify(peer, immediate.notify, sink)
     }
 
     #[inline]
@@ -82,16 +82,16 @@ impl Receiver {
     }
 
     /// Handles a SEND. `hello` is the peer's hello, which write guards use to identify it.
-    pub fn said(
+    pub fn handle_send(
         &mut self,
         peer: PeerId,
-        said: Said,
+        immediate: SendImmediate,
         payload: &[u8],
         (sender, regions, hello): (&mut Sender, &Regions, &[u8]),
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        match said {
-            Said::Credits { receives, slots } => {
+        match immediate {
+            SendImmediate::Credits { receives, slots } => {
                 self.posts += 1;
                 if !payload.is_empty() {
                     return Err(violation("credit message has a payload"));
@@ -100,23 +100,23 @@ impl Receiver {
                 if (receives, slots) == (0, 0) {
                     return Err(violation("credit message returns no credits"));
                 }
-                sender.give_back(receives, slots).map_err(violation)
+                sender.add_credits(receives, slots).map_err(violation)
             }
-            Said::Piece { rest, receives } => {
+            SendImmediate::Fragment { rest, receives } => {
                 self.consumed(sender, receives)?;
-                self.piece(peer, rest as usize, payload, sink)
+                self.handle_fragment(peer, rest as usize, payload, sink)
             }
-            Said::Landed { receives } => {
+            SendImmediate::Landed { receives } => {
                 self.consumed(sender, receives)?;
-                let landed = Landed::decode(payload).map_err(violation)?;
-                self.apply_staged_write(&landed, regions, hello)?;
+                let write = StagedWrite::decode(payload).map_err(violation)?;
+                self.apply_staged_write(&write, regions, hello)?;
                 sender.owed.slot();
-                if let Some(notify) = landed.notify {
+                if let Some(notify) = write.notify {
                     sink(Event::Notified { peer, notify: Notify(notify) });
                 }
                 Ok(())
             }
-            Said::Notified { receives } => {
+            SendImmediate::Notified { receives } => {
                 self.consumed(sender, receives)?;
                 let notify = payload.try_into().map_err(|_| violation("notification payload is not 4 bytes"))?;
                 self.notify(peer, u32::from_le_bytes(notify), sink)
@@ -126,16 +126,22 @@ impl Receiver {
 
     /// Accounts for one consumed receive and for the credits piggybacked on it.
     #[inline]
-    fn consumed(&mut self, sender: &mut Sender, riding: u16) -> Result<()> {
+    fn consumed(&mut self, sender: &mut Sender, piggybacked: u16) -> Result<()> {
         self.posts += 1;
         sender.owed.receive().map_err(violation)?;
-        if riding > 0 {
-            sender.give_back(riding, 0).map_err(violation)?;
+        if piggybacked > 0 {
+            sender.add_credits(piggybacked, 0).map_err(violation)?;
         }
         Ok(())
     }
 
-    fn piece(&mut self, peer: PeerId, rest: usize, bytes: &[u8], sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    fn handle_fragment(
+        &mut self,
+        peer: PeerId,
+        rest: usize,
+        bytes: &[u8],
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<()> {
         if self.rest == 0 && rest == 0 {
             sink(Event::Message { peer, payload: bytes });
             return Ok(());
@@ -158,21 +164,21 @@ impl Receiver {
         Ok(())
     }
 
-    fn apply_staged_write(&mut self, write: &Landed, regions: &Regions, hello: &[u8]) -> Result<()> {
+    fn apply_staged_write(&mut self, write: &StagedWrite, regions: &Regions, hello: &[u8]) -> Result<()> {
         if self.rest > 0 {
             return Err(violation("write between the fragments of a message"));
         }
-        let Some(landing) = &mut self.landing else {
+        let Some(staging) = &mut self.staging else {
             return Err(violation("staged write without a staging buffer"));
         };
-        if write.len > super::landing::SLOT {
+        if write.len > super::staging::SLOT {
             return Err(violation("staged write is longer than a slot"));
         }
         let grant = self.grants.iter().find(|g| g.region == write.region && g.guarded && !g.revoked);
         let grant = grant.ok_or_else(|| violation("staged write to a region that is not open"))?;
-        let from = landing.take();
+        let from = staging.take();
         let into = regions.target(grant.region, &grant.token, write.offset, u64::from(write.len), hello)?;
-        landing.memory.copy_to(from, into, write.offset as usize, write.len as usize)?;
+        staging.memory.copy_to(from, into, write.offset as usize, write.len as usize)?;
         Ok(())
     }
 
@@ -191,55 +197,55 @@ impl Receiver {
         }
         let guarded = regions.is_guarded(region);
         let (window, target) = if guarded {
-            let landing = match &mut self.landing {
-                Some(landing) => landing,
-                empty => empty.insert(Landing::new(pd, windows)?),
+            let staging = match &mut self.staging {
+                Some(staging) => staging,
+                empty => empty.insert(StagingBuffer::new(pd, windows)?),
             };
-            (None, landing.target())
+            (None, staging.target())
         } else {
             let mr = registered.ok_or_else(|| violation("write to a region that is not registered with this NIC"))?;
             let window = if windows && !mr.is_on_gpu() { Some(Window::new(mr)?) } else { None };
             let rkey = window.as_ref().map_or(mr.rkey(), Window::rkey);
             (window, Target::Region { address: mr.address(), rkey, size })
         };
-        let bound = if window.is_some() { Bound::No } else { Bound::Yes };
-        self.grants.push(Grant { region, token, guarded, window, target, bound, told: false, revoked: false });
+        let bind_state = if window.is_some() { BindState::Pending } else { BindState::Bound };
+        self.grants.push(Grant { region, token, guarded, window, target, bind_state, replied: false, revoked: false });
         Ok(())
     }
 
     /// Posts pending window binds, and passes an `Opened` message to `reply` for each grant that is ready.
-    pub fn attend(&mut self, sender: &mut Sender, mut tell: impl FnMut(Control)) -> Result<()> {
+    pub fn advance_grants(&mut self, sender: &mut Sender, mut reply: impl FnMut(Control)) -> Result<()> {
         for region in std::mem::take(&mut sender.bound) {
             let grant = self.grants.iter_mut().find(|g| g.region == region);
             match grant {
-                Some(grant) => grant.bound = Bound::Yes,
+                Some(grant) => grant.bind_state = BindState::Bound,
                 // The staging buffer's window has no grant.
                 None => {
-                    if let (ZONE, Some(landing)) = (region, &mut self.landing) {
-                        landing.bound = Bound::Yes;
+                    if let (STAGING_WINDOW, Some(staging)) = (region, &mut self.staging) {
+                        staging.bind_state = BindState::Bound;
                     }
                 }
             }
         }
-        if let Some(landing) = &mut self.landing
-            && landing.bound == Bound::No
-            && let Some(window) = &landing.window
-            && sender.bind(window, ZONE)?
+        if let Some(staging) = &mut self.staging
+            && staging.bind_state == BindState::Pending
+            && let Some(window) = &staging.window
+            && sender.bind(window, STAGING_WINDOW)?
         {
-            landing.bound = Bound::Underway;
+            staging.bind_state = BindState::InFlight;
         }
-        self.grants.retain(|g| !g.revoked || g.bound == Bound::Underway);
-        let zone = self.landing.as_ref().is_some_and(|landing| landing.bound == Bound::Yes);
-        for grant in self.grants.iter_mut().filter(|g| !g.told && !g.revoked) {
-            if grant.bound == Bound::No
+        self.grants.retain(|g| !g.revoked || g.bind_state == BindState::InFlight);
+        let staging_ready = self.staging.as_ref().is_some_and(|staging| staging.bind_state == BindState::Bound);
+        for grant in self.grants.iter_mut().filter(|g| !g.replied && !g.revoked) {
+            if grant.bind_state == BindState::Pending
                 && let Some(window) = &grant.window
                 && sender.bind(window, grant.region)?
             {
-                grant.bound = Bound::Underway;
+                grant.bind_state = BindState::InFlight;
             }
-            if grant.bound == Bound::Yes && (zone || !grant.guarded) {
-                tell(Control::Opened { region: grant.region, target: grant.target });
-                grant.told = true;
+            if grant.bind_state == BindState::Bound && (staging_ready || !grant.guarded) {
+                reply(Control::Opened { region: grant.region, target: grant.target });
+                grant.replied = true;
             }
         }
         Ok(())
@@ -247,20 +253,20 @@ impl Receiver {
 
     /// Returns true if an `Open` request has not been replied to yet.
     pub fn is_opening(&self) -> bool {
-        self.grants.iter().any(|g| !g.told)
+        self.grants.iter().any(|g| !g.replied)
     }
 
     /// Revokes all of the peer's write access.
     pub fn close(&mut self) {
         self.grants.clear();
-        self.landing = None;
+        self.staging = None;
     }
 
     /// Revokes the peer's access to a deregistered region.
     pub fn revoke(&mut self, region: u32) {
         self.grants.retain_mut(|g| {
             g.revoked |= g.region == region;
-            !g.revoked || g.bound == Bound::Underway
+            !g.revoked || g.bind_state == BindState::InFlight
         });
     }
 }

@@ -20,7 +20,7 @@ pub const SPARE: u16 = 8;
 
 /// Maximum free receives, over all connections, whose reposting is deferred until an idle poll. Deferring lets the
 /// caller post its reply first.
-pub const LATE: usize = 2;
+pub const MAX_DEFERRED: usize = 2;
 
 /// Receives posted per connection.
 pub const PER_CONNECTION: usize = (CREDITS + SPARE) as usize;
@@ -49,7 +49,7 @@ impl Receives {
     }
 
     /// Adds a connection, allocating a slab if necessary, and posts the free buffers.
-    pub fn join(&mut self, pd: &Arc<Pd>) -> Result<()> {
+    pub fn add_connection(&mut self, pd: &Arc<Pd>) -> Result<()> {
         if self.users == self.limit {
             let what =
                 format!("this RDMA port already has its maximum of {} connections; raise the peers limit", self.limit);
@@ -73,7 +73,7 @@ impl Receives {
     }
 
     /// Removes a connection. Its buffers stay posted.
-    pub fn leave(&mut self) -> Result<()> {
+    pub fn remove_connection(&mut self) -> Result<()> {
         self.users -= 1;
         self.post()
     }
@@ -88,7 +88,7 @@ impl Receives {
 
     /// Frees a buffer, to be reposted by the next [`post`](Self::post).
     #[inline]
-    pub fn give_back(&mut self, id: u64) {
+    pub fn recycle(&mut self, id: u64) {
         let (slab, at) = (id as usize / PER_CONNECTION, id as usize % PER_CONNECTION);
         if let Some(slab) = self.slabs.get(slab) {
             let address = slab.mr.address() + (at * BUFFER) as u64;
@@ -98,9 +98,9 @@ impl Receives {
 
     /// Reposts the free buffers, unless something just `arrived` and at most [`MAX_DEFERRED`] are free.
     #[inline]
-    pub fn follow(&mut self, arrived: bool) -> Result<()> {
+    pub fn replenish(&mut self, arrived: bool) -> Result<()> {
         let free = self.idle.len();
-        if free > LATE || (free > 0 && !arrived) { self.post() } else { Ok(()) }
+        if free > MAX_DEFERRED || (free > 0 && !arrived) { self.post() } else { Ok(()) }
     }
 
     /// Posts all free buffers.

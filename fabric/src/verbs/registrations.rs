@@ -12,33 +12,33 @@ use crate::regions::Bytes;
 use crate::{Error, RegionId, Result};
 
 /// Regions that still have to be registered.
-type Wanted = BTreeMap<RegionId, (Bytes, MrAccess)>;
+type Pending = BTreeMap<RegionId, (Bytes, MrAccess)>;
 /// The result of the background thread.
-type Made = Vec<(RegionId, Mr)>;
+type Registered = Vec<(RegionId, Mr)>;
 
 /// Memory regions indexed by [`RegionId`].
 pub struct Registrations {
     pd: Arc<Pd>,
-    made: Vec<Option<Arc<Mr>>>,
-    wanted: Wanted,
+    mrs: Vec<Option<Arc<Mr>>>,
+    pending: Pending,
     /// Registers the regions that were pending when it started.
-    thread: Option<JoinHandle<Result<Made>>>,
+    thread: Option<JoinHandle<Result<Registered>>>,
 }
 
 impl Registrations {
     pub fn new(pd: &Arc<Pd>) -> Self {
-        Self { pd: Arc::clone(pd), made: Vec::new(), wanted: Wanted::new(), thread: None }
+        Self { pd: Arc::clone(pd), mrs: Vec::new(), pending: Pending::new(), thread: None }
     }
 
     #[inline]
     pub fn get(&self, region: RegionId) -> Option<&Arc<Mr>> {
-        self.made.get(region.0 as usize)?.as_ref()
+        self.mrs.get(region.0 as usize)?.as_ref()
     }
 
     /// Registers a region, or defers it if the background thread is running.
     pub fn add(&mut self, region: RegionId, bytes: Bytes, access: MrAccess) -> Result<()> {
         if self.thread.is_some() {
-            self.wanted.insert(region, (bytes, access));
+            self.pending.insert(region, (bytes, access));
             return Ok(());
         }
         self.put(region, register(&self.pd, &bytes, access)?);
@@ -46,9 +46,9 @@ impl Registrations {
     }
 
     pub fn remove(&mut self, region: RegionId) {
-        self.wanted.remove(&region);
-        if let Some(made) = self.made.get_mut(region.0 as usize) {
-            *made = None;
+        self.pending.remove(&region);
+        if let Some(mrs) = self.mrs.get_mut(region.0 as usize) {
+            *mrs = None;
         }
     }
 
@@ -59,11 +59,11 @@ impl Registrations {
 
     /// Starts registering the existing regions on a background thread.
     pub fn catch_up(&mut self, regions: impl Iterator<Item = (RegionId, Bytes, MrAccess)>) -> Result<()> {
-        self.wanted = regions.map(|(region, bytes, access)| (region, (bytes, access))).collect();
-        let (pd, wanted) = (Arc::clone(&self.pd), self.wanted.clone());
+        self.pending = regions.map(|(region, bytes, access)| (region, (bytes, access))).collect();
+        let (pd, pending) = (Arc::clone(&self.pd), self.pending.clone());
         let register_all = move || {
             let each = |(region, (bytes, access))| Ok((region, register(&pd, &bytes, access)?));
-            wanted.into_iter().map(each).collect()
+            pending.into_iter().map(each).collect()
         };
         let thread = std::thread::Builder::new().name("rdma-register".into()).spawn(register_all);
         self.thread = Some(thread.map_err(|e| Error::os("starting the memory registration thread", e))?);
@@ -71,19 +71,19 @@ impl Registrations {
     }
 
     /// Collects the background thread's results if it has finished. Returns true if all regions are registered.
-    pub fn settle(&mut self) -> Result<bool> {
+    pub fn try_finish(&mut self) -> Result<bool> {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
             return Ok(self.thread.is_none());
         };
-        let made = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "the thread panicked")));
-        for (region, registered) in made? {
+        let mrs = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "the thread panicked")));
+        for (region, registered) in mrs? {
             // Skip regions that were deregistered in the meantime.
-            if self.wanted.remove(&region).is_some() {
+            if self.pending.remove(&region).is_some() {
                 self.put(region, registered);
             }
         }
         // Register the regions that were added in the meantime.
-        for (region, (bytes, access)) in std::mem::take(&mut self.wanted) {
+        for (region, (bytes, access)) in std::mem::take(&mut self.pending) {
             self.put(region, register(&self.pd, &bytes, access)?);
         }
         Ok(true)
@@ -91,14 +91,14 @@ impl Registrations {
 
     fn put(&mut self, region: RegionId, registered: Mr) {
         let at = region.0 as usize;
-        self.made.resize_with(self.made.len().max(at + 1), || None);
-        self.made[at] = Some(Arc::new(registered));
+        self.mrs.resize_with(self.mrs.len().max(at + 1), || None);
+        self.mrs[at] = Some(Arc::new(registered));
     }
 }
 
 fn register(pd: &Arc<Pd>, bytes: &Bytes, access: MrAccess) -> Result<Mr> {
     match bytes {
         Bytes::Host(memory) => Mr::register(pd, memory, access),
-        Bytes::Gpu(memory) => device::reach_directly(pd, memory, access),
+        Bytes::Gpu(memory) => device::register_gpu_direct(pd, memory, access),
     }
 }

@@ -51,7 +51,7 @@ pub struct Request<'a> {
     pub work: Work<'a>,
     pub source: Source<'a>,
     /// Generates a completion on success too.
-    pub signalled: bool,
+    pub signaled: bool,
 }
 
 impl Request<'_> {
@@ -60,8 +60,8 @@ impl Request<'_> {
     /// # Safety
     /// `sg_list` and `to` are valid for writes.
     #[inline(always)]
-    pub(super) unsafe fn lay_out(&self, run: *mut ibv_sge, to: *mut ibv_send_wr, next: *mut ibv_send_wr) {
-        let mut send_flags = if self.signalled { IBV_SEND_SIGNALED } else { 0 };
+    pub(super) unsafe fn write_raw(&self, run: *mut ibv_sge, to: *mut ibv_send_wr, next: *mut ibv_send_wr) {
+        let mut send_flags = if self.signaled { IBV_SEND_SIGNALED } else { 0 };
         let (sge, num_sge) = match self.source {
             Source::Nothing => (ibv_sge::default(), 0),
             Source::Inline(bytes) => {
@@ -76,7 +76,7 @@ impl Request<'_> {
                 (ibv_sge { addr: mr.address() + offset, length: len, lkey: mr.lkey() }, 1)
             }
         };
-        let nowhere = ibv_wr_target { rdma: ibv_wr_rdma { remote_addr: 0, rkey: 0 } };
+        let no_target = ibv_wr_target { rdma: ibv_wr_rdma { remote_addr: 0, rkey: 0 } };
         // Only binds use this union; all zeros is a valid value for the other opcodes.
         let mut extra = ibv_wr_extra { tso: ibv_wr_tso { hdr: ptr::null_mut(), hdr_sz: 0, mss: 0 } };
         let (opcode, imm_data, wr) = match self.work {
@@ -87,10 +87,10 @@ impl Request<'_> {
                     None => (IBV_WR_RDMA_WRITE, 0, wr),
                 }
             }
-            Work::Send { immediate } => (IBV_WR_SEND_WITH_IMM, immediate.to_be(), nowhere),
+            Work::Send { immediate } => (IBV_WR_SEND_WITH_IMM, immediate.to_be(), no_target),
             Work::Bind(window) => {
                 extra = ibv_wr_extra { bind_mw: window.bind() };
-                (IBV_WR_BIND_MW, 0, nowhere)
+                (IBV_WR_BIND_MW, 0, no_target)
             }
         };
         // SAFETY: the caller guarantees that both pointers are valid for writes.

@@ -6,26 +6,26 @@ use std::sync::Arc;
 
 use super::credit::Owed;
 use super::device::{Mr, MrAccess, Pd};
-use super::landing::Zone;
 use super::objects::CHAIN;
 use super::queue::{Batch, Failed, Holds, SendQueue};
 use super::receives::BUFFER;
 use super::request::{Source, Work};
-use super::wire::{Landed, MAX_NOTED, Noted, Said, Target};
-use crate::key::{self, Key, Maker, Token};
+use super::staging::RemoteStaging;
+use super::wire::{MAX_IMMEDIATE_NOTIFY, SendImmediate, StagedWrite, Target, WriteImmediate};
+use crate::key::{self, Issuer, Key, Token};
 use crate::{Error, Memory, Notify, PeerId, QUEUE_LIMIT, Result, Write};
 
 /// Slots of the send ring, the registered buffer that holds non-inline SEND payloads while they are in flight.
 const RING: usize = 32;
 
 /// Send queue entries reserved for credit returns and memory window binds.
-const KEPT: usize = 8;
+const RESERVED_REQUESTS: usize = 8;
 
 /// Maximum bytes per RDMA WRITE. Longer writes are split, so that other connections get a share of the link.
-const LONGEST: u64 = 1 << 20;
+const MAX_WRITE: u64 = 1 << 20;
 
 /// Bytes that a queued post counts toward [`QUEUE_LIMIT`] in addition to its payload.
-const COST: usize = 64;
+const POST_COST: usize = 64;
 
 /// A write that has passed the sender's range checks.
 #[derive(Clone, Copy)]
@@ -53,18 +53,18 @@ enum Progress<N> {
 }
 
 /// A region of the peer for which access was requested. `target` is set once access is granted.
-struct Opening {
+struct RemoteRegion {
     /// The encoded key, as the peer exported it.
     key: [u8; key::LEN],
     region: u32,
     token: Token,
-    target: Option<Place>,
+    target: Option<Destination>,
 }
 
 #[derive(Clone, Copy)]
-enum Place {
+enum Destination {
     Region { address: u64, rkey: u32, size: u64 },
-    Landing,
+    Staging,
 }
 
 /// The sending half of a connection.
@@ -77,25 +77,25 @@ pub struct Sender {
     /// Receive credits available.
     credits: u32,
     /// The peer's total grant of receive credits.
-    most_credits: u32,
+    max_credits: u32,
     /// Maximum payload per SEND in bytes.
     buffer: usize,
     /// Credits to return to the peer.
     pub owed: Owed,
-    longest: u64,
-    openings: Vec<Opening>,
-    zone: Option<Zone>,
+    max_write: u64,
+    remote_regions: Vec<RemoteRegion>,
+    staging: Option<RemoteStaging>,
     outbox: VecDeque<Post>,
     /// The size of the outbox, counted toward [`QUEUE_LIMIT`].
     bytes: usize,
     queued_writes: usize,
-    flying_writes: usize,
+    writes_in_flight: usize,
     /// Total receives consumed at the peer.
     pub posts: u64,
     /// True once the peer is ready for posts.
     pub open: bool,
     /// Regions for which an `Open` control message must be sent.
-    pub asks: Vec<(u32, Token)>,
+    pub open_requests: Vec<(u32, Token)>,
     /// Regions whose window binds have completed.
     pub bound: Vec<u32>,
 }
@@ -112,19 +112,19 @@ impl Sender {
             ring_next: 0,
             ring_used: 0,
             credits: 0,
-            most_credits: 0,
+            max_credits: 0,
             buffer: 0,
             owed: Owed::default(),
-            longest: LONGEST.min(max_message.max(4096)),
-            openings: Vec::new(),
-            zone: None,
+            max_write: MAX_WRITE.min(max_message.max(4096)),
+            remote_regions: Vec::new(),
+            staging: None,
             outbox: VecDeque::new(),
             bytes: 0,
             queued_writes: 0,
-            flying_writes: 0,
+            writes_in_flight: 0,
             posts: 0,
             open: false,
-            asks: Vec::new(),
+            open_requests: Vec::new(),
             bound: Vec::new(),
         })
     }
@@ -132,19 +132,19 @@ impl Sender {
     /// Records the peer's initial credits and receive buffer size.
     pub fn grant(&mut self, credits: u16, buffer: u32) {
         self.credits = u32::from(credits);
-        self.most_credits = self.credits;
+        self.max_credits = self.credits;
         self.buffer = (buffer as usize).min(BUFFER);
     }
 
     /// Adds receive credits and staging slots that the peer has returned.
     #[inline]
-    pub fn give_back(&mut self, receives: u16, slots: u16) -> std::result::Result<(), &'static str> {
+    pub fn add_credits(&mut self, receives: u16, slots: u16) -> std::result::Result<(), &'static str> {
         self.credits += u32::from(receives);
-        if self.credits > self.most_credits {
+        if self.credits > self.max_credits {
             return Err("more receive credits returned than were spent");
         }
-        match &mut self.zone {
-            Some(zone) => zone.give_back(slots),
+        match &mut self.staging {
+            Some(staging) => staging.release(slots),
             None if slots == 0 => Ok(()),
             None => Err("staging slots returned without a staging buffer"),
         }
@@ -152,22 +152,22 @@ impl Sender {
 
     /// Handles the peer's `Opened` reply.
     pub fn opened(&mut self, region: u32, target: Target) -> std::result::Result<(), &'static str> {
-        let place = match target {
-            Target::Region { address, rkey, size } => Place::Region { address, rkey, size },
-            Target::Landing { address, rkey, slot, slots } => {
-                self.zone.get_or_insert_with(|| Zone::new(address, rkey, slot, slots));
-                Place::Landing
+        let destination = match target {
+            Target::Region { address, rkey, size } => Destination::Region { address, rkey, size },
+            Target::Staging { address, rkey, slot, slots } => {
+                self.staging.get_or_insert_with(|| RemoteStaging::new(address, rkey, slot, slots));
+                Destination::Staging
             }
         };
         // A reply belongs to the oldest outstanding request for its region.
-        let asked = self.openings.iter_mut().find(|o| o.region == region && o.target.is_none());
-        asked.ok_or("region access granted without a request")?.target = Some(place);
+        let requested = self.remote_regions.iter_mut().find(|o| o.region == region && o.target.is_none());
+        requested.ok_or("region access granted without a request")?.target = Some(destination);
         Ok(())
     }
 
     /// The number of writes whose source bytes are still in use.
     pub fn pending(&self) -> usize {
-        self.queued_writes + self.flying_writes
+        self.queued_writes + self.writes_in_flight
     }
 
     /// Returns true if posts are waiting in the outbox.
@@ -177,16 +177,16 @@ impl Sender {
     }
 
     /// Drops the outbox after a local disconnect.
-    pub fn forget_queued(&mut self) {
+    pub fn drop_queued(&mut self) {
         self.outbox.clear();
         (self.bytes, self.queued_writes) = (0, 0);
     }
 
     /// Polls the send completion queue and releases the resources of completed work requests.
     pub fn reap(&mut self) -> Result<std::result::Result<(), Failed>> {
-        let (flying, used, bound) = (&mut self.flying_writes, &mut self.ring_used, &mut self.bound);
+        let (in_flight, used, bound) = (&mut self.writes_in_flight, &mut self.ring_used, &mut self.bound);
         self.queue.reap(|holds| {
-            *flying -= usize::from(holds.write);
+            *in_flight -= usize::from(holds.write);
             *used -= usize::from(holds.slot);
             bound.extend(holds.window);
         })
@@ -213,8 +213,8 @@ impl Sender {
                 Progress::At(sent) => from = sent,
             }
         }
-        self.reserve(peer, COST + payload.len() - from)?;
-        self.bytes += COST + payload.len() - from;
+        self.reserve(peer, POST_COST + payload.len() - from)?;
+        self.bytes += POST_COST + payload.len() - from;
         self.outbox.push_back(Post::Message { payload: payload[from..].to_vec(), sent: 0 });
         Ok(())
     }
@@ -222,26 +222,32 @@ impl Sender {
     /// Fast path: posts a write as one work request if the peer's region is directly writable and nothing blocks the
     /// write. Returns false, having posted nothing, if the caller must use [`write`](Self::write).
     #[inline]
-    pub fn write_at_once(&mut self, mr: &Mr, write: &Write<'_>) -> Result<bool> {
+    pub fn try_write_fast(&mut self, mr: &Mr, write: &Write<'_>) -> Result<bool> {
         let Ok(key) = <&[u8; key::LEN]>::try_from(&write.remote.0[..]) else { return Ok(false) };
-        let Some(opening) = self.openings.iter().find(|o| o.key == *key) else { return Ok(false) };
-        let Some(Place::Region { address, rkey, size }) = opening.target else { return Ok(false) };
+        let Some(remote) = self.remote_regions.iter().find(|o| o.key == *key) else { return Ok(false) };
+        let Some(Destination::Region { address, rkey, size }) = remote.target else { return Ok(false) };
         let (len, credits) = (write.len, u32::from(write.notify.is_some()));
-        let fits = write.remote_offset.checked_add(len).is_some_and(|end| end <= size) && len <= self.longest;
-        let says = len > 0 || credits > 0;
-        if !fits || !says || !self.open || !self.outbox.is_empty() || self.credits < credits || self.room() == 0 {
+        let fits = write.remote_offset.checked_add(len).is_some_and(|end| end <= size) && len <= self.max_write;
+        let has_effect = len > 0 || credits > 0;
+        if !fits
+            || !has_effect
+            || !self.open
+            || !self.outbox.is_empty()
+            || self.credits < credits
+            || self.free_requests() == 0
+        {
             return Ok(false);
         }
         let immediate = match write.notify {
-            Some(Notify(notify)) if notify <= MAX_NOTED => Some(self.note(notify)),
+            Some(Notify(notify)) if notify <= MAX_IMMEDIATE_NOTIFY => Some(self.write_immediate(notify)),
             Some(_) => return Ok(false),
             None => None,
         };
         self.credits -= credits;
         self.posts += u64::from(credits);
         let (offset, len32) = (write.local_offset, len as u32);
-        let inline = self.may_carry(mr, len);
-        self.flying_writes += usize::from(!inline);
+        let inline = self.can_inline(mr, len);
+        self.writes_in_flight += usize::from(!inline);
         let work = Work::Write { address: address + write.remote_offset, rkey, immediate };
         let holds = Holds { write: !inline, ..Holds::default() };
         let source = match len {
@@ -262,8 +268,8 @@ impl Sender {
                 Progress::At(at) => sent = at,
             }
         }
-        self.reserve(peer, COST)?;
-        self.bytes += COST;
+        self.reserve(peer, POST_COST)?;
+        self.bytes += POST_COST;
         self.queued_writes += 1;
         self.outbox.push_back(Post::Write { source: Arc::clone(source), write, sent });
         Ok(())
@@ -276,7 +282,7 @@ impl Sender {
         {
             match post {
                 Post::Message { payload, sent } => match self.post_message(&payload, sent)? {
-                    Progress::Done => self.bytes -= COST + payload.len(),
+                    Progress::Done => self.bytes -= POST_COST + payload.len(),
                     Progress::At(sent) => {
                         self.outbox.push_front(Post::Message { payload, sent });
                         return Ok(());
@@ -284,7 +290,7 @@ impl Sender {
                 },
                 Post::Write { source, write, sent } => match self.post_write(&source, &write, sent)? {
                     Progress::Done => {
-                        self.bytes -= COST;
+                        self.bytes -= POST_COST;
                         self.queued_writes -= 1;
                     }
                     Progress::At(sent) => {
@@ -300,54 +306,57 @@ impl Sender {
     /// The number of work requests that may be posted now. Reaps completions only when the send queue or send ring runs
     /// low; a failure found here is reported by the next [`reap`](Self::reap).
     #[inline(always)]
-    fn room(&mut self) -> usize {
-        if self.queue.room() < KEPT + CHAIN || self.ring_used == RING {
+    fn free_requests(&mut self) -> usize {
+        if self.queue.free_entries() < RESERVED_REQUESTS + CHAIN || self.ring_used == RING {
             let _ = self.reap();
         }
-        self.queue.room().saturating_sub(KEPT)
+        self.queue.free_entries().saturating_sub(RESERVED_REQUESTS)
     }
 
     /// Returns true if there is something to post or report, or the caller is waiting for a write to complete.
     #[inline]
     pub fn needs_attention(&self) -> bool {
-        let waits = self.flying_writes > 0 || !self.asks.is_empty() || !self.bound.is_empty();
+        let waits = self.writes_in_flight > 0 || !self.open_requests.is_empty() || !self.bound.is_empty();
         waits || self.has_output() || self.owed.is_due() || self.queue.has_failed()
     }
 
     fn post_message(&mut self, payload: &[u8], mut at: usize) -> Result<Progress<usize>> {
         let short = payload.len() <= self.queue.inline().min(self.buffer);
-        if at == 0 && short && self.credits > 0 && self.room() > 0 {
+        if at == 0 && short && self.credits > 0 && self.free_requests() > 0 {
             self.credits -= 1;
             self.posts += 1;
-            let work = Work::Send { immediate: Said::Piece { rest: 0, receives: self.owed.ride() }.encode() };
+            let work =
+                Work::Send { immediate: SendImmediate::Fragment { rest: 0, receives: self.owed.piggyback() }.encode() };
             self.queue.post_one(work, Source::Inline(payload), Holds::default())?;
             return Ok(Progress::Done);
         }
-        let mut whole = false;
-        while !whole {
+        let mut is_last = false;
+        while !is_last {
             let mut batch = Batch::new();
-            let most = self.room().min(CHAIN).min(self.credits as usize);
-            while batch.len() < most && !whole {
-                let piece = &payload[at..][..(payload.len() - at).min(self.buffer)];
-                let rest = (payload.len() - at - piece.len()) as u32;
-                let carried = piece.len() <= self.queue.inline();
-                if !carried && self.ring_used == RING {
+            let limit = self.free_requests().min(CHAIN).min(self.credits as usize);
+            while batch.len() < limit && !is_last {
+                let fragment = &payload[at..][..(payload.len() - at).min(self.buffer)];
+                let rest = (payload.len() - at - fragment.len()) as u32;
+                let is_inline = fragment.len() <= self.queue.inline();
+                if !is_inline && self.ring_used == RING {
                     break;
                 }
-                let work = Work::Send { immediate: Said::Piece { rest, receives: self.owed.ride() }.encode() };
-                if carried {
-                    batch.push(work, Source::Inline(piece), Holds::default());
+                let work = Work::Send {
+                    immediate: SendImmediate::Fragment { rest, receives: self.owed.piggyback() }.encode(),
+                };
+                if is_inline {
+                    batch.push(work, Source::Inline(fragment), Holds::default());
                 } else {
                     let offset = self.ring_next * BUFFER;
-                    self.ring.write(offset, piece)?;
+                    self.ring.write(offset, fragment)?;
                     self.ring_next = (self.ring_next + 1) % RING;
                     self.ring_used += 1;
                     let source =
-                        Source::Registered { mr: &self.ring_mr, offset: offset as u64, len: piece.len() as u32 };
+                        Source::Registered { mr: &self.ring_mr, offset: offset as u64, len: fragment.len() as u32 };
                     batch.push(work, source, Holds { slot: true, ..Holds::default() });
                 }
-                at += piece.len();
-                whole = rest == 0;
+                at += fragment.len();
+                is_last = rest == 0;
             }
             if batch.len() == 0 {
                 return Ok(Progress::At(at));
@@ -363,22 +372,22 @@ impl Sender {
         if write.len == 0 && write.notify.is_none() {
             return Ok(Progress::Done);
         }
-        let known = self.openings.iter().find(|o| o.region == write.region && o.token == write.token);
-        let Some(opening) = known else {
-            let key = Key { region: write.region, size: write.region_size, token: write.token }.bytes(Maker::Verbs);
-            self.openings.push(Opening { key, region: write.region, token: write.token, target: None });
-            self.asks.push((write.region, write.token));
+        let known = self.remote_regions.iter().find(|o| o.region == write.region && o.token == write.token);
+        let Some(remote) = known else {
+            let key = Key { region: write.region, size: write.region_size, token: write.token }.bytes(Issuer::Verbs);
+            self.remote_regions.push(RemoteRegion { key, region: write.region, token: write.token, target: None });
+            self.open_requests.push((write.region, write.token));
             return Ok(Progress::At(at));
         };
-        match opening.target {
+        match remote.target {
             None => Ok(Progress::At(at)),
-            Some(Place::Region { address, rkey, size }) => {
+            Some(Destination::Region { address, rkey, size }) => {
                 if write.remote_offset.checked_add(write.len).is_none_or(|end| end > size) {
                     return Err(Error::Protocol("region is smaller than the size in its key".into()));
                 }
                 self.write_direct(source, write, at, (address + write.remote_offset, rkey))
             }
-            Some(Place::Landing) => self.write_landing(source, write, at),
+            Some(Destination::Staging) => self.write_staged(source, write, at),
         }
     }
 
@@ -390,31 +399,31 @@ impl Sender {
         mut at: u64,
         (address, rkey): (u64, u32),
     ) -> Result<Progress<u64>> {
-        let apart = write.notify.filter(|notify| notify.0 > MAX_NOTED);
+        let separate_notify = write.notify.filter(|notify| notify.0 > MAX_IMMEDIATE_NOTIFY);
         loop {
             if at == write.len
-                && let Some(Notify(notify)) = apart
+                && let Some(Notify(notify)) = separate_notify
             {
                 return Ok(if self.notify(notify)? { Progress::Done } else { Progress::At(at) });
             }
             let mut batch = Batch::new();
-            let most = self.room().min(CHAIN);
-            let (mut whole, mut starved) = (false, most == 0);
-            while batch.len() < most && !whole {
-                let len = (write.len - at).min(self.longest);
-                whole = at + len == write.len;
-                if whole && write.notify.is_some() && apart.is_none() && self.credits == 0 {
-                    (whole, starved) = (false, true);
+            let limit = self.free_requests().min(CHAIN);
+            let (mut is_last, mut starved) = (false, limit == 0);
+            while batch.len() < limit && !is_last {
+                let len = (write.len - at).min(self.max_write);
+                is_last = at + len == write.len;
+                if is_last && write.notify.is_some() && separate_notify.is_none() && self.credits == 0 {
+                    (is_last, starved) = (false, true);
                     break;
                 }
-                let (immediate, source, holds) = self.piece(mr, write, at, len);
+                let (immediate, source, holds) = self.write_fragment(mr, write, at, len);
                 batch.push(Work::Write { address: address + at, rkey, immediate }, source, holds);
                 at += len;
             }
             if batch.len() > 0 {
                 self.queue.post(&mut batch)?;
             }
-            if whole && apart.is_none() {
+            if is_last && separate_notify.is_none() {
                 return Ok(Progress::Done);
             }
             if starved {
@@ -425,37 +434,43 @@ impl Sender {
 
     /// Returns true if the bytes can be sent inline: they are few enough and in host memory.
     #[inline]
-    fn may_carry(&self, mr: &Mr, len: u64) -> bool {
+    fn can_inline(&self, mr: &Mr, len: u64) -> bool {
         len <= self.queue.inline() as u64 && !mr.is_on_gpu()
     }
 
     /// Builds the immediate, source and held resources for one fragment of a write. The last fragment spends a credit
     /// if it carries the notification.
-    fn piece<'a>(&mut self, mr: &'a Mr, write: &Outgoing, at: u64, len: u64) -> (Option<u32>, Source<'a>, Holds) {
-        let whole = at + len == write.len;
+    fn write_fragment<'a>(
+        &mut self,
+        mr: &'a Mr,
+        write: &Outgoing,
+        at: u64,
+        len: u64,
+    ) -> (Option<u32>, Source<'a>, Holds) {
+        let is_last = at + len == write.len;
         let immediate = match write.notify {
-            Some(Notify(notify)) if whole && notify <= MAX_NOTED => {
+            Some(Notify(notify)) if is_last && notify <= MAX_IMMEDIATE_NOTIFY => {
                 self.credits -= 1;
                 self.posts += 1;
-                Some(self.note(notify))
+                Some(self.write_immediate(notify))
             }
             _ => None,
         };
         let (offset, len32) = (write.offset + at, len as u32);
-        let inline = self.may_carry(mr, len);
+        let inline = self.can_inline(mr, len);
         let source = match len {
             0 => Source::Nothing,
             _ if inline => Source::InlineFrom { mr, offset, len: len32 },
             _ => Source::Registered { mr, offset, len: len32 },
         };
-        let holds = Holds { write: whole && !(inline && at == 0), ..Holds::default() };
-        self.flying_writes += usize::from(holds.write);
+        let holds = Holds { write: is_last && !(inline && at == 0), ..Holds::default() };
+        self.writes_in_flight += usize::from(holds.write);
         (immediate, source, holds)
     }
 
     /// Copies `bytes` into the next slot of the send ring, which must be free, and returns its offset. Returns `None`
     /// if they can be sent inline.
-    fn stage(&mut self, bytes: &[u8]) -> Result<Option<u64>> {
+    fn copy_to_ring(&mut self, bytes: &[u8]) -> Result<Option<u64>> {
         if bytes.len() <= self.queue.inline() {
             return Ok(None);
         }
@@ -468,19 +483,19 @@ impl Sender {
 
     /// Encodes the immediate of a notifying write, with piggybacked credits.
     #[inline]
-    fn note(&mut self, notify: u32) -> u32 {
-        Noted { notify, receives: self.owed.ride() }.encode()
+    fn write_immediate(&mut self, notify: u32) -> u32 {
+        WriteImmediate { notify, receives: self.owed.piggyback() }.encode()
     }
 
     /// Sends a notification as a separate SEND. Returns false if it is blocked.
     fn notify(&mut self, notify: u32) -> Result<bool> {
-        if self.room() == 0 || self.credits == 0 || self.ring_used == RING {
+        if self.free_requests() == 0 || self.credits == 0 || self.ring_used == RING {
             return Ok(false);
         }
         let bytes = notify.to_le_bytes();
-        let at = self.stage(&bytes)?;
-        let (source, holds) = staged(&self.ring_mr, &bytes, at);
-        let work = Work::Send { immediate: Said::Notified { receives: self.owed.ride() }.encode() };
+        let at = self.copy_to_ring(&bytes)?;
+        let (source, holds) = send_source(&self.ring_mr, &bytes, at);
+        let work = Work::Send { immediate: SendImmediate::Notified { receives: self.owed.piggyback() }.encode() };
         self.credits -= 1;
         self.posts += 1;
         self.queue.post_one(work, source, holds)?;
@@ -488,34 +503,35 @@ impl Sender {
     }
 
     /// Writes through the peer's staging buffer: one RDMA WRITE and one SEND per slot.
-    fn write_landing(&mut self, mr: &Mr, write: &Outgoing, mut at: u64) -> Result<Progress<u64>> {
+    fn write_staged(&mut self, mr: &Mr, write: &Outgoing, mut at: u64) -> Result<Progress<u64>> {
         loop {
-            if self.room() < 2 || self.credits == 0 || self.ring_used == RING {
+            if self.free_requests() < 2 || self.credits == 0 || self.ring_used == RING {
                 return Ok(Progress::At(at));
             }
-            let Some(zone) = &mut self.zone else { return Ok(Progress::At(at)) };
-            let Some(address) = zone.take() else { return Ok(Progress::At(at)) };
-            let (rkey, slot) = (zone.rkey, zone.slot);
+            let Some(staging) = &mut self.staging else { return Ok(Progress::At(at)) };
+            let Some(address) = staging.take() else { return Ok(Progress::At(at)) };
+            let (rkey, slot) = (staging.rkey, staging.slot);
             let len = (write.len - at).min(u64::from(slot)) as u32;
-            let whole = at + u64::from(len) == write.len;
-            let notify = if whole { write.notify.map(|n| n.0) } else { None };
-            let landed = Landed { region: write.region, offset: write.remote_offset + at, len, notify }.encode();
-            let at_slot = self.stage(&landed)?;
+            let is_last = at + u64::from(len) == write.len;
+            let notify = if is_last { write.notify.map(|n| n.0) } else { None };
+            let descriptor =
+                StagedWrite { region: write.region, offset: write.remote_offset + at, len, notify }.encode();
+            let at_slot = self.copy_to_ring(&descriptor)?;
             let mut batch = Batch::new();
             if len > 0 {
                 let source = Source::Registered { mr, offset: write.offset + at, len };
                 let work = Work::Write { address, rkey, immediate: None };
-                batch.push(work, source, Holds { write: whole, ..Holds::default() });
-                self.flying_writes += usize::from(whole);
+                batch.push(work, source, Holds { write: is_last, ..Holds::default() });
+                self.writes_in_flight += usize::from(is_last);
             }
-            let work = Work::Send { immediate: Said::Landed { receives: self.owed.ride() }.encode() };
-            let (source, holds) = staged(&self.ring_mr, &landed, at_slot);
+            let work = Work::Send { immediate: SendImmediate::Landed { receives: self.owed.piggyback() }.encode() };
+            let (source, holds) = send_source(&self.ring_mr, &descriptor, at_slot);
             batch.push(work, source, holds);
             self.credits -= 1;
             self.posts += 1;
             self.queue.post(&mut batch)?;
             at += u64::from(len);
-            if whole {
+            if is_last {
                 return Ok(Progress::Done);
             }
         }
@@ -524,9 +540,9 @@ impl Sender {
     /// Sends an explicit credit return if one is due and the send queue is not full.
     pub fn return_credits(&mut self) -> Result<()> {
         if let Some((receives, slots)) = self.owed.message()
-            && self.queue.room() > 0
+            && self.queue.free_entries() > 0
         {
-            let work = Work::Send { immediate: Said::Credits { receives, slots }.encode() };
+            let work = Work::Send { immediate: SendImmediate::Credits { receives, slots }.encode() };
             self.queue.post_one(work, Source::Nothing, Holds::default())?;
             self.posts += 1;
             self.owed.returned((receives, slots));
@@ -536,7 +552,7 @@ impl Sender {
 
     /// Posts the bind of the memory window for `region`. Returns false if the send queue is full.
     pub fn bind(&mut self, window: &super::objects::Window, region: u32) -> Result<bool> {
-        if self.queue.room() == 0 {
+        if self.queue.free_entries() == 0 {
             return Ok(false);
         }
         let holds = Holds { window: Some(region), ..Holds::default() };
@@ -546,7 +562,7 @@ impl Sender {
 }
 
 /// The source and held resources for a SEND payload: inline, or at offset `at` of the send ring.
-fn staged<'a>(ring: &'a Mr, bytes: &'a [u8], at: Option<u64>) -> (Source<'a>, Holds) {
+fn send_source<'a>(ring: &'a Mr, bytes: &'a [u8], at: Option<u64>) -> (Source<'a>, Holds) {
     match at {
         None => (Source::Inline(bytes), Holds::default()),
         Some(offset) => {

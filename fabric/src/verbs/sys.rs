@@ -40,7 +40,7 @@ macro_rules! library {
                 $(
                     // SAFETY: the ABI of libibverbs.so.1 guarantees that the symbol has this type.
                     let $name = *unsafe { library.get(stringify!($name)) }
-                        .map_err(|_| lacks(name, stringify!($name)))?;
+                        .map_err(|_| missing_symbol(name, stringify!($name)))?;
                 )*
                 $(
                     // SAFETY: as for the required symbols.
@@ -98,7 +98,7 @@ library! {
     }
 }
 
-fn lacks(library: &str, symbol: &str) -> String {
+fn missing_symbol(library: &str, symbol: &str) -> String {
     format!("{library} lacks {symbol}: it is older than rdma-core 28 or not libibverbs; install libibverbs1")
 }
 
@@ -138,11 +138,11 @@ unsafe fn extended(context: *mut ibv_context, offset: usize) -> Option<*mut verb
     }
     // Use a raw pointer, not a reference: until `sz` is checked, this `verbs_context` may start before the library's
     // allocation.
-    let whole = context.wrapping_byte_sub(offset_of!(verbs_context, context)).cast::<verbs_context>();
+    let outer = context.wrapping_byte_sub(offset_of!(verbs_context, context)).cast::<verbs_context>();
     // SAFETY: a context with this `abi_compat` is the last field of a `verbs_context`, and the adjacent `sz` field
     // exists in every version.
-    let size = unsafe { (*whole).sz };
-    (size >= size_of::<verbs_context>() - offset).then_some(whole)
+    let size = unsafe { (*outer).sz };
+    (size >= size_of::<verbs_context>() - offset).then_some(outer)
 }
 
 /// The header's inline `ibv_query_port`: fills the fields of `attr` that the library knows and zeroes the rest. Returns
@@ -154,9 +154,9 @@ pub unsafe fn query_port(lib: &Lib, context: *mut ibv_context, port: u8, attr: *
     // SAFETY: the caller guarantees that `attr` is writable, and zero is valid for every field.
     unsafe { attr.write_bytes(0, 1) };
     // SAFETY: the caller guarantees that `context` is open.
-    let whole = unsafe { extended(context, offset_of!(verbs_context, query_port)) };
+    let outer = unsafe { extended(context, offset_of!(verbs_context, query_port)) };
     // SAFETY: `extended` checked that the field exists.
-    match whole.and_then(|whole| unsafe { (*whole).query_port }) {
+    match outer.and_then(|outer| unsafe { (*outer).query_port }) {
         // SAFETY: the arguments are valid, and the size passed is the struct's real size.
         Some(query) => unsafe { query(context, port, attr, size_of::<ibv_port_attr>()) },
         // SAFETY: the old symbol fills a prefix of the struct.
@@ -280,14 +280,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_library_is_named_with_the_reason() {
+    fn missing_library_error_has_the_name_and_reason() {
         let error = Lib::open("/nonexistent/libibverbs.so.1").err().expect("loading a nonexistent library must fail");
         assert!(error.starts_with("/nonexistent/libibverbs.so.1 cannot be opened: cannot open shared"), "{error}");
         assert!(error.contains("No such file"), "{error}");
     }
 
     #[test]
-    fn a_library_without_the_functions_is_refused_by_name_of_the_first() {
+    fn wrong_library_error_names_the_first_missing_symbol() {
         // The C library can be loaded, but has none of the symbols.
         let error = Lib::open("libc.so.6").err().expect("loading libc as libibverbs must fail");
         assert_eq!(

@@ -27,14 +27,14 @@
 //! | notification | 3 | credits | credits | 0 | 0 |
 
 use crate::fields::Fields;
-use crate::link::Words;
+use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
 /// The protocol version, sent in every offer and reply.
 const VERSION: u8 = 2;
 
 const OFFER: u8 = 1;
-const ANSWER: u8 = 2;
+const REPLY: u8 = 2;
 const READY: u8 = 3;
 const READY_ACK: u8 = 4;
 const OPEN: u8 = 5;
@@ -79,7 +79,7 @@ pub enum Target {
         size: u64,
     },
     /// Into the writer's staging buffer, because the region has a write guard.
-    Landing {
+    Staging {
         address: u64,
         rkey: u32,
         /// Size of a slot in bytes.
@@ -100,7 +100,7 @@ pub enum Control {
         hello: Vec<u8>,
     },
     /// The accepting side's queue pair.
-    Answer(Endpoint),
+    Reply(Endpoint),
     /// The connecting side's queue pair is ready.
     Ready,
     /// Both queue pairs are ready.
@@ -171,7 +171,7 @@ impl Target {
                 out.extend(rkey.to_le_bytes());
                 out.extend(size.to_le_bytes());
             }
-            Self::Landing { address, rkey, slot, slots } => {
+            Self::Staging { address, rkey, slot, slots } => {
                 out.push(1);
                 out.extend(address.to_le_bytes());
                 out.extend(rkey.to_le_bytes());
@@ -189,7 +189,7 @@ impl Target {
             1 => {
                 let (slot, slots) = (fields.u32()?, fields.u32()?);
                 let slots = u16::try_from(slots).map_err(|_| "staging buffer has too many slots")?;
-                Self::Landing { address, rkey, slot, slots }
+                Self::Staging { address, rkey, slot, slots }
             }
             _ => return Err("unknown kind of write target"),
         };
@@ -197,10 +197,10 @@ impl Target {
             Self::Region { address, size, .. } if address.checked_add(size).is_none() => {
                 Err("region address overflows")
             }
-            Self::Landing { slot: 0, .. } | Self::Landing { slots: 0, .. } => Err("staging buffer has no capacity"),
+            Self::Staging { slot: 0, .. } | Self::Staging { slots: 0, .. } => Err("staging buffer has no capacity"),
             // A fragment's length must fit in the `len` field of `StagedWrite`.
-            Self::Landing { slot, .. } if slot > 1 << 30 => Err("staging buffer slots are too large"),
-            Self::Landing { address, slot, slots, .. }
+            Self::Staging { slot, .. } if slot > 1 << 30 => Err("staging buffer slots are too large"),
+            Self::Staging { address, slot, slots, .. }
                 if address.checked_add(u64::from(slot) * u64::from(slots)).is_none() =>
             {
                 Err("staging buffer address overflows")
@@ -210,7 +210,7 @@ impl Target {
     }
 }
 
-impl Words for Control {
+impl ControlMessage for Control {
     const PURPOSE: Purpose = Purpose::Verbs;
 
     fn encode(&self) -> Vec<u8> {
@@ -232,8 +232,8 @@ impl Control {
                 out.extend(attempt.to_le_bytes());
                 out.extend(hello);
             }
-            Self::Answer(endpoint) => {
-                out.push(ANSWER);
+            Self::Reply(endpoint) => {
+                out.push(REPLY);
                 endpoint.put(&mut out);
             }
             Self::Ready => out.push(READY),
@@ -268,7 +268,7 @@ impl Control {
                 }
                 Self::Offer { endpoint, attempt, hello: fields.rest().to_vec() }
             }
-            ANSWER => Self::Answer(Endpoint::read(&mut fields)?),
+            REPLY => Self::Reply(Endpoint::read(&mut fields)?),
             READY => Self::Ready,
             READY_ACK => Self::ReadyAck,
             OPEN => Self::Open { region: fields.u32()?, token: fields.take()? },
@@ -285,42 +285,42 @@ impl Control {
 
 /// The immediate of an RDMA WRITE WITH IMMEDIATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Noted {
+pub struct WriteImmediate {
     /// At most [`MAX_IMMEDIATE_NOTIFY`].
     pub notify: u32,
     /// Piggybacked receive credits, at most [`MAX_PIGGYBACK`].
     pub receives: u16,
 }
 
-const RIDING: u32 = 6;
-const NOTED: u32 = 32 - RIDING;
+const PIGGYBACK_BITS: u32 = 6;
+const NOTIFY_BITS: u32 = 32 - PIGGYBACK_BITS;
 
 /// Maximum receive credits piggybacked on one post.
-pub const MAX_RIDING: u16 = (1 << RIDING) - 1;
+pub const MAX_PIGGYBACK: u16 = (1 << PIGGYBACK_BITS) - 1;
 
 /// The largest notification that fits in an immediate.
-pub const MAX_NOTED: u32 = (1 << NOTED) - 1;
+pub const MAX_IMMEDIATE_NOTIFY: u32 = (1 << NOTIFY_BITS) - 1;
 
-impl Noted {
+impl WriteImmediate {
     #[inline]
     pub fn encode(self) -> u32 {
-        debug_assert!(self.notify <= MAX_NOTED && self.receives <= MAX_RIDING);
-        u32::from(self.receives) << NOTED | self.notify
+        debug_assert!(self.notify <= MAX_IMMEDIATE_NOTIFY && self.receives <= MAX_PIGGYBACK);
+        u32::from(self.receives) << NOTIFY_BITS | self.notify
     }
 
     /// Every 32-bit value is valid.
     #[inline]
     pub fn decode(immediate: u32) -> Self {
-        Self { notify: immediate & MAX_NOTED, receives: (immediate >> NOTED) as u16 }
+        Self { notify: immediate & MAX_IMMEDIATE_NOTIFY, receives: (immediate >> NOTIFY_BITS) as u16 }
     }
 }
 
 /// The immediate of a SEND, which identifies its payload. `receives` is the number of receive credits returned to the
 /// peer: at most [`MAX_PIGGYBACK`], except in `Credits`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum SendImmediate {
     /// A message fragment, followed by `rest` more bytes in later fragments.
-    Piece {
+    Fragment {
         /// At most [`MAX_SEND`](crate::MAX_SEND).
         rest: u32,
         receives: u16,
@@ -337,32 +337,32 @@ pub enum Said {
     Notified { receives: u16 },
 }
 
-const SAID: u32 = 30;
-const REST: u32 = 24;
-const COUNT: u32 = 12;
+const KIND_SHIFT: u32 = 30;
+const VALUE_BITS: u32 = 24;
+const COUNT_BITS: u32 = 12;
 
 /// Maximum receives or slots in one explicit credit return.
-pub const MAX_CREDITS: u16 = (1 << COUNT) - 1;
+pub const MAX_CREDITS: u16 = (1 << COUNT_BITS) - 1;
 
-impl Said {
+impl SendImmediate {
     pub fn encode(self) -> u32 {
-        let of = |kind: u32, receives: u16| kind << SAID | u32::from(receives) << REST;
+        let prefix = |kind: u32, receives: u16| kind << KIND_SHIFT | u32::from(receives) << VALUE_BITS;
         match self {
-            Self::Piece { rest, receives } => of(0, receives) | rest,
-            Self::Credits { receives, slots } => of(1, 0) | u32::from(slots) << COUNT | u32::from(receives),
-            Self::Landed { receives } => of(2, receives),
-            Self::Notified { receives } => of(3, receives),
+            Self::Fragment { rest, receives } => prefix(0, receives) | rest,
+            Self::Credits { receives, slots } => prefix(1, 0) | u32::from(slots) << COUNT_BITS | u32::from(receives),
+            Self::Landed { receives } => prefix(2, receives),
+            Self::Notified { receives } => prefix(3, receives),
         }
     }
 
     pub fn decode(immediate: u32) -> Result<Self, &'static str> {
-        let value = immediate & ((1 << REST) - 1);
-        let receives = (immediate >> REST) as u16 & MAX_RIDING;
-        match immediate >> SAID {
-            0 if value as usize <= crate::MAX_SEND => Ok(Self::Piece { rest: value, receives }),
+        let value = immediate & ((1 << VALUE_BITS) - 1);
+        let receives = (immediate >> VALUE_BITS) as u16 & MAX_PIGGYBACK;
+        match immediate >> KIND_SHIFT {
+            0 if value as usize <= crate::MAX_SEND => Ok(Self::Fragment { rest: value, receives }),
             1 if receives == 0 => {
                 let mask = u32::from(MAX_CREDITS);
-                Ok(Self::Credits { receives: (value & mask) as u16, slots: (value >> COUNT) as u16 })
+                Ok(Self::Credits { receives: (value & mask) as u16, slots: (value >> COUNT_BITS) as u16 })
             }
             2 if value == 0 => Ok(Self::Landed { receives }),
             3 if value == 0 => Ok(Self::Notified { receives }),
@@ -371,14 +371,14 @@ impl Said {
     }
 }
 
-const _: () = assert!(REST + RIDING == SAID && 2 * COUNT == REST);
+const _: () = assert!(VALUE_BITS + PIGGYBACK_BITS == KIND_SHIFT && 2 * COUNT_BITS == VALUE_BITS);
 
 /// Size of an encoded [`StagedWrite`] in bytes.
-pub const LANDED: usize = 24;
+pub const STAGED_WRITE_BYTES: usize = 24;
 
 /// Describes a write fragment in the staging buffer. Slots are used in order, so the slot index is implicit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Landed {
+pub struct StagedWrite {
     pub region: u32,
     /// Destination offset in the region.
     pub offset: u64,
@@ -387,10 +387,10 @@ pub struct Landed {
     pub notify: Option<u32>,
 }
 
-impl Landed {
+impl StagedWrite {
     /// Layout: region u32, len u32, offset u64, has-notification u32 (0 or 1), notification u32.
-    pub fn encode(&self) -> [u8; LANDED] {
-        let mut out = [0; LANDED];
+    pub fn encode(&self) -> [u8; STAGED_WRITE_BYTES] {
+        let mut out = [0; STAGED_WRITE_BYTES];
         out[..4].copy_from_slice(&self.region.to_le_bytes());
         out[4..8].copy_from_slice(&self.len.to_le_bytes());
         out[8..16].copy_from_slice(&self.offset.to_le_bytes());
@@ -439,12 +439,12 @@ mod tests {
                 size
             }),
             (0..1u64 << 63, any::<u32>(), 1u32..=1 << 30, 1u16..)
-                .prop_map(|(address, rkey, slot, slots)| Target::Landing { address, rkey, slot, slots }),
+                .prop_map(|(address, rkey, slot, slots)| Target::Staging { address, rkey, slot, slots }),
         ];
         prop_oneof![
             (endpoint(), any::<u32>(), prop::collection::vec(any::<u8>(), 0..100))
                 .prop_map(|(endpoint, attempt, hello)| Control::Offer { endpoint, attempt, hello }),
-            endpoint().prop_map(Control::Answer),
+            endpoint().prop_map(Control::Reply),
             Just(Control::Ready),
             Just(Control::ReadyAck),
             (any::<u32>(), any::<[u8; 16]>()).prop_map(|(region, token)| Control::Open { region, token }),
@@ -471,7 +471,7 @@ mod tests {
 
         #[test]
         fn send_immediate_encoding_is_unique(immediate: u32) {
-            if let Ok(decoded) = Said::decode(immediate) {
+            if let Ok(decoded) = SendImmediate::decode(immediate) {
                 prop_assert_eq!(decoded.encode(), immediate);
             }
         }
@@ -479,27 +479,27 @@ mod tests {
         #[test]
         fn send_immediates_round_trip(
             rest in 0..=crate::MAX_SEND as u32,
-            receives in 0..=MAX_RIDING,
+            receives in 0..=MAX_PIGGYBACK,
             slots in 0..=MAX_CREDITS,
         ) {
-            let credits = Said::Credits { receives, slots };
-            for send in [Said::Piece { rest, receives }, credits, Said::Landed { receives }, Said::Notified { receives }] {
-                prop_assert_eq!(Said::decode(send.encode()), Ok(send));
+            let credits = SendImmediate::Credits { receives, slots };
+            for send in [SendImmediate::Fragment { rest, receives }, credits, SendImmediate::Landed { receives }, SendImmediate::Notified { receives }] {
+                prop_assert_eq!(SendImmediate::decode(send.encode()), Ok(send));
             }
         }
 
         #[test]
-        fn write_immediates_round_trip(notify in 0..=MAX_NOTED, receives in 0..=MAX_RIDING, immediate: u32) {
-            let write = Noted { notify, receives };
-            prop_assert_eq!(Noted::decode(write.encode()), write);
-            prop_assert_eq!(Noted::decode(immediate).encode(), immediate);
+        fn write_immediates_round_trip(notify in 0..=MAX_IMMEDIATE_NOTIFY, receives in 0..=MAX_PIGGYBACK, immediate: u32) {
+            let write = WriteImmediate { notify, receives };
+            prop_assert_eq!(WriteImmediate::decode(write.encode()), write);
+            prop_assert_eq!(WriteImmediate::decode(immediate).encode(), immediate);
         }
 
         #[test]
         fn staged_writes_round_trip(region: u32, offset: u64, len: u32, notify: Option<u32>) {
-            let staged = Landed { region, offset, len, notify };
-            prop_assert_eq!(Landed::decode(&staged.encode()), Ok(staged));
-            prop_assert!(Landed::decode(&staged.encode()[1..]).is_err());
+            let staged = StagedWrite { region, offset, len, notify };
+            prop_assert_eq!(StagedWrite::decode(&staged.encode()), Ok(staged));
+            prop_assert!(StagedWrite::decode(&staged.encode()[1..]).is_err());
         }
     }
 }

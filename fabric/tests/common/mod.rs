@@ -2,5 +2,5 @@
 
 pub mod hca_path;
 pub mod node;
+pub mod proxy;
 pub mod rig;
-pub mod wire;

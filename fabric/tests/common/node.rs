@@ -11,13 +11,13 @@ pub type Make = fn() -> Box<dyn Transport>;
 const SLOW: &str = "DISTKV_TEST_SLOW";
 
 /// Returns the factor in [`SLOW`], or 1 if it is unset.
-pub fn slowness() -> u32 {
+pub fn slowdown() -> u32 {
     std::env::var(SLOW).ok().and_then(|n| n.parse().ok()).unwrap_or(1).max(1)
 }
 
 /// Scales an iteration count down by the slowdown factor, to a minimum of 10.
-pub fn rounds(most: usize) -> usize {
-    (most / slowness() as usize).max(10)
+pub fn rounds(count: usize) -> usize {
+    (count / slowdown() as usize).max(10)
 }
 
 /// An owned copy of an [`Event`].
@@ -36,7 +36,7 @@ pub struct Node<T: Transport + ?Sized = dyn Transport> {
 }
 
 /// [`drive`] treats a test as hung after this long.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Node {
     pub fn new(make: Make) -> Self {
@@ -77,7 +77,7 @@ impl<T: Transport + ?Sized> Node<T> {
     }
 
     pub fn closed(&self) -> Vec<(PeerId, Error)> {
-        let closed = |s: &Seen| if let Seen::Closed(peer, why) = s { Some((*peer, why.clone())) } else { None };
+        let closed = |s: &Seen| if let Seen::Closed(peer, reason) = s { Some((*peer, reason.clone())) } else { None };
         self.seen.iter().filter_map(closed).collect()
     }
 
@@ -110,7 +110,7 @@ pub fn drive<T: Transport + ?Sized, const N: usize>(
         for node in &mut nodes {
             node.poll();
         }
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             let seen: Vec<_> = nodes.iter().map(|n| n.seen.iter().map(brief).collect::<Vec<_>>()).collect();
             panic!("timed out; events so far: {seen:?}");
         }
@@ -134,9 +134,9 @@ pub fn pair(make: Make) -> (Node, Node, PeerId, PeerId) {
 
 /// Connects `a` to `b`. Returns `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn join<T: Transport + ?Sized>(a: &mut Node<T>, b: &mut Node<T>, hello: &[u8]) -> (PeerId, PeerId) {
-    let (had, before) = (a.seen.len(), b.accepted().len());
+    let (events_before, before) = (a.seen.len(), b.accepted().len());
     let to_b = a.transport.connect(&b.transport.address(), hello).unwrap();
-    drive([a, b], |[a, b]| b.accepted().len() > before && a.seen[had..].contains(&Seen::Connected(to_b)));
+    drive([a, b], |[a, b]| b.accepted().len() > before && a.seen[events_before..].contains(&Seen::Connected(to_b)));
     let to_a = *b.accepted().last().unwrap();
     (to_b, to_a)
 }

@@ -29,15 +29,15 @@ pub fn knob(name: &str, arguments: (c_int, c_int)) {
     // SAFETY: the library is already loaded, so no initializer runs.
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
     // SAFETY: every fault injection function takes one or two integers and returns one.
-    let answer = unsafe {
+    let status = unsafe {
         let knob = library.get::<unsafe extern "C" fn(c_int, c_int) -> c_int>(name.as_bytes()).unwrap();
         knob(arguments.0, arguments.1)
     };
-    assert_eq!(answer, 0, "{name}");
+    assert_eq!(status, 0, "{name}");
 }
 
 /// Returns the number of live verbs objects in the software HCA.
-pub fn living() -> u64 {
+pub fn live_objects() -> u64 {
     // SAFETY: the software HCA has no load-time initializers of its own.
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
     // SAFETY: the signature matches `software_hca_living`.
@@ -51,19 +51,19 @@ pub fn requests() -> (u64, u64) {
     let library = unsafe { libloading::Library::new(hca_path::path()) }.unwrap();
     // SAFETY: the signature matches `software_hca_counts`, which writes ten `u64` values.
     unsafe { library.get::<unsafe extern "C" fn(*mut u64)>(b"software_hca_counts").unwrap()(counts.as_mut_ptr()) };
-    let [_, requests, .., waits] = counts;
-    (requests, waits)
+    let [_, requests, .., rnr_stalls] = counts;
+    (requests, rnr_stalls)
 }
 
 /// Serializes the tests of one process, because they share the software HCA's devices.
-pub fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+pub fn lock_hca() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Parameters of an [`End`].
 #[derive(Clone, Copy)]
-pub struct Shape {
+pub struct Params {
     pub device: usize,
     pub depth: u32,
     pub cq: c_int,
@@ -78,7 +78,7 @@ pub struct Shape {
     pub psn: u32,
 }
 
-pub const SHAPE: Shape = Shape {
+pub const PARAMS: Params = Params {
     device: 0,
     depth: 8,
     cq: 32,
@@ -103,7 +103,7 @@ pub struct End {
     pub qp: *mut ibv_qp,
     pub mr: *mut ibv_mr,
     memory: *mut u8,
-    pub shape: Shape,
+    pub params: Params,
 }
 
 /// A send work request.
@@ -140,7 +140,7 @@ impl Wr {
         Self { bind: Some(ibv_wr_bind_mw { mw, rkey, bind_info }), ..Self::new(id, IBV_WR_BIND_MW, (0, 0)) }
     }
 
-    pub fn quiet(self) -> Self {
+    pub fn unsignaled(self) -> Self {
         Self { flags: self.flags & !IBV_SEND_SIGNALED, ..self }
     }
 
@@ -168,8 +168,8 @@ pub fn open(device: usize) -> *mut ibv_context {
 }
 
 impl End {
-    pub fn new(shape: Shape) -> Self {
-        let context = open(shape.device);
+    pub fn new(params: Params) -> Self {
+        let context = open(params.device);
         // SAFETY: each object is created from live objects.
         unsafe {
             let pd = (lib().ibv_alloc_pd)(context);
@@ -177,16 +177,16 @@ impl End {
             let flags = libc::fcntl((*channel).fd, libc::F_GETFL);
             libc::fcntl((*channel).fd, libc::F_SETFL, flags | libc::O_NONBLOCK);
             libc::fcntl((*context).async_fd, libc::F_SETFL, flags | libc::O_NONBLOCK);
-            let cq = || (lib().ibv_create_cq)(context, shape.cq, ptr::null_mut(), channel, 0);
+            let cq = || (lib().ibv_create_cq)(context, params.cq, ptr::null_mut(), channel, 0);
             let (send_cq, recv_cq) = (cq(), cq());
-            let attr = ibv_srq_attr { max_wr: shape.receives, max_sge: 1, srq_limit: 0 };
+            let attr = ibv_srq_attr { max_wr: params.receives, max_sge: 1, srq_limit: 0 };
             let mut init = ibv_srq_init_attr { srq_context: ptr::null_mut(), attr };
-            let srq = if shape.shared { (lib().ibv_create_srq)(pd, &mut init) } else { ptr::null_mut() };
+            let srq = if params.shared { (lib().ibv_create_srq)(pd, &mut init) } else { ptr::null_mut() };
             let memory = Box::into_raw(Box::new([0u8; MEMORY])).cast::<u8>();
             let start = memory.expose_provenance() as u64;
-            let mr = (lib().ibv_reg_mr_iova2)(pd, memory.cast(), MEMORY, start, shape.memory_access);
-            assert!(!send_cq.is_null() && !recv_cq.is_null() && !mr.is_null() && (srq.is_null() != shape.shared));
-            let mut end = Self { context, pd, channel, send_cq, recv_cq, srq, qp: ptr::null_mut(), mr, memory, shape };
+            let mr = (lib().ibv_reg_mr_iova2)(pd, memory.cast(), MEMORY, start, params.memory_access);
+            assert!(!send_cq.is_null() && !recv_cq.is_null() && !mr.is_null() && (srq.is_null() != params.shared));
+            let mut end = Self { context, pd, channel, send_cq, recv_cq, srq, qp: ptr::null_mut(), mr, memory, params };
             end.qp = end.another_qp();
             end
         }
@@ -195,8 +195,8 @@ impl End {
     /// Creates another queue pair on the same PD, CQs and SRQ. The caller must destroy it.
     pub fn another_qp(&self) -> *mut ibv_qp {
         let cap = ibv_qp_cap {
-            max_send_wr: self.shape.depth,
-            max_recv_wr: self.shape.receives,
+            max_send_wr: self.params.depth,
+            max_recv_wr: self.params.receives,
             max_send_sge: 1,
             max_recv_sge: 1,
             max_inline_data: 64,
@@ -207,7 +207,7 @@ impl End {
         // SAFETY: the PD, the CQs and the SRQ live as long as `self`.
         let qp = unsafe { (lib().ibv_create_qp)(self.pd, &mut init) };
         assert!(!qp.is_null());
-        assert_eq!(init.cap.max_send_wr, self.shape.depth, "the send queue has exactly the requested depth");
+        assert_eq!(init.cap.max_send_wr, self.params.depth, "the send queue has exactly the requested depth");
         qp
     }
 
@@ -229,13 +229,13 @@ impl End {
     }
 
     pub fn to_init(&self, qp: *mut ibv_qp) -> c_int {
-        let qp_access_flags = self.shape.qp_access;
+        let qp_access_flags = self.params.qp_access;
         let attr = ibv_qp_attr { qp_state: IBV_QPS_INIT, port_num: 1, qp_access_flags, ..Default::default() };
         self.modify(qp, attr, IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS)
     }
 
     /// Moves `qp` to RTR (ready to receive), connected to the peer's queue pair `number`.
-    pub fn to_rtr(&self, qp: *mut ibv_qp, peer: &Shape, number: u32) -> c_int {
+    pub fn to_rtr(&self, qp: *mut ibv_qp, peer: &Params, number: u32) -> c_int {
         let dgid = gid(peer.device);
         let grh = ibv_global_route { dgid, hop_limit: 64, ..Default::default() };
         let attr = ibv_qp_attr {
@@ -260,10 +260,10 @@ impl End {
     pub fn to_rts(&self, qp: *mut ibv_qp) -> c_int {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTS,
-            sq_psn: self.shape.psn,
-            timeout: self.shape.timeout,
-            retry_cnt: self.shape.retry_cnt,
-            rnr_retry: self.shape.rnr_retry,
+            sq_psn: self.params.psn,
+            timeout: self.params.timeout,
+            retry_cnt: self.params.retry_cnt,
+            rnr_retry: self.params.rnr_retry,
             ..Default::default()
         };
         let mask = IBV_QP_STATE
@@ -275,7 +275,7 @@ impl End {
         self.modify(qp, attr, mask)
     }
 
-    pub fn connect(&self, qp: *mut ibv_qp, peer: &Shape, number: u32) {
+    pub fn connect(&self, qp: *mut ibv_qp, peer: &Params, number: u32) {
         assert_eq!((self.to_init(qp), self.to_rtr(qp, peer, number), self.to_rts(qp)), (0, 0, 0));
     }
 
@@ -314,13 +314,13 @@ impl End {
     pub fn post_to(&self, qp: *mut ibv_qp, wrs: &[Wr]) -> Result<(), (c_int, usize)> {
         // SAFETY: the memory region lives as long as `self`.
         let lkey = unsafe { (*self.mr).lkey };
-        let run = |wr: &Wr| ibv_sge { addr: self.at(wr.from.0), length: wr.from.1, lkey: wr.lkey.unwrap_or(lkey) };
-        let mut runs: Vec<ibv_sge> = wrs.iter().map(run).collect();
-        let runs = runs.as_mut_ptr();
+        let sge = |wr: &Wr| ibv_sge { addr: self.at(wr.from.0), length: wr.from.1, lkey: wr.lkey.unwrap_or(lkey) };
+        let mut sges: Vec<ibv_sge> = wrs.iter().map(sge).collect();
+        let sges = sges.as_mut_ptr();
         let request = |(i, wr): (usize, &Wr)| ibv_send_wr {
             wr_id: wr.id,
             next: ptr::null_mut(),
-            sg_list: runs.wrapping_add(i),
+            sg_list: sges.wrapping_add(i),
             num_sge: c_int::from(wr.from.1 > 0),
             opcode: wr.opcode,
             send_flags: wr.flags,
@@ -348,14 +348,14 @@ impl End {
 
     /// Posts one receive per slot, with the slot index as its `wr_id`. Returns 0 or an errno.
     pub fn receive(&self, slots: impl IntoIterator<Item = usize>) -> c_int {
-        self.receive_of(slots, SLOT as u32)
+        self.receive_sized(slots, SLOT as u32)
     }
 
-    pub fn receive_of(&self, slots: impl IntoIterator<Item = usize>, length: u32) -> c_int {
+    pub fn receive_sized(&self, slots: impl IntoIterator<Item = usize>, length: u32) -> c_int {
         for slot in slots {
             // SAFETY: the memory region lives as long as `self`.
-            let mut run = ibv_sge { addr: self.at(slot * SLOT), length, lkey: unsafe { (*self.mr).lkey } };
-            let mut wr = ibv_recv_wr { wr_id: slot as u64, next: ptr::null_mut(), sg_list: &mut run, num_sge: 1 };
+            let mut sge = ibv_sge { addr: self.at(slot * SLOT), length, lkey: unsafe { (*self.mr).lkey } };
+            let mut wr = ibv_recv_wr { wr_id: slot as u64, next: ptr::null_mut(), sg_list: &mut sge, num_sge: 1 };
             let mut bad = ptr::null_mut();
             // SAFETY: the queue and the request outlive the call.
             let errno = unsafe {
@@ -372,10 +372,10 @@ impl End {
         0
     }
 
-    pub fn poll(&self, cq: *mut ibv_cq, most: usize) -> Vec<ibv_wc> {
-        let mut into = vec![ibv_wc::default(); most];
+    pub fn poll(&self, cq: *mut ibv_cq, max: usize) -> Vec<ibv_wc> {
+        let mut into = vec![ibv_wc::default(); max];
         // SAFETY: the CQ is alive, and `into` has `max` entries.
-        let got = unsafe { poll_cq(cq, most as c_int, into.as_mut_ptr()) };
+        let got = unsafe { poll_cq(cq, max as c_int, into.as_mut_ptr()) };
         into.truncate(usize::try_from(got).unwrap());
         into
     }
@@ -419,12 +419,12 @@ impl End {
     }
 
     /// Reads and acknowledges the pending asynchronous events without blocking.
-    pub fn incidents(&self) -> Vec<u32> {
-        incidents(self.context)
+    pub fn async_events(&self) -> Vec<u32> {
+        async_events(self.context)
     }
 }
 
-pub fn incidents(context: *mut ibv_context) -> Vec<u32> {
+pub fn async_events(context: *mut ibv_context) -> Vec<u32> {
     let mut taken = Vec::new();
     let mut event = ibv_async_event { element: ibv_async_element { port_num: 0 }, event_type: 0 };
     // SAFETY: callers pass an open context.
@@ -453,7 +453,7 @@ impl Drop for End {
             return;
         }
         // SAFETY: each object is destroyed before the objects that it depends on, and none is used afterwards.
-        let answers = unsafe {
+        let statuses = unsafe {
             [
                 if self.qp.is_null() { 0 } else { (lib().ibv_destroy_qp)(self.qp) },
                 if self.srq.is_null() { 0 } else { (lib().ibv_destroy_srq)(self.srq) },
@@ -465,16 +465,16 @@ impl Drop for End {
                 (lib().ibv_close_device)(self.context),
             ]
         };
-        assert_eq!(answers, [0; 8]);
+        assert_eq!(statuses, [0; 8]);
         // SAFETY: `new` allocated this box, and its memory region has been deregistered.
         drop(unsafe { Box::from_raw(self.memory.cast::<[u8; MEMORY]>()) });
     }
 }
 
 /// Returns two connected ends.
-pub fn pair(a: Shape, b: Shape) -> (End, End) {
+pub fn pair(a: Params, b: Params) -> (End, End) {
     let (a, b) = (End::new(a), End::new(b));
-    a.connect(a.qp, &b.shape, b.number());
-    b.connect(b.qp, &a.shape, a.number());
+    a.connect(a.qp, &b.params, b.number());
+    b.connect(b.qp, &a.params, a.number());
     (a, b)
 }

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use distkv_fabric::secure::{Bootstrap, Greeting, Heard, Kind, Purpose, Sealer, Secret, Security};
+use distkv_fabric::secure::{Bootstrap, BootstrapEvent, Greeting, Kind, Purpose, Sealer, Secret, Security};
 use distkv_fabric::tcp::{TcpConfig, TcpTransport, handshake};
 use distkv_fabric::{Error, Event, PeerId, Stats, Transport, frame};
 
@@ -17,7 +17,7 @@ pub struct Host {
     /// The most recently accepted peer.
     pub peer: Option<PeerId>,
     /// The cluster key, if the transport is encrypted.
-    pub sealed: Option<Secret>,
+    pub secret: Option<Secret>,
 }
 
 impl Host {
@@ -27,10 +27,10 @@ impl Host {
             Security::Insecure => None,
         };
         let transport = TcpTransport::bind(([127, 0, 0, 1], 0).into(), config).unwrap();
-        Self { transport, accepted: 0, messages: 0, closed: Vec::new(), peer: None, sealed }
+        Self { transport, accepted: 0, messages: 0, closed: Vec::new(), peer: None, secret: sealed }
     }
 
-    pub fn knock(&self) -> TcpStream {
+    pub fn connect(&self) -> TcpStream {
         let address = self.transport.address().0;
         TcpStream::connect(address.strip_prefix("tcp://").unwrap()).unwrap()
     }
@@ -51,7 +51,7 @@ impl Host {
     }
 
     /// Polls, sleeping in between, until `done` returns true.
-    pub fn until(&mut self, done: impl Fn(&Self, Stats) -> bool) {
+    pub fn poll_until(&mut self, done: impl Fn(&Self, Stats) -> bool) {
         while !done(self, self.transport.stats()) {
             self.poll();
             self.transport.wait(Duration::from_millis(10)).unwrap();
@@ -59,43 +59,43 @@ impl Host {
     }
 
     /// Checks that the transport still accepts a valid peer and receives its message.
-    pub fn is_well(&mut self) {
+    pub fn assert_healthy(&mut self) {
         let messages = self.messages;
-        let words = [&frame::message_header(2)[..], b"hi"].concat();
-        let peer = if self.sealed.is_none() {
-            let mut peer = self.knock();
+        let data = [&frame::message_header(2)[..], b"hi"].concat();
+        let peer = if self.secret.is_none() {
+            let mut peer = self.connect();
             peer.write_all(&handshake::greeting(b"me")).unwrap();
-            peer.write_all(&words).unwrap();
-            self.until(|host, _| host.messages == messages + 1);
-            let mut answer = [0; handshake::HEADER];
-            peer.read_exact(&mut answer).unwrap();
-            assert_eq!(answer[..], handshake::greeting(b"")[..]);
+            peer.write_all(&data).unwrap();
+            self.poll_until(|host, _| host.messages == messages + 1);
+            let mut reply = [0; handshake::HEADER];
+            peer.read_exact(&mut reply).unwrap();
+            assert_eq!(reply[..], handshake::greeting(b"")[..]);
             peer
         } else {
             let mut member = Member::join(self);
-            member.says(Kind::Data, &words);
-            self.until(|host, _| host.messages == messages + 1);
+            member.send_record(Kind::Data, &data);
+            self.poll_until(|host, _| host.messages == messages + 1);
             member.stream
         };
-        self.until_gone(peer);
+        self.close_peer(peer);
     }
 
     /// Sends a message to the most recently accepted peer.
-    pub fn answer(&mut self, words: &[u8]) {
-        self.transport.send(self.peer.expect("a peer has been accepted"), words).unwrap();
+    pub fn send(&mut self, data: &[u8]) {
+        self.transport.send(self.peer.expect("a peer has been accepted"), data).unwrap();
     }
 
     /// Closes `peer` and checks that the transport reports `PeerGone`.
-    pub fn until_gone(&mut self, peer: TcpStream) {
+    pub fn close_peer(&mut self, peer: TcpStream) {
         let closed = self.closed.len();
         drop(peer);
-        self.until(|host, _| host.closed.len() == closed + 1);
+        self.poll_until(|host, _| host.closed.len() == closed + 1);
         assert_eq!(self.closed[closed], Error::PeerGone);
     }
 }
 
 /// Blocks until the transport has closed the connection.
-pub fn hung_up(mut stream: TcpStream) {
+pub fn wait_for_close(mut stream: TcpStream) {
     // Ignore errors: the connection is reset if the transport closes it with unread data.
     let _ = stream.read_to_end(&mut Vec::new());
 }
@@ -109,13 +109,13 @@ pub struct Member {
 impl Member {
     /// Connects and completes the handshake, polling the host meanwhile.
     pub fn join(host: &mut Host) -> Self {
-        let secret = host.sealed.clone().expect("the host has a cluster key");
-        let mut stream = host.knock();
+        let secret = host.secret.clone().expect("the host has a cluster key");
+        let mut stream = host.connect();
         stream.set_nonblocking(true).unwrap();
         let greeting = Greeting { incarnation: 1, hello: b"me".to_vec() };
         let mut bootstrap = Bootstrap::connect(&secret, Purpose::Tcp, greeting).unwrap();
         bootstrap.ready().unwrap();
-        let mut answered = false;
+        let mut greeted = false;
         while !bootstrap.is_complete() {
             while !bootstrap.output().is_empty() {
                 let sent = stream.write(bootstrap.output()).unwrap();
@@ -127,24 +127,24 @@ impl Member {
             match stream.read(&mut byte) {
                 Ok(0) => panic!("the host closed the connection during the handshake"),
                 Ok(_) => {
-                    let (taken, heard) = bootstrap.feed(&byte).unwrap();
+                    let (taken, event) = bootstrap.feed(&byte).unwrap();
                     assert_eq!(taken, 1);
-                    if let Some(Heard::Greeting(greeting)) = heard {
-                        answered = true;
+                    if let Some(BootstrapEvent::Greeting(greeting)) = event {
+                        greeted = true;
                         assert_eq!(greeting.hello, b"");
                     }
                 }
                 Err(e) => assert_eq!(e.kind(), ErrorKind::WouldBlock),
             }
         }
-        assert!(answered);
+        assert!(greeted);
         stream.set_nonblocking(false).unwrap();
         let (sealer, _) = bootstrap.finish().unwrap();
         Self { stream, sealer }
     }
 
     /// Encrypts `content` and sends it as one record.
-    pub fn says(&mut self, kind: Kind, content: &[u8]) {
+    pub fn send_record(&mut self, kind: Kind, content: &[u8]) {
         let mut record = Vec::new();
         self.sealer.seal(kind, &[content], &mut record).unwrap();
         self.stream.write_all(&record).unwrap();

@@ -9,9 +9,9 @@ use distkv_fabric::secure::{Kind, Purpose, Refused, Secret, Security, Session};
 use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 use distkv_fabric::{Access, Error, Memory, PeerId, Stats, Transport, frame};
 
-use super::host::{Host, Member, hung_up};
+use super::host::{Host, Member, wait_for_close};
 use crate::common::node::{Node, Seen};
-use crate::common::wire::Wire;
+use crate::common::proxy::Proxy;
 
 fn secret() -> Secret {
     Secret::new([1; 32])
@@ -28,7 +28,7 @@ fn node(security: Security) -> Node {
 }
 
 /// Polls both sides, sleeping in between, until `done` returns true.
-fn until(host: &mut Host, node: &mut Node, mut done: impl FnMut(&Host, &Node) -> bool) {
+fn poll_until(host: &mut Host, node: &mut Node, mut done: impl FnMut(&Host, &Node) -> bool) {
     while !done(host, node) {
         host.poll();
         node.poll();
@@ -37,110 +37,110 @@ fn until(host: &mut Host, node: &mut Node, mut done: impl FnMut(&Host, &Node) ->
 }
 
 /// Returns the reason why the node's first closed connection was closed.
-fn ended(node: &Node) -> Option<Error> {
+fn close_reason(node: &Node) -> Option<Error> {
     node.closed().first().map(|(_, reason)| reason.clone())
 }
 
 /// Connects a new node to the host through the proxy.
-fn joined(host: &mut Host, wire: &mut Wire) -> (Node, PeerId) {
+fn connect_via(host: &mut Host, proxy: &mut Proxy) -> (Node, PeerId) {
     let mut node = node(Security::Sealed(secret()));
-    let peer = node.transport.connect(&wire.address(), b"hello").unwrap();
-    until(host, &mut node, |host, node| {
-        wire.hand_on();
+    let peer = node.transport.connect(&proxy.address(), b"hello").unwrap();
+    poll_until(host, &mut node, |host, node| {
+        proxy.forward();
         host.accepted == 1 && node.seen.contains(&Seen::Connected(peer))
     });
     (node, peer)
 }
 
 #[test]
-fn a_foreign_protocol_is_turned_away_unanswered() {
+fn foreign_protocol_is_rejected_without_a_reply() {
     let mut host = Host::new(sealed());
-    let words: [&[u8]; 4] =
+    let data: [&[u8]; 4] =
         [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\x02\0\x01", &[0; 4096], b"\xd1kvfab\n\n"];
-    for (i, words) in words.into_iter().enumerate() {
-        let mut stream = host.knock();
-        stream.write_all(words).unwrap();
-        host.until(|_, stats| stats.foreign == i as u64 + 1);
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        assert_eq!(answer, b"");
+    for (i, data) in data.into_iter().enumerate() {
+        let mut stream = host.connect();
+        stream.write_all(data).unwrap();
+        host.poll_until(|_, stats| stats.foreign == i as u64 + 1);
+        let mut reply = Vec::new();
+        let _ = stream.read_to_end(&mut reply);
+        assert_eq!(reply, b"");
     }
     for _ in 0..20 {
-        drop(host.knock());
+        drop(host.connect());
     }
-    host.until(|_, stats| stats.half_open_dropped == 24);
+    host.poll_until(|_, stats| stats.half_open_dropped == 24);
     assert_eq!(host.transport.stats().protocol_errors, 4, "closing without sending is not a protocol error");
     assert_eq!((host.accepted, host.closed.len()), (0, 0), "failed handshakes produce no events");
-    host.is_well();
+    host.assert_healthy();
 }
 
 #[test]
-fn a_node_without_the_key_is_turned_away_unanswered() {
+fn wrong_cluster_key_is_rejected_without_a_reply() {
     let mut host = Host::new(sealed());
-    let mut stranger = node(Security::Sealed(Secret::new([2; 32])));
-    let mut wire = Wire::to(&host.transport.address());
-    let peer = stranger.transport.connect(&wire.address(), b"let me in").unwrap();
-    until(&mut host, &mut stranger, |_, node| {
-        wire.hand_on();
-        ended(node).is_some()
+    let mut outsider = node(Security::Sealed(Secret::new([2; 32])));
+    let mut proxy = Proxy::to(&host.transport.address());
+    let peer = outsider.transport.connect(&proxy.address(), b"let me in").unwrap();
+    poll_until(&mut host, &mut outsider, |_, node| {
+        proxy.forward();
+        close_reason(node).is_some()
     });
-    assert_eq!(wire.heard[1], b"", "a client with the wrong key gets no reply");
-    let told = stranger.closed();
+    assert_eq!(proxy.captured[1], b"", "a client with the wrong key gets no reply");
+    let closed = outsider.closed();
     assert!(
-        matches!(&told[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("another cluster key"))
+        matches!(&closed[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("different cluster key"))
     );
     let expected = Stats { accepted: 1, protocol_errors: 1, wrong_key: 1, half_open_dropped: 1, ..Stats::default() };
     assert_eq!((host.transport.stats(), host.accepted), (expected, 0));
-    host.is_well();
+    host.assert_healthy();
 }
 
 #[test]
-fn sealed_and_insecure_do_not_mix_and_say_so() {
+fn encryption_mismatch_is_reported() {
     let mut host = Host::new(TcpConfig::new(Security::Insecure));
     let mut sealed_node = node(Security::Sealed(secret()));
     sealed_node.transport.connect(&host.transport.address(), b"").unwrap();
-    until(&mut host, &mut sealed_node, |_, node| ended(node).is_some());
-    assert_eq!(ended(&sealed_node), Some(Error::Refused(Refused::Insecure)));
-    host.until(|_, stats| stats.mismatched == 1);
+    poll_until(&mut host, &mut sealed_node, |_, node| close_reason(node).is_some());
+    assert_eq!(close_reason(&sealed_node), Some(Error::Refused(Refused::Insecure)));
+    host.poll_until(|_, stats| stats.mismatched == 1);
 
     let mut host = Host::new(sealed());
     let mut plain_node = node(Security::Insecure);
     plain_node.transport.connect(&host.transport.address(), b"").unwrap();
-    until(&mut host, &mut plain_node, |_, node| ended(node).is_some());
-    let Some(Error::Unreachable(_, why)) = ended(&plain_node) else { panic!("{:?}", plain_node.seen) };
-    assert!(why.contains("is its fabric sealed"), "{why}");
+    poll_until(&mut host, &mut plain_node, |_, node| close_reason(node).is_some());
+    let Some(Error::Unreachable(_, why)) = close_reason(&plain_node) else { panic!("{:?}", plain_node.seen) };
+    assert!(why.contains("the peer may require encryption"), "{why}");
     assert_eq!((host.transport.stats().mismatched, host.accepted), (1, 0));
-    host.is_well();
+    host.assert_healthy();
 }
 
 #[test]
-fn what_was_recorded_is_worth_nothing_again() {
+fn replayed_traffic_is_rejected() {
     let mut host = Host::new(sealed());
-    let mut wire = Wire::to(&host.transport.address());
-    let (mut node, peer) = joined(&mut host, &mut wire);
+    let mut proxy = Proxy::to(&host.transport.address());
+    let (mut node, peer) = connect_via(&mut host, &mut proxy);
     node.transport.send(peer, b"once").unwrap();
-    until(&mut host, &mut node, |host, _| {
-        wire.hand_on();
+    poll_until(&mut host, &mut node, |host, _| {
+        proxy.forward();
         host.messages == 1
     });
-    let recorded = wire.heard[0].clone();
+    let recorded = proxy.captured[0].clone();
     for i in 0..3 {
-        let mut again = host.knock();
-        again.write_all(&recorded).unwrap();
-        host.until(|_, stats| stats.tampered == i + 1);
-        let mut answer = Vec::new();
-        let _ = again.read_to_end(&mut answer);
-        assert!(answer.is_empty() || answer.len() == 60, "a replay gets at most one handshake message");
+        let mut replay = host.connect();
+        replay.write_all(&recorded).unwrap();
+        host.poll_until(|_, stats| stats.tampered == i + 1);
+        let mut reply = Vec::new();
+        let _ = replay.read_to_end(&mut reply);
+        assert!(reply.is_empty() || reply.len() == 60, "a replay gets at most one handshake message");
     }
     assert_eq!((host.accepted, host.messages, host.closed.len()), (1, 1, 0));
     assert_eq!(host.transport.stats().protocol_errors, 3);
     // The original connection is unaffected.
     node.transport.send(peer, b"twice").unwrap();
-    until(&mut host, &mut node, |host, _| {
-        wire.hand_on();
+    poll_until(&mut host, &mut node, |host, _| {
+        proxy.forward();
         host.messages == 2
     });
-    host.is_well();
+    host.assert_healthy();
 }
 
 /// A flipped bit anywhere in a record, in either direction, closes the connection before any of the record's content is
@@ -151,18 +151,18 @@ fn a_tampered_record_closes_the_connection() {
     for at in [0, 3, 4, 19, 20, 25, MESSAGE - 1] {
         for side in 0..2 {
             let mut host = Host::new(sealed());
-            let mut wire = Wire::to(&host.transport.address());
-            let (mut node, peer) = joined(&mut host, &mut wire);
-            wire.turn = Some((side, wire.heard[side].len() + at));
+            let mut proxy = Proxy::to(&host.transport.address());
+            let (mut node, peer) = connect_via(&mut host, &mut proxy);
+            proxy.flip = Some((side, proxy.captured[side].len() + at));
             // Send extra records, so that the read completes even if the flipped bit increases the length field.
             for _ in 0..3 {
                 match side {
                     0 => node.transport.send(peer, b"bytes").unwrap(),
-                    _ => host.answer(b"bytes"),
+                    _ => host.send(b"bytes"),
                 }
             }
-            until(&mut host, &mut node, |host, node| {
-                wire.hand_on();
+            poll_until(&mut host, &mut node, |host, node| {
+                proxy.forward();
                 host.closed.len() == 1 && node.closed().len() == 1
             });
             for _ in 0..100 {
@@ -180,44 +180,44 @@ fn a_tampered_record_closes_the_connection() {
 }
 
 #[test]
-fn a_tampered_write_does_not_land() {
+fn tampered_write_is_not_applied() {
     let mut host = Host::new(sealed());
-    let landing = Memory::new(1 << 20).unwrap();
-    let region = host.transport.register(&landing, Access::RemoteWrite).unwrap();
+    let dest = Memory::new(1 << 20).unwrap();
+    let region = host.transport.register(&dest, Access::RemoteWrite).unwrap();
     let key = host.transport.remote_key(region).unwrap();
-    let mut wire = Wire::to(&host.transport.address());
-    let (mut node, peer) = joined(&mut host, &mut wire);
+    let mut proxy = Proxy::to(&host.transport.address());
+    let (mut node, peer) = connect_via(&mut host, &mut proxy);
     let source = Memory::new(1 << 20).unwrap();
     source.write(0, &[7; 1 << 20]).unwrap();
     let local = node.transport.register(&source, Access::LocalOnly).unwrap();
     // The write is split into records; corrupt the middle of the fourth.
-    wire.turn = Some((0, wire.heard[0].len() + (224 << 10)));
+    proxy.flip = Some((0, proxy.captured[0].len() + (224 << 10)));
     let write =
         distkv_fabric::Write { local, local_offset: 0, len: 1 << 20, remote: &key, remote_offset: 0, notify: None };
     node.transport.write(peer, write).unwrap();
-    until(&mut host, &mut node, |host, _| {
-        wire.hand_on();
+    poll_until(&mut host, &mut node, |host, _| {
+        proxy.forward();
         host.closed.len() == 1
     });
     assert_eq!(host.closed, [Error::Refused(Refused::Tampered)]);
-    let mut landed = vec![0; 1 << 20];
-    landing.read(0, &mut landed).unwrap();
-    let whole = landed.iter().position(|byte| *byte == 0).unwrap();
-    assert!((190 << 10..224 << 10).contains(&whole), "only the earlier records are applied: {whole} bytes");
-    assert!(landed[whole..].iter().all(|byte| *byte == 0), "the corrupted record is not applied");
+    let mut contents = vec![0; 1 << 20];
+    dest.read(0, &mut contents).unwrap();
+    let applied = contents.iter().position(|byte| *byte == 0).unwrap();
+    assert!((190 << 10..224 << 10).contains(&applied), "only the earlier records are applied: {applied} bytes");
+    assert!(contents[applied..].iter().all(|byte| *byte == 0), "the corrupted record is not applied");
 }
 
 #[test]
-fn a_sealed_connection_may_come_byte_by_byte() {
+fn encrypted_stream_may_arrive_byte_by_byte() {
     let mut host = Host::new(sealed());
-    let mut wire = Wire::to(&host.transport.address());
-    wire.piece = 1;
-    let (mut node, peer) = joined(&mut host, &mut wire);
+    let mut proxy = Proxy::to(&host.transport.address());
+    proxy.chunk = 1;
+    let (mut node, peer) = connect_via(&mut host, &mut proxy);
     for i in 0..3 {
         node.transport.send(peer, &vec![i; 10 * usize::from(i)]).unwrap();
     }
-    until(&mut host, &mut node, |host, _| {
-        (0..50).for_each(|_| wire.hand_on());
+    poll_until(&mut host, &mut node, |host, _| {
+        (0..50).for_each(|_| proxy.forward());
         host.messages == 3
     });
 }
@@ -228,41 +228,41 @@ fn half_open_handshakes_are_bounded_in_number_and_time() {
     let mut host = Host::new(config);
     // Each client replays a valid first handshake message, which earns a reply but cannot complete the handshake.
     let first = Session::connect(&secret(), Purpose::Tcp).unwrap();
-    let crowd: Vec<_> = (0..20)
+    let clients: Vec<_> = (0..20)
         .map(|_| {
-            let mut stream = host.knock();
+            let mut stream = host.connect();
             stream.write_all(first.output()).unwrap();
             stream
         })
         .collect();
-    host.until(|_, stats| stats.half_open_dropped >= 16);
-    host.is_well();
+    host.poll_until(|_, stats| stats.half_open_dropped >= 16);
+    host.assert_healthy();
     assert_eq!(host.accepted, 1, "only the valid peer was accepted");
-    host.until(|_, stats| stats.half_open_dropped == 20);
+    host.poll_until(|_, stats| stats.half_open_dropped == 20);
     assert!(host.transport.stats().timeouts > 0);
-    crowd.into_iter().for_each(hung_up);
+    clients.into_iter().for_each(wait_for_close);
 }
 
 /// A peer that has the cluster key sends invalid records.
 #[test]
-fn a_member_that_breaks_the_protocol_loses_its_connection() {
+fn protocol_violation_by_a_member_closes_the_connection() {
     let mut host = Host::new(sealed());
     let header = frame::message_header(2);
     let cases: [(Kind, &[u8], &str); 4] = [
-        (Kind::Ready, b"", "a greeting among the data"),
-        (Kind::Greeting, b"again", "a greeting among the data"),
-        (Kind::Data, &header[..15], "a header cut by its record"),
-        (Kind::Data, &[9; 40], "unknown kind of frame"),
+        (Kind::Ready, b"", "handshake record after the handshake"),
+        (Kind::Greeting, b"again", "handshake record after the handshake"),
+        (Kind::Data, &header[..15], "frame header is split across records"),
+        (Kind::Data, &[9; 40], "unknown frame kind"),
     ];
     for (i, (kind, content, why)) in cases.into_iter().enumerate() {
         let mut member = Member::join(&mut host);
-        member.says(kind, content);
-        host.until(|host, _| host.closed.len() == i + 1);
+        member.send_record(kind, content);
+        host.poll_until(|host, _| host.closed.len() == i + 1);
         assert!(host.closed[i].to_string().contains(why), "{}", host.closed[i]);
         assert_eq!(host.transport.stats().protocol_errors, i as u64 + 1);
-        hung_up(member.stream);
+        wait_for_close(member.stream);
     }
-    host.is_well();
+    host.assert_healthy();
 }
 
 /// A subscriber that counts log events.
@@ -285,16 +285,16 @@ impl tracing::Subscriber for Counter {
 }
 
 #[test]
-fn strangers_are_counted_each_and_logged_once() {
+fn failed_handshakes_are_all_counted_but_logged_once() {
     let lines = Arc::new(AtomicUsize::new(0));
     tracing::subscriber::with_default(Counter(Arc::clone(&lines)), || {
         let mut host = Host::new(sealed());
         let other = Session::connect(&Secret::new([2; 32]), Purpose::Tcp).unwrap();
         for i in 0..10 {
-            let mut stream = host.knock();
+            let mut stream = host.connect();
             stream.write_all(other.output()).unwrap();
-            host.until(|_, stats| stats.wrong_key == i + 1);
-            hung_up(stream);
+            host.poll_until(|_, stats| stats.wrong_key == i + 1);
+            wait_for_close(stream);
         }
         assert_eq!(lines.load(Ordering::Relaxed), 1);
     });

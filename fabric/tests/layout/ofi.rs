@@ -86,7 +86,7 @@ fn constant_values() -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn structs_and_constants_are_those_of_the_headers() {
+fn structs_and_constants_match_the_headers() {
     let claims = claims(structs(), constant_values());
     assert!(claims.len() > 250, "only {} checks: entries are missing from the lists", claims.len());
     assert_eq!(differences(&claims), Vec::<String>::new());

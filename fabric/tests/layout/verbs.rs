@@ -245,7 +245,7 @@ fn constant_values() -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn structs_and_constants_are_those_of_the_headers() {
+fn structs_and_constants_match_the_headers() {
     let mut claims = claims(structs(), constant_values());
     for (offset, path) in union_members() {
         claims.push((format!("offsetof(struct ibv_send_wr, {path})"), offset as u64));

@@ -8,24 +8,26 @@ use std::ptr;
 use distkv_fabric::verbs::sys::*;
 
 use crate::device::{MAX_CQE, VECTORS};
-use crate::mailbox;
-use crate::state::{ACKNOWLEDGED, Arm, Channel, Completion, Cq, Hca, Slot, Told, lock, refuse, until_settled};
+use crate::event_queue;
+use crate::state::{
+    ACKNOWLEDGED, Arm, Channel, Completion, Cq, EventCounts, Hca, Slot, fail_with, lock, wait_for_acks,
+};
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_create_comp_channel(context: *mut ibv_context) -> *mut ibv_comp_channel {
     let mut hca = lock();
     if hca.device_of(context).is_none() {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
-    let Some(events) = mailbox::Mailbox::new() else { return ptr::null_mut() };
+    let Some(events) = event_queue::EventQueue::new() else { return ptr::null_mut() };
     let fd = events.fd();
-    let made = hca.channels.insert(|number| {
+    let inserted = hca.channels.insert(|number| {
         // `refcnt` is private to libibverbs, so this library stores the channel's handle in it.
         let raw = Box::into_raw(Box::new(ibv_comp_channel { context, fd, refcnt: number as c_int }));
         Channel { raw, events, users: 0 }
     });
-    let Some(number) = made else { return refuse(libc::ENOMEM) };
-    hca.count(context, 1);
+    let Some(number) = inserted else { return fail_with(libc::ENOMEM) };
+    hca.count_objects(context, 1);
     hca.channels.get(number).map_or(ptr::null_mut(), |channel| channel.raw)
 }
 
@@ -40,7 +42,7 @@ unsafe extern "C" fn ibv_destroy_comp_channel(channel: *mut ibv_comp_channel) ->
         Some(_) => {}
     }
     hca.channels.remove(number);
-    hca.count(context, -1);
+    hca.count_objects(context, -1);
     // SAFETY: `ibv_create_comp_channel` allocated this box.
     drop(unsafe { Box::from_raw(channel) });
     0
@@ -57,14 +59,14 @@ unsafe extern "C" fn ibv_create_cq(
     let mut hca = lock();
     if hca.device_of(context).is_none() || !(1..=MAX_CQE as c_int).contains(&entries) || !(0..VECTORS).contains(&vector)
     {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
     // SAFETY: the caller passes a null or live `channel`.
     let number = (!channel.is_null()).then(|| unsafe { (*channel).refcnt as u32 });
     if number.is_some_and(|number| hca.channels.get(number).is_none()) {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
-    let made = hca.cqs.insert(|handle| {
+    let inserted = hca.cqs.insert(|handle| {
         let cq = ibv_cq {
             context,
             channel,
@@ -84,16 +86,16 @@ unsafe extern "C" fn ibv_create_cq(
             armed: None,
             overrun: false,
             users: 0,
-            told: Told::default(),
-            incidents: Told::default(),
+            comp_events: EventCounts::default(),
+            async_events: EventCounts::default(),
         }
     });
-    let Some(made) = made else { return refuse(libc::ENOMEM) };
-    hca.count(context, 1);
+    let Some(inserted) = inserted else { return fail_with(libc::ENOMEM) };
+    hca.count_objects(context, 1);
     if let Some(channel) = number.and_then(|number| hca.channels.get_mut(number)) {
         channel.users += 1;
     }
-    hca.cqs.get(made).map_or(ptr::null_mut(), |cq| cq.raw)
+    hca.cqs.get(inserted).map_or(ptr::null_mut(), |cq| cq.raw)
 }
 
 #[unsafe(no_mangle)]
@@ -113,11 +115,12 @@ unsafe extern "C" fn ibv_destroy_cq(cq: *mut ibv_cq) -> c_int {
         channel.events.retain(|event| *event != number);
         channel.users -= 1;
     }
-    hca.forget_events(context, |event| event.event_type == IBV_EVENT_CQ_ERR && cq_of(event) == cq);
-    let settled = |hca: &Hca| hca.cqs.get(number).is_none_or(|cq| cq.told.settled() && cq.incidents.settled());
-    let mut hca = until_settled(hca, settled);
+    hca.discard_events(context, |event| event.event_type == IBV_EVENT_CQ_ERR && cq_of(event) == cq);
+    let all_acked =
+        |hca: &Hca| hca.cqs.get(number).is_none_or(|cq| cq.comp_events.all_acked() && cq.async_events.all_acked());
+    let mut hca = wait_for_acks(hca, all_acked);
     hca.cqs.remove(number);
-    hca.count(context, -1);
+    hca.count_objects(context, -1);
     // SAFETY: `ibv_create_cq` allocated this box.
     drop(unsafe { Box::from_raw(cq) });
     0
@@ -137,10 +140,10 @@ unsafe extern "C" fn ibv_get_cq_event(
 ) -> c_int {
     // SAFETY: the caller passes a live `channel`.
     let (fd, number) = unsafe { ((*channel).fd, (*channel).refcnt as u32) };
-    let taken = mailbox::next(fd, |hca| {
+    let taken = event_queue::next(fd, |hca| {
         let event = hca.channels.get_mut(number)?.events.pop()?;
         let cq = hca.cqs.get_mut(event)?;
-        cq.told.taken += 1;
+        cq.comp_events.taken += 1;
         Some(cq.raw)
     });
     let Some(taken) = taken else { return -1 };
@@ -157,20 +160,23 @@ unsafe extern "C" fn ibv_ack_cq_events(cq: *mut ibv_cq, count: c_uint) {
     // SAFETY: the caller passes a live `cq`.
     let number = unsafe { (*cq).handle };
     if let Some(cq) = lock().cqs.get_mut(number) {
-        cq.told.acknowledged += count;
-        assert!(cq.told.acknowledged <= cq.told.taken, "software HCA: more CQ events acknowledged than were read");
+        cq.comp_events.acknowledged += count;
+        assert!(
+            cq.comp_events.acknowledged <= cq.comp_events.taken,
+            "software HCA: more CQ events acknowledged than were read"
+        );
     }
     ACKNOWLEDGED.notify_all();
 }
 
-pub unsafe extern "C" fn poll(cq: *mut ibv_cq, room: c_int, into: *mut ibv_wc) -> c_int {
+pub unsafe extern "C" fn poll(cq: *mut ibv_cq, capacity: c_int, into: *mut ibv_wc) -> c_int {
     // SAFETY: the caller passes a live `cq`.
     let number = unsafe { (*cq).handle };
     let mut guard = lock();
     let hca = &mut *guard;
     let Some(cq) = hca.cqs.get_mut(number) else { return -libc::EINVAL };
     let mut taken = 0;
-    while taken < room
+    while taken < capacity
         && let Some(completion) = cq.queue.pop_front()
     {
         // SAFETY: the caller provides space for `capacity` entries, and `taken < capacity`.
@@ -223,13 +229,13 @@ impl Hca {
                 let raw = queue.raw;
                 // SAFETY: the object is in the table, so it has not been destroyed.
                 let context = unsafe { (*raw).context };
-                self.tell(context, IBV_EVENT_CQ_ERR, ibv_async_element { cq: raw });
+                self.raise_event(context, IBV_EVENT_CQ_ERR, ibv_async_element { cq: raw });
             }
             return;
         }
-        let matters = solicited || completion.wc.status != IBV_WC_SUCCESS;
+        let solicited_or_failed = solicited || completion.wc.status != IBV_WC_SUCCESS;
         queue.queue.push_back(completion);
-        if queue.armed == Some(Arm::Any) || (queue.armed == Some(Arm::Solicited) && matters) {
+        if queue.armed == Some(Arm::Any) || (queue.armed == Some(Arm::Solicited) && solicited_or_failed) {
             queue.armed = None;
             if let Some(channel) = queue.channel.and_then(|channel| self.channels.get_mut(channel)) {
                 channel.events.push(cq);
@@ -243,32 +249,32 @@ impl Hca {
         let Some(queue) = self.cqs.get_mut(cq) else { return };
         let srqs = &mut self.srqs;
         queue.queue.retain(|completion| {
-            let of_it = completion.wc.qp_num == qp;
-            if let (true, Slot::Shared(srq)) = (of_it, completion.slot)
+            let matches = completion.wc.qp_num == qp;
+            if let (true, Slot::Shared(srq)) = (matches, completion.slot)
                 && let Some(srq) = srqs.get_mut(srq)
             {
                 srq.used -= 1;
             }
-            !of_it
+            !matches
         });
     }
 
     /// Discards the unread asynchronous events of a context that satisfy `matches`.
-    pub fn forget_events(&mut self, context: *mut ibv_context, of_it: impl Fn(&ibv_async_event) -> bool) {
+    pub fn discard_events(&mut self, context: *mut ibv_context, matches: impl Fn(&ibv_async_event) -> bool) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
-            context.events.retain(|event| !of_it(event));
+            context.events.retain(|event| !matches(event));
         }
     }
 
     /// Returns the event counters of the object that an asynchronous event refers to.
-    pub fn told(&mut self, event: &ibv_async_event) -> Option<&mut Told> {
+    pub fn event_counts(&mut self, event: &ibv_async_event) -> Option<&mut EventCounts> {
         // SAFETY: the event type determines which union member is valid, and an object stays alive while it has
         // unacknowledged events.
         unsafe {
             match event.event_type {
-                IBV_EVENT_CQ_ERR => self.cqs.get_mut((*event.element.cq).handle).map(|cq| &mut cq.incidents),
+                IBV_EVENT_CQ_ERR => self.cqs.get_mut((*event.element.cq).handle).map(|cq| &mut cq.async_events),
                 IBV_EVENT_SRQ_ERR | IBV_EVENT_SRQ_LIMIT_REACHED => {
-                    self.srqs.get_mut((*event.element.srq).handle).map(|srq| &mut srq.incidents)
+                    self.srqs.get_mut((*event.element.srq).handle).map(|srq| &mut srq.async_events)
                 }
                 IBV_EVENT_QP_FATAL
                 | IBV_EVENT_QP_REQ_ERR
@@ -276,7 +282,7 @@ impl Hca {
                 | IBV_EVENT_COMM_EST
                 | IBV_EVENT_SQ_DRAINED
                 | IBV_EVENT_QP_LAST_WQE_REACHED => {
-                    self.qps.get_mut((*event.element.qp).handle).map(|qp| &mut qp.incidents)
+                    self.qps.get_mut((*event.element.qp).handle).map(|qp| &mut qp.async_events)
                 }
                 _ => None,
             }

@@ -8,9 +8,9 @@ use std::sync::OnceLock;
 
 use distkv_fabric::verbs::sys::*;
 
-use crate::names::{GIDS, Names, PKEYS};
-use crate::state::{ACKNOWLEDGED, Context, Device, Pd, Settings, lock, refuse, set_errno};
-use crate::{completion, mailbox, memory, queue_pair, receive};
+use crate::addresses::{Addresses, GIDS, PKEYS};
+use crate::state::{ACKNOWLEDGED, Context, Device, Pd, Settings, fail_with, lock, set_errno};
+use crate::{completion, event_queue, memory, queue_pair, receive};
 
 pub const MAX_QP: u32 = 16384;
 pub const MAX_WR: u32 = 32767;
@@ -25,7 +25,7 @@ unsafe impl Send for Devices {}
 // SAFETY: the devices are never modified after initialization.
 unsafe impl Sync for Devices {}
 
-fn put(into: &mut [c_char], text: &str) {
+fn copy_name(into: &mut [c_char], text: &str) {
     for (into, byte) in into.iter_mut().zip(text.bytes()) {
         *into = byte as c_char;
     }
@@ -39,11 +39,11 @@ fn devices() -> &'static [ibv_device] {
         let mut device: ibv_device = unsafe { MaybeUninit::zeroed().assume_init() };
         device.node_type = IBV_NODE_CA;
         device.transport_type = IBV_TRANSPORT_IB;
-        put(&mut device.name, &format!("soft{i}"));
-        put(&mut device.dev_name, &format!("software-hca{i}"));
+        copy_name(&mut device.name, &format!("soft{i}"));
+        copy_name(&mut device.dev_name, &format!("software-hca{i}"));
         // These sysfs paths do not exist, so lookups under them find nothing.
-        put(&mut device.dev_path, &format!("/sys/class/infiniband_verbs/software-hca{i}"));
-        put(&mut device.ibdev_path, &format!("/sys/class/infiniband/soft{i}"));
+        copy_name(&mut device.dev_path, &format!("/sys/class/infiniband_verbs/software-hca{i}"));
+        copy_name(&mut device.ibdev_path, &format!("/sys/class/infiniband/soft{i}"));
         device
     };
     &DEVICES.get_or_init(|| Devices((0..Settings::get().devices).map(make).collect())).0
@@ -76,13 +76,13 @@ unsafe extern "C" fn ibv_get_device_name(device: *mut ibv_device) -> *const c_ch
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_open_device(device: *mut ibv_device) -> *mut ibv_context {
-    let Some(at) = devices().iter().position(|d| ptr::eq(d, device)) else { return refuse(libc::ENODEV) };
-    let Some(events) = mailbox::Mailbox::new() else { return ptr::null_mut() };
+    let Some(at) = devices().iter().position(|d| ptr::eq(d, device)) else { return fail_with(libc::ENODEV) };
+    let Some(events) = event_queue::EventQueue::new() else { return ptr::null_mut() };
     // SAFETY: all zeros is a valid value for every field.
-    let mut whole: Box<verbs_context> = Box::new(unsafe { MaybeUninit::zeroed().assume_init() });
-    whole.sz = size_of::<verbs_context>();
-    whole.query_port = Some(query_port);
-    let context = &mut whole.context;
+    let mut extended: Box<verbs_context> = Box::new(unsafe { MaybeUninit::zeroed().assume_init() });
+    extended.sz = size_of::<verbs_context>();
+    extended.query_port = Some(query_port);
+    let context = &mut extended.context;
     context.device = device;
     context.cmd_fd = -1;
     context.async_fd = events.fd();
@@ -98,9 +98,9 @@ unsafe extern "C" fn ibv_open_device(device: *mut ibv_device) -> *mut ibv_contex
         context.ops.alloc_mw = Some(memory::alloc_mw);
         context.ops.dealloc_mw = Some(memory::dealloc_mw);
     }
-    let whole = Box::into_raw(whole);
+    let extended = Box::into_raw(extended);
     // SAFETY: `extended` was just allocated.
-    let raw = unsafe { &raw mut (*whole).context };
+    let raw = unsafe { &raw mut (*extended).context };
     lock().contexts.push(Context { raw, device: at, events, objects: 0 });
     raw
 }
@@ -114,9 +114,9 @@ unsafe extern "C" fn ibv_close_device(context: *mut ibv_context) -> c_int {
         return -1;
     }
     hca.contexts.swap_remove(at);
-    let whole = context.wrapping_byte_sub(std::mem::offset_of!(verbs_context, context)).cast::<verbs_context>();
+    let extended = context.wrapping_byte_sub(std::mem::offset_of!(verbs_context, context)).cast::<verbs_context>();
     // SAFETY: `ibv_open_device` allocated this box, and nothing refers to it any more.
-    drop(unsafe { Box::from_raw(whole) });
+    drop(unsafe { Box::from_raw(extended) });
     0
 }
 
@@ -125,7 +125,7 @@ unsafe extern "C" fn ibv_query_device(context: *mut ibv_context, attr: *mut ibv_
     let Some(device) = lock().device_of(context) else { return libc::EINVAL };
     // SAFETY: all zeros is a valid value for every field.
     let mut limits: ibv_device_attr = unsafe { MaybeUninit::zeroed().assume_init() };
-    put(&mut limits.fw_ver, "1.0");
+    copy_name(&mut limits.fw_ver, "1.0");
     limits.node_guid = (0x0200_5eff_fe00_0001 + device as u64).to_be();
     limits.sys_image_guid = limits.node_guid;
     limits.max_mr_size = u64::MAX;
@@ -158,35 +158,35 @@ unsafe extern "C" fn ibv_query_device(context: *mut ibv_context, attr: *mut ibv_
 unsafe extern "C" fn ibv_query_port(context: *mut ibv_context, port: u8, attr: *mut ibv_port_attr) -> c_int {
     let hca = lock();
     let Some(device) = hca.device_of(context).filter(|_| port == 1) else { return libc::EINVAL };
-    let Device { up, names, .. } = hca.devices[device];
+    let Device { up, addresses, .. } = hca.devices[device];
     // SAFETY: all zeros is a valid value for every field.
-    let mut told: ibv_port_attr = unsafe { MaybeUninit::zeroed().assume_init() };
-    told.state = if up { IBV_PORT_ACTIVE } else { IBV_PORT_DOWN };
-    told.max_mtu = IBV_MTU_4096;
-    told.active_mtu = IBV_MTU_4096;
-    told.gid_tbl_len = GIDS as c_int;
-    told.max_msg_sz = MAX_MESSAGE;
-    told.pkey_tbl_len = PKEYS as u16;
-    told.lid = names.lid;
-    told.active_width = 2;
-    told.active_speed = 32;
+    let mut port_attr: ibv_port_attr = unsafe { MaybeUninit::zeroed().assume_init() };
+    port_attr.state = if up { IBV_PORT_ACTIVE } else { IBV_PORT_DOWN };
+    port_attr.max_mtu = IBV_MTU_4096;
+    port_attr.active_mtu = IBV_MTU_4096;
+    port_attr.gid_tbl_len = GIDS as c_int;
+    port_attr.max_msg_sz = MAX_MESSAGE;
+    port_attr.pkey_tbl_len = PKEYS as u16;
+    port_attr.lid = addresses.lid;
+    port_attr.active_width = 2;
+    port_attr.active_speed = 32;
     // Physical port states: 5 is LinkUp, 3 is Disabled.
-    told.phys_state = if up { 5 } else { 3 };
-    told.link_layer = if names.lid == 0 { IBV_LINK_LAYER_ETHERNET } else { IBV_LINK_LAYER_INFINIBAND };
+    port_attr.phys_state = if up { 5 } else { 3 };
+    port_attr.link_layer = if addresses.lid == 0 { IBV_LINK_LAYER_ETHERNET } else { IBV_LINK_LAYER_INFINIBAND };
     // SAFETY: the caller passes a writable output pointer.
-    unsafe { attr.write(told) };
+    unsafe { attr.write(port_attr) };
     0
 }
 
 /// The extended form of [`ibv_query_port`], which writes at most `len` bytes.
 unsafe extern "C" fn query_port(context: *mut ibv_context, port: u8, attr: *mut ibv_port_attr, len: usize) -> c_int {
-    let mut told = MaybeUninit::<ibv_port_attr>::zeroed();
+    let mut port_attr = MaybeUninit::<ibv_port_attr>::zeroed();
     // SAFETY: `port_attr` is a writable local.
-    let errno = unsafe { ibv_query_port(context, port, told.as_mut_ptr()) };
+    let errno = unsafe { ibv_query_port(context, port, port_attr.as_mut_ptr()) };
     if errno == 0 {
         let len = len.min(size_of::<ibv_port_attr>());
         // SAFETY: the caller's struct has at least `len` bytes.
-        unsafe { ptr::copy_nonoverlapping(told.as_ptr().cast::<u8>(), attr.cast::<u8>(), len) };
+        unsafe { ptr::copy_nonoverlapping(port_attr.as_ptr().cast::<u8>(), attr.cast::<u8>(), len) };
     }
     errno
 }
@@ -194,19 +194,19 @@ unsafe extern "C" fn query_port(context: *mut ibv_context, port: u8, attr: *mut 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_query_gid(context: *mut ibv_context, port: u8, index: c_int, into: *mut ibv_gid) -> c_int {
     // SAFETY: the caller passes a writable output pointer.
-    unsafe { entry(context, port, index, |names| &names.gids, into) }
+    unsafe { entry(context, port, index, |addresses| &addresses.gids, into) }
 }
 
 /// Writes the P_Key in network byte order.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_query_pkey(context: *mut ibv_context, port: u8, index: c_int, into: *mut u16) -> c_int {
     // SAFETY: the caller passes a writable output pointer.
-    let answer = unsafe { entry(context, port, index, |names| &names.pkeys, into) };
-    if answer == 0 {
+    let status = unsafe { entry(context, port, index, |addresses| &addresses.pkeys, into) };
+    if status == 0 {
         // SAFETY: `into` is writable and was just initialized.
         unsafe { into.write(into.read().to_be()) };
     }
-    answer
+    status
 }
 
 /// Copies an entry of the port's GID table or P_Key table.
@@ -217,12 +217,12 @@ unsafe fn entry<T: Copy>(
     context: *mut ibv_context,
     port: u8,
     index: c_int,
-    table: fn(&Names) -> &[T],
+    table: fn(&Addresses) -> &[T],
     into: *mut T,
 ) -> c_int {
     let hca = lock();
-    let names = hca.device_of(context).filter(|_| port == 1).map(|device| &hca.devices[device].names);
-    let entry = names.and_then(|names| table(names).get(usize::try_from(index).ok()?));
+    let addresses = hca.device_of(context).filter(|_| port == 1).map(|device| &hca.devices[device].addresses);
+    let entry = addresses.and_then(|addresses| table(addresses).get(usize::try_from(index).ok()?));
     let Some(entry) = entry else {
         set_errno(libc::EINVAL);
         return -1;
@@ -244,9 +244,9 @@ unsafe extern "C" fn _ibv_query_gid_ex(
     let hca = lock();
     let device = hca.device_of(context).filter(|_| port == 1 && flags == 0 && len >= size_of::<ibv_gid_entry>());
     let Some(device) = device.filter(|_| index < GIDS as u32) else { return libc::EINVAL };
-    let names = &hca.devices[device].names;
-    let Some(gid) = names.gid(index as u8) else { return libc::ENODATA };
-    let gid_type = if names.lid == 0 { IBV_GID_TYPE_ROCE_V2 } else { IBV_GID_TYPE_IB };
+    let addresses = &hca.devices[device].addresses;
+    let Some(gid) = addresses.gid(index as u8) else { return libc::ENODATA };
+    let gid_type = if addresses.lid == 0 { IBV_GID_TYPE_ROCE_V2 } else { IBV_GID_TYPE_IB };
     // Interface index 1 is the loopback interface, which exists on every machine.
     let found = ibv_gid_entry { gid, gid_index: index, port_num: 1, gid_type, ndev_ifindex: 1 };
     // SAFETY: the caller passes a writable output pointer.
@@ -258,11 +258,11 @@ unsafe extern "C" fn _ibv_query_gid_ex(
 unsafe extern "C" fn ibv_alloc_pd(context: *mut ibv_context) -> *mut ibv_pd {
     let mut hca = lock();
     if hca.device_of(context).is_none() {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
-    let made = hca.pds.insert(|handle| Pd { raw: Box::into_raw(Box::new(ibv_pd { context, handle })), objects: 0 });
-    let Some(number) = made else { return refuse(libc::ENOMEM) };
-    hca.count(context, 1);
+    let inserted = hca.pds.insert(|handle| Pd { raw: Box::into_raw(Box::new(ibv_pd { context, handle })), objects: 0 });
+    let Some(number) = inserted else { return fail_with(libc::ENOMEM) };
+    hca.count_objects(context, 1);
     hca.pds.get(number).map_or(ptr::null_mut(), |pd| pd.raw)
 }
 
@@ -277,7 +277,7 @@ unsafe extern "C" fn ibv_dealloc_pd(pd: *mut ibv_pd) -> c_int {
         Some(_) => {}
     }
     hca.pds.remove(number);
-    hca.count(context, -1);
+    hca.count_objects(context, -1);
     // SAFETY: `ibv_alloc_pd` allocated this box.
     drop(unsafe { Box::from_raw(pd) });
     0
@@ -287,11 +287,11 @@ unsafe extern "C" fn ibv_dealloc_pd(pd: *mut ibv_pd) -> c_int {
 unsafe extern "C" fn ibv_get_async_event(context: *mut ibv_context, event: *mut ibv_async_event) -> c_int {
     // SAFETY: the caller passes a live `context`.
     let fd = unsafe { (*context).async_fd };
-    let taken = mailbox::next(fd, |hca| {
+    let taken = event_queue::next(fd, |hca| {
         let context = hca.contexts.iter_mut().find(|c| c.raw == context)?;
         let event = context.events.pop()?;
-        if let Some(told) = hca.told(&event) {
-            told.taken += 1;
+        if let Some(counts) = hca.event_counts(&event) {
+            counts.taken += 1;
         }
         Some(event)
     });
@@ -305,8 +305,8 @@ unsafe extern "C" fn ibv_get_async_event(context: *mut ibv_context, event: *mut 
 unsafe extern "C" fn ibv_ack_async_event(event: *mut ibv_async_event) {
     // SAFETY: the caller passes an event from `ibv_get_async_event`.
     let event = unsafe { *event };
-    if let Some(told) = lock().told(&event) {
-        told.acknowledged += 1;
+    if let Some(counts) = lock().event_counts(&event) {
+        counts.acknowledged += 1;
     }
     ACKNOWLEDGED.notify_all();
 }

@@ -8,40 +8,40 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::verbs::sys::*;
 
+use crate::addresses::pkeys_match;
 use crate::device::MAX_MESSAGE;
-use crate::memory::Run;
-use crate::names::talk;
-use crate::state::{Completion, Hca, MAX_SGE, Qp, Receive, Request, Settings, Slot, Stall, Why, lock};
+use crate::memory::Segment;
+use crate::state::{Completion, Hca, MAX_SGE, Qp, Receive, Request, Settings, Slot, Stall, StallReason, lock};
 
 /// The result of one attempt to execute a work request.
 enum Outcome {
     /// The request finished with this completion status.
     Done(ibv_enum),
-    Waits(Why),
+    Stalled(StallReason),
 }
-use Outcome::{Done, Waits};
+use Outcome::{Done, Stalled};
 
 /// A scatter/gather list resolved to host addresses.
 #[derive(Clone, Copy)]
-struct Runs {
-    runs: [Run; MAX_SGE],
+struct Segments {
+    segments: [Segment; MAX_SGE],
     len: usize,
     bytes: u64,
 }
 
-impl Runs {
-    const NONE: Self = Self { runs: [(0, 0); MAX_SGE], len: 0, bytes: 0 };
+impl Segments {
+    const NONE: Self = Self { segments: [(0, 0); MAX_SGE], len: 0, bytes: 0 };
 
-    fn push(&mut self, run: Run) {
-        self.runs[self.len] = run;
+    fn push(&mut self, segment: Segment) {
+        self.segments[self.len] = segment;
         self.len += 1;
-        self.bytes += run.1 as u64;
+        self.bytes += segment.1 as u64;
     }
 
-    fn one(run: Run) -> Self {
-        let mut runs = Self::NONE;
-        runs.push(run);
-        runs
+    fn one(segment: Segment) -> Self {
+        let mut segments = Self::NONE;
+        segments.push(segment);
+        segments
     }
 }
 
@@ -49,21 +49,21 @@ impl Runs {
 ///
 /// # Safety
 /// All ranges are mapped, and `into` is writable.
-unsafe fn copy(from: &Runs, into: &Runs) {
-    let mut targets = into.runs[..into.len].iter().copied();
-    let (mut to, mut room) = (0, 0);
-    for (mut at, mut left) in from.runs[..from.len].iter().copied() {
+unsafe fn copy(from: &Segments, into: &Segments) {
+    let mut targets = into.segments[..into.len].iter().copied();
+    let (mut to, mut capacity) = (0, 0);
+    for (mut at, mut left) in from.segments[..from.len].iter().copied() {
         while left > 0 {
-            while room == 0 {
+            while capacity == 0 {
                 let Some(next) = targets.next() else { return };
-                (to, room) = next;
+                (to, capacity) = next;
             }
-            let len = left.min(room);
+            let len = left.min(capacity);
             let (source, target) = (ptr::with_exposed_provenance::<u8>(at), ptr::with_exposed_provenance_mut(to));
             // SAFETY: the caller guarantees that both ranges are mapped. Like DMA by a real device, the copy is not
             // synchronized with concurrent readers and writers.
             unsafe { ptr::copy::<u8>(source, target, len) };
-            (at, left, to, room) = (at + len, left - len, to + len, room - len);
+            (at, left, to, capacity) = (at + len, left - len, to + len, capacity - len);
         }
     }
 }
@@ -79,7 +79,7 @@ static WORK: Condvar = Condvar::new();
 
 impl Hca {
     /// Adds a queue pair to the run queue unless it is already there.
-    pub fn may_run(&mut self, number: u32) {
+    pub fn schedule(&mut self, number: u32) {
         if let Some(qp) = self.qps.get_mut(number)
             && !std::mem::replace(&mut qp.runnable, true)
         {
@@ -88,19 +88,19 @@ impl Hca {
     }
 
     /// Moves all stalled queue pairs back to the run queue.
-    fn stir(&mut self) {
-        self.stirred = false;
+    fn wake_waiting(&mut self) {
+        self.recheck_waiting = false;
         while let Some(number) = self.waiting.pop_front() {
             if let Some(qp) = self.qps.get_mut(number) {
                 qp.waiting = false;
             }
-            self.may_run(number);
+            self.schedule(number);
         }
     }
 
     fn next_runnable(&mut self) -> Option<u32> {
-        if self.stirred {
-            self.stir();
+        if self.recheck_waiting {
+            self.wake_waiting();
         }
         let number = self.runnable.pop_front()?;
         if let Some(qp) = self.qps.get_mut(number) {
@@ -110,9 +110,9 @@ impl Hca {
     }
 
     /// Executes all runnable requests or, in async mode, wakes the background thread to execute them.
-    pub fn settle(&mut self) {
-        if Settings::get().with_thread {
-            if self.stirred || !self.runnable.is_empty() {
+    pub fn progress(&mut self) {
+        if Settings::get().async_mode {
+            if self.recheck_waiting || !self.runnable.is_empty() {
                 start_thread();
                 WORK.notify_all();
             }
@@ -121,7 +121,7 @@ impl Hca {
         while let Some(number) = self.next_runnable() {
             while self.step(number) {}
         }
-        let timed = |number: &u32| self.qps.get(*number).and_then(|qp| qp.stall).is_some_and(|s| s.until.is_some());
+        let timed = |number: &u32| self.qps.get(*number).and_then(|qp| qp.stall).is_some_and(|s| s.deadline.is_some());
         if self.waiting.iter().any(timed) {
             start_thread();
             WORK.notify_all();
@@ -140,20 +140,20 @@ impl Hca {
                 self.finish(number, &request, status);
                 true
             }
-            Waits(why) => {
-                self.stall(number, request, why);
+            Stalled(reason) => {
+                self.stall(number, request, reason);
                 false
             }
         }
     }
 
-    fn stall(&mut self, number: u32, request: Request, why: Why) {
-        let until = self.patience(number, why).map(|patience| Instant::now() + patience);
+    fn stall(&mut self, number: u32, request: Request, reason: StallReason) {
+        let until = self.retry_timeout(number, reason).map(|retry_timeout| Instant::now() + retry_timeout);
         let Some(qp) = self.qps.get_mut(number) else { return };
         qp.requests.push_front(request);
-        if qp.stall.is_none_or(|stall| stall.why != why) {
-            qp.stall = Some(Stall { why, until });
-            self.counts.waits += u64::from(why == Why::NoReceive);
+        if qp.stall.is_none_or(|stall| stall.reason != reason) {
+            qp.stall = Some(Stall { reason, deadline: until });
+            self.counts.rnr_stalls += u64::from(reason == StallReason::Rnr);
         }
         if !std::mem::replace(&mut qp.waiting, true) {
             self.waiting.push_back(number);
@@ -161,13 +161,13 @@ impl Hca {
     }
 
     /// Returns how long the queue pair retries a stalled request, or `None` if it retries forever.
-    fn patience(&self, number: u32, why: Why) -> Option<Duration> {
+    fn retry_timeout(&self, number: u32, reason: StallReason) -> Option<Duration> {
         let attr = &self.qps.get(number)?.attr;
-        match why {
-            Why::Silence if attr.timeout == 0 => None,
-            Why::Silence => Some(Duration::from_nanos(4096 << attr.timeout) * (u32::from(attr.retry_cnt) + 1)),
-            Why::NoReceive if attr.rnr_retry == 7 => None,
-            Why::NoReceive => {
+        match reason {
+            StallReason::NoAck if attr.timeout == 0 => None,
+            StallReason::NoAck => Some(Duration::from_nanos(4096 << attr.timeout) * (u32::from(attr.retry_cnt) + 1)),
+            StallReason::Rnr if attr.rnr_retry == 7 => None,
+            StallReason::Rnr => {
                 let timer = self.qps.get(attr.dest_qp_num)?.attr.min_rnr_timer;
                 let units = RNR_TIMERS[usize::from(timer) % RNR_TIMERS.len()];
                 Some(Duration::from_micros(10) * units * (u32::from(attr.rnr_retry) + 1))
@@ -179,9 +179,9 @@ impl Hca {
     fn finish(&mut self, number: u32, request: &Request, status: ibv_enum) {
         let Some(qp) = self.qps.get_mut(number) else { return };
         qp.stall = None;
-        if request.signalled || status != IBV_WC_SUCCESS {
+        if request.signaled || status != IBV_WC_SUCCESS {
             let cq = qp.send_cq;
-            self.complete(cq, sent(number, request, status), false);
+            self.complete(cq, send_completion(number, request, status), false);
         }
         if status != IBV_WC_SUCCESS {
             self.fail(number);
@@ -195,10 +195,10 @@ impl Hca {
             return;
         }
         let shared = qp.srq.is_some();
-        self.enter(number, IBV_QPS_ERR);
+        self.set_state(number, IBV_QPS_ERR);
         self.flush(number);
         if shared {
-            self.tell_of(number, IBV_EVENT_QP_LAST_WQE_REACHED);
+            self.raise_qp_event(number, IBV_EVENT_QP_LAST_WQE_REACHED);
         }
     }
 
@@ -207,7 +207,7 @@ impl Hca {
         while let Some(qp) = self.qps.get_mut(number) {
             qp.stall = None;
             let (cq, completion) = if let Some(request) = qp.requests.pop_front() {
-                (qp.send_cq, sent(number, &request, IBV_WC_WR_FLUSH_ERR))
+                (qp.send_cq, send_completion(number, &request, IBV_WC_WR_FLUSH_ERR))
             } else if let Some(receive) = qp.receives.pop_front() {
                 let wc = ibv_wc {
                     wr_id: receive.id,
@@ -225,11 +225,11 @@ impl Hca {
     }
 
     /// Raises an asynchronous event for a queue pair.
-    pub fn tell_of(&mut self, number: u32, event: ibv_enum) {
+    pub fn raise_qp_event(&mut self, number: u32, event: ibv_enum) {
         let Some(raw) = self.qps.get(number).map(|qp| qp.raw) else { return };
         // SAFETY: the object is in the table, so it has not been destroyed.
         let context = unsafe { (*raw).context };
-        self.tell(context, event, ibv_async_element { qp: raw });
+        self.raise_event(context, event, ibv_async_element { qp: raw });
     }
 
     fn execute(&mut self, number: u32, request: &Request) -> Outcome {
@@ -241,12 +241,12 @@ impl Hca {
         if bytes.bytes > u64::from(MAX_MESSAGE) {
             return Done(IBV_WC_LOC_LEN_ERR);
         }
-        let Some(peer) = self.peer(number, qp) else { return Waits(Why::Silence) };
+        let Some(peer) = self.peer(number, qp) else { return Stalled(StallReason::NoAck) };
         if let Some(first) = self.qps.get_mut(peer)
             && first.state == IBV_QPS_RTR
-            && !std::mem::replace(&mut first.heard, true)
+            && !std::mem::replace(&mut first.established, true)
         {
-            self.tell_of(peer, IBV_EVENT_COMM_EST);
+            self.raise_qp_event(peer, IBV_EVENT_COMM_EST);
         }
         self.deliver(number, peer, request, &bytes)
     }
@@ -255,68 +255,70 @@ impl Hca {
     fn peer(&self, number: u32, qp: &Qp) -> Option<u32> {
         let to = qp.attr.dest_qp_num;
         let peer = self.qps.get(to)?;
-        let carried = [qp.device, peer.device].iter().all(|d| self.devices[*d].up && !self.devices[*d].cut);
-        let named = self.reaches(qp, peer) && self.reaches(peer, qp);
-        let takes = matches!(peer.state, IBV_QPS_RTR | IBV_QPS_RTS)
+        let link_up = [qp.device, peer.device].iter().all(|d| self.devices[*d].up && !self.devices[*d].cut);
+        let addressed = self.reaches(qp, peer) && self.reaches(peer, qp);
+        let accepts = matches!(peer.state, IBV_QPS_RTR | IBV_QPS_RTS)
             && peer.attr.dest_qp_num == number
             && peer.attr.rq_psn == qp.attr.sq_psn;
-        (carried && named && takes).then_some(to)
+        (link_up && addressed && accepts).then_some(to)
     }
 
     /// Returns true if the address vector of `from` points to `to` and their P_Keys match.
     fn reaches(&self, from: &Qp, to: &Qp) -> bool {
-        let [here, there] = [from, to].map(|qp| &self.devices[qp.device].names);
+        let [source, target] = [from, to].map(|qp| &self.devices[qp.device].addresses);
         let ah = &from.attr.ah_attr;
-        let addressed = if ah.is_global == 0 { ah.dlid == there.lid } else { ah.grh.dgid == to.gid };
-        let keys = here.pkey(from.attr.pkey_index).zip(there.pkey(to.attr.pkey_index));
-        addressed && keys.is_some_and(|(ours, theirs)| talk(ours, theirs))
+        let addressed = if ah.is_global == 0 { ah.dlid == target.lid } else { ah.grh.dgid == to.gid };
+        let keys = source.pkey(from.attr.pkey_index).zip(target.pkey(to.attr.pkey_index));
+        addressed && keys.is_some_and(|(local, remote)| pkeys_match(local, remote))
     }
 
     /// Resolves the payload of a request. Returns `None` on a local protection error.
-    fn gather(&self, qp: &Qp, request: &Request) -> Option<Runs> {
+    fn gather(&self, qp: &Qp, request: &Request) -> Option<Segments> {
         if let Some(len) = request.inline {
             let at = (request.number % u64::from(qp.cap.max_send_wr)) as usize * qp.cap.max_inline_data as usize;
-            return Some(Runs::one((qp.inline[at..].as_ptr().expose_provenance(), len as usize)));
+            return Some(Segments::one((qp.inline[at..].as_ptr().expose_provenance(), len as usize)));
         }
-        let mut runs = Runs::NONE;
-        for run in request.runs[..request.len].iter().filter(|run| run.length > 0) {
-            runs.push(self.local(qp.pd, run, false)?);
+        let mut segments = Segments::NONE;
+        for sge in request.sges[..request.num_sge].iter().filter(|sge| sge.length > 0) {
+            segments.push(self.resolve_lkey(qp.pd, sge, false)?);
         }
-        Some(runs)
+        Some(segments)
     }
 
     /// Executes the responder's side of a request.
-    fn deliver(&mut self, from: u32, to: u32, request: &Request, bytes: &Runs) -> Outcome {
+    fn deliver(&mut self, from: u32, to: u32, request: &Request, bytes: &Segments) -> Outcome {
         let write = matches!(request.opcode, IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM);
         let with_immediate = matches!(request.opcode, IBV_WR_SEND_WITH_IMM | IBV_WR_RDMA_WRITE_WITH_IMM);
         let takes_receive = !write || with_immediate;
-        let (Some(sender), Some(peer)) = (self.qps.get(from), self.qps.get(to)) else { return Waits(Why::Silence) };
+        let (Some(sender), Some(peer)) = (self.qps.get(from), self.qps.get(to)) else {
+            return Stalled(StallReason::NoAck);
+        };
         let mtus = (sender.attr.path_mtu, peer.attr.path_mtu);
         let writable = peer.attr.qp_access_flags & IBV_ACCESS_REMOTE_WRITE != 0;
         // Invalid request: remote writes are disabled, or the path MTUs differ and the payload exceeds the smaller one.
         if (write && !writable) || (mtus.0 != mtus.1 && bytes.bytes > 128 << mtus.0.min(mtus.1)) {
-            self.fail_by_peer(to, IBV_EVENT_QP_REQ_ERR);
+            self.fail_responder(to, IBV_EVENT_QP_REQ_ERR);
             return Done(IBV_WC_REM_INV_REQ_ERR);
         }
-        let mut into = Runs::NONE;
+        let mut into = Segments::NONE;
         if write && bytes.bytes > 0 {
-            let Some(run) = self.remote(to, request.rkey, request.address, bytes.bytes) else {
-                self.fail_by_peer(to, IBV_EVENT_QP_ACCESS_ERR);
+            let Some(segment) = self.resolve_rkey(to, request.rkey, request.address, bytes.bytes) else {
+                self.fail_responder(to, IBV_EVENT_QP_ACCESS_ERR);
                 return Done(IBV_WC_REM_ACCESS_ERR);
             };
-            into = Runs::one(run);
+            into = Segments::one(segment);
         }
         let mut receive = None;
         if takes_receive {
-            let Some((taken, slot)) = self.take_receive(to) else { return Waits(Why::NoReceive) };
+            let Some((taken, slot)) = self.take_receive(to) else { return Stalled(StallReason::Rnr) };
             receive = Some((taken, slot));
             if !write {
                 match self.scatter(to, &taken, bytes.bytes) {
-                    Ok(runs) => into = runs,
-                    Err((ours, theirs)) => {
-                        self.received(to, from, (taken.id, slot), request, (ours, 0));
+                    Ok(segments) => into = segments,
+                    Err((local, remote)) => {
+                        self.complete_receive(to, from, (taken.id, slot), request, (local, 0));
                         self.fail(to);
-                        return Done(theirs);
+                        return Done(remote);
                     }
                 }
             }
@@ -325,18 +327,18 @@ impl Hca {
         // keeps its memory mapped while it is registered.
         unsafe { copy(bytes, &into) };
         if let Some((taken, slot)) = receive {
-            self.received(to, from, (taken.id, slot), request, (IBV_WC_SUCCESS, bytes.bytes as u32));
+            self.complete_receive(to, from, (taken.id, slot), request, (IBV_WC_SUCCESS, bytes.bytes as u32));
         }
         Done(IBV_WC_SUCCESS)
     }
 
-    fn fail_by_peer(&mut self, number: u32, event: ibv_enum) {
+    fn fail_responder(&mut self, number: u32, event: ibv_enum) {
         let silent = self.qps.get(number).is_some_and(|qp| self.devices[qp.device].silent);
         if silent {
-            self.enter(number, IBV_QPS_ERR);
+            self.set_state(number, IBV_QPS_ERR);
             return self.flush(number);
         }
-        self.tell_of(number, event);
+        self.raise_qp_event(number, event);
         self.fail(number);
     }
 
@@ -344,25 +346,25 @@ impl Hca {
         let qp = self.qps.get_mut(number)?;
         let Some(srq) = qp.srq else { return Some((qp.receives.pop_front()?, Slot::Receive)) };
         let taken = self.srqs.get_mut(srq)?.queue.pop_front()?;
-        self.look_at_limit(srq);
+        self.check_srq_limit(srq);
         Some((taken, Slot::Shared(srq)))
     }
 
     /// Resolves the receive buffer for a SEND of `len` bytes. An error is `(responder status, requester status)`.
-    fn scatter(&self, number: u32, receive: &Receive, len: u64) -> Result<Runs, (ibv_enum, ibv_enum)> {
+    fn scatter(&self, number: u32, receive: &Receive, len: u64) -> Result<Segments, (ibv_enum, ibv_enum)> {
         let qp = self.qps.get(number);
         let pd = qp.map(|qp| qp.srq.and_then(|srq| self.srqs.get(srq)).map_or(qp.pd, |srq| srq.pd)).unwrap_or(0);
-        let mut runs = Runs::NONE;
-        for run in receive.runs[..receive.len].iter().filter(|run| run.length > 0) {
-            if runs.bytes >= len {
+        let mut segments = Segments::NONE;
+        for sge in receive.sges[..receive.num_sge].iter().filter(|sge| sge.length > 0) {
+            if segments.bytes >= len {
                 break;
             }
-            runs.push(self.local(pd, run, true).ok_or((IBV_WC_LOC_PROT_ERR, IBV_WC_REM_OP_ERR))?);
+            segments.push(self.resolve_lkey(pd, sge, true).ok_or((IBV_WC_LOC_PROT_ERR, IBV_WC_REM_OP_ERR))?);
         }
-        if runs.bytes < len { Err((IBV_WC_LOC_LEN_ERR, IBV_WC_REM_INV_REQ_ERR)) } else { Ok(runs) }
+        if segments.bytes < len { Err((IBV_WC_LOC_LEN_ERR, IBV_WC_REM_INV_REQ_ERR)) } else { Ok(segments) }
     }
 
-    fn received(
+    fn complete_receive(
         &mut self,
         to: u32,
         from: u32,
@@ -394,11 +396,11 @@ impl Hca {
         for i in 0..self.waiting.len() {
             let number = self.waiting[i];
             let Some(qp) = self.qps.get_mut(number) else { continue };
-            let Some(Stall { why, until: Some(until) }) = qp.stall else { continue };
+            let Some(Stall { reason, deadline: Some(until) }) = qp.stall else { continue };
             if until > now {
                 next = Some(next.map_or(until, |next| next.min(until)));
             } else if let Some(request) = qp.requests.pop_front() {
-                let status = if why == Why::Silence { IBV_WC_RETRY_EXC_ERR } else { IBV_WC_RNR_RETRY_EXC_ERR };
+                let status = if reason == StallReason::NoAck { IBV_WC_RETRY_EXC_ERR } else { IBV_WC_RNR_RETRY_EXC_ERR };
                 self.finish(number, &request, status);
             }
         }
@@ -407,7 +409,7 @@ impl Hca {
 }
 
 /// Builds the work completion of a send queue request.
-fn sent(number: u32, request: &Request, status: ibv_enum) -> Completion {
+fn send_completion(number: u32, request: &Request, status: ibv_enum) -> Completion {
     let opcode = match request.opcode {
         IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM => IBV_WC_RDMA_WRITE,
         IBV_WR_BIND_MW => IBV_WC_BIND_MW,
@@ -423,8 +425,8 @@ fn start_thread() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         keep_loaded();
-        let made = std::thread::Builder::new().name("software-hca".into()).spawn(run);
-        assert!(made.is_ok(), "software HCA: cannot spawn the background thread: {made:?}");
+        let spawned = std::thread::Builder::new().name("software-hca".into()).spawn(run);
+        assert!(spawned.is_ok(), "software HCA: cannot spawn the background thread: {spawned:?}");
     });
 }
 
@@ -434,7 +436,7 @@ fn run() {
         let next = hca.expire();
         if let Some(number) = hca.next_runnable() {
             if hca.step(number) {
-                hca.may_run(number);
+                hca.schedule(number);
             }
             // Let other threads take the lock between requests.
             drop(hca);
@@ -456,10 +458,10 @@ fn run() {
 fn keep_loaded() {
     // SAFETY: all zeros is a valid value for every field.
     let mut found: libc::Dl_info = unsafe { std::mem::zeroed() };
-    let here = keep_loaded as fn() as *const c_void;
+    let source = keep_loaded as fn() as *const c_void;
     // SAFETY: `found` is writable, and a successful `dladdr` sets `dli_fname` to a C string.
     let opened = unsafe {
-        let known = libc::dladdr(here, &mut found) != 0 && !CStr::from_ptr(found.dli_fname).is_empty();
+        let known = libc::dladdr(source, &mut found) != 0 && !CStr::from_ptr(found.dli_fname).is_empty();
         known && !libc::dlopen(found.dli_fname, libc::RTLD_NOW | libc::RTLD_NOLOAD | libc::RTLD_NODELETE).is_null()
     };
     assert!(opened, "software HCA: cannot keep the library loaded");

@@ -6,7 +6,7 @@ use std::ffi::c_int;
 
 use distkv_fabric::verbs::sys::*;
 
-use crate::names::{GIDS, Names, PKEYS};
+use crate::addresses::{Addresses, GIDS, PKEYS};
 use crate::state::{Counts, Device, Hca, lock};
 
 fn change(device: c_int, change: impl FnOnce(&mut Hca, usize)) -> c_int {
@@ -14,8 +14,8 @@ fn change(device: c_int, change: impl FnOnce(&mut Hca, usize)) -> c_int {
     match usize::try_from(device) {
         Ok(device) if device < hca.devices.len() => {
             change(&mut hca, device);
-            hca.stirred = true;
-            hca.settle();
+            hca.recheck_waiting = true;
+            hca.progress();
             0
         }
         _ => -1,
@@ -39,7 +39,7 @@ extern "C" fn software_hca_hold(device: c_int, on: c_int) -> c_int {
         set(hca, at, |device| device.held = on != 0);
         let held: Vec<u32> = hca.qps.iter().filter(|(_, qp)| qp.device == at).map(|(number, _)| number).collect();
         for number in held {
-            hca.may_run(number);
+            hca.schedule(number);
         }
     })
 }
@@ -64,7 +64,7 @@ extern "C" fn software_hca_port(device: c_int, up: c_int) -> c_int {
         if hca.devices[at].up != (up != 0) {
             set(hca, at, |device| device.up = up != 0);
             let event = if up != 0 { IBV_EVENT_PORT_ACTIVE } else { IBV_EVENT_PORT_ERR };
-            tell_all(hca, at, event);
+            raise_device_event(hca, at, event);
         }
     })
 }
@@ -72,26 +72,28 @@ extern "C" fn software_hca_port(device: c_int, up: c_int) -> c_int {
 /// Sets the port's LID. A nonzero LID makes the link layer InfiniBand; 0 makes it Ethernet.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_lid(device: c_int, lid: c_int) -> c_int {
-    rename(device, IBV_EVENT_LID_CHANGE, |names, _| names.lid = lid as u16)
+    readdress(device, IBV_EVENT_LID_CHANGE, |addresses, _| addresses.lid = lid as u16)
 }
 
 /// Replaces the port's GID table with a single GID at `index`. Each index yields a different GID.
 #[unsafe(no_mangle)]
-extern "C" fn software_hca_gid(device: c_int, place: c_int) -> c_int {
-    rename(device, IBV_EVENT_GID_CHANGE, |names, at| names.move_gid(at, place as usize % GIDS))
+extern "C" fn software_hca_gid(device: c_int, index: c_int) -> c_int {
+    readdress(device, IBV_EVENT_GID_CHANGE, |addresses, at| addresses.move_gid(at, index as usize % GIDS))
 }
 
 /// Sets the P_Key table to the default key plus one more. The low 16 bits of `pkey` are the key, and the high 16 bits
 /// are its table index.
 #[unsafe(no_mangle)]
 extern "C" fn software_hca_pkey(device: c_int, pkey: c_int) -> c_int {
-    rename(device, IBV_EVENT_PKEY_CHANGE, |names, _| names.add_pkey((pkey >> 16) as usize % PKEYS, pkey as u16))
+    readdress(device, IBV_EVENT_PKEY_CHANGE, |addresses, _| {
+        addresses.add_pkey((pkey >> 16) as usize % PKEYS, pkey as u16)
+    })
 }
 
-fn rename(device: c_int, event: ibv_enum, to: impl FnOnce(&mut Names, usize)) -> c_int {
+fn readdress(device: c_int, event: ibv_enum, to: impl FnOnce(&mut Addresses, usize)) -> c_int {
     change(device, |hca, at| {
-        to(&mut hca.devices[at].names, at);
-        tell_all(hca, at, event);
+        to(&mut hca.devices[at].addresses, at);
+        raise_device_event(hca, at, event);
     })
 }
 
@@ -103,7 +105,7 @@ extern "C" fn software_hca_break(device: c_int) -> c_int {
         for number in broken {
             hca.fail(number);
         }
-        tell_all(hca, at, IBV_EVENT_DEVICE_FATAL);
+        raise_device_event(hca, at, IBV_EVENT_DEVICE_FATAL);
     })
 }
 
@@ -114,13 +116,13 @@ extern "C" fn software_hca_break_qp(number: u32) -> c_int {
     if hca.qps.get(number).is_none() {
         return -1;
     }
-    hca.tell_of(number, IBV_EVENT_QP_FATAL);
+    hca.raise_qp_event(number, IBV_EVENT_QP_FATAL);
     hca.fail(number);
-    hca.settle();
+    hca.progress();
     0
 }
 
-fn tell_all(hca: &mut Hca, device: usize, event_type: ibv_enum) {
+fn raise_device_event(hca: &mut Hca, device: usize, event_type: ibv_enum) {
     for context in hca.contexts.iter_mut().filter(|c| c.device == device) {
         context.events.push(ibv_async_event { element: ibv_async_element { port_num: 1 }, event_type });
     }

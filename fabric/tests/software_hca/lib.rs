@@ -29,13 +29,13 @@
 //! Tests inject faults through the functions in `knobs`. A panic in this library aborts the process with a message,
 //! because `extern "C"` functions do not unwind.
 
+mod addresses;
 mod completion;
 mod device;
 mod engine;
+mod event_queue;
 mod knobs;
-mod mailbox;
 mod memory;
-mod names;
 mod queue_pair;
 mod receive;
 mod slab;

@@ -10,7 +10,7 @@ use std::ptr;
 
 use distkv_fabric::verbs::sys::*;
 
-use crate::state::{Bind, Bound, Hca, Key, Region, Settings, Window, lock, refuse};
+use crate::state::{Bind, Bound, Hca, Key, Region, Settings, Window, fail_with, lock};
 
 /// Access flags that a device may ignore (`IBV_ACCESS_OPTIONAL_RANGE`).
 const OPTIONAL: c_uint = 0x3ff0_0000;
@@ -20,20 +20,20 @@ const KNOWN: c_uint = IBV_ACCESS_LOCAL_WRITE
     | IBV_ACCESS_REMOTE_READ
     | IBV_ACCESS_REMOTE_ATOMIC
     | IBV_ACCESS_MW_BIND;
-const REMOTE_CHANGES: c_uint = IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_REMOTE_ATOMIC;
+const REMOTE_MODIFY: c_uint = IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_REMOTE_ATOMIC;
 
 /// A range of this process's memory, as `(address, length)`.
-pub type Run = (usize, usize);
+pub type Segment = (usize, usize);
 
 /// Returns true if the whole range is mapped, so that a real device could pin it.
 fn mapped(address: usize, len: usize) -> bool {
     const PAGE: usize = 4096;
-    let mut there = [0u8; PAGE];
+    let mut residency = [0u8; PAGE];
     let end = address + len;
-    (address & !(PAGE - 1)..end).step_by(PAGE * there.len()).all(|start| {
-        let len = (end - start).min(PAGE * there.len());
+    (address & !(PAGE - 1)..end).step_by(PAGE * residency.len()).all(|start| {
+        let len = (end - start).min(PAGE * residency.len());
         // SAFETY: `residency` has one byte per page of the range. `mincore` accepts unmapped ranges.
-        unsafe { libc::mincore(ptr::without_provenance_mut(start), len, there.as_mut_ptr()) == 0 }
+        unsafe { libc::mincore(ptr::without_provenance_mut(start), len, residency.as_mut_ptr()) == 0 }
     })
 }
 
@@ -48,47 +48,47 @@ unsafe extern "C" fn ibv_reg_mr_iova2(
     let access = access & !OPTIONAL;
     let writable = access & IBV_ACCESS_LOCAL_WRITE != 0;
     let overflows = iova.checked_add(length as u64).is_none() || address.addr().checked_add(length).is_none();
-    if access & !KNOWN != 0 || length == 0 || overflows || (access & REMOTE_CHANGES != 0 && !writable) {
-        return refuse(libc::EINVAL);
+    if access & !KNOWN != 0 || length == 0 || overflows || (access & REMOTE_MODIFY != 0 && !writable) {
+        return fail_with(libc::EINVAL);
     }
     if !mapped(address.addr(), length) {
-        return refuse(libc::EFAULT);
+        return fail_with(libc::EFAULT);
     }
     // SAFETY: the caller passes a live `pd`.
     let (context, domain) = unsafe { ((*pd).context, (*pd).handle) };
     let mut hca = lock();
     if hca.pds.get(domain).is_none() {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
     if hca.device_of(context).is_some_and(|device| hca.devices[device].full) {
-        return refuse(libc::ENOMEM);
+        return fail_with(libc::ENOMEM);
     }
-    let made = hca.keys.insert(|handle| {
+    let inserted = hca.keys.insert(|handle| {
         let key = handle << 8 | 0x5a;
         let mr = ibv_mr { context, pd, addr: address, length, handle, lkey: key, rkey: key };
         let (raw, host) = (Box::into_raw(Box::new(mr)), address.expose_provenance());
         Key::Region(Region { raw, pd: domain, key, host, iova, len: length as u64, access, windows: 0 })
     });
-    let raw = match made.and_then(|number| hca.keys.get(number)) {
+    let raw = match inserted.and_then(|number| hca.keys.get(number)) {
         Some(Key::Region(region)) => region.raw,
-        _ => return refuse(libc::ENOMEM),
+        _ => return fail_with(libc::ENOMEM),
     };
-    hca.hold(pd, 1);
+    hca.count_pd_objects(pd, 1);
     raw
 }
 
 /// Magic number at the start of a dmabuf from the software GPU (`tests/fake_cuda.c`). The host address and the length
 /// of the memory follow it.
-const GPU_MEMORY: &[u8; 8] = b"gpu-mem\0";
+const DMABUF_MAGIC: &[u8; 8] = b"gpu-mem\0";
 
 /// Returns the address and length of the memory behind a dmabuf, or an errno if `fd` is not such a dmabuf.
-fn of_dmabuf(fd: c_int) -> Result<(usize, usize), c_int> {
+fn dmabuf_range(fd: c_int) -> Result<(usize, usize), c_int> {
     // SAFETY: the descriptor is only read during this call and is not closed here. If it is invalid, the read fails.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
-    let mut said = [0; 24];
-    file.read_exact_at(&mut said, 0).map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))?;
-    let word = |at: usize| usize::from_ne_bytes(std::array::from_fn(|i| said[at + i]));
-    if said.starts_with(GPU_MEMORY) { Ok((word(8), word(16))) } else { Err(libc::EINVAL) }
+    let mut header = [0; 24];
+    file.read_exact_at(&mut header, 0).map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))?;
+    let word = |at: usize| usize::from_ne_bytes(std::array::from_fn(|i| header[at + i]));
+    if header.starts_with(DMABUF_MAGIC) { Ok((word(8), word(16))) } else { Err(libc::EINVAL) }
 }
 
 #[unsafe(no_mangle)]
@@ -101,17 +101,19 @@ unsafe extern "C" fn ibv_reg_dmabuf_mr(
     access: c_int,
 ) -> *mut ibv_mr {
     if !Settings::get().dmabufs {
-        return refuse(libc::EOPNOTSUPP);
+        return fail_with(libc::EOPNOTSUPP);
     }
     if fd < 0 {
-        return refuse(libc::EBADF);
+        return fail_with(libc::EBADF);
     }
     let access = access as c_uint;
-    match of_dmabuf(fd) {
-        Err(errno) => refuse(errno),
+    match dmabuf_range(fd) {
+        Err(errno) => fail_with(errno),
         // Real devices do not support memory windows on dmabuf regions.
-        Ok(_) if access & IBV_ACCESS_MW_BIND != 0 => refuse(libc::EOPNOTSUPP),
-        Ok((_, size)) if offset.checked_add(length as u64).is_none_or(|end| end > size as u64) => refuse(libc::EINVAL),
+        Ok(_) if access & IBV_ACCESS_MW_BIND != 0 => fail_with(libc::EOPNOTSUPP),
+        Ok((_, size)) if offset.checked_add(length as u64).is_none_or(|end| end > size as u64) => {
+            fail_with(libc::EINVAL)
+        }
         // SAFETY: the caller passes a live `pd`, and the range is within the software GPU's allocation.
         Ok((start, _)) => unsafe {
             ibv_reg_mr_iova2(pd, ptr::with_exposed_provenance_mut(start + offset as usize), length, iova, access)
@@ -130,7 +132,7 @@ unsafe extern "C" fn ibv_dereg_mr(mr: *mut ibv_mr) -> c_int {
         _ => return libc::EINVAL,
     }
     hca.keys.remove(number);
-    hca.hold(pd, -1);
+    hca.count_pd_objects(pd, -1);
     // SAFETY: `ibv_reg_mr_iova2` allocated this box.
     drop(unsafe { Box::from_raw(mr) });
     0
@@ -138,21 +140,21 @@ unsafe extern "C" fn ibv_dereg_mr(mr: *mut ibv_mr) -> c_int {
 
 pub unsafe extern "C" fn alloc_mw(pd: *mut ibv_pd, kind: ibv_enum) -> *mut ibv_mw {
     if kind != IBV_MW_TYPE_2 {
-        return refuse(libc::EOPNOTSUPP);
+        return fail_with(libc::EOPNOTSUPP);
     }
     // SAFETY: the caller passes a live `pd`.
     let (context, domain) = unsafe { ((*pd).context, (*pd).handle) };
     let mut hca = lock();
-    let made = hca.keys.insert(|handle| {
+    let inserted = hca.keys.insert(|handle| {
         let key = handle << 8 | 0xff;
         let raw = Box::into_raw(Box::new(ibv_mw { context, pd, rkey: key, handle, r#type: kind }));
         Key::Window(Window { raw, pd: domain, key, bound: None })
     });
-    let raw = match made.and_then(|number| hca.keys.get(number)) {
+    let raw = match inserted.and_then(|number| hca.keys.get(number)) {
         Some(Key::Window(window)) => window.raw,
-        _ => return refuse(libc::ENOMEM),
+        _ => return fail_with(libc::ENOMEM),
     };
-    hca.hold(pd, 1);
+    hca.count_pd_objects(pd, 1);
     raw
 }
 
@@ -168,7 +170,7 @@ pub unsafe extern "C" fn dealloc_mw(mw: *mut ibv_mw) -> c_int {
     if let Some(Key::Region(region)) = bound.and_then(|bound| hca.keys.get_mut(bound.region)) {
         region.windows -= 1;
     }
-    hca.hold(pd, -1);
+    hca.count_pd_objects(pd, -1);
     // SAFETY: `alloc_mw` allocated this box.
     drop(unsafe { Box::from_raw(mw) });
     0
@@ -180,7 +182,7 @@ fn within(address: u64, len: u64, (start, size): (u64, u64)) -> bool {
 }
 
 impl Region {
-    fn run(&self, address: u64, len: u64) -> Option<Run> {
+    fn segment(&self, address: u64, len: u64) -> Option<Segment> {
         let inside = within(address, len, (self.iova, self.len));
         inside.then(|| (self.host + (address - self.iova) as usize, len as usize))
     }
@@ -188,43 +190,43 @@ impl Region {
 
 impl Hca {
     /// Adjusts the number of objects that belong to a protection domain and to its context.
-    pub fn hold(&mut self, pd: *mut ibv_pd, change: isize) {
+    pub fn count_pd_objects(&mut self, pd: *mut ibv_pd, change: isize) {
         // SAFETY: a protection domain stays alive while it has objects.
         let (context, number) = unsafe { ((*pd).context, (*pd).handle) };
         if let Some(pd) = self.pds.get_mut(number) {
             pd.objects = pd.objects.wrapping_add_signed(change);
         }
-        self.count(context, change);
+        self.count_objects(context, change);
     }
 
     /// Resolves a scatter/gather entry through its lkey. Returns `None` on a protection error.
-    pub fn local(&self, pd: u32, run: &ibv_sge, write: bool) -> Option<Run> {
-        match self.keys.get(run.lkey >> 8) {
+    pub fn resolve_lkey(&self, pd: u32, sge: &ibv_sge, write: bool) -> Option<Segment> {
+        match self.keys.get(sge.lkey >> 8) {
             Some(Key::Region(region))
-                if region.key == run.lkey
+                if region.key == sge.lkey
                     && region.pd == pd
                     && (!write || region.access & IBV_ACCESS_LOCAL_WRITE != 0) =>
             {
-                region.run(run.addr, u64::from(run.length))
+                region.segment(sge.addr, u64::from(sge.length))
             }
             _ => None,
         }
     }
 
     /// Resolves the target of an RDMA WRITE that arrives on queue pair `qp`. Returns `None` if the rkey forbids it.
-    pub fn remote(&self, qp: u32, rkey: u32, address: u64, len: u64) -> Option<Run> {
+    pub fn resolve_rkey(&self, qp: u32, rkey: u32, address: u64, len: u64) -> Option<Segment> {
         let pd = self.qps.get(qp)?.pd;
         match self.keys.get(rkey >> 8)? {
             Key::Region(region) => {
                 let allowed = region.key == rkey && region.pd == pd && region.access & IBV_ACCESS_REMOTE_WRITE != 0;
-                allowed.then(|| region.run(address, len)).flatten()
+                allowed.then(|| region.segment(address, len)).flatten()
             }
             Key::Window(window) => {
                 let bound = window.bound.filter(|bound| bound.qp == qp && window.key == rkey && window.pd == pd)?;
                 let inside = within(address, len, (bound.address, bound.len));
                 match self.keys.get(bound.region) {
                     Some(Key::Region(region)) if inside && bound.access & IBV_ACCESS_REMOTE_WRITE != 0 => {
-                        region.run(address, len)
+                        region.segment(address, len)
                     }
                     _ => None,
                 }
@@ -236,10 +238,10 @@ impl Hca {
     pub fn bind(&mut self, qp: u32, bind: &Bind) -> Option<()> {
         let pd = self.qps.get(qp)?.pd;
         let Some(Key::Region(region)) = self.keys.get(bind.region) else { return None };
-        let changes = bind.access & REMOTE_CHANGES != 0;
+        let modifies = bind.access & REMOTE_MODIFY != 0;
         let allowed = region.pd == pd
             && region.access & IBV_ACCESS_MW_BIND != 0
-            && (!changes || region.access & IBV_ACCESS_LOCAL_WRITE != 0)
+            && (!modifies || region.access & IBV_ACCESS_LOCAL_WRITE != 0)
             && bind.len > 0
             && within(bind.address, bind.len, (region.iova, region.len));
         let Some(Key::Window(window)) = self.keys.get_mut(bind.window) else { return None };

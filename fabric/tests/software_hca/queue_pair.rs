@@ -7,16 +7,16 @@ use std::ptr;
 
 use distkv_fabric::verbs::sys::*;
 
+use crate::addresses::Addresses;
 use crate::device::{MAX_QP, MAX_WR};
-use crate::names::Names;
-use crate::state::{Bind, Hca, MAX_SGE, Qp, Request, Settings, Told, lock, refuse, until_settled};
+use crate::state::{Bind, EventCounts, Hca, MAX_SGE, Qp, Request, Settings, fail_with, lock, wait_for_acks};
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr) -> *mut ibv_qp {
     // SAFETY: the caller passes a live `pd` and valid attributes.
     let (context, domain, init) = unsafe { ((*pd).context, (*pd).handle, &mut *init) };
     if init.qp_type != IBV_QPT_RC {
-        return refuse(libc::EOPNOTSUPP);
+        return fail_with(libc::EOPNOTSUPP);
     }
     let mut hca = lock();
     let mut cap = init.cap;
@@ -31,21 +31,21 @@ unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr)
         && cap.max_inline_data <= Settings::get().inline
         && hca.qps.len() < MAX_QP as usize;
     if !fits || init.send_cq.is_null() || init.recv_cq.is_null() {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
     // SAFETY: both CQ pointers are non-null, and the caller passes live CQs.
     let (send_cq, recv_cq) = unsafe { ((*init.send_cq).handle, (*init.recv_cq).handle) };
     // SAFETY: the caller passes a null or live SRQ.
     let srq = (!init.srq.is_null()).then(|| unsafe { (*init.srq).handle });
-    let Some(device) = hca.device_of(context) else { return refuse(libc::EINVAL) };
+    let Some(device) = hca.device_of(context) else { return fail_with(libc::EINVAL) };
     let known = hca.pds.get(domain).is_some()
         && [send_cq, recv_cq].iter().all(|cq| hca.cqs.get(*cq).is_some())
         && srq.is_none_or(|srq| hca.srqs.get(srq).is_some());
     if !known {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
     init.cap = cap;
-    let made = hca.qps.insert(|number| {
+    let inserted = hca.qps.insert(|number| {
         let qp = ibv_qp {
             context,
             qp_context: init.qp_context,
@@ -82,12 +82,12 @@ unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr)
             stall: None,
             waiting: false,
             runnable: false,
-            heard: false,
-            incidents: Told::default(),
+            established: false,
+            async_events: EventCounts::default(),
         }
     });
-    let Some(number) = made else { return refuse(libc::ENOMEM) };
-    hca.hold(pd, 1);
+    let Some(number) = inserted else { return fail_with(libc::ENOMEM) };
+    hca.count_pd_objects(pd, 1);
     hca.count_users(send_cq, recv_cq, srq, 1);
     hca.qps.get(number).map_or(ptr::null_mut(), |qp| qp.raw)
 }
@@ -106,7 +106,7 @@ unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
         hca.purge(send_cq, number);
         hca.purge(recv_cq, number);
     }
-    let of_it = |event: &ibv_async_event| {
+    let is_own_event = |event: &ibv_async_event| {
         let kinds = [
             IBV_EVENT_QP_FATAL,
             IBV_EVENT_QP_REQ_ERR,
@@ -117,15 +117,15 @@ unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
         // SAFETY: any bit pattern is a valid raw pointer, and it is only compared.
         kinds.contains(&event.event_type) && unsafe { event.element.qp } == qp
     };
-    hca.forget_events(context, of_it);
-    let mut hca = until_settled(hca, |hca| hca.qps.get(number).is_none_or(|qp| qp.incidents.settled()));
+    hca.discard_events(context, is_own_event);
+    let mut hca = wait_for_acks(hca, |hca| hca.qps.get(number).is_none_or(|qp| qp.async_events.all_acked()));
     hca.qps.remove(number);
     hca.count_users(send_cq, recv_cq, srq, -1);
-    hca.hold(pd, -1);
+    hca.count_pd_objects(pd, -1);
     hca.waiting.retain(|waiting| *waiting != number);
     hca.runnable.retain(|runnable| *runnable != number);
-    hca.stirred = true;
-    hca.settle();
+    hca.recheck_waiting = true;
+    hca.progress();
     // SAFETY: `ibv_create_qp` allocated this box.
     drop(unsafe { Box::from_raw(qp) });
     0
@@ -150,12 +150,12 @@ fn masks(from: ibv_enum, to: ibv_enum) -> Option<(c_int, c_int)> {
 }
 
 /// Returns true if the attributes selected by `mask` are valid on a port with these addresses.
-fn possible(attr: &ibv_qp_attr, mask: c_int, names: &Names) -> bool {
+fn valid_attributes(attr: &ibv_qp_attr, mask: c_int, addresses: &Addresses) -> bool {
     let ah = &attr.ah_attr;
     let checks = [
         (IBV_QP_PORT, attr.port_num == 1),
-        (IBV_QP_PKEY_INDEX, names.pkey(attr.pkey_index).is_some()),
-        (IBV_QP_AV, names.can_send(ah) && ah.port_num == 1 && ah.sl < 16),
+        (IBV_QP_PKEY_INDEX, addresses.pkey(attr.pkey_index).is_some()),
+        (IBV_QP_AV, addresses.can_send(ah) && ah.port_num == 1 && ah.sl < 16),
         (IBV_QP_PATH_MTU, (IBV_MTU_256..=IBV_MTU_4096).contains(&attr.path_mtu)),
         (IBV_QP_DEST_QPN, attr.dest_qp_num < 1 << 24),
         (IBV_QP_RQ_PSN, attr.rq_psn < 1 << 24),
@@ -167,7 +167,7 @@ fn possible(attr: &ibv_qp_attr, mask: c_int, names: &Names) -> bool {
         (IBV_QP_MAX_QP_RD_ATOMIC, attr.max_rd_atomic <= 16),
         (IBV_QP_MAX_DEST_RD_ATOMIC, attr.max_dest_rd_atomic <= 16),
     ];
-    checks.iter().all(|(bit, fine)| mask & bit == 0 || *fine)
+    checks.iter().all(|(bit, valid)| mask & bit == 0 || *valid)
 }
 
 #[unsafe(no_mangle)]
@@ -175,16 +175,16 @@ unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask
     // SAFETY: the caller passes a live `qp` and valid attributes.
     let (number, new) = unsafe { ((*qp).qp_num, *attr) };
     let mut hca = lock();
-    let Some(names) = hca.qps.get(number).map(|qp| hca.devices[qp.device].names) else { return libc::EINVAL };
+    let Some(addresses) = hca.qps.get(number).map(|qp| hca.devices[qp.device].addresses) else { return libc::EINVAL };
     let Some(this) = hca.qps.get_mut(number) else { return libc::EINVAL };
     let to = if mask & IBV_QP_STATE != 0 { new.qp_state } else { this.state };
-    let Some((asked, optional)) = masks(this.state, to) else { return libc::EINVAL };
+    let Some((required, optional)) = masks(this.state, to) else { return libc::EINVAL };
     let rest = mask & !IBV_QP_STATE;
-    if rest & asked != asked || rest & !(asked | optional) != 0 || !possible(&new, rest, &names) {
+    if rest & required != required || rest & !(required | optional) != 0 || !valid_attributes(&new, rest, &addresses) {
         return libc::EINVAL;
     }
     if rest & IBV_QP_AV != 0 {
-        this.gid = names.gid(new.ah_attr.grh.sgid_index).unwrap_or_default();
+        this.gid = addresses.gid(new.ah_attr.grh.sgid_index).unwrap_or_default();
     }
     let attr = &mut this.attr;
     let mut take = |bit: c_int, set: fn(&mut ibv_qp_attr, &ibv_qp_attr)| {
@@ -212,16 +212,16 @@ unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask
             this.requests.clear();
             this.receives.clear();
             (this.posted, this.retired, this.receives_used) = (0, 0, 0);
-            (this.stall, this.heard) = (None, false);
+            (this.stall, this.established) = (None, false);
             this.attr = ibv_qp_attr::default();
             let (send_cq, recv_cq) = (this.send_cq, this.recv_cq);
             hca.purge(send_cq, number);
             hca.purge(recv_cq, number);
-            hca.enter(number, IBV_QPS_RESET);
+            hca.set_state(number, IBV_QPS_RESET);
         }
-        _ => hca.enter(number, to),
+        _ => hca.set_state(number, to),
     }
-    hca.settle();
+    hca.progress();
     0
 }
 
@@ -237,8 +237,8 @@ unsafe extern "C" fn ibv_query_qp(
     let hca = lock();
     let Some(this) = hca.qps.get(raw.qp_num) else { return libc::EINVAL };
     let state = this.state;
-    let told = ibv_qp_attr { qp_state: state, cur_qp_state: state, cap: this.cap, ..this.attr };
-    let made = ibv_qp_init_attr {
+    let current = ibv_qp_attr { qp_state: state, cur_qp_state: state, cap: this.cap, ..this.attr };
+    let init_attr = ibv_qp_init_attr {
         qp_context: raw.qp_context,
         send_cq: raw.send_cq,
         recv_cq: raw.recv_cq,
@@ -249,8 +249,8 @@ unsafe extern "C" fn ibv_query_qp(
     };
     // SAFETY: the caller passes writable output pointers.
     unsafe {
-        attr.write(told);
-        init.write(made);
+        attr.write(current);
+        init.write(init_attr);
     }
     0
 }
@@ -259,7 +259,7 @@ unsafe extern "C" fn ibv_query_qp(
 ///
 /// # Safety
 /// `wr`, its scatter/gather list and its inline payload are readable.
-unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
+unsafe fn copy_request(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
     // SAFETY: guaranteed by the caller.
     let wr = unsafe { &*wr };
     if matches!(qp.state, IBV_QPS_RESET | IBV_QPS_INIT | IBV_QPS_RTR) {
@@ -276,13 +276,13 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
         id: wr.wr_id,
         number: qp.posted,
         opcode: wr.opcode,
-        signalled: qp.signal_all || wr.send_flags & IBV_SEND_SIGNALED != 0,
+        signaled: qp.signal_all || wr.send_flags & IBV_SEND_SIGNALED != 0,
         solicited: wr.send_flags & IBV_SEND_SOLICITED != 0,
         immediate: wr.imm_data,
         address: 0,
         rkey: 0,
-        runs: [ibv_sge::default(); MAX_SGE],
-        len,
+        sges: [ibv_sge::default(); MAX_SGE],
+        num_sge: len,
         inline: None,
         bind: Bind::default(),
     };
@@ -307,23 +307,23 @@ unsafe fn keep(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_int> {
         }
         _ => return Err(libc::EINVAL),
     }
-    let most = qp.cap.max_inline_data as usize;
-    let mut at = (qp.posted % u64::from(qp.cap.max_send_wr)) as usize * most;
+    let max_inline = qp.cap.max_inline_data as usize;
+    let mut at = (qp.posted % u64::from(qp.cap.max_send_wr)) as usize * max_inline;
     let mut total = 0;
-    for (i, kept) in request.runs.iter_mut().enumerate().take(len) {
+    for (i, stored) in request.sges.iter_mut().enumerate().take(len) {
         // SAFETY: guaranteed by the caller.
-        let run = unsafe { *wr.sg_list.add(i) };
-        *kept = run;
+        let sge = unsafe { *wr.sg_list.add(i) };
+        *stored = sge;
         if wr.send_flags & IBV_SEND_INLINE != 0 {
-            total += run.length as usize;
-            if total > most {
+            total += sge.length as usize;
+            if total > max_inline {
                 return Err(libc::ENOMEM);
             }
-            let from = ptr::with_exposed_provenance::<u8>(run.addr as usize);
+            let from = ptr::with_exposed_provenance::<u8>(sge.addr as usize);
             // SAFETY: the caller guarantees that the payload is readable, and this request's slot holds `max_inline`
             // bytes. As with a real device, the copy is not synchronized with concurrent writers.
-            unsafe { ptr::copy_nonoverlapping(from, qp.inline.as_mut_ptr().add(at), run.length as usize) };
-            at += run.length as usize;
+            unsafe { ptr::copy_nonoverlapping(from, qp.inline.as_mut_ptr().add(at), sge.length as usize) };
+            at += sge.length as usize;
         }
     }
     if wr.send_flags & IBV_SEND_INLINE != 0 {
@@ -342,16 +342,16 @@ pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, ba
         let hca = &mut *hca;
         let Some(this) = hca.qps.get_mut(number) else { return libc::EINVAL };
         // SAFETY: guaranteed by the caller.
-        match unsafe { keep(this, wr) } {
+        match unsafe { copy_request(this, wr) } {
             Ok(request) => {
                 this.posted += 1;
                 this.requests.push_back(request);
                 hca.counts.requests += 1;
             }
-            Err(why) => {
+            Err(error) => {
                 // SAFETY: the caller passes a writable output pointer.
                 unsafe { *bad = wr };
-                errno = why;
+                errno = error;
                 break;
             }
         }
@@ -361,8 +361,8 @@ pub unsafe extern "C" fn post_send(qp: *mut ibv_qp, mut wr: *mut ibv_send_wr, ba
     if hca.qps.get(number).is_some_and(|qp| qp.state == IBV_QPS_ERR) {
         hca.flush(number);
     }
-    hca.may_run(number);
-    hca.settle();
+    hca.schedule(number);
+    hca.progress();
     errno
 }
 
@@ -380,12 +380,12 @@ impl Hca {
     }
 
     /// Sets a queue pair's state, which may unblock requests that are stalled on it.
-    pub fn enter(&mut self, number: u32, state: ibv_enum) {
+    pub fn set_state(&mut self, number: u32, state: ibv_enum) {
         if let Some(qp) = self.qps.get_mut(number) {
             qp.state = state;
             // SAFETY: the object is in the table, so it has not been destroyed.
             unsafe { (*qp.raw).state = state };
-            self.stirred = true;
+            self.recheck_waiting = true;
         }
     }
 }

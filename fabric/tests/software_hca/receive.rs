@@ -8,7 +8,7 @@ use std::ptr;
 use distkv_fabric::verbs::sys::*;
 
 use crate::device::MAX_WR;
-use crate::state::{Hca, MAX_SGE, Receive, Srq, Told, lock, refuse, until_settled};
+use crate::state::{EventCounts, Hca, MAX_SGE, Receive, Srq, fail_with, lock, wait_for_acks};
 
 /// Bits of `ibv_modify_srq`'s mask.
 const SRQ_MAX_WR: c_int = 1;
@@ -24,9 +24,9 @@ unsafe extern "C" fn ibv_create_srq(pd: *mut ibv_pd, init: *mut ibv_srq_init_att
         || !(1..=MAX_WR).contains(&attr.max_wr)
         || !(1..=MAX_SGE as u32).contains(&attr.max_sge)
     {
-        return refuse(libc::EINVAL);
+        return fail_with(libc::EINVAL);
     }
-    let made = hca.srqs.insert(|handle| {
+    let inserted = hca.srqs.insert(|handle| {
         let srq = ibv_srq {
             context,
             srq_context,
@@ -40,16 +40,16 @@ unsafe extern "C" fn ibv_create_srq(pd: *mut ibv_pd, init: *mut ibv_srq_init_att
             raw: Box::into_raw(Box::new(srq)),
             pd: domain,
             depth: attr.max_wr as usize,
-            runs: attr.max_sge as usize,
+            max_sge: attr.max_sge as usize,
             limit: 0,
             queue: VecDeque::with_capacity((attr.max_wr as usize).min(1024)),
             used: 0,
             users: 0,
-            incidents: Told::default(),
+            async_events: EventCounts::default(),
         }
     });
-    let Some(number) = made else { return refuse(libc::ENOMEM) };
-    hca.hold(pd, 1);
+    let Some(number) = inserted else { return fail_with(libc::ENOMEM) };
+    hca.count_pd_objects(pd, 1);
     hca.srqs.get(number).map_or(ptr::null_mut(), |srq| srq.raw)
 }
 
@@ -63,7 +63,7 @@ unsafe extern "C" fn ibv_modify_srq(srq: *mut ibv_srq, attr: *mut ibv_srq_attr, 
         Some(_) if mask & SRQ_MAX_WR != 0 => libc::EINVAL,
         Some(srq) if mask == SRQ_LIMIT && limit as usize <= srq.depth => {
             srq.limit = limit;
-            hca.look_at_limit(number);
+            hca.check_srq_limit(number);
             0
         }
         _ => libc::EINVAL,
@@ -81,13 +81,13 @@ unsafe extern "C" fn ibv_destroy_srq(srq: *mut ibv_srq) -> c_int {
         Some(srq) => srq.limit = 0,
     }
     // SAFETY: any bit pattern is a valid raw pointer, and it is only compared.
-    let of_it = |event: &ibv_async_event| unsafe {
+    let is_own_event = |event: &ibv_async_event| unsafe {
         event.event_type == IBV_EVENT_SRQ_LIMIT_REACHED && event.element.srq == srq
     };
-    hca.forget_events(context, of_it);
-    let mut hca = until_settled(hca, |hca| hca.srqs.get(number).is_none_or(|srq| srq.incidents.settled()));
+    hca.discard_events(context, is_own_event);
+    let mut hca = wait_for_acks(hca, |hca| hca.srqs.get(number).is_none_or(|srq| srq.async_events.all_acked()));
     hca.srqs.remove(number);
-    hca.hold(pd, -1);
+    hca.count_pd_objects(pd, -1);
     // SAFETY: `ibv_create_srq` allocated this box.
     drop(unsafe { Box::from_raw(srq) });
     0
@@ -97,16 +97,16 @@ unsafe extern "C" fn ibv_destroy_srq(srq: *mut ibv_srq) -> c_int {
 ///
 /// # Safety
 /// `wr` and its scatter/gather list are readable.
-unsafe fn keep(wr: *mut ibv_recv_wr, most: usize) -> Option<Receive> {
+unsafe fn copy_request(wr: *mut ibv_recv_wr, max_sge: usize) -> Option<Receive> {
     // SAFETY: guaranteed by the caller.
     let (id, list, count) = unsafe { ((*wr).wr_id, (*wr).sg_list, (*wr).num_sge) };
-    let len = usize::try_from(count).ok().filter(|len| *len <= most)?;
-    let mut runs = [ibv_sge::default(); MAX_SGE];
-    for (i, run) in runs.iter_mut().enumerate().take(len) {
+    let len = usize::try_from(count).ok().filter(|len| *len <= max_sge)?;
+    let mut sges = [ibv_sge::default(); MAX_SGE];
+    for (i, sge) in sges.iter_mut().enumerate().take(len) {
         // SAFETY: guaranteed by the caller.
-        *run = unsafe { *list.add(i) };
+        *sge = unsafe { *list.add(i) };
     }
-    Some(Receive { id, runs, len })
+    Some(Receive { id, sges, num_sge: len })
 }
 
 /// Posts a linked list of receives, stopping at the first one that fails.
@@ -117,13 +117,13 @@ unsafe fn post_chain(
     hca: &mut Hca,
     mut wr: *mut ibv_recv_wr,
     bad: *mut *mut ibv_recv_wr,
-    most: usize,
+    max_sge: usize,
     mut post: impl FnMut(&mut Hca, Receive) -> c_int,
 ) -> c_int {
     hca.counts.receive_posts += 1;
     while !wr.is_null() {
         // SAFETY: guaranteed by the caller.
-        let errno = match unsafe { keep(wr, most) } {
+        let errno = match unsafe { copy_request(wr, max_sge) } {
             Some(receive) => post(hca, receive),
             None => libc::EINVAL,
         };
@@ -143,7 +143,7 @@ pub unsafe extern "C" fn post_srq_recv(srq: *mut ibv_srq, wr: *mut ibv_recv_wr, 
     // SAFETY: the caller passes a live `srq`.
     let number = unsafe { (*srq).handle };
     let mut hca = lock();
-    let Some(most) = hca.srqs.get(number).map(|srq| srq.runs) else { return libc::EINVAL };
+    let Some(max_sge) = hca.srqs.get(number).map(|srq| srq.max_sge) else { return libc::EINVAL };
     let post = |hca: &mut Hca, receive| match hca.srqs.get_mut(number) {
         Some(srq) if srq.used < srq.depth => {
             srq.used += 1;
@@ -153,9 +153,9 @@ pub unsafe extern "C" fn post_srq_recv(srq: *mut ibv_srq, wr: *mut ibv_recv_wr, 
         _ => libc::ENOMEM,
     };
     // SAFETY: guaranteed by the caller.
-    let errno = unsafe { post_chain(&mut hca, wr, bad, most, post) };
-    hca.stirred = true;
-    hca.settle();
+    let errno = unsafe { post_chain(&mut hca, wr, bad, max_sge, post) };
+    hca.recheck_waiting = true;
+    hca.progress();
     errno
 }
 
@@ -163,7 +163,7 @@ pub unsafe extern "C" fn post_recv(qp: *mut ibv_qp, wr: *mut ibv_recv_wr, bad: *
     // SAFETY: the caller passes a live `qp`.
     let number = unsafe { (*qp).qp_num };
     let mut hca = lock();
-    let Some(most) = hca.qps.get(number).map(|qp| qp.cap.max_recv_sge as usize) else { return libc::EINVAL };
+    let Some(max_sge) = hca.qps.get(number).map(|qp| qp.cap.max_recv_sge as usize) else { return libc::EINVAL };
     let post = |hca: &mut Hca, receive| match hca.qps.get_mut(number) {
         Some(qp) if qp.srq.is_some() || qp.state == IBV_QPS_RESET => libc::EINVAL,
         Some(qp) if qp.receives_used < qp.cap.max_recv_wr as usize => {
@@ -174,25 +174,25 @@ pub unsafe extern "C" fn post_recv(qp: *mut ibv_qp, wr: *mut ibv_recv_wr, bad: *
         _ => libc::ENOMEM,
     };
     // SAFETY: guaranteed by the caller.
-    let errno = unsafe { post_chain(&mut hca, wr, bad, most, post) };
+    let errno = unsafe { post_chain(&mut hca, wr, bad, max_sge, post) };
     if hca.qps.get(number).is_some_and(|qp| qp.state == IBV_QPS_ERR) {
         hca.flush(number);
     }
-    hca.stirred = true;
-    hca.settle();
+    hca.recheck_waiting = true;
+    hca.progress();
     errno
 }
 
 impl Hca {
     /// Raises `IBV_EVENT_SRQ_LIMIT_REACHED` and disarms the limit if the SRQ holds fewer receives than its limit.
-    pub fn look_at_limit(&mut self, number: u32) {
+    pub fn check_srq_limit(&mut self, number: u32) {
         let Some(srq) = self.srqs.get_mut(number) else { return };
         if srq.limit > 0 && srq.queue.len() < srq.limit as usize {
             srq.limit = 0;
             let raw = srq.raw;
             // SAFETY: the object is in the table, so it has not been destroyed.
             let context = unsafe { (*raw).context };
-            self.tell(context, IBV_EVENT_SRQ_LIMIT_REACHED, ibv_async_element { srq: raw });
+            self.raise_event(context, IBV_EVENT_SRQ_LIMIT_REACHED, ibv_async_element { srq: raw });
         }
     }
 }

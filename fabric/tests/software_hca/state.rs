@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use distkv_fabric::verbs::sys::*;
 
-use crate::mailbox::Mailbox;
-use crate::names::Names;
+use crate::addresses::Addresses;
+use crate::event_queue::EventQueue;
 use crate::slab::Slab;
 
 /// Maximum number of scatter/gather entries per work request.
@@ -22,7 +22,7 @@ pub struct Settings {
     pub inline: u32,
     pub windows: bool,
     pub dmabufs: bool,
-    pub with_thread: bool,
+    pub async_mode: bool,
     pub keep_completions: bool,
 }
 
@@ -30,17 +30,17 @@ impl Settings {
     pub fn get() -> Self {
         static SETTINGS: OnceLock<Settings> = OnceLock::new();
         *SETTINGS.get_or_init(|| Self {
-            devices: variable("SOFTWARE_HCA_DEVICES", 2).min(16) as usize,
-            inline: variable("SOFTWARE_HCA_INLINE", 220).min(4096),
-            windows: variable("SOFTWARE_HCA_WINDOWS", 1) != 0,
-            dmabufs: variable("SOFTWARE_HCA_DMABUFS", 1) != 0,
-            with_thread: variable("SOFTWARE_HCA_ASYNC", 0) != 0,
-            keep_completions: variable("SOFTWARE_HCA_KEEP_COMPLETIONS", 0) != 0,
+            devices: env_number("SOFTWARE_HCA_DEVICES", 2).min(16) as usize,
+            inline: env_number("SOFTWARE_HCA_INLINE", 220).min(4096),
+            windows: env_number("SOFTWARE_HCA_WINDOWS", 1) != 0,
+            dmabufs: env_number("SOFTWARE_HCA_DMABUFS", 1) != 0,
+            async_mode: env_number("SOFTWARE_HCA_ASYNC", 0) != 0,
+            keep_completions: env_number("SOFTWARE_HCA_KEEP_COMPLETIONS", 0) != 0,
         })
     }
 }
 
-fn variable(name: &str, default: u32) -> u32 {
+fn env_number(name: &str, default: u32) -> u32 {
     match std::env::var(name) {
         Err(_) => default,
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("software HCA: {name}={text} is not a number")),
@@ -59,13 +59,13 @@ pub struct Device {
     pub silent: bool,
     /// Memory registration fails with `ENOMEM`.
     pub full: bool,
-    pub names: Names,
+    pub addresses: Addresses,
 }
 
 pub struct Context {
     pub raw: *mut ibv_context,
     pub device: usize,
-    pub events: Mailbox<ibv_async_event>,
+    pub events: EventQueue<ibv_async_event>,
     pub objects: usize,
 }
 
@@ -113,20 +113,20 @@ pub struct Bound {
 
 /// How many of an object's events the application has read and acknowledged.
 #[derive(Clone, Copy, Default)]
-pub struct Told {
+pub struct EventCounts {
     pub taken: u32,
     pub acknowledged: u32,
 }
 
-impl Told {
-    pub fn settled(&self) -> bool {
+impl EventCounts {
+    pub fn all_acked(&self) -> bool {
         self.taken == self.acknowledged
     }
 }
 
 pub struct Channel {
     pub raw: *mut ibv_comp_channel,
-    pub events: Mailbox<u32>,
+    pub events: EventQueue<u32>,
     pub users: usize,
 }
 
@@ -155,8 +155,8 @@ pub struct Cq {
     pub armed: Option<Arm>,
     pub overrun: bool,
     pub users: usize,
-    pub told: Told,
-    pub incidents: Told,
+    pub comp_events: EventCounts,
+    pub async_events: EventCounts,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -168,21 +168,21 @@ pub enum Arm {
 #[derive(Clone, Copy)]
 pub struct Receive {
     pub id: u64,
-    pub runs: [ibv_sge; MAX_SGE],
-    pub len: usize,
+    pub sges: [ibv_sge; MAX_SGE],
+    pub num_sge: usize,
 }
 
 pub struct Srq {
     pub raw: *mut ibv_srq,
     pub pd: u32,
     pub depth: usize,
-    pub runs: usize,
+    pub max_sge: usize,
     pub limit: u32,
     pub queue: VecDeque<Receive>,
     /// Occupied slots: receives that were posted and whose completions have not been polled.
     pub used: usize,
     pub users: usize,
-    pub incidents: Told,
+    pub async_events: EventCounts,
 }
 
 #[derive(Clone, Copy)]
@@ -190,13 +190,13 @@ pub struct Request {
     pub id: u64,
     pub number: u64,
     pub opcode: ibv_enum,
-    pub signalled: bool,
+    pub signaled: bool,
     pub solicited: bool,
     pub immediate: u32,
     pub address: u64,
     pub rkey: u32,
-    pub runs: [ibv_sge; MAX_SGE],
-    pub len: usize,
+    pub sges: [ibv_sge; MAX_SGE],
+    pub num_sge: usize,
     /// Length of the inline payload, which was copied when the request was posted.
     pub inline: Option<u32>,
     pub bind: Bind,
@@ -214,18 +214,18 @@ pub struct Bind {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Why {
+pub enum StallReason {
     /// The peer is unreachable and sends no ACK.
-    Silence,
+    NoAck,
     /// Receiver not ready: the peer has no receive posted.
-    NoReceive,
+    Rnr,
 }
 
 #[derive(Clone, Copy)]
 pub struct Stall {
-    pub why: Why,
+    pub reason: StallReason,
     /// The time at which the retries are exhausted; `None` retries forever.
-    pub until: Option<Instant>,
+    pub deadline: Option<Instant>,
 }
 
 pub struct Qp {
@@ -255,8 +255,8 @@ pub struct Qp {
     /// True while the queue pair is in `Hca::runnable`.
     pub runnable: bool,
     /// True once the first packet has arrived in the RTR state and raised `IBV_EVENT_COMM_EST`.
-    pub heard: bool,
-    pub incidents: Told,
+    pub established: bool,
+    pub async_events: EventCounts,
 }
 
 /// Process-wide operation counters.
@@ -277,7 +277,7 @@ pub struct Counts {
     pub arms: u64,
     pub events: u64,
     /// Requests that stalled because the peer had no receive posted.
-    pub waits: u64,
+    pub rnr_stalls: u64,
 }
 
 #[derive(Default)]
@@ -295,7 +295,7 @@ pub struct Hca {
     /// Queue pairs that may have a request to execute.
     pub runnable: VecDeque<u32>,
     /// Set by any state change that may unblock a stalled queue pair.
-    pub stirred: bool,
+    pub recheck_waiting: bool,
     pub counts: Counts,
 }
 
@@ -311,15 +311,15 @@ pub fn lock() -> MutexGuard<'static, Hca> {
     static HCA: OnceLock<Mutex<Hca>> = OnceLock::new();
     let hca = HCA.get_or_init(|| {
         let (cut, held, silent, full) = Default::default();
-        let device = |at| Device { up: true, cut, held, silent, full, names: Names::of(at) };
+        let device = |at| Device { up: true, cut, held, silent, full, addresses: Addresses::initial(at) };
         Mutex::new(Hca { devices: (0..Settings::get().devices).map(device).collect(), ..Hca::default() })
     });
     hca.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Blocks until `all_acked` returns true, checking again after each event acknowledgment.
-pub fn until_settled<'a>(mut hca: MutexGuard<'a, Hca>, settled: impl Fn(&Hca) -> bool) -> MutexGuard<'a, Hca> {
-    while !settled(&hca) {
+pub fn wait_for_acks<'a>(mut hca: MutexGuard<'a, Hca>, all_acked: impl Fn(&Hca) -> bool) -> MutexGuard<'a, Hca> {
+    while !all_acked(&hca) {
         hca = ACKNOWLEDGED.wait(hca).unwrap_or_else(PoisonError::into_inner);
     }
     hca
@@ -331,21 +331,21 @@ pub fn set_errno(errno: c_int) {
 }
 
 /// Sets errno and returns null, which is how verbs constructors report failure.
-pub fn refuse<T>(errno: c_int) -> *mut T {
+pub fn fail_with<T>(errno: c_int) -> *mut T {
     set_errno(errno);
     std::ptr::null_mut()
 }
 
 impl Hca {
     /// Queues an asynchronous event on a context, if the context is open.
-    pub fn tell(&mut self, context: *mut ibv_context, event_type: ibv_enum, element: ibv_async_element) {
+    pub fn raise_event(&mut self, context: *mut ibv_context, event_type: ibv_enum, element: ibv_async_element) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
             context.events.push(ibv_async_event { element, event_type });
         }
     }
 
     /// Adjusts the number of objects that belong to a context.
-    pub fn count(&mut self, context: *mut ibv_context, change: isize) {
+    pub fn count_objects(&mut self, context: *mut ibv_context, change: isize) {
         if let Some(context) = self.contexts.iter_mut().find(|c| c.raw == context) {
             context.objects = context.objects.wrapping_add_signed(change);
         }

@@ -16,7 +16,7 @@ pub fn hello_is_delivered(make: Make) {
     let to_b = a.transport.connect(&b.transport.address(), &hello).unwrap();
     drive([&mut a, &mut b], |[a, b]| !a.seen.is_empty() && !b.seen.is_empty());
     assert_eq!(a.seen, [Seen::Connected(to_b)]);
-    assert!(matches!(&b.seen[..], [Seen::Accepted(_, said)] if *said == hello));
+    assert!(matches!(&b.seen[..], [Seen::Accepted(_, received)] if *received == hello));
     let too_long = a.transport.connect(&b.transport.address(), &vec![0; MAX_SEND + 1]);
     assert_eq!(too_long, Err(Error::TooLong(MAX_SEND + 1)));
     assert!(matches!(a.transport.connect(&Address("smoke://signal".into()), b""), Err(Error::BadAddress(..))));
@@ -34,7 +34,7 @@ pub fn unreachable_address_is_reported_as_closed(make: Make) {
 
 pub fn posts_before_connected_are_queued(make: Make) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));
-    let (landing, _, key) = b.target(4096);
+    let (dest, _, key) = b.target(4096);
     let (source, local) = a.region(4096, Access::LocalOnly);
     source.write(0, b"early").unwrap();
     let to_b = a.transport.connect(&b.transport.address(), b"x").unwrap();
@@ -47,13 +47,13 @@ pub fn posts_before_connected_are_queued(make: Make) {
         b.seen[1..],
         [Seen::Message(to_a, b"first".to_vec()), Seen::Notified(to_a, 2), Seen::Message(to_a, b"third".to_vec())]
     );
-    assert_eq!(bytes(&landing, 0, 5), b"early");
+    assert_eq!(bytes(&dest, 0, 5), b"early");
 }
 
 pub fn posts_arrive_once_and_in_order(make: Make) {
     const ROUNDS: u32 = 400;
     let (mut a, mut b, to_b, to_a) = pair(make);
-    let (landing, _, key) = b.target(ROUNDS as usize * 64);
+    let (dest, _, key) = b.target(ROUNDS as usize * 64);
     let (source, local) = a.region(ROUNDS as usize * 64, Access::LocalOnly);
     source.write(0, &pattern(ROUNDS as usize * 64, 3)).unwrap();
     b.seen.clear();
@@ -74,7 +74,7 @@ pub fn posts_arrive_once_and_in_order(make: Make) {
     }
     drive([&mut a, &mut b], |[a, b]| b.seen.len() >= expected.len() && a.transport.pending(to_b) == 0);
     assert_eq!(b.seen, expected);
-    assert_eq!(bytes(&landing, 0, ROUNDS as usize * 64), pattern(ROUNDS as usize * 64, 3));
+    assert_eq!(bytes(&dest, 0, ROUNDS as usize * 64), pattern(ROUNDS as usize * 64, 3));
 }
 
 pub fn messages_of_every_length_arrive(make: Make) {
@@ -93,15 +93,15 @@ pub fn messages_of_every_length_arrive(make: Make) {
 pub fn notification_arrives_after_the_data(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let len = 300 << 10;
-    let (landing, _, key) = b.target(len);
+    let (dest, _, key) = b.target(len);
     let (source, local) = a.region(len, Access::LocalOnly);
     for round in 0..50u32 {
         source.write(0, &vec![round as u8 + 1; len]).unwrap();
         a.transport.write(to_b, write(local, len as u64, &key, Some(round))).unwrap();
         drive([&mut a, &mut b], |[_, b]| {
-            let told = b.notified().len() == round as usize + 1;
-            assert!(!told || bytes(&landing, 0, len).iter().all(|byte| *byte == round as u8 + 1));
-            told
+            let notified = b.notified().len() == round as usize + 1;
+            assert!(!notified || bytes(&dest, 0, len).iter().all(|byte| *byte == round as u8 + 1));
+            notified
         });
         drive([&mut a, &mut b], |[a, _]| a.transport.pending(to_b) == 0);
     }
@@ -110,13 +110,13 @@ pub fn notification_arrives_after_the_data(make: Make) {
     a.transport.write(to_b, write(local, len as u64, &key, None)).unwrap();
     a.transport.write(to_b, write(local, 0, &key, Some(99))).unwrap();
     drive([&mut a, &mut b], |[_, b]| b.notified().last() == Some(&99));
-    assert!(bytes(&landing, 0, len).iter().all(|byte| *byte == 99));
+    assert!(bytes(&dest, 0, len).iter().all(|byte| *byte == 99));
 }
 
 pub fn small_messages_do_not_overtake_large_writes(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     let len = rounds(64) << 20;
-    let (landing, _, key) = b.target(len);
+    let (dest, _, key) = b.target(len);
     let (source, local) = a.region(len, Access::LocalOnly);
     source.write(0, &pattern(len, 5)).unwrap();
     b.seen.clear();
@@ -134,14 +134,14 @@ pub fn small_messages_do_not_overtake_large_writes(make: Make) {
             Seen::Message(to_a, b"last".to_vec())
         ]
     );
-    assert!(bytes(&landing, 0, len) == pattern(len, 5));
+    assert!(bytes(&dest, 0, len) == pattern(len, 5));
     drive([&mut a, &mut b], |[a, _]| a.transport.pending(to_b) == 0);
 }
 
 pub fn events_are_attributed_to_the_right_peer(make: Make) {
     let mut hub = Node::new(make);
-    let (landing, _, key) = hub.target(4096);
-    let mut rim: Vec<_> = (0..48u8)
+    let (dest, _, key) = hub.target(4096);
+    let mut spokes: Vec<_> = (0..48u8)
         .map(|i| {
             let mut node = Node::new(make);
             let (to_hub, from_hub) = join(&mut node, &mut hub, &[i]);
@@ -150,7 +150,7 @@ pub fn events_are_attributed_to_the_right_peer(make: Make) {
             (node, to_hub, from_hub, local)
         })
         .collect();
-    for (i, (node, to_hub, from_hub, local)) in rim.iter_mut().enumerate() {
+    for (i, (node, to_hub, from_hub, local)) in spokes.iter_mut().enumerate() {
         node.transport.send(*to_hub, &[i as u8]).unwrap();
         let at = i as u64 * 8;
         let notify = Some(Notify(i as u32));
@@ -158,30 +158,30 @@ pub fn events_are_attributed_to_the_right_peer(make: Make) {
         node.transport.write(*to_hub, write).unwrap();
         hub.transport.send(*from_hub, &[i as u8 + 100]).unwrap();
     }
-    for (i, (node, to_hub, from_hub, _)) in rim.iter_mut().enumerate() {
+    for (i, (node, to_hub, from_hub, _)) in spokes.iter_mut().enumerate() {
         drive([node, &mut hub], |[node, hub]| {
             node.messages().len() == 1 && hub.seen.contains(&Seen::Notified(*from_hub, i as u32))
         });
         assert!(hub.seen.contains(&Seen::Message(*from_hub, vec![i as u8])));
         assert_eq!(node.seen.last(), Some(&Seen::Message(*to_hub, vec![i as u8 + 100])));
-        assert_eq!(bytes(&landing, i * 8, 1), [i as u8 + 1]);
+        assert_eq!(bytes(&dest, i * 8, 1), [i as u8 + 1]);
     }
 }
 
 pub fn invalid_post_is_rejected_immediately(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
-    let (_landing, region, key) = b.target(4096);
+    let (_dest, region, key) = b.target(4096);
     let (_source, local) = a.region(8192, Access::LocalOnly);
     let mut post = |write: Write<'_>| a.transport.write(to_b, write).unwrap_err();
     let good = write(local, 4096, &key, None);
     assert!(matches!(post(Write { remote_offset: 1, ..good }), Error::OutOfRange { size: 4096, .. }));
     assert!(matches!(post(Write { remote_offset: u64::MAX, ..good }), Error::OutOfRange { .. }));
     assert!(matches!(post(Write { local_offset: 4097, ..good }), Error::OutOfRange { size: 8192, .. }));
-    let stranger = distkv_fabric::RegionId(77);
-    assert_eq!(post(Write { local: stranger, ..good }), Error::UnknownRegion(stranger));
+    let unknown = distkv_fabric::RegionId(77);
+    assert_eq!(post(Write { local: unknown, ..good }), Error::UnknownRegion(unknown));
     assert_eq!(post(Write { remote: &RemoteKey(b"no key".to_vec()), ..good }), Error::BadKey);
     assert_eq!(a.transport.remote_key(local), Err(Error::NotExported(local)));
-    assert_eq!(a.transport.remote_key(stranger), Err(Error::UnknownRegion(stranger)));
+    assert_eq!(a.transport.remote_key(unknown), Err(Error::UnknownRegion(unknown)));
     assert!(a.transport.remote_key(local).is_err() && b.transport.remote_key(region).is_ok());
     // None of the rejected posts reached the peer.
     a.transport.send(to_b, b"still here").unwrap();
@@ -191,7 +191,7 @@ pub fn invalid_post_is_rejected_immediately(make: Make) {
 
 /// Posts a write with an invalid `key` and checks that the receiver closes the connection, that each side reports the
 /// close once, and that both transports can connect again.
-fn refused(make: Make, mut b: Node, key: &RemoteKey, offset: u64) -> Node {
+fn assert_write_rejected(make: Make, mut b: Node, key: &RemoteKey, offset: u64) -> Node {
     let mut a = Node::new(make);
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     let (_source, local) = a.region(4096, Access::LocalOnly);
@@ -210,34 +210,34 @@ fn refused(make: Make, mut b: Node, key: &RemoteKey, offset: u64) -> Node {
 
 pub fn a_forged_key_closes_the_connection(make: Make) {
     let mut b = Node::new(make);
-    let (landing, _, key) = b.target(4096);
+    let (dest, _, key) = b.target(4096);
     let mut forged = key.clone();
     *forged.0.last_mut().unwrap() ^= 1;
-    let b = refused(make, b, &forged, 0);
+    let b = assert_write_rejected(make, b, &forged, 0);
     drop(b);
-    assert_eq!(bytes(&landing, 0, 64), [0; 64]);
+    assert_eq!(bytes(&dest, 0, 64), [0; 64]);
 }
 
 pub fn the_key_of_another_transport_closes_the_connection(make: Make) {
     let (mut b, mut other) = (Node::new(make), Node::new(make));
-    let (landing, _, _) = b.target(4096);
+    let (dest, _, _) = b.target(4096);
     let (_, _, key) = other.target(4096);
-    refused(make, b, &key, 0);
-    assert_eq!(bytes(&landing, 0, 64), [0; 64]);
+    assert_write_rejected(make, b, &key, 0);
+    assert_eq!(bytes(&dest, 0, 64), [0; 64]);
 }
 
 pub fn deregistered_region_rejects_writes(make: Make) {
     let mut b = Node::new(make);
-    let (_landing, region, key) = b.target(4096);
+    let (_dest, region, key) = b.target(4096);
     b.transport.deregister(region).unwrap();
     assert_eq!(b.transport.deregister(region), Err(Error::UnknownRegion(region)));
     assert_eq!(b.transport.remote_key(region), Err(Error::UnknownRegion(region)));
-    refused(make, b, &key, 0);
+    assert_write_rejected(make, b, &key, 0);
 }
 
 pub fn region_deregistered_after_use_rejects_writes(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
-    let (landing, region, key) = b.target(4096);
+    let (dest, region, key) = b.target(4096);
     let (source, local) = a.region(4096, Access::LocalOnly);
     source.write(0, b"before").unwrap();
     a.transport.write(to_b, write(local, 6, &key, Some(1))).unwrap();
@@ -248,17 +248,17 @@ pub fn region_deregistered_after_use_rejects_writes(make: Make) {
     source.write(0, b"behind").unwrap();
     a.transport.write(to_b, write(local, 6, &key, Some(2))).unwrap();
     drive([&mut a, &mut b], |[a, b]| !a.closed().is_empty() && !b.closed().is_empty());
-    assert_eq!(bytes(&landing, 0, 6), b"before");
+    assert_eq!(bytes(&dest, 0, 6), b"before");
     assert_eq!(b.notified(), [1]);
 }
 
-struct Fence {
-    asked: AtomicUsize,
+struct CountingGuard {
+    calls: AtomicUsize,
 }
 
-impl WriteGuard for Fence {
+impl WriteGuard for CountingGuard {
     fn may_write(&self, hello: &[u8], offset: u64, len: u64) -> bool {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.calls.fetch_add(1, Ordering::Relaxed);
         hello == b"friend" && offset + len <= 2048
     }
 }
@@ -266,39 +266,39 @@ impl WriteGuard for Fence {
 pub fn write_guard_is_enforced(make: Make) {
     let (mut a, mut b) = (Node::new(make), Node::new(make));
     let (to_b, _) = join(&mut a, &mut b, b"friend");
-    let fence = Arc::new(Fence { asked: AtomicUsize::new(0) });
-    let (landing, region) = b.region(4096, Access::Guarded(fence.clone()));
+    let guard = Arc::new(CountingGuard { calls: AtomicUsize::new(0) });
+    let (dest, region) = b.region(4096, Access::Guarded(guard.clone()));
     let key = b.transport.remote_key(region).unwrap();
     let (source, local) = a.region(4096, Access::LocalOnly);
     source.write(0, &[7; 64]).unwrap();
     let to = |remote_offset| Write { remote_offset, ..write(local, 64, &key, Some(1)) };
     a.transport.write(to_b, to(1984)).unwrap();
     drive([&mut a, &mut b], |[_, b]| b.notified() == [1]);
-    assert_eq!(bytes(&landing, 1984, 64), [7; 64]);
+    assert_eq!(bytes(&dest, 1984, 64), [7; 64]);
     a.transport.write(to_b, to(1985)).unwrap();
     drive([&mut a, &mut b], |[a, b]| !a.closed().is_empty() && !b.closed().is_empty());
-    assert_eq!(bytes(&landing, 2048, 64), [0; 64]);
+    assert_eq!(bytes(&dest, 2048, 64), [0; 64]);
     assert!(matches!(b.closed()[0].1, Error::Protocol(_)));
-    assert_eq!(fence.asked.load(Ordering::Relaxed), 2);
+    assert_eq!(guard.calls.load(Ordering::Relaxed), 2);
     // `assert_write_rejected` connects with the hello "a", which the guard rejects.
     let mut b = b;
     b.seen.clear();
-    refused(make, b, &key, 0);
+    assert_write_rejected(make, b, &key, 0);
 }
 
 /// If the transport shares memory, a peer with a region's key can map the region and receive offered file descriptors.
 /// Other transports reject both operations.
 pub fn key_grants_access_to_shared_memory_and_files(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
-    let (landing, _, key) = b.target(4096);
-    let (mut ours, theirs) = UnixStream::pair().unwrap();
+    let (dest, _, key) = b.target(4096);
+    let (mut local_end, offered_end) = UnixStream::pair().unwrap();
     if !a.transport.shares_memory() {
-        let refused = |error| assert!(matches!(error, Some(Error::Unavailable { .. })), "{error:?}");
-        refused(a.transport.map(to_b, &key).err());
-        refused(a.transport.take(to_b, &key).err());
-        return refused(b.transport.offer(theirs.into()).err());
+        let assert_unavailable = |error| assert!(matches!(error, Some(Error::Unavailable { .. })), "{error:?}");
+        assert_unavailable(a.transport.map(to_b, &key).err());
+        assert_unavailable(a.transport.take(to_b, &key).err());
+        return assert_unavailable(b.transport.offer(offered_end.into()).err());
     }
-    let offered = b.transport.offer(theirs.into()).unwrap();
+    let offered = b.transport.offer(offered_end.into()).unwrap();
     let file_key = b.transport.remote_key(offered).unwrap();
     let (mut memory, mut file) = (None, None);
     drive([&mut a, &mut b], |[a, _]| {
@@ -307,11 +307,11 @@ pub fn key_grants_access_to_shared_memory_and_files(make: Make) {
         memory.is_some() && file.is_some()
     });
     memory.unwrap().write(7, b"shared").unwrap();
-    assert_eq!(bytes(&landing, 7, 6), b"shared");
+    assert_eq!(bytes(&dest, 7, 6), b"shared");
     UnixStream::from(file.unwrap()).write_all(b"handed over").unwrap();
-    let mut heard = [0; 11];
-    ours.read_exact(&mut heard).unwrap();
-    assert_eq!(&heard, b"handed over");
+    let mut received = [0; 11];
+    local_end.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"handed over");
 
     // An offered descriptor cannot be the target of a write, and cannot be taken after it has been deregistered.
     let (_source, local) = a.region(4096, Access::LocalOnly);
@@ -384,10 +384,10 @@ pub fn wait_times_out(make: Make) {
 
 /// Two threads play ping-pong and sleep whenever they have no event, so a single lost wakeup hangs the test.
 pub fn a_wait_misses_no_wakeup(make: Make) {
-    let all = rounds(30_000) as u32;
+    let total = rounds(30_000) as u32;
     let (mut a, mut b, to_b, to_a) = pair(make);
-    let (_landing_a, _, key_a) = a.target(4096);
-    let (_landing_b, _, key_b) = b.target(4096);
+    let (_dest_a, _, key_a) = a.target(4096);
+    let (_dest_b, _, key_b) = b.target(4096);
     let (_source_a, local_a) = a.region(4096, Access::LocalOnly);
     let (_source_b, local_b) = b.region(4096, Access::LocalOnly);
     let play = move |mut node: Node, peer, local, key: RemoteKey, serve: bool| {
@@ -407,8 +407,8 @@ pub fn a_wait_misses_no_wakeup(make: Make) {
             match got {
                 Some(n) => {
                     next = n + 1;
-                    last = next >= all;
-                    if next <= all {
+                    last = next >= total;
+                    if next <= total {
                         node.transport.write(peer, write(local, 8, &key, Some(next))).unwrap();
                     }
                 }
@@ -420,7 +420,7 @@ pub fn a_wait_misses_no_wakeup(make: Make) {
     let other = std::thread::spawn(move || play(b, to_a, local_b, key_a, false));
     let (_a, last) = play(a, to_b, local_a, key_b, true);
     let (_b, second) = other.join().unwrap();
-    assert!(last.max(second) >= all);
+    assert!(last.max(second) >= total);
 }
 
 pub fn send_to_a_stalled_peer_returns_full_without_blocking(make: Make) {
@@ -446,7 +446,7 @@ pub fn send_to_a_stalled_peer_returns_full_without_blocking(make: Make) {
 pub fn writes_to_a_stalled_peer_are_queued(make: Make) {
     let (mut a, mut b, to_b, _) = pair(make);
     let len = 1 << 20;
-    let (landing, _, key) = b.target(len);
+    let (dest, _, key) = b.target(len);
     let (source, local) = a.region(len, Access::LocalOnly);
     source.write(0, &pattern(len, 9)).unwrap();
     for i in 0..2000 {
@@ -455,22 +455,22 @@ pub fn writes_to_a_stalled_peer_are_queued(make: Make) {
     }
     drive([&mut a, &mut b], |[a, b]| b.notified().len() == 2000 && a.transport.pending(to_b) == 0);
     assert!(b.notified().into_iter().eq(0..2000));
-    assert!(bytes(&landing, 0, len) == pattern(len, 9));
+    assert!(bytes(&dest, 0, len) == pattern(len, 9));
 }
 
 pub fn both_sides_may_flood_at_once(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     let payload = pattern(50_000, 2);
     let (mut from_a, mut from_b) = (0, 0);
-    let all = rounds(1000);
+    let total = rounds(1000);
     drive([&mut a, &mut b], |[a, b]| {
-        while from_a < all && a.transport.send(to_b, &payload).is_ok() {
+        while from_a < total && a.transport.send(to_b, &payload).is_ok() {
             from_a += 1;
         }
-        while from_b < all && b.transport.send(to_a, &payload).is_ok() {
+        while from_b < total && b.transport.send(to_a, &payload).is_ok() {
             from_b += 1;
         }
-        a.messages_len() == all && b.messages_len() == all
+        a.messages_len() == total && b.messages_len() == total
     });
 }
 
@@ -478,48 +478,48 @@ pub fn both_sides_may_flood_at_once(make: Make) {
 /// message and disconnects immediately.
 pub fn many_connections_wake_a_sleeping_hub(make: Make) {
     const PEERS: usize = 12;
-    let all = rounds(2000);
-    let (mut hub, mut rim) = (Node::new(make), Node::new(make));
-    let to_hub: Vec<_> = (0..PEERS).map(|_| join(&mut rim, &mut hub, b"rim").0).collect();
+    let total = rounds(2000);
+    let (mut hub, mut spokes) = (Node::new(make), Node::new(make));
+    let to_hub: Vec<_> = (0..PEERS).map(|_| join(&mut spokes, &mut hub, b"rim").0).collect();
     hub.seen.clear();
     let serving = std::thread::spawn(move || {
-        let mut farewells = Vec::new();
+        let mut finished = Vec::new();
         let mut closed = 0;
         while closed < PEERS {
             hub.transport.wait(Duration::from_secs(3600)).unwrap();
             hub.poll();
             for seen in std::mem::take(&mut hub.seen) {
                 match seen {
-                    Seen::Message(peer, word) if word == b"bye" => farewells.push(peer),
-                    Seen::Message(peer, word) => hub.transport.send(peer, &word).unwrap(),
+                    Seen::Message(peer, payload) if payload == b"bye" => finished.push(peer),
+                    Seen::Message(peer, payload) => hub.transport.send(peer, &payload).unwrap(),
                     Seen::Closed(peer, reason) => {
                         assert_eq!(reason, Error::PeerGone);
-                        assert!(farewells.contains(&peer), "the final message arrives before the close");
+                        assert!(finished.contains(&peer), "the final message arrives before the close");
                         closed += 1;
                     }
                     other => panic!("{other:?}"),
                 }
             }
         }
-        assert_eq!(farewells.len(), PEERS);
+        assert_eq!(finished.len(), PEERS);
     });
-    rim.seen.clear();
-    for round in 0..all {
+    spokes.seen.clear();
+    for round in 0..total {
         // Alternate between sending on all connections and on just one.
-        let speakers = if round % 3 == 0 { &to_hub[..] } else { &to_hub[round % PEERS..][..1] };
-        let word = pattern(1 + (round * 97) % 3000, round);
-        for peer in speakers {
-            rim.transport.send(*peer, &word).unwrap();
+        let senders = if round % 3 == 0 { &to_hub[..] } else { &to_hub[round % PEERS..][..1] };
+        let payload = pattern(1 + (round * 97) % 3000, round);
+        for peer in senders {
+            spokes.transport.send(*peer, &payload).unwrap();
         }
-        while rim.seen.len() < speakers.len() {
-            rim.transport.wait(Duration::from_secs(3600)).unwrap();
-            rim.poll();
+        while spokes.seen.len() < senders.len() {
+            spokes.transport.wait(Duration::from_secs(3600)).unwrap();
+            spokes.poll();
         }
-        assert!(rim.seen.drain(..).all(|seen| matches!(seen, Seen::Message(_, got) if got == word)));
+        assert!(spokes.seen.drain(..).all(|seen| matches!(seen, Seen::Message(_, got) if got == payload)));
     }
     for peer in to_hub {
-        rim.transport.send(peer, b"bye").unwrap();
-        rim.transport.disconnect(peer);
+        spokes.transport.send(peer, b"bye").unwrap();
+        spokes.transport.disconnect(peer);
     }
     serving.join().unwrap();
 }

@@ -11,7 +11,7 @@ use distkv_fabric::{Access, Address, Error, RemoteKey};
 use crate::common::node::{Node, Seen, drive, join, rounds, write};
 
 /// Environment variable that passes the transport kind, address and remote key to the child.
-const ORDERS: &str = "DISTKV_TEST_PEER";
+const PEER_VAR: &str = "DISTKV_TEST_PEER";
 const LEN: usize = 256 << 10;
 
 fn make(kind: Kind) -> Node {
@@ -21,23 +21,23 @@ fn make(kind: Kind) -> Node {
 }
 
 /// Kills and reaps the child on drop, even if the test fails.
-struct Reaped(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Reaped {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn a_killed_peer_is_seen_as_closed(kind: Kind) {
+fn check_killed_peer_is_closed(kind: Kind) {
     let mut node = make(kind);
-    let (_landing, _, key) = node.target(LEN);
+    let (_dest, _, key) = node.target(LEN);
     let hex: String = key.0.iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut child = Reaped(
+    let mut child = KillOnDrop(
         Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "suite::death::child", "--ignored", "--test-threads=1"])
-            .env(ORDERS, format!("{kind} {} {hex}", node.transport.address()))
+            .env(PEER_VAR, format!("{kind} {} {hex}", node.transport.address()))
             .stdout(Stdio::null())
             .spawn()
             .unwrap(),
@@ -72,30 +72,30 @@ fn a_killed_peer_is_seen_as_closed(kind: Kind) {
 
 #[test]
 fn tcp() {
-    a_killed_peer_is_seen_as_closed(Kind::Tcp);
+    check_killed_peer_is_closed(Kind::Tcp);
 }
 
 #[test]
 fn shm() {
-    a_killed_peer_is_seen_as_closed(Kind::Shm);
+    check_killed_peer_is_closed(Kind::Shm);
 }
 
 #[test]
 fn ofi() {
-    a_killed_peer_is_seen_as_closed(Kind::Ofi);
+    check_killed_peer_is_closed(Kind::Ofi);
 }
 
 #[test]
 #[ignore = "needs an RDMA device: run under scripts/softroce"]
 fn rdma() {
-    a_killed_peer_is_seen_as_closed(Kind::Verbs);
+    check_killed_peer_is_closed(Kind::Verbs);
 }
 
 #[test]
 #[ignore = "child process that the other tests in this module start and kill"]
 fn child() {
-    let Ok(orders) = std::env::var(ORDERS) else { return };
-    let [kind, address, hex] = orders.split(' ').collect::<Vec<_>>().try_into().unwrap();
+    let Ok(args) = std::env::var(PEER_VAR) else { return };
+    let [kind, address, hex] = args.split(' ').collect::<Vec<_>>().try_into().unwrap();
     let key = (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect();
     let key = RemoteKey(key);
     let mut node = make(kind.parse().unwrap());

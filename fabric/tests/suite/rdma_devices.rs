@@ -18,12 +18,12 @@ const DEVICES: &str = "DISTKV_TEST_VERBS_DEVICES";
 /// so that a stall of a slow machine is not mistaken for a dead peer.
 fn verbs(devices: &str) -> (std::net::SocketAddr, Secret, Config) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
-    let turn = NEXT.fetch_add(1, Ordering::Relaxed);
+    let index = NEXT.fetch_add(1, Ordering::Relaxed);
     let devices: Vec<&str> = devices.split(',').filter(|name| !name.is_empty()).collect();
-    let device = devices.get(turn % devices.len().max(1)).map(|name| name.to_string());
+    let device = devices.get(index % devices.len().max(1)).map(|name| name.to_string());
     let mut config = Config::default();
     config.ports = VerbsConfig { devices: device.into_iter().collect(), ..config.ports };
-    let slow = crate::common::node::slowness();
+    let slow = crate::common::node::slowdown();
     config.handshake_timeout *= slow;
     // The ACK timeout is a base-2 exponent, so this multiplies it by at most `slow / 2`.
     config.ports.timeout += slow.ilog2().saturating_sub(1) as u8;
@@ -35,7 +35,7 @@ pub fn make_verbs() -> Box<dyn Transport> {
     static LIB: OnceLock<Lib> = OnceLock::new();
     let lib = LIB.get_or_init(|| Lib::open(&hca_path::path()).unwrap());
     let (address, secret, config) = verbs("soft0,soft1");
-    Box::new(VerbsTransport::over(lib, address, secret, config).unwrap())
+    Box::new(VerbsTransport::with_library(lib, address, secret, config).unwrap())
 }
 
 /// Creates a verbs transport over the kernel's RDMA devices.

@@ -1,28 +1,28 @@
 //! Credit-based flow control. Receive credits return to the sender before it needs them: piggybacked on reverse traffic
 //! if there is any, and in separate messages otherwise.
 
-use distkv_fabric::verbs::wire::MAX_NOTED;
+use distkv_fabric::verbs::wire::MAX_IMMEDIATE_NOTIFY;
 use distkv_fabric::{Access, Transport};
 
-use super::world::{config, devices, pair};
+use super::fixture::{config, devices, pair};
 use crate::common::node::{drive, pattern, write};
 use crate::common::rig::requests;
 
 #[test]
-fn where_posts_are_answered_nothing_else_is_sent() {
+fn ping_pong_needs_no_credit_messages() {
     const ROUNDS: u32 = 500;
     let _devices = devices();
     let (mut a, mut b, to_b, to_a) = pair(&config());
-    let (_at_a, _, key_of_a) = a.target(64);
-    let (_at_b, _, key_of_b) = b.target(64);
-    let (_from_a, of_a) = a.region(64, Access::LocalOnly);
-    let (_from_b, of_b) = b.region(64, Access::LocalOnly);
+    let (_dest_a, _, key_of_a) = a.target(64);
+    let (_dest_b, _, key_of_b) = b.target(64);
+    let (_source_a, local_a) = a.region(64, Access::LocalOnly);
+    let (_source_b, local_b) = b.region(64, Access::LocalOnly);
     let mut before = requests();
     // Round 0 opens the regions and is not counted.
     for round in 0..=ROUNDS {
-        a.transport.write(to_b, write(of_a, 64, &key_of_b, Some(round))).unwrap();
+        a.transport.write(to_b, write(local_a, 64, &key_of_b, Some(round))).unwrap();
         drive([&mut a, &mut b], |[_, b]| b.notified().len() as u32 > round);
-        b.transport.write(to_a, write(of_b, 64, &key_of_a, Some(round))).unwrap();
+        b.transport.write(to_a, write(local_b, 64, &key_of_a, Some(round))).unwrap();
         drive([&mut a, &mut b], |[a, _]| a.notified().len() as u32 > round);
         if round == 0 {
             before = requests();
@@ -44,29 +44,29 @@ fn where_posts_are_answered_nothing_else_is_sent() {
 /// Floods in one direction and in both, including notification values too large for an immediate. Everything must
 /// arrive in order, and no sender may find the receive queue empty.
 #[test]
-fn a_flood_gets_its_receives_back_in_time() {
+fn credits_return_in_time_under_a_flood() {
     const POSTS: u32 = 3000;
     let _devices = devices();
     for both in [false, true] {
         let (mut a, mut b, to_b, to_a) = pair(&config());
-        let (_at_a, _, key_of_a) = a.target(4096);
-        let (_at_b, _, key_of_b) = b.target(4096);
-        let (_from_a, of_a) = a.region(4096, Access::LocalOnly);
-        let (_from_b, of_b) = b.region(4096, Access::LocalOnly);
+        let (_dest_a, _, key_of_a) = a.target(4096);
+        let (_dest_b, _, key_of_b) = b.target(4096);
+        let (_source_a, local_a) = a.region(4096, Access::LocalOnly);
+        let (_source_b, local_b) = b.region(4096, Access::LocalOnly);
         let (_, before) = requests();
-        let notify = |i: u32| if i.is_multiple_of(3) { u32::MAX - i } else { MAX_NOTED + 1 - i };
-        let all = |posts: u32| if both { posts } else { 0 };
+        let notify = |i: u32| if i.is_multiple_of(3) { u32::MAX - i } else { MAX_IMMEDIATE_NOTIFY + 1 - i };
+        let reverse = |posts: u32| if both { posts } else { 0 };
         let (mut by_a, mut by_b) = (0, 0);
         drive([&mut a, &mut b], |[a, b]| {
-            let a_posts = (&mut by_a, &mut **a, to_b, of_a, &key_of_b, POSTS);
-            let b_posts = (&mut by_b, &mut **b, to_a, of_b, &key_of_a, all(POSTS));
-            for (done, node, to, of, key, most) in [a_posts, b_posts] {
+            let a_posts = (&mut by_a, &mut **a, to_b, local_a, &key_of_b, POSTS);
+            let b_posts = (&mut by_b, &mut **b, to_a, local_b, &key_of_a, reverse(POSTS));
+            for (done, node, to, local, key, limit) in [a_posts, b_posts] {
                 // Alternate messages and writes until the send queue is full.
-                while *done < 2 * most {
+                while *done < 2 * limit {
                     let i = *done / 2;
                     let posted = match done.is_multiple_of(2) {
                         true => node.transport.send(to, &pattern(i as usize % 900, 1)),
-                        false => node.transport.write(to, write(of, u64::from(i % 5) * 1000, key, Some(notify(i)))),
+                        false => node.transport.write(to, write(local, u64::from(i % 5) * 1000, key, Some(notify(i)))),
                     };
                     if posted.is_err() {
                         break;
@@ -74,10 +74,10 @@ fn a_flood_gets_its_receives_back_in_time() {
                     *done += 1;
                 }
             }
-            b.notified().len() == POSTS as usize && a.notified().len() == all(POSTS) as usize
+            b.notified().len() == POSTS as usize && a.notified().len() == reverse(POSTS) as usize
         });
         assert!(b.notified().into_iter().eq((0..POSTS).map(notify)));
-        assert!(a.notified().into_iter().eq((0..all(POSTS)).map(notify)));
+        assert!(a.notified().into_iter().eq((0..reverse(POSTS)).map(notify)));
         assert_eq!(requests().1, before, "a send found no receive posted (RNR)");
         assert!(a.closed().is_empty() && b.closed().is_empty());
     }

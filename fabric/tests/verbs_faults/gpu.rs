@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use distkv_fabric::verbs::device::{
-    Context, DmabufSupport, GpuDirect, MrAccess, Pd, SYSFS, peermem_loaded, reach, survey,
+    Context, DmabufSupport, GpuDirect, MrAccess, Pd, SYSFS, discover, peermem_loaded, register_gpu_or_bounce,
 };
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Dmabuf, GpuRange, Memory};
@@ -16,10 +16,10 @@ use super::guest::DEVICES;
 const LEN: usize = 1 << 20;
 const BOUNCE: usize = 256 << 10;
 
-struct InItsPlace(Arc<Memory>);
+struct FakeGpuMemory(Arc<Memory>);
 
 // SAFETY: the memory stays mapped while this value lives, and it is never borrowed as a byte slice.
-unsafe impl GpuRange for InItsPlace {
+unsafe impl GpuRange for FakeGpuMemory {
     fn device_address(&self) -> u64 {
         self.0.as_ptr().addr() as u64
     }
@@ -40,53 +40,54 @@ unsafe impl GpuRange for InItsPlace {
 
 #[test]
 #[ignore = "needs the VM of scripts/softroce"]
-fn a_device_without_dmabufs_gets_the_next_way_that_works() {
+fn device_without_dmabuf_support_falls_back() {
     let devices = std::env::var(DEVICES).expect("DISTKV_TEST_VERBS_DEVICES=rxe0,rxe1");
     let name = devices.split(',').next().expect("at least one device is listed");
     let lib = Lib::get().unwrap();
-    let found = survey(lib, Path::new(SYSFS)).unwrap();
+    let found = discover(lib, Path::new(SYSFS)).unwrap();
     let device = found.devices.iter().find(|device| device.name == name).expect("the listed device exists");
     // The probe must report no dmabuf support. The registrations below confirm that.
-    let DmabufSupport::No { because } = &device.dmabuf else { panic!("rxe now supports dmabufs: {device:?}") };
-    assert!(because.contains("does not register dmabufs"), "{because}");
+    let DmabufSupport::No { reason: because } = &device.dmabuf else { panic!("rxe now supports dmabufs: {device:?}") };
+    assert!(because.contains("does not support dmabuf"), "{because}");
     assert!(!peermem_loaded(Path::new(SYSFS)) && !device.peermem);
     assert!(matches!(device.gpu_direct(), GpuDirect::Bounce { .. }));
 
     let pd = Pd::new(&Context::open(lib, name).unwrap()).unwrap();
     let memory = Memory::new(LEN).unwrap();
-    let (address, kept) = (memory.as_ptr().addr() as u64, Arc::downgrade(&memory));
-    let gpu: Arc<dyn GpuRange> = Arc::new(InItsPlace(memory));
-    let tried =
-        |dmabuf: &DmabufSupport, peermem| reach(&pd, name, (dmabuf, peermem), &gpu, MrAccess::RemoteWrite, BOUNCE);
+    let (address, weak) = (memory.as_ptr().addr() as u64, Arc::downgrade(&memory));
+    let gpu: Arc<dyn GpuRange> = Arc::new(FakeGpuMemory(memory));
+    let register = |dmabuf: &DmabufSupport, peermem| {
+        register_gpu_or_bounce(&pd, name, (dmabuf, peermem), &gpu, MrAccess::RemoteWrite, BOUNCE)
+    };
 
     // With the probed capabilities, the fallback is a registered bounce buffer in host memory.
-    let reached = tried(&device.dmabuf, device.peermem).unwrap();
+    let reached = register(&device.dmabuf, device.peermem).unwrap();
     let host = reached.host.expect("a bounce buffer was allocated");
     assert_eq!((reached.region.address(), reached.region.len()), (host.as_ptr().addr() as u64, BOUNCE));
     assert!(reached.failed.is_empty() && reached.region.rkey() != 0);
-    println!("{name}: {}", reached.way);
+    println!("{name}: {}", reached.method);
 
     // If dmabuf support is wrongly assumed, the registration fails and the next method is tried.
-    let reached = tried(&DmabufSupport::Yes, false).unwrap();
-    let GpuDirect::Bounce { because } = &reached.way else { panic!("{:?}", reached.way) };
+    let reached = register(&DmabufSupport::Yes, false).unwrap();
+    let GpuDirect::Bounce { reason: because } = &reached.method else { panic!("{:?}", reached.method) };
     println!("{name}, assuming dmabuf support: {because}");
-    assert!(because.starts_with("the NIC did not take the dmabuf: registering memory: "), "{because}");
+    assert!(because.starts_with("the NIC rejected the dmabuf: registering memory: "), "{because}");
     assert!(because.ends_with(", and the module nvidia_peermem is not loaded"), "{because}");
     assert_eq!(reached.failed.iter().map(|(what, _)| *what).collect::<Vec<_>>(), ["dmabuf"]);
 
     // With nvidia-peermem, the address is registered like host memory, and the region keeps the memory alive.
-    let reached = tried(&DmabufSupport::Yes, true).unwrap();
-    assert_eq!((&reached.way, reached.host.is_none()), (&GpuDirect::PeerMem, true));
+    let reached = register(&DmabufSupport::Yes, true).unwrap();
+    assert_eq!((&reached.method, reached.host.is_none()), (&GpuDirect::PeerMem, true));
     assert_eq!((reached.region.address(), reached.region.len()), (address, LEN));
     drop(gpu);
-    assert!(kept.upgrade().is_some(), "the registration keeps the memory alive");
+    assert!(weak.upgrade().is_some(), "the registration keeps the memory alive");
     drop(reached);
-    assert!(kept.upgrade().is_none());
+    assert!(weak.upgrade().is_none());
 
     // An unmapped address cannot be registered, which leaves only the bounce buffer.
-    struct Nowhere;
+    struct Unmapped;
     // SAFETY: the range is unmapped, so the kernel rejects its registration and it is never accessed.
-    unsafe impl GpuRange for Nowhere {
+    unsafe impl GpuRange for Unmapped {
         fn device_address(&self) -> u64 {
             1 << 46
         }
@@ -100,10 +101,11 @@ fn a_device_without_dmabufs_gets_the_next_way_that_works() {
             Err("nothing is there".into())
         }
     }
-    let gpu: Arc<dyn GpuRange> = Arc::new(Nowhere);
-    let reached = reach(&pd, name, (&DmabufSupport::Yes, true), &gpu, MrAccess::RemoteWrite, BOUNCE).unwrap();
-    let GpuDirect::Bounce { because } = &reached.way else { panic!("{:?}", reached.way) };
+    let gpu: Arc<dyn GpuRange> = Arc::new(Unmapped);
+    let reached =
+        register_gpu_or_bounce(&pd, name, (&DmabufSupport::Yes, true), &gpu, MrAccess::RemoteWrite, BOUNCE).unwrap();
+    let GpuDirect::Bounce { reason: because } = &reached.method else { panic!("{:?}", reached.method) };
     println!("{name}, unmapped address: {because}");
-    assert!(because.contains("nothing is there, and the NIC did not take the GPU's address"), "{because}");
+    assert!(because.contains("nothing is there, and the NIC rejected the GPU address"), "{because}");
     assert_eq!(reached.failed.iter().map(|(what, _)| *what).collect::<Vec<_>>(), ["dmabuf", "nvidia-peermem"]);
 }

@@ -2,18 +2,18 @@
 
 use distkv_fabric::{Access, Transport};
 
-use super::hand::Hand;
-use super::world::{config, devices, pair, works};
+use super::fixture::{check_traffic, config, devices, pair};
+use super::raw_peer::RawPeer;
 use crate::common::node::{drive, join, pattern, write};
-use crate::common::rig::living;
+use crate::common::rig::live_objects;
 
 #[test]
-fn two_hundred_connections_lose_no_receive_and_leave_nothing() {
+fn repeated_reconnects_leak_no_receives_or_objects() {
     let _devices = devices();
-    let before = living();
+    let before = live_objects();
     const LEN: usize = 300_000;
     let (mut a, mut b, first, first_at_b) = pair(&config());
-    let (_at_b, _, key) = b.target(LEN);
+    let (_dest, _, key) = b.target(LEN);
     let (_source, local) = a.region(LEN, Access::LocalOnly);
     a.transport.disconnect(first);
     drive([&mut a, &mut b], |[_, b]| b.closed().len() == 1);
@@ -27,8 +27,8 @@ fn two_hundred_connections_lose_no_receive_and_leave_nothing() {
             a.transport.write(to_b, write(local, (LEN * (i % 3) / 2) as u64, &key, Some(i as u32))).unwrap();
         }
         // Close the connection with traffic in flight, at a different point in each round.
-        let most = round % 41;
-        drive([&mut a, &mut b], |[_, b]| b.notified().len() >= most);
+        let close_after = round % 41;
+        drive([&mut a, &mut b], |[_, b]| b.notified().len() >= close_after);
         match round % 4 {
             0 => a.transport.disconnect(to_b),
             1 => b.transport.disconnect(to_a),
@@ -44,13 +44,13 @@ fn two_hundred_connections_lose_no_receive_and_leave_nothing() {
         assert!(b.notified().into_iter().eq(0..b.notified().len() as u32), "out of order");
     }
     let (to_b, to_a) = join(&mut a, &mut b, b"the last");
-    works(&mut a, &mut b, to_b, to_a);
+    check_traffic(&mut a, &mut b, to_b, to_a);
     b.transport.disconnect(to_a);
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
     // No receive was lost: the total is a multiple of the 40 that are posted per connection.
-    let mut hand = Hand::join(&mut b, b"hand");
-    let receives = hand.fill_every_receive();
+    let mut raw = RawPeer::join(&mut b, b"hand");
+    let receives = raw.fill_every_receive();
     assert!(receives > 0 && receives.is_multiple_of(40), "{receives} receives");
-    drop((hand, a, b));
-    assert_eq!(living(), before);
+    drop((raw, a, b));
+    assert_eq!(live_objects(), before);
 }

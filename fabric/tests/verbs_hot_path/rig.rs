@@ -44,7 +44,7 @@ fn bind() -> VerbsTransport {
     let lib = Box::leak(Box::new(Lib::open(&hca_path::path()).unwrap()));
     let ports = VerbsConfig { devices: vec!["soft0".into()], ..Default::default() };
     let config = Config { ports, ..Default::default() };
-    VerbsTransport::over(lib, ([127, 0, 0, 1], 0).into(), Secret::new([7; 32]), config).unwrap()
+    VerbsTransport::with_library(lib, ([127, 0, 0, 1], 0).into(), Secret::new([7; 32]), config).unwrap()
 }
 
 impl Rig {
@@ -63,10 +63,10 @@ impl Rig {
         let mut rig = Self { a, b, to_b, local, key };
         // The first write requests access to the region over the control channel. Keep that out of the measurement.
         rig.post(Case::Write(64));
-        let mut heard = 0;
-        while heard == 0 {
+        let mut events = 0;
+        while events == 0 {
             rig.a.poll(&mut |_| {}).unwrap();
-            heard += rig.b.poll(&mut |_| {}).unwrap();
+            events += rig.b.poll(&mut |_| {}).unwrap();
         }
         rig
     }
@@ -88,11 +88,11 @@ impl Rig {
     /// Polls the receiver and checks that exactly the posted event arrives.
     #[inline]
     pub fn deliver(&mut self, case: Case) {
-        let mut right = 0;
-        let heard = self
+        let mut matching = 0;
+        let events = self
             .b
             .poll(&mut |event| {
-                right += match (event, case) {
+                matching += match (event, case) {
                     (Event::Notified { notify: Notify(7), .. }, Case::Write(_)) => 1,
                     (Event::Message { payload, .. }, Case::Send64) if payload == [7; 64] => 1,
                     _ => 0,
@@ -100,7 +100,7 @@ impl Rig {
             })
             .unwrap();
         let expected = usize::from(case != Case::Nothing);
-        assert!(heard == expected && right == expected);
+        assert!(events == expected && matching == expected);
     }
 
     /// Polls the sender, which processes completions and returned credits.

@@ -9,9 +9,9 @@ use crate::attention::LayerHook;
 use crate::attention::exchange::{Stage, monotonic_ns};
 use crate::attention::paths::LaneEntry;
 use crate::attention::rooms::Rooms;
+use crate::device::gpudirect::GpuDirectLayout;
 use crate::device::inbox::PeerInbox;
 use crate::device::mailbox::HEADER;
-use crate::device::room::RoomSize;
 use crate::device::{self, Device, LaneRows};
 use crate::kv::rblock::InstanceId;
 use crate::lane::exchange::{Lane, Post};
@@ -36,7 +36,7 @@ impl Debtor {
             outbox.set_header(slot, &header.encode());
             link.sent = link.sent.wrapping_add(1);
             let transport = &mut self.transports[link.transport].0;
-            let (exchange, rows) = (geometry.with(head_dim), header.rows as usize);
+            let (exchange, rows) = (geometry.row_layout(head_dim), header.rows as usize);
             // From GPU to GPU the rows go before their header.
             let (posted, len) = match &link.rooms {
                 Some(rooms) => (rooms.write_rows(&mut **transport, link.peer, slot, exchange.bytes(rows)), HEADER),
@@ -125,7 +125,7 @@ impl Debtor {
         while !self.lanes.asked_by(false).all(|(_, lane)| sent(lane)) {
             looks += 1;
             if looks.is_multiple_of(LOOKS) {
-                if !device.is_well() {
+                if !device.is_healthy() {
                     return false;
                 }
                 self.poll();
@@ -147,7 +147,7 @@ impl Debtor {
             let Some(sent) = sent else { break };
             looks += 1;
             if looks.is_multiple_of(LOOKS) {
-                if !device.is_well() {
+                if !device.is_healthy() {
                     return self.break_off();
                 }
                 if sent != progress.0 {
@@ -200,7 +200,7 @@ impl Debtor {
 impl<D: Device> LayerHook<D> for Debtor {
     fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>> {
         // A device that is given steps ahead may have to wait for others until it has this one.
-        if !D::AHEAD || self.lanes.is_idle() {
+        if !D::IS_ASYNC || self.lanes.is_idle() {
             self.tell_plans(false);
         }
         self.gone.drain(..).for_each(|creditor| device.close_lane(creditor));
@@ -208,8 +208,9 @@ impl<D: Device> LayerHook<D> for Debtor {
         for (creditor, lane) in self.lanes.asked() {
             if !lane.link.known {
                 if let (Some(ours), Some(theirs)) = (lane.link.room.clone(), lane.room().cloned()) {
-                    let their_size = RoomSize { kv: lane.ring_slots() * layer_bytes, ..*ours.room.size() };
-                    lane.link.port.room = Some(ours.room.clone());
+                    let their_size =
+                        GpuDirectLayout { incoming_kv: lane.ring_slots() * layer_bytes, ..*ours.room.size() };
+                    lane.link.port.gpudirect = Some(ours.room.clone());
                     lane.link.rooms = Some(Rooms { ours, theirs, their_size });
                     let transport = self.transports[lane.link.transport].0.name();
                     self.stats
@@ -238,18 +239,20 @@ impl<D: Device> LayerHook<D> for Debtor {
             }
         }
         let asked = self.lanes.lanes().filter(|(_, lane)| lane.row_count() > 0);
-        Ok(asked.map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows(), near: lane.is_near() }).collect())
+        Ok(asked
+            .map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows(), peer_mapped: lane.is_near() })
+            .collect())
     }
 
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
         for (creditor, _) in self.lanes.asked() {
             device.send_queries(&self.config.layers[layer].heads, creditor, layer, qkv);
         }
-        if device.is_recording() {
+        if device.is_capturing() {
             return;
         }
         self.tell_plans(false);
-        if D::AHEAD {
+        if D::IS_ASYNC {
             return match self.await_queries(device) {
                 true => self.post(layer),
                 false => self.break_off(),
@@ -267,7 +270,7 @@ impl<D: Device> LayerHook<D> for Debtor {
 
     fn local_done(&mut self, layer: usize, device: &mut D, o: &mut D::Buffer, lse: &mut D::Buffer) {
         let started = Instant::now();
-        let recording = device.is_recording();
+        let recording = device.is_capturing();
         let waited = !recording && self.await_partials();
         let merging = Instant::now();
         let mut merged = false;
@@ -282,7 +285,7 @@ impl<D: Device> LayerHook<D> for Debtor {
     }
 
     fn given(&mut self, whole: bool) {
-        if !D::AHEAD {
+        if !D::IS_ASYNC {
             return;
         }
         if !whole {

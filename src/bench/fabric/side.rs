@@ -10,11 +10,11 @@ use distkv_fabric::{
 };
 use hdrhistogram::Histogram;
 
-use crate::device::cuda::WholePages;
+use crate::device::cuda::ExportableMemory;
 use crate::device::cuda::driver;
 use crate::node::device::DeviceName;
 
-use super::patience::Patience;
+use super::backoff::Backoff;
 use super::subject::{Subject, Verb};
 use super::{Args, Lap, REGION, SLOTS, slots};
 
@@ -28,7 +28,7 @@ pub(super) struct Link {
     peer: PeerId,
     /// Key of the peer's receive buffer.
     remote: RemoteKey,
-    heard: VecDeque<Vec<u8>>,
+    commands: VecDeque<Vec<u8>>,
     /// Payload writes and messages received so far; `awaited` counts those already consumed.
     pub arrived: u64,
     awaited: u64,
@@ -40,7 +40,7 @@ pub(super) struct Side {
     /// Source buffer of outgoing writes.
     local: RegionId,
     /// Target buffer of incoming writes.
-    landing: RegionId,
+    receive_buffer: RegionId,
     /// Source buffer of outgoing messages.
     payload: Vec<u8>,
     closed: Option<Error>,
@@ -61,7 +61,7 @@ fn fill(bytes: &mut [u8]) {
 /// Allocates the source and target buffers on a GPU.
 fn gpu_memory(ordinal: usize) -> Result<[Arc<dyn GpuRange>; 2]> {
     let context = driver::Context::open(ordinal)?;
-    let memory = || WholePages::new(&context, REGION, "writes");
+    let memory = || ExportableMemory::new(&context, REGION, "writes");
     Ok([Arc::new(memory()?), Arc::new(memory()?)])
 }
 
@@ -80,7 +80,7 @@ impl Side {
             Some(DeviceName::Cuda(ordinal)) => Some(gpu_memory(*ordinal)?),
             Some(DeviceName::Cpu) | None => None,
         };
-        let (local, landing) = match &gpu {
+        let (local, receive_buffer) = match &gpu {
             Some([source, target]) => (
                 transport.register_gpu(source, Access::LocalOnly)?,
                 transport.register_gpu(target, Access::RemoteWrite)?,
@@ -93,7 +93,7 @@ impl Side {
             transport,
             links: Vec::new(),
             local,
-            landing,
+            receive_buffer,
             payload: Vec::new(),
             closed: None,
             _memory: [source, target],
@@ -123,7 +123,7 @@ impl Side {
                 if let Some(link) = links.iter_mut().find(|link| link.peer == peer) {
                     match payload.first() {
                         Some(&DATA) => link.arrived += 1,
-                        _ => link.heard.push_back(payload.to_vec()),
+                        _ => link.commands.push_back(payload.to_vec()),
                     }
                 }
             }
@@ -138,7 +138,7 @@ impl Side {
     }
 
     /// Measuring side: waits for `peers` connections and exchanges remote keys.
-    pub fn meet(&mut self, peers: usize) -> Result<()> {
+    pub fn accept_peers(&mut self, peers: usize) -> Result<()> {
         let start = Instant::now();
         while self.links.len() < peers {
             ensure!(
@@ -160,31 +160,31 @@ impl Side {
     }
 
     fn exchange_keys(&mut self, link: usize) -> Result<()> {
-        let mut said = vec![KEY];
-        said.extend(self.transport.remote_key(self.landing)?.0);
-        self.transport.send(self.links[link].peer, &said)?;
-        let heard = self.hear_bytes(link)?;
-        let key = heard.strip_prefix(&[KEY]).context("expected a remote key from the peer")?;
+        let mut message = vec![KEY];
+        message.extend(self.transport.remote_key(self.receive_buffer)?.0);
+        self.transport.send(self.links[link].peer, &message)?;
+        let reply = self.recv_bytes(link)?;
+        let key = reply.strip_prefix(&[KEY]).context("expected a remote key from the peer")?;
         self.links[link].remote = RemoteKey(key.to_vec());
         Ok(())
     }
 
-    pub fn tell(&mut self, link: usize, order: &str) -> Result<()> {
+    pub fn send_command(&mut self, link: usize, command: &str) -> Result<()> {
         let peer = self.links[link].peer;
-        while !posted(self.transport.send(peer, order.as_bytes()))? {
+        while !posted(self.transport.send(peer, command.as_bytes()))? {
             self.poll()?;
         }
         Ok(())
     }
 
     /// Waits for the next command or reply on a link.
-    pub fn hear(&mut self, link: usize) -> Result<String> {
-        String::from_utf8(self.hear_bytes(link)?).context("benchmark command is not UTF-8")
+    pub fn recv_command(&mut self, link: usize) -> Result<String> {
+        String::from_utf8(self.recv_bytes(link)?).context("benchmark command is not UTF-8")
     }
 
-    fn hear_bytes(&mut self, link: usize) -> Result<Vec<u8>> {
+    fn recv_bytes(&mut self, link: usize) -> Result<Vec<u8>> {
         loop {
-            if let Some(payload) = self.links[link].heard.pop_front() {
+            if let Some(payload) = self.links[link].commands.pop_front() {
                 return Ok(payload);
             }
             self.transport.wait(Duration::from_secs(1))?;
@@ -194,16 +194,16 @@ impl Side {
 
     /// Polls until `done` returns true.
     pub fn spin(&mut self, mut done: impl FnMut(&mut Self) -> bool) -> Result<()> {
-        let mut patience = Patience::new();
+        let mut backoff = Backoff::new();
         while !done(self) {
             self.poll()?;
-            patience.after_poll(|nap| Ok(self.transport.wait(nap)?))?;
+            backoff.after_poll(|timeout| Ok(self.transport.wait(timeout)?))?;
         }
         Ok(())
     }
 
     /// Runs `work`, which may block on the peer, on another thread while this thread keeps polling.
-    pub fn meanwhile<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> Result<T> {
+    pub fn poll_while_running<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> Result<T> {
         std::thread::scope(|scope| {
             let working = scope.spawn(work);
             self.spin(|_| working.is_finished())?;
@@ -218,7 +218,7 @@ impl Side {
     }
 
     /// Marks all received payloads as consumed.
-    pub fn settle(&mut self, link: usize) {
+    pub fn consume_all(&mut self, link: usize) {
         self.links[link].awaited = self.links[link].arrived;
     }
 
@@ -263,15 +263,15 @@ impl Side {
 
     /// Times back-to-back round trips on one link. Each is recorded while the next is in flight, to hide that cost.
     pub fn ping(&mut self, link: usize, verb: Verb, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
-        self.tell(link, &format!("ping {} {size} {rounds}", verb.name()))?;
+        self.send_command(link, &format!("ping {} {size} {rounds}", verb.name()))?;
         let mut lap = Lap::new();
         for i in 0..rounds as usize {
             self.post(link, verb, i, slots(size), size)?;
-            lap.note(into);
+            lap.record(into);
             self.await_arrival(link)?;
             lap.end();
         }
-        lap.note(into);
+        lap.record(into);
         Ok(())
     }
 
@@ -288,21 +288,21 @@ impl Side {
     /// Receiving side of a stream: acknowledges every `acknowledge` payloads and replies to `end` with the total.
     pub fn drain(&mut self, acknowledge: u64) -> Result<()> {
         // Count from `awaited`: the first payloads may have arrived together with the command.
-        let (before, mut told) = (self.links[0].awaited, 0);
+        let (before, mut acknowledged) = (self.links[0].awaited, 0);
         loop {
             self.spin(|Side { links, .. }| {
-                links[0].arrived - before >= told + acknowledge || !links[0].heard.is_empty()
+                links[0].arrived - before >= acknowledged + acknowledge || !links[0].commands.is_empty()
             })?;
-            while self.links[0].arrived - before >= told + acknowledge {
+            while self.links[0].arrived - before >= acknowledged + acknowledge {
                 self.post(0, Verb::Write, 0, 1, 8)?;
-                told += acknowledge;
+                acknowledged += acknowledge;
             }
-            if !self.links[0].heard.is_empty() {
-                let order = self.hear(0)?;
-                ensure!(order == "end", "unexpected command during a stream: {order}");
-                self.settle(0);
+            if !self.links[0].commands.is_empty() {
+                let command = self.recv_command(0)?;
+                ensure!(command == "end", "unexpected command during a stream: {command}");
+                self.consume_all(0);
                 // Delivery is in order, so every payload posted before `end` has arrived.
-                return self.tell(0, &(self.links[0].arrived - before).to_string());
+                return self.send_command(0, &(self.links[0].arrived - before).to_string());
             }
         }
     }
@@ -310,7 +310,7 @@ impl Side {
 
 impl Link {
     fn new(peer: PeerId) -> Self {
-        Self { peer, remote: RemoteKey(Vec::new()), heard: VecDeque::new(), arrived: 0, awaited: 0 }
+        Self { peer, remote: RemoteKey(Vec::new()), commands: VecDeque::new(), arrived: 0, awaited: 0 }
     }
 }
 

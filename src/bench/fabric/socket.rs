@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use anyhow::{Result, bail};
 use rustix::event::{PollFd, PollFlags};
 
-use super::floor::Floor;
-use super::patience::Patience;
+use super::backoff::Backoff;
+use super::baseline::Baseline;
 use super::slots;
 
 pub(super) struct Socket {
@@ -19,9 +19,9 @@ pub(super) struct Socket {
 
 impl Socket {
     /// Listens on a free port, passes the port to `announce` and accepts the peer's connection.
-    pub fn open(tell: impl FnOnce(u16) -> Result<()>) -> Result<Self> {
+    pub fn open(announce: impl FnOnce(u16) -> Result<()>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        tell(listener.local_addr()?.port())?;
+        announce(listener.local_addr()?.port())?;
         Self::new(listener.accept()?.0)
     }
 
@@ -36,12 +36,12 @@ impl Socket {
     }
 }
 
-impl Floor for Socket {
+impl Baseline for Socket {
     fn name(&self) -> &'static str {
         "bare socket"
     }
 
-    fn make_room(&mut self, size: usize) {
+    fn reserve(&mut self, size: usize) {
         for memory in [&mut self.source, &mut self.target] {
             memory.resize(memory.len().max(size * slots(size)), 1);
         }
@@ -60,7 +60,7 @@ impl Floor for Socket {
     }
 
     fn receive(&mut self, at: usize, size: usize) -> Result<()> {
-        let mut patience = Patience::new();
+        let mut backoff = Backoff::new();
         let mut bytes = &mut self.target[at..at + size];
         while !bytes.is_empty() {
             match self.stream.read(bytes) {
@@ -68,8 +68,8 @@ impl Floor for Socket {
                 Ok(got) => bytes = &mut bytes[got..],
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {
                     let stream = &self.stream;
-                    patience.after_poll(|nap| {
-                        let limit = rustix::event::Timespec::try_from(nap)?;
+                    backoff.after_poll(|timeout| {
+                        let limit = rustix::event::Timespec::try_from(timeout)?;
                         rustix::event::poll(&mut [PollFd::new(stream, PollFlags::IN)], Some(&limit))?;
                         Ok(())
                     })?;

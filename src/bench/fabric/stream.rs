@@ -12,7 +12,7 @@ const WINDOW: usize = 256;
 const WINDOW_BYTES: usize = 64 << 20;
 
 /// Result of a stream.
-pub(super) struct Flow {
+pub(super) struct StreamResult {
     /// Transfers acknowledged by each peer when posting stopped.
     pub acknowledged: Vec<u64>,
     /// Seconds from the start until posting stopped.
@@ -23,7 +23,7 @@ pub(super) struct Flow {
     pub seconds: f64,
 }
 
-impl Flow {
+impl StreamResult {
     /// Transfers per second.
     pub fn rate(&self) -> f64 {
         self.posted as f64 / self.seconds
@@ -37,18 +37,24 @@ impl Flow {
 }
 
 /// Posts to every peer of `side` for `budget`; writes cycle through `places` offsets.
-pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, budget: Duration) -> Result<Flow> {
+pub(super) fn stream(
+    side: &mut Side,
+    verb: Verb,
+    size: usize,
+    places: usize,
+    budget: Duration,
+) -> Result<StreamResult> {
     let peers = side.links.len();
     let window = (WINDOW_BYTES / size).clamp(1, WINDOW) as u64;
     let acknowledge = (window / 8).max(1);
     side.prepare(verb, size);
     let before: Vec<_> = side.links.iter().map(|link| link.arrived).collect();
     for link in 0..peers {
-        side.tell(link, &format!("drain {acknowledge}"))?;
+        side.send_command(link, &format!("drain {acknowledge}"))?;
     }
     let (start, mut posted) = (Instant::now(), vec![0u64; peers]);
     let acknowledged = |side: &Side, link: usize| (side.links[link].arrived - before[link]) * acknowledge;
-    for turn in 1u32.. {
+    for iteration in 1u32.. {
         let mut busy = false;
         for link in 0..peers {
             if posted[link] < acknowledged(side, link) + window
@@ -58,7 +64,7 @@ pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, bu
                 busy = true;
             }
         }
-        if busy && !turn.is_multiple_of(16) {
+        if busy && !iteration.is_multiple_of(16) {
             continue;
         }
         if start.elapsed() >= budget {
@@ -79,13 +85,13 @@ pub(super) fn stream(side: &mut Side, verb: Verb, size: usize, places: usize, bu
     let measured = start.elapsed().as_secs_f64();
     let acknowledged: Vec<_> = (0..peers).map(|link| acknowledged(side, link)).collect();
     for link in 0..peers {
-        side.tell(link, "end")?;
+        side.send_command(link, "end")?;
     }
     for link in 0..peers {
-        let came: u64 = side.hear(link)?.parse().context("the peer's reply is not a transfer count")?;
-        ensure!(came == posted[link], "the peer received {came} of {} transfers", posted[link]);
-        side.settle(link);
+        let received: u64 = side.recv_command(link)?.parse().context("the peer's reply is not a transfer count")?;
+        ensure!(received == posted[link], "the peer received {received} of {} transfers", posted[link]);
+        side.consume_all(link);
     }
     let seconds = start.elapsed().as_secs_f64();
-    Ok(Flow { acknowledged, measured, posted: posted.iter().sum(), seconds })
+    Ok(StreamResult { acknowledged, measured, posted: posted.iter().sum(), seconds })
 }

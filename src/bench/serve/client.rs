@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use super::events::{Event, Events, Usage, message};
+use super::events::{Event, EventParser, Usage, message};
 
 /// Client for one server, with a pool of idle keep-alive connections.
 pub struct Client {
@@ -22,12 +22,12 @@ pub struct Client {
     addresses: Vec<SocketAddr>,
     key: Option<HeaderValue>,
     idle: Mutex<Vec<SendRequest<Body>>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A failed request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct RequestError {
     /// Category under which the report counts the error.
     pub kind: String,
     pub detail: String,
@@ -37,26 +37,26 @@ pub struct Fault {
 
 /// Timing of a streamed response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Completion {
     /// Arrival time of each chunk with text. Chunks from the same read share a timestamp.
-    pub texts: Vec<Instant>,
+    pub chunk_times: Vec<Instant>,
     pub end: Instant,
     /// Token counts, if the server reported them.
     pub usage: Option<Usage>,
 }
 
-impl Fault {
+impl RequestError {
     fn new(kind: &str, detail: impl ToString) -> Self {
         Self { kind: kind.into(), detail: detail.to_string(), status: None }
     }
 
     /// True if the server rejected the request's contents (400 or 422), so a different request may succeed.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_bad_request(&self) -> bool {
         matches!(self.status, Some(StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY))
     }
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.detail.is_empty() {
             true => write!(f, "{}", self.kind),
@@ -67,49 +67,50 @@ impl std::fmt::Display for Fault {
 
 impl Client {
     /// Resolves the server's host name. `base` is the base URL, including `/v1`.
-    pub async fn new(base: &str, key: Option<&str>, patience: Duration) -> anyhow::Result<Self> {
+    pub async fn new(base: &str, key: Option<&str>, timeout: Duration) -> anyhow::Result<Self> {
         let uri: Uri = base.parse().with_context(|| format!("{base} is not a valid URL"))?;
         // TLS would add the client's and the server's encryption cost to the measurement.
         let plain = uri.scheme_str() == Some("http");
         ensure!(plain, "cannot benchmark {base}: the URL must start with http://; use a tunnel (ssh -L) if needed");
         let host = uri.host().ok_or_else(|| anyhow!("{base} has no host"))?;
-        let place = format!("{host}:{}", uri.port_u16().unwrap_or(80));
+        let authority = format!("{host}:{}", uri.port_u16().unwrap_or(80));
         let found =
-            tokio::net::lookup_host(&place).await.with_context(|| format!("cannot resolve the host of {base}"))?;
+            tokio::net::lookup_host(&authority).await.with_context(|| format!("cannot resolve the host of {base}"))?;
         let key = key.map(|key| HeaderValue::try_from(format!("Bearer {key}"))).transpose();
         let mut key = key.context("the API key contains characters that are invalid in an HTTP header")?;
         key.iter_mut().for_each(|key| key.set_sensitive(true));
-        Ok(Self { base: uri, addresses: found.collect(), key, idle: Mutex::default(), patience })
+        Ok(Self { base: uri, addresses: found.collect(), key, idle: Mutex::default(), timeout })
     }
 
     pub fn url(&self, path: &str) -> String {
         format!("{}/{path}", self.base.to_string().trim_end_matches('/'))
     }
 
-    pub async fn get(&self, path: &str) -> Result<Value, Fault> {
-        self.in_time(async {
+    pub async fn get(&self, path: &str) -> Result<Value, RequestError> {
+        self.with_timeout(async {
             let (mut response, connection) = self.send(Method::GET, path, Bytes::new()).await?;
-            let body = whole(response.body_mut()).await?;
+            let body = read_body(response.body_mut()).await?;
             self.keep(connection);
-            serde_json::from_slice(&body).map_err(|_| Fault::new("no JSON", "the response body is not JSON"))
+            serde_json::from_slice(&body).map_err(|_| RequestError::new("no JSON", "the response body is not JSON"))
         })
         .await
     }
 
     /// Posts a request and reads the streamed response.
-    pub async fn stream(&self, path: &str, request: Bytes) -> Result<Answer, Fault> {
-        self.in_time(async {
+    pub async fn stream(&self, path: &str, request: Bytes) -> Result<Completion, RequestError> {
+        self.with_timeout(async {
             let (response, connection) = self.send(Method::POST, path, request).await?;
-            let answer = read(response.into_body()).await?;
+            let completion = read(response.into_body()).await?;
             self.keep(connection);
-            Ok(answer)
+            Ok(completion)
         })
         .await
     }
 
-    async fn in_time<T>(&self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        let late = || Fault::new("too late", format!("no complete response within {} s", self.patience.as_secs_f64()));
-        tokio::time::timeout(self.patience, work).await.map_err(|_| late())?
+    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T, RequestError>>) -> Result<T, RequestError> {
+        let late =
+            || RequestError::new("too late", format!("no complete response within {} s", self.timeout.as_secs_f64()));
+        tokio::time::timeout(self.timeout, work).await.map_err(|_| late())?
     }
 
     async fn send(
@@ -117,10 +118,10 @@ impl Client {
         method: Method,
         path: &str,
         body: Bytes,
-    ) -> Result<(Response<Body>, SendRequest<Body>), Fault> {
+    ) -> Result<(Response<Body>, SendRequest<Body>), RequestError> {
         let (mut response, connection) = loop {
             let idle = self.idle().await;
-            let waited = idle.is_some();
+            let reused = idle.is_some();
             let mut connection = match idle {
                 Some(connection) => connection,
                 None => self.connect().await?,
@@ -128,22 +129,22 @@ impl Client {
             match connection.send_request(self.request(&method, path, &body)?).await {
                 Ok(response) => break (response.map(Body::new), connection),
                 // Retry: the server closed the idle connection, as llama.cpp does after every stream.
-                Err(error) if waited && (error.is_canceled() || error.is_incomplete_message()) => {}
-                Err(error) => return Err(Fault::new("hung up before its answer", error)),
+                Err(error) if reused && (error.is_canceled() || error.is_incomplete_message()) => {}
+                Err(error) => return Err(RequestError::new("hung up before its answer", error)),
             }
         };
         let status = response.status();
         if status.is_success() {
             return Ok((response, connection));
         }
-        let body = whole(response.body_mut()).await.unwrap_or_default();
+        let body = read_body(response.body_mut()).await.unwrap_or_default();
         self.keep(connection);
-        let said = serde_json::from_slice::<Value>(&body).ok();
-        let said = said.and_then(|body| body.get("error").or_else(|| body.get("detail")).map(message));
-        Err(Fault { kind: format!("HTTP {status}"), detail: said.unwrap_or_default(), status: Some(status) })
+        let message_json = serde_json::from_slice::<Value>(&body).ok();
+        let said = message_json.and_then(|body| body.get("error").or_else(|| body.get("detail")).map(message));
+        Err(RequestError { kind: format!("HTTP {status}"), detail: said.unwrap_or_default(), status: Some(status) })
     }
 
-    fn request(&self, method: &Method, path: &str, body: &Bytes) -> Result<Request<Body>, Fault> {
+    fn request(&self, method: &Method, path: &str, body: &Bytes) -> Result<Request<Body>, RequestError> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}/{path}", self.base.path().trim_end_matches('/')))
@@ -152,7 +153,7 @@ impl Client {
         if let Some(key) = &self.key {
             request = request.header(header::AUTHORIZATION, key);
         }
-        request.body(Body::from(body.clone())).map_err(|error| Fault::new("no request", error))
+        request.body(Body::from(body.clone())).map_err(|error| RequestError::new("no request", error))
     }
 
     /// Takes a live connection from the pool.
@@ -165,11 +166,11 @@ impl Client {
         }
     }
 
-    async fn connect(&self) -> Result<SendRequest<Body>, Fault> {
-        let no = |error: &dyn ToString| Fault::new("cannot connect", error.to_string());
-        let stream = TcpStream::connect(&self.addresses[..]).await.map_err(|error| no(&error))?;
-        stream.set_nodelay(true).map_err(|error| no(&error))?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| no(&error))?;
+    async fn connect(&self) -> Result<SendRequest<Body>, RequestError> {
+        let connect_error = |error: &dyn ToString| RequestError::new("cannot connect", error.to_string());
+        let stream = TcpStream::connect(&self.addresses[..]).await.map_err(|error| connect_error(&error))?;
+        stream.set_nodelay(true).map_err(|error| connect_error(&error))?;
+        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| connect_error(&error))?;
         // Connection errors surface through the request.
         tokio::spawn(connection);
         Ok(sender)
@@ -183,43 +184,43 @@ impl Client {
     }
 }
 
-async fn whole(body: &mut Body) -> Result<Vec<u8>, Fault> {
+async fn read_body(body: &mut Body) -> Result<Vec<u8>, RequestError> {
     let mut bytes = Vec::new();
     let mut parts = std::mem::take(body).into_data_stream();
     while let Some(part) = parts.next().await {
-        bytes.extend(part.map_err(|error| Fault::new("broke off", error))?);
+        bytes.extend(part.map_err(|error| RequestError::new("broke off", error))?);
     }
     Ok(bytes)
 }
 
 /// Reads a streamed response to the end of the body.
-async fn read(body: Body) -> Result<Answer, Fault> {
-    let (mut events, mut parts) = (Events::default(), body.into_data_stream());
-    let mut answer = Answer { texts: Vec::new(), end: Instant::now(), usage: None };
+async fn read(body: Body) -> Result<Completion, RequestError> {
+    let (mut events, mut parts) = (EventParser::default(), body.into_data_stream());
+    let mut completion = Completion { chunk_times: Vec::new(), end: Instant::now(), usage: None };
     let (mut finished, mut done, mut failed) = (false, false, None);
     while let Some(part) = parts.next().await {
         let now = Instant::now();
         let part = match part {
             Ok(part) => part,
             Err(_) if done => break,
-            Err(error) => return Err(Fault::new("broke off", error)),
+            Err(error) => return Err(RequestError::new("broke off", error)),
         };
-        events.push(&part, |data| match Event::of(data) {
+        events.push(&part, |data| match Event::parse(data) {
             Event::Part { text, last, usage } => {
-                answer.texts.extend(text.then_some(now));
-                answer.usage = usage.or(answer.usage);
-                answer.end = now;
+                completion.chunk_times.extend(text.then_some(now));
+                completion.usage = usage.or(completion.usage);
+                completion.end = now;
                 finished |= last;
             }
-            Event::Done => (answer.end, done) = (now, true),
+            Event::Done => (completion.end, done) = (now, true),
             Event::Failed(error) => failed = Some(error),
             Event::Unknown => {}
         });
     }
     match failed {
-        Some(error) => Err(Fault::new("failed while it ran", error)),
-        None if done || finished => Ok(answer),
-        None => Err(Fault::new("broke off", "the stream ended without [DONE] or a finish_reason")),
+        Some(error) => Err(RequestError::new("failed while it ran", error)),
+        None if done || finished => Ok(completion),
+        None => Err(RequestError::new("broke off", "the stream ended without [DONE] or a finish_reason")),
     }
 }
 
@@ -229,60 +230,69 @@ mod tests {
 
     use serde_json::json;
 
-    use super::super::mock::{begun, chunk, plain, server, stream};
+    use super::super::mock::{chunk, partial_stream, plain, server, stream};
     use super::*;
 
-    async fn fault(answer: String) -> Fault {
-        let (client, _) = server(move |_| answer.clone()).await;
+    async fn error_for(completion: String) -> RequestError {
+        let (client, _) = server(move |_| completion.clone()).await;
         client.stream("completions", "{}".into()).await.unwrap_err()
     }
 
     #[tokio::test]
-    async fn an_answer_is_measured_and_its_connection_used_again() {
+    async fn a_response_is_timed_and_its_connection_reused() {
         let (client, seen) = server(|_| stream(&["a", "b", "", "c"])).await;
         for _ in 0..3 {
             let before = Instant::now();
-            let answer = client.stream("chat/completions", "{}".into()).await.unwrap();
-            assert_eq!((answer.texts.len(), answer.usage.unwrap().completion_tokens), (3, 4));
-            assert!(answer.texts.is_sorted() && before < answer.texts[0] && answer.texts[2] <= answer.end);
+            let completion = client.stream("chat/completions", "{}".into()).await.unwrap();
+            assert_eq!((completion.chunk_times.len(), completion.usage.unwrap().completion_tokens), (3, 4));
+            assert!(
+                completion.chunk_times.is_sorted()
+                    && before < completion.chunk_times[0]
+                    && completion.chunk_times[2] <= completion.end
+            );
         }
         assert!(seen.lock().unwrap().iter().all(|(connection, _)| *connection == 0));
     }
 
     #[tokio::test]
-    async fn a_server_may_close_a_connection_that_waits() {
-        let asked = AtomicUsize::new(0);
+    async fn a_closed_idle_connection_is_retried() {
+        let count = AtomicUsize::new(0);
         // The server drops the second request, which reuses the first connection.
-        let (client, seen) = server(move |_| match asked.fetch_add(1, Ordering::Relaxed) {
+        let (client, seen) = server(move |_| match count.fetch_add(1, Ordering::Relaxed) {
             1 => String::new(),
             _ => stream(&["a"]),
         })
         .await;
         for _ in 0..2 {
-            assert_eq!(client.stream("completions", "{}".into()).await.unwrap().texts.len(), 1);
+            assert_eq!(client.stream("completions", "{}".into()).await.unwrap().chunk_times.len(), 1);
         }
         let connections: Vec<_> = seen.lock().unwrap().iter().map(|(connection, _)| *connection).collect();
         assert_eq!(connections, [0, 0, 1]);
     }
 
     #[tokio::test]
-    async fn a_server_that_hangs_up_is_no_answer() {
-        assert_eq!(fault(begun(&["a", "b"])).await.kind, "broke off");
-        assert_eq!(fault(String::new()).await.kind, "hung up before its answer");
+    async fn a_truncated_response_is_an_error() {
+        assert_eq!(error_for(partial_stream(&["a", "b"])).await.kind, "broke off");
+        assert_eq!(error_for(String::new()).await.kind, "hung up before its answer");
         // The HTTP body ends properly, but the event stream is incomplete.
-        assert_eq!(fault(begun(&["a"]) + "0\r\n\r\n").await.kind, "broke off");
+        assert_eq!(error_for(partial_stream(&["a"]) + "0\r\n\r\n").await.kind, "broke off");
     }
 
     #[tokio::test]
-    async fn errors_say_what_the_server_said() {
-        let busy = fault(plain("429 Too Many Requests", &json!({"error": {"message": "later"}}))).await;
+    async fn errors_include_the_server_message() {
+        let busy = error_for(plain("429 Too Many Requests", &json!({"error": {"message": "later"}}))).await;
         assert_eq!(busy.to_string(), "HTTP 429 Too Many Requests: later");
-        assert!(!busy.is_refusal() && fault(plain("400 Bad Request", &json!({"detail": "no"}))).await.is_refusal());
-        let failed = fault(begun(&["a"]) + &chunk(r#"{"error": {"message": "out of memory"}}"#) + "0\r\n\r\n").await;
+        assert!(
+            !busy.is_bad_request()
+                && error_for(plain("400 Bad Request", &json!({"detail": "no"}))).await.is_bad_request()
+        );
+        let failed =
+            error_for(partial_stream(&["a"]) + &chunk(r#"{"error": {"message": "out of memory"}}"#) + "0\r\n\r\n")
+                .await;
         assert_eq!(failed.to_string(), "failed while it ran: out of memory");
         // Bind and drop to get a port with no listener.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let nobody = Client::new(&format!("http://{address}/v1"), None, Duration::from_secs(60)).await.unwrap();
-        assert_eq!(nobody.get("models").await.unwrap_err().kind, "cannot connect");
+        let unreachable = Client::new(&format!("http://{address}/v1"), None, Duration::from_secs(60)).await.unwrap();
+        assert_eq!(unreachable.get("models").await.unwrap_err().kind, "cannot connect");
     }
 }

@@ -6,12 +6,12 @@ use serde_json::Value;
 
 /// Incremental parser for a byte stream split at arbitrary points. In this API every event is one `data:` line.
 #[derive(Default)]
-pub struct Events {
+pub struct EventParser {
     /// The incomplete last line.
     rest: Vec<u8>,
 }
 
-impl Events {
+impl EventParser {
     /// Consumes `bytes` and calls `each` with the data of every event that they complete.
     pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
@@ -98,7 +98,7 @@ struct Delta {
 }
 
 impl Event {
-    pub fn of(data: &[u8]) -> Self {
+    pub fn parse(data: &[u8]) -> Self {
         if data == b"[DONE]" {
             return Self::Done;
         }
@@ -117,12 +117,12 @@ impl Event {
 
 impl Choice {
     fn has_text(&self) -> bool {
-        let said = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+        let non_empty = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
         let delta = |delta: &Delta| {
             let calls = delta.tool_calls.as_ref().is_some_and(|calls| !calls.is_empty());
-            said(&delta.content) || said(&delta.reasoning_content) || said(&delta.reasoning) || calls
+            non_empty(&delta.content) || non_empty(&delta.reasoning_content) || non_empty(&delta.reasoning) || calls
         };
-        said(&self.text) || self.delta.as_ref().is_some_and(delta)
+        non_empty(&self.text) || self.delta.as_ref().is_some_and(delta)
     }
 }
 
@@ -137,10 +137,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_the_same_wherever_their_bytes_are_cut() {
+    fn events_parse_the_same_at_any_split_point() {
         let stream = ": waiting\n\ndata: {\"a\": \"é\"}\r\n\r\nevent: x\ndata:[DONE]\n\n".as_bytes();
         let read = |parts: &[&[u8]]| {
-            let (mut events, mut seen) = (Events::default(), Vec::new());
+            let (mut events, mut seen) = (EventParser::default(), Vec::new());
             parts.iter().for_each(|part| events.push(part, |data| seen.push(data.to_vec())));
             seen
         };
@@ -171,11 +171,11 @@ mod tests {
             ("{}", Event::Unknown),
             ("<html>", Event::Unknown),
         ] {
-            assert_eq!(Event::of(data.as_bytes()), event, "{data}");
+            assert_eq!(Event::parse(data.as_bytes()), event, "{data}");
         }
         let usage = r#"{"choices": [], "usage": {"prompt_tokens": 9, "completion_tokens": 4,
             "prompt_tokens_details": {"cached_tokens": 2}}}"#;
-        let Event::Part { text: false, last: false, usage: Some(usage) } = Event::of(usage.as_bytes()) else {
+        let Event::Part { text: false, last: false, usage: Some(usage) } = Event::parse(usage.as_bytes()) else {
             panic!("no usage")
         };
         assert_eq!((usage.prompt_tokens, usage.completion_tokens, usage.cached()), (9, 4, 2));

@@ -14,20 +14,20 @@ pub type Seen = Arc<Mutex<Vec<(usize, Value)>>>;
 
 /// Starts a server on a free port that replies with the raw bytes from `response`, and closes the connection if they
 /// are not a complete HTTP response.
-pub async fn server(answer: impl Fn(&Value) -> String + Send + Sync + 'static) -> (Client, Seen) {
+pub async fn server(response: impl Fn(&Value) -> String + Send + Sync + 'static) -> (Client, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let base = format!("http://{}/v1", listener.local_addr().unwrap());
-    let (seen, answer) = (Seen::default(), Arc::new(answer));
+    let (seen, response) = (Seen::default(), Arc::new(response));
     let all = seen.clone();
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
-            let (all, answer) = (all.clone(), answer.clone());
+            let (all, response) = (all.clone(), response.clone());
             std::thread::spawn(move || {
                 while let Some(request) = read(&stream) {
                     all.lock().unwrap().push((number, request.clone()));
-                    let answer = answer(&request);
-                    let sent = (&stream).write_all(answer.as_bytes());
-                    if sent.is_err() || !answer.ends_with("0\r\n\r\n") && !answer.contains("Content-Length") {
+                    let response = response(&request);
+                    let sent = (&stream).write_all(response.as_bytes());
+                    if sent.is_err() || !response.ends_with("0\r\n\r\n") && !response.contains("Content-Length") {
                         return;
                     }
                 }
@@ -59,22 +59,22 @@ pub fn plain(status: &str, body: &Value) -> String {
 }
 
 /// The start of a streaming response, with one event per text.
-pub fn begun(texts: &[&str]) -> String {
+pub fn partial_stream(texts: &[&str]) -> String {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
-    let mut answer = head.to_owned();
-    texts.iter().for_each(|text| answer += &chunk(&json!({"choices": [{"delta": {"content": text}}]}).to_string()));
-    answer
+    let mut response = head.to_owned();
+    texts.iter().for_each(|text| response += &chunk(&json!({"choices": [{"delta": {"content": text}}]}).to_string()));
+    response
 }
 
 /// A complete streaming response.
 pub fn stream(texts: &[&str]) -> String {
-    counted(texts, 7)
+    stream_with_usage(texts, 7)
 }
 
 /// Like [`stream`], reporting `prompt_tokens` in the usage.
-pub fn counted(texts: &[&str], prompt_tokens: usize) -> String {
+pub fn stream_with_usage(texts: &[&str], prompt_tokens: usize) -> String {
     let usage = json!({"choices": [], "usage": {"prompt_tokens": prompt_tokens, "completion_tokens": texts.len()}});
-    format!("{}{}{}0\r\n\r\n", begun(texts), chunk(&usage.to_string()), chunk("[DONE]"))
+    format!("{}{}{}0\r\n\r\n", partial_stream(texts), chunk(&usage.to_string()), chunk("[DONE]"))
 }
 
 /// One event as an HTTP chunk.

@@ -36,12 +36,12 @@ pub enum Prompt {
 
 /// A prompt with optional extra request fields.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
+pub struct RequestInput {
     pub prompt: Prompt,
     pub fields: Map<String, Value>,
 }
 
-impl From<Prompt> for Asked {
+impl From<Prompt> for RequestInput {
     fn from(prompt: Prompt) -> Self {
         Self { prompt, fields: Map::new() }
     }
@@ -58,7 +58,7 @@ pub struct Scale {
 
 impl Scale {
     /// Fits the line through two (words, tokens) points.
-    pub fn through(few: (usize, u64), many: (usize, u64)) -> Option<Self> {
+    pub fn fit(few: (usize, u64), many: (usize, u64)) -> Option<Self> {
         let words = many.0.checked_sub(few.0).filter(|words| *words > 0)?;
         let each = many.1.checked_sub(few.1).filter(|tokens| *tokens > 0)? as f64 / words as f64;
         Some(Self { fixed: (few.1 as f64 - each * few.0 as f64).max(0.0), each })
@@ -78,21 +78,21 @@ pub enum Source {
         salt: u64,
     },
     /// Prompts from a file, used round-robin.
-    File(Vec<Asked>),
+    File(Vec<RequestInput>),
 }
 
 impl Source {
     /// Returns the prompt of request number `index`.
-    pub fn ask(&self, job: &Job, own: u64) -> Asked {
+    pub fn input(&self, job: &Job, index: u64) -> RequestInput {
         match self {
-            Self::File(all) => all[own as usize % all.len()].clone(),
+            Self::File(all) => all[index as usize % all.len()].clone(),
             Self::Random { scale, salt } => {
                 let run = (f64::from(job.shared_tokens) / scale.each).max(1.0);
                 let word = |i: usize| {
                     // Words in a shared prefix depend on the prefix's ID; all others depend on the request.
                     match job.shared.get((i as f64 / run) as usize) {
                         Some(name) => mix(mix(*salt, *name), i as u64),
-                        None => mix(mix(*salt, !own), i as u64),
+                        None => mix(mix(*salt, !index), i as u64),
                     }
                 };
                 Prompt::Text(text((0..scale.words(job.prompt)).map(word))).into()
@@ -102,10 +102,10 @@ impl Source {
 }
 
 /// Maps random numbers to words.
-pub fn text(chosen: impl Iterator<Item = u64>) -> String {
+pub fn text(numbers: impl Iterator<Item = u64>) -> String {
     let words: Vec<&str> = WORDS.split(' ').filter(|word| word.len() == 4).collect();
     let mut text = String::new();
-    for number in chosen {
+    for number in numbers {
         text.push_str(words[(number % words.len() as u64) as usize]);
         text.push(' ');
     }
@@ -114,18 +114,20 @@ pub fn text(chosen: impl Iterator<Item = u64>) -> String {
 }
 
 /// Reads one prompt per line: plain text, or JSON with `prompt` or `messages` and optional extra `fields`.
-pub fn from_file(path: &Path) -> anyhow::Result<Vec<Asked>> {
+pub fn from_file(path: &Path) -> anyhow::Result<Vec<RequestInput>> {
     let shown = path.display();
     let text = text_file::read(path).with_context(|| format!("--prompts {shown}"))?;
     let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
     let prompts: Vec<_> = lines
-        .map(|(line, number)| asked(line).map_err(|fault| anyhow!("--prompts {shown}: line {number} is JSON {fault}")))
+        .map(|(line, number)| {
+            parse_line(line).map_err(|problem| anyhow!("--prompts {shown}: line {number} is JSON {problem}"))
+        })
         .collect::<anyhow::Result<_>>()?;
     ensure!(!prompts.is_empty(), "--prompts {shown}: the file contains no prompts");
     Ok(prompts)
 }
 
-fn asked(line: &str) -> Result<Asked, &'static str> {
+fn parse_line(line: &str) -> Result<RequestInput, &'static str> {
     let Ok(Value::Object(mut object)) = serde_json::from_str(line) else { return Ok(Prompt::Text(line.into()).into()) };
     let prompt = match (object.remove("prompt"), object.remove("messages")) {
         (Some(Value::String(text)), _) => Prompt::Text(text),
@@ -134,7 +136,7 @@ fn asked(line: &str) -> Result<Asked, &'static str> {
     };
     match object.remove("fields") {
         None => Ok(prompt.into()),
-        Some(Value::Object(fields)) => Ok(Asked { prompt, fields }),
+        Some(Value::Object(fields)) => Ok(RequestInput { prompt, fields }),
         Some(_) => Err("whose `fields` is not an object"),
     }
 }
@@ -156,30 +158,30 @@ mod tests {
     use super::*;
 
     fn job(prompt: u32, shared: &[u64], shared_tokens: u32) -> Job {
-        Job { at: Duration::ZERO, prompt, answer: 1, shared: shared.into(), shared_tokens }
+        Job { at: Duration::ZERO, prompt, output: 1, shared: shared.into(), shared_tokens }
     }
 
-    fn words(source: &Source, job: &Job, own: u64) -> Vec<String> {
-        let Prompt::Text(text) = source.ask(job, own).prompt else { panic!("no text") };
+    fn words(source: &Source, job: &Job, index: u64) -> Vec<String> {
+        let Prompt::Text(text) = source.input(job, index).prompt else { panic!("no text") };
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
-    fn a_prompt_has_the_tokens_that_were_asked_for() {
+    fn a_prompt_has_the_requested_length() {
         // A byte-level tokenizer with a 12-token chat template.
         let tokens = |words: usize| 12 + 5 * words as u64 - 1;
-        let scale = Scale::through((4, tokens(4)), (16, tokens(16))).unwrap();
+        let scale = Scale::fit((4, tokens(4)), (16, tokens(16))).unwrap();
         let source = Source::Random { scale, salt: 1 };
-        for asked in [20, 100, 1001] {
-            let got = tokens(words(&source, &job(asked, &[], 0), 0).len());
-            assert!(got.abs_diff(u64::from(asked)) <= 3, "{got} for {asked}");
+        for requested in [20, 100, 1001] {
+            let got = tokens(words(&source, &job(requested, &[], 0), 0).len());
+            assert!(got.abs_diff(u64::from(requested)) <= 3, "{got} for {requested}");
         }
         assert_eq!(words(&source, &job(1, &[], 0), 0).len(), 1, "a prompt has at least one word");
-        assert_eq!(Scale::through((4, 9), (16, 9)), None, "a constant token count gives no scale");
+        assert_eq!(Scale::fit((4, 9), (16, 9)), None, "a constant token count gives no scale");
     }
 
     #[test]
-    fn prompts_have_nothing_in_common_unless_they_are_told_to() {
+    fn prompts_share_only_the_requested_prefix() {
         let scale = Scale { fixed: 0.0, each: 1.0 };
         let (source, later) = (Source::Random { scale, salt: 1 }, Source::Random { scale, salt: 2 });
         let same = |a: &[String], b: &[String]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
@@ -203,7 +205,7 @@ mod tests {
         let messages = json!([{"role": "user", "content": "c"}]);
         let prompts = read(&format!("a b\r\n\n{{\"prompt\": \"b\\nb\"}}\n{{\"messages\": {messages}}}\n")).unwrap();
         let all = [Prompt::Text("a b".into()), Prompt::Text("b\nb".into()), Prompt::Messages(messages)];
-        assert_eq!(prompts, all.map(Asked::from));
+        assert_eq!(prompts, all.map(RequestInput::from));
         let own = read("{\"prompt\": \"a\", \"fields\": {\"top_k\": 3}}").unwrap();
         assert_eq!((own[0].prompt.clone(), own[0].fields["top_k"].clone()), (Prompt::Text("a".into()), json!(3)));
         assert!(

@@ -4,16 +4,16 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use distkv_fabric::GpuRange;
-use distkv_fabric::verbs::device::{Context, Device, GpuDirect, MrAccess, Pd, reach};
+use distkv_fabric::verbs::device::{Context, Device, GpuDirect, MrAccess, Pd, register_gpu_or_bounce};
 use distkv_fabric::verbs::sys::Lib;
 use rustix::fs::SeekFrom;
 use serde::Serialize;
 
 use crate::device::cuda::driver::{self, NicWrites, Properties};
-use crate::device::cuda::{WholePages, images, matrix_library};
+use crate::device::cuda::{ExportableMemory, images, matrix_library};
 
 /// Bytes of GPU memory to export and register as a test.
-const TRIED: usize = 2 << 20;
+const PROBE_BYTES: usize = 2 << 20;
 
 #[derive(Serialize)]
 pub struct Gpus {
@@ -71,11 +71,11 @@ struct Nic {
 }
 
 /// Queries every GPU and tests registering its memory with every RDMA device.
-pub fn look(nics: &[Device]) -> Gpus {
+pub fn inspect(nics: &[Device]) -> Gpus {
     let found = driver::count().and_then(|count| {
         let open = |ordinal| {
             let context = driver::Context::open(ordinal)?;
-            let (export, nics) = tried(&context, nics);
+            let (export, nics) = probe_gpudirect(&context, nics);
             Ok(gpu(ordinal, context.properties(), export, nics))
         };
         (0..count).map(open).collect()
@@ -95,8 +95,8 @@ pub fn look(nics: &[Device]) -> Gpus {
 }
 
 /// Exports a test allocation and registers it with each NIC.
-fn tried(context: &Arc<driver::Context>, nics: &[Device]) -> (Export, Vec<Nic>) {
-    let memory: Arc<dyn GpuRange> = match WholePages::new(context, TRIED, "a GPUDirect test") {
+fn probe_gpudirect(context: &Arc<driver::Context>, nics: &[Device]) -> (Export, Vec<Nic>) {
+    let memory: Arc<dyn GpuRange> = match ExportableMemory::new(context, PROBE_BYTES, "a GPUDirect test") {
         Ok(memory) => Arc::new(memory),
         Err(error) => return (Export { bytes: None, because: Some(error.to_string()) }, Vec::new()),
     };
@@ -107,25 +107,26 @@ fn tried(context: &Arc<driver::Context>, nics: &[Device]) -> (Export, Vec<Nic>) 
         Ok(bytes) => Export { bytes: Some(bytes), because: None },
         Err(because) => Export { bytes: None, because: Some(because) },
     };
-    (export, nics.iter().map(|nic| Nic::tried(nic, &memory)).collect())
+    (export, nics.iter().map(|nic| Nic::probe(nic, &memory)).collect())
 }
 
 impl Nic {
-    fn tried(nic: &Device, memory: &Arc<dyn GpuRange>) -> Self {
+    fn probe(nic: &Device, memory: &Arc<dyn GpuRange>) -> Self {
         let reached = Lib::get().map_err(str::to_string).and_then(|lib| {
             let pd = Context::open(lib, &nic.name).and_then(|context| Pd::new(&context));
             let pd = pd.map_err(|e| e.to_string())?;
             let access = MrAccess::RemoteWrite;
-            reach(&pd, &nic.name, (&nic.dmabuf, nic.peermem), memory, access, TRIED).map_err(|e| e.to_string())
+            register_gpu_or_bounce(&pd, &nic.name, (&nic.dmabuf, nic.peermem), memory, access, PROBE_BYTES)
+                .map_err(|e| e.to_string())
         });
         let (way, because) = match reached {
-            Ok(reached) => match reached.way {
+            Ok(reached) => match reached.method {
                 GpuDirect::Dmabuf => ("dmabuf", None),
                 GpuDirect::PeerMem => (
                     "peermem",
                     reached.failed.into_iter().next().map(|(what, because)| format!("{what} failed: {because}")),
                 ),
-                GpuDirect::Bounce { because } => ("bounce", Some(because)),
+                GpuDirect::Bounce { reason: because } => ("bounce", Some(because)),
             },
             Err(because) => ("none", Some(because)),
         };
@@ -227,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_a_gpu_is_told_why() {
+    fn a_missing_gpu_is_explained() {
         let gpus = Gpus {
             because: Some("no driver".into()),
             kernels: 0,
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_of_exporting_and_registering_is_told() {
+    fn export_and_registration_results_are_shown() {
         let properties = Properties {
             name: "H200".into(),
             capability: (9, 0),
@@ -272,7 +273,7 @@ mod tests {
             nic("bad0", "none", Some("no memory may be locked")),
         ];
         let text = shown(Export { bytes: Some(2 << 20), because: None }, ways);
-        let told: Vec<&str> = text.lines().skip(1).map(str::trim).collect();
+        let lines: Vec<&str> = text.lines().skip(1).map(str::trim).collect();
         let expected = [
             "exported 2097152 bytes as a dma-buf; NIC writes are visible to this GPU",
             "mlx5_0: GPUDirect via dma-buf",
@@ -281,7 +282,7 @@ mod tests {
             "bad0: cannot access GPU memory: no memory may be locked",
             "kernels   1 images in this binary",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(lines, expected);
         let text = shown(Export { bytes: None, because: Some("the driver refused".into()) }, Vec::new());
         assert!(text.contains("dma-buf export failed: the driver refused"), "{text}");
     }

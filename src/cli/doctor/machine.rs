@@ -66,12 +66,12 @@ struct Reserved {
 }
 
 /// Size of the test allocation, in bytes.
-const TRIED: usize = 4 << 20;
+const PROBE_BYTES: usize = 4 << 20;
 
 /// Inspects the host. `registers` is true if there is an RDMA device, which pins memory.
-pub fn look(sysfs: &Path, registers: bool) -> Machine {
+pub fn inspect(sysfs: &Path, registers: bool) -> Machine {
     let limit = getrlimit(Resource::Memlock);
-    let privileged = may_lock(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+    let privileged = has_cap_ipc_lock(&fs::read_to_string("/proc/self/status").unwrap_or_default());
     Machine {
         processor: processor(sysfs),
         locked_memory: Locked {
@@ -81,7 +81,7 @@ pub fn look(sysfs: &Path, registers: bool) -> Machine {
             advice: locked_advice(limit.current, privileged, registers),
         },
         large_pages: large_pages(sysfs),
-        io_uring: distkv_fabric::tcp::batches(),
+        io_uring: distkv_fabric::tcp::supports_io_uring(),
     }
 }
 
@@ -106,7 +106,7 @@ fn processor(sysfs: &Path) -> Processor {
 }
 
 /// Whether `/proc/self/status` shows CAP_IPC_LOCK.
-fn may_lock(status: &str) -> bool {
+fn has_cap_ipc_lock(status: &str) -> bool {
     const IPC_LOCK: u32 = 14;
     let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     bits.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).is_some_and(|bits| bits >> IPC_LOCK & 1 == 1)
@@ -147,7 +147,7 @@ fn large_pages(sysfs: &Path) -> LargePages {
         advice.push("for the KV pool, sysctl vm.nr_hugepages=N, with enough 2 MiB pages to hold it".to_string());
     }
     let advice = (!advice.is_empty()).then(|| format!("as root, for faster memory: {}", advice.join("; ")));
-    let got = Memory::new(TRIED).map_or_else(|error| error.to_string(), |memory| memory.pages().to_string());
+    let got = Memory::new(PROBE_BYTES).map_or_else(|error| error.to_string(), |memory| memory.pages().to_string());
     LargePages { private, shared, reserved, got, advice }
 }
 
@@ -198,10 +198,10 @@ mod tests {
 
     #[test]
     fn the_capability_is_read_from_the_status() {
-        assert!(may_lock("Name:\tx\nCapEff:\t0000000000004000\n"));
-        assert!(may_lock("CapEff:\t000001ffffffffff\n"));
-        assert!(!may_lock("CapEff:\t00000000a80405fb\nCapBnd:\t000001ffffffffff\n"));
-        assert!(!may_lock(""));
+        assert!(has_cap_ipc_lock("Name:\tx\nCapEff:\t0000000000004000\n"));
+        assert!(has_cap_ipc_lock("CapEff:\t000001ffffffffff\n"));
+        assert!(!has_cap_ipc_lock("CapEff:\t00000000a80405fb\nCapBnd:\t000001ffffffffff\n"));
+        assert!(!has_cap_ipc_lock(""));
     }
 
     #[test]

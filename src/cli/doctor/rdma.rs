@@ -5,12 +5,13 @@ use std::path::Path;
 
 use distkv_fabric::Memory;
 use distkv_fabric::verbs::device::{
-    Context, Device, GpuDirect, Mr, MrAccess, Pd, Place, Port, Rails, Transport, VerbsConfig, gid, pkey, rails, survey,
+    Context, Device, GpuDirect, Location, Mr, MrAccess, Pd, Port, Rails, Transport, VerbsConfig, discover, gid, pkey,
+    rails,
 };
 use distkv_fabric::verbs::sys::Lib;
 use serde::Serialize;
 
-use crate::node::transports::TRIED;
+use crate::node::transports::PROBE_BYTES;
 
 pub const NAME: &str = "verbs";
 
@@ -84,7 +85,7 @@ struct PassedOver {
 }
 
 /// Loads libibverbs and queries every device.
-pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
+pub fn inspect(sysfs: &Path, near: &Location, config: &VerbsConfig) -> Verbs {
     let lib = match Lib::get() {
         Ok(lib) => lib,
         Err(error) => {
@@ -92,9 +93,9 @@ pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
             return Verbs::failed(format!("{error} ({advice})"));
         }
     };
-    let found = match survey(lib, sysfs) {
+    let found = match discover(lib, sysfs) {
         Ok(found) => found,
-        Err(distkv_fabric::Error::Unavailable { because, .. }) => return Verbs::failed(because),
+        Err(distkv_fabric::Error::Unavailable { reason: because, .. }) => return Verbs::failed(because),
         Err(error) => return Verbs::failed(error.to_string()),
     };
     if found.devices.is_empty() && found.failed.is_empty() {
@@ -103,8 +104,8 @@ pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
     }
     let mut devices: Vec<DeviceLine> = found.devices.iter().map(|device| DeviceLine::of(device, config)).collect();
     devices.extend(found.failed.into_iter().map(|(name, error)| DeviceLine::unknown(name, error)));
-    let Rails { chosen, passed_over, .. } = rails(&found.devices, near, config);
-    let refused = chosen.first().and_then(|rail| registers(lib, &rail.device).err());
+    let Rails { selected: chosen, skipped: passed_over, .. } = rails(&found.devices, near, config);
+    let refused = chosen.first().and_then(|rail| try_register(lib, &rail.device).err());
     let refused = refused.map(|error| error.to_string());
     let rails = chosen.into_iter().map(|rail| RailLine {
         gid_index: rail.gid.index,
@@ -121,9 +122,9 @@ pub fn look(sysfs: &Path, near: &Place, config: &VerbsConfig) -> Verbs {
 }
 
 /// Tests memory registration on a device, as a node does at startup.
-fn registers(lib: &'static Lib, device: &str) -> distkv_fabric::Result<()> {
+fn try_register(lib: &'static Lib, device: &str) -> distkv_fabric::Result<()> {
     let pd = Pd::new(&Context::open(lib, device)?)?;
-    Mr::register(&pd, &Memory::new(TRIED)?, MrAccess::RemoteWrite).map(drop)
+    Mr::register(&pd, &Memory::new(PROBE_BYTES)?, MrAccess::RemoteWrite).map(drop)
 }
 
 impl Verbs {
@@ -183,14 +184,14 @@ impl DeviceLine {
         let (gpu_direct, gpu_direct_because) = match device.gpu_direct() {
             GpuDirect::Dmabuf => ("dmabuf", None),
             GpuDirect::PeerMem => ("peermem", None),
-            GpuDirect::Bounce { because } => ("bounce", Some(because)),
+            GpuDirect::Bounce { reason: because } => ("bounce", Some(because)),
         };
         let ports = device.ports.iter().map(|port| PortLine::of(device, port, config)).collect();
         Self {
             name: device.name.clone(),
             error: None,
-            pci: device.place.address().map(str::to_string),
-            numa_node: device.place.node,
+            pci: device.location.address().map(str::to_string),
+            numa_node: device.location.node,
             gpu_direct,
             gpu_direct_because,
             ports,
@@ -241,7 +242,7 @@ impl DeviceLine {
 impl PortLine {
     fn of(device: &Device, port: &Port, config: &VerbsConfig) -> Self {
         let gid = match device.transport {
-            Transport::InfiniBand => gid::choose(port.link, &port.gids, config.gid_index),
+            Transport::InfiniBand => gid::select(port.link, &port.gids, config.gid_index),
             Transport::Iwarp | Transport::Other(_) => Err("neither InfiniBand nor RoCE".to_string()),
         };
         let (gid, gid_error) = match gid {

@@ -40,7 +40,7 @@ enum Event {
     Signal(Signal),
     Orphaned,
     /// A local rank exited with this code.
-    Ended(usize, u8),
+    Exited(usize, u8),
 }
 
 /// Runs the ranks. The exit code is that of the first rank that fails.
@@ -69,7 +69,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
                 super::lines(err, |line| drop(std::io::stderr().write_all(&tagged(line))));
             });
             let code = child.wait().map_or(1, super::code);
-            let _ = sender.send(Event::Ended(local as usize, code));
+            let _ = sender.send(Event::Exited(local as usize, code));
         })?;
     }
     std::thread::Builder::new().name("signals".into()).spawn(move || {
@@ -91,7 +91,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
                 until.get_or_insert_with(|| Instant::now() + super::GRACE);
                 Signal::TERM
             }
-            Ok(Event::Ended(local, code)) => {
+            Ok(Event::Exited(local, code)) => {
                 ranks[local] = None;
                 if code == 0 || failed.is_some() {
                     continue;

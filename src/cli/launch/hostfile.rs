@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_are_read_and_filled_in_their_order() {
+    fn both_syntaxes_parse_and_hosts_fill_in_order() {
         let host = |name: &str, slots| Host { name: name.into(), slots };
         let hosts = read("# rack 1\nnode1 slots=2 max_slots=4\nnode2:3 # new\n\nnode3\nnode3\n").unwrap();
         assert_eq!(hosts, [host("node1", 2), host("node2", 3), host("node3", 2)]);

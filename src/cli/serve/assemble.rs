@@ -4,19 +4,19 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, bail};
 
-use super::{Args, Placing};
+use super::{Args, Placement};
 use crate::args::{model as model_arg, options::Bytes};
-use crate::cli::join::Way;
-use crate::node::device::{DeviceName, near_gpu};
+use crate::cli::join::Bootstrap;
+use crate::node::device::{DeviceName, gpu_location};
 use crate::node::host::{self, Launcher};
 use crate::node::{ModelParts, Node, NodeConfig, rank::Rank};
-use crate::{log::say, model::load::ModelFiles};
+use crate::{log::status_line, model::load::ModelFiles};
 
 pub struct Assembled {
     pub node: Node,
     pub host_tier: Option<Node>,
     pub files: Option<ModelFiles>,
-    pub way: Way,
+    pub bootstrap: Bootstrap,
     pub launcher: Option<Launcher>,
     /// Number of other members that must be up before the node is ready.
     pub min_members: usize,
@@ -24,8 +24,8 @@ pub struct Assembled {
 
 /// Loads the model and starts the node's threads. `http` is the server's bound address and `url` its printed form.
 pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &str, spare: usize) -> Result<Assembled> {
-    let way = args.join.way(rank, &args.fabric.cluster)?;
-    let mut config = node_config(args, rank, &way, http)?;
+    let bootstrap = args.join.bootstrap(rank, &args.fabric.cluster)?;
+    let mut config = node_config(args, rank, &bootstrap, http)?;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     let launcher = rank.and_then(|_| Launcher::find());
 
@@ -42,13 +42,13 @@ pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &s
         None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
     };
     let host_tier = host_tier(args, &config, &node, threads)?;
-    let joins = way.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
+    let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
     let wanted = match rank {
         Some(rank) if rank.size > 1 => args.min_members.unwrap_or(0).max(rank.size as usize - 1),
         _ => args.min_members.unwrap_or(joins.into()),
     };
     let min_members = wanted + usize::from(host_tier.is_some());
-    Ok(Assembled { node, host_tier, files, way, launcher, min_members })
+    Ok(Assembled { node, host_tier, files, bootstrap, launcher, min_members })
 }
 
 /// Starts the `--host-kv-memory` tier: an in-process lender that the GPU engine borrows from like any other creditor.
@@ -67,33 +67,38 @@ fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> Res
     Ok(Some(Node::host_tier(&config, bytes.0, gpu, node.instance(), args.engine.kv_dtype.into())?))
 }
 
-fn node_config(args: &Args, rank: Option<&Rank>, way: &Way, http: Option<SocketAddr>) -> Result<NodeConfig> {
+fn node_config(
+    args: &Args,
+    rank: Option<&Rank>,
+    bootstrap: &Bootstrap,
+    http: Option<SocketAddr>,
+) -> Result<NodeConfig> {
     let lend = args.lend.unwrap_or(if args.no_model { 1.0 } else { 0.5 });
     let pin = !args.engine.no_pin && rank.is_none();
-    let mut config = args.fabric.node(way.listen, lend, args.creditor_threads.map_or(1, usize::from), pin)?;
+    let mut config = args.fabric.node(bootstrap.listen, lend, args.creditor_threads.map_or(1, usize::from), pin)?;
     config.rank = rank.map_or(0, |r| r.rank);
     if let DeviceName::Cuda(ordinal) = args.engine.device
         && !args.no_model
         && args.fabric.rdma.near.is_none()
     {
-        config.rdma.near = near_gpu(ordinal);
+        config.rdma.near = gpu_location(ordinal);
     }
-    config.peers = http.and_then(|http| peer_address(args, http, way.listen.ip()));
-    config.join = way.join.iter().map(ToString::to_string).collect();
-    config.job = way.job;
+    config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
+    config.join = bootstrap.join.iter().map(ToString::to_string).collect();
+    config.job = bootstrap.job;
     Ok(config)
 }
 
 /// Address at which other nodes can forward requests to this one, if any.
 fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketAddr> {
-    if args.no_model || args.place == Placing::Local {
+    if args.no_model || args.place == Placement::Local {
         return None;
     }
     if http.ip().is_unspecified() {
         return Some(SocketAddr::new(fabric, http.port()));
     }
     if http.ip().is_loopback() && !fabric.is_loopback() {
-        say(format_args!(
+        status_line(format_args!(
             "--listen {http} is unreachable from other nodes, so they cannot forward requests here; set --listen \
              to a network address, or use --place local"
         ));
@@ -112,7 +117,9 @@ fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Res
         if (args.no_model || args.engine.device == DeviceName::Cpu)
             && let Some(free) = host::free_memory().map(Bytes).filter(|free| bytes.0 > free.0)
         {
-            say(format_args!("--kv-memory {bytes}: only {free} is free; the process may be killed when it uses more"));
+            status_line(format_args!(
+                "--kv-memory {bytes}: only {free} is free; the process may be killed when it uses more"
+            ));
         }
         return Ok(Some(bytes.0));
     }

@@ -9,21 +9,26 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{Args, assemble::Assembled, state::state};
-use crate::{log::say, node::host::Launcher, server::Listener};
+use crate::{log::status_line, node::host::Launcher, server::Listener};
 
 /// Signals this soon after the first count as the same signal: a launcher and the terminal may both send one.
-const ONE_SIGNAL: Duration = Duration::from_millis(300);
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, parts: Assembled) -> anyhow::Result<()> {
-    let Assembled { node, host_tier, files, way, launcher, min_members } = parts;
+    let Assembled { node, host_tier, files, bootstrap, launcher, min_members } = parts;
     let ready = Arc::new(AtomicBool::new(false));
     // Install the handlers before announcing the node.
     let signals = runtime.block_on(async { Signals::watch() }).context("watching signals")?;
     let state = state(args, files, &node, ready.clone())?;
-    say(format_args!("instance {} on {}; {http} fabric {}", node.instance(), node.describe(), node.control_address()));
+    status_line(format_args!(
+        "instance {} on {}; {http} fabric {}",
+        node.instance(),
+        node.describe(),
+        node.control_address()
+    ));
     for node in [Some(&node), host_tier.as_ref()].into_iter().flatten() {
         if let Some(pages) = node.pages() {
-            say(format_args!("KV memory of {} on {pages}", node.instance()));
+            status_line(format_args!("KV memory of {} on {pages}", node.instance()));
         }
     }
     let (drain, lost) = (node.drainer(), node.lost());
@@ -31,10 +36,10 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
     let (view, draining) = (node.view().clone(), Arc::new(OnceLock::new()));
     runtime.block_on(async {
         let announce = async {
-            way.follow(&view, &own, min_members, join).await?;
+            bootstrap.wait_for_members(&view, &own, min_members, join).await?;
             node.wait_for_lendable_memory().await;
             ready.store(true, Ordering::Release);
-            say(format_args!("ready"));
+            status_line(format_args!("ready"));
             std::future::pending::<anyhow::Result<()>>().await
         };
         // Once draining starts, debtors migrate their blocks away while this node's requests finish.
@@ -46,7 +51,7 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
                 () = orphaned(launcher) => {}
                 _ = ending.wait() => {}
             }
-            say(format_args!("draining"));
+            status_line(format_args!("draining"));
             began.get_or_init(Instant::now);
             drain();
         };
@@ -83,8 +88,8 @@ impl Signals {
         tokio::spawn(async move {
             loop {
                 let signal = self.next().await;
-                if first.elapsed() > ONE_SIGNAL {
-                    say(format_args!("second signal received; exiting immediately"));
+                if first.elapsed() > SIGNAL_DEBOUNCE {
+                    status_line(format_args!("second signal received; exiting immediately"));
                     std::process::exit(128 + signal.as_raw_value());
                 }
             }

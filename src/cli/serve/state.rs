@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-use super::{Args, Placing};
-use crate::args::model::defaults;
+use super::{Args, Placement};
+use crate::args::model::default_sampling;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
-use crate::model::{guide::Guides, load::ModelFiles};
+use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
 use crate::node::{ControlMetrics, Node, device::DeviceName};
 use crate::server::{Model, ModelText, ServerState};
 
 /// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
-const FOR_REQUESTS: f64 = 0.8;
+const REQUEST_DRAIN_FRACTION: f64 = 0.8;
 
 pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
     let ingress = IngressStats::default();
@@ -26,8 +26,8 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
         cluster
     });
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
-    let state = args.clients.admit(state)?;
-    let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(FOR_REQUESTS);
+    let state = args.clients.apply_access_control(state)?;
+    let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit);
     state.metrics().register(|registry| {
         ingress.register(registry);
@@ -42,12 +42,12 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();
     let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer, which the HTTP API needs"))?;
     let mut engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
-    let defaults = defaults(&files.generation);
+    let defaults = default_sampling(&files.generation);
     defaults.validate().map_err(|e| anyhow!("generation_config: {e}"))?;
     let max_len = args.engine.max_model_len(&files.config);
-    let guides = Arc::new(Guides::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
+    let guides = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
     let mut runner = None;
-    if let (Placing::Ledger, Some(model)) = (args.place, node.model()) {
+    if let (Placement::Ledger, Some(model)) = (args.place, node.model()) {
         let identity = Identity {
             instance: node.instance(),
             model,
@@ -57,8 +57,8 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         };
         let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
         let directory = Arc::new(node.view().clone());
-        let taken_in = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
-        runner = Some(Arc::new(taken_in.with_guides(guides.clone())));
+        let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
+        runner = Some(Arc::new(remote.with_guides(guides.clone())));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));
     }
@@ -67,7 +67,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let text = ModelText::new(tokenizer, chat, guides).with_variables(variables);
     let model = Model {
         engine,
-        text: Arc::new(text.trusting_templates(args.clients.trust_request_chat_template)),
+        text: Arc::new(text.with_trusted_templates(args.clients.trust_request_chat_template)),
         root,
         aliases: names.filter(|other| *other != name).collect(),
         name,
@@ -75,7 +75,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         vocab: files.config.vocab,
         eos: files.config.eos,
         defaults,
-        embeds: files.embeds && args.engine.device == DeviceName::Cpu,
+        embeds: files.is_embedding_model && args.engine.device == DeviceName::Cpu,
     };
     Ok((model, runner))
 }

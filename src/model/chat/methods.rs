@@ -14,8 +14,8 @@ pub(super) fn call(state: &State<'_, '_>, value: &Value, method: &str, args: &[V
     let Some(text) = value.as_str() else { return pycompat::unknown_method_callback(state, value, method, args) };
     match method {
         "rsplit" => {
-            let (separator, most): (Option<&str>, Option<i64>) = from_args(args)?;
-            Ok(rsplit(text, separator, most.and_then(|most| usize::try_from(most).ok())).into())
+            let (separator, limit): (Option<&str>, Option<i64>) = from_args(args)?;
+            Ok(rsplit(text, separator, limit.and_then(|limit| usize::try_from(limit).ok())).into())
         }
         "partition" | "rpartition" => {
             let (separator,): (&str,) = from_args(args)?;
@@ -39,13 +39,13 @@ pub(super) fn call(state: &State<'_, '_>, value: &Value, method: &str, args: &[V
     }
 }
 
-fn rsplit(text: &str, separator: Option<&str>, most: Option<usize>) -> Vec<String> {
-    let most = most.map_or(usize::MAX, |most| most.saturating_add(1));
+fn rsplit(text: &str, separator: Option<&str>, limit: Option<usize>) -> Vec<String> {
+    let limit = limit.map_or(usize::MAX, |limit| limit.saturating_add(1));
     let mut parts: Vec<&str> = match separator {
-        Some(separator) => text.rsplitn(most, separator).collect(),
+        Some(separator) => text.rsplitn(limit, separator).collect(),
         None => {
             let (mut parts, mut rest) = (Vec::new(), text.trim_end());
-            while !rest.is_empty() && parts.len() + 1 < most {
+            while !rest.is_empty() && parts.len() + 1 < limit {
                 let at = rest.rfind(char::is_whitespace);
                 let word = at.map_or(0, |at| at + rest[at..].chars().next().map_or(1, char::len_utf8));
                 parts.push(&rest[word..]);

@@ -114,7 +114,7 @@ impl ChatTemplate {
         environment.add_filter("length", length);
         environment.add_filter("count", length);
         environment.add_filter(operators::JOIN, |items: Vec<Jinja>| items.iter().map(python::str).collect::<String>());
-        environment.add_filter(operators::FILL, fill);
+        environment.add_filter(operators::FORMAT, percent_format);
         environment.add_test("iterable", |value: &Jinja| {
             matches!(value.kind(), ValueKind::Undefined | ValueKind::String)
                 || !value.is_none() && value.try_iter().is_ok()
@@ -211,7 +211,7 @@ fn length(value: &Jinja) -> std::result::Result<usize, Error> {
 }
 
 /// Python's `text % values`.
-fn fill(text: &str, values: Rest<Jinja>) -> std::result::Result<String, Error> {
+fn percent_format(text: &str, values: Rest<Jinja>) -> std::result::Result<String, Error> {
     let plain = |value: &Jinja| if value.is_number() { value.clone() } else { Jinja::from(python::str(value)) };
     format_filter(FormatStyle::Printf, text, &values.iter().map(plain).collect::<Vec<_>>())
 }

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 /// Filter that concatenates a list's items, stringified as in Python.
 pub(super) const JOIN: &str = "python_join";
 /// Filter for printf-style formatting; its arguments are the values.
-pub(super) const FILL: &str = "python_fill";
+pub(super) const FORMAT: &str = "python_fill";
 
 /// Returns `template` with the operators replaced by filters.
 pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
@@ -20,8 +20,8 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
         out.push_str(text);
         let end = match tag.as_bytes().get(1) {
             Some(b'#') => tag.find("#}").map(|end| end + 2),
-            Some(b'{') => close(tag, "}}"),
-            Some(b'%') => close(tag, "%}"),
+            Some(b'{') => tag_end(tag, "}}"),
+            Some(b'%') => tag_end(tag, "%}"),
             _ => Some(1),
         };
         let Some(end) = end else {
@@ -54,7 +54,7 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
 }
 
 /// Returns the offset just past the first delimiter `end` in `tag` that is outside string literals.
-fn close(tag: &str, end: &str) -> Option<usize> {
+fn tag_end(tag: &str, end: &str) -> Option<usize> {
     let mut at = 2;
     while at < tag.len() {
         let rest = &tag[at..];
@@ -122,14 +122,14 @@ fn rewrite(code: &str) -> String {
     for (i, item) in items.iter().enumerate() {
         let before = items[..i].iter().rev().find(|item| !item.trim().is_empty()).map(String::as_str);
         if is_boundary(item, before) {
-            out.push_str(&join(&part));
+            out.push_str(&rewrite_concat(&part));
             out.push_str(item);
             part.clear();
         } else {
             part.push(item);
         }
     }
-    out + &join(&part)
+    out + &rewrite_concat(&part)
 }
 
 fn is_boundary(item: &str, before: Option<&str>) -> bool {
@@ -145,8 +145,8 @@ fn is_boundary(item: &str, before: Option<&str>) -> bool {
 }
 
 /// Rewrites `a ~ b` in `part` to a filter.
-fn join(part: &[&str]) -> String {
-    let sides: Vec<String> = part.split(|item| *item == "~").map(fill).collect();
+fn rewrite_concat(part: &[&str]) -> String {
+    let sides: Vec<String> = part.split(|item| *item == "~").map(rewrite_format).collect();
     match sides.as_slice() {
         [one] => one.clone(),
         sides => {
@@ -160,14 +160,14 @@ fn join(part: &[&str]) -> String {
 }
 
 /// Rewrites `'text' % value` to a filter. After anything but a string literal, `%` is the modulo operator.
-fn fill(side: &[&str]) -> String {
+fn rewrite_format(side: &[&str]) -> String {
     let at = side.iter().position(|item| *item == "%");
-    let is_text = |items: &[&str]| {
+    let is_string_literal = |items: &[&str]| {
         let mut items = items.iter().filter(|item| !item.trim().is_empty());
         items.next().is_some_and(|item| item.starts_with(['"', '\''])) && items.next().is_none()
     };
     match at.map(|at| (&side[..at], &side[at + 1..])) {
-        Some((text, values)) if is_text(text) => {
+        Some((text, values)) if is_string_literal(text) => {
             let (text, values) = (text.concat(), values.concat());
             let bare = values.trim();
             let tuple = bare.strip_prefix('(').and_then(|bare| bare.strip_suffix(')'));
@@ -175,7 +175,7 @@ fn fill(side: &[&str]) -> String {
             let space = &text[..text.len() - text.trim_start().len()];
             let whole = side.concat();
             let after = &whole[whole.trim_end().len()..];
-            format!("{space}({}|{FILL}({values})){after}", text.trim())
+            format!("{space}({}|{FORMAT}({values})){after}", text.trim())
         }
         _ => side.concat(),
     }
@@ -186,7 +186,7 @@ mod tests {
     use super::as_filters;
 
     #[test]
-    fn operators_become_filters_where_they_bind() {
+    fn rewriting_respects_precedence() {
         for (template, expected) in [
             ("{{ a ~ b.c|upper ~ '~' }}", "{{ ([a, b.c|upper, '~']|python_join) }}"),
             ("{{- a + b ~ c == d -}}", "{{- a + ([b, c]|python_join) == d -}}"),

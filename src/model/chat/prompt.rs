@@ -26,11 +26,11 @@ pub struct Chat {
 pub enum Ending {
     /// With the start of the assistant's turn (`add_generation_prompt`).
     #[default]
-    Answer,
+    GenerationPrompt,
     /// With the end of the last message.
     Message,
     /// Inside the last message, which the completion continues (`continue_final_message`).
-    Open,
+    ContinueMessage,
 }
 
 /// A rendered and tokenized prompt.
@@ -46,13 +46,13 @@ impl ChatTemplate {
     ///
     /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
     pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool) -> Result<Prompt> {
-        let spells = |value: &Value| any_text(value, &|text| tokenizer.spells_control(text));
+        let has_special = |value: &Value| any_string(value, &|text| tokenizer.contains_special(text));
         let lists = [Some(&chat.messages), chat.tools.as_ref(), chat.documents.as_ref()];
-        if !lists.into_iter().flatten().flatten().chain(chat.variables.values()).any(spells) {
+        if !lists.into_iter().flatten().flatten().chain(chat.variables.values()).any(has_special) {
             let text = self.text(chat)?;
             return Ok(Prompt { tokens: tokenizer.encode(&text, add_special)?, text });
         }
-        let mark = |value: &Value| map_texts(value, &|text| tokenizer.mark_controls(text));
+        let mark = |value: &Value| map_strings(value, &|text| tokenizer.mark_specials(text));
         let marked = Chat {
             messages: chat.messages.iter().map(mark).collect(),
             tools: chat.tools.as_ref().map(|tools| tools.iter().map(mark).collect()),
@@ -67,9 +67,9 @@ impl ChatTemplate {
     fn text(&self, chat: &Chat) -> Result<String> {
         let mut variables = chat.variables.clone();
         variables.insert("documents".into(), chat.documents.clone().map_or(Value::Null, Value::Array));
-        let answer = chat.ending == Ending::Answer;
-        let mut text = self.render_with(&chat.messages, chat.tools.as_deref(), answer, &variables)?;
-        if chat.ending == Ending::Open {
+        let add_generation_prompt = chat.ending == Ending::GenerationPrompt;
+        let mut text = self.render_with(&chat.messages, chat.tools.as_deref(), add_generation_prompt, &variables)?;
+        if chat.ending == Ending::ContinueMessage {
             let last = chat.messages.last().and_then(|message| message["content"].as_str()).unwrap_or_default().trim();
             let end = text.rfind(last).filter(|_| !last.is_empty()).map(|at| at + last.len());
             let end = end.ok_or_else(|| {
@@ -82,21 +82,21 @@ impl ChatTemplate {
 }
 
 /// Returns true if `predicate` holds for any string in `value`, including object keys.
-fn any_text(value: &Value, holds: &dyn Fn(&str) -> bool) -> bool {
+fn any_string(value: &Value, predicate: &dyn Fn(&str) -> bool) -> bool {
     match value {
-        Value::String(text) => holds(text),
-        Value::Array(items) => items.iter().any(|item| any_text(item, holds)),
-        Value::Object(map) => map.iter().any(|(name, item)| holds(name) || any_text(item, holds)),
+        Value::String(text) => predicate(text),
+        Value::Array(items) => items.iter().any(|item| any_string(item, predicate)),
+        Value::Object(map) => map.iter().any(|(name, item)| predicate(name) || any_string(item, predicate)),
         _ => false,
     }
 }
 
 /// Applies `transform` to every string in `value`, including object keys.
-fn map_texts(value: &Value, change: &dyn Fn(&str) -> String) -> Value {
+fn map_strings(value: &Value, transform: &dyn Fn(&str) -> String) -> Value {
     match value {
-        Value::String(text) => Value::String(change(text)),
-        Value::Array(items) => items.iter().map(|item| map_texts(item, change)).collect(),
-        Value::Object(map) => map.iter().map(|(name, item)| (change(name), map_texts(item, change))).collect(),
+        Value::String(text) => Value::String(transform(text)),
+        Value::Array(items) => items.iter().map(|item| map_strings(item, transform)).collect(),
+        Value::Object(map) => map.iter().map(|(name, item)| (transform(name), map_strings(item, transform))).collect(),
         plain => plain.clone(),
     }
 }

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_are_pythons() {
+    fn floats_match_python_repr() {
         for (x, text) in [(1.0, "1.0"), (0.1, "0.1"), (1e16, "1e+16"), (1.5e-7, "1.5e-07"), (-2e300, "-2e+300")] {
             assert_eq!(float(x), text);
         }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_pythons_dumps() {
+    fn json_matches_python_dumps() {
         let value = serde_json::json!({"b": [1, "é😀"], "a": {}, "c": []});
         assert_eq!(Json::default().dumps(&value), r#"{"b": [1, "é😀"], "a": {}, "c": []}"#);
         let all = Json { ensure_ascii: true, sort_keys: true, indent: Some(2), separators: None };

@@ -21,8 +21,8 @@ fn renders_as_transformers_does() {
         let rendered = ChatTemplate::new(template, source, special.clone()).unwrap().render(messages, tools, true);
         match case.get("error") {
             Some(error) => {
-                let said = rendered.unwrap_err().to_string();
-                assert_eq!(said, format!("chat template: {}", error.as_str().unwrap()));
+                let message = rendered.unwrap_err().to_string();
+                assert_eq!(message, format!("chat template: {}", error.as_str().unwrap()));
             }
             None => assert_eq!(rendered.unwrap(), case["text"].as_str().unwrap(), "{template} of {chat}"),
         }
@@ -30,7 +30,7 @@ fn renders_as_transformers_does() {
 }
 
 #[test]
-fn a_broken_template_is_refused_with_its_line() {
+fn syntax_errors_report_the_line() {
     let error = ChatTemplate::new("chat_template.jinja", "a\n{% for %}", Map::new()).err().unwrap().to_string();
     assert!(error.starts_with("chat_template.jinja: cannot parse the chat template"), "{error}");
     assert!(error.contains("line 2"), "{error}");
@@ -65,7 +65,7 @@ fn templates_are_found_where_transformers_looks() {
 }
 
 #[test]
-fn further_variables_reach_the_template() {
+fn extra_variables_reach_the_template() {
     let template = ChatTemplate::new("t", "{{ 'thinks' if enable_thinking else 'does not' }}", Map::new()).unwrap();
     let variables = json!({"enable_thinking": true});
     assert_eq!(template.render(&[], None, true).unwrap(), "does not");
@@ -73,21 +73,21 @@ fn further_variables_reach_the_template() {
 }
 
 #[test]
-fn the_date_can_be_asked_for() {
+fn strftime_now_is_available() {
     let template = ChatTemplate::new("t", "{{ strftime_now('%Y') }}", Map::new()).unwrap();
     let year: u32 = template.render(&[], None, true).unwrap().parse().unwrap();
     assert!((2025..2200).contains(&year));
 }
 
 #[test]
-fn a_template_without_end_is_stopped() {
+fn runaway_templates_run_out_of_fuel() {
     let source = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}{% endfor %}{% endfor %}{% endfor %}";
     let error = ChatTemplate::new("t", source, Map::new()).unwrap().render(&[], None, true).unwrap_err();
     assert!(error.to_string().contains("fuel"), "{error}");
 }
 
 #[test]
-fn values_are_what_they_are_in_python() {
+fn values_behave_as_in_python() {
     let render = |template: &str| {
         let variables = json!({"map": {"a": [1, true, null]}, "text": "a=b=c"});
         ChatTemplate::new("t", template, Map::new())

@@ -52,7 +52,7 @@ const KNOWN: &[&str] = &[
 ];
 
 /// End-of-turn tokens of the supported chat formats. All are treated as EOS, because a GGUF lists only one.
-const TURN_ENDS: &[&str] = &[
+const END_OF_TURN_TOKENS: &[&str] = &[
     "<|im_end|>",
     "<|eot_id|>",
     "<|eom_id|>",
@@ -112,7 +112,7 @@ impl<'a> Metadata<'_, 'a> {
     }
 
     /// Reads an integer in `0..=limit`; 0 if the key is absent.
-    pub(super) fn count_or_none(&self, name: &str, limit: usize) -> Result<usize> {
+    pub(super) fn count_or_zero(&self, name: &str, limit: usize) -> Result<usize> {
         match self.raw(name).and_then(|value| value.as_u64()) {
             Some(0) => Ok(0),
             _ => self.count(name, limit).map(|n| n.unwrap_or(0)),
@@ -128,7 +128,7 @@ impl<'a> Metadata<'_, 'a> {
     }
 
     /// Reads a non-negative number; 0 if the key is absent.
-    pub(super) fn positive_or_none(&self, name: &str) -> Result<f64> {
+    pub(super) fn positive_or_zero(&self, name: &str) -> Result<f64> {
         match self.raw(name).and_then(|value| value.as_f64()) {
             Some(0.0) => Ok(0.0),
             _ => self.positive(name).map(|x| x.unwrap_or(0.0)),
@@ -155,12 +155,12 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let text = |name: &str| gguf.get(name).and_then(|v| v.as_str());
     let arch = text("general.architecture")
         .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "missing or not a string"))?;
-    let family = family::of(gguf, arch)?;
+    let family = family::detect(gguf, arch)?;
     if let Some(kind) = text("general.type").filter(|kind| *kind != "model") {
         return Err(ModelError::field(gguf.file, "general.type", format!("\"{kind}\" is not a model")));
     }
     let metadata = Metadata { gguf, arch };
-    refuse_unknown(&metadata, family)?;
+    reject_unknown(&metadata, family)?;
     let family = match metadata.raw("expert_count") {
         // Mixtral is exported as a llama with experts.
         Some(count) if family == Family::Llama && count.as_u64() != Some(0) => Family::Mixtral,
@@ -170,9 +170,9 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let required = |name: &str, limit| metadata.required(name, metadata.count(name, limit)?);
     let blocks = required("block_count", MAX_LAYERS)?;
     // GLM's trailing multi-token prediction (MTP) layers are skipped.
-    let further = metadata.count_or_none("nextn_predict_layers", MAX_LAYERS)?;
-    let layers = blocks.checked_sub(further).filter(|layers| *layers > 0);
-    let problem = || metadata.error("nextn_predict_layers", format!("{further} >= block_count ({blocks})"));
+    let mtp_layers = metadata.count_or_zero("nextn_predict_layers", MAX_LAYERS)?;
+    let layers = blocks.checked_sub(mtp_layers).filter(|layers| *layers > 0);
+    let problem = || metadata.error("nextn_predict_layers", format!("{mtp_layers} >= block_count ({blocks})"));
     let layers = layers.ok_or_else(problem)?;
     let hidden = required("embedding_length", MAX_DIM)?;
     let max_positions = required("context_length", MAX_DIM)?;
@@ -186,20 +186,20 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
         }
         _ => {
             let mut attention = attention(&metadata, hidden)?;
-            attention.scale = family::score_scale(&metadata, family, hidden, layers, &attention)?;
+            attention.scale = family::softmax_scale(&metadata, family, hidden, layers, &attention)?;
             let extras = family::extras(&metadata, family, hidden, norm_eps)?;
             (required("feed_forward_length", MAX_DIM)?, attention, extras)
         }
     };
     let head_dim = extras.full_heads.unwrap_or(attention).head_dim;
-    let turned = metadata.count("rope.dimension_count", head_dim)?.unwrap_or(head_dim);
-    let (theta, mut scaling) = rotary(&metadata, family, turned, max_positions)?;
+    let rotary_dim = metadata.count("rope.dimension_count", head_dim)?.unwrap_or(head_dim);
+    let (theta, mut scaling) = rotary(&metadata, family, rotary_dim, max_positions)?;
     if family == Family::Gemma4 {
-        scaling = gemma4::turned_in_part(scaling);
+        scaling = gemma4::detect_proportional_rope(scaling);
     }
     // GLM-4 uses interleaved RoPE natively; for the others, llama.cpp's converter permutes Q and K to match it.
-    let rope = rope::resolve(theta, turned, &scaling, matches!(arch, "llama" | "granite" | "glm4" | "mistral3"));
-    extras.short_rope = rope::resolve_short(theta, turned, &scaling);
+    let rope = rope::resolve(theta, rotary_dim, &scaling, matches!(arch, "llama" | "granite" | "glm4" | "mistral3"));
+    extras.short_rope = rope::resolve_short(theta, rotary_dim, &scaling);
     if matches!(family, Family::Gemma3 | Family::Gemma4) && !windows.is_empty() {
         let theta = metadata.positive("rope.freq_base_swa")?.unwrap_or(10_000.0);
         extras.local_rope = Some(rope::resolve(theta, attention.head_dim, &RopeScaling::Default, false));
@@ -237,7 +237,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
             hidden,
             attention,
             ffn,
-            mixture: family::mixture(&metadata, family, ffn)?,
+            mixture: family::moe_config(&metadata, family, ffn)?,
             vocab,
             norm_eps,
             rope,
@@ -252,12 +252,12 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     })
 }
 
-fn refuse_unknown(metadata: &Metadata<'_, '_>, family: Family) -> Result<()> {
+fn reject_unknown(metadata: &Metadata<'_, '_>, family: Family) -> Result<()> {
     let prefix = metadata.key("");
     for (name, value) in &metadata.gguf.fields {
         if let Some(name) = name.strip_prefix(&prefix)
             && !KNOWN.contains(&name)
-            && !family::own_fields(family).contains(&name)
+            && !family::specific_fields(family).contains(&name)
             && *value != Value::Bool(false)
         {
             let problem = format!("{} is not supported: this unknown key may change the model's output", show(*value));
@@ -301,10 +301,10 @@ fn attention(metadata: &Metadata<'_, '_>, hidden: usize) -> Result<AttentionShap
         return Err(metadata.error("attention.key_length", problem));
     }
     let other = metadata.count("attention.value_length", MAX_DIM)?.filter(|n| *n != head_dim);
-    let turned = metadata.count("rope.dimension_count", MAX_DIM)?.filter(|n| *n != head_dim);
-    for (name, other) in [("attention.value_length", other), ("rope.dimension_count", turned)] {
-        let is_part = name == "rope.dimension_count" && matches!(metadata.arch, "phi3" | "glm4" | "glm4moe");
-        if let Some(other) = other.filter(|n| !is_part || *n > head_dim || *n % 2 != 0) {
+    let rotary_dim = metadata.count("rope.dimension_count", MAX_DIM)?.filter(|n| *n != head_dim);
+    for (name, other) in [("attention.value_length", other), ("rope.dimension_count", rotary_dim)] {
+        let may_be_partial = name == "rope.dimension_count" && matches!(metadata.arch, "phi3" | "glm4" | "glm4moe");
+        if let Some(other) = other.filter(|n| !may_be_partial || *n > head_dim || *n % 2 != 0) {
             return Err(metadata.error(name, format!("{other} differs from head size {head_dim}: not supported")));
         }
     }
@@ -333,9 +333,9 @@ fn rotary(
     let factors = |name| rope_factors(metadata.gguf, name, head_dim);
     if let (Some(long), Some(short)) = (factors("rope_factors_long.weight")?, factors("rope_factors_short.weight")?) {
         let original = metadata.count("rope.scaling.original_context_length", MAX_DIM)?.unwrap_or(max_positions);
-        let usual = rope::long_magnitude(max_positions as f64 / original as f64, original as f64);
-        let attention_factor = metadata.positive("rope.scaling.attn_factor")?.unwrap_or(usual);
-        return Ok((theta, RopeScaling::Long { long, short, attention_factor, original }));
+        let default = rope::longrope_attention_factor(max_positions as f64 / original as f64, original as f64);
+        let attention_factor = metadata.positive("rope.scaling.attn_factor")?.unwrap_or(default);
+        return Ok((theta, RopeScaling::LongRope { long, short, attention_factor, original }));
     }
     let factors = factors("rope_freqs.weight")?;
     let scaling = match (kind, factors) {
@@ -354,7 +354,7 @@ fn rotary(
             factor,
             attention_factor: metadata.positive("rope.scaling.attn_factor")?.unwrap_or(1.0)
                 * rope::yarn_mscale(factor, 1.0)
-                / rope::yarn_mscale(factor, metadata.positive_or_none("rope.scaling.yarn_log_multiplier")?),
+                / rope::yarn_mscale(factor, metadata.positive_or_zero("rope.scaling.yarn_log_multiplier")?),
             beta_fast: metadata.positive("rope.scaling.yarn_beta_fast")?.unwrap_or(32.0),
             beta_slow: metadata.positive("rope.scaling.yarn_beta_slow")?.unwrap_or(1.0),
             original: metadata.count("rope.scaling.original_context_length", MAX_DIM)?.unwrap_or(max_positions) as f64,
@@ -420,9 +420,9 @@ pub fn read_sampling(gguf: &Gguf<'_>) -> Result<GenerationDefaults> {
 }
 
 fn eos(gguf: &Gguf<'_>, vocab: usize) -> Result<Vec<u32>> {
-    let mut ends = Vec::new();
+    let mut eos_tokens = Vec::new();
     for name in ["eos", "eot", "eom"] {
-        ends.extend(id(gguf, name, vocab)?);
+        eos_tokens.extend(id(gguf, name, vocab)?);
     }
     let array = |name: &str| gguf.get(name).and_then(|v| v.as_array());
     if let (Some(tokens), Some(kinds)) = (array("tokenizer.ggml.tokens"), array("tokenizer.ggml.token_type"))
@@ -430,12 +430,12 @@ fn eos(gguf: &Gguf<'_>, vocab: usize) -> Result<Vec<u32>> {
     {
         for (id, (text, kind)) in tokens.zip(kinds.iter()).enumerate().take(vocab) {
             let is_control = matches!(kind.as_u64(), Some(TOKEN_CONTROL | TOKEN_USER_DEFINED));
-            if is_control && TURN_ENDS.contains(&text) {
-                ends.push(id as u32);
+            if is_control && END_OF_TURN_TOKENS.contains(&text) {
+                eos_tokens.push(id as u32);
             }
         }
     }
-    ends.sort_unstable();
-    ends.dedup();
-    Ok(ends)
+    eos_tokens.sort_unstable();
+    eos_tokens.dedup();
+    Ok(eos_tokens)
 }

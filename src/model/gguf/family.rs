@@ -4,7 +4,7 @@ use super::config::Metadata;
 use super::gemma4;
 use super::parse::{Gguf, Value};
 use crate::device::experts::{Gating, Routing};
-use crate::device::{AttentionShape, Growth};
+use crate::device::{AttentionShape, QueryScaling};
 use crate::model::config::{Extras, Family, Mixture, ModelConfig};
 use crate::model::error::{ModelError, Result};
 use crate::model::hf::{MAX_DIM, MAX_EXPERTS, MAX_LAYERS};
@@ -26,7 +26,7 @@ const ARCHITECTURES: [(&str, Family); 12] = [
 ];
 
 /// Returns the model family for the architecture `arch`.
-pub fn of(gguf: &Gguf<'_>, arch: &str) -> Result<Family> {
+pub fn detect(gguf: &Gguf<'_>, arch: &str) -> Result<Family> {
     let Some((_, family)) = ARCHITECTURES.iter().find(|(name, _)| *name == arch) else {
         let all = ARCHITECTURES.map(|(name, _)| name).join(", ");
         let problem = format!("\"{arch}\" is not supported; supported: {all}");
@@ -38,7 +38,7 @@ pub fn of(gguf: &Gguf<'_>, arch: &str) -> Result<Family> {
 }
 
 /// Family-specific metadata keys.
-pub fn own_fields(family: Family) -> &'static [&'static str] {
+pub fn specific_fields(family: Family) -> &'static [&'static str] {
     match family {
         Family::Granite => &["embedding_scale", "residual_scale", "attention.scale", "logit_scale"],
         Family::Ministral3 => &["attention.temperature_scale", "rope.scaling.yarn_log_multiplier"],
@@ -58,33 +58,33 @@ pub fn own_fields(family: Family) -> &'static [&'static str] {
 }
 
 /// Returns the MoE configuration, or `None` for a dense model.
-pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) -> Result<Option<Mixture>> {
-    let has_some = metadata.raw("expert_count").is_some_and(|count| count.as_u64() != Some(0));
+pub fn moe_config(metadata: &Metadata<'_, '_>, family: Family, dense_ffn: usize) -> Result<Option<Mixture>> {
+    let has_experts = metadata.raw("expert_count").is_some_and(|count| count.as_u64() != Some(0));
     let always = matches!(family, Family::Mixtral | Family::Qwen3Moe | Family::GptOss | Family::Glm4Moe);
     let sometimes = family == Family::Gemma4;
-    if !(always || sometimes && has_some) {
+    if !(always || sometimes && has_experts) {
         return Ok(None);
     }
     let required = |name: &str| metadata.required(name, metadata.count(name, MAX_EXPERTS)?);
-    let (experts, chosen) = (required("expert_count")?, required("expert_used_count")?);
-    if chosen > experts {
-        return Err(metadata.error("expert_used_count", format!("{chosen}, but there are {experts} experts")));
+    let (experts, top_k) = (required("expert_count")?, required("expert_used_count")?);
+    if top_k > experts {
+        return Err(metadata.error("expert_used_count", format!("{top_k}, but there are {experts} experts")));
     }
-    let ffn = metadata.count("expert_feed_forward_length", MAX_DIM)?.unwrap_or(plain_ffn);
+    let ffn = metadata.count("expert_feed_forward_length", MAX_DIM)?.unwrap_or(dense_ffn);
     // All families except GLM-4.5 renormalize the top-k weights, regardless of the metadata.
-    let routing = Routing { chosen, logistic: false, normalised: true, scale: 1.0 };
-    let (gating, beside) = match family {
+    let routing = Routing { chosen: top_k, logistic: false, normalised: true, scale: 1.0 };
+    let (gating, dense_width) = match family {
         Family::GptOss => (Gating::Clamped, None),
-        Family::Gemma4 => (Gating::Gelu, Some(plain_ffn)),
+        Family::Gemma4 => (Gating::Gelu, Some(dense_ffn)),
         _ => (Gating::Silu, None),
     };
-    let (shared, apart) = (beside.unwrap_or(0), beside.is_some());
-    let plain = Mixture { experts, ffn, routing, gating, plain_layers: 0, shared, apart };
+    let (shared, apart) = (dense_width.unwrap_or(0), dense_width.is_some());
+    let base = Mixture { experts, ffn, routing, gating, plain_layers: 0, shared, apart };
     if family != Family::Glm4Moe {
-        return Ok(Some(plain));
+        return Ok(Some(base));
     }
-    const LOGISTIC: usize = 2;
-    for (name, only) in [("expert_gating_func", LOGISTIC), ("expert_group_count", 1), ("expert_group_used_count", 1)] {
+    const SIGMOID: usize = 2;
+    for (name, only) in [("expert_gating_func", SIGMOID), ("expert_group_count", 1), ("expert_group_used_count", 1)] {
         if let Some(other) = metadata.count(name, MAX_EXPERTS)?.filter(|n| *n != only) {
             return Err(metadata.error(name, format!("{other} is not supported; expected {only}")));
         }
@@ -96,14 +96,14 @@ pub fn mixture(metadata: &Metadata<'_, '_>, family: Family, plain_ffn: usize) ->
     let scale = metadata.positive("expert_weights_scale")?.unwrap_or(1.0) as f32;
     Ok(Some(Mixture {
         routing: Routing { logistic: true, normalised, scale, ..routing },
-        plain_layers: metadata.count_or_none("leading_dense_block_count", MAX_LAYERS)?,
-        shared: metadata.count_or_none("expert_shared_count", MAX_EXPERTS)? * ffn,
-        ..plain
+        plain_layers: metadata.count_or_zero("leading_dense_block_count", MAX_LAYERS)?,
+        shared: metadata.count_or_zero("expert_shared_count", MAX_EXPERTS)? * ffn,
+        ..base
     }))
 }
 
 /// Returns the softmax scale of the attention scores.
-pub fn score_scale(
+pub fn softmax_scale(
     metadata: &Metadata<'_, '_>,
     family: Family,
     hidden: usize,
@@ -133,10 +133,16 @@ pub fn extras(metadata: &Metadata<'_, '_>, family: Family, hidden: usize, eps: f
         }
         // Mistral Small has the same architecture name, but no query scaling.
         Family::Ministral3 => {
-            let by = metadata.positive_or_none("attention.temperature_scale")? as f32;
+            let by = metadata.positive_or_zero("attention.temperature_scale")? as f32;
             let original = metadata.count("rope.scaling.original_context_length", MAX_DIM)?;
             let every = original.or(metadata.count("context_length", MAX_DIM)?).unwrap_or(MAX_DIM) as u32;
-            Ok((Extras { growth: (by > 0.0).then_some(Growth { by, every }), ..Extras::default() }, eps as f32))
+            Ok((
+                Extras {
+                    growth: (by > 0.0).then_some(QueryScaling { beta: by, interval: every }),
+                    ..Extras::default()
+                },
+                eps as f32,
+            ))
         }
         _ => Ok((Extras::default(), eps as f32)),
     }
@@ -155,20 +161,20 @@ pub fn windows(metadata: &Metadata<'_, '_>, family: Family, layers: usize) -> Re
         _ => return Ok(vec![Some(window); layers]),
     };
     if let Some(Value::Array(array)) = metadata.raw("attention.sliding_window_pattern") {
-        let slides: Vec<bool> = array.iter().map(|slides| slides.as_bool().unwrap_or(false)).collect();
-        if slides.len() != layers {
-            let problem = format!("{} entries for {layers} layers", slides.len());
+        let sliding: Vec<bool> = array.iter().map(|sliding| sliding.as_bool().unwrap_or(false)).collect();
+        if sliding.len() != layers {
+            let problem = format!("{} entries for {layers} layers", sliding.len());
             return Err(metadata.error("attention.sliding_window_pattern", problem));
         }
-        return Ok(slides.into_iter().map(|slides| slides.then_some(window)).collect());
+        return Ok(sliding.into_iter().map(|sliding| sliding.then_some(window)).collect());
     }
     let every = metadata.count("attention.sliding_window_pattern", MAX_LAYERS)?.unwrap_or(every);
     Ok((1..=layers).map(|layer| (layer % every != 0).then_some(window)).collect())
 }
 
 /// Locates a parameter: returns the tensor name, the parameter's first row, and the tensor's total rows.
-pub fn place(config: &ModelConfig, param: Param, rows: usize) -> (String, usize, usize) {
-    let Param::Layer(layer, of_layer) = param else {
+pub fn locate(config: &ModelConfig, param: Param, rows: usize) -> (String, usize, usize) {
+    let Param::Layer(layer, layer_param) = param else {
         let name = match param {
             Param::Embedding => "token_embd.weight",
             Param::FinalNorm => "output_norm.weight",
@@ -181,54 +187,56 @@ pub fn place(config: &ModelConfig, param: Param, rows: usize) -> (String, usize,
     };
     if let (Family::Gemma4, Some(mixture)) = (config.family, config.experts(layer)) {
         // Gemma 4 also fuses the experts' gate and up projections.
-        let (part, expert) = match of_layer {
+        let (part, expert) = match layer_param {
             P::ExpertGate(e) => (0, e as usize),
             P::ExpertUp(e) => (1, e as usize),
-            _ => return in_layer(config, layer, of_layer, rows),
+            _ => return locate_in_layer(config, layer, layer_param, rows),
         };
         let name = format!("blk.{layer}.ffn_gate_up_exps.weight");
         return (name, (2 * expert + part) * rows, 2 * mixture.experts * rows);
     }
-    in_layer(config, layer, of_layer, rows)
+    locate_in_layer(config, layer, layer_param, rows)
 }
 
 /// Like [`locate`], for files that store the experts' gate and up projections in separate tensors.
-pub fn place_apart(config: &ModelConfig, param: Param, rows: usize) -> Option<(String, usize, usize)> {
+pub fn locate_unfused(config: &ModelConfig, param: Param, rows: usize) -> Option<(String, usize, usize)> {
     match param {
-        Param::Layer(layer, of @ (P::ExpertGate(_) | P::ExpertUp(_))) => Some(in_layer(config, layer, of, rows)),
+        Param::Layer(layer, layer_param @ (P::ExpertGate(_) | P::ExpertUp(_))) => {
+            Some(locate_in_layer(config, layer, layer_param, rows))
+        }
         _ => None,
     }
 }
 
-fn in_layer(config: &ModelConfig, layer: usize, of_layer: P, rows: usize) -> (String, usize, usize) {
+fn locate_in_layer(config: &ModelConfig, layer: usize, layer_param: P, rows: usize) -> (String, usize, usize) {
     let (q, kv, ffn) = (config.attention.q_width(), config.attention.kv_width(), config.ffn);
-    let of_layer = match of_layer {
+    let layer_param = match layer_param {
         P::V if config.values_are_keys(layer) => P::K,
         other => other,
     };
     // All experts of a layer are fused into one tensor per projection.
-    let of_expert = |expert: u32| {
+    let expert_rows = |expert: u32| {
         let experts = config.experts(layer).map_or(1, |mixture| mixture.experts);
         (expert as usize * rows, experts * rows)
     };
-    let stacked = config.family == Family::Phi3;
-    let gate_up = stacked || config.family == Family::Glm4;
-    let (first, all) = match of_layer {
-        P::Q if stacked => (0, q + 2 * kv),
-        P::K if stacked => (q, q + 2 * kv),
-        P::V if stacked => (q + kv, q + 2 * kv),
+    let fused_qkv = config.family == Family::Phi3;
+    let gate_up = fused_qkv || config.family == Family::Glm4;
+    let (first, all) = match layer_param {
+        P::Q if fused_qkv => (0, q + 2 * kv),
+        P::K if fused_qkv => (q, q + 2 * kv),
+        P::V if fused_qkv => (q + kv, q + 2 * kv),
         P::Gate if gate_up => (0, 2 * ffn),
         P::Up if gate_up => (ffn, 2 * ffn),
-        P::ExpertGate(e) | P::ExpertUp(e) | P::ExpertDown(e) => of_expert(e),
-        P::ExpertGateBias(e) | P::ExpertUpBias(e) | P::ExpertDownBias(e) => of_expert(e),
+        P::ExpertGate(e) | P::ExpertUp(e) | P::ExpertDown(e) => expert_rows(e),
+        P::ExpertGateBias(e) | P::ExpertUpBias(e) | P::ExpertDownBias(e) => expert_rows(e),
         _ => (0, rows),
     };
     let shared = config.experts(layer).is_some_and(|mixture| !mixture.apart);
-    let name = match of_layer {
+    let name = match layer_param {
         P::Gate if shared => "ffn_gate_shexp.weight",
         P::Up if shared => "ffn_up_shexp.weight",
         P::Down if shared => "ffn_down_shexp.weight",
-        P::Q | P::K | P::V if stacked => "attn_qkv.weight",
+        P::Q | P::K | P::V if fused_qkv => "attn_qkv.weight",
         P::Gate | P::Up if gate_up => "ffn_up.weight",
         P::MlpNorm if matches!(config.family, Family::GptOss | Family::Glm4Moe) => "post_attention_norm.weight",
         P::AttentionNorm => "attn_norm.weight",

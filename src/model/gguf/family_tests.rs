@@ -16,7 +16,7 @@ use crate::model::synth::synth_to;
 use crate::model::weights::{LayerParam as P, Param};
 
 /// Permutes each head's rows from the half-split RoPE layout to the interleaved one, as the converter does.
-fn pairs(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
+fn interleave_rows(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
     let row = |i: usize| {
         let (head, i) = (i / head_dim, i % head_dim);
         head * head_dim + i / 2 + i % 2 * head_dim / 2
@@ -25,7 +25,7 @@ fn pairs(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
 }
 
 fn values(files: &ModelFiles, param: Param) -> Vec<f32> {
-    match files.weights.restated(param) {
+    match files.weights.repacked(param) {
         Some((dtype, bytes)) => {
             let tensor = files.weights.get(param).unwrap();
             dequantize(&crate::device::tensor::RawTensor { dtype, bytes: &bytes, scales: None, ..tensor })
@@ -35,7 +35,7 @@ fn values(files: &ModelFiles, param: Param) -> Vec<f32> {
 }
 
 /// Returns true if the converter permutes this family's Q and K.
-fn paired(family: Family) -> bool {
+fn permutes_qk(family: Family) -> bool {
     matches!(family, Family::Llama | Family::Ministral3 | Family::Mixtral | Family::Granite)
 }
 
@@ -43,8 +43,8 @@ fn paired(family: Family) -> bool {
 fn converted(files: &ModelFiles, param: Param, cols: usize) -> Vec<f32> {
     let config = &files.config;
     let mut values = values(files, param);
-    if paired(config.family) && matches!(param, Param::Layer(_, P::Q | P::K)) {
-        values = pairs(&values, cols, config.attention.head_dim);
+    if permutes_qk(config.family) && matches!(param, Param::Layer(_, P::Q | P::K)) {
+        values = interleave_rows(&values, cols, config.attention.head_dim);
     }
     let is_norm = matches!(
         param,
@@ -78,8 +78,8 @@ fn metadata(config: &ModelConfig, json: &Value) -> Vec<(String, Field<'static>)>
     let mut put = |name: &str, value| fields.push((format!("{arch}.{name}"), value));
     let count = |n: usize| Field::U32(n as u32);
     let number = |value: &Value| Field::F32(value.as_f64().unwrap() as f32);
-    let further = usize::from(config.family == Family::Glm4Moe);
-    put("block_count", count(config.layers + further));
+    let mtp_layers = usize::from(config.family == Family::Glm4Moe);
+    put("block_count", count(config.layers + mtp_layers));
     put("context_length", Field::U32(json["max_position_embeddings"].as_u64().unwrap() as u32));
     put("embedding_length", count(config.hidden));
     put("attention.head_count", count(config.attention.heads));
@@ -134,7 +134,7 @@ fn metadata(config: &ModelConfig, json: &Value) -> Vec<(String, Field<'static>)>
             }
         }
         Family::Glm4Moe => {
-            put("nextn_predict_layers", count(further));
+            put("nextn_predict_layers", count(mtp_layers));
             put("expert_gating_func", Field::U32(2));
             put("expert_weights_norm", Field::Bool(true));
             put("expert_group_count", count(1));
@@ -159,7 +159,7 @@ fn gemma4(config: &ModelConfig) -> Vec<(&'static str, Field<'static>)> {
         |of: &dyn Fn(usize) -> usize| Field::I32s((0..config.layers).map(|layer| of(layer) as i32).collect());
     let slides = (0..config.layers).map(|layer| config.window(layer).is_some());
     let mut fields = vec![
-        ("feed_forward_length", by_layer(&|layer| config.plain_ffn(layer))),
+        ("feed_forward_length", by_layer(&|layer| config.dense_ffn(layer))),
         ("attention.head_count_kv", by_layer(&|layer| config.layer_attention(layer).heads.kv_heads)),
         ("attention.key_length", count(config.extras.full_heads.unwrap().head_dim)),
         ("attention.key_length_swa", count(config.attention.head_dim)),
@@ -176,7 +176,7 @@ fn convert(files: &ModelFiles, json: &Value) -> Vec<u8> {
     // Fused parameters are concatenated by rows.
     let mut tensors: Vec<(String, Vec<u64>, Vec<f32>)> = Vec::new();
     for (param, (rows, cols)) in files.params.all(config) {
-        let (name, first, all) = family::place(config, param, rows);
+        let (name, first, all) = family::locate(config, param, rows);
         let values = converted(files, param, cols);
         match tensors.iter_mut().find(|tensor| tensor.0 == name) {
             Some(tensor) => tensor.2[first * cols..][..values.len()].copy_from_slice(&values),
@@ -188,12 +188,12 @@ fn convert(files: &ModelFiles, json: &Value) -> Vec<u8> {
             }
         }
     }
-    if let RopeScaling::Long { long, short, .. } = &files.scaling {
+    if let RopeScaling::LongRope { long, short, .. } = &files.scaling {
         for (name, factors) in [("rope_factors_long.weight", long), ("rope_factors_short.weight", short)] {
             tensors.push((name.to_owned(), vec![factors.len() as u64], factors.clone()));
         }
     }
-    if let RopeScaling::Proportional { part, .. } = &files.scaling {
+    if let RopeScaling::Proportional { fraction: part, .. } = &files.scaling {
         let pairs = config.rope.inv_freq.len();
         let factor = |i: usize| if (i as f64) < part * pairs as f64 { 1.0 } else { 1e30 };
         tensors.push(("rope_freqs.weight".to_owned(), vec![pairs as u64], (0..pairs).map(factor).collect()));
@@ -207,7 +207,7 @@ fn convert(files: &ModelFiles, json: &Value) -> Vec<u8> {
 }
 
 #[test]
-fn a_gguf_is_the_model_that_it_was_made_from() {
+fn converted_gguf_matches_its_hf_checkpoint() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/models");
     for name in [
         "mistral-no-window",
@@ -244,7 +244,7 @@ fn a_gguf_is_the_model_that_it_was_made_from() {
         let gguf = load::open(&path).unwrap();
         // The configurations are equal, except for what the converter folds into the weights.
         let mut want = files.config.clone();
-        want.rope.interleaved |= paired(want.family);
+        want.rope.interleaved |= permutes_qk(want.family);
         want.extras.norm_offset = 0.0;
         (want.eos, want.bos) = (gguf.config.eos.clone(), gguf.config.bos);
         // GGUF stores floats as f32.

@@ -19,7 +19,7 @@ pub const FIELDS: &[&str] = &[
 ];
 
 /// A frequency divisor above this value marks a pair that is not rotated.
-const STILL: f32 = 1e20;
+const UNROTATED: f32 = 1e20;
 
 /// The settings that vary by layer in Gemma 4.
 pub struct Layers {
@@ -48,24 +48,24 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
     };
     let differs = |name: &str| metadata.error(name, "differs between layers of the same type, which is not supported");
 
-    let shared_kv = metadata.count_or_none("attention.shared_kv_layers", MAX_LAYERS)?;
-    let own = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
-    if windows.iter().any(|window| !own.contains(window)) {
+    let shared_kv = metadata.count_or_zero("attention.shared_kv_layers", MAX_LAYERS)?;
+    let kv_windows = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
+    if windows.iter().any(|window| !kv_windows.contains(window)) {
         let problem = format!("sharing KV in {shared_kv} of {layers} layers leaves a layer type with no KV source");
         return Err(metadata.error("attention.shared_kv_layers", problem));
     }
     let widths = by_layer("feed_forward_length", MAX_DIM)?;
     let (first, last) = (widths[0], widths[layers - 1]);
     let wide_ffn = last != first;
-    let width = |layer: usize| if wide_ffn && layer >= own.len() { 2 * first } else { first };
+    let width = |layer: usize| if wide_ffn && layer >= kv_windows.len() { 2 * first } else { first };
     if (0..layers).any(|layer| widths[layer] != width(layer)) {
         return Err(differs("feed_forward_length"));
     }
 
     let heads = required("attention.head_count", MAX_DIM)?;
     let kv_heads = by_layer("attention.head_count_kv", MAX_DIM)?;
-    let shape = |slides: bool, head_dim: usize| {
-        let mut all = (0..layers).filter(|&layer| windows[layer].is_some() == slides).map(|layer| kv_heads[layer]);
+    let shape = |is_sliding: bool, head_dim: usize| {
+        let mut all = (0..layers).filter(|&layer| windows[layer].is_some() == is_sliding).map(|layer| kv_heads[layer]);
         let kv_heads = all.next().unwrap_or(1);
         if all.any(|other| other != kv_heads) || heads % kv_heads != 0 || !head_dim.is_multiple_of(2) {
             return Err(differs("attention.head_count_kv"));
@@ -74,15 +74,17 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
     };
     let full = shape(false, required("attention.key_length", MAX_HEAD_DIM)?)?;
     let sliding = shape(true, required("attention.key_length_swa", MAX_HEAD_DIM)?)?;
-    let (ours, theirs) = (sliding.kv_width(), full.kv_width());
-    if !ours.is_multiple_of(theirs) && !theirs.is_multiple_of(ours) {
-        let problem = format!("KV widths {theirs} (full attention) and {ours} (sliding window) are incompatible");
+    let (sliding_width, full_width) = (sliding.kv_width(), full.kv_width());
+    if !sliding_width.is_multiple_of(full_width) && !full_width.is_multiple_of(sliding_width) {
+        let problem =
+            format!("KV widths {full_width} (full attention) and {sliding_width} (sliding window) are incompatible");
         return Err(metadata.error("attention.key_length", problem));
     }
 
-    let width = metadata.count_or_none("embedding_length_per_layer_input", MAX_DIM)?;
-    let known = gguf.tensor("per_layer_token_embd.weight").and_then(|table| table.dims.get(1).copied()).unwrap_or(0);
-    let keys_alone = |layer: usize| gguf.tensor(&format!("blk.{layer}.attn_v.weight")).is_none();
+    let width = metadata.count_or_zero("embedding_length_per_layer_input", MAX_DIM)?;
+    let table_rows =
+        gguf.tensor("per_layer_token_embd.weight").and_then(|table| table.dims.get(1).copied()).unwrap_or(0);
+    let lacks_v = |layer: usize| gguf.tensor(&format!("blk.{layer}.attn_v.weight")).is_none();
     let extras = Extras {
         embedding_scale: (hidden as f64).sqrt() as f32,
         gelu: true,
@@ -90,20 +92,20 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
         shared_kv,
         wide_ffn,
         normed_values: true,
-        values_are_keys: own.iter().position(Option::is_none).is_some_and(keys_alone),
+        values_are_keys: kv_windows.iter().position(Option::is_none).is_some_and(lacks_v),
         logit_cap: metadata.positive("final_logit_softcapping")?.map(|cap| cap as f32),
-        token_inputs: (width > 0).then_some(TokenInputs { width, vocab: known }),
+        token_inputs: (width > 0).then_some(TokenInputs { width, vocab: table_rows }),
         ..Extras::default()
     };
     Ok(Layers { ffn: first, heads: sliding, extras })
 }
 
 /// Recognizes proportional RoPE in the full-attention layers, which GGUF encodes as divisors that are 1 or huge.
-pub fn turned_in_part(scaling: RopeScaling) -> RopeScaling {
+pub fn detect_proportional_rope(scaling: RopeScaling) -> RopeScaling {
     match scaling {
-        RopeScaling::Factors(factors) if factors.iter().all(|f| *f == 1.0 || *f > STILL) => {
-            let turned = factors.iter().filter(|f| **f == 1.0).count();
-            RopeScaling::Proportional { factor: 1.0, part: turned as f64 / factors.len() as f64 }
+        RopeScaling::Factors(factors) if factors.iter().all(|f| *f == 1.0 || *f > UNROTATED) => {
+            let rotated = factors.iter().filter(|f| **f == 1.0).count();
+            RopeScaling::Proportional { factor: 1.0, fraction: rotated as f64 / factors.len() as f64 }
         }
         other => other,
     }

@@ -5,7 +5,7 @@ use crate::device::tensor::DType;
 use crate::e4m3;
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::parse::{Gguf, Tensor};
-use crate::model::weights::by_rows;
+use crate::model::weights::par_fill_rows;
 
 /// ggml type id.
 pub const KIND: u32 = 40;
@@ -14,54 +14,54 @@ pub const BLOCK: (usize, usize) = (64, 36);
 
 /// Shape and global scale of an NVFP4 parameter.
 #[derive(Clone, Copy, Debug)]
-pub struct Rows {
+pub struct Matrix {
     pub rows: usize,
     pub cols: usize,
-    pub factor: f32,
+    pub global_scale: f32,
 }
 
 /// Names of a matrix's possible companion tensors: the global scale (two spellings), and the activation scale, which is
 /// ignored because activations are not quantized.
-pub fn beside(name: &str) -> [String; 3] {
+pub fn companion_names(name: &str) -> [String; 3] {
     let matrix = name.strip_suffix(".weight").unwrap_or(name);
     [format!("{matrix}.scale"), format!("{matrix}.weight.scale"), format!("{matrix}.input_scale")]
 }
 
 /// Returns the global scale for the rows of `tensor` from `first` on, or 1 if there is none. Skips tensors that are
 /// `taken` as parameters: Gemma 4's per-expert output scales already include the global scales.
-pub fn factor(gguf: &Gguf<'_>, tensor: &Tensor<'_>, first: usize, taken: impl Fn(&str) -> bool) -> Result<f32> {
-    let [usual, other, _] = beside(tensor.name);
+pub fn global_scale(gguf: &Gguf<'_>, tensor: &Tensor<'_>, first: usize, taken: impl Fn(&str) -> bool) -> Result<f32> {
+    let [usual, other, _] = companion_names(tensor.name);
     let found = [usual, other].into_iter().filter(|name| !taken(name)).find_map(|name| gguf.tensor(&name));
     let Some(found) = found else { return Ok(1.0) };
     let error = |problem: &str| ModelError::tensor(gguf.file, found.name, problem);
-    let (all, count) = (found.elements(), tensor.dims.get(2).copied().unwrap_or(1));
-    if found.kind != 0 || (all != 1 && all != count) {
+    let (elements, count) = (found.elements(), tensor.dims.get(2).copied().unwrap_or(1));
+    if found.kind != 0 || (elements != 1 && elements != count) {
         return Err(error(&format!("is {} {:?}; expected {count} F32 values", found.kind_name(), found.dims)));
     }
-    let index = if all == 1 { 0 } else { first / tensor.dims[1] };
+    let index = if elements == 1 { 0 } else { first / tensor.dims[1] };
     let value = gguf.bytes(found).and_then(|bytes| bytes.as_chunks().0.get(index)).map(|b| f32::from_le_bytes(*b));
     value.filter(|value| value.is_finite()).ok_or_else(|| error("is not a finite number"))
 }
 
 /// Repacks to the layout of [`DType::Nvfp4`].
-pub fn restate(of: Rows, bytes: &[u8]) -> (DType, Vec<u8>) {
+pub fn repack(matrix: Matrix, bytes: &[u8]) -> (DType, Vec<u8>) {
     let size = DType::Nvfp4.block_bytes();
-    let from = of.cols / BLOCK.0 * BLOCK.1;
-    let restated = by_rows(of.rows, of.cols / DType::Nvfp4.block_len() * size, &|row, out| {
+    let from = matrix.cols / BLOCK.0 * BLOCK.1;
+    let repacked = par_fill_rows(matrix.rows, matrix.cols / DType::Nvfp4.block_len() * size, &|row, out| {
         for (i, out) in out.chunks_exact_mut(size).enumerate() {
             let (scales, codes) = bytes[row * from + i / 2 * BLOCK.1..][..BLOCK.1].split_at(4);
             // In each group of 16 elements, the first eight are the low nibbles of eight bytes.
             let code = |k: usize| codes[i % 2 * 16 + k / 16 * 8 + k % 8] >> (k / 8 % 2 * 4) & 15;
-            let (own, nibbles) = out.split_at_mut(8);
-            for (half, to) in own.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+            let (header, nibbles) = out.split_at_mut(8);
+            for (half, to) in header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
                 // Scales are unsigned, and the NaN code means 0.
                 let scale = e4m3::to_f32(scales[i % 2 * 2 + half] & 0x7f);
-                *to = (if scale.is_nan() { 0.0 } else { scale * of.factor }).to_le_bytes();
+                *to = (if scale.is_nan() { 0.0 } else { scale * matrix.global_scale }).to_le_bytes();
             }
             for (k, byte) in nibbles.iter_mut().enumerate() {
                 *byte = code(k) | code(k + 16) << 4;
             }
         }
     });
-    (DType::Nvfp4, restated)
+    (DType::Nvfp4, repacked)
 }

@@ -282,7 +282,7 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     let data = reader.at.next_multiple_of(alignment);
     let mut by_tensor = HashMap::with_capacity(tensor_count);
     for (i, tensor) in tensors.iter_mut().enumerate() {
-        place(tensor, file, data, alignment, bytes.len())?;
+        resolve_offset(tensor, file, data, alignment, bytes.len())?;
         if by_tensor.insert(tensor.name, i).is_some() {
             return Err(ModelError::tensor(file, tensor.name, "appears twice"));
         }
@@ -291,7 +291,7 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
 }
 
 /// Converts the tensor's offset in the data section to a file offset, and checks that it ends within the file.
-fn place(tensor: &mut Tensor<'_>, file: &str, data: usize, alignment: usize, file_len: usize) -> Result<()> {
+fn resolve_offset(tensor: &mut Tensor<'_>, file: &str, data: usize, alignment: usize, file_len: usize) -> Result<()> {
     let error = |problem: String| Err(ModelError::tensor(file, tensor.name, problem));
     if !tensor.start.is_multiple_of(alignment) {
         return error(format!("its offset {} is not a multiple of the alignment {alignment}", tensor.start));
@@ -330,12 +330,12 @@ impl<'a> Reader<'a> {
         ModelError::file(self.file, problem)
     }
 
-    fn left(&self) -> usize {
+    fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
 
     fn take(&mut self, len: usize, what: &str) -> Result<&'a [u8]> {
-        if len > self.left() {
+        if len > self.remaining() {
             return Err(self.error(format!("truncated: the file ends inside {what}")));
         }
         let taken = &self.bytes[self.at..self.at + len];
@@ -360,7 +360,7 @@ impl<'a> Reader<'a> {
     /// Reads a count of items of at least `each` bytes, and checks that they fit in the rest of the file.
     fn count(&mut self, each: usize, what: &str) -> Result<usize> {
         let count = self.u64(what)?;
-        if count > (self.left() / each) as u64 {
+        if count > (self.remaining() / each) as u64 {
             return Err(self.error(format!("truncated or corrupt: the file cannot hold {count} {what}")));
         }
         Ok(count as usize)
@@ -368,7 +368,7 @@ impl<'a> Reader<'a> {
 
     fn str(&mut self, what: &str) -> Result<&'a str> {
         let len = self.u64(what)?;
-        if len > self.left() as u64 {
+        if len > self.remaining() as u64 {
             return Err(self.error(format!("truncated or corrupt: {what} claims {len} bytes")));
         }
         let bytes = self.take(len as usize, what)?;
@@ -404,9 +404,9 @@ impl<'a> Reader<'a> {
                     return Err(self.error(format!("arrays are nested deeper than {MAX_NESTING}")));
                 }
                 let kind = self.u32("an array's type")?;
-                let len = self.count(smallest(kind), "array elements")?;
+                let len = self.count(min_size(kind), "array elements")?;
                 let from = self.at;
-                match fixed(kind) {
+                match fixed_size(kind) {
                     // Every bit pattern is a valid number, so only the length is checked.
                     Some(each) => {
                         self.take(len * each, "an array")?;
@@ -451,7 +451,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Returns the size in bytes of a metadata type that has a fixed size and no invalid bit patterns.
-fn fixed(kind: u32) -> Option<usize> {
+fn fixed_size(kind: u32) -> Option<usize> {
     match kind {
         0 | 1 => Some(1),
         2 | 3 => Some(2),
@@ -462,10 +462,10 @@ fn fixed(kind: u32) -> Option<usize> {
 }
 
 /// Returns the minimum encoded size of a metadata type, in bytes.
-fn smallest(kind: u32) -> usize {
+fn min_size(kind: u32) -> usize {
     match kind {
         kind::STRING => 8,
         kind::ARRAY => 12,
-        other => fixed(other).unwrap_or(1),
+        other => fixed_size(other).unwrap_or(1),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::device::tensor::{DType, RawTensor};
 use crate::model::config::ModelConfig;
 use crate::model::error::{ModelError, Result};
-use crate::model::gguf::family::{place, place_apart};
+use crate::model::gguf::family::{locate, locate_unfused};
 use crate::model::gguf::nvfp4;
 use crate::model::gguf::parse::{Gguf, Tensor};
 use crate::model::mapping::Mapping;
@@ -16,19 +16,19 @@ use crate::model::weights::{Param, WeightSource};
 /// A model's weights in one or more memory-mapped GGUF files.
 pub struct GgufWeights {
     files: Vec<Arc<Mapping>>,
-    found: Found,
+    located: Located,
 }
 
 /// The validated locations of all parameters.
-pub(crate) struct Found {
-    tensors: Places,
+pub(crate) struct Located {
+    tensors: Extents,
     /// The NVFP4 parameters, which are repacked when they are loaded.
-    nvfp4: HashMap<Param, nvfp4::Rows>,
+    nvfp4: HashMap<Param, nvfp4::Matrix>,
     total: u64,
 }
 
 /// Each parameter's file index and extent.
-type Places = HashMap<Param, (usize, Extent)>;
+type Extents = HashMap<Param, (usize, Extent)>;
 
 impl GgufWeights {
     /// Checks every tensor of `gguf`, which was parsed from `files`, against the configuration.
@@ -38,43 +38,43 @@ impl GgufWeights {
         config: &ModelConfig,
         params: OptionalParams,
     ) -> Result<Self> {
-        Ok(Self { files, found: check_all(gguf, config, params)? })
+        Ok(Self { files, located: check_all(gguf, config, params)? })
     }
 }
 
 impl WeightSource for GgufWeights {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
-        let (file, extent) = self.found.tensors.get(&param)?;
-        extent.of(self.files.get(*file)?)
+        let (file, extent) = self.located.tensors.get(&param)?;
+        extent.view(self.files.get(*file)?)
     }
 
-    fn restated(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        let rows = self.found.nvfp4.get(&param)?;
-        Some(nvfp4::restate(*rows, self.get(param)?.bytes))
+    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
+        let rows = self.located.nvfp4.get(&param)?;
+        Some(nvfp4::repack(*rows, self.get(param)?.bytes))
     }
 
     fn release(&self, param: Param) {
-        if let Some((file, extent)) = self.found.tensors.get(&param) {
+        if let Some((file, extent)) = self.located.tensors.get(&param) {
             self.files[*file].release(extent.start, extent.len);
         }
     }
 
     fn total_bytes(&self) -> u64 {
-        self.found.total
+        self.located.total
     }
 }
 
 /// Locates and validates every parameter. Rejects unused tensors if ignoring them would change the model's output.
-pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Found> {
+pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Located> {
     let (mut tensors, mut nvfp4) = (HashMap::new(), HashMap::new());
-    let (mut packed, mut beside) = (Vec::new(), HashSet::new());
+    let (mut packed, mut companions) = (Vec::new(), HashSet::new());
     let mut total = 0u64;
     let mut used: HashSet<&str> =
         HashSet::from(["rope_freqs.weight", "rope_factors_long.weight", "rope_factors_short.weight"]);
     for (param, shape) in params.all(config) {
-        let usual = place(config, param, shape.0);
+        let usual = locate(config, param, shape.0);
         let (name, first, rows) = match gguf.tensor(&usual.0) {
-            None => place_apart(config, param, shape.0).unwrap_or(usual),
+            None => locate_unfused(config, param, shape.0).unwrap_or(usual),
             Some(_) => usual,
         };
         let Some(tensor) = gguf.tensor(&name) else {
@@ -91,14 +91,14 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         tensors.insert(param, (tensor.file, extent));
     }
     for (param, tensor, first, (rows, cols)) in packed {
-        let factor = nvfp4::factor(gguf, tensor, first, |name| used.contains(name))?;
-        nvfp4.insert(param, nvfp4::Rows { rows, cols, factor });
-        beside.extend(nvfp4::beside(tensor.name));
+        let factor = nvfp4::global_scale(gguf, tensor, first, |name| used.contains(name))?;
+        nvfp4.insert(param, nvfp4::Matrix { rows, cols, global_scale: factor });
+        companions.extend(nvfp4::companion_names(tensor.name));
     }
     // GLM's trailing multi-token prediction (MTP) layers are skipped.
     let blocks = gguf.get("glm4moe.block_count").and_then(|count| count.as_u64()).unwrap_or(0) as usize;
     for tensor in &gguf.tensors {
-        if used.contains(tensor.name) || beside.contains(tensor.name) {
+        if used.contains(tensor.name) || companions.contains(tensor.name) {
             continue;
         }
         let layer = tensor.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
@@ -111,12 +111,12 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         }
         tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
     }
-    Ok(Found { tensors, nvfp4, total })
+    Ok(Located { tensors, nvfp4, total })
 }
 
 fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linear: bool) -> Result<Extent> {
-    let restated = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
-    let (Some(dtype), Some(len)) = (restated.or(tensor.dtype()), tensor.len) else {
+    let repacked = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
+    let (Some(dtype), Some(len)) = (repacked.or(tensor.dtype()), tensor.len) else {
         let problem = format!(
             "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \
              TQ1_0, TQ2_0, IQ1_S to IQ4_XS and, for linear layers only, NVFP4",
@@ -131,8 +131,8 @@ fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linea
         _ => false,
     };
     if !fits {
-        let wanted = if rows == 1 { format!("[{cols}]") } else { format!("[{cols}, {rows}]") };
-        let problem = format!("shape {:?}, but the metadata requires {wanted} (innermost first)", tensor.dims);
+        let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{cols}, {rows}]") };
+        let problem = format!("shape {:?}, but the metadata requires {expected} (innermost first)", tensor.dims);
         return Err(ModelError::tensor(file, tensor.name, problem));
     }
     Ok(Extent { dtype, rows, cols, start: tensor.start, len })

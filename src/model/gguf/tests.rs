@@ -56,7 +56,7 @@ fn open(bytes: &[u8]) -> Result<GgufConfig> {
     check_file("test.gguf", bytes)
 }
 
-fn refused(fields: &[(String, Field<'_>)], tensors: &[Tensor<'_>]) -> String {
+fn open_error(fields: &[(String, Field<'_>)], tensors: &[Tensor<'_>]) -> String {
     open(&bytes(fields, tensors)).expect_err("opening must fail").to_string()
 }
 
@@ -78,10 +78,10 @@ fn a_small_model_is_read() {
 }
 
 #[test]
-fn qwen_pairs_are_not_interleaved_and_its_biases_and_norms_are_asked_for() {
-    let error = refused(&fields("qwen2"), &tensors());
+fn qwen_needs_biases_or_qk_norms_and_has_half_split_rope() {
+    let error = open_error(&fields("qwen2"), &tensors());
     assert!(error.contains("blk.0.attn_q.bias") && error.contains("missing"), "{error}");
-    let error = refused(&fields("qwen3"), &tensors());
+    let error = open_error(&fields("qwen3"), &tensors());
     assert!(error.contains("blk.0.attn_q_norm.weight") && error.contains("missing"), "{error}");
     let mut with = tensors();
     with.push(("blk.0.attn_q_norm.weight", vec![8], 0, vec![0; 32]));
@@ -91,7 +91,7 @@ fn qwen_pairs_are_not_interleaved_and_its_biases_and_norms_are_asked_for() {
 }
 
 #[test]
-fn experts_are_parts_of_one_tensor() {
+fn experts_are_slices_of_one_tensor() {
     for arch in ["llama", "qwen3moe"] {
         let mut fields = fields(arch);
         for (name, value) in [("expert_count", 3), ("expert_used_count", 2), ("expert_feed_forward_length", 32)] {
@@ -126,10 +126,10 @@ fn experts_are_parts_of_one_tensor() {
             assert!(tensor.bytes.iter().all(|b| u32::from(*b) == e + 1), "expert {e}");
         }
         tensors.iter_mut().find(|t| t.0 == "blk.0.ffn_up_exps.weight").unwrap().1[2] = 2;
-        assert!(refused(&fields, &tensors).contains("shape"));
+        assert!(open_error(&fields, &tensors).contains("shape"));
         fields.retain(|f| !f.0.ends_with("used_count"));
         fields.push((format!("{arch}.expert_used_count"), Field::U32(4)));
-        assert!(refused(&fields, &tensors).contains("expert_used_count`: 4, but there are 3 experts"));
+        assert!(open_error(&fields, &tensors).contains("expert_used_count`: 4, but there are 3 experts"));
     }
 }
 
@@ -146,7 +146,7 @@ fn nvfp4_block() -> (Vec<u8>, Vec<f32>) {
 }
 
 #[test]
-fn nvfp4_is_read_with_the_factor_beside_it() {
+fn nvfp4_applies_its_global_scale() {
     let (block, values) = nvfp4_block();
     assert!(values.len() == 64 && values.iter().any(|x| *x > 0.0) && values.iter().any(|x| *x < 0.0));
     let mut tensors = tensors();
@@ -160,7 +160,7 @@ fn nvfp4_is_read_with_the_factor_beside_it() {
         let parsed = parse("model.gguf", mapping.bytes()).unwrap();
         let config = read_config(&parsed).unwrap();
         let weights = GgufWeights::new(vec![mapping.clone()], &parsed, &config.model, config.params).unwrap();
-        let (dtype, bytes) = weights.restated(Param::Layer(0, LayerParam::Down)).unwrap();
+        let (dtype, bytes) = weights.repacked(Param::Layer(0, LayerParam::Down)).unwrap();
         let mut row = vec![0.0; 64];
         dequantize_row(dtype, &bytes[bytes.len() - 48..], &mut row);
         row
@@ -173,14 +173,14 @@ fn nvfp4_is_read_with_the_factor_beside_it() {
     let factor = |tensors: &mut Vec<Tensor<'static>>, dims, bytes: &[f32]| {
         let factor = tensors.iter_mut().find(|t| t.0 == "blk.0.ffn_down.scale").unwrap();
         (factor.1, factor.3) = (dims, bytes.iter().flat_map(|x| x.to_le_bytes()).collect());
-        refused(&fields("llama"), tensors)
+        open_error(&fields("llama"), tensors)
     };
     assert!(factor(&mut tensors, vec![2], &[1.0, 2.0]).contains("ffn_down.scale"));
     assert!(factor(&mut tensors, vec![1], &[f32::NAN]).contains("finite"));
 }
 
 #[test]
-fn experts_in_nvfp4_have_factors_of_their_own() {
+fn nvfp4_experts_have_separate_global_scales() {
     let (block, values) = nvfp4_block();
     let factors: Vec<u8> = [1f32, 0.25, 2.0].iter().flat_map(|x| x.to_le_bytes()).collect();
     let file = bytes(
@@ -189,20 +189,20 @@ fn experts_in_nvfp4_have_factors_of_their_own() {
     );
     let parsed = parse("test.gguf", &file).unwrap();
     let tensor = parsed.tensor("up.weight").unwrap();
-    let all = [0, 2, 4].map(|first| nvfp4::factor(&parsed, tensor, first, |_| false).unwrap());
+    let all = [0, 2, 4].map(|first| nvfp4::global_scale(&parsed, tensor, first, |_| false).unwrap());
     assert_eq!(all, [1.0, 0.25, 2.0]);
     // Scales that are applied to the experts' outputs must not also be folded into the weights.
-    assert_eq!(nvfp4::factor(&parsed, tensor, 4, |name| name == "up.scale").unwrap(), 1.0);
-    let rows = nvfp4::Rows { rows: 2, cols: 64, factor: all[1] };
-    let (dtype, bytes) = nvfp4::restate(rows, &parsed.bytes(tensor).unwrap()[72..144]);
+    assert_eq!(nvfp4::global_scale(&parsed, tensor, 4, |name| name == "up.scale").unwrap(), 1.0);
+    let rows = nvfp4::Matrix { rows: 2, cols: 64, global_scale: all[1] };
+    let (dtype, bytes) = nvfp4::repack(rows, &parsed.bytes(tensor).unwrap()[72..144]);
     let mut got = vec![0.0; 128];
     dequantize_row(dtype, &bytes, &mut got);
     assert_eq!(got, values.iter().chain(&values).map(|x| x * 0.25).collect::<Vec<_>>());
 }
 
 #[test]
-fn wrong_fields_of_experts_are_named() {
-    for (name, value, said) in [
+fn invalid_moe_metadata_names_the_key() {
+    for (name, value, expected) in [
         ("nextn_predict_layers", Field::U32(1), "1 >= block_count (1)"),
         ("expert_gating_func", Field::U32(1), "1 is not supported; expected 2"),
         ("expert_group_count", Field::U32(8), "8 is not supported; expected 1"),
@@ -214,8 +214,8 @@ fn wrong_fields_of_experts_are_named() {
         for (name, value) in [("expert_count", Field::U32(4)), ("expert_used_count", Field::U32(2)), (name, value)] {
             fields.push((format!("glm4moe.{name}"), value));
         }
-        let error = refused(&fields, &tensors());
-        assert!(error.contains(name) && error.contains(said), "{name}: {error}");
+        let error = open_error(&fields, &tensors());
+        assert!(error.contains(name) && error.contains(expected), "{name}: {error}");
     }
 }
 
@@ -241,20 +241,20 @@ fn rope_scaling_is_read() {
     factors.push(("rope_freqs.weight", vec![4], 0, values.iter().flat_map(|x| x.to_le_bytes()).collect()));
     let rope = open(&bytes(&fields("llama"), &factors)).unwrap().model.rope;
     assert_eq!(rope.inv_freq, [1.0, 0.1, 0.00125, 0.000125]);
-    let error = refused(&linear, &factors);
+    let error = open_error(&linear, &factors);
     assert!(error.contains("rope_freqs"), "{error}");
-    let error = refused(&scaled(&[("scaling.type", Field::Str("longrope"))]), &tensors());
+    let error = open_error(&scaled(&[("scaling.type", Field::Str("longrope"))]), &tensors());
     assert!(error.contains("llama.rope.scaling.type") && error.contains("longrope"), "{error}");
 }
 
 #[test]
-fn wrong_metadata_is_named() {
+fn invalid_metadata_names_the_key() {
     let with = |name: &str, value: Field<'static>| {
         let mut fields: Vec<_> = fields("llama").into_iter().filter(|f| f.0 != name).collect();
         fields.push((name.to_owned(), value));
-        refused(&fields, &tensors())
+        open_error(&fields, &tensors())
     };
-    for (name, value, said) in [
+    for (name, value, expected) in [
         ("general.architecture", Field::Str("gemma"), "gemma"),
         ("llama.attention.head_count", Field::U32(0), "found 0"),
         ("llama.attention.head_count_kv", Field::U32(3), "3 does not divide"),
@@ -270,20 +270,20 @@ fn wrong_metadata_is_named() {
         ("general.type", Field::Str("adapter"), "not a model"),
     ] {
         let error = with(name, value);
-        assert!(error.contains(name) && error.contains(said), "{name}: {error}");
+        assert!(error.contains(name) && error.contains(expected), "{name}: {error}");
     }
-    assert!(refused(&fields("gemma4"), &tensors()).contains("gemma4.attention.sliding_window`: missing"));
+    assert!(open_error(&fields("gemma4"), &tensors()).contains("gemma4.attention.sliding_window`: missing"));
     let missing: Vec<_> = fields("llama").into_iter().filter(|f| f.0 != "llama.block_count").collect();
-    let error = refused(&missing, &tensors());
+    let error = open_error(&missing, &tensors());
     assert!(error.contains("llama.block_count") && error.contains("missing"), "{error}");
 }
 
 #[test]
-fn wrong_tensors_are_named() {
+fn invalid_tensors_are_named() {
     let change = |name: &str, change: &dyn Fn(&mut Tensor<'static>)| {
         let mut tensors = tensors();
         tensors.iter_mut().filter(|t| t.0 == name).for_each(change);
-        refused(&fields("llama"), &tensors)
+        open_error(&fields("llama"), &tensors)
     };
     let error = change("blk.0.attn_q.weight", &|t| t.2 = 15);
     assert!(error.contains("blk.0.attn_q.weight") && error.contains("Q8_K"), "{error}");
@@ -297,7 +297,7 @@ fn wrong_tensors_are_named() {
     assert!(error.contains("blk.0.ffn_norm.weight") && error.contains("missing"), "{error}");
     let mut more = tensors();
     more.push(("blk.1.attn_norm.weight", vec![32], 0, vec![0; 128]));
-    let error = refused(&fields("llama"), &more);
+    let error = open_error(&fields("llama"), &more);
     assert!(error.contains("blk.1.attn_norm.weight"), "{error}");
 }
 
@@ -312,7 +312,7 @@ fn every_truncation_is_an_error() {
 }
 
 #[test]
-fn counts_are_checked_before_memory_is_taken() {
+fn counts_are_checked_before_allocating() {
     for at in [8, 16] {
         let mut file = bytes(&fields("llama"), &tensors());
         file[at..at + 8].copy_from_slice(&u64::MAX.to_le_bytes());

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{MAX_DIM, gemma4, rope_fields};
-use crate::device::Growth;
+use crate::device::QueryScaling;
 use crate::model::config::{Extras, Family};
 use crate::model::error::Result;
 use crate::model::fields::{Fields, show};
@@ -30,7 +30,7 @@ const FAMILIES: [(&str, &str, Family); 15] = [
 ];
 
 /// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
-const WITH_IMAGES: [(&str, &str); 4] = [
+const MULTIMODAL: [(&str, &str); 4] = [
     ("mistral3", "Mistral3ForConditionalGeneration"),
     ("gemma3", "Gemma3ForConditionalGeneration"),
     ("gemma4", "Gemma4ForConditionalGeneration"),
@@ -38,15 +38,15 @@ const WITH_IMAGES: [(&str, &str); 4] = [
 ];
 
 /// Returns the family and, for a multimodal model, its `text_config`.
-pub fn read<'a>(whole: &Fields<'a>) -> Result<(Family, Option<Fields<'a>>)> {
-    let class = architecture(whole)?;
-    let kind = whole.string("model_type")?;
+pub fn read<'a>(root: &Fields<'a>) -> Result<(Family, Option<Fields<'a>>)> {
+    let class = architecture(root)?;
+    let kind = root.string("model_type")?;
     let Some((kind, _)) =
-        WITH_IMAGES.iter().find(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of))
+        MULTIMODAL.iter().find(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of))
     else {
-        return Ok((family(whole, class)?, None));
+        return Ok((family(root, class)?, None));
     };
-    let text = whole.required("text_config", whole.object("text_config")?)?;
+    let text = root.required("text_config", root.object("text_config")?)?;
     tracing::info!("{kind} is multimodal; serving only its language model");
     Ok((family(&text, None)?, Some(text)))
 }
@@ -68,7 +68,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
     };
     let by_class = class.map(|name| {
         FAMILIES.iter().find(|f| f.1 == name).ok_or_else(|| {
-            let supported = names(|f| f.1, WITH_IMAGES.map(|f| f.1));
+            let supported = names(|f| f.1, MULTIMODAL.map(|f| f.1));
             fields.error("architectures", format!("\"{name}\" is not supported; supported: {supported}"))
         })
     });
@@ -77,7 +77,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
         return by_class.map(|f| f.2).ok_or_else(|| fields.error("model_type", "missing"));
     };
     let found = FAMILIES.iter().find(|f| f.0 == kind).ok_or_else(|| {
-        let supported = names(|f| f.0, WITH_IMAGES.map(|f| f.0));
+        let supported = names(|f| f.0, MULTIMODAL.map(|f| f.0));
         fields.error("model_type", format!("\"{kind}\" is not supported; supported: {supported}"))
     })?;
     match by_class {
@@ -90,7 +90,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
 
 impl Family {
     /// Family-specific fields that are parsed.
-    pub(super) fn own_fields(self) -> &'static [&'static str] {
+    pub(super) fn specific_fields(self) -> &'static [&'static str] {
         match self {
             Self::Granite => &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"],
             Self::Gemma3 => &[
@@ -135,7 +135,7 @@ impl Family {
     }
 
     /// Family-specific fields of the RoPE parameters.
-    pub(super) fn own_rope_fields(self) -> &'static [&'static str] {
+    pub(super) fn specific_rope_fields(self) -> &'static [&'static str] {
         match self {
             Self::Ministral3 => &["llama_4_scaling_beta", "max_position_embeddings"],
             _ => &[],
@@ -173,7 +173,7 @@ impl Family {
     }
 
     /// Default BOS and EOS tokens.
-    pub(super) fn default_ends(self) -> (Option<u32>, &'static [u32]) {
+    pub(super) fn default_bos_eos(self) -> (Option<u32>, &'static [u32]) {
         match self {
             Self::Llama | Self::Mistral | Self::Ministral3 | Self::Mixtral | Self::Granite => (Some(1), &[2]),
             Self::Phi3 => (Some(1), &[32_000]),
@@ -185,7 +185,7 @@ impl Family {
 }
 
 /// Returns the softmax scale of the attention scores.
-pub fn score_scale(fields: &Fields<'_>, family: Family, head_dim: usize) -> Result<f32> {
+pub fn softmax_scale(fields: &Fields<'_>, family: Family, head_dim: usize) -> Result<f32> {
     let scale = match family {
         Family::Granite => fields.positive("attention_multiplier")?.unwrap_or(1.0),
         Family::Gemma3 => fields.positive("query_pre_attn_scalar")?.unwrap_or(256.0).powf(-0.5),
@@ -233,7 +233,7 @@ pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
             Family::Gemma4 => Naming::Gemma4,
             Family::Mixtral => Naming::Mixtral,
             Family::GptOss => Naming::GptOss,
-            _ => Naming::Plain,
+            _ => Naming::Llama,
         },
     })
 }
@@ -243,8 +243,8 @@ pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> R
     let factor = |name: &str| fields.positive(name).map(|value| value.unwrap_or(1.0));
     match family {
         Family::Granite => {
-            let (embedding, added) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
-            Ok(Extras::granite(embedding, added, factor("logits_scaling")?, eps))
+            let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
+            Ok(Extras::granite(embedding, residual, factor("logits_scaling")?, eps))
         }
         Family::Gemma3 => {
             let embedding_scale = (hidden as f64).sqrt() as f32;
@@ -255,7 +255,7 @@ pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> R
             let by = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;
             let every = rope.count("original_max_position_embeddings", MAX_DIM)?;
             let every = rope.required("original_max_position_embeddings", every)? as u32;
-            Ok((Extras { growth: Some(Growth { by, every }), ..Extras::default() }, eps as f32))
+            Ok((Extras { growth: Some(QueryScaling { beta: by, interval: every }), ..Extras::default() }, eps as f32))
         }
         _ => Ok((Extras::default(), eps as f32)),
     }

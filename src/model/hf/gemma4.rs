@@ -44,9 +44,9 @@ pub fn extras(
         return Err(fields.error("use_bidirectional_attention", problem));
     }
     let layers = windows.len();
-    let shared_kv = count_or_none(fields, "num_kv_shared_layers", MAX_LAYERS)?;
-    let own = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
-    if shared_kv > 0 && windows.iter().any(|window| !own.contains(window)) {
+    let shared_kv = count_or_zero(fields, "num_kv_shared_layers", MAX_LAYERS)?;
+    let kv_windows = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
+    if shared_kv > 0 && windows.iter().any(|window| !kv_windows.contains(window)) {
         let problem = format!("sharing KV in {shared_kv} of {layers} layers leaves a layer type with no KV source");
         return Err(fields.error("num_kv_shared_layers", problem));
     }
@@ -59,7 +59,7 @@ pub fn extras(
         shared_kv,
         wide_ffn: fields.bool("use_double_wide_mlp")?.unwrap_or(false),
         logit_cap: fields.positive("final_logit_softcapping")?.map(|cap| cap as f32),
-        token_inputs: token_inputs(fields, vocab)?,
+        token_inputs: per_layer_inputs(fields, vocab)?,
         ..Extras::default()
     })
 }
@@ -75,23 +75,23 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
     if let Some(by_layer) = fields.object("per_layer_config")? {
         let mut found = None;
         for (layer, window) in windows.iter().enumerate() {
-            let own = [format!("{layer}"), format!("{layer:02}"), format!("{layer:03}")];
-            let own =
-                own.iter().find(|name| by_layer.has(name)).map(|name| by_layer.object(name)).transpose()?.flatten();
-            let its = match own {
+            let keys = [format!("{layer}"), format!("{layer:02}"), format!("{layer:03}")];
+            let overrides =
+                keys.iter().find(|name| by_layer.has(name)).map(|name| by_layer.object(name)).transpose()?.flatten();
+            let layer_heads = match overrides {
                 None => heads,
-                Some(own) => {
+                Some(overrides) => {
                     const KNOWN: [&str; 2] = ["num_key_value_heads", "head_dim"];
-                    if let Some((name, value)) = own.iter().find(|(name, _)| !KNOWN.contains(name)) {
-                        return Err(own.error(name, format!("{} is not supported per layer", show(value))));
+                    if let Some((name, value)) = overrides.iter().find(|(name, _)| !KNOWN.contains(name)) {
+                        return Err(overrides.error(name, format!("{} is not supported per layer", show(value))));
                     }
-                    let kv_heads = own.count("num_key_value_heads", MAX_DIM)?.unwrap_or(heads.kv_heads);
-                    let head_dim = own.count("head_dim", MAX_HEAD_DIM)?.unwrap_or(heads.head_dim);
+                    let kv_heads = overrides.count("num_key_value_heads", MAX_DIM)?.unwrap_or(heads.kv_heads);
+                    let head_dim = overrides.count("head_dim", MAX_HEAD_DIM)?.unwrap_or(heads.head_dim);
                     AttentionShape { kv_heads, head_dim, ..heads }
                 }
             };
-            let expected = if window.is_some() { heads } else { *found.get_or_insert(its) };
-            if its != expected {
+            let expected = if window.is_some() { heads } else { *found.get_or_insert(layer_heads) };
+            if layer_heads != expected {
                 let problem =
                     format!("layer {layer} differs in head shape from other layers of its type: not supported");
                 return Err(fields.error("per_layer_config", problem));
@@ -99,8 +99,8 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
         }
         full = found.unwrap_or(full);
     }
-    let (ours, theirs) = (heads.kv_width(), full.kv_width());
-    let fits = theirs > 0 && (ours.is_multiple_of(theirs) || theirs.is_multiple_of(ours));
+    let (sliding_width, full_width) = (heads.kv_width(), full.kv_width());
+    let fits = full_width > 0 && (sliding_width.is_multiple_of(full_width) || full_width.is_multiple_of(sliding_width));
     if !fits || !full.heads.is_multiple_of(full.kv_heads) || !full.head_dim.is_multiple_of(2) {
         let problem = format!("KV heads {}x{} and {}x{}", full.kv_heads, full.head_dim, heads.kv_heads, heads.head_dim);
         return Err(fields.error("global_head_dim", format!("full and sliding {problem} are incompatible")));
@@ -108,20 +108,20 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
     Ok(full)
 }
 
-fn token_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
+fn per_layer_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
     // Only `gemma4_text` has per-layer inputs by default.
-    let silent = fields.string("model_type")? == Some("gemma4_text") && !fields.has("hidden_size_per_layer_input");
-    let width = if silent { 256 } else { count_or_none(fields, "hidden_size_per_layer_input", MAX_DIM)? };
-    let known = fields.count("vocab_size_per_layer_input", MAX_DIM)?.unwrap_or(262_144);
-    if width > 0 && known < vocab {
-        let problem = format!("{known} is less than vocab_size ({vocab}): some tokens lack a per-layer input");
+    let use_default = fields.string("model_type")? == Some("gemma4_text") && !fields.has("hidden_size_per_layer_input");
+    let width = if use_default { 256 } else { count_or_zero(fields, "hidden_size_per_layer_input", MAX_DIM)? };
+    let table_rows = fields.count("vocab_size_per_layer_input", MAX_DIM)?.unwrap_or(262_144);
+    if width > 0 && table_rows < vocab {
+        let problem = format!("{table_rows} is less than vocab_size ({vocab}): some tokens lack a per-layer input");
         return Err(fields.error("vocab_size_per_layer_input", problem));
     }
-    Ok((width > 0).then_some(TokenInputs { width, vocab: known }))
+    Ok((width > 0).then_some(TokenInputs { width, vocab: table_rows }))
 }
 
 /// Reads an integer in `0..=limit`; 0 if the field is absent.
-fn count_or_none(fields: &Fields<'_>, name: &str, limit: usize) -> Result<usize> {
+fn count_or_zero(fields: &Fields<'_>, name: &str, limit: usize) -> Result<usize> {
     match fields.raw(name).and_then(Value::as_u64) {
         Some(0) => Ok(0),
         _ => fields.count(name, limit).map(Option::unwrap_or_default),

@@ -2,7 +2,7 @@
 
 mod family;
 mod gemma4;
-mod mixture;
+mod moe;
 mod quantization;
 
 use serde_json::Value;
@@ -15,7 +15,7 @@ use crate::model::params::OptionalParams;
 use crate::model::rope::{self, RopeScaling};
 use crate::model::safetensors::Packing;
 
-pub(crate) use mixture::MAX_EXPERTS;
+pub(crate) use moe::MAX_EXPERTS;
 pub use quantization::check_modelopt;
 
 /// Sanity limit on the number of layers.
@@ -137,15 +137,15 @@ const SUSPECT: &[&str] = &[
 
 /// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
 pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
-    let whole = Fields::new("config.json", config)?;
-    let (family, text) = family::read(&whole)?;
-    let packing = match quantization::read(&whole)? {
+    let root = Fields::new("config.json", config)?;
+    let (family, text) = family::read(&root)?;
+    let packing = match quantization::read(&root)? {
         Packing::None => text.as_ref().map_or(Ok(Packing::None), quantization::read)?,
         packing => packing,
     };
-    let both = [text.as_ref(), Some(&whole)];
-    let fields = text.as_ref().unwrap_or(&whole);
-    refuse_unknown(fields, family)?;
+    let both = [text.as_ref(), Some(&root)];
+    let fields = text.as_ref().unwrap_or(&root);
+    reject_unknown(fields, family)?;
     family::check_activation(fields, family)?;
 
     let required = |name: &str, limit| {
@@ -165,9 +165,9 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
         _ => family::extras(fields, family, hidden, norm_eps)?,
     };
     let full_heads = extras.full_heads.unwrap_or(attention);
-    let (theta, turned, scaling) = rotary(fields, family, full_heads.head_dim, max_positions)?;
-    let rope = rope::resolve(theta, turned, &scaling, family == Family::Glm4);
-    extras.short_rope = rope::resolve_short(theta, turned, &scaling);
+    let (theta, rotary_dim, scaling) = rotary(fields, family, full_heads.head_dim, max_positions)?;
+    let rope = rope::resolve(theta, rotary_dim, &scaling, family == Family::Glm4);
+    extras.short_rope = rope::resolve_short(theta, rotary_dim, &scaling);
     extras.local_rope = local_rope(fields, family, attention.head_dim, max_positions)?;
     let max_positions = match scaling {
         RopeScaling::Yarn { factor, original, .. } => {
@@ -184,7 +184,7 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
             hidden,
             attention,
             ffn,
-            mixture: mixture::read(fields, family, layers, ffn)?,
+            mixture: moe::read(fields, family, layers, ffn)?,
             vocab,
             norm_eps,
             rope,
@@ -220,7 +220,7 @@ pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
     })
 }
 
-fn refuse_unknown(fields: &Fields<'_>, family: Family) -> Result<()> {
+fn reject_unknown(fields: &Fields<'_>, family: Family) -> Result<()> {
     for (name, value) in fields.iter() {
         let off = match value {
             Value::Null | Value::Bool(false) => true,
@@ -228,7 +228,7 @@ fn refuse_unknown(fields: &Fields<'_>, family: Family) -> Result<()> {
             Value::Object(map) => map.is_empty(),
             _ => false,
         };
-        if off || KNOWN.contains(&name) || family.own_fields().contains(&name) {
+        if off || KNOWN.contains(&name) || family.specific_fields().contains(&name) {
             continue;
         }
         if SUSPECT.iter().any(|part| name.contains(part)) {
@@ -269,7 +269,7 @@ fn attention(fields: &Fields<'_>, family: Family, hidden: usize) -> Result<Atten
     if heads.checked_mul(head_dim).is_none_or(|width| width > MAX_DIM) {
         return Err(fields.error("num_attention_heads", format!("{heads} heads of size {head_dim} are too large")));
     }
-    Ok(AttentionShape { heads, kv_heads, head_dim, scale: family::score_scale(fields, family, head_dim)? })
+    Ok(AttentionShape { heads, kv_heads, head_dim, scale: family::softmax_scale(fields, family, head_dim)? })
 }
 
 fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Option<u32>>> {
@@ -407,7 +407,7 @@ fn rotary(
     if theta <= 1.0 {
         return Err(fields.error("rope_theta", format!("expected a number above 1, found {theta}")));
     }
-    let mut part = if matches!(family, Family::Glm4 | Family::Glm4Moe) { 0.5 } else { 1.0 };
+    let mut fraction = if matches!(family, Family::Glm4 | Family::Glm4Moe) { 0.5 } else { 1.0 };
     for rope in [Some(fields), inner.as_ref()].into_iter().flatten() {
         let Some(given) = rope.number("partial_rotary_factor")?.filter(|_| family != Family::Gemma4) else { continue };
         let dims = given * head_dim as f64;
@@ -421,21 +421,22 @@ fn rotary(
                 format!("{given} x head_dim is not an even number from 2 to {head_dim}"),
             ));
         }
-        part = given;
+        fraction = given;
     }
-    let turned = (part * head_dim as f64) as usize;
+    let rotary_dim = (fraction * head_dim as f64) as usize;
     let scaling = match &inner {
-        None if family == Family::Gemma4 => RopeScaling::Proportional { factor: 1.0, part: 0.25 },
+        None if family == Family::Gemma4 => RopeScaling::Proportional { factor: 1.0, fraction: 0.25 },
         None => RopeScaling::Default,
         Some(inner) => scaling(fields, family, inner, max_positions)?,
     };
-    if let RopeScaling::Long { long, short, .. } = &scaling
-        && [long, short].iter().any(|factors| factors.len() != turned / 2)
+    if let RopeScaling::LongRope { long, short, .. } = &scaling
+        && [long, short].iter().any(|factors| factors.len() != rotary_dim / 2)
     {
-        let problem = format!("{} long and {} short factors; expected {} each", long.len(), short.len(), turned / 2);
+        let problem =
+            format!("{} long and {} short factors; expected {} each", long.len(), short.len(), rotary_dim / 2);
         return Err(fields.error("rope_scaling", problem));
     }
-    Ok((theta, turned, scaling))
+    Ok((theta, rotary_dim, scaling))
 }
 
 fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_positions: usize) -> Result<RopeScaling> {
@@ -467,7 +468,7 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
         }
     };
     const ALWAYS: &[&str] = &["rope_type", "type", "rope_theta", "partial_rotary_factor", "finetuned"];
-    let known = [ALWAYS, used, family.own_rope_fields()].concat();
+    let known = [ALWAYS, used, family.specific_rope_fields()].concat();
     for (name, value) in inner.iter().filter(|(_, v)| !v.is_null()) {
         if name == "attn_factor" {
             // DeepSeek-R1-0528-Qwen3-8B has this field; transformers ignores it too.
@@ -486,11 +487,11 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
     Ok(match kind {
         "linear" => RopeScaling::Linear { factor: positive("factor")? },
         "proportional" => {
-            let part = inner.number("partial_rotary_factor")?.unwrap_or(1.0);
-            if !(0.0..=1.0).contains(&part) {
-                return Err(inner.error("partial_rotary_factor", format!("{part} is not between 0 and 1")));
+            let fraction = inner.number("partial_rotary_factor")?.unwrap_or(1.0);
+            if !(0.0..=1.0).contains(&fraction) {
+                return Err(inner.error("partial_rotary_factor", format!("{fraction} is not between 0 and 1")));
             }
-            RopeScaling::Proportional { factor: inner.positive("factor")?.unwrap_or(1.0), part }
+            RopeScaling::Proportional { factor: inner.positive("factor")?.unwrap_or(1.0), fraction }
         }
         "llama3" => {
             let (low, high) = (positive("low_freq_factor")?, positive("high_freq_factor")?);
@@ -523,10 +524,10 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
             let original = original()?;
             let factor = inner.positive("factor")?.unwrap_or(max_positions as f64 / original);
             let attention_factor = inner.positive("attention_factor")?;
-            RopeScaling::Long {
+            RopeScaling::LongRope {
                 long: factors(inner, "long_factor")?,
                 short: factors(inner, "short_factor")?,
-                attention_factor: attention_factor.unwrap_or_else(|| rope::long_magnitude(factor, original)),
+                attention_factor: attention_factor.unwrap_or_else(|| rope::longrope_attention_factor(factor, original)),
                 original: original as usize,
             }
         }
@@ -551,29 +552,29 @@ fn eos(
     vocab: usize,
 ) -> Result<Vec<u32>> {
     let generation = generation.map(|g| Fields::new("generation_config.json", g)).transpose()?;
-    let mut ends = Vec::new();
+    let mut eos_tokens = Vec::new();
     let configured = configured.into_iter().flatten();
     for source in generation.iter().chain(configured.clone()) {
         if let Some(ids) = source.tokens("eos_token_id")? {
             if let Some(id) = ids.iter().find(|id| **id as usize >= vocab) {
                 return Err(source.error("eos_token_id", format!("{id} is out of range for vocab_size {vocab}")));
             }
-            ends.extend(ids);
+            eos_tokens.extend(ids);
         }
     }
-    if ends.is_empty() {
-        let default = family.default_ends().1.iter().filter(|id| (**id as usize) < vocab);
-        let silent = !configured.clone().any(|fields| fields.has("eos_token_id"));
-        ends.extend(default.filter(|_| silent));
+    if eos_tokens.is_empty() {
+        let default = family.default_bos_eos().1.iter().filter(|id| (**id as usize) < vocab);
+        let unspecified = !configured.clone().any(|fields| fields.has("eos_token_id"));
+        eos_tokens.extend(default.filter(|_| unspecified));
     }
-    ends.sort_unstable();
-    ends.dedup();
-    Ok(ends)
+    eos_tokens.sort_unstable();
+    eos_tokens.dedup();
+    Ok(eos_tokens)
 }
 
 fn bos(fields: &Fields<'_>, family: Family, vocab: usize) -> Result<Option<u32>> {
     match fields.tokens("bos_token_id")?.as_deref() {
-        None => Ok(family.default_ends().0.filter(|id| !fields.has("bos_token_id") && (*id as usize) < vocab)),
+        None => Ok(family.default_bos_eos().0.filter(|id| !fields.has("bos_token_id") && (*id as usize) < vocab)),
         Some(&[id]) if (id as usize) < vocab => Ok(Some(id)),
         Some(ids) => {
             Err(fields.error("bos_token_id", format!("{ids:?} is not a single token id below vocab_size {vocab}")))

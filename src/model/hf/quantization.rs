@@ -31,19 +31,19 @@ const BLOCK: u64 = 128;
 /// Checks that the quantization format is supported, and returns how INT4 weights are packed.
 pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
     let Some(config) = fields.object("quantization_config")? else { return Ok(Packing::None) };
-    let plain = |checked: Result<()>| checked.map(|()| Packing::None);
+    let unpacked = |checked: Result<()>| checked.map(|()| Packing::None);
     match config.required("quant_method", config.string("quant_method")?)? {
-        "fp8" => plain(fp8(&config)),
+        "fp8" => unpacked(check_fp8(&config)),
         "fbgemm_fp8" | "mxfp4" => Ok(Packing::None),
         "compressed-tensors" => compressed_tensors(&config),
-        "modelopt" => plain(algorithm(&config)),
+        "modelopt" => unpacked(check_quant_algo(&config)),
         "gptq" => {
-            four_bits(&config, "bits")?;
-            let second = config.string("checkpoint_format")? == Some("gptq_v2");
-            Ok(if second { Packing::GptqV2 } else { Packing::Gptq })
+            require_4_bits(&config, "bits")?;
+            let is_v2 = config.string("checkpoint_format")? == Some("gptq_v2");
+            Ok(if is_v2 { Packing::GptqV2 } else { Packing::Gptq })
         }
         "awq" => {
-            four_bits(&config, if config.has("bits") { "bits" } else { "w_bit" })?;
+            require_4_bits(&config, if config.has("bits") { "bits" } else { "w_bit" })?;
             match config.string("version")? {
                 Some(version) if !version.eq_ignore_ascii_case("gemm") => {
                     Err(config.error("version", format!("\"{version}\" is not supported; expected \"gemm\"")))
@@ -66,26 +66,26 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
 pub fn check_modelopt(file: &Value) -> Result<()> {
     let fields = Fields::new("hf_quant_config.json", file)?;
     match fields.object("quantization")? {
-        Some(inner) => algorithm(&inner),
+        Some(inner) => check_quant_algo(&inner),
         None => Err(fields.error("quantization", "missing")),
     }
 }
 
-fn four_bits(config: &Fields<'_>, name: &str) -> Result<()> {
+fn require_4_bits(config: &Fields<'_>, name: &str) -> Result<()> {
     match config.required(name, config.count(name, 64)?)? {
         4 => Ok(()),
         bits => Err(config.error(name, format!("{bits} is not supported; expected 4"))),
     }
 }
 
-fn fp8(config: &Fields<'_>) -> Result<()> {
+fn check_fp8(config: &Fields<'_>) -> Result<()> {
     if let Some(format) = config.string("fmt")?.filter(|f| !f.contains("e4m3")) {
         return Err(config.error("fmt", format!("\"{format}\" is not supported; expected \"e4m3\"")));
     }
     if let Some(format) = config.string("scale_fmt")?.filter(|format| !matches!(*format, "float" | "ue8m0")) {
         return Err(config.error("scale_fmt", format!("\"{format}\" is not supported; expected float or ue8m0")));
     }
-    block(config, "weight_block_size")
+    check_block_size(config, "weight_block_size")
 }
 
 /// Supported compressed-tensors formats.
@@ -109,30 +109,30 @@ fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
 }
 
 fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
-    refuse_transforms(config)?;
-    let of_all = compressed_format(config)?;
+    reject_transforms(config)?;
+    let default_format = compressed_format(config)?;
     let Some(groups) = config.object("config_groups")? else { return Err(config.error("config_groups", "missing")) };
     let mut packing = Packing::None;
     for (name, _) in groups.iter() {
         let Some(group) = groups.object(name)? else { continue };
-        let format = compressed_format(&group)?.or(of_all);
+        let format = compressed_format(&group)?.or(default_format);
         let Some(weights) = group.object("weights")? else { continue };
         match format {
             Some("pack-quantized") => {
-                packed(&weights, "int")?;
+                check_4bit_weights(&weights, "int")?;
                 packing = Packing::Compressed;
             }
-            Some("nvfp4-pack-quantized" | "mxfp4-pack-quantized") => packed(&weights, "float")?,
-            Some("int-quantized") => signed_bytes(&weights)?,
-            _ => eight_bits(&weights)?,
+            Some("nvfp4-pack-quantized" | "mxfp4-pack-quantized") => check_4bit_weights(&weights, "float")?,
+            Some("int-quantized") => check_int8_weights(&weights)?,
+            _ => check_fp8_weights(&weights)?,
         }
     }
     Ok(packing)
 }
 
 /// Requires 4-bit weights of type `kind`.
-fn packed(weights: &Fields<'_>, kind: &str) -> Result<()> {
-    four_bits(weights, "num_bits")?;
+fn check_4bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
+    require_4_bits(weights, "num_bits")?;
     match weights.string("type")?.filter(|other| *other != kind) {
         Some(other) => Err(weights.error("type", format!("\"{other}\" conflicts with `format`; expected \"{kind}\""))),
         None => Ok(()),
@@ -140,7 +140,7 @@ fn packed(weights: &Fields<'_>, kind: &str) -> Result<()> {
 }
 
 /// Requires symmetric INT8 weights. Activations are not quantized.
-fn signed_bytes(weights: &Fields<'_>) -> Result<()> {
+fn check_int8_weights(weights: &Fields<'_>) -> Result<()> {
     let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
     if (kind, bits) != (Some("int"), Some(8)) {
         let problem = format!("{bits:?} bits of type {kind:?} do not match the format; expected 8-bit int");
@@ -153,7 +153,7 @@ fn signed_bytes(weights: &Fields<'_>) -> Result<()> {
 }
 
 /// Requires symmetric FP8 weights with a supported scale granularity.
-fn eight_bits(weights: &Fields<'_>) -> Result<()> {
+fn check_fp8_weights(weights: &Fields<'_>) -> Result<()> {
     let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
     if (kind, bits) != (Some("float"), Some(8)) {
         let problem = format!("{bits:?} bits of type {kind:?} are not supported; expected 8-bit float");
@@ -164,7 +164,7 @@ fn eight_bits(weights: &Fields<'_>) -> Result<()> {
     }
     match weights.string("strategy")? {
         Some("tensor" | "channel") => Ok(()),
-        Some("block") => block(weights, "block_structure"),
+        Some("block") => check_block_size(weights, "block_structure"),
         // MXFP8.
         Some("group") if weights.count("group_size", 1 << 20)? == Some(32) => Ok(()),
         other => {
@@ -175,7 +175,7 @@ fn eight_bits(weights: &Fields<'_>) -> Result<()> {
 }
 
 /// Rejects transforms (rotations of weights and activations) and sparse weights.
-fn refuse_transforms(config: &Fields<'_>) -> Result<()> {
+fn reject_transforms(config: &Fields<'_>) -> Result<()> {
     for name in ["transform_config", "sparsity_config"] {
         let inert = match config.object(name)? {
             None => true,
@@ -188,13 +188,13 @@ fn refuse_transforms(config: &Fields<'_>) -> Result<()> {
     Ok(())
 }
 
-fn algorithm(config: &Fields<'_>) -> Result<()> {
+fn check_quant_algo(config: &Fields<'_>) -> Result<()> {
     let name = config.required("quant_algo", config.string("quant_algo")?)?;
     match name.to_ascii_uppercase().as_str() {
         "FP8" | "FP8_PER_CHANNEL_PER_TOKEN" | "FP8_PB_WO" | "NVFP4" => Ok(()),
         "MIXED_PRECISION" => {
             let layers = config.required("quantized_layers", config.object("quantized_layers")?)?;
-            layers.iter().try_for_each(|(name, _)| layers.object(name)?.as_ref().map_or(Ok(()), algorithm))
+            layers.iter().try_for_each(|(name, _)| layers.object(name)?.as_ref().map_or(Ok(()), check_quant_algo))
         }
         _ => {
             let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4 or MIXED_PRECISION";
@@ -204,7 +204,7 @@ fn algorithm(config: &Fields<'_>) -> Result<()> {
 }
 
 /// Requires the block size to be 128 × 128 or absent.
-fn block(config: &Fields<'_>, name: &str) -> Result<()> {
+fn check_block_size(config: &Fields<'_>, name: &str) -> Result<()> {
     match config.raw(name) {
         None => Ok(()),
         Some(Value::Array(sides)) if sides.len() == 2 && sides.iter().all(|s| s.as_u64() == Some(BLOCK)) => Ok(()),

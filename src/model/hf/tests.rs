@@ -47,7 +47,7 @@ fn families_have_their_own_biases_norms_and_defaults() {
 }
 
 #[test]
-fn heads_may_differ_from_the_width() {
+fn head_dim_is_independent_of_hidden_size() {
     let shape = read("llama", json!({"head_dim": 24})).model.attention;
     assert_eq!((shape.heads, shape.kv_heads, shape.head_dim, shape.q_width()), (4, 2, 24, 96));
     assert!((shape.scale - 24f32.powf(-0.5)).abs() < 1e-7);
@@ -56,7 +56,7 @@ fn heads_may_differ_from_the_width() {
 }
 
 #[test]
-fn windows_slide_where_the_family_says() {
+fn sliding_windows_follow_family_rules() {
     let windows = |kind, changes| read(kind, changes).model.windows;
     assert_eq!(windows("mistral", json!({})), [Some(4096); 4]);
     assert_eq!(windows("mistral", json!({"sliding_window": null})), []);
@@ -75,7 +75,7 @@ fn windows_slide_where_the_family_says() {
 }
 
 #[test]
-fn both_spellings_of_rope_scaling_say_the_same() {
+fn rope_scaling_and_rope_parameters_are_equivalent() {
     let inner = json!({
         "rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
         "original_max_position_embeddings": 64
@@ -96,7 +96,7 @@ fn both_spellings_of_rope_scaling_say_the_same() {
 }
 
 #[test]
-fn yarn_knows_its_defaults_and_widens_the_context() {
+fn yarn_applies_defaults_and_extends_the_context() {
     let yarn = |changes: Value| {
         let mut inner = json!({"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 256});
         inner.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
@@ -113,7 +113,7 @@ fn yarn_knows_its_defaults_and_widens_the_context() {
 }
 
 #[test]
-fn ends_of_text_come_from_the_generation_config_first() {
+fn eos_tokens_of_both_configs_are_merged() {
     let config = config("llama", json!({"eos_token_id": 5, "bos_token_id": 4}));
     let eos = |generation: Value| parse(&config, Some(&generation)).map(|c| c.model.eos);
     assert_eq!(eos(json!({"eos_token_id": [8, 7]})).unwrap(), [5, 7, 8]);
@@ -136,9 +136,9 @@ fn sampling_defaults_are_read() {
 }
 
 #[test]
-fn what_is_not_understood_is_named_with_its_value() {
+fn config_errors_name_the_field_and_value() {
     let rope = |changes: Value| json!({"rope_scaling": changes});
-    for (kind, changes, field, said) in [
+    for (kind, changes, field, expected) in [
         ("gemma2", json!({}), "model_type", "\"gemma2\" is not supported"),
         ("llama", json!({"architectures": ["LlamaForSequenceClassification"]}), "architectures", "is not supported"),
         ("llama", json!({"architectures": ["Qwen2ForCausalLM"]}), "architectures", "does not match"),
@@ -192,14 +192,14 @@ fn what_is_not_understood_is_named_with_its_value() {
         ("qwen3", json!({"layer_types": vec!["sliding_attention"; 4]}), "layer_types", "use_sliding_window"),
     ] {
         let error = parse(&config(kind, changes), None).expect_err(field).to_string();
-        assert!(error.starts_with(&format!("config.json: `{field}`: ")) && error.contains(said), "{error}");
+        assert!(error.starts_with(&format!("config.json: `{field}`: ")) && error.contains(expected), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
     assert!(parse(&json!([]), None).unwrap_err().to_string().contains("not a JSON object"));
 }
 
 #[test]
-fn fields_that_change_nothing_are_let_pass() {
+fn irrelevant_fields_are_ignored() {
     read(
         "llama",
         json!({
@@ -296,7 +296,7 @@ fn fp8_checkpoints_of_every_tool_are_read() {
 }
 
 #[test]
-fn layers_may_be_quantised_by_different_tools() {
+fn mixed_precision_checkpoints_are_read() {
     let group = |format: &str, bits: u32, kind: &str| json!({"format": format, "weights": {"num_bits": bits, "type": kind, "strategy": "channel", "symmetric": true}});
     let mixed = |other: Value| {
         let groups = json!({"group_0": group("float-quantized", 8, "float"), "group_1": other});
@@ -320,7 +320,7 @@ fn layers_may_be_quantised_by_different_tools() {
 }
 
 #[test]
-fn other_quantised_checkpoints_are_refused_by_name() {
+fn unsupported_quantization_is_rejected() {
     let compressed = |changes: Value| {
         let mut config = json!({
             "quant_method": "compressed-tensors",
@@ -333,7 +333,7 @@ fn other_quantised_checkpoints_are_refused_by_name() {
         }
         config
     };
-    for (refused, field, says) in [
+    for (rejected, field, expected) in [
         (json!({"quant_method": "bitsandbytes"}), "quant_method", "bitsandbytes"),
         (json!({"bits": 4}), "quant_method", "missing"),
         (json!({"quant_method": "fp8", "fmt": "e5m2"}), "fmt", "e5m2"),
@@ -367,8 +367,8 @@ fn other_quantised_checkpoints_are_refused_by_name() {
         (compressed(json!({"symmetric": false})), "symmetric", "zero point"),
         (compressed(json!({"strategy": "group"})), "strategy", "group"),
     ] {
-        let error = quantized(refused).unwrap_err();
-        assert!(error.contains("quantization_config.") && error.contains(field) && error.contains(says), "{error}");
+        let error = quantized(rejected).unwrap_err();
+        assert!(error.contains("quantization_config.") && error.contains(field) && error.contains(expected), "{error}");
     }
     let error = check_modelopt(&json!({"quantization": {"quant_algo": "W4A8_AWQ"}})).unwrap_err().to_string();
     assert!(error.contains("hf_quant_config.json: `quantization.quant_algo`") && error.contains("W4A8_AWQ"), "{error}");
@@ -376,39 +376,39 @@ fn other_quantised_checkpoints_are_refused_by_name() {
 }
 
 #[test]
-fn the_text_part_of_a_model_that_sees_images_is_read() {
+fn text_config_of_a_multimodal_model_is_read() {
     let text = config("mistral", json!({"sliding_window": null}));
-    let whole = json!({
+    let multimodal = json!({
         "architectures": ["Mistral3ForConditionalGeneration"], "model_type": "mistral3", "text_config": text,
         "vision_config": {"model_type": "pixtral"}, "multimodal_projector_bias": false, "spatial_merge_size": 2
     });
-    assert_eq!(parse(&whole, None).unwrap(), read("mistral", json!({"sliding_window": null})));
-    let error = |whole: &Value| parse(whole, None).unwrap_err().to_string();
-    let mut without = whole.clone();
+    assert_eq!(parse(&multimodal, None).unwrap(), read("mistral", json!({"sliding_window": null})));
+    let error = |multimodal: &Value| parse(multimodal, None).unwrap_err().to_string();
+    let mut without = multimodal.clone();
     without.as_object_mut().unwrap().remove("text_config");
     assert!(error(&without).contains("`text_config`: missing"), "{}", error(&without));
-    let mut other = whole;
+    let mut other = multimodal;
     other["text_config"]["model_type"] = json!("mistral4");
     assert!(error(&other).contains("`text_config.model_type`: \"mistral4\" is not supported"), "{}", error(&other));
 }
 
 #[test]
-fn queries_of_ministral_grow_beyond_its_first_context() {
+fn ministral_scales_queries_beyond_its_original_context() {
     let rope = json!({
         "rope_type": "yarn", "type": "yarn", "rope_theta": 1e6, "factor": 16.0, "beta_fast": 32.0, "beta_slow": 1.0,
         "original_max_position_embeddings": 64, "mscale": 1.0, "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.1
     });
-    let whole = json!({
+    let multimodal = json!({
         "architectures": ["Mistral3ForConditionalGeneration"], "model_type": "mistral3", "vision_config": {},
         "text_config": config("ministral3", json!({"rope_parameters": rope}))
     });
-    let model = parse(&whole, None).unwrap().model;
+    let model = parse(&multimodal, None).unwrap().model;
     assert_eq!((model.family, model.max_positions, model.rope.magnitude), (Family::Ministral3, 1024, 1.0));
     assert!(model.windows.is_empty());
     let growth = model.extras.growth.unwrap();
-    assert_eq!((growth.by, growth.every, growth.at(63)), (0.1, 64, 1.0));
-    assert!((growth.at(64) - 1.069_314_7).abs() < 1e-6 && growth.at(127) == growth.at(64));
-    assert!(model.within(64).extras.growth.is_none() && model.within(65).extras.growth.is_some());
+    assert_eq!((growth.beta, growth.interval, growth.factor(63)), (0.1, 64, 1.0));
+    assert!((growth.factor(64) - 1.069_314_7).abs() < 1e-6 && growth.factor(127) == growth.factor(64));
+    assert!(model.with_max_len(64).extras.growth.is_none() && model.with_max_len(65).extras.growth.is_some());
 
     let error = |kind, rope: Value| parse(&config(kind, rope), None).unwrap_err().to_string();
     let without = error("ministral3", json!({"rope_parameters": {"rope_type": "default"}}));
@@ -418,17 +418,17 @@ fn queries_of_ministral_grow_beyond_its_first_context() {
 }
 
 #[test]
-fn gemma_has_defaults_of_its_own() {
+fn gemma_3_defaults_are_applied() {
     // The published config of Gemma 3 4B.
     let text = json!({
         "hidden_size": 2560, "intermediate_size": 10240, "model_type": "gemma3_text", "num_hidden_layers": 34,
         "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "sliding_window": 1024
     });
-    let whole = json!({
+    let multimodal = json!({
         "architectures": ["Gemma3ForConditionalGeneration"], "model_type": "gemma3", "eos_token_id": [1, 106],
         "text_config": text, "vision_config": {}
     });
-    let HfConfig { model, params, .. } = parse(&whole, None).unwrap();
+    let HfConfig { model, params, .. } = parse(&multimodal, None).unwrap();
     assert_eq!((model.vocab, model.max_positions, model.tied_embeddings), (262_208, 131_072, true));
     assert_eq!((model.attention.heads, model.attention.kv_heads, model.attention.head_dim), (8, 4, 256));
     assert_eq!((model.attention.scale, model.norm_eps), (1.0 / 16.0, 1e-6));
@@ -442,7 +442,7 @@ fn gemma_has_defaults_of_its_own() {
 }
 
 #[test]
-fn gemma_4_has_heads_of_two_kinds() {
+fn gemma_4_head_shapes_depend_on_the_layer_type() {
     // The published config of Gemma 4 31B.
     let text = json!({
         "attention_k_eq_v": true, "enable_moe_block": false, "eos_token_id": 1, "final_logit_softcapping": 30.0,
@@ -456,13 +456,13 @@ fn gemma_4_has_heads_of_two_kinds() {
         },
         "use_bidirectional_attention": "vision", "vocab_size": 262_144, "vocab_size_per_layer_input": 262_144
     });
-    let whole = |text: &Value| {
+    let multimodal = |text: &Value| {
         json!({
             "architectures": ["Gemma4ForConditionalGeneration"], "model_type": "gemma4", "eos_token_id": [1, 106],
             "audio_config": null, "text_config": text, "vision_config": {}
         })
     };
-    let model = parse(&whole(&text), None).unwrap().model;
+    let model = parse(&multimodal(&text), None).unwrap().model;
     let heads = |layer: usize| {
         let of = model.layer_attention(layer);
         (of.heads.heads, of.heads.kv_heads, of.heads.head_dim, of.window, of.kv)
@@ -480,7 +480,7 @@ fn gemma_4_has_heads_of_two_kinds() {
     fields.retain(|name, _| name != "global_head_dim" && name != "num_global_key_value_heads");
     let own = |layer: usize| (format!("{layer:02}"), json!({"head_dim": 512, "num_key_value_heads": 4}));
     fields.insert("per_layer_config".into(), (0..10).map(|i| own(6 * i + 5)).collect::<serde_json::Map<_, _>>().into());
-    assert_eq!(parse(&whole(&by_layer), None).unwrap().model, model);
+    assert_eq!(parse(&multimodal(&by_layer), None).unwrap().model, model);
 
     // The 2B model: the last 20 layers share the KV of layers 13 and 14.
     let small = json!({
@@ -488,19 +488,19 @@ fn gemma_4_has_heads_of_two_kinds() {
         "num_hidden_layers": 35, "num_key_value_heads": 1, "num_kv_shared_layers": 20, "use_double_wide_mlp": true,
         "layer_types": (1..=35).map(|i| if i % 5 == 0 { "full_attention" } else { "sliding_attention" }).collect::<Vec<_>>()
     });
-    let model = parse(&whole(&small), None).unwrap().model;
+    let model = parse(&multimodal(&small), None).unwrap().model;
     let kv = |layer| model.layer_attention(layer).kv;
     assert_eq!((kv(14), kv(15), kv(19), kv(34)), (14, 13, 14, 14));
-    assert_eq!((model.plain_ffn(14), model.plain_ffn(15)), (6144, 12288));
+    assert_eq!((model.dense_ffn(14), model.dense_ffn(15)), (6144, 12288));
     assert_eq!(model.extras.token_inputs.unwrap().width, 256);
     let mut wrong = small.clone();
     wrong["num_kv_shared_layers"] = 34.into();
-    let error = parse(&whole(&wrong), None).unwrap_err().to_string();
+    let error = parse(&multimodal(&wrong), None).unwrap_err().to_string();
     assert!(error.contains("num_kv_shared_layers") && error.contains("no KV source"), "{error}");
 }
 
 #[test]
-fn granite_keeps_its_residual_stream_divided() {
+fn granite_multipliers_are_folded() {
     let plain = read("granite", json!({"rms_norm_eps": 1e-5}));
     assert_eq!((plain.model.extras.clone(), plain.model.attention.scale), (Default::default(), 1.0));
     let scaled = json!({

@@ -15,7 +15,7 @@ use crate::model::hf::{self, GenerationDefaults};
 use crate::model::mapping::Mapping;
 use crate::model::params::OptionalParams;
 use crate::model::rope::RopeScaling;
-use crate::model::safetensors::{SafetensorsWeights, has_projection};
+use crate::model::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::model::tokenizer::Tokenizer;
 use crate::model::weights::{Param, WeightSource};
 
@@ -34,7 +34,7 @@ pub struct ModelFiles {
     /// Sampling defaults recommended by the model's author.
     pub generation: GenerationDefaults,
     /// True for an embedding model (last-token pooling).
-    pub embeds: bool,
+    pub is_embedding_model: bool,
 }
 
 impl ModelFiles {
@@ -59,7 +59,7 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
         let is = |extension: &str| file.extension().is_some_and(|e| e.eq_ignore_ascii_case(extension));
         safetensors |= is("safetensors");
         // Count a split model once, by its first file.
-        if is("gguf") && part_of(&file).is_none_or(|part| part.index == 1) {
+        if is("gguf") && split_part(&file).is_none_or(|part| part.index == 1) {
             files.push(file);
         }
     }
@@ -109,7 +109,7 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
             chat: None,
             name: name(path),
             generation: GenerationDefaults::default(),
-            embeds: false,
+            is_embedding_model: false,
         }));
     }
     let dir = if is_config { path.parent().unwrap_or(path) } else { path };
@@ -136,12 +136,12 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     if let Some(eos) = eos.filter(|eos| !parsed.model.eos.contains(eos)) {
         parsed.model.eos.push(eos);
     }
-    let embeds = embeds(dir)?;
+    let is_embedding_model = is_embedding_model(dir)?;
     // An embedding model's checkpoint has no LM head, regardless of its configuration.
-    parsed.model.tied_embeddings |= embeds;
+    parsed.model.tied_embeddings |= is_embedding_model;
     // In a multimodal model the top-level and text configurations may disagree; the tensors decide.
     if weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
-        parsed.model.tied_embeddings = !has_projection(dir)?;
+        parsed.model.tied_embeddings = !has_lm_head(dir)?;
     }
     let weights: Arc<dyn WeightSource> = match weights {
         true => Arc::new(SafetensorsWeights::open(dir, &parsed.model, parsed.params)?),
@@ -156,12 +156,12 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         chat: ChatTemplate::open(dir)?,
         name: name(dir),
         generation: generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default(),
-        embeds,
+        is_embedding_model,
     })
 }
 
 /// Returns true if the sentence-transformers pooling configuration marks this as an embedding model.
-fn embeds(dir: &Path) -> Result<bool> {
+fn is_embedding_model(dir: &Path) -> Result<bool> {
     let path = dir.join("1_Pooling/config.json");
     let Some(pooling) = read_json(&path)? else { return Ok(false) };
     // Only last-token pooling is supported; the other modes combine several tokens.
@@ -177,7 +177,7 @@ fn embeds(dir: &Path) -> Result<bool> {
 }
 
 fn open_gguf(path: &Path) -> Result<ModelFiles> {
-    let paths = part_of(path).map_or_else(|| vec![path.to_owned()], |part| part.all());
+    let paths = split_part(path).map_or_else(|| vec![path.to_owned()], |part| part.all());
     let files = paths.iter().map(|path| Mapping::open(path).map(Arc::new)).collect::<Result<Vec<_>>>()?;
     let mapping = &files[0];
     let mut parsed = gguf::parse(mapping.name(), mapping.bytes())?;
@@ -212,7 +212,7 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
         chat,
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
-        embeds: false,
+        is_embedding_model: false,
     })
 }
 
@@ -235,20 +235,20 @@ fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
     if !WORDS.iter().any(|word| json.windows(word.len()).any(|at| at == *word)) {
         return Cow::Borrowed(json);
     }
-    let (mut out, mut rest, mut in_text) = (Vec::with_capacity(json.len() + 16), json, false);
+    let (mut out, mut rest, mut in_string) = (Vec::with_capacity(json.len() + 16), json, false);
     while let Some(&byte) = rest.first() {
-        let word = WORDS.into_iter().find(|word| !in_text && rest.starts_with(word));
+        let word = WORDS.into_iter().find(|word| !in_string && rest.starts_with(word));
         let taken = match (word, byte) {
             (Some(word), _) => {
                 out.extend([b"\"", word, b"\""].concat());
                 word.len()
             }
-            (None, b'\\') if in_text && rest.len() > 1 => {
+            (None, b'\\') if in_string && rest.len() > 1 => {
                 out.extend(&rest[..2]);
                 2
             }
             (None, _) => {
-                in_text ^= byte == b'"';
+                in_string ^= byte == b'"';
                 out.push(byte);
                 1
             }
@@ -266,7 +266,7 @@ struct SplitPart {
     count: usize,
 }
 
-fn part_of(path: &Path) -> Option<SplitPart> {
+fn split_part(path: &Path) -> Option<SplitPart> {
     let stem = path.file_stem()?.to_str()?;
     let (start, count) = stem.rsplit_once("-of-")?;
     let (name, index) = start.rsplit_once('-')?;
@@ -285,18 +285,18 @@ impl SplitPart {
 
 fn name(path: &Path) -> String {
     // A path such as `.` has no file name until it is canonicalized.
-    let whole: PathBuf = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let canonical: PathBuf = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     // In the Hugging Face cache, the directory is named after the commit.
-    let mut above = path.ancestors().skip(1).filter_map(|folder| folder.file_name()?.to_str());
-    if let (Some("snapshots"), Some(repo)) = (above.next(), above.next())
+    let mut ancestors = path.ancestors().skip(1).filter_map(|folder| folder.file_name()?.to_str());
+    if let (Some("snapshots"), Some(repo)) = (ancestors.next(), ancestors.next())
         && let Some((org, name)) = repo.strip_prefix("models--").and_then(|repo| repo.split_once("--"))
     {
         return format!("{org}/{name}");
     }
-    if let Some(part) = part_of(&whole) {
+    if let Some(part) = split_part(&canonical) {
         return part.name;
     }
-    let name = if whole.is_dir() { whole.file_name() } else { whole.file_stem() };
+    let name = if canonical.is_dir() { canonical.file_name() } else { canonical.file_stem() };
     name.map_or_else(|| "model".to_owned(), |n| n.to_string_lossy().into_owned())
 }
 

@@ -5,7 +5,7 @@ use crate::device::tensor::DType;
 use crate::model::gguf::testing::{Field, write};
 use crate::model::synth;
 
-fn refused(path: &Path) -> String {
+fn open_error(path: &Path) -> String {
     open(path).err().expect("opening must fail").to_string()
 }
 
@@ -13,40 +13,40 @@ fn refused(path: &Path) -> String {
 fn a_directory_is_searched_for_one_model() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
-    assert!(refused(&path.join("nothing")).contains("nothing: "));
-    assert!(refused(path).contains("neither a config.json nor a .gguf file"));
+    assert!(open_error(&path.join("nothing")).contains("nothing: "));
+    assert!(open_error(path).contains("neither a config.json nor a .gguf file"));
 
     std::fs::write(path.join("config.json"), "{\"model_type\": ").unwrap();
-    assert!(refused(path).contains("config.json: not valid JSON"));
+    assert!(open_error(path).contains("config.json: not valid JSON"));
 
     let gguf = write(&[("general.architecture", Field::Str("mamba"))], &[]);
     std::fs::write(path.join("a.gguf"), &gguf).unwrap();
-    let error = refused(path);
+    let error = open_error(path);
     assert!(error.contains("a.gguf: `general.architecture`: \"mamba\""), "{error}");
-    assert_eq!(error, refused(&path.join("a.gguf")));
+    assert_eq!(error, open_error(&path.join("a.gguf")));
     std::fs::write(path.join("b.GGUF"), &gguf).unwrap();
-    assert!(refused(path).contains("has 2 .gguf files"));
+    assert!(open_error(path).contains("has 2 .gguf files"));
 
     std::fs::write(path.join("model.safetensors"), "").unwrap();
-    assert!(refused(path).contains("config.json: not valid JSON"));
+    assert!(open_error(path).contains("config.json: not valid JSON"));
 }
 
 #[test]
-fn files_that_are_no_model_are_said_to_be_none() {
+fn invalid_model_files_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("model.gguf");
     std::fs::write(&path, b"").unwrap();
-    assert!(refused(&path).contains("the file is empty"));
+    assert!(open_error(&path).contains("the file is empty"));
     std::fs::write(&path, b"PK\x03\x04zip").unwrap();
-    assert!(refused(&path).contains("not a GGUF file"));
+    assert!(open_error(&path).contains("not a GGUF file"));
     std::fs::write(&path, b"GGUF\0\0\0\x03").unwrap();
-    assert!(refused(&path).contains("big-endian"));
+    assert!(open_error(&path).contains("big-endian"));
     std::fs::write(&path, b"GGUF\x01\0\0\0").unwrap();
-    assert!(refused(&path).contains("version 1"));
+    assert!(open_error(&path).contains("version 1"));
 }
 
 #[test]
-fn a_model_without_template_says_that_a_chat_needs_one() {
+fn missing_chat_template_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let config = json!({
         "model_type": "qwen3", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "head_dim": 8,
@@ -65,7 +65,7 @@ fn a_model_without_template_says_that_a_chat_needs_one() {
 }
 
 #[test]
-fn the_tokenizer_names_the_end_where_the_configurations_do_not() {
+fn eos_falls_back_to_the_tokenizer() {
     let dir = tempfile::tempdir().unwrap();
     let config = json!({
         "model_type": "qwen2", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "head_dim": 8,
@@ -109,18 +109,18 @@ fn a_gguf_is_opened_with_its_weights() {
     });
     // The same model split into two files.
     let split = tempfile::tempdir().unwrap();
-    let whole = |i: u32| [("split.count", Field::U32(2)), ("split.no", Field::U32(i))];
-    let first = write(&[&fields[..], &whole(0)].concat(), &tensors[..5]);
+    let split_fields = |i: u32| [("split.count", Field::U32(2)), ("split.no", Field::U32(i))];
+    let first = write(&[&fields[..], &split_fields(0)].concat(), &tensors[..5]);
     std::fs::write(split.path().join("big-00001-of-00002.gguf"), &first).unwrap();
-    assert!(refused(split.path()).contains("big-00002-of-00002.gguf"));
-    std::fs::write(split.path().join("big-00002-of-00002.gguf"), write(&whole(1), &tensors[5..])).unwrap();
+    assert!(open_error(split.path()).contains("big-00002-of-00002.gguf"));
+    std::fs::write(split.path().join("big-00002-of-00002.gguf"), write(&split_fields(1), &tensors[5..])).unwrap();
     let model = open(split.path()).unwrap();
     assert_eq!(model.name, "big");
     for (param, (rows, cols)) in model.params.all(&model.config) {
         assert_eq!(model.weights.get(param).unwrap().bytes.len(), rows * cols * 4);
     }
     std::fs::write(split.path().join("other.gguf"), &first).unwrap();
-    assert!(refused(&split.path().join("other.gguf")).contains("split.count`: 2, but found 1 file(s)"));
+    assert!(open_error(&split.path().join("other.gguf")).contains("split.count`: 2, but found 1 file(s)"));
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("small.model.gguf");
@@ -137,7 +137,7 @@ fn a_gguf_is_opened_with_its_weights() {
 }
 
 #[test]
-fn numbers_that_only_python_has_are_let_pass_where_nobody_reads_them() {
+fn infinity_and_nan_are_quoted() {
     let read = |json: &str| serde_json::from_slice::<Value>(&quote_infinity(json.as_bytes())).unwrap();
     let json = r#"{"a": [0.0, Infinity], "b": -Infinity, "c": "NaN \" Infinity", "d": NaN}"#;
     let expected = json!({"a": [0.0, "Infinity"], "b": "-Infinity", "c": "NaN \" Infinity", "d": "NaN"});
@@ -151,7 +151,7 @@ fn a_snapshot_has_the_name_of_its_repository() {
 }
 
 #[test]
-fn files_say_whether_a_projection_is_the_embedding_where_parts_disagree() {
+fn tensors_decide_weight_tying_when_configs_disagree() {
     let text = |tied: bool| {
         json!({
             "model_type": "mistral", "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1,
@@ -162,8 +162,8 @@ fn files_say_whether_a_projection_is_the_embedding_where_parts_disagree() {
     for tied in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         synth::synth_to(dir.path(), &text(tied), 1, DType::F32).unwrap();
-        let whole = json!({"model_type": "mistral3", "tie_word_embeddings": true, "text_config": text(false)});
-        std::fs::write(dir.path().join("config.json"), whole.to_string()).unwrap();
+        let multimodal = json!({"model_type": "mistral3", "tie_word_embeddings": true, "text_config": text(false)});
+        std::fs::write(dir.path().join("config.json"), multimodal.to_string()).unwrap();
         assert_eq!(open(dir.path()).unwrap().config.tied_embeddings, tied);
     }
 }

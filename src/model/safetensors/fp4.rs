@@ -10,93 +10,102 @@
 
 use safetensors::Dtype;
 
-use super::made::{Made, Piece, Recipe, Tensors, take_apart};
-use super::names::Place;
+use super::names::Location;
+use super::repack::{Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::device::tensor::DType;
 use crate::e4m3;
 use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
-use crate::model::weights::by_rows;
+use crate::model::weights::par_fill_rows;
 
 /// Elements per block in the device layout.
 const BLOCK: usize = 32;
 
 #[derive(Clone, Copy, Debug)]
-enum Meaning {
+enum ScaleKind {
     /// One FP8 scale per 16 elements, multiplied by this per-tensor scale.
-    Times(f32),
+    Multiplied(f32),
     /// One FP8 scale per 16 elements, divided by this per-tensor scale.
-    By(f32),
+    Divided(f32),
     /// One exponent per 32 elements.
     Exponents,
 }
 
 /// The source tensors of an FP4 parameter.
 #[derive(Clone, Debug)]
-pub(super) struct Floats {
+pub(super) struct Fp4Weight {
     /// The parameter's first output feature in the tensor.
     first: usize,
     rows: usize,
-    ins: usize,
-    codes: Piece,
-    scales: Piece,
-    meaning: Meaning,
+    in_features: usize,
+    codes: TensorRef,
+    scales: TensorRef,
+    scale_kind: ScaleKind,
 }
 
-pub(super) fn find(tensors: &Tensors<'_>, place: &Place, (rows, ins): (usize, usize)) -> Result<Option<Recipe>> {
-    let name = |end: &str| format!("{}{end}", place.tensor);
+pub(super) fn find(
+    tensors: &Tensors<'_>,
+    location: &Location,
+    (rows, in_features): (usize, usize),
+) -> Result<Option<RepackPlan>> {
+    let name = |end: &str| format!("{}{end}", location.tensor);
     let is = |name: &str, dtypes: &[Dtype]| tensors.found.get(name).is_some_and(|t| dtypes.contains(&t.dtype));
     let (packed, plain, scales) = (name("_packed"), name(""), name("_scale"));
     let by_compressor = is(&packed, &[Dtype::U8]);
     if !by_compressor && !is(&plain, &[Dtype::U8]) {
         return Ok(None);
     }
-    let (codes, outs) = (if by_compressor { packed } else { plain }, place.rows);
-    let code_piece = tensors.required(&codes, &[Dtype::U8], &[outs, ins / 2])?;
-    if !ins.is_multiple_of(BLOCK) {
+    let (codes, out_features) = (if by_compressor { packed } else { plain }, location.rows);
+    let code_ref = tensors.required(&codes, &[Dtype::U8], &[out_features, in_features / 2])?;
+    if !in_features.is_multiple_of(BLOCK) {
         let file = tensors.found.get(&codes).map_or("", |tensor| tensors.files[tensor.file].0);
-        let problem = format!("shape [{outs}, {ins}]: FP4 needs a multiple of {BLOCK} input features");
+        let problem = format!("shape [{out_features}, {in_features}]: FP4 needs a multiple of {BLOCK} input features");
         return Err(ModelError::tensor(file, codes, problem));
     }
     const EXPONENTS: [Dtype; 2] = [Dtype::U8, Dtype::F8_E8M0];
-    let (meaning, scale_piece, used) = if by_compressor && is(&scales, &EXPONENTS) {
-        (Meaning::Exponents, tensors.required(&scales, &EXPONENTS, &[outs, ins / 32])?, vec![codes, scales])
+    let (scale_kind, scale_ref, used) = if by_compressor && is(&scales, &EXPONENTS) {
+        (
+            ScaleKind::Exponents,
+            tensors.required(&scales, &EXPONENTS, &[out_features, in_features / 32])?,
+            vec![codes, scales],
+        )
     } else {
-        let piece = tensors.required(&scales, &[Dtype::F8_E4M3], &[outs, ins / 16])?;
-        let all = name(if by_compressor { "_global_scale" } else { "_scale_2" });
-        let meaning = if by_compressor { Meaning::By } else { Meaning::Times }(tensors.scalar(&all)?);
-        (meaning, piece, vec![codes, scales, all])
+        let piece = tensors.required(&scales, &[Dtype::F8_E4M3], &[out_features, in_features / 16])?;
+        let global = name(if by_compressor { "_global_scale" } else { "_scale_2" });
+        let scale_kind =
+            if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(tensors.scalar(&global)?);
+        (scale_kind, piece, vec![codes, scales, global])
     };
-    let floats = Floats { first: place.first, rows, ins, codes: code_piece, scales: scale_piece, meaning };
-    let part = place.first * ins / 2..(place.first + rows) * ins / 2;
-    let (file, extent) = code_piece.extent(floats.dtype(), (rows, ins), part);
-    Ok(Some(Recipe { made: Made::Fp4(floats), file, extent, used }))
+    let weight = Fp4Weight { first: location.first, rows, in_features, codes: code_ref, scales: scale_ref, scale_kind };
+    let part = location.first * in_features / 2..(location.first + rows) * in_features / 2;
+    let (file, extent) = code_ref.extent(weight.dtype(), (rows, in_features), part);
+    Ok(Some(RepackPlan { repack: Repack::Fp4(weight), file, extent, used }))
 }
 
-impl Floats {
+impl Fp4Weight {
     fn dtype(&self) -> DType {
-        if matches!(self.meaning, Meaning::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
+        if matches!(self.scale_kind, ScaleKind::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
     }
 
-    pub fn make(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
-        let (codes, scales) = (self.codes.of(files), self.scales.of(files));
-        let (blocks, size) = (self.ins / BLOCK, self.dtype().block_bytes());
+    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
+        let (codes, scales) = (self.codes.data(files), self.scales.data(files));
+        let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
         // Writes the f32 scales of a block's two 16-element halves.
-        let halves = |block: usize, own: &mut [u8], value: &dyn Fn(f32) -> f32| {
-            for (i, scale) in own.chunks_exact_mut(4).enumerate() {
+        let halves = |block: usize, header: &mut [u8], value: &dyn Fn(f32) -> f32| {
+            for (i, scale) in header.chunks_exact_mut(4).enumerate() {
                 let stored = e4m3::to_f32(scales.bytes[2 * block + i]);
                 scale.copy_from_slice(&value(stored).to_le_bytes());
             }
         };
-        let rows = by_rows(self.rows, blocks * size, &|row, bytes| {
+        let rows = par_fill_rows(self.rows, blocks * size, &|row, bytes| {
             for (block, bytes) in bytes.chunks_exact_mut(size).enumerate() {
                 let at = (self.first + row) * blocks + block;
-                let (own, nibbles) = bytes.split_at_mut(size - BLOCK / 2);
-                take_apart(&codes.at(at), nibbles);
-                match self.meaning {
-                    Meaning::Times(all) => halves(at, own, &|scale| scale * all),
-                    Meaning::By(all) => halves(at, own, &|scale| scale / all),
-                    Meaning::Exponents => own[0] = scales.bytes[at],
+                let (header, nibbles) = bytes.split_at_mut(size - BLOCK / 2);
+                deinterleave_nibbles(&codes.at(at), nibbles);
+                match self.scale_kind {
+                    ScaleKind::Multiplied(global) => halves(at, header, &|scale| scale * global),
+                    ScaleKind::Divided(global) => halves(at, header, &|scale| scale / global),
+                    ScaleKind::Exponents => header[0] = scales.bytes[at],
                 }
             }
         });

@@ -13,12 +13,12 @@
 use half::f16;
 use safetensors::Dtype;
 
-use super::made::{Made, Piece, Recipe, Tensors};
-use super::names::Place;
+use super::names::Location;
+use super::repack::{Repack, RepackPlan, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
-use crate::model::weights::by_rows;
+use crate::model::weights::par_fill_rows;
 
 /// Packing format of a checkpoint's INT4 weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ const FLOATS: [Dtype; 3] = [Dtype::F16, Dtype::BF16, Dtype::F32];
 
 /// The source tensors of an INT4 parameter.
 #[derive(Clone, Debug)]
-pub(super) struct Packed {
+pub(super) struct Int4Weight {
     packing: Packing,
     /// The parameter's first output feature in the tensor. It has `rows` of the tensor's `outs` output features.
     first: usize,
@@ -51,20 +51,20 @@ pub(super) struct Packed {
     outs: usize,
     ins: usize,
     groups: usize,
-    codes: Piece,
-    scales: Piece,
-    zeros: Option<Piece>,
+    codes: TensorRef,
+    scales: TensorRef,
+    zeros: Option<TensorRef>,
     /// `g_idx`: the group of each input feature, for activation reordering.
-    order: Option<Piece>,
+    order: Option<TensorRef>,
 }
 
 pub(super) fn find(
     tensors: &Tensors<'_>,
     packing: Packing,
-    place: &Place,
+    location: &Location,
     (rows, ins): (usize, usize),
-) -> Result<Option<Recipe>> {
-    let base = place.tensor.trim_end_matches("weight");
+) -> Result<Option<RepackPlan>> {
+    let base = location.tensor.trim_end_matches("weight");
     let name = |part: &str| format!("{base}{part}");
     let names = match packing {
         Packing::None => return Ok(None),
@@ -73,7 +73,7 @@ pub(super) fn find(
     };
     let [codes, scales, zeros, order] = names.map(name);
     let Some(file) = tensors.found.get(&codes).map(|tensor| tensors.files[tensor.file].0) else { return Ok(None) };
-    let outs = place.rows;
+    let outs = location.rows;
     let error = |problem: String| Err(ModelError::tensor(file, codes.clone(), problem));
     if !ins.is_multiple_of(BLOCK) || !outs.is_multiple_of(8) {
         return error(format!("shape [{outs}, {ins}]: INT4 needs multiples of 8 output and {BLOCK} input features"));
@@ -84,7 +84,7 @@ pub(super) fn find(
         Packing::Compressed => [outs, ins / 8],
         _ => [ins / 8, outs],
     };
-    let code_piece = tensors.required(&codes, &[Dtype::I32], &shape)?;
+    let code_ref = tensors.required(&codes, &[Dtype::I32], &shape)?;
     // The number of groups is known only from the shape of the scales.
     let groups = tensors.found.get(&scales).and_then(|t| t.shape.get(usize::from(by_out)).copied()).unwrap_or(1);
     if !(1..=ins / BLOCK).contains(&groups) || !ins.is_multiple_of(groups * BLOCK) {
@@ -92,26 +92,26 @@ pub(super) fn find(
             "{groups} scales for {ins} input features; the group size must be a multiple of {BLOCK}"
         ));
     }
-    let scale_piece = tensors.required(&scales, &FLOATS, &if by_out { [outs, groups] } else { [groups, outs] })?;
+    let scale_ref = tensors.required(&scales, &FLOATS, &if by_out { [outs, groups] } else { [groups, outs] })?;
     let zero_shape = if by_out { [outs / 8, groups] } else { [groups, outs / 8] };
-    let zero_piece = tensors.piece(&zeros, &[Dtype::I32], &zero_shape)?;
-    let order_piece = tensors.piece(&order, &[Dtype::I32], &[ins])?;
-    let len = code_piece.len() / outs;
-    let (file, extent) = code_piece.extent(DType::Int4, (rows, ins), place.first * len..(place.first + rows) * len);
-    let packed = Packed {
+    let zero_ref = tensors.optional(&zeros, &[Dtype::I32], &zero_shape)?;
+    let order_ref = tensors.optional(&order, &[Dtype::I32], &[ins])?;
+    let len = code_ref.len() / outs;
+    let (file, extent) = code_ref.extent(DType::Int4, (rows, ins), location.first * len..(location.first + rows) * len);
+    let weight = Int4Weight {
         packing,
-        first: place.first,
+        first: location.first,
         rows,
         outs,
         ins,
         groups,
-        codes: code_piece,
-        scales: scale_piece,
-        zeros: zero_piece,
-        order: order_piece,
+        codes: code_ref,
+        scales: scale_ref,
+        zeros: zero_ref,
+        order: order_ref,
     };
     let used = vec![codes, scales, zeros, order, name("weight_shape")];
-    Ok(Some(Recipe { made: Made::Int4(packed), file, extent, used }))
+    Ok(Some(RepackPlan { repack: Repack::Int4(weight), file, extent, used }))
 }
 
 /// Extracts the 4-bit code `index` (0 to 7) from a word.
@@ -119,11 +119,11 @@ fn nibble(word: u32, index: usize) -> u8 {
     (word >> (4 * index) & 15) as u8
 }
 
-impl Packed {
-    pub fn make(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
+impl Int4Weight {
+    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
         let (outs, groups, size) = (self.outs, self.groups, self.ins / self.groups);
-        let (codes, scales) = (self.codes.of(files), self.scales.of(files));
-        let zeros = self.zeros.map(|zeros| zeros.of(files));
+        let (codes, scales) = (self.codes.data(files), self.scales.data(files));
+        let zeros = self.zeros.map(|zeros| zeros.data(files));
         let code = |out: usize, i: usize| match self.packing {
             Packing::Awq => nibble(codes.word(i * (outs / 8) + out / 8), AWQ_ORDER[out % 8]),
             Packing::Compressed => nibble(codes.word(out * (self.ins / 8) + i / 8), i % 8),
@@ -142,11 +142,11 @@ impl Packed {
             Packing::Compressed => scales.float(out * groups + group),
             _ => scales.float(group * outs + out),
         };
-        let order = self.order.map(|order| order.of(files));
+        let order = self.order.map(|order| order.data(files));
         let order = order.filter(|order| (0..self.ins).any(|i| order.word(i) as usize != i / size));
         if let Some(order) = order {
             // Adjacent features belong to different groups, which Q4_1 cannot express: dequantize to f16.
-            let rows = by_rows(self.rows, 2 * self.ins, &|row, bytes| {
+            let rows = par_fill_rows(self.rows, 2 * self.ins, &|row, bytes| {
                 let out = self.first + row;
                 for (i, value) in bytes.as_chunks_mut::<2>().0.iter_mut().enumerate() {
                     let group = (order.word(i) as usize).min(groups - 1);
@@ -156,7 +156,7 @@ impl Packed {
             });
             return (DType::F16, rows);
         }
-        let rows = by_rows(self.rows, self.ins / BLOCK * DType::Q4_1.block_bytes(), &|row, bytes| {
+        let rows = par_fill_rows(self.rows, self.ins / BLOCK * DType::Q4_1.block_bytes(), &|row, bytes| {
             let out = self.first + row;
             for (block, bytes) in bytes.chunks_exact_mut(DType::Q4_1.block_bytes()).enumerate() {
                 let first = block * BLOCK;

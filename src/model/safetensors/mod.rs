@@ -1,12 +1,12 @@
 //! Weights in Hugging Face safetensors format, in one file or sharded.
 
 mod fp4;
+mod fused_experts;
 mod int4;
 mod int8;
-mod made;
 mod names;
+mod repack;
 mod scales;
-mod turns;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -19,39 +19,39 @@ use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
 use crate::model::weights::{Param, WeightSource};
+pub use fused_experts::fused_tensor as tensor_of_experts;
 pub use int4::Packing;
-use made::{Made, Recipe, Tensors};
-pub use names::{Naming, Place, place, tensor_name};
-use scales::OwnScales;
-pub use turns::whole as tensor_of_experts;
+pub use names::{Location, Naming, locate, tensor_name};
+use repack::{Repack, RepackPlan, Tensors};
+use scales::OwnedScales;
 
 /// A model's weights in memory-mapped safetensors files.
 pub struct SafetensorsWeights {
     files: Vec<Mapping>,
-    tensors: Places,
+    tensors: Extents,
     /// Scales of the FP8 parameters.
-    scales: HashMap<Param, OwnScales>,
+    scales: HashMap<Param, OwnedScales>,
     /// Parameters that must be repacked when they are loaded.
-    made: HashMap<Param, Made>,
+    repacks: HashMap<Param, Repack>,
     total: u64,
 }
 
 /// Each parameter's file index and extent.
-type Places = HashMap<Param, (usize, Extent)>;
+type Extents = HashMap<Param, (usize, Extent)>;
 
 /// A file's name and bytes.
 type File<'a> = (&'a str, &'a [u8]);
 
 /// The result of matching parameters to tensors. `total` is the bytes of all parameters, excluding scales.
 struct Assigned {
-    tensors: Places,
-    scales: HashMap<Param, OwnScales>,
-    made: HashMap<Param, Made>,
+    tensors: Extents,
+    scales: HashMap<Param, OwnedScales>,
+    repacks: HashMap<Param, Repack>,
     total: u64,
 }
 
 /// A tensor's entry in a file header: dtype, shape and byte range.
-struct Found {
+struct TensorInfo {
     file: usize,
     dtype: Dtype,
     shape: Vec<usize>,
@@ -67,24 +67,24 @@ impl SafetensorsWeights {
         let mut found = HashMap::new();
         for path in weight_files(dir)? {
             let mapping = Mapping::open(&path)?;
-            list(&mapping, files.len(), &mut found)?;
+            read_header(&mapping, files.len(), &mut found)?;
             files.push(mapping);
         }
         let all: Vec<File<'_>> = files.iter().map(|f| (f.name(), f.bytes())).collect();
-        let Assigned { tensors, scales, made, total } = assign(&all, found, config, params)?;
-        Ok(Self { files, tensors, scales, made, total })
+        let Assigned { tensors, scales, repacks, total } = assign(&all, found, config, params)?;
+        Ok(Self { files, tensors, scales, repacks, total })
     }
 }
 
 impl WeightSource for SafetensorsWeights {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
         let (file, extent) = self.tensors.get(&param)?;
-        let tensor = extent.of(self.files.get(*file)?)?;
-        Some(RawTensor { scales: self.scales.get(&param).map(OwnScales::view), ..tensor })
+        let tensor = extent.view(self.files.get(*file)?)?;
+        Some(RawTensor { scales: self.scales.get(&param).map(OwnedScales::view), ..tensor })
     }
 
-    fn restated(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        self.made.get(&param).map(|made| made.make(&self.files))
+    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
+        self.repacks.get(&param).map(|repack| repack.repack(&self.files))
     }
 
     fn release(&self, param: Param) {
@@ -99,10 +99,10 @@ impl WeightSource for SafetensorsWeights {
 }
 
 /// Returns true if the checkpoint contains an `lm_head` tensor.
-pub fn has_projection(dir: &Path) -> Result<bool> {
+pub fn has_lm_head(dir: &Path) -> Result<bool> {
     let mut found = HashMap::new();
     for path in weight_files(dir)? {
-        list(&Mapping::open(&path)?, 0, &mut found)?;
+        read_header(&Mapping::open(&path)?, 0, &mut found)?;
     }
     Ok(found.keys().any(|name| name.contains("lm_head.")))
 }
@@ -142,24 +142,25 @@ fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Adds the tensors in a file's header to `found`.
-fn list(mapping: &Mapping, file: usize, found: &mut HashMap<String, Found>) -> Result<()> {
+fn read_header(mapping: &Mapping, file: usize, found: &mut HashMap<String, TensorInfo>) -> Result<()> {
     for (name, tensor) in parse_header(mapping.name(), mapping.bytes())? {
-        let twice = found.contains_key(&name);
-        if twice {
+        let duplicate = found.contains_key(&name);
+        if duplicate {
             return Err(ModelError::tensor(mapping.name(), name, "is in more than one shard"));
         }
-        found.insert(name, Found { file, ..tensor });
+        found.insert(name, TensorInfo { file, ..tensor });
     }
     Ok(())
 }
 
-fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, Found)>> {
+fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, TensorInfo)>> {
     let parsed = SafeTensors::deserialize(bytes)
         .map_err(|e| ModelError::file(file, format!("truncated or not a safetensors file: {e}")))?;
     let base = bytes.as_ptr() as usize;
     let tensors = parsed.iter().map(|(name, view)| {
         let start = view.data().as_ptr() as usize - base;
-        let found = Found { file: 0, dtype: view.dtype(), shape: view.shape().to_vec(), start, len: view.data().len() };
+        let found =
+            TensorInfo { file: 0, dtype: view.dtype(), shape: view.shape().to_vec(), start, len: view.data().len() };
         (name.to_owned(), found)
     });
     Ok(tensors.collect())
@@ -175,13 +176,14 @@ pub fn check_file(file: &str, bytes: &[u8], config: &ModelConfig, params: Option
 /// Matches each parameter to a tensor in `found`, and reads the scales of FP8 parameters.
 fn assign(
     files: &[File<'_>],
-    mut found: HashMap<String, Found>,
+    mut found: HashMap<String, TensorInfo>,
     config: &ModelConfig,
     params: OptionalParams,
 ) -> Result<Assigned> {
-    let mut assigned = Assigned { tensors: HashMap::new(), scales: HashMap::new(), made: HashMap::new(), total: 0 };
+    let mut assigned = Assigned { tensors: HashMap::new(), scales: HashMap::new(), repacks: HashMap::new(), total: 0 };
     if found.keys().any(|name| name.starts_with("language_model.") || name.starts_with("model.language_model.")) {
-        found = found.into_iter().filter_map(|(name, tensor)| Some((names::in_text_part(&name)?, tensor))).collect();
+        found =
+            found.into_iter().filter_map(|(name, tensor)| Some((names::language_model_name(&name)?, tensor))).collect();
     }
     if found.contains_key("embed_tokens.weight") {
         // Embedding models are saved without the causal LM wrapper and its `model.` prefix.
@@ -190,31 +192,31 @@ fn assign(
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
     for (param, shape) in params.all(config) {
-        let place = place(&params, config, param, shape.0);
+        let location = locate(&params, config, param, shape.0);
         let tensors = Tensors { files, found: &found };
-        if let Some(Recipe { made, file, extent, used: its }) =
-            made::find(&tensors, &params, config, param, &place, shape)?
+        if let Some(RepackPlan { repack, file, extent, used: sources }) =
+            repack::find(&tensors, &params, config, param, &location, shape)?
         {
-            used.extend(its);
+            used.extend(sources);
             assigned.total += extent.len as u64;
             assigned.tensors.insert(param, (file, extent));
-            assigned.made.insert(param, made);
+            assigned.repacks.insert(param, repack);
             continue;
         }
-        let Place { tensor: name, first, rows } = place;
+        let Location { tensor: name, first, rows } = location;
         let Some(tensor) = found.get(&name) else {
             let at = files.first().map_or("model.safetensors", |(name, _)| name);
             return Err(ModelError::tensor(at, name, "missing"));
         };
-        let (file, whole) = (tensor.file, (rows, shape.1));
-        let mut extent = check(files[file].0, &name, tensor, whole, param.is_linear())?;
+        let (file, full_shape) = (tensor.file, (rows, shape.1));
+        let mut extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?;
         if rows != shape.0 {
             let row = extent.len / rows;
             extent = Extent { rows: shape.0, start: extent.start + first * row, len: shape.0 * row, ..extent };
         }
         if extent.dtype == DType::F8E4m3 {
-            let (scale, scales) = scales::of(files, &found, &name, file, whole)?;
-            let Some(scales) = scales.of_rows(first, shape.0) else {
+            let (scale, scales) = scales::load(files, &found, &name, file, full_shape)?;
+            let Some(scales) = scales.slice_rows(first, shape.0) else {
                 let problem = format!("row {first}, where a fused parameter starts, is inside a scale block");
                 return Err(ModelError::tensor(files[file].0, scale, problem));
             };
@@ -226,14 +228,14 @@ fn assign(
         assigned.tensors.insert(param, (file, extent));
     }
     found.retain(|name, _| !used.contains(name));
-    for (name, tensor) in found.iter().filter(|(name, _)| !names::predicts_further(config, name)) {
-        refuse_unexpected(files[tensor.file].0, name, config)?;
-        scales::refuse_unused(files[tensor.file].0, name, &found)?;
+    for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(config, name)) {
+        reject_unexpected(files[tensor.file].0, name, config)?;
+        scales::reject_unused(files[tensor.file].0, name, &found)?;
     }
     Ok(assigned)
 }
 
-fn check(file: &str, name: &str, tensor: &Found, (rows, cols): (usize, usize), linear: bool) -> Result<Extent> {
+fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usize), linear: bool) -> Result<Extent> {
     let dtype = match tensor.dtype {
         Dtype::F32 => DType::F32,
         Dtype::F16 => DType::F16,
@@ -252,8 +254,8 @@ fn check(file: &str, name: &str, tensor: &Found, (rows, cols): (usize, usize), l
         _ => false,
     };
     if !fits {
-        let wanted = if rows == 1 { format!("[{cols}]") } else { format!("[{rows}, {cols}]") };
-        let problem = format!("shape {:?}, but the configuration requires {wanted}", tensor.shape);
+        let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{rows}, {cols}]") };
+        let problem = format!("shape {:?}, but the configuration requires {expected}", tensor.shape);
         return Err(ModelError::tensor(file, name, problem));
     }
     if rows.checked_mul(cols).and_then(|n| dtype.bytes(n)) != Some(tensor.len) {
@@ -263,7 +265,7 @@ fn check(file: &str, name: &str, tensor: &Found, (rows, cols): (usize, usize), l
 }
 
 /// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
-fn refuse_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
+fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
     if layer.is_some_and(|layer| layer >= config.layers) {
         let problem = format!("the configuration has only {} layers (num_hidden_layers)", config.layers);
@@ -277,6 +279,6 @@ fn refuse_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()>
 }
 
 #[cfg(test)]
-mod made_tests;
+mod repack_tests;
 #[cfg(test)]
 mod tests;

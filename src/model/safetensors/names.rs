@@ -9,7 +9,7 @@ use crate::model::weights::{LayerParam as P, Param};
 pub enum Naming {
     /// Llama's names, used by most families.
     #[default]
-    Plain,
+    Llama,
     /// Fused QKV and fused gate/up tensors.
     Phi3,
     /// Fused gate/up tensor; post-attention and post-MLP norms.
@@ -26,7 +26,7 @@ pub enum Naming {
 
 /// The location of a parameter in a possibly fused tensor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
     pub tensor: String,
     /// The parameter's first row in the tensor.
     pub first: usize,
@@ -96,17 +96,17 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
 }
 
 /// Returns the name of an expert's matrix, given its usual name and its name in Mixtral.
-fn expert_name(naming: Naming, layer: usize, expert: u32, [plain, mixtral]: [&str; 2]) -> String {
+fn expert_name(naming: Naming, layer: usize, expert: u32, [usual, mixtral]: [&str; 2]) -> String {
     match naming {
         Naming::Mixtral => format!("model.layers.{layer}.block_sparse_moe.experts.{expert}.{mixtral}.weight"),
-        _ => format!("model.layers.{layer}.mlp.experts.{expert}.{plain}.weight"),
+        _ => format!("model.layers.{layer}.mlp.experts.{expert}.{usual}.weight"),
     }
 }
 
 /// Locates `param`, which has `rows` rows.
-pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Place {
+pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Location {
     let (q, kv, ffn) = (config.attention.q_width(), config.attention.kv_width(), config.ffn);
-    let stacked = match (params.naming, param) {
+    let fused = match (params.naming, param) {
         (Naming::Phi3, Param::Layer(layer, P::Q)) => Some((layer, "self_attn.qkv_proj", 0, q + 2 * kv)),
         (Naming::Phi3, Param::Layer(layer, P::K)) => Some((layer, "self_attn.qkv_proj", q, q + 2 * kv)),
         (Naming::Phi3, Param::Layer(layer, P::V)) => Some((layer, "self_attn.qkv_proj", q + kv, q + 2 * kv)),
@@ -115,24 +115,24 @@ pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: 
         _ => None,
     };
     if let (Naming::Gemma4, Param::Layer(layer, of)) = (params.naming, param) {
-        let own = match of {
+        let expert = match of {
             // All experts are fused into one tensor per projection.
             P::ExpertGate(e) => Some(("gate_up_proj", 2 * e as usize, 2)),
             P::ExpertUp(e) => Some(("gate_up_proj", 2 * e as usize + 1, 2)),
             P::ExpertDown(e) => Some(("down_proj", e as usize, 1)),
             _ => None,
         };
-        if let (Some((name, at, parts)), Some(mixture)) = (own, config.experts(layer)) {
+        if let (Some((name, at, parts)), Some(mixture)) = (expert, config.experts(layer)) {
             let tensor = format!("model.layers.{layer}.experts.{name}");
-            return Place { tensor, first: at * rows, rows: parts * mixture.experts * rows };
+            return Location { tensor, first: at * rows, rows: parts * mixture.experts * rows };
         }
         let is_key = of == P::V && config.values_are_keys(layer);
         let param = if is_key { Param::Layer(layer, P::K) } else { param };
-        return Place { tensor: tensor_name(params.naming, param), first: 0, rows };
+        return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
     }
-    match stacked {
+    match fused {
         Some((layer, name, first, rows)) => {
-            Place { tensor: format!("model.layers.{layer}.{name}.weight"), first, rows }
+            Location { tensor: format!("model.layers.{layer}.{name}.weight"), first, rows }
         }
         None => {
             let mut tensor = tensor_name(params.naming, param);
@@ -141,14 +141,14 @@ pub fn place(params: &OptionalParams, config: &ModelConfig, param: Param, rows: 
             {
                 tensor = tensor.replace(".mlp.", ".mlp.shared_experts.");
             }
-            Place { tensor, first: 0, rows }
+            Location { tensor, first: 0, rows }
         }
     }
 }
 
 /// Maps a tensor name in a multimodal checkpoint to its name in a text-only one. Returns `None` for tensors outside the
 /// language model, such as the vision tower.
-pub fn in_text_part(name: &str) -> Option<String> {
+pub fn language_model_name(name: &str) -> Option<String> {
     if let Some(rest) = name.strip_prefix("model.language_model.") {
         return Some(format!("model.{rest}"));
     }
@@ -156,7 +156,7 @@ pub fn in_text_part(name: &str) -> Option<String> {
 }
 
 /// Returns true for tensors of GLM-4.5's multi-token prediction (MTP) layers, which follow the last layer.
-pub fn predicts_further(config: &ModelConfig, name: &str) -> bool {
+pub fn is_mtp_tensor(config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
     config.family == Family::Glm4Moe && layer.is_some_and(|layer| layer >= config.layers)
 }

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use half::{bf16, f16};
 use safetensors::Dtype;
 
-use super::{File, Found};
+use super::{File, TensorInfo};
 use crate::device::tensor::Scales;
 use crate::model::error::{ModelError, Result};
 
@@ -18,30 +18,30 @@ use crate::model::error::{ModelError, Result};
 const BLOCK: usize = 128;
 
 /// Elements per scale in MXFP8.
-const RUN: usize = 32;
+const MX_GROUP: usize = 32;
 
 /// Suffixes that turn a weight's name into the name of its scales.
-const SCALES: [&str; 2] = ["_scale", "_scale_inv"];
+const SCALE_SUFFIXES: [&str; 2] = ["_scale", "_scale_inv"];
 
 /// Suffixes of companion tensors that would change how a weight is dequantized; rejected for FP8.
-const OTHERS: [&str; 5] = ["_zero_point", "_scale_2", "_packed", "_g_idx", "_shape"];
+const OTHER_SUFFIXES: [&str; 5] = ["_zero_point", "_scale_2", "_packed", "_g_idx", "_shape"];
 
 /// The scales of a matrix, validated against its shape.
 #[derive(Debug)]
-pub(super) struct OwnScales {
+pub(super) struct OwnedScales {
     block: (usize, usize),
     /// Scale blocks per row.
     width: usize,
     values: Vec<f32>,
 }
 
-impl OwnScales {
+impl OwnedScales {
     pub fn view(&self) -> Scales<'_> {
         Scales { block: self.block, values: &self.values }
     }
 
     /// Returns the scales of rows `first .. first + rows`, or `None` if `first` is inside a block.
-    pub fn of_rows(mut self, first: usize, rows: usize) -> Option<Self> {
+    pub fn slice_rows(mut self, first: usize, rows: usize) -> Option<Self> {
         let (high, wide) = self.block;
         if self.values.len() == 1 {
             return Some(Self { block: (rows, wide), ..self });
@@ -53,20 +53,20 @@ impl OwnScales {
 }
 
 /// Returns the name and the values of the scales of the FP8 weight `name`, which is in file `at`.
-pub(super) fn of(
+pub(super) fn load(
     files: &[File<'_>],
-    found: &HashMap<String, Found>,
+    found: &HashMap<String, TensorInfo>,
     name: &str,
     at: usize,
     shape: (usize, usize),
-) -> Result<(String, OwnScales)> {
-    for other in OTHERS {
+) -> Result<(String, OwnedScales)> {
+    for other in OTHER_SUFFIXES {
         if let Some(tensor) = found.get(&format!("{name}{other}")) {
             let problem = "not supported: an FP8 weight can have only one scale tensor and no zero point";
             return Err(ModelError::tensor(files[tensor.file].0, format!("{name}{other}"), problem));
         }
     }
-    let mut scales = SCALES.map(|s| format!("{name}{s}")).into_iter().filter_map(|s| Some((found.get(&s)?, s)));
+    let mut scales = SCALE_SUFFIXES.map(|s| format!("{name}{s}")).into_iter().filter_map(|s| Some((found.get(&s)?, s)));
     match (scales.next(), scales.next()) {
         (Some((tensor, scale)), None) => {
             let scales = read(files[tensor.file], &scale, tensor, shape)?;
@@ -84,28 +84,32 @@ pub(super) fn of(
 
 /// Rejects an unused scale of a loaded weight, since ignoring it would give wrong values. `unused` holds the tensors
 /// that no parameter uses.
-pub(super) fn refuse_unused(file: &str, name: &str, left: &HashMap<String, Found>) -> Result<()> {
+pub(super) fn reject_unused(file: &str, name: &str, unused: &HashMap<String, TensorInfo>) -> Result<()> {
     // Model Optimizer multiplies activations by this tensor before the matmul.
     if name.ends_with(".pre_quant_scale") {
         return Err(ModelError::tensor(file, name, "pre-scaling of activations is not supported"));
     }
-    let weight = SCALES.iter().chain(&OTHERS).find_map(|end| name.strip_suffix(end)).filter(|w| w.ends_with(".weight"));
+    let weight = SCALE_SUFFIXES
+        .iter()
+        .chain(&OTHER_SUFFIXES)
+        .find_map(|end| name.strip_suffix(end))
+        .filter(|w| w.ends_with(".weight"));
     match weight {
         // The weight is unused too.
-        Some(weight) if left.contains_key(weight) => Ok(()),
+        Some(weight) if unused.contains_key(weight) => Ok(()),
         Some(_) => Err(ModelError::tensor(file, name, "belongs to a weight that is not FP8 (F8_E4M3)")),
         None => Ok(()),
     }
 }
 
-fn read((file, bytes): File<'_>, name: &str, tensor: &Found, (rows, cols): (usize, usize)) -> Result<OwnScales> {
+fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usize)) -> Result<OwnedScales> {
     let error = |problem: String| ModelError::tensor(file, name, problem);
     let (high, wide) = (rows.div_ceil(BLOCK), cols.div_ceil(BLOCK));
     let block = match *tensor.shape.as_slice() {
         [] | [1] | [1, 1] => (rows, cols),
         [n] | [n, 1] if n == rows => (1, cols),
         [r, c] | [r, 1, c, 1] if (r, c) == (high, wide) => (BLOCK, BLOCK),
-        [r, c] if (r, c) == (rows, cols.div_ceil(RUN)) => (1, RUN),
+        [r, c] if (r, c) == (rows, cols.div_ceil(MX_GROUP)) => (1, MX_GROUP),
         _ => {
             return Err(error(format!(
                 "shape {:?}; a [{rows}, {cols}] weight needs scales of shape [1], [{rows}, 1] or [{high}, {wide}]",
@@ -119,7 +123,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &Found, (rows, cols): (usiz
         Dtype::BF16 => bytes.as_chunks::<2>().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect(),
         Dtype::F16 => bytes.as_chunks::<2>().0.iter().map(|b| f16::from_le_bytes(*b).to_f32()).collect(),
         // 255 encodes NaN. It becomes infinity here and is rejected below.
-        Dtype::F8_E8M0 | Dtype::U8 if tensor.dtype == Dtype::F8_E8M0 || block.1 == RUN => {
+        Dtype::F8_E8M0 | Dtype::U8 if tensor.dtype == Dtype::F8_E8M0 || block.1 == MX_GROUP => {
             bytes.iter().map(|exponent| 2f64.powi(i32::from(*exponent) - 127) as f32).collect()
         }
         other => {
@@ -133,6 +137,6 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &Found, (rows, cols): (usiz
     }
     match values.iter().find(|s| !s.is_finite() || **s <= 0.0) {
         Some(scale) => Err(error(format!("{scale} is not a finite number above 0"))),
-        None => Ok(OwnScales { block, width, values }),
+        None => Ok(OwnedScales { block, width, values }),
     }
 }

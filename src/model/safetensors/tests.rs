@@ -27,7 +27,7 @@ fn open(dir: &Path, config: &Value) -> Result<SafetensorsWeights> {
     SafetensorsWeights::open(dir, &config.model, config.params)
 }
 
-fn refused(dir: &Path, config: &Value) -> String {
+fn open_error(dir: &Path, config: &Value) -> String {
     open(dir, config).err().expect("opening must fail").to_string()
 }
 
@@ -72,12 +72,12 @@ fn released_tensors_can_be_read_again() {
 }
 
 #[test]
-fn what_the_configuration_does_not_fit_is_named() {
+fn config_mismatches_name_the_tensor() {
     let dir = model();
     let changed = |name: &str, value: Value| {
         let mut config = config();
         config[name] = value;
-        refused(dir.path(), &config)
+        open_error(dir.path(), &config)
     };
     let error = changed("vocab_size", json!(21));
     assert!(error.contains("model.safetensors: tensor `model.embed_tokens.weight`: shape [20, 16]"), "{error}");
@@ -91,17 +91,17 @@ fn what_the_configuration_does_not_fit_is_named() {
     let mut biased = config();
     biased["mlp_bias"] = json!(true);
     synth_to(dir.path(), &biased, 3, DType::Bf16).unwrap();
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("mlp.") && error.contains("no such tensor"), "{error}");
     let mut deep = config();
     deep["num_hidden_layers"] = json!(2);
     synth_to(dir.path(), &deep, 3, DType::Bf16).unwrap();
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("`model.layers.1.") && error.contains("only 1 layers"), "{error}");
 }
 
 #[test]
-fn a_tied_models_spare_projection_is_ignored() {
+fn lm_head_of_a_tied_model_is_ignored() {
     let dir = model();
     let mut tied = config();
     tied["tie_word_embeddings"] = json!(true);
@@ -110,10 +110,10 @@ fn a_tied_models_spare_projection_is_ignored() {
 }
 
 #[test]
-fn types_that_are_not_floats_are_refused() {
+fn unsupported_dtypes_are_rejected() {
     let dir = model();
     edit(&dir.path().join("model.safetensors"), |header| header["lm_head.weight"]["dtype"] = json!("I16"));
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("`lm_head.weight`") && error.contains("I16"), "{error}");
 }
 
@@ -122,23 +122,23 @@ fn shards_are_found_through_the_index() {
     let dir = model();
     let at = |name: &str| dir.path().join(name);
     fs::rename(at("model.safetensors"), at("model-00001-of-00002.safetensors")).unwrap();
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("neither model.safetensors nor"), "{error}");
     let index =
         |map: Value| fs::write(at("model.safetensors.index.json"), json!({"weight_map": map}).to_string()).unwrap();
     index(json!({"lm_head.weight": "model-00001-of-00002.safetensors"}));
     open(dir.path(), &config()).unwrap();
     index(json!({"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}));
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("model-00002-of-00002.safetensors"), "{error}");
     fs::copy(at("model-00001-of-00002.safetensors"), at("model-00002-of-00002.safetensors")).unwrap();
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("more than one shard"), "{error}");
     index(json!({"a": "../outside.safetensors"}));
-    let error = refused(dir.path(), &config());
+    let error = open_error(dir.path(), &config());
     assert!(error.contains("tensor `a`") && error.contains("plain file name"), "{error}");
     fs::write(at("model.safetensors.index.json"), "{").unwrap();
-    assert!(refused(dir.path(), &config()).contains("not valid JSON"));
+    assert!(open_error(dir.path(), &config()).contains("not valid JSON"));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn every_truncation_is_an_error_that_names_the_file() {
     let bytes = fs::read(&path).unwrap();
     for len in (0..bytes.len()).step_by(7).chain([bytes.len() - 1]) {
         fs::write(&path, &bytes[..len]).unwrap();
-        let error = refused(dir.path(), &config());
+        let error = open_error(dir.path(), &config());
         assert!(error.contains("model.safetensors: "), "{error}");
     }
 }
@@ -190,7 +190,7 @@ fn fp8_weights_come_with_their_scales() {
 const GATE: &str = "model.layers.0.mlp.gate_proj.weight";
 
 #[test]
-fn every_way_to_write_a_scale_down_is_read() {
+fn all_scale_shapes_are_read() {
     let blocks = |shape: Value| {
         let dir = fp8_model(Scaling::Block);
         edit(&dir.path().join("model.safetensors"), |header| {
@@ -229,19 +229,19 @@ fn with_exponents(exponents: [u8; 6]) -> tempfile::TempDir {
 }
 
 #[test]
-fn scales_may_be_powers_of_two_alone() {
+fn e8m0_scales_are_read() {
     let dir = with_exponents([127, 128, 120, 0, 1, 254]);
     let weights = open(dir.path(), &fp8_config()).unwrap();
     let scales = weights.get(Param::Layer(0, LayerParam::Gate)).unwrap().scales.unwrap();
-    let least = f32::MIN_POSITIVE;
-    assert_eq!(scales.values, [1.0, 2.0, 1.0 / 128.0, least / 2.0, least, 2f32.powi(127)]);
-    let error = refused(with_exponents([127, 255, 127, 127, 127, 127]).path(), &fp8_config());
+    let min = f32::MIN_POSITIVE;
+    assert_eq!(scales.values, [1.0, 2.0, 1.0 / 128.0, min / 2.0, min, 2f32.powi(127)]);
+    let error = open_error(with_exponents([127, 255, 127, 127, 127, 127]).path(), &fp8_config());
     assert!(error.contains("weight_scale_inv") && error.contains("not a finite number"), "{error}");
 }
 
 /// MXFP8: 32 elements share a power of two, stored as a U8 exponent.
 #[test]
-fn scales_may_be_for_runs_of_a_row() {
+fn mxfp8_scales_are_read() {
     let dir = fp8_model(Scaling::Tensor);
     let path = dir.path().join("model.safetensors");
     let bytes = fs::read(&path).unwrap();
@@ -263,7 +263,7 @@ fn scales_may_be_for_runs_of_a_row() {
 
 /// Opens a Phi-3 model with a fused FP8 QKV tensor of 128 + `kv` + `kv` rows. Its scales have the shape `scales` and
 /// the values 1, 2, 3, ...
-fn stacked(kv: usize, scales: &[usize]) -> Result<SafetensorsWeights> {
+fn fused_qkv(kv: usize, scales: &[usize]) -> Result<SafetensorsWeights> {
     const QKV: &str = "model.layers.0.self_attn.qkv_proj.weight";
     let config = json!({
         "model_type": "phi3", "hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 1, "vocab_size": 20,
@@ -284,50 +284,50 @@ fn stacked(kv: usize, scales: &[usize]) -> Result<SafetensorsWeights> {
 }
 
 #[test]
-fn parameters_of_one_fp8_tensor_have_their_share_of_its_scales() {
+fn fused_fp8_scales_are_sliced_per_parameter() {
     let rows: Vec<f32> = (129..=256).map(|i| i as f32).collect();
     for (shape, block, values) in
         [(vec![1], (128, 128), &[1.0][..]), (vec![384, 1], (1, 128), &rows), (vec![3, 1], (128, 128), &[2.0])]
     {
-        let weights = stacked(128, &shape).unwrap();
+        let weights = fused_qkv(128, &shape).unwrap();
         let k = weights.get(Param::Layer(0, LayerParam::K)).unwrap();
         assert_eq!((k.rows, k.bytes[0]), (128, (128 * 128 % 120) as u8));
         assert_eq!(k.scales.map(|scales| (scales.block, scales.values)), Some((block, values)), "{shape:?}");
         crate::device::fp8::check(&k).unwrap();
     }
-    stacked(64, &[256, 1]).unwrap();
-    let error = stacked(64, &[2, 1]).err().unwrap().to_string();
+    fused_qkv(64, &[256, 1]).unwrap();
+    let error = fused_qkv(64, &[2, 1]).err().unwrap().to_string();
     assert!(error.contains("qkv_proj.weight_scale`: row 192") && error.contains("inside a scale block"), "{error}");
 }
 
 #[test]
-fn scales_that_do_not_fit_are_named() {
-    let said = |scaling: Scaling, change: &dyn Fn(&mut serde_json::Map<String, Value>)| {
+fn invalid_scales_name_the_tensor() {
+    let error_after = |scaling: Scaling, change: &dyn Fn(&mut serde_json::Map<String, Value>)| {
         let dir = fp8_model(scaling);
         edit(&dir.path().join("model.safetensors"), change);
-        refused(dir.path(), &fp8_config())
+        open_error(dir.path(), &fp8_config())
     };
     let rename = |header: &mut serde_json::Map<String, Value>, from: &str, to: &str| {
         let tensor = header.remove(from).unwrap();
         header.insert(to.to_owned(), tensor);
     };
     let (scale, inverse) = (format!("{GATE}_scale"), format!("{GATE}_scale_inv"));
-    let error = said(Scaling::Tensor, &|header| rename(header, &scale, "spare"));
+    let error = error_after(Scaling::Tensor, &|header| rename(header, &scale, "spare"));
     assert!(error.contains(GATE) && error.contains("neither") && error.contains("_scale_inv"), "{error}");
-    let error = said(Scaling::Block, &|header| header[&inverse]["shape"] = json!([2, 3]));
+    let error = error_after(Scaling::Block, &|header| header[&inverse]["shape"] = json!([2, 3]));
     assert!(error.contains(&inverse) && error.contains("[3, 2]"), "{error}");
-    let error = said(Scaling::Block, &|header| header[&inverse]["dtype"] = json!("I16"));
+    let error = error_after(Scaling::Block, &|header| header[&inverse]["dtype"] = json!("I16"));
     assert!(error.contains(&inverse) && error.contains("I16"), "{error}");
     // Add a tensor `name` by renaming the LM head, which a tied model does not use.
     let spare = |dir: tempfile::TempDir, mut config: Value, name: &str| {
         config["tie_word_embeddings"] = json!(true);
         edit(&dir.path().join("model.safetensors"), |header| rename(header, "lm_head.weight", name));
-        refused(dir.path(), &config)
+        open_error(dir.path(), &config)
     };
-    let beside = |name: &str| spare(fp8_model(Scaling::Block), fp8_config(), name);
-    assert!(beside(&scale).contains("second scale of the same weight"));
+    let with_extra = |name: &str| spare(fp8_model(Scaling::Block), fp8_config(), name);
+    assert!(with_extra(&scale).contains("second scale of the same weight"));
     for end in ["_zero_point", "_scale_2"] {
-        let error = beside(&format!("{GATE}{end}"));
+        let error = with_extra(&format!("{GATE}{end}"));
         assert!(error.contains(end) && error.contains("only one scale tensor"), "{error}");
     }
     let error = spare(model(), config(), &scale);
@@ -338,7 +338,7 @@ fn scales_that_do_not_fit_are_named() {
         header["model.embed_tokens.weight"]["dtype"] = json!("F8_E4M3");
         header["model.embed_tokens.weight"]["shape"] = json!([20, 288]);
     });
-    let error = refused(dir.path(), &fp8_config());
+    let error = open_error(dir.path(), &fp8_config());
     assert!(error.contains("embed_tokens") && error.contains("F8_E4M3"), "{error}");
 }
 
@@ -400,24 +400,25 @@ proptest! {
 }
 
 #[test]
-fn scales_of_what_is_not_fp8_are_refused() {
+fn scales_of_non_fp8_weights_are_rejected() {
     for bad in [0f32, -1.0, f32::NAN, f32::INFINITY] {
         let dir = with_scale(Scaling::Tensor, &bad.to_le_bytes());
-        assert!(refused(dir.path(), &fp8_config()).contains("not a finite number above 0"));
+        assert!(open_error(dir.path(), &fp8_config()).contains("not a finite number above 0"));
     }
-    let left = |names: &[&str]| -> HashMap<String, Found> {
-        let found = |_| Found { file: 0, dtype: Dtype::F32, shape: vec![1], start: 0, len: 4 };
+    let unused = |names: &[&str]| -> HashMap<String, TensorInfo> {
+        let found = |_| TensorInfo { file: 0, dtype: Dtype::F32, shape: vec![1], start: 0, len: 4 };
         names.iter().map(|n| ((*n).to_owned(), found(n))).collect()
     };
-    let check =
-        |name: &str, left: &HashMap<String, Found>| scales::refuse_unused("f", name, left).map_err(|e| e.to_string());
-    assert!(check("a.q_proj.weight_scale", &left(&["a.q_proj.weight_scale"])).unwrap_err().contains("not FP8"));
-    assert!(check("a.q_proj.weight_zero_point", &left(&[])).is_err());
-    assert!(check("a.q_proj.pre_quant_scale", &left(&[])).unwrap_err().contains("activations"));
+    let check = |name: &str, unused: &HashMap<String, TensorInfo>| {
+        scales::reject_unused("f", name, unused).map_err(|e| e.to_string())
+    };
+    assert!(check("a.q_proj.weight_scale", &unused(&["a.q_proj.weight_scale"])).unwrap_err().contains("not FP8"));
+    assert!(check("a.q_proj.weight_zero_point", &unused(&[])).is_err());
+    assert!(check("a.q_proj.pre_quant_scale", &unused(&[])).unwrap_err().contains("activations"));
     // Scales of unused weights, of activations and of the KV cache are ignored.
-    check("lm_head.weight_scale", &left(&["lm_head.weight", "lm_head.weight_scale"])).unwrap();
+    check("lm_head.weight_scale", &unused(&["lm_head.weight", "lm_head.weight_scale"])).unwrap();
     for inert in ["a.q_proj.input_scale", "a.k_proj.k_scale", "a.v_proj.output_scale", "a.q_proj.input_scale_ub"] {
-        check(inert, &left(&[])).unwrap();
+        check(inert, &unused(&[])).unwrap();
     }
 }
 

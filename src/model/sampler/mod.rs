@@ -1,7 +1,7 @@
 //! Token sampling, in vLLM's order: logit bias, penalties, temperature, min_p, top_k, top_p, then a seeded draw.
 //! Logprobs are computed from the raw logits, before any of these.
 
-mod choose;
+mod ops;
 mod penalties;
 
 use std::cell::RefCell;
@@ -9,8 +9,8 @@ use std::cell::RefCell;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-use crate::device::{Choice, Chosen};
-use crate::model::guide::Constraint;
+use crate::device::{SampleRequest, SampledToken};
+use crate::model::structured_output::Constraint;
 use penalties::Penalties;
 
 /// Maximum number of top logprobs that a request may ask for.
@@ -20,7 +20,7 @@ pub const MAX_LOGPROBS: u32 = 20;
 const GREEDY_BELOW: f32 = 1e-5;
 
 /// 32-bit words of the random stream consumed per draw.
-const WORDS_A_DRAW: u128 = 2;
+const WORDS_PER_DRAW: u128 = 2;
 
 /// Sampling parameters of a request. The defaults are OpenAI's.
 #[derive(Clone, Debug, PartialEq)]
@@ -74,7 +74,7 @@ impl Default for SamplingParams {
 #[derive(Clone, Debug, PartialEq)]
 pub struct TokenLogprobs {
     /// Logprob of the sampled token.
-    pub chosen: f32,
+    pub sampled: f32,
     /// The most likely tokens, in descending order.
     pub top: Vec<(u32, f32)>,
 }
@@ -104,8 +104,8 @@ impl SamplingParams {
     }
 }
 
-fn check(field: &'static str, value: f32, range: &'static str, holds: fn(f32) -> bool) -> Result<(), InvalidParam> {
-    if value.is_finite() && holds(value) { Ok(()) } else { Err(InvalidParam::OutOfRange { field, range, value }) }
+fn check(field: &'static str, value: f32, range: &'static str, in_range: fn(f32) -> bool) -> Result<(), InvalidParam> {
+    if value.is_finite() && in_range(value) { Ok(()) } else { Err(InvalidParam::OutOfRange { field, range, value }) }
 }
 
 /// A field of [`SamplingParams`] is out of range.
@@ -147,11 +147,11 @@ pub struct Sampler {
     penalties: Option<Penalties>,
     rng: ChaCha8Rng,
     /// Until `min_tokens` is reached: the logit bias with EOS suppressed, and the number of tokens left.
-    early: Option<(Vec<(u32, f32)>, usize)>,
+    eos_suppression: Option<(Vec<(u32, f32)>, usize)>,
 }
 
 /// Logit bias that suppresses a token. Finite, because sampling rejects non-finite logits.
-const NEVER: f32 = -1e30;
+const SUPPRESS_BIAS: f32 = -1e30;
 
 impl Sampler {
     /// Creates a sampler. `request_seed` is used if `params.seed` is `None`.
@@ -167,17 +167,23 @@ impl Sampler {
         key[..8].copy_from_slice(&params.seed.unwrap_or(request_seed).to_le_bytes());
         let mut rng = ChaCha8Rng::from_seed(key);
         if !params.is_greedy() {
-            rng.set_word_pos(generated.len() as u128 * WORDS_A_DRAW);
+            rng.set_word_pos(generated.len() as u128 * WORDS_PER_DRAW);
         }
-        Self { params: params.clone(), penalties: Penalties::new(params, prompt, generated), rng, early: None }
+        Self {
+            params: params.clone(),
+            penalties: Penalties::new(params, prompt, generated),
+            rng,
+            eos_suppression: None,
+        }
     }
 
     /// Suppresses `eos_tokens` until `min_tokens` is reached; `generated` tokens already exist.
-    pub fn without_ends(mut self, ends: &[u32], generated: usize) -> Self {
+    pub fn suppress_eos(mut self, eos_tokens: &[u32], generated: usize) -> Self {
         let left = self.params.min_tokens.saturating_sub(generated);
-        if left > 0 && !ends.is_empty() {
-            let others = self.params.logit_bias.iter().filter(|(token, _)| !ends.contains(token));
-            self.early = Some((others.copied().chain(ends.iter().map(|end| (*end, NEVER))).collect(), left));
+        if left > 0 && !eos_tokens.is_empty() {
+            let others = self.params.logit_bias.iter().filter(|(token, _)| !eos_tokens.contains(token));
+            self.eos_suppression =
+                Some((others.copied().chain(eos_tokens.iter().map(|end| (*end, SUPPRESS_BIAS))).collect(), left));
         }
         self
     }
@@ -197,7 +203,7 @@ impl Sampler {
         let max = checked_max(logits)?;
         self.check(logits.len())?;
         if self.params.logprobs.is_none() {
-            return Ok((self.choose(logits, max, allowed)?, None));
+            return Ok((self.sample_token(logits, max, allowed)?, None));
         }
         // Sampling overwrites the logits, but logprobs need the originals.
         thread_local! {
@@ -206,8 +212,8 @@ impl Sampler {
         ORIGINAL.with_borrow_mut(|original| {
             original.clear();
             original.extend_from_slice(logits);
-            let token = self.choose(logits, max, allowed)?;
-            Ok((token, Some(self.describe(original, max, token))))
+            let token = self.sample_token(logits, max, allowed)?;
+            Ok((token, Some(self.logprobs(original, max, token))))
         })
     }
 
@@ -217,7 +223,7 @@ impl Sampler {
         if next as usize >= logits.len() {
             return Err(SampleError::OutsideVocabulary { token: next, vocab: logits.len() });
         }
-        Ok(self.describe(logits, max, next))
+        Ok(self.logprobs(logits, max, next))
     }
 
     /// Checks that all token ids in the logit bias are below `vocab`.
@@ -231,18 +237,18 @@ impl Sampler {
     /// Returns the parameters for sampling the next token on a device, from row `row` of the logits. The sampler does
     /// not advance until [`accept`](Self::accept). Equivalent to [`sample`](Self::sample), except for the rounding of
     /// sums.
-    pub fn choice(&self, row: u32, vocab: usize) -> Choice<'_> {
+    pub fn device_params(&self, row: u32, vocab: usize) -> SampleRequest<'_> {
         let greedy = self.params.is_greedy();
-        let unit = if greedy { 0.0 } else { unit(&mut self.rng.clone()) };
+        let unit = if greedy { 0.0 } else { uniform(&mut self.rng.clone()) };
         let params = &self.params;
-        Choice {
+        SampleRequest {
             row,
             temperature: if greedy { 0.0 } else { params.temperature },
             top_p: params.top_p,
             top_k: params.top_k,
             min_p: params.min_p,
-            unit,
-            bias: self.early.as_ref().map_or(&params.logit_bias, |(bias, _)| bias),
+            uniform: unit,
+            bias: self.eos_suppression.as_ref().map_or(&params.logit_bias, |(bias, _)| bias),
             allowed: None,
             seen: self.penalties.as_ref().map_or(&[], |penalties| penalties.pairs(vocab)),
             repetition: params.repetition_penalty,
@@ -253,13 +259,13 @@ impl Sampler {
     }
 
     /// Advances the sampler past a token that a device sampled, and records it for the penalties.
-    pub fn accept(&mut self, chosen: Chosen) -> Result<(u32, Option<TokenLogprobs>), SampleError> {
-        let token = chosen.token.ok_or(SampleError::NotFinite)?;
+    pub fn accept(&mut self, sampled: SampledToken) -> Result<(u32, Option<TokenLogprobs>), SampleError> {
+        let token = sampled.token.ok_or(SampleError::NotFinite)?;
         if !self.params.is_greedy() {
-            unit(&mut self.rng);
+            uniform(&mut self.rng);
         }
         self.record(token);
-        Ok((token, chosen.logprobs.map(|l| TokenLogprobs { chosen: l.chosen, top: l.top })))
+        Ok((token, sampled.logprobs.map(|l| TokenLogprobs { sampled: l.sampled, top: l.top })))
     }
 
     /// Records a sampled token for the penalties and for `min_tokens`.
@@ -267,17 +273,17 @@ impl Sampler {
         if let Some(penalties) = &mut self.penalties {
             penalties.record(token);
         }
-        if let Some((_, left)) = &mut self.early {
+        if let Some((_, left)) = &mut self.eos_suppression {
             *left -= 1;
             if *left == 0 {
-                self.early = None;
+                self.eos_suppression = None;
             }
         }
     }
 
-    fn choose(&mut self, logits: &mut [f32], mut max: f32, allowed: Option<&[u32]>) -> Result<u32, SampleError> {
+    fn sample_token(&mut self, logits: &mut [f32], mut max: f32, allowed: Option<&[u32]>) -> Result<u32, SampleError> {
         let params = &self.params;
-        let bias = self.early.as_ref().map_or(&params.logit_bias, |(bias, _)| bias);
+        let bias = self.eos_suppression.as_ref().map_or(&params.logit_bias, |(bias, _)| bias);
         for &(token, bias) in bias {
             // A suppressed EOS token may be outside the vocabulary.
             if let Some(logit) = logits.get_mut(token as usize) {
@@ -289,24 +295,24 @@ impl Sampler {
             penalties.apply(logits);
         }
         if let Some(allowed) = allowed {
-            choose::keep(logits, allowed);
+            ops::apply_mask(logits, allowed);
         }
         if self.penalties.is_some() || biased || allowed.is_some() {
             max = checked_max(logits)?;
         }
         let token = if params.is_greedy() {
-            choose::position(logits, max)
+            ops::position(logits, max)
         } else {
-            choose::weights(logits, max, params.temperature);
+            ops::weights(logits, max, params.temperature);
             // The most likely token has weight 1, so min_p is the threshold itself.
             if params.min_p > 0.0 {
-                choose::drop_below(logits, params.min_p);
+                ops::drop_below(logits, params.min_p);
             }
-            let unit = unit(&mut self.rng);
+            let unit = uniform(&mut self.rng);
             if params.top_k == 0 && params.top_p >= 1.0 {
-                choose::draw(logits, unit)
+                ops::draw(logits, unit)
             } else {
-                choose::draw_truncated(logits, params.top_k as usize, params.top_p, unit)
+                ops::draw_truncated(logits, params.top_k as usize, params.top_p, unit)
             }
         };
         let token = token.ok_or(SampleError::NotFinite)?;
@@ -315,33 +321,33 @@ impl Sampler {
     }
 
     /// `token` must be a valid index into `logits`.
-    fn describe(&self, logits: &[f32], max: f32, token: u32) -> TokenLogprobs {
-        let normaliser = choose::log_sum_exp(logits, max);
-        let logprob = |logit: f32| (f64::from(logit) - normaliser) as f32;
+    fn logprobs(&self, logits: &[f32], max: f32, token: u32) -> TokenLogprobs {
+        let normalizer = ops::log_sum_exp(logits, max);
+        let logprob = |logit: f32| (f64::from(logit) - normalizer) as f32;
         let count = self.params.logprobs.unwrap_or(0) as usize;
         let mut top = Vec::with_capacity(count);
-        choose::top(logits, count, &mut top);
+        ops::top(logits, count, &mut top);
         top.iter_mut().for_each(|(_, value)| *value = logprob(*value));
-        TokenLogprobs { chosen: logprob(logits[token as usize]), top }
+        TokenLogprobs { sampled: logprob(logits[token as usize]), top }
     }
 }
 
 /// Draws a uniform number in [0, 1), once per token. It has 53 bits, so every value is exact in f64.
-fn unit(rng: &mut ChaCha8Rng) -> f64 {
+fn uniform(rng: &mut ChaCha8Rng) -> f64 {
     (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64
 }
 
 /// Returns the argmax of `logits` `[vocab]`; ties go to the lowest id.
 pub fn greedy(logits: &[f32]) -> Result<u32, SampleError> {
     let max = checked_max(logits)?;
-    choose::position(logits, max).ok_or(SampleError::NotFinite)
+    ops::position(logits, max).ok_or(SampleError::NotFinite)
 }
 
 fn checked_max(logits: &[f32]) -> Result<f32, SampleError> {
     if logits.is_empty() {
         return Err(SampleError::Empty);
     }
-    choose::finite_max(logits).ok_or(SampleError::NotFinite)
+    ops::finite_max(logits).ok_or(SampleError::NotFinite)
 }
 
 #[cfg(test)]

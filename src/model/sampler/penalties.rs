@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_penalty_changes_only_the_tokens_it_names() {
+    fn penalties_change_only_seen_tokens() {
         let params = SamplingParams {
             repetition_penalty: 2.0,
             presence_penalty: 0.5,
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_given_each_token_once_and_in_order() {
+    fn pairs_are_unique_and_sorted() {
         let params = SamplingParams { repetition_penalty: 2.0, ..Default::default() };
         let mut penalties = Penalties::new(&params, &[7, 99, 2, 7], &[5, 7]).unwrap();
         [0, 5].into_iter().for_each(|token| penalties.record(token));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn presence_and_frequency_do_not_look_at_the_prompt() {
+    fn presence_and_frequency_ignore_the_prompt() {
         let params = SamplingParams { presence_penalty: 1.0, ..Default::default() };
         let penalties = Penalties::new(&params, &[0], &[]).unwrap();
         let mut logits = [1.0, 1.0];

@@ -12,7 +12,7 @@ fn run(params: &SamplingParams, seed: u64, steps: u64, vocab: usize) -> Vec<u32>
 }
 
 #[test]
-fn the_same_seed_chooses_the_same_tokens_and_another_does_not() {
+fn sampled_tokens_depend_on_the_seed() {
     let params = SamplingParams { seed: Some(7), top_p: 0.9, ..Default::default() };
     assert_eq!(run(&params, 1, 64, 1000), run(&params, 2, 64, 1000));
     let other = SamplingParams { seed: Some(8), ..params.clone() };
@@ -23,7 +23,7 @@ fn the_same_seed_chooses_the_same_tokens_and_another_does_not() {
 
 /// Pins the sampled tokens across machines and versions. Change them only on purpose.
 #[test]
-fn a_seed_chooses_these_tokens_on_every_machine() {
+fn seeded_sampling_is_stable_across_machines() {
     let mut sampler = Sampler::new(&SamplingParams { seed: Some(42), ..Default::default() }, &[], 0);
     let tokens: Vec<u32> = (0..8)
         .map(|step| {
@@ -59,57 +59,57 @@ fn draws_follow_the_distribution() {
 #[test]
 fn top_k_and_min_p_exclude_the_unlikely() {
     let base = [5.0f32, 4.0, 3.0, -2.0];
-    let choices = |params: SamplingParams| {
+    let sampled_set = |params: SamplingParams| {
         let mut sampler = Sampler::new(&params, &[], 1);
         let mut seen: Vec<u32> = (0..2000).map(|_| sampler.sample(&mut base.clone()).unwrap().0).collect();
         seen.sort_unstable();
         seen.dedup();
         seen
     };
-    assert_eq!(choices(SamplingParams { top_k: 1, ..Default::default() }), [0]);
-    assert_eq!(choices(SamplingParams { top_k: 2, ..Default::default() }), [0, 1]);
+    assert_eq!(sampled_set(SamplingParams { top_k: 1, ..Default::default() }), [0]);
+    assert_eq!(sampled_set(SamplingParams { top_k: 2, ..Default::default() }), [0, 1]);
     // Relative to token 0, tokens 1 and 2 have probabilities e⁻¹ = 0.37 and e⁻² = 0.14.
-    assert_eq!(choices(SamplingParams { min_p: 0.3, ..Default::default() }), [0, 1]);
-    assert_eq!(choices(SamplingParams { min_p: 0.1, ..Default::default() }), [0, 1, 2]);
+    assert_eq!(sampled_set(SamplingParams { min_p: 0.3, ..Default::default() }), [0, 1]);
+    assert_eq!(sampled_set(SamplingParams { min_p: 0.1, ..Default::default() }), [0, 1, 2]);
     // Probabilities 0.66, 0.24, 0.09, 0.0006.
-    assert_eq!(choices(SamplingParams { top_p: 0.6, ..Default::default() }), [0]);
-    assert_eq!(choices(SamplingParams { top_p: 0.7, ..Default::default() }), [0, 1]);
+    assert_eq!(sampled_set(SamplingParams { top_p: 0.6, ..Default::default() }), [0]);
+    assert_eq!(sampled_set(SamplingParams { top_p: 0.7, ..Default::default() }), [0, 1]);
     // After top_k = 2, the first token has probability 0.73.
-    assert_eq!(choices(SamplingParams { top_k: 2, top_p: 0.7, ..Default::default() }), [0]);
+    assert_eq!(sampled_set(SamplingParams { top_k: 2, top_p: 0.7, ..Default::default() }), [0]);
 }
 
 #[test]
-fn greedy_takes_the_first_of_equals_after_bias_and_penalties() {
+fn greedy_takes_the_first_maximum_after_bias_and_penalties() {
     let params = SamplingParams { temperature: 0.0, ..Default::default() };
     assert_eq!(Sampler::new(&params, &[], 0).sample(&mut [1.0, 3.0, 3.0]).unwrap().0, 1);
     assert_eq!(greedy(&[1.0, 3.0, 3.0]), Ok(1));
     let biased = SamplingParams { logit_bias: vec![(0, 5.0)], ..params.clone() };
     assert_eq!(Sampler::new(&biased, &[], 0).sample(&mut [1.0, 3.0, 3.0]).unwrap().0, 0);
     let mut sampler = Sampler::new(&SamplingParams { presence_penalty: 1.0, ..params }, &[1], 0);
-    let chosen: Vec<u32> = (0..3).map(|_| sampler.sample(&mut [1.0, 3.0, 2.5]).unwrap().0).collect();
-    assert_eq!(chosen, [1, 2, 1]);
+    let sampled: Vec<u32> = (0..3).map(|_| sampler.sample(&mut [1.0, 3.0, 2.5]).unwrap().0).collect();
+    assert_eq!(sampled, [1, 2, 1]);
 }
 
 #[test]
-fn logprobs_are_of_the_raw_distribution() {
+fn logprobs_use_the_raw_distribution() {
     let params =
         SamplingParams { temperature: 0.0, logit_bias: vec![(2, 50.0)], logprobs: Some(2), ..Default::default() };
     let raw = [1.0f32, 2.0, 0.0];
-    let normaliser = raw.iter().map(|l| f64::from(*l).exp()).sum::<f64>().ln();
+    let normalizer = raw.iter().map(|l| f64::from(*l).exp()).sum::<f64>().ln();
     let mut sampler = Sampler::new(&params, &[], 0);
     let (token, logprobs) = sampler.sample(&mut raw.clone()).unwrap();
     let logprobs = logprobs.unwrap();
     assert_eq!(token, 2);
-    assert!((f64::from(logprobs.chosen) - (0.0 - normaliser)).abs() < 1e-5);
+    assert!((f64::from(logprobs.sampled) - (0.0 - normalizer)).abs() < 1e-5);
     assert_eq!(logprobs.top.iter().map(|t| t.0).collect::<Vec<_>>(), [1, 0]);
-    assert!((f64::from(logprobs.top[0].1) - (2.0 - normaliser)).abs() < 1e-5);
+    assert!((f64::from(logprobs.top[0].1) - (2.0 - normalizer)).abs() < 1e-5);
     let prompt = sampler.prompt_logprobs(&raw, 0).unwrap();
-    assert!((f64::from(prompt.chosen) - (1.0 - normaliser)).abs() < 1e-5);
+    assert!((f64::from(prompt.sampled) - (1.0 - normalizer)).abs() < 1e-5);
     assert_eq!(sampler.prompt_logprobs(&raw, 3), Err(SampleError::OutsideVocabulary { token: 3, vocab: 3 }));
 }
 
 #[test]
-fn logits_that_are_no_numbers_are_an_error() {
+fn non_finite_logits_are_an_error() {
     for temperature in [0.0, 1.0] {
         let mut sampler = Sampler::new(&SamplingParams { temperature, ..Default::default() }, &[], 0);
         for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
@@ -200,16 +200,16 @@ proptest! {
 }
 
 #[test]
-fn a_choice_draws_nothing_until_it_is_accepted() {
+fn device_sampling_advances_the_rng_only_on_accept() {
     let params = SamplingParams { seed: Some(7), presence_penalty: 0.5, ..SamplingParams::default() };
     let logits: Vec<f32> = (0..50).map(|i| ((i * 31 % 17) as f32) / 4.0).collect();
-    let (mut here, mut there) = (Sampler::new(&params, &[1, 2], 0), Sampler::new(&params, &[1, 2], 0));
+    let (mut host, mut device) = (Sampler::new(&params, &[1, 2], 0), Sampler::new(&params, &[1, 2], 0));
     for _ in 0..20 {
-        let first = there.choice(0, logits.len()).unit;
-        assert_eq!(there.choice(0, logits.len()).unit, first, "the RNG advanced before accept");
-        let (token, _) = here.sample(&mut logits.clone()).unwrap();
-        there.accept(Chosen { token: Some(token), logprobs: None }).unwrap();
+        let first = device.device_params(0, logits.len()).uniform;
+        assert_eq!(device.device_params(0, logits.len()).uniform, first, "the RNG advanced before accept");
+        let (token, _) = host.sample(&mut logits.clone()).unwrap();
+        device.accept(SampledToken { token: Some(token), logprobs: None }).unwrap();
     }
     // Both samplers are at the same position of the same random stream.
-    assert_eq!(here.sample(&mut logits.clone()), there.sample(&mut logits.clone()));
+    assert_eq!(host.sample(&mut logits.clone()), device.sample(&mut logits.clone()));
 }

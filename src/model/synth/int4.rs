@@ -24,7 +24,7 @@ pub(super) fn config() -> Value {
 }
 
 /// Returns true if a `[rows, cols]` matrix can be packed in this format.
-pub(super) fn takes(rows: usize, cols: usize) -> bool {
+pub(super) fn supports_shape(rows: usize, cols: usize) -> bool {
     rows.is_multiple_of(8) && cols.is_multiple_of(GROUP)
 }
 

@@ -35,7 +35,7 @@ use serde_json::{Map, Value, json};
 use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
 use crate::model::hf;
-use crate::model::safetensors::{Place, place, tensor_of_experts};
+use crate::model::safetensors::{Location, locate, tensor_of_experts};
 use crate::model::weights::{LayerParam, Param};
 
 pub use fp8::Scaling;
@@ -91,9 +91,9 @@ impl Generator {
     /// Returns the quantization scale with index `number`, for codes of magnitude up to `largest`.
     fn scale(&self, largest: f32, number: u64) -> bf16 {
         let quarters = (splitmix64(self.key ^ number) >> 62) as f32;
-        let least = self.amplitude / largest * (1.0 + 0.25 * quarters);
-        let near = bf16::from_f32(least);
-        if near.to_f32() < least { bf16::from_bits(near.to_bits() + 1) } else { near }
+        let min_scale = self.amplitude / largest * (1.0 + 0.25 * quarters);
+        let nearest = bf16::from_f32(min_scale);
+        if nearest.to_f32() < min_scale { bf16::from_bits(nearest.to_bits() + 1) } else { nearest }
     }
 
     /// Fills `out` with little-endian elements, starting at element `first`.
@@ -190,22 +190,22 @@ pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Res
 
 /// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`.
 pub fn synth_fp8_to(dir: &Path, config_json: &Value, seed: u64, scaling: Scaling) -> Result<Synthesized> {
-    write_model(dir, config_json, seed, DType::Bf16, Some(Quantised::Fp8(scaling)))
+    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Fp8(scaling)))
 }
 
 /// Like [`synth_to`], with INT4 linear layers and the matching `quantization_config`.
 pub fn synth_int4_to(dir: &Path, config_json: &Value, seed: u64) -> Result<Synthesized> {
-    write_model(dir, config_json, seed, DType::Bf16, Some(Quantised::Int4))
+    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Int4))
 }
 
 /// Quantization format of the linear layers.
 #[derive(Clone, Copy)]
-enum Quantised {
+enum Quantization {
     Fp8(Scaling),
     Int4,
 }
 
-impl Quantised {
+impl Quantization {
     fn config(self) -> Value {
         match self {
             Self::Fp8(scaling) => scaling.config(),
@@ -243,12 +243,12 @@ fn write_model(
     config_json: &Value,
     seed: u64,
     dtype: DType,
-    quantised: Option<Quantised>,
+    quantization: Option<Quantization>,
 ) -> Result<Synthesized> {
     let mut config_json = config_json.clone();
     if let Some(fields) = config_json.as_object_mut() {
         fields.remove("quantization_config");
-        fields.extend(quantised.map(|how| ("quantization_config".to_owned(), how.config())));
+        fields.extend(quantization.map(|format| ("quantization_config".to_owned(), format.config())));
     }
     let config = hf::parse(&config_json, None)?;
     std::fs::create_dir_all(dir).map_err(|e| ModelError::io(dir, e))?;
@@ -258,11 +258,11 @@ fn write_model(
     let mut names = BTreeSet::new();
     for (param, (rows, cols)) in config.params.all(&config.model) {
         let (name, shape) = match tensor_of_experts(&config.model, param) {
-            Some(Some(whole)) => whole,
+            Some(Some(fused)) => fused,
             // The fused tensor is written with its first parameter.
             Some(None) => continue,
             None => {
-                let Place { tensor, first, rows } = place(&config.params, &config.model, param, rows);
+                let Location { tensor, first, rows } = locate(&config.params, &config.model, param, rows);
                 // Skip parameters that share a tensor which is already planned.
                 if first > 0 || !names.insert(tensor.clone()) {
                     continue;
@@ -273,14 +273,14 @@ fn write_model(
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
         written.parameters += shape.iter().map(|n| *n as u64).product::<u64>();
         // Like most quantized checkpoints, leave the LM head unquantized.
-        let tensors = match quantised.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
+        let tensors = match quantization.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
             None => vec![Planned { name, shape, content: Content::Plain(dtype, generator) }],
-            Some(Quantised::Int4) if !int4::takes(shape[0], cols) => {
+            Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
                 let problem =
                     format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");
                 return Err(ModelError::file(&dir.display().to_string(), problem));
             }
-            Some(how) => how.tensors(&name, generator, shape[0], cols),
+            Some(format) => format.tensors(&name, generator, shape[0], cols),
         };
         written.bytes += tensors[0].bytes();
         for tensor in tensors {
@@ -339,19 +339,19 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
     }
     let mut chunks = Vec::new();
     for (shard, (tensors, (file, begin))) in shards.iter().zip(&files).enumerate() {
-        let (mut at, mut place) = (*begin, 0usize);
+        let (mut at, mut position) = (*begin, 0usize);
         for tensor in tensors {
             let size = tensor.content.stored().1 as u64;
             for first in (0..tensor.elements()).step_by(CHUNK) {
                 let elements = (tensor.elements() - first).min(CHUNK as u64) as usize;
-                chunks.push((place, shard, Chunk { content: &tensor.content, first, elements, file, at }));
+                chunks.push((position, shard, Chunk { content: &tensor.content, first, elements, file, at }));
                 at += elements as u64 * size;
-                place += 1;
+                position += 1;
             }
         }
     }
     // File systems serialize writes to one file, so spread consecutive work items over the shards.
-    chunks.sort_unstable_by_key(|(place, shard, _)| (*place, *shard));
+    chunks.sort_unstable_by_key(|(position, shard, _)| (*position, *shard));
     let next = AtomicUsize::new(0);
     let write = || {
         let mut bytes = Vec::new();

@@ -27,7 +27,7 @@ fn generator_gives_known_numbers() {
 }
 
 #[test]
-fn what_is_written_opens_and_text_flows_through_it() {
+fn synthetic_model_opens_and_tokenizes() {
     let dir = tempfile::tempdir().unwrap();
     for dtype in [DType::F32, DType::F16, DType::Bf16] {
         let written = synth_to(dir.path(), &tiny(), 1, dtype).unwrap();
@@ -64,7 +64,7 @@ fn same_seed_same_bytes_other_seed_other_bytes() {
 }
 
 #[test]
-fn every_named_shape_is_a_model() {
+fn every_named_shape_parses() {
     for name in SHAPES {
         let config = hf::parse(&shape(name).unwrap(), None).unwrap();
         assert!(config.model.layers > 0, "{name}");
@@ -73,26 +73,26 @@ fn every_named_shape_is_a_model() {
 }
 
 #[test]
-fn a_vocabulary_too_small_for_the_toy_tokenizer_is_refused() {
+fn toy_tokenizer_rejects_a_small_vocabulary() {
     let dir = tempfile::tempdir().unwrap();
     assert!(write_tokenizer(dir.path(), 100).unwrap_err().to_string().contains("vocab_size"));
 }
 
 #[test]
-fn weights_of_4_bits_are_near_those_that_they_stand_for() {
+fn int4_weights_are_close_to_the_originals() {
     let mut config = tiny();
     (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(96));
-    let (plain, packed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let refused = synth_int4_to(packed.path(), &tiny(), 5).unwrap_err().to_string();
-    assert!(refused.contains("32 input"), "{refused}"); // 48 is not a multiple of 32
-    synth_to(plain.path(), &config, 5, DType::F32).unwrap();
+    let (unquantized, packed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let error = synth_int4_to(packed.path(), &tiny(), 5).unwrap_err().to_string();
+    assert!(error.contains("32 input"), "{error}"); // 48 is not a multiple of 32
+    synth_to(unquantized.path(), &config, 5, DType::F32).unwrap();
     let written = synth_int4_to(packed.path(), &config, 5).unwrap();
-    let (plain, packed) = (load::open(plain.path()).unwrap(), load::open(packed.path()).unwrap());
-    assert!(written.bytes < plain.weights.total_bytes() / 2);
+    let (unquantized, packed) = (load::open(unquantized.path()).unwrap(), load::open(packed.path()).unwrap());
+    assert!(written.bytes < unquantized.weights.total_bytes() / 2);
     for param in [LayerParam::Q, LayerParam::Gate, LayerParam::Down].map(|p| Param::Layer(1, p)) {
-        let want = reference::dequantize(&plain.weights.get(param).unwrap());
-        let (dtype, bytes) = packed.weights.restated(param).unwrap();
-        let cols = plain.weights.get(param).unwrap().cols;
+        let want = reference::dequantize(&unquantized.weights.get(param).unwrap());
+        let (dtype, bytes) = packed.weights.repacked(param).unwrap();
+        let cols = unquantized.weights.get(param).unwrap().cols;
         let mut row = vec![0.0; cols];
         let largest = want.iter().fold(0f32, |a, b| a.max(b.abs()));
         for (want, bytes) in want.chunks(cols).zip(bytes.chunks_exact(bytes.len() * cols / want.len())) {
@@ -106,25 +106,25 @@ fn weights_of_4_bits_are_near_those_that_they_stand_for() {
 }
 
 #[test]
-fn fp8_weights_are_near_those_that_they_stand_for() {
+fn fp8_weights_are_close_to_the_originals() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = tiny();
     (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(144));
     synth_to(dir.path(), &config, 5, DType::F32).unwrap();
-    let plain = load::open(dir.path()).unwrap();
+    let unquantized = load::open(dir.path()).unwrap();
     for scaling in [Scaling::Tensor, Scaling::Channel, Scaling::Block] {
         let dir = tempfile::tempdir().unwrap();
         let written = synth_fp8_to(dir.path(), &config, 5, scaling).unwrap();
         let model = load::open(dir.path()).unwrap();
         assert_eq!(model.weights.total_bytes(), written.bytes);
         for param in [LayerParam::Q, LayerParam::Gate, LayerParam::Down].map(|p| Param::Layer(1, p)) {
-            let (want, got) = (plain.weights.get(param).unwrap(), model.weights.get(param).unwrap());
+            let (want, got) = (unquantized.weights.get(param).unwrap(), model.weights.get(param).unwrap());
             let (want, values) = (reference::dequantize(&want), reference::dequantize(&got));
             let largest = want.iter().fold(0f32, |a, b| a.max(b.abs()));
             for (want, got) in want.iter().zip(&values) {
                 // E4M3 has three mantissa bits, and its smallest normal value is 2^-6 (the largest is 448).
-                let room = want.abs() / 16.0 + largest / 448.0 / 256.0;
-                assert!((want - got).abs() <= room, "{param:?} {scaling:?}: {got}, not {want}");
+                let tolerance = want.abs() / 16.0 + largest / 448.0 / 256.0;
+                assert!((want - got).abs() <= tolerance, "{param:?} {scaling:?}: {got}, not {want}");
             }
             assert!(got.scales.unwrap().values.len() >= if scaling == Scaling::Tensor { 1 } else { 4 });
         }

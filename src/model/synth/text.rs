@@ -18,9 +18,9 @@ const CHAT: &str = "{% for message in messages %}<|im_start|>{{ message['role'] 
 /// tokens, at least 260. Ids 0–255 are bytes, followed by the special tokens and then by one made-up word per id, which
 /// the encoder never produces.
 pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
-    let least = 256 + TOY_SPECIALS.len();
-    if vocab < least {
-        let problem = format!("{vocab} is too small for the toy tokenizer, which needs {least}; give another one");
+    let min_vocab = 256 + TOY_SPECIALS.len();
+    if vocab < min_vocab {
+        let problem = format!("{vocab} is too small for the toy tokenizer, which needs {min_vocab}; give another one");
         return Err(ModelError::field("config.json", "vocab_size", problem));
     }
     let mut ids = Map::new();
@@ -30,7 +30,7 @@ pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
     for (i, special) in TOY_SPECIALS.iter().enumerate() {
         ids.insert((*special).to_owned(), json!(256 + i));
     }
-    for id in least..vocab {
+    for id in min_vocab..vocab {
         ids.insert(format!("Ġw{id}"), json!(id));
     }
     let added: Vec<Value> = TOY_SPECIALS

@@ -102,9 +102,9 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
     for (text, kind) in tokens.iter().zip(&kinds).filter(|(text, _)| !text.is_empty()) {
         let token = |special| AddedToken::from((*text).to_owned(), special).normalized(false);
         // Gemma 4's reasoning and tool call markers are typed as user-defined, but are special tokens.
-        let is_mark = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
+        let is_marker = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
         match *kind {
-            kind::USER_DEFINED if is_mark => inner.add_special_tokens(&[token(true)]),
+            kind::USER_DEFINED if is_marker => inner.add_special_tokens(&[token(true)]),
             kind::CONTROL | kind::UNKNOWN => inner.add_special_tokens(&[token(true)]),
             kind::USER_DEFINED => inner.add_tokens(&[token(false)]),
             _ => 0,
@@ -190,7 +190,7 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
     let vocab = ids(tokens);
     let merges = match gguf.get("tokenizer.ggml.model").and_then(|model| model.as_str()) {
         Some(GEMMA4) => merges(gguf)?,
-        _ => merges_of_scores(tokens, kinds, &scores(gguf, tokens.len())?, &vocab),
+        _ => merges_from_scores(tokens, kinds, &scores(gguf, tokens.len())?, &vocab),
     };
     let mut builder = BPE::builder().vocab_and_merges(vocab, merges).byte_fallback(true).fuse_unk(true);
     if let Some(unknown) = unknown {
@@ -198,15 +198,15 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
     }
     let mut inner = Inner::new(model(gguf, builder)?);
     let prepend = flag(gguf, "tokenizer.ggml.add_space_prefix").unwrap_or(true);
-    let mark = |e: tokenizers::Error| ModelError::Tokenizer(e.to_string());
+    let error = |e: tokenizers::Error| ModelError::Tokenizer(e.to_string());
     let mut normal: Vec<NormalizerWrapper> = Vec::new();
     if prepend {
         normal.push(Prepend::new("▁".into()).into());
     }
-    normal.push(Replace::new(" ", "▁").map_err(mark)?.into());
+    normal.push(Replace::new(" ", "▁").map_err(error)?.into());
     inner.with_normalizer(Some(Normalizers::new(normal)));
     let mut decoders: Vec<DecoderWrapper> =
-        vec![Replace::new("▁", " ").map_err(mark)?.into(), ByteFallback::new().into(), Fuse::new().into()];
+        vec![Replace::new("▁", " ").map_err(error)?.into(), ByteFallback::new().into(), Fuse::new().into()];
     if prepend {
         decoders.push(Strip::new(' ', 1, 0).into());
     }
@@ -223,7 +223,7 @@ fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {
 
 /// Derives BPE merges from SentencePiece scores. SentencePiece merges the adjacent pair whose result has the best
 /// score, so list every pair that forms a token, ordered by that token's score. No merge produces a special token.
-fn merges_of_scores(tokens: &[&str], kinds: &[u64], scores: &[f64], vocab: &Vocab) -> Vec<(String, String)> {
+fn merges_from_scores(tokens: &[&str], kinds: &[u64], scores: &[f64], vocab: &Vocab) -> Vec<(String, String)> {
     let mut joins: Vec<(u32, u32, u32)> = Vec::new();
     let control = |id: usize| matches!(kinds[id], kind::CONTROL | kind::UNKNOWN);
     for (id, token) in tokens.iter().enumerate().filter(|(id, _)| !control(*id)) {

@@ -1,7 +1,7 @@
 //! The tokenizer, built from `tokenizer.json` or from GGUF metadata.
 
-mod control;
 mod gguf;
+mod special;
 mod stream;
 
 use std::path::Path;
@@ -13,9 +13,9 @@ use tokenizers::Tokenizer as Inner;
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::Gguf;
 
-use control::{Controls, Plain};
+use special::{EscapingTokenizer, SpecialTokens};
 
-pub use control::MARK;
+pub use special::MARK;
 pub use stream::DecodeStream;
 
 /// A model's tokenizer. Cheap to clone, usable from any thread.
@@ -26,10 +26,10 @@ pub struct Tokenizer {
 
 struct Shared {
     inner: Inner,
-    controls: Controls,
+    specials: SpecialTokens,
     /// Built the first time that a message contains a special token string.
-    plain: OnceLock<Plain>,
-    spelling: Spelling,
+    escaping: OnceLock<EscapingTokenizer>,
+    mapping: ByteMapping,
     /// Prepended when encoding with `add_special`, if the inner tokenizer has no post-processor that does so.
     prefix: Option<u32>,
     /// Appended under the same conditions as `prefix`.
@@ -40,11 +40,11 @@ struct Shared {
 
 /// How token strings map to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Spelling {
+enum ByteMapping {
     /// GPT-2: each byte is one printable character.
     ByteLevel,
     /// SentencePiece: `▁` is a space and `<0xAB>` is a byte.
-    Pieces {
+    SentencePiece {
         /// Leading spaces that the encoder adds to a text and decoding removes.
         strip: usize,
     },
@@ -91,12 +91,12 @@ impl Tokenizer {
         inner.with_truncation(None).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
         let decoder = serde_json::to_value(inner.get_decoder())
             .map_err(|e| ModelError::file(file, format!("cannot read the decoder: {e}")))?;
-        let spelling = Spelling::of(&decoder).ok_or_else(|| {
+        let mapping = ByteMapping::from_decoder(&decoder).ok_or_else(|| {
             let problem = format!("{} is not supported", crate::model::fields::show(&decoder));
             ModelError::field(file, "decoder", problem)
         })?;
-        let (controls, plain) = (Controls::of(&inner)?, OnceLock::new());
-        Ok(Self { shared: Arc::new(Shared { inner, controls, plain, spelling, prefix, suffix, bos, eos }) })
+        let (specials, escaping) = (SpecialTokens::new(&inner)?, OnceLock::new());
+        Ok(Self { shared: Arc::new(Shared { inner, specials, escaping, mapping, prefix, suffix, bos, eos }) })
     }
 
     /// Encodes `text`, parsing any special token strings in it. `add_special` also adds the special tokens that the
@@ -104,18 +104,18 @@ impl Tokenizer {
     pub fn encode(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let encoding =
             self.shared.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
-        Ok(self.within(encoding.get_ids().to_vec(), add_special))
+        Ok(self.add_prefix_and_suffix(encoding.get_ids().to_vec(), add_special))
     }
 
     /// Like [`encode`](Self::encode), but special token strings preceded by [`MARK`] are encoded as plain text.
     pub fn encode_marked(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
-        let Shared { inner, controls, plain, .. } = &*self.shared;
-        let ids = plain.get_or_init(|| Plain::of(inner)).encode(controls, text, add_special)?;
-        Ok(self.within(ids, add_special))
+        let Shared { inner, specials, escaping, .. } = &*self.shared;
+        let ids = escaping.get_or_init(|| EscapingTokenizer::new(inner)).encode(specials, text, add_special)?;
+        Ok(self.add_prefix_and_suffix(ids, add_special))
     }
 
     /// Adds the prefix and suffix tokens to `ids` if `add_special` is set.
-    fn within(&self, ids: Vec<u32>, add_special: bool) -> Vec<u32> {
+    fn add_prefix_and_suffix(&self, ids: Vec<u32>, add_special: bool) -> Vec<u32> {
         match (self.shared.prefix.filter(|_| add_special), self.shared.suffix.filter(|_| add_special)) {
             (None, None) => ids,
             (prefix, suffix) => prefix.into_iter().chain(ids).chain(suffix).collect(),
@@ -123,18 +123,18 @@ impl Tokenizer {
     }
 
     /// Returns true if `text` contains the string of a special token.
-    pub fn spells_control(&self, text: &str) -> bool {
-        self.shared.controls.spelt_in(text)
+    pub fn contains_special(&self, text: &str) -> bool {
+        self.shared.specials.occurs_in(text)
     }
 
     /// Inserts [`MARK`] before each special token string in `text`.
-    pub fn mark_controls(&self, text: &str) -> String {
-        self.shared.controls.mark(text)
+    pub fn mark_specials(&self, text: &str) -> String {
+        self.shared.specials.mark(text)
     }
 
     /// Returns true for special tokens, which are omitted from output text.
-    pub fn is_control(&self, id: u32) -> bool {
-        self.shared.controls.contains(id)
+    pub fn is_special(&self, id: u32) -> bool {
+        self.shared.specials.contains(id)
     }
 
     /// Decodes `ids` as the start of a text. Invalid UTF-8 becomes U+FFFD; ids outside the vocabulary are skipped.
@@ -143,9 +143,9 @@ impl Tokenizer {
         for id in ids {
             self.append_bytes(*id, skip_special, &mut bytes);
         }
-        let skip = match self.shared.spelling {
-            Spelling::ByteLevel => 0,
-            Spelling::Pieces { strip } => bytes.iter().take(strip).take_while(|b| **b == b' ').count(),
+        let skip = match self.shared.mapping {
+            ByteMapping::ByteLevel => 0,
+            ByteMapping::SentencePiece { strip } => bytes.iter().take(strip).take_while(|b| **b == b' ').count(),
         };
         Ok(String::from_utf8_lossy(&bytes[skip..]).into_owned())
     }
@@ -198,39 +198,39 @@ impl Tokenizer {
         if skip_special && added.is_special_token(&token) {
             return;
         }
-        self.shared.spelling.spell(&token, bytes);
+        self.shared.mapping.append_bytes(&token, bytes);
     }
 }
 
-impl Spelling {
+impl ByteMapping {
     /// Recognizes the `decoder` of `tokenizer.json`. Returns `None` if it is not supported.
-    fn of(decoder: &Value) -> Option<Self> {
+    fn from_decoder(decoder: &Value) -> Option<Self> {
         let parts: Vec<&Value> = match decoder["type"].as_str()? {
             "Sequence" => decoder["decoders"].as_array()?.iter().collect(),
             _ => vec![decoder],
         };
-        let mut spelling = None;
+        let mut mapping = None;
         for part in parts {
-            match (part["type"].as_str()?, &mut spelling) {
-                ("ByteLevel", None) => spelling = Some(Self::ByteLevel),
+            match (part["type"].as_str()?, &mut mapping) {
+                ("ByteLevel", None) => mapping = Some(Self::ByteLevel),
                 ("Replace", None) if part["pattern"]["String"] == "▁" && part["content"] == " " => {
-                    spelling = Some(Self::Pieces { strip: 0 });
+                    mapping = Some(Self::SentencePiece { strip: 0 });
                 }
                 ("Metaspace", None) if part["replacement"] == "▁" => {
                     let strip = usize::from(part["prepend_scheme"] != "never");
-                    spelling = Some(Self::Pieces { strip });
+                    mapping = Some(Self::SentencePiece { strip });
                 }
                 ("ByteFallback" | "Fuse", _) => {}
-                ("Strip", Some(Self::Pieces { strip })) if part["content"] == " " && part["stop"] == 0 => {
+                ("Strip", Some(Self::SentencePiece { strip })) if part["content"] == " " && part["stop"] == 0 => {
                     *strip = usize::try_from(part["start"].as_u64()?).ok()?;
                 }
                 _ => return None,
             }
         }
-        spelling
+        mapping
     }
 
-    fn spell(self, token: &str, bytes: &mut Vec<u8>) {
+    fn append_bytes(self, token: &str, bytes: &mut Vec<u8>) {
         match self {
             Self::ByteLevel => {
                 let from = bytes.len();
@@ -246,7 +246,7 @@ impl Spelling {
                     }
                 }
             }
-            Self::Pieces { .. } => match byte_piece(token) {
+            Self::SentencePiece { .. } => match byte_piece(token) {
                 Some(byte) => bytes.push(byte),
                 None => bytes.extend_from_slice(token.replace('▁', " ").as_bytes()),
             },

@@ -39,9 +39,9 @@ fn take_text(bytes: &mut Vec<u8>, end: bool) -> String {
     while let Some(chunk) = chunks.next() {
         text.push_str(chunk.valid());
         let invalid = chunk.invalid();
-        let only_begun = || std::str::from_utf8(invalid).is_err_and(|e| e.error_len().is_none());
+        let is_incomplete = || std::str::from_utf8(invalid).is_err_and(|e| e.error_len().is_none());
         // Only the last chunk can end in an incomplete character.
-        if !invalid.is_empty() && !end && chunks.peek().is_none() && only_begun() {
+        if !invalid.is_empty() && !end && chunks.peek().is_none() && is_incomplete() {
             kept = invalid.len();
         } else if !invalid.is_empty() {
             text.push(char::REPLACEMENT_CHARACTER);

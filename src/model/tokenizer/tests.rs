@@ -34,7 +34,7 @@ fn texts(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<String> {
 }
 
 #[test]
-fn sentence_pieces_join_by_score() {
+fn sentencepiece_merges_by_score() {
     let tokenizer = pieces(true);
     let ids = tokenizer.encode("the inner", false).unwrap();
     // "▁t" outscores "he", which outscores "▁the".
@@ -46,7 +46,7 @@ fn sentence_pieces_join_by_score() {
 }
 
 #[test]
-fn pieces_outside_the_vocabulary_are_bytes() {
+fn unknown_pieces_use_byte_fallback() {
     let tokenizer = pieces(false);
     let ids = tokenizer.encode("é", false).unwrap();
     assert_eq!(ids, [3 + 0xc3, 3 + 0xa9]);
@@ -56,7 +56,7 @@ fn pieces_outside_the_vocabulary_are_bytes() {
 }
 
 #[test]
-fn special_tokens_in_text_are_special_and_can_be_left_out() {
+fn special_tokens_are_parsed_and_can_be_skipped() {
     let tokenizer = pieces(false);
     let ids = tokenizer.encode("in</s>the<s>", false).unwrap();
     assert_eq!(ids.iter().filter(|id| **id < 3).count(), 2);
@@ -65,14 +65,14 @@ fn special_tokens_in_text_are_special_and_can_be_left_out() {
 }
 
 #[test]
-fn ids_outside_the_vocabulary_are_nothing() {
+fn ids_outside_the_vocabulary_decode_to_nothing() {
     let tokenizer = pieces(false);
     assert_eq!(tokenizer.token_text(1 << 20), "");
     assert_eq!(tokenizer.decode(&[u32::MAX], false).unwrap(), "");
 }
 
 #[test]
-fn a_stream_gives_the_text_without_half_characters() {
+fn streaming_never_splits_a_character() {
     let tokenizer = pieces(true);
     let text = " the é😀 in";
     let ids = tokenizer.encode(text, true).unwrap();
@@ -92,7 +92,7 @@ fn a_stream_gives_the_text_without_half_characters() {
 }
 
 #[test]
-fn every_byte_has_its_character() {
+fn byte_level_alphabet_round_trips() {
     for byte in 0..=255u8 {
         assert_eq!(byte_of(char_of(byte)), Some(byte));
     }
@@ -100,42 +100,42 @@ fn every_byte_has_its_character() {
     assert_eq!(byte_of('€'), None);
 }
 
-fn refused(fields: &[(&str, Field<'_>)]) -> String {
+fn build_error(fields: &[(&str, Field<'_>)]) -> String {
     let bytes = write(fields, &[]);
     let parsed = gguf::parse("test.gguf", &bytes).unwrap();
     Tokenizer::from_gguf(&parsed).err().expect("building must fail").to_string()
 }
 
 #[test]
-fn what_is_not_known_is_named() {
+fn invalid_metadata_names_the_key() {
     let tokens = || ("tokenizer.ggml.tokens", Field::Strs(vec!["a", "b"]));
     let gpt2 = || ("tokenizer.ggml.model", Field::Str("gpt2"));
-    let error = refused(&[("tokenizer.ggml.model", Field::Str("wordpiece")), tokens()]);
+    let error = build_error(&[("tokenizer.ggml.model", Field::Str("wordpiece")), tokens()]);
     assert!(error.contains("tokenizer.ggml.model") && error.contains("wordpiece"), "{error}");
-    let error = refused(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("mystery"))]);
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("mystery"))]);
     assert!(error.contains("tokenizer.ggml.pre") && error.contains("mystery"), "{error}");
     // The pre-tokenizer has a default, so the first error is the missing merges.
-    let error = refused(&[gpt2(), tokens()]);
+    let error = build_error(&[gpt2(), tokens()]);
     assert!(error.contains("tokenizer.ggml.merges"), "{error}");
-    let error = refused(&[gpt2()]);
+    let error = build_error(&[gpt2()]);
     assert!(error.contains("tokenizer.ggml.tokens"), "{error}");
     let merges = ("tokenizer.ggml.merges", Field::Strs(vec!["a c"]));
-    let error = refused(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("smollm")), merges]);
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("smollm")), merges]);
     assert!(error.contains("tokenizer.ggml.merges"), "{error}");
-    let error = refused(&[("tokenizer.ggml.model", Field::Str("llama")), tokens()]);
+    let error = build_error(&[("tokenizer.ggml.model", Field::Str("llama")), tokens()]);
     assert!(error.contains("tokenizer.ggml.scores"), "{error}");
-    let error = refused(&[gpt2(), tokens(), ("tokenizer.ggml.token_type", Field::I32s(vec![1]))]);
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.token_type", Field::I32s(vec![1]))]);
     assert!(error.contains("tokenizer.ggml.token_type"), "{error}");
 }
 
 #[test]
-fn a_decoder_that_is_not_ours_is_refused() {
-    let spelling = |decoder: Value| Spelling::of(&decoder);
-    assert_eq!(spelling(json!({"type": "ByteLevel"})), Some(Spelling::ByteLevel));
-    assert_eq!(spelling(json!({"type": "WordPiece"})), None);
-    assert_eq!(spelling(Value::Null), None);
+fn unsupported_decoders_are_rejected() {
+    let mapping = |decoder: Value| ByteMapping::from_decoder(&decoder);
+    assert_eq!(mapping(json!({"type": "ByteLevel"})), Some(ByteMapping::ByteLevel));
+    assert_eq!(mapping(json!({"type": "WordPiece"})), None);
+    assert_eq!(mapping(Value::Null), None);
     let metaspace = json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": "always"});
-    assert_eq!(spelling(metaspace), Some(Spelling::Pieces { strip: 1 }));
+    assert_eq!(mapping(metaspace), Some(ByteMapping::SentencePiece { strip: 1 }));
     let error = Tokenizer::from_json("tokenizer.json", b"{}", None).err().unwrap().to_string();
     assert!(error.starts_with("tokenizer.json: not a tokenizer"), "{error}");
 }

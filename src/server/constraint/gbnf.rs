@@ -15,7 +15,7 @@ enum Token {
 
 /// Converts `grammar`, renaming its `root` rule to `form`.
 pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
-    let tokens = tokens(grammar)?;
+    let tokens = tokenize(grammar)?;
     let mut names = HashMap::from([("root", "form".to_owned())]);
     let defined = tokens.windows(2).filter_map(|pair| match pair {
         [Token::Name(name), Token::Define] => Some(name.as_str()),
@@ -47,7 +47,7 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
     Ok(out)
 }
 
-fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
+fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
     let mut tokens = Vec::new();
     let mut rest = grammar;
     while let Some(c) = rest.chars().next() {
@@ -56,7 +56,7 @@ fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
             c if c.is_whitespace() => after,
             '#' => after.find('\n').map_or("", |end| &after[end..]),
             '"' => {
-                let (text, after) = text(after, '"')?;
+                let (text, after) = read_until(after, '"')?;
                 let text: String = text.into_iter().map(|(c, _)| c).collect();
                 tokens.push(Token::Part(literal(&text)));
                 after
@@ -99,7 +99,7 @@ fn tokens(grammar: &str) -> Result<Vec<Token>, String> {
 type Characters = Vec<(char, bool)>;
 
 /// Unescapes characters up to the delimiter `end`; also returns the remaining input.
-fn text(from: &str, end: char) -> Result<(Characters, &str), String> {
+fn read_until(from: &str, end: char) -> Result<(Characters, &str), String> {
     let mut out = Vec::new();
     let mut chars = from.char_indices();
     while let Some((at, c)) = chars.next() {
@@ -135,7 +135,7 @@ fn text(from: &str, end: char) -> Result<(Characters, &str), String> {
 
 /// Converts a character class to a regular expression.
 fn class(from: &str) -> Result<(String, &str), String> {
-    let (mut chars, after) = text(from, ']')?;
+    let (mut chars, after) = read_until(from, ']')?;
     let mut out = String::from("/[");
     if chars.first() == Some(&('^', false)) {
         chars.remove(0);
@@ -162,14 +162,14 @@ mod tests {
     use super::to_lark;
 
     #[test]
-    fn rules_classes_and_repeats_are_larks() {
+    fn converts_rules_classes_and_repetitions() {
         let grammar = "root ::= Item (\", \" Item){0,2} # a list\nItem ::= [^\\\"a-z\\]]+ |\n  \"a\\nb\" .";
         let expected = "\nform : rule-1 ( \", \" rule-1 ) {0,2} \nrule-1 : /[^\\x{22}\\x{61}-\\x{7a}\\x{5d}]/ + | \"a\\nb\" /(?s:.)/ \n";
         assert_eq!(to_lark(grammar).unwrap(), expected);
     }
 
     #[test]
-    fn what_is_no_grammar_is_named() {
+    fn invalid_grammars_report_the_cause() {
         for (grammar, error) in [
             ("a ::= \"x\"", "missing rule \"root\""),
             ("root ::= b", "undefined rule \"b\""),

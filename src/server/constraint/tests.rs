@@ -2,14 +2,14 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn form(body: Value) -> Result<Option<Form>, ApiError> {
+fn parse(body: Value) -> Result<Option<StructuredOutput>, ApiError> {
     read(&Fields::from(body.as_object().unwrap().clone()))
 }
 
 #[test]
-fn every_spelling_of_a_schema_is_one_grammar() {
+fn all_schema_fields_give_the_same_grammar() {
     let schema = json!({"type": "object", "properties": {"a": {"type": "integer"}}});
-    let rules = Form::json("x", &schema).rules;
+    let rules = StructuredOutput::json("x", &schema).rules;
     for body in [
         json!({"response_format": {"type": "json_schema", "json_schema": {"name": "n", "strict": true, "schema": schema}}}),
         json!({"response_format": {"type": "json_object", "schema": schema}}),
@@ -17,24 +17,24 @@ fn every_spelling_of_a_schema_is_one_grammar() {
         json!({"guided_json": schema.to_string()}),
         json!({"json_schema": schema, "grammar": ""}),
     ] {
-        assert_eq!(form(body.clone()).unwrap().unwrap().rules, rules, "{body}");
+        assert_eq!(parse(body.clone()).unwrap().unwrap().rules, rules, "{body}");
     }
 }
 
 #[test]
-fn only_integers_without_bounds_get_some() {
+fn only_unbounded_integers_get_default_bounds() {
     let rule = json_rule(&json!({"properties": {
         "a": {"type": "integer"}, "b": {"type": "integer", "minimum": 1}, "c": {"const": {"type": "integer"}},
     }}));
     let schema: Value = serde_json::from_str(rule.strip_prefix("%json ").unwrap()).unwrap();
-    let most = 9_007_199_254_740_991i64;
-    assert_eq!(schema["properties"]["a"], json!({"type": "integer", "minimum": -most, "maximum": most}));
+    let max = 9_007_199_254_740_991i64;
+    assert_eq!(schema["properties"]["a"], json!({"type": "integer", "minimum": -max, "maximum": max}));
     assert_eq!(schema["properties"]["b"], json!({"type": "integer", "minimum": 1}));
     assert_eq!(schema["properties"]["c"], json!({"const": {"type": "integer"}}));
 }
 
 #[test]
-fn objects_have_the_properties_that_they_name() {
+fn objects_forbid_additional_properties_by_default() {
     let closed = |schema: Value| {
         let rule = json_rule(&schema);
         let schema: Value = serde_json::from_str(rule.strip_prefix("%json ").unwrap()).unwrap();
@@ -50,7 +50,7 @@ fn objects_have_the_properties_that_they_name() {
 }
 
 #[test]
-fn other_forms_are_rules_too() {
+fn choices_regexes_and_grammars_become_rules() {
     for (body, rules) in [
         (json!({"guided_choice": ["yes", "\"no\""]}), "form: \"yes\" | \"\\\"no\\\"\"\n"),
         (json!({"structured_outputs": {"choice": ["a"]}}), "form: \"a\"\n"),
@@ -58,15 +58,15 @@ fn other_forms_are_rules_too() {
         (json!({"grammar": "root ::= \"a\""}), "\nform : \"a\" \n"),
         (json!({"guided_grammar": "start: \"a\""}), "form: %lark {\nstart: \"a\"\n}\n"),
     ] {
-        assert_eq!(form(body.clone()).unwrap().unwrap().rules, rules, "{body}");
+        assert_eq!(parse(body.clone()).unwrap().unwrap().rules, rules, "{body}");
     }
     for body in [json!({}), json!({"response_format": {"type": "text"}}), json!({"structured_outputs": {}})] {
-        assert_eq!(form(body).unwrap(), None);
+        assert_eq!(parse(body).unwrap(), None);
     }
 }
 
 #[test]
-fn what_is_no_form_names_its_field() {
+fn invalid_constraints_name_their_field() {
     for (body, param) in [
         (json!({"response_format": {"type": "json_schema"}}), "response_format.json_schema"),
         (
@@ -84,6 +84,6 @@ fn what_is_no_form_names_its_field() {
         (json!({"grammar": "root ::= b"}), "grammar"),
         (json!({"guided_regex": "a", "response_format": {"type": "json_object"}}), "guided_regex"),
     ] {
-        assert_eq!(form(body.clone()).unwrap_err().param.as_deref(), Some(param), "{body}");
+        assert_eq!(parse(body.clone()).unwrap_err().param.as_deref(), Some(param), "{body}");
     }
 }

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::network::{LEASE, Plan, World, gossip, ms};
+use super::network::{LEASE, NodeSpec, World, gossip, ms};
 use super::shape;
 use crate::control::controller::{BorrowError, Config, ConfigError, Controller, Input, Note};
 use crate::control::message::{BlockRange, Digest, Message, Packet, Refusal, Renewal, Role, Service};
@@ -18,7 +18,7 @@ use crate::kv::table::Owner;
 fn cluster(seed: u64, blocks: &[u32]) -> World {
     let mut world = World::new(seed);
     for (i, blocks) in blocks.iter().enumerate() {
-        world.start(Plan::new(&format!("node-{i}"), &["node-0"], *blocks));
+        world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], *blocks));
     }
     world.run_for(ms(3000));
     world.check_quiet();
@@ -59,7 +59,7 @@ fn joining_any_member_introduces_the_rest() {
     for i in 0..6 {
         // A chain: each node knows only its predecessor.
         let before = format!("node-{}", i32::max(i - 1, 0));
-        world.start(Plan::new(&format!("node-{i}"), &[&before], 8));
+        world.start(NodeSpec::new(&format!("node-{i}"), &[&before], 8));
     }
     world.run_for(ms(3000));
     world.check_quiet();
@@ -75,8 +75,8 @@ fn joining_any_member_introduces_the_rest() {
 fn two_nodes_that_dial_each_other_at_once_both_get_through() {
     for seed in 0..50 {
         let mut world = World::new(seed);
-        world.start(Plan::new("a", &["b"], 8));
-        world.start(Plan::new("b", &["a"], 8));
+        world.start(NodeSpec::new("a", &["b"], 8));
+        world.start(NodeSpec::new("b", &["a"], 8));
         world.run_for(ms(3000));
         for node in 0..2 {
             world.input(node, Input::Borrow { request: 1, blocks: 2, avoid: &[], only: None });
@@ -90,7 +90,7 @@ fn two_nodes_that_dial_each_other_at_once_both_get_through() {
 #[test]
 fn node_that_joins_itself_stays_alone() {
     let mut world = World::new(1);
-    world.start(Plan::new("node-0", &["node-0"], 8));
+    world.start(NodeSpec::new("node-0", &["node-0"], 8));
     world.run_for(ms(10_000));
     assert_eq!(world.nodes[0].control.members(), 0);
     assert!(!world.log.contains("Datagram"));
@@ -99,8 +99,8 @@ fn node_that_joins_itself_stays_alone() {
 #[test]
 fn node_of_another_cluster_is_rejected() {
     let mut world = World::new(1);
-    world.start(Plan::new("node-0", &[], 8));
-    world.start(Plan { cluster: 2, ..Plan::new("node-1", &["node-0"], 8) });
+    world.start(NodeSpec::new("node-0", &[], 8));
+    world.start(NodeSpec { cluster: 2, ..NodeSpec::new("node-1", &["node-0"], 8) });
     world.run_for(ms(5000));
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (0, 0));
     let stats = world.nodes[0].control.stats();
@@ -108,7 +108,7 @@ fn node_of_another_cluster_is_rejected() {
     assert_eq!(world.log.matches(" 0 > Datagram").count(), 1, "one reply, so the sender logs the mismatch too");
     assert!(world.nodes[1].control.stats().unsealed > 0);
     // A direct connection is rejected too.
-    let conn = world.stranger(0);
+    let conn = world.raw_connection(0);
     let foreign = bytes(&Message::Hello { cluster: [2; 16], instance: InstanceId(9) });
     world.input(0, Input::PeerMessage { conn, bytes: &foreign });
     assert!(!world.is_open(conn) && world.nodes[0].control.stats().foreign == 1);
@@ -153,11 +153,11 @@ fn replica_is_not_borrowed_from_the_creditor_of_the_original() {
 #[test]
 fn malformed_message_only_closes_its_connection() {
     let mut world = cluster(1, &[32, 32]);
-    let before_hello = bytes(&Message::Heard { sent_us: 1 });
+    let before_hello = bytes(&Message::HeartbeatAck { sent_us: 1 });
     let truncated = bytes(&hello(9))[..20].to_vec();
     let future = vec![99, 1, 2, 3];
     for message in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), Vec::new(), before_hello, truncated, future] {
-        let conn = world.stranger(0);
+        let conn = world.raw_connection(0);
         let garbage = world.nodes[0].control.stats().garbage;
         world.input(0, Input::PeerMessage { conn, bytes: &message });
         assert!(!world.is_open(conn));
@@ -165,7 +165,7 @@ fn malformed_message_only_closes_its_connection() {
     }
     assert!(dropped(&world, 0, "version 99"), "the reason must name the peer's version");
     // A peer that never sends a Hello is disconnected too.
-    let silent = world.stranger(0);
+    let silent = world.raw_connection(0);
     world.run_for(ms(2500));
     assert!(!world.is_open(silent));
     world.check_quiet();
@@ -193,7 +193,7 @@ fn message_for_a_dead_process_does_not_reach_its_successor() {
     let mut world = cluster(1, &[8, 40]);
     let known = world.nodes[1].plan.clone();
     world.nodes[1].alive = false;
-    world.start(Plan { join: Vec::new(), ..known });
+    world.start(NodeSpec { join: Vec::new(), ..known });
     // Node 0 has not noticed the restart and requests a loan from the old process.
     world.input(0, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
     world.run_for(ms(150));
@@ -362,7 +362,7 @@ fn loans_of_a_hung_debtor_expire() {
 }
 
 /// One controller, with the test acting as its peer.
-struct Played {
+struct MockPeer {
     world: World,
     conn: u64,
     swim: Swim,
@@ -371,23 +371,23 @@ struct Played {
 
 const PEER: &str = "the-peer";
 
-impl Played {
+impl MockPeer {
     fn new() -> Self {
         let mut world = World::new(1);
-        world.start(Plan::new("node-0", &[], 16));
+        world.start(NodeSpec::new("node-0", &[], 16));
         let me = Member { address: gossip(PEER), instance: InstanceId(u64::MAX), life: 0 };
         let mut swim = Swim::new(me, 1);
         swim.announce(ms(0), gossip("node-0"));
-        let conn = world.stranger(0);
-        let mut played = Self { world, conn, swim, seal: Seal::new(&[0; 32], [1; 16]) };
-        played.listen();
-        played.row(1, |_| {});
-        played.say(hello(u64::MAX));
-        played
+        let conn = world.raw_connection(0);
+        let mut peer = Self { world, conn, swim, seal: Seal::new(&[0; 32], [1; 16]) };
+        peer.run_swim();
+        peer.row(1, |_| {});
+        peer.send(hello(u64::MAX));
+        peer
     }
 
     /// Sends the mock peer's pending SWIM messages to the controller.
-    fn listen(&mut self) {
+    fn run_swim(&mut self) {
         let mut changes: Vec<Change> = Vec::new();
         self.swim.tick(self.world.now, &mut changes);
         while let Some((_, bytes)) = self.swim.next_datagram() {
@@ -424,21 +424,21 @@ impl Played {
         self.post(&Packet::Rows(vec![row]));
     }
 
-    fn say(&mut self, message: Message) {
+    fn send(&mut self, message: Message) {
         let (conn, bytes) = (self.conn, bytes(&message));
         self.world.input(0, Input::PeerMessage { conn, bytes: &bytes });
     }
 
     fn heartbeat(&mut self, loans: Vec<Renewal>) {
-        self.say(Message::Heartbeat { sent_us: 1, loans });
+        self.send(Message::Heartbeat { sent_us: 1, loans });
     }
 
     fn grant(&mut self, ticket: u64, loan: u32, count: u32) {
         let blocks = vec![BlockRange { start: 0, count }];
-        self.say(Message::Granted { ticket, loan: LoanId(loan), epoch: 1, lease_ms: 1000, blocks });
+        self.send(Message::Granted { ticket, loan: LoanId(loan), epoch: 1, lease_ms: 1000, blocks });
     }
 
-    fn was_told(&self, message: &Message) -> bool {
+    fn received(&self, message: &Message) -> bool {
         self.world.log.contains(&format!("Send {{ conn: {}, bytes: {:?} }}", self.conn, bytes(message)))
     }
 
@@ -449,111 +449,111 @@ impl Played {
 
 #[test]
 fn loan_request_times_out_and_a_late_grant_is_repaid() {
-    let mut played = Played::new();
-    played.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    let mut peer = MockPeer::new();
+    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     let ask = Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 10, shape: shape(2) };
-    assert!(played.was_told(&ask) && played.node().borrowing.contains_key(&1));
-    played.world.run_for(ms(1100));
-    assert_eq!(played.node().refused, [1], "the loan request must time out");
-    played.grant(1, 5, 10);
-    assert!(played.was_told(&Message::Repay { loan: LoanId(5), epoch: 1 }));
+    assert!(peer.received(&ask) && peer.node().borrowing.contains_key(&1));
+    peer.world.run_for(ms(1100));
+    assert_eq!(peer.node().refused, [1], "the loan request must time out");
+    peer.grant(1, 5, 10);
+    assert!(peer.received(&Message::Repay { loan: LoanId(5), epoch: 1 }));
     // A grant of the wrong size counts as a refusal and is repaid.
-    played.world.input(0, Input::Borrow { request: 2, blocks: 10, avoid: &[], only: None });
-    played.grant(2, 6, 9);
-    assert_eq!(played.node().refused, [1, 2]);
-    assert!(played.was_told(&Message::Repay { loan: LoanId(6), epoch: 1 }));
+    peer.world.input(0, Input::Borrow { request: 2, blocks: 10, avoid: &[], only: None });
+    peer.grant(2, 6, 9);
+    assert_eq!(peer.node().refused, [1, 2]);
+    assert!(peer.received(&Message::Repay { loan: LoanId(6), epoch: 1 }));
     // An unsolicited grant is repaid too.
-    played.grant(77, 7, 1);
-    assert!(played.was_told(&Message::Repay { loan: LoanId(7), epoch: 1 }));
-    assert_eq!(played.node().control.debts().borrowed(), 0);
+    peer.grant(77, 7, 1);
+    assert!(peer.received(&Message::Repay { loan: LoanId(7), epoch: 1 }));
+    assert_eq!(peer.node().control.debts().borrowed(), 0);
 }
 
 #[test]
 fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
-    let mut played = Played::new();
-    played.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
-    played.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
-    assert_eq!(played.node().refused, [3], "a duplicate borrow must be refused");
-    played.node().borrowing.insert(3, 10);
-    played.world.input(0, Input::RepayRequest { request: 3 });
-    assert_eq!(played.node().refused, [3, 3], "repaying must cancel the pending borrow");
-    played.grant(1, 5, 10);
-    assert!(played.was_told(&Message::Repay { loan: LoanId(5), epoch: 1 }));
-    assert!(played.node().control.debts().is_empty());
+    let mut peer = MockPeer::new();
+    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
+    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
+    assert_eq!(peer.node().refused, [3], "a duplicate borrow must be refused");
+    peer.node().borrowing.insert(3, 10);
+    peer.world.input(0, Input::RepayRequest { request: 3 });
+    assert_eq!(peer.node().refused, [3, 3], "repaying must cancel the pending borrow");
+    peer.grant(1, 5, 10);
+    assert!(peer.received(&Message::Repay { loan: LoanId(5), epoch: 1 }));
+    assert!(peer.node().control.debts().is_empty());
 }
 
 #[test]
 fn lapsed_loans_are_handled_as_debtor_and_as_creditor() {
-    let mut played = Played::new();
+    let mut peer = MockPeer::new();
     // As a debtor: `Lapsed` takes effect only if the epoch matches.
-    played.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
-    played.grant(1, 5, 10);
-    let loan = played.node().loans[&1][0].clone();
-    played.say(Message::Lapsed { loan: LoanId(5), epoch: 2 });
-    assert!(played.node().lost.is_empty());
-    played.say(Message::Lapsed { loan: LoanId(5), epoch: 1 });
-    assert_eq!(played.node().lost, [loan]);
+    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    peer.grant(1, 5, 10);
+    let loan = peer.node().loans[&1][0].clone();
+    peer.send(Message::Lapsed { loan: LoanId(5), epoch: 2 });
+    assert!(peer.node().lost.is_empty());
+    peer.send(Message::Lapsed { loan: LoanId(5), epoch: 1 });
+    assert_eq!(peer.node().lost, [loan]);
     // As a creditor: an unknown loan is reported as lapsed.
     let unknown = Renewal { loan: LoanId(9), epoch: 4, blocks: 3 };
-    played.heartbeat(vec![unknown]);
-    assert!(played.was_told(&Message::Lapsed { loan: LoanId(9), epoch: 4 }));
-    played.say(Message::Repay { loan: LoanId(8), epoch: 1 });
-    assert!(played.was_told(&Message::Lapsed { loan: LoanId(8), epoch: 1 }));
+    peer.heartbeat(vec![unknown]);
+    assert!(peer.received(&Message::Lapsed { loan: LoanId(9), epoch: 4 }));
+    peer.send(Message::Repay { loan: LoanId(8), epoch: 1 });
+    assert!(peer.received(&Message::Lapsed { loan: LoanId(8), epoch: 1 }));
     // A loan that is not renewed expires even though its debtor keeps sending heartbeats.
-    played.say(Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 8, shape: shape(2) });
-    assert_eq!(played.node().control.rmanager().lent(), 8);
+    peer.send(Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 8, shape: shape(2) });
+    assert_eq!(peer.node().control.rmanager().lent(), 8);
     for _ in 0..7 {
-        played.world.run_for(ms(500));
-        played.heartbeat(Vec::new());
+        peer.world.run_for(ms(500));
+        peer.heartbeat(Vec::new());
     }
-    assert_eq!((played.node().control.rmanager().lent(), played.node().control.stats().lapsed), (0, 1));
+    assert_eq!((peer.node().control.rmanager().lent(), peer.node().control.stats().lapsed), (0, 1));
 }
 
 #[test]
 fn second_hello_closes_the_connection() {
-    let mut played = Played::new();
-    played.say(hello(u64::MAX));
-    assert!(!played.world.is_open(played.conn) && dropped(&played.world, 0, "second Hello"));
+    let mut peer = MockPeer::new();
+    peer.send(hello(u64::MAX));
+    assert!(!peer.world.is_open(peer.conn) && dropped(&peer.world, 0, "second Hello"));
 }
 
 #[test]
 fn newer_row_wins_regardless_of_arrival_order() {
-    let mut played = Played::new();
-    let free = |played: &mut Played| played.node().control.ledger().get(InstanceId(u64::MAX)).unwrap().free();
-    played.row(7, |row| row.tiers[0].free = 70);
-    assert_eq!(free(&mut played), 70);
-    played.row(6, |row| row.tiers[0].free = 60);
-    played.row(7, |row| row.tiers[0].free = 71);
-    assert_eq!(free(&mut played), 70, "rows with older or equal stamps must be ignored");
-    played.row(1, |row| (row.stamp.incarnation, row.tiers[0].free) = (1, 10));
-    assert_eq!(free(&mut played), 10, "a new incarnation restarts the version");
+    let mut peer = MockPeer::new();
+    let free = |peer: &mut MockPeer| peer.node().control.ledger().get(InstanceId(u64::MAX)).unwrap().free();
+    peer.row(7, |row| row.tiers[0].free = 70);
+    assert_eq!(free(&mut peer), 70);
+    peer.row(6, |row| row.tiers[0].free = 60);
+    peer.row(7, |row| row.tiers[0].free = 71);
+    assert_eq!(free(&mut peer), 70, "rows with older or equal stamps must be ignored");
+    peer.row(1, |row| (row.stamp.incarnation, row.tiers[0].free) = (1, 10));
+    assert_eq!(free(&mut peer), 10, "a new incarnation restarts the version");
     // A row of a non-member is discarded.
-    played.row(9, |row| row.instance = InstanceId(5));
-    assert!(played.node().control.ledger().get(InstanceId(5)).is_none());
+    peer.row(9, |row| row.instance = InstanceId(5));
+    assert!(peer.node().control.ledger().get(InstanceId(5)).is_none());
 }
 
 #[test]
 fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
-    let mut played = Played::new();
-    let asked = played.world.log.matches("> Datagram").count();
+    let mut peer = MockPeer::new();
+    let asked = peer.world.log.matches("> Datagram").count();
     let me = (InstanceId(u64::MAX), Stamp { incarnation: 0, version: 99 });
-    let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], answer: false };
-    played.post(&Packet::Digest(digest.clone()));
+    let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], is_reply: false };
+    peer.post(&Packet::Digest(digest.clone()));
     // Two replies: the controller's row, which the digest lacks, and a digest, because its copy of the peer's row is
     // stale.
-    assert_eq!(played.world.log.matches("> Datagram").count() - asked, 2);
-    let asked = played.world.log.matches("> Datagram").count();
-    played.post(&Packet::Digest(Digest { answer: true, ..digest.clone() }));
-    assert_eq!(played.world.log.matches("> Datagram").count() - asked, 1, "a reply digest gets only rows");
+    assert_eq!(peer.world.log.matches("> Datagram").count() - asked, 2);
+    let asked = peer.world.log.matches("> Datagram").count();
+    peer.post(&Packet::Digest(Digest { is_reply: true, ..digest.clone() }));
+    assert_eq!(peer.world.log.matches("> Datagram").count() - asked, 1, "a reply digest gets only rows");
     // Reversed bounds from a faulty peer must be treated as an empty range.
-    played.post(&Packet::Digest(Digest { from: InstanceId(9), until: Some(InstanceId(3)), ..digest }));
+    peer.post(&Packet::Digest(Digest { from: InstanceId(9), until: Some(InstanceId(3)), ..digest }));
 }
 
 #[test]
 fn memory_only_lender_lends_but_never_borrows() {
     let mut world = World::new(1);
-    world.start(Plan::new("node-0", &[], 8));
-    world.start(Plan { lender: true, lend: 1.0, ..Plan::new("lender", &["node-0"], 64) });
+    world.start(NodeSpec::new("node-0", &[], 8));
+    world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 64) });
     world.run_for(ms(1000));
     world.input(0, Input::Borrow { request: 1, blocks: 64, avoid: &[], only: None });
     world.input(1, Input::Borrow { request: 1, blocks: 1, avoid: &[], only: None });
@@ -624,10 +624,10 @@ proptest! {
         messages in prop::collection::vec((0usize..3, crate::control::codec::tests::message(), 0u64..400), 1..60)
     ) {
         let mut world = World::new(7);
-        let node = world.start(Plan::new("node-0", &[], 16));
+        let node = world.start(NodeSpec::new("node-0", &[], 16));
         let mut conns = [0; 3];
         for (i, conn) in conns.iter_mut().enumerate() {
-            *conn = world.stranger(node);
+            *conn = world.raw_connection(node);
             let bytes = bytes(&hello(50 + i as u64));
             world.input(node, Input::PeerMessage { conn: *conn, bytes: &bytes });
         }

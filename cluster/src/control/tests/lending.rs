@@ -153,14 +153,14 @@ proptest! {
 #[test]
 fn memory_only_lender_reformats_its_pool_while_nothing_is_lent() {
     let bytes = shape(2).block_bytes() * 10;
-    takes_the_shape_of_its_debtor(PoolSource::Bytes(bytes), bytes);
+    check_reformatting(PoolSource::Bytes(bytes), bytes);
     // Preallocated memory is reused for each shape.
     let memory = Memory::new(bytes).unwrap();
-    let pools = takes_the_shape_of_its_debtor(PoolSource::Memory(memory.clone(), bytes), bytes);
+    let pools = check_reformatting(PoolSource::Memory(memory.clone(), bytes), bytes);
     assert!(pools.iter().all(|pool| pool.memory().as_ptr() == memory.as_ptr()));
 }
 
-fn takes_the_shape_of_its_debtor(source: PoolSource, bytes: usize) -> [Arc<KvPool>; 2] {
+fn check_reformatting(source: PoolSource, bytes: usize) -> [Arc<KvPool>; 2] {
     let mut manager = RManager::new(source, 1.0, LEASE);
     let shared = manager.lent_pool().clone();
     let (debtor, now) = (InstanceId(1), Duration::ZERO);

@@ -1,13 +1,13 @@
 //! Failure detection under network partitions and process restarts.
 
-use super::network::{Plan, World, ms};
+use super::network::{NodeSpec, World, ms};
 use crate::control::controller::Note;
 use crate::kv::rblock::InstanceId;
 
 fn cluster(seed: u64, nodes: usize) -> World {
     let mut world = World::new(seed);
     for i in 0..nodes {
-        world.start(Plan::new(&format!("node-{i}"), &["node-0"], 8));
+        world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], 8));
     }
     world.run_for(ms(3000));
     world.check_quiet();
@@ -15,12 +15,12 @@ fn cluster(seed: u64, nodes: usize) -> World {
 }
 
 /// The nodes that `node` has reported as down.
-fn mourned(world: &World, node: usize) -> Vec<usize> {
-    let whose = |id: &InstanceId| world.nodes.iter().position(|n| n.instance == *id).unwrap();
+fn reported_down(world: &World, node: usize) -> Vec<usize> {
+    let index_of = |id: &InstanceId| world.nodes.iter().position(|n| n.instance == *id).unwrap();
     world.nodes[node]
         .notes
         .iter()
-        .filter_map(|note| if let Note::Down(id) = note { Some(whose(id)) } else { None })
+        .filter_map(|note| if let Note::Down(id) = note { Some(index_of(id)) } else { None })
         .collect()
 }
 
@@ -36,7 +36,7 @@ fn isolated_node_does_not_evict_healthy_members() {
             world.cut.clear();
             world.run_for(ms(10_000));
             for node in (0..5).filter(|node| *node != cut) {
-                let others: Vec<_> = mourned(&world, node).into_iter().filter(|dead| *dead != cut).collect();
+                let others: Vec<_> = reported_down(&world, node).into_iter().filter(|dead| *dead != cut).collect();
                 assert!(others.is_empty(), "node {node} lost {others:?} after {cut} was partitioned for {away} ms");
             }
             world.check_quiet();
@@ -72,18 +72,18 @@ fn ranks_probing_many_ports_join_only_their_own_job() {
     let mut world = World::new(3);
     let ports = ["node-a", "node-b", "node-c"];
     for (address, job) in [("node-a", 1), ("node-b", 2)] {
-        world.start(Plan { job: Some(job), ..Plan::new(address, &[], 8) });
+        world.start(NodeSpec { job: Some(job), ..NodeSpec::new(address, &[], 8) });
     }
     // A node that no launcher started belongs to no job.
-    world.start(Plan::new("node-c", &[], 8));
+    world.start(NodeSpec::new("node-c", &[], 8));
     for (rank, job) in [(1, 1), (1, 2), (2, 1)] {
-        world.start(Plan { job: Some(job), ..Plan::new(&format!("rank-{rank}-of-{job}"), &ports, 8) });
+        world.start(NodeSpec { job: Some(job), ..NodeSpec::new(&format!("rank-{rank}-of-{job}"), &ports, 8) });
     }
     world.run_for(ms(3000));
     let members: Vec<_> = world.nodes.iter().map(|node| node.control.members()).collect();
     assert_eq!(members, [2, 1, 0, 2, 1, 2]);
     // A node without a job joins the address that it is given.
-    world.start(Plan::new("by-hand", &["node-a"], 8));
+    world.start(NodeSpec::new("by-hand", &["node-a"], 8));
     world.run_for(ms(3000));
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (3, 1));
 }

@@ -27,7 +27,7 @@ pub fn ms(n: u64) -> Duration {
 
 /// Configuration of a test node.
 #[derive(Clone)]
-pub struct Plan {
+pub struct NodeSpec {
     pub address: String,
     pub join: Vec<String>,
     pub cluster: u8,
@@ -38,7 +38,7 @@ pub struct Plan {
     pub lend: f64,
 }
 
-impl Plan {
+impl NodeSpec {
     pub fn new(address: &str, join: &[&str], blocks: u32) -> Self {
         let join = join.iter().map(|s| s.to_string()).collect();
         Self { address: address.into(), join, cluster: 1, job: None, blocks, lender: false, lend: 0.5 }
@@ -47,7 +47,7 @@ impl Plan {
 
 /// One node process, with the state that its engine would keep.
 pub struct Node {
-    pub plan: Plan,
+    pub plan: NodeSpec,
     pub instance: InstanceId,
     pub control: Controller,
     pub pool: Option<Arc<KvPool>>,
@@ -134,13 +134,13 @@ impl World {
         }
     }
 
-    pub fn start(&mut self, plan: Plan) -> usize {
+    pub fn start(&mut self, plan: NodeSpec) -> usize {
         self.lives += 1;
         let instance = InstanceId(self.rng.random_range(1..1 << 40) << 8 | self.lives);
         self.start_as(plan, instance)
     }
 
-    pub fn start_as(&mut self, plan: Plan, instance: InstanceId) -> usize {
+    pub fn start_as(&mut self, plan: NodeSpec, instance: InstanceId) -> usize {
         let shape = shape(2);
         let pool = (!plan.lender).then(|| Arc::new(KvPool::new(shape, plan.blocks).unwrap()));
         let source = match &pool {
@@ -225,8 +225,8 @@ impl World {
     }
 
     /// Opens a connection to `node` with no controller behind it. Returns the connection id at `node`.
-    pub fn stranger(&mut self, node: usize) -> u64 {
-        let (conn, peer) = (self.name(), self.name());
+    pub fn raw_connection(&mut self, node: usize) -> u64 {
+        let (conn, peer) = (self.next_id(), self.next_id());
         let end = |node, peer| End { node, peer, open: true, stalled: false, last: Duration::ZERO };
         self.ends.insert(conn, end(node, peer));
         self.ends.insert(peer, End { open: false, ..end(usize::MAX, conn) });
@@ -337,13 +337,13 @@ impl World {
                 }
                 for _ in 0..if self.cut.contains(&node) { 0 } else { copies } {
                     let at = now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
-                    let key = (at, self.name());
+                    let key = (at, self.next_id());
                     self.events.insert(key, Event::Datagram { from, to, bytes: bytes.clone() });
                 }
             }
             Output::Connect { address } => {
                 let at = now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
-                let key = (at, self.name());
+                let key = (at, self.next_id());
                 self.events.insert(key, Event::Dial { node, address });
             }
             Output::Send { conn, bytes } => {
@@ -366,11 +366,11 @@ impl World {
         let cut = |node: usize| self.cut.contains(&node);
         let target = self.nodes.iter().position(|n| n.alive && n.plan.address == address);
         let Some(target) = target.filter(|target| !cut(node) && !cut(*target)) else {
-            let key = (self.now + ms(self.rng.random_range(1..50)), self.name());
+            let key = (self.now + ms(self.rng.random_range(1..50)), self.next_id());
             self.events.insert(key, Event::ConnectFailed { node, address });
             return;
         };
-        let (here, there, last) = (self.name(), self.name(), self.now);
+        let (here, there, last) = (self.next_id(), self.next_id(), self.now);
         let end = |node, peer| End { node, peer, open: true, stalled: false, last };
         self.ends.insert(here, end(node, there));
         self.ends.insert(there, end(target, here));
@@ -439,13 +439,13 @@ impl World {
     /// Schedules an event at one end of a connection, after all earlier events there.
     fn post(&mut self, conn: u64, event: Event) {
         let at = self.now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
-        let name = self.name();
+        let name = self.next_id();
         let Some(end) = self.ends.get_mut(&conn) else { return };
         end.last = end.last.max(at);
         self.events.insert((end.last, name), event);
     }
 
-    fn name(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.count += 1;
         self.count
     }
@@ -463,14 +463,14 @@ impl World {
             assert_eq!(counts.held as usize, node.local.len());
         }
         // The loans reported to the engine must match the controller's.
-        let mut told: Vec<_> = node.loans.values().flatten().map(|l| (l.creditor, l.loan)).collect();
-        told.sort();
+        let mut reported: Vec<_> = node.loans.values().flatten().map(|l| (l.creditor, l.loan)).collect();
+        reported.sort();
         let known = node
             .control
             .debts()
             .loans()
-            .filter(|l| !node.borrowing.contains_key(&l.request) || told.contains(&(l.creditor, l.loan)));
-        assert_eq!(known.map(|l| (l.creditor, l.loan)).collect::<Vec<_>>(), told);
+            .filter(|l| !node.borrowing.contains_key(&l.request) || reported.contains(&(l.creditor, l.loan)));
+        assert_eq!(known.map(|l| (l.creditor, l.loan)).collect::<Vec<_>>(), reported);
         // A creditor must keep a loan until the lease deadline that the debtor was given.
         for loan in node.loans.values().flatten() {
             let creditor = self.nodes.iter().find(|n| n.instance == loan.creditor && n.alive);

@@ -8,7 +8,7 @@ use super::shape;
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
-use crate::control::plan::{Held, Limits, Move, Own, Place, Reason, plan};
+use crate::control::plan::{Held, Limits, LocalState, Move, Place, Reason, plan};
 use crate::control::row::{Debt, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use crate::kv::rblock::InstanceId;
 
@@ -58,8 +58,8 @@ fn held(request: u64, local: u32, remote: &[(u64, u32)]) -> Held {
     Held { request, tokens: blocks * 4 + 1, local, remote }
 }
 
-fn own(total: u32, free: u32, requests: Vec<Held>, queue: &[u32]) -> Own {
-    Own {
+fn own(total: u32, free: u32, requests: Vec<Held>, queue: &[u32]) -> LocalState {
+    LocalState {
         instance: ME,
         shape: shape(2),
         total,
@@ -77,7 +77,7 @@ fn own(total: u32, free: u32, requests: Vec<Held>, queue: &[u32]) -> Own {
 }
 
 /// Applies a plan to the ledger and the local state, as if it had been executed.
-fn apply(ledger: &mut Ledger, own: &mut Own, moves: &[Move]) {
+fn apply(ledger: &mut Ledger, own: &mut LocalState, moves: &[Move]) {
     let mut cancelled = Vec::new();
     for m in moves {
         if let Reason::DebtCircle { circle, blocks } = &m.why
@@ -144,7 +144,8 @@ fn remote_blocks_move_home_if_they_fit_and_throughput_improves() {
     };
     let requests = || vec![held(1, 100, &[(2, 60)])];
     let ledger = ledger([row(1, 1000, 800), lent(60)]);
-    let far = |own: Own| Own { links: vec![LinkRow { peer: InstanceId(2), rtt_us: 2000, mb_s: 0 }], ..own };
+    let far =
+        |own: LocalState| LocalState { links: vec![LinkRow { peer: InstanceId(2), rtt_us: 2000, mb_s: 0 }], ..own };
     let mut free = far(own(1000, 800, requests(), &[]));
     let moves = plan(&ledger, &free);
     assert_eq!(
@@ -170,7 +171,7 @@ fn blocks_spread_over_creditors_stay_if_home_would_be_slower() {
     let lenders = |count: u64| (2..2 + count).map(lender).map(|row| Row { perf: slow, ..row });
     let spread = |count: u64, local| {
         let requests = vec![held(1, local, &(2..2 + count).map(|id| (id, 200)).collect::<Vec<_>>())];
-        let own = Own { perf: slow, ..own(2000, 1500, requests, &[]) };
+        let own = LocalState { perf: slow, ..own(2000, 1500, requests, &[]) };
         plan(&ledger(lenders(count).chain([row(1, 2000, 1500)])), &own)
     };
     assert_eq!(spread(4, 200), []);
@@ -276,7 +277,7 @@ fn gpu_creditor_is_preferred_to_a_much_larger_cpu_creditor() {
     (cores.tiers[0].tier, cores.perf, cores.running) = (Tier::Host, None, 0);
     let chosen = |cores: &Row, tier| {
         let ledger = ledger([row(1, 1000, 0), cores.clone(), row(3, 1000, 500)]);
-        plan(&ledger, &Own { tier, ..own(1000, 0, vec![held(1, 900, &[])], &[50]) })[0].to
+        plan(&ledger, &LocalState { tier, ..own(1000, 0, vec![held(1, 900, &[])], &[50]) })[0].to
     };
     assert_eq!(chosen(&cores, Tier::Device), Place::At(InstanceId(3)));
     // A CPU debtor loses nothing with a CPU creditor, and a published model overrides the tier estimate.

@@ -2,7 +2,7 @@
 
 use rand::Rng;
 
-use super::network::{LEASE, Plan, World, ms};
+use super::network::{LEASE, NodeSpec, World, ms};
 use crate::control::controller::{ControlStats, Input, LocalStats};
 use crate::kv::table::Owner;
 
@@ -40,11 +40,11 @@ fn act(world: &mut World, faults: Faults) {
             let requests: Vec<u64> = n.loans.keys().chain(n.borrowing.keys()).copied().collect();
             if !requests.is_empty() {
                 let request = requests[world.rng.random_range(0..requests.len())];
-                let told = world.nodes[node].loans.remove(&request).unwrap_or_default();
-                let one_by_one = world.rng.random_bool(0.3) && !told.is_empty();
+                let loans = world.nodes[node].loans.remove(&request).unwrap_or_default();
+                let one_by_one = world.rng.random_bool(0.3) && !loans.is_empty();
                 if one_by_one {
-                    for (i, loan) in told.iter().enumerate() {
-                        world.nodes[node].loans.insert(request, told[i + 1..].to_vec());
+                    for (i, loan) in loans.iter().enumerate() {
+                        world.nodes[node].loans.insert(request, loans[i + 1..].to_vec());
                         world.input(node, Input::RepayLoan { creditor: loan.creditor, loan: loan.loan });
                     }
                     world.nodes[node].loans.remove(&request);
@@ -90,7 +90,7 @@ fn run(seed: u64) -> World {
         // Each node joins through node 0 and a random earlier node.
         let address = format!("node-{i}");
         let seed_node = format!("node-{}", if i == 0 { 0 } else { world.rng.random_range(0..i) });
-        let mut plan = Plan::new(&address, &["node-0", &seed_node], world.rng.random_range(10..60));
+        let mut plan = NodeSpec::new(&address, &["node-0", &seed_node], world.rng.random_range(10..60));
         plan.lender = i > 0 && world.rng.random_bool(0.3);
         plan.lend = world.rng.random_range(0.0..1.0);
         world.start(plan);

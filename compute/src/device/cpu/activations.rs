@@ -19,7 +19,7 @@ pub(super) struct Block {
     pub totals: [f32; 3],
     /// Negated code sums for the same three ranges, in the accumulator format of
     /// [`Dot::dot_small`](super::dot::Dot::dot_small).
-    pub less: [u32; 3],
+    pub neg_sums: [u32; 3],
 }
 
 impl Block {
@@ -28,8 +28,8 @@ impl Block {
     #[inline(always)]
     fn new(codes: [i8; BLOCK], scale: f32, [a, b, c, d]: [i32; 4], pairs: bool) -> Self {
         let sums = [(a, b), (c, d), (a + c, b + d)];
-        let less = sums.map(|(low, high)| if pairs { -low & 0xffff | -high << 16 } else { -low - high } as u32);
-        Self { codes, scale, totals: sums.map(|(low, high)| scale * (low + high) as f32), less }
+        let neg_sums = sums.map(|(low, high)| if pairs { -low & 0xffff | -high << 16 } else { -low - high } as u32);
+        Self { codes, scale, totals: sums.map(|(low, high)| scale * (low + high) as f32), neg_sums }
     }
 }
 
@@ -51,15 +51,15 @@ pub(super) fn quantize(dots: DotIsa, x: &[f32], out: &mut [Block]) {
     #[cfg(target_arch = "x86_64")]
     if std::is_x86_feature_detected!("avx2") {
         // SAFETY: the instruction set was detected at run time.
-        return unsafe { by_vectors(x, out, pairs) };
+        return unsafe { quantize_avx2(x, out, pairs) };
     }
-    x.iter().zip(out).for_each(|(x, out)| *out = plain(x, pairs));
+    x.iter().zip(out).for_each(|(x, out)| *out = scalar(x, pairs));
 }
 
 /// Scalar quantization of one block.
-pub(super) fn plain(x: &[f32; BLOCK], pairs: bool) -> Block {
+pub(super) fn scalar(x: &[f32; BLOCK], pairs: bool) -> Block {
     // Magnitudes compare the same way as their bit patterns, with NaN as the largest.
-    let (scale, inverse) = scale(f32::from_bits(x.iter().fold(0, |most, x| x.abs().to_bits().max(most))));
+    let (scale, inverse) = scale(f32::from_bits(x.iter().fold(0, |max, x| x.abs().to_bits().max(max))));
     let codes = x.map(|x| (x * inverse).round_ties_even() as i8);
     let mut sums = [0; 4];
     codes.iter().enumerate().for_each(|(i, &code)| sums[i / 16 * 2 + i / 2 % 2] += i32::from(code));
@@ -69,7 +69,7 @@ pub(super) fn plain(x: &[f32; BLOCK], pairs: bool) -> Block {
 /// AVX2 version of [`scalar`], three times faster than the auto-vectorized loops.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
-fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
+fn quantize_avx2(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
     use std::arch::x86_64::*;
 
     use bytemuck::cast;
@@ -78,10 +78,10 @@ fn by_vectors(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
     for (x, out) in x.iter().zip(&mut *out) {
         let x: [__m256i; 4] = cast(*x);
         let abs = |i: usize| _mm256_and_si256(x[i], _mm256_set1_epi32(i32::MAX));
-        let most = _mm256_max_epi32(_mm256_max_epi32(abs(0), abs(1)), _mm256_max_epi32(abs(2), abs(3)));
-        let most = _mm_max_epi32(_mm256_castsi256_si128(most), _mm256_extracti128_si256::<1>(most));
-        let most = _mm_max_epi32(most, _mm_shuffle_epi32::<0b1110>(most));
-        out.scale = cast(_mm_cvtsi128_si32(_mm_max_epi32(most, _mm_shuffle_epi32::<1>(most))));
+        let max = _mm256_max_epi32(_mm256_max_epi32(abs(0), abs(1)), _mm256_max_epi32(abs(2), abs(3)));
+        let max = _mm_max_epi32(_mm256_castsi256_si128(max), _mm256_extracti128_si256::<1>(max));
+        let max = _mm_max_epi32(max, _mm_shuffle_epi32::<0b1110>(max));
+        out.scale = cast(_mm_cvtsi128_si32(_mm_max_epi32(max, _mm_shuffle_epi32::<1>(max))));
     }
     for (x, out) in x.iter().zip(out) {
         let (x, (scale, inverse)): ([__m256; 4], _) = (cast(*x), scale(out.scale));

@@ -2,7 +2,7 @@
 //! keep weights quantized.
 
 use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q3_k_scale};
-use super::{grids, ternary};
+use super::{codebooks, ternary};
 use crate::device::tensor::DType;
 
 /// Minimum number of elements that share a scale and an offset.
@@ -17,7 +17,7 @@ pub struct Terms {
 
 /// Describes the codes that [`read`] produces for a dtype.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Form {
+pub struct CodeFormat {
     /// Bits per code: 4 or 8.
     pub bits: u32,
     /// Elements that share [`Terms`]: 16 or 32.
@@ -44,7 +44,7 @@ const fn numbers(values: [f32; 16], factor: f32, zero: f32) -> [u8; 16] {
 }
 
 /// The code format of `dtype`, or `None` if it is not a block format with an affine form.
-pub const fn form(dtype: DType) -> Option<Form> {
+pub const fn code_format(dtype: DType) -> Option<CodeFormat> {
     let (bits, shared, table) = match dtype {
         DType::Q4_0 | DType::Q4_1 | DType::Q4K | DType::Q1_0 | DType::Tq1_0 | DType::Tq2_0 => (4, 32, None),
         DType::Q2K | DType::Q3K => (4, 16, None),
@@ -54,25 +54,25 @@ pub const fn form(dtype: DType) -> Option<Form> {
         DType::Mxfp4 => (4, 32, Some(E2M1_TABLE)),
         DType::Nvfp4 => (4, 16, Some(E2M1_TABLE)),
         _ => {
-            let Some(values) = grids::table(dtype) else { return None };
+            let Some(values) = codebooks::table(dtype) else { return None };
             let shared = if matches!(dtype, DType::Iq1M | DType::Iq2Xs | DType::Iq2S) { 16 } else { 32 };
             (4, shared, Some(numbers(*values, 1.0, GRID_ZERO)))
         }
     };
-    Some(Form { bits, shared, table })
+    Some(CodeFormat { bits, shared, table })
 }
 
 /// Destination of a decoded block.
-struct To<'a> {
+struct Output<'a> {
     codes: &'a mut [u8],
     terms: &'a mut [Terms],
 }
 
-impl To<'_> {
+impl Output<'_> {
     /// Fills codes and terms from closures. Generic, because an indirect call per element would dominate the cost.
-    fn all(&mut self, code: impl Fn(usize) -> u8, of: impl Fn(usize) -> Terms) {
+    fn all(&mut self, code: impl Fn(usize) -> u8, terms_at: impl Fn(usize) -> Terms) {
         self.codes.iter_mut().enumerate().for_each(|(i, to)| *to = code(i));
-        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
+        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = terms_at(j));
     }
 
     /// Like `all`, for formats that store the low and the high bits of every 32 codes in two planes of 32 bytes.
@@ -82,7 +82,7 @@ impl To<'_> {
         block: &[u8],
         bits: [u32; 2],
         place: impl Fn(usize) -> [(usize, usize); 2],
-        of: impl Fn(usize) -> Terms,
+        terms_at: impl Fn(usize) -> Terms,
     ) {
         for (j, codes) in self.codes.as_chunks_mut::<32>().0.iter_mut().enumerate() {
             let place = place(j);
@@ -94,7 +94,7 @@ impl To<'_> {
                 *codes = (plane(0) | plane(1) << bits[0]).to_le_bytes();
             }
         }
-        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
+        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = terms_at(j));
     }
 
     /// Adds a fifth bit to each of 32 codes.
@@ -107,12 +107,12 @@ impl To<'_> {
     }
 
     /// Like `all`, for formats that store every 32 codes as nibbles, low nibbles first.
-    fn nibbles(&mut self, bytes: &[u8], of: impl Fn(usize) -> Terms) {
+    fn nibbles(&mut self, bytes: &[u8], terms_at: impl Fn(usize) -> Terms) {
         for (codes, bytes) in self.codes.as_chunks_mut::<32>().0.iter_mut().zip(bytes.as_chunks::<16>().0) {
             codes[..16].copy_from_slice(&bytes.map(|byte| byte & 15));
             codes[16..].copy_from_slice(&bytes.map(|byte| byte >> 4));
         }
-        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = of(j));
+        self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = terms_at(j));
     }
 }
 
@@ -124,7 +124,7 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
     );
     // Most formats begin with their scale.
     let d = half_at(block, 0);
-    let mut to = To { codes, terms };
+    let mut to = Output { codes, terms };
     let from = |scale: f32, zero: f32| Terms { scale, offset: -zero * scale };
     match dtype {
         DType::Q8_0 => {
@@ -147,13 +147,14 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
         }
         DType::Q2K => {
             let (d, min) = (half_at(block, 80), half_at(block, 82));
-            let of = |j: usize| Terms { scale: d * f32::from(block[j] & 15), offset: -min * f32::from(block[j] >> 4) };
-            to.planes(block, [2, 0], |j| [(16 + j / 4 * 32, j % 4 * 2), (0, 0)], of);
+            let terms_at =
+                |j: usize| Terms { scale: d * f32::from(block[j] & 15), offset: -min * f32::from(block[j] >> 4) };
+            to.planes(block, [2, 0], |j| [(16 + j / 4 * 32, j % 4 * 2), (0, 0)], terms_at);
         }
         DType::Q3K => {
             let d = half_at(block, 108);
-            let of = |j| from(d * f32::from(q3_k_scale(block, j)), 4.0);
-            to.planes(block, [2, 1], |j| [(32 + j / 4 * 32, j % 4 * 2), (0, j)], of);
+            let terms_at = |j| from(d * f32::from(q3_k_scale(block, j)), 4.0);
+            to.planes(block, [2, 1], |j| [(32 + j / 4 * 32, j % 4 * 2), (0, j)], terms_at);
         }
         DType::Q4K | DType::Q5K => {
             let (min, fifth) = (half_at(block, 2), u32::from(dtype == DType::Q5K));
@@ -175,10 +176,10 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
         _ => {
             // Codebook entries cover eight or four elements, so decode eight at a time.
             for (i, to) in to.codes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
-                *to = grids::codes(dtype, block, i);
+                *to = codebooks::codes(dtype, block, i);
             }
             for (j, to) in to.terms.iter_mut().enumerate() {
-                *to = from(grids::scale(dtype, block, j), GRID_ZERO);
+                *to = from(codebooks::scale(dtype, block, j), GRID_ZERO);
             }
         }
     }
@@ -192,7 +193,7 @@ mod tests {
     use crate::device::cpu::quant::dequantize_row;
 
     #[test]
-    fn codes_and_terms_give_the_values() {
+    fn affine_form_matches_dequantize_row() {
         use DType::*;
         let mut state = 5u64;
         let mut random = move || {
@@ -227,7 +228,7 @@ mod tests {
             (Iq3S, &[0]),
         ];
         for (dtype, halves) in types {
-            let Form { bits, shared, table } = form(dtype).unwrap();
+            let CodeFormat { bits, shared, table } = code_format(dtype).unwrap();
             for _ in 0..50 {
                 let mut block: Vec<u8> = (0..dtype.block_bytes()).map(|_| random() as u8).collect();
                 for &at in halves {
@@ -252,8 +253,8 @@ mod tests {
                     let Terms { scale, offset } = terms[i / RUN];
                     let code = table.map_or(codes[i], |table| table[usize::from(codes[i])]);
                     let got = scale * f32::from(code) + offset;
-                    let room = 1e-6 * (scale.abs() * 255.0 + offset.abs());
-                    assert!((got - want).abs() <= room, "{dtype}, element {i}: {got}, not {want}");
+                    let tolerance = 1e-6 * (scale.abs() * 255.0 + offset.abs());
+                    assert!((got - want).abs() <= tolerance, "{dtype}, element {i}: {got}, not {want}");
                     assert!(u32::from(codes[i]) < 1 << bits);
                     assert_eq!(terms[i / RUN], terms[i / shared * shared / RUN]);
                 }

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::gemm::widen;
+use super::gemm::dequantize;
 use super::matrix::Segment;
 use super::row_kernels::to_bf16;
 use super::simd::{Kernel, PANEL, Simd};
@@ -17,7 +17,7 @@ pub(super) const TILE: usize = 16;
 /// Input features per AMX tile.
 pub(super) const DEPTH: usize = 32;
 /// Input features dequantized at a time; a multiple of every format's group length.
-const WIDE: usize = 256;
+const DEQUANT_COLS: usize = 256;
 
 /// Number of u16 elements in `rows` × `cols` packed activations.
 pub(super) fn packed_len(rows: usize, cols: usize) -> usize {
@@ -26,7 +26,7 @@ pub(super) fn packed_len(rows: usize, cols: usize) -> usize {
 
 /// Bytes of per-thread scratch for `cols` input features.
 pub(super) fn scratch(cols: usize) -> usize {
-    WIDE * PANEL * 4 + cols.next_multiple_of(WIDE) * PANEL * 2 + 2 * TILE * PANEL * 4
+    DEQUANT_COLS * PANEL * 4 + cols.next_multiple_of(DEQUANT_COLS) * PANEL * 2 + 2 * TILE * PANEL * 4
 }
 
 /// Whether AMX is usable. The first call requests permission from the kernel with `arch_prctl`.
@@ -119,16 +119,16 @@ impl Kernel for AmxGemm<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let depths = self.cols.div_ceil(DEPTH);
-        let wide = self.scratch.cast::<f32>();
-        let rounded = self.scratch.wrapping_add(WIDE * PANEL * 4);
-        let sums = rounded.wrapping_add(self.cols.next_multiple_of(WIDE) * PANEL * 2).cast::<f32>();
+        let floats = self.scratch.cast::<f32>();
+        let rounded = self.scratch.wrapping_add(DEQUANT_COLS * PANEL * 4);
+        let sums = rounded.wrapping_add(self.cols.next_multiple_of(DEQUANT_COLS) * PANEL * 2).cast::<f32>();
         // SAFETY: the pointer fields have their documented shapes, and the kernel granted AMX permission.
         unsafe {
             tiles::configure();
             for panel in self.panels.clone() {
                 let mut weights = self.segment.panel(panel).as_ptr();
                 if self.segment.dtype != DType::Bf16 || !self.cols.is_multiple_of(DEPTH) {
-                    self.round::<S>(panel, wide, rounded.cast());
+                    self.round::<S>(panel, floats, rounded.cast());
                     weights = rounded;
                 }
                 for row in (0..self.rows).step_by(2 * TILE) {
@@ -147,17 +147,17 @@ impl Kernel for AmxGemm<'_> {
 impl AmxGemm<'_> {
     /// Converts a panel's weights to bf16 pairs along k, zero-padded to a multiple of `DEPTH`.
     #[inline(always)]
-    unsafe fn round<S: Simd>(&self, panel: usize, wide: *mut f32, out: *mut u32) {
-        for k in (0..self.cols).step_by(WIDE) {
-            let cols = WIDE.min(self.cols - k);
+    unsafe fn round<S: Simd>(&self, panel: usize, floats: *mut f32, out: *mut u32) {
+        for k in (0..self.cols).step_by(DEQUANT_COLS) {
+            let cols = DEQUANT_COLS.min(self.cols - k);
             // SAFETY: scratch holds DEQUANT_COLS features in f32 and all features in bf16.
             unsafe {
-                widen(S::ISA, self.segment, panel, k..k + cols, wide);
+                dequantize(S::ISA, self.segment, panel, k..k + cols, floats);
                 for i in cols * PANEL..cols.next_multiple_of(DEPTH) * PANEL {
-                    *wide.add(i) = 0.0;
+                    *floats.add(i) = 0.0;
                 }
                 for pair in 0..cols.next_multiple_of(DEPTH) / 2 {
-                    let from = wide.add(2 * pair * PANEL);
+                    let from = floats.add(2 * pair * PANEL);
                     let to = out.add((k / 2 + pair) * PANEL);
                     for i in 0..PANEL {
                         let (even, odd) = (to_bf16(*from.add(i)), to_bf16(*from.add(PANEL + i)));

@@ -7,11 +7,11 @@
 //! length only. Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
 #![allow(unsafe_code)]
 
-use super::attention_few::Few;
-use super::attention_many::{LANES, Many, SPAN};
+use super::attention_decode::Decode;
+use super::attention_prefill::{LANES, Prefill, SPAN};
 use super::buffer::{Aligned, Shared};
 use super::kv_view::KvView;
-use super::product::SendPtr;
+use super::matmul::SendPtr;
 use super::simd::{Isa, dispatch};
 use super::threads::ThreadPool;
 use crate::device::{AttentionShape, AttnSeq};
@@ -19,7 +19,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 
 /// GQA group size from which decode rows also use the prefill kernel, which has one SIMD lane per query vector.
-const MANY: usize = 16;
+const LARGE_GROUP: usize = 16;
 /// Minimum tokens per split of a decode sequence.
 const PART_TOKENS: usize = 256;
 /// The head dimension is padded to a multiple of this on every instruction set.
@@ -37,7 +37,7 @@ pub(super) struct Attend<'a> {
     pub seqs: &'a [AttnSeq],
     pub runs: &'a [KvRun],
     /// Index of the first prefill row. Sequences with several rows always count as prefill.
-    pub prompts: usize,
+    pub prefill_from: usize,
     /// Rows of `o_stride` elements.
     pub o: &'a mut [f32],
     pub o_stride: usize,
@@ -80,7 +80,7 @@ impl Stats {
     #[inline(always)]
     pub fn add(&mut self, other: Self) -> (f32, f32) {
         let max = if other.max > self.max { other.max } else { self.max };
-        let factor = |of: f32| if of == max { 1.0 } else { (of - max).exp2() };
+        let factor = |score: f32| if score == max { 1.0 } else { (score - max).exp2() };
         let (old, new) = (factor(self.max), factor(other.max));
         *self = Self { max, sum: self.sum * old + other.sum * new };
         (old, new)
@@ -125,16 +125,16 @@ impl Attention {
         for seq in seqs {
             let end = (seq.row + seq.rows) as usize;
             assert!(end * q_stride <= q.len() && end * o_stride <= job.o.len() && end * lse_stride <= job.lse.len());
-            assert!(of(seq, runs).iter().all(|run| kv.holds(run)), "KV run is outside the pool");
+            assert!(runs_of(seq, runs).iter().all(|run| kv.contains(run)), "KV run is outside the pool");
         }
         let partials = self.plan(&job, threads.threads());
         let padded = d.next_multiple_of(PAD);
         let group = heads / shape.kv_heads;
-        let few = Few::scratch(shape.kv_heads, MANY, padded, kv.block_tokens);
+        let decode_len = Decode::scratch(shape.kv_heads, LARGE_GROUP, padded, kv.block_tokens);
         for scratch in &mut self.scratch {
-            room(scratch, few.max(Many::scratch(padded)));
+            reserve(scratch, decode_len.max(Prefill::scratch(padded)));
         }
-        room(&mut self.partials, partials * (padded + 2));
+        reserve(&mut self.partials, partials * (padded + 2));
         let (isa, plans, items) = (self.isa, &self.plans, &self.items);
         let base = self.partials.f32s_mut().as_mut_ptr();
         let partials = Partials { o: base, stats: base.wrapping_add(partials * padded) };
@@ -147,7 +147,7 @@ impl Attention {
             for item in &items[range] {
                 let seq = &seqs[item.seq as usize];
                 let plan = plans[item.seq as usize];
-                let runs = of(seq, runs);
+                let runs = runs_of(seq, runs);
                 let part = item.part.unwrap_or(0);
                 let first = plan.first as usize + (part * seq.rows) as usize * heads;
                 let q = q.get().wrapping_add(seq.row as usize * q_stride);
@@ -156,7 +156,7 @@ impl Attention {
                 let Some((head, lane)) = item.head else {
                     let cut = |part: u32| runs.len() * part as usize / plan.parts as usize;
                     let runs = &runs[cut(part)..cut(part + 1)];
-                    let kernel = Few { kv, q, position, group, scale, window, runs, scratch, partials, first };
+                    let kernel = Decode { kv, q, position, group, scale, window, runs, scratch, partials, first };
                     // SAFETY: the rows and runs were checked above, scratch and partials were sized for them, and no
                     // other item has this part of the sequence.
                     unsafe { dispatch(isa, kernel) };
@@ -170,7 +170,7 @@ impl Attention {
                 let empty: [&[KvRun]; 1] = [&[]];
                 let all = spans(runs).chain(empty.into_iter().filter(|_| runs.is_empty()));
                 for (_, runs) in all.enumerate().filter(|(i, _)| wanted.contains(i)) {
-                    let kernel = Many {
+                    let kernel = Prefill {
                         kv,
                         q,
                         q_stride,
@@ -215,7 +215,7 @@ impl Attention {
                             (o, lse.range(row * lse_stride + h..row * lse_stride + h + 1))
                         };
                         // SAFETY: the previous parallel loop wrote all partials.
-                        lse[0] = unsafe { join(partials, padded, plan.parts as usize, index, o) };
+                        lse[0] = unsafe { merge(partials, padded, plan.parts as usize, index, o) };
                     }
                 }
             }
@@ -228,19 +228,19 @@ impl Attention {
         self.plans.clear();
         self.items.clear();
         let group = shape.heads / shape.kv_heads;
-        let is_prompt = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prompts || group >= MANY;
+        let is_prefill = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prefill_from || group >= LARGE_GROUP;
         let tiles = |seq: &AttnSeq| (seq.rows as usize * group).div_ceil(LANES) * shape.kv_heads;
         // With enough query tiles to occupy all threads, each item processes its spans sequentially, which needs no
         // partials per span.
-        let apart = seqs.iter().filter(|seq| is_prompt(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
+        let split = seqs.iter().filter(|seq| is_prefill(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
         let mut partials = 0;
         for (index, seq) in seqs.iter().enumerate() {
-            let (index, all) = (index as u32, of(seq, runs));
-            let parts = if !is_prompt(seq) {
+            let (index, all) = (index as u32, runs_of(seq, runs));
+            let parts = if !is_prefill(seq) {
                 let tokens: usize = all.iter().map(|run| run.tokens as usize).sum();
                 let most = if threads == 1 { 1 } else { 4 * threads };
                 (tokens / PART_TOKENS).min(most).min(all.len()).max(1)
-            } else if apart {
+            } else if split {
                 spans(all).count().max(1)
             } else {
                 1
@@ -248,11 +248,11 @@ impl Attention {
             self.plans.push(Plan { parts: parts as u32, first: partials as u32 });
             partials += parts * seq.rows as usize * shape.heads;
             for part in 0..parts as u32 {
-                if !is_prompt(seq) {
+                if !is_prefill(seq) {
                     self.items.push(Item { seq: index, part: Some(part), head: None });
                     continue;
                 }
-                let part = apart.then_some(part);
+                let part = split.then_some(part);
                 for head in 0..shape.kv_heads as u32 {
                     for lane in (0..seq.rows as usize * group).step_by(LANES) {
                         self.items.push(Item { seq: index, part, head: Some((head, lane as u32)) });
@@ -269,13 +269,13 @@ fn spans(runs: &[KvRun]) -> impl Iterator<Item = &[KvRun]> {
     runs.chunk_by(|a, b| a.position / SPAN == b.position / SPAN)
 }
 
-fn of<'a>(seq: &AttnSeq, runs: &'a [KvRun]) -> &'a [KvRun] {
+fn runs_of<'a>(seq: &AttnSeq, runs: &'a [KvRun]) -> &'a [KvRun] {
     if seq.runs == 0 { &[] } else { &runs[seq.run as usize..][..seq.runs as usize] }
 }
 
 /// Ensures capacity for `len` f32. Capacity doubles, so growth is rare. Panics when out of memory, like any other
 /// allocation.
-fn room(memory: &mut Aligned, len: usize) {
+fn reserve(memory: &mut Aligned, len: usize) {
     memory.grow(len * 4).unwrap_or_else(|error| panic!("cannot allocate attention scratch: {error}"));
 }
 
@@ -283,7 +283,7 @@ fn room(memory: &mut Aligned, len: usize) {
 ///
 /// # Safety
 /// The partials `index(0..parts)` must be initialized.
-unsafe fn join(partials: Partials, padded: usize, parts: usize, index: impl Fn(usize) -> usize, o: &mut [f32]) -> f32 {
+unsafe fn merge(partials: Partials, padded: usize, parts: usize, index: impl Fn(usize) -> usize, o: &mut [f32]) -> f32 {
     let mut all = Stats::NONE;
     o.fill(0.0);
     for part in 0..parts {

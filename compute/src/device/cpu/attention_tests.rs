@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::attention::{Attend, Attention};
-use super::product_tests::noise;
+use super::matmul_tests::noise;
 use super::simd::tests::isas;
 use super::threads::ThreadPool;
 use super::*;
@@ -132,7 +132,7 @@ impl Case {
         threads: usize,
         seqs: &[AttnSeq],
         runs: &[KvRun],
-        prompts: usize,
+        prefill_from: usize,
     ) -> (Vec<f32>, Vec<f32>) {
         let mut pool = ThreadPool::new(threads, false).unwrap();
         let mut attention = Attention::new(isa, threads);
@@ -147,7 +147,7 @@ impl Case {
             q_stride: self.shape.q_width(),
             seqs,
             runs,
-            prompts,
+            prefill_from,
             o: &mut o,
             o_stride: self.shape.q_width(),
             lse: &mut lse,
@@ -176,16 +176,16 @@ impl Case {
     }
 
     /// Asserts that two results agree within `tolerance`.
-    fn same(&self, got: &(Vec<f32>, Vec<f32>), want: &(Vec<f32>, Vec<f32>), room: f32, what: &str) {
+    fn assert_close(&self, got: &(Vec<f32>, Vec<f32>), want: &(Vec<f32>, Vec<f32>), tolerance: f32, what: &str) {
         for (i, (g, w)) in got.1.iter().zip(&want.1).enumerate() {
             if *w == f32::NEG_INFINITY {
                 assert_eq!(*g, f32::NEG_INFINITY, "{what}: lse {i}");
             } else {
-                assert!((g - w).abs() <= room * (1.0 + w.abs()), "{what}: lse {i} is {g}, not {w}");
+                assert!((g - w).abs() <= tolerance * (1.0 + w.abs()), "{what}: lse {i} is {g}, not {w}");
             }
         }
         for (i, (g, w)) in got.0.iter().zip(&want.0).enumerate() {
-            assert!((g - w).abs() <= room, "{what}: o {i} is {g}, not {w}");
+            assert!((g - w).abs() <= tolerance, "{what}: o {i} is {g}, not {w}");
         }
     }
 }
@@ -201,7 +201,7 @@ proptest! {
         let tolerance = 4e-6 * (1.0 + spec.extreme);
         for isa in isas() {
             let got = case.run(isa, threads, &case.seqs, &case.runs);
-            case.same(&got, &want, tolerance, &format!("{isa:?}"));
+            case.assert_close(&got, &want, tolerance, &format!("{isa:?}"));
         }
     }
 
@@ -234,7 +234,7 @@ proptest! {
                     }
                 }
             }
-            case.same(&merged.unwrap(), &whole, 1e-5 * spec.extreme.max(1.0).sqrt(), &format!("{isa:?}"));
+            case.assert_close(&merged.unwrap(), &whole, 1e-5 * spec.extreme.max(1.0).sqrt(), &format!("{isa:?}"));
         }
     }
 }
@@ -246,7 +246,7 @@ fn bits(case: &Case, row: u32, (o, lse): &(Vec<f32>, Vec<f32>)) -> Vec<u32> {
 }
 
 /// Checks that rows are bitwise equal in a batch and alone, with up to `cut` leading rows cached.
-fn rows_are_the_same(spec: &Spec, cut: u32, threads: usize) {
+fn assert_batch_invariant(spec: &Spec, cut: u32, threads: usize) {
     let case = spec.case();
     for isa in isas() {
         let all = case.run_from(isa, 2, &case.seqs, &case.runs, 0);
@@ -284,13 +284,13 @@ proptest! {
         let mut spec = spec;
         // Long enough for several spans and parts.
         spec.seqs[0].1 += longer;
-        rows_are_the_same(&spec, cut, threads);
+        assert_batch_invariant(&spec, cut, threads);
     }
 }
 
 /// Keys 24 to 47 are on another instance, and only the first rows' windows reach the keys before them.
 #[test]
-fn a_row_is_the_same_where_keys_lie_elsewhere_and_a_window_begins_before() {
+fn batch_invariant_with_remote_keys_inside_a_sliding_window() {
     let spec = Spec {
         kv_heads: 1,
         group: 2,
@@ -302,7 +302,7 @@ fn a_row_is_the_same_where_keys_lie_elsewhere_and_a_window_begins_before() {
         extreme: 1.0,
         seed: 2_350_693_193,
     };
-    rows_are_the_same(&spec, 5, 1);
+    assert_batch_invariant(&spec, 5, 1);
 }
 
 #[test]

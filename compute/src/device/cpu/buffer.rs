@@ -104,30 +104,30 @@ pub(super) struct Arena {
 
 impl Arena {
     /// Size of each mapping. Untouched pages use no physical memory.
-    const MAPPED: usize = 256 << 20;
+    const CHUNK_BYTES: usize = 256 << 20;
 
     /// Allocates `bytes` zeroed bytes, aligned to a cache line.
-    pub fn take(&mut self, bytes: usize) -> Result<Plot> {
-        if bytes > Self::MAPPED / 16 {
-            return Ok(Plot { memory: Arc::new(Aligned::zeroed(bytes)?), at: 0, len: bytes });
+    pub fn alloc(&mut self, bytes: usize) -> Result<ArenaSlice> {
+        if bytes > Self::CHUNK_BYTES / 16 {
+            return Ok(ArenaSlice { memory: Arc::new(Aligned::zeroed(bytes)?), at: 0, len: bytes });
         }
         if self.used + bytes > self.memory.len {
-            *self = Self { memory: Arc::new(Aligned::zeroed(Self::MAPPED)?), used: 0 };
+            *self = Self { memory: Arc::new(Aligned::zeroed(Self::CHUNK_BYTES)?), used: 0 };
         }
         let at = self.used;
         self.used += bytes.next_multiple_of(64);
-        Ok(Plot { memory: self.memory.clone(), at, len: bytes })
+        Ok(ArenaSlice { memory: self.memory.clone(), at, len: bytes })
     }
 }
 
 /// An allocation from an [`Arena`]. The underlying mapping is freed when its last allocation is dropped.
-pub(super) struct Plot {
+pub(super) struct ArenaSlice {
     memory: Arc<Aligned>,
     at: usize,
     len: usize,
 }
 
-impl Plot {
+impl ArenaSlice {
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the range is mapped, initialized and disjoint from all other allocations.
         unsafe { std::slice::from_raw_parts(self.memory.base.as_ptr().add(self.at), self.len) }
@@ -197,7 +197,7 @@ impl Vector {
 pub(super) struct Shared<'a, T> {
     base: *mut T,
     len: usize,
-    life: std::marker::PhantomData<&'a mut [T]>,
+    lifetime: std::marker::PhantomData<&'a mut [T]>,
 }
 
 // SAFETY: references are only created by `range`, whose contract requires them to be disjoint.
@@ -205,7 +205,7 @@ unsafe impl<T: Send> Sync for Shared<'_, T> {}
 
 impl<'a, T> Shared<'a, T> {
     pub fn new(slice: &'a mut [T]) -> Self {
-        Self { base: slice.as_mut_ptr(), len: slice.len(), life: std::marker::PhantomData }
+        Self { base: slice.as_mut_ptr(), len: slice.len(), lifetime: std::marker::PhantomData }
     }
 
     /// Borrows a range mutably. Panics if it is out of bounds.
@@ -230,22 +230,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plots_are_apart_and_outlive_their_arena() {
+    fn arena_slices_are_disjoint_and_outlive_the_arena() {
         let mut arena = Arena::default();
-        let most = Arena::MAPPED / 16;
-        let sizes = [2, most + 1, 100].into_iter().chain([most; 17]).chain([64]);
-        let mut plots: Vec<_> = sizes.map(|bytes| arena.take(bytes).unwrap()).collect();
+        let largest = Arena::CHUNK_BYTES / 16;
+        let sizes = [2, largest + 1, 100].into_iter().chain([largest; 17]).chain([64]);
+        let mut slices: Vec<_> = sizes.map(|bytes| arena.alloc(bytes).unwrap()).collect();
         drop(arena);
         assert_eq!(
-            plots[0].bytes().as_ptr().wrapping_add(64),
-            plots[2].bytes().as_ptr(),
+            slices[0].bytes().as_ptr().wrapping_add(64),
+            slices[2].bytes().as_ptr(),
             "small allocations share pages"
         );
-        for plot in &mut plots {
-            let [first, .., last] = plot.bytes_mut() else { unreachable!() };
+        for slice in &mut slices {
+            let [first, .., last] = slice.bytes_mut() else { unreachable!() };
             assert_eq!([first, last].map(|byte| std::mem::replace(byte, 1)), [0, 0]);
         }
-        plots.sort_by_key(|plot| plot.bytes().as_ptr());
-        assert!(plots.windows(2).all(|two| two[0].bytes().as_ptr_range().end <= two[1].bytes().as_ptr()));
+        slices.sort_by_key(|slice| slice.bytes().as_ptr());
+        assert!(slices.windows(2).all(|two| two[0].bytes().as_ptr_range().end <= two[1].bytes().as_ptr()));
     }
 }

@@ -72,7 +72,7 @@ pub(super) trait Dot: Copy + Send + Sync + 'static {
     type S: Simd;
     /// Whether large batches should [unpack the codes once](super::gemm_int8). Without VNNI a dot product takes two
     /// instructions, which leaves no spare issue slots for unpacking.
-    const SPREADS: bool = false;
+    const UNPACK_ONCE: bool = false;
 
     /// Maps each byte, which must be below 16, through `table`.
     unsafe fn look_up(table: &[u8; 16], codes: I<Self>) -> I<Self>;
@@ -85,8 +85,10 @@ pub(super) trait Dot: Copy + Send + Sync + 'static {
     /// Initial accumulator that cancels a bias of `center` in the codes: 128 for [`dot_full`](Self::dot_full),
     /// otherwise 0 or a smaller power of two. For `neg_sum`, see [`Block`](super::activations::Block).
     #[inline(always)]
-    unsafe fn start(less: u32, centre: u8) -> I<Self> {
-        unsafe { if centre == 0 { Self::S::splat_i(0) } else { Self::S::shl(Self::S::splat_i(less), centre.ilog2()) } }
+    unsafe fn init(neg_sum: u32, center: u8) -> I<Self> {
+        unsafe {
+            if center == 0 { Self::S::splat_i(0) } else { Self::S::shl(Self::S::splat_i(neg_sum), center.ilog2()) }
+        }
     }
     /// Accumulates products of codes below 128. `acc` is meaningful only after [`finish`](Self::finish); at that point
     /// the sums of each adjacent pair must fit 16 bits, though they may wrap around before.
@@ -203,7 +205,7 @@ mod x86 {
 
     impl Dot for Avx512Dot {
         type S = Avx512;
-        const SPREADS: bool = true;
+        const UNPACK_ONCE: bool = true;
 
         #[inline(always)]
         unsafe fn materialize(a: __m512i) -> __m512i {
@@ -214,11 +216,11 @@ mod x86 {
             unsafe { Avx512Vnni::look_up(table, codes) }
         }
         #[inline(always)]
-        unsafe fn start(less: u32, centre: u8) -> __m512i {
+        unsafe fn init(neg_sum: u32, center: u8) -> __m512i {
             unsafe {
-                match centre {
+                match center {
                     0 | 128 => _mm512_setzero_si512(),
-                    _ => _mm512_mullo_epi16(_mm512_set1_epi32(less as i32), _mm512_set1_epi16(centre.into())),
+                    _ => _mm512_mullo_epi16(_mm512_set1_epi32(neg_sum as i32), _mm512_set1_epi16(center.into())),
                 }
             }
         }
@@ -254,7 +256,7 @@ mod x86 {
 
     impl Dot for Avx2Dot {
         type S = Avx2;
-        const SPREADS: bool = true;
+        const UNPACK_ONCE: bool = true;
 
         #[inline(always)]
         unsafe fn materialize(a: __m256i) -> __m256i {
@@ -266,11 +268,11 @@ mod x86 {
             unsafe { AvxVnni::look_up(table, codes) }
         }
         #[inline(always)]
-        unsafe fn start(less: u32, centre: u8) -> __m256i {
+        unsafe fn init(neg_sum: u32, center: u8) -> __m256i {
             unsafe {
-                match centre {
+                match center {
                     0 | 128 => _mm256_setzero_si256(),
-                    _ => _mm256_mullo_epi16(_mm256_set1_epi32(less as i32), _mm256_set1_epi16(centre.into())),
+                    _ => _mm256_mullo_epi16(_mm256_set1_epi32(neg_sum as i32), _mm256_set1_epi16(center.into())),
                 }
             }
         }

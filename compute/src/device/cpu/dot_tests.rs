@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::activations::{self, Block};
 use super::dot::DotIsa;
 use super::layout::BLOCK;
-use super::product_tests::{DTYPES, noise, raw};
+use super::matmul_tests::{DTYPES, noise, raw};
 use super::*;
 use crate::device::tensor::DType;
 
@@ -16,9 +16,9 @@ const QUANTIZED: &[DType] = DTYPES.split_at(3).1;
 
 /// The int8 instruction sets available on this machine. Reports the skipped ones once.
 fn all() -> Vec<DotIsa> {
-    static SAID: std::sync::Once = std::sync::Once::new();
+    static REPORTED: std::sync::Once = std::sync::Once::new();
     let all = [DotIsa::Avx512Vnni, DotIsa::Avx512, DotIsa::AvxVnni, DotIsa::Avx2, DotIsa::Plain];
-    SAID.call_once(|| {
+    REPORTED.call_once(|| {
         for dots in all.iter().filter(|d| !d.available()) {
             eprintln!("skipped: this processor has no {dots:?}");
         }
@@ -80,8 +80,8 @@ impl Case {
             isa,
         })
         .unwrap();
-        device.products.dots = Some(dots);
-        device.products.amx = false;
+        device.matmul.dots = Some(dots);
+        device.matmul.amx = false;
         let matrix = device.load_matrix(&self.tensors()).unwrap();
         let mut x = device.buffer(rows.len(), cols).unwrap();
         x.as_mut_slice().copy_from_slice(&self.x[rows.start * cols..rows.end * cols]);
@@ -127,10 +127,10 @@ impl Case {
         for dots in all() {
             let got = self.run(dots, 0..self.rows());
             for (i, (got, (want, scale))) in got.iter().zip(&want).enumerate() {
-                let apart = (f64::from(*got) - want).abs();
+                let error = (f64::from(*got) - want).abs();
                 // Zero points and minima cancel against the codes, so intermediate terms can be several times the sum.
                 assert!(
-                    apart <= 1e-5 * scale + 1e-35,
+                    error <= 1e-5 * scale + 1e-35,
                     "{dots:?} element {i}: got {got}, expected {want}, magnitude {scale}"
                 );
             }
@@ -225,7 +225,7 @@ proptest! {
         let x: Vec<f32> = noise(seed, 4 * BLOCK).iter().map(|x| x * 2f32.powi(exponent)).collect();
         for isa in all() {
             for (block, x) in quantize(isa, &x).iter().zip(x.as_chunks::<BLOCK>().0) {
-                let want = &activations::plain(x, isa.adds_pairs());
+                let want = &activations::scalar(x, isa.adds_pairs());
                 prop_assert_eq!(bytemuck::bytes_of(block), bytemuck::bytes_of(want), "{:?}", isa);
                 let sum = |codes: &[i8]| codes.iter().map(|&c| i32::from(c)).sum::<i32>();
                 let totals = [0..16, 16..32, 0..32].map(|part| block.scale * sum(&block.codes[part]) as f32);
@@ -241,7 +241,7 @@ proptest! {
 }
 
 #[test]
-fn every_type_is_right_in_every_kernel() {
+fn every_dtype_is_correct_in_every_kernel() {
     for kind in 0..QUANTIZED.len() {
         for rows in [1, 3, 9, 70] {
             let (parts, cols) = parts(&[(kind, 40)], 3, 5);
@@ -252,7 +252,7 @@ fn every_type_is_right_in_every_kernel() {
 
 /// Worst case for overflow: all activations are ±127 and all codes of a block are equal.
 #[test]
-fn the_largest_sums_fit_their_bits() {
+fn accumulators_do_not_overflow() {
     for &dtype in QUANTIZED {
         let cols = dtype.block_len();
         let usable = |block: &[u8]| {
@@ -279,7 +279,7 @@ fn the_largest_sums_fit_their_bits() {
 }
 
 #[test]
-fn zeros_stay_zeros_and_what_is_not_finite_does_not_pass_for_a_number() {
+fn zeros_stay_zero_and_non_finite_values_become_nan() {
     for isa in all() {
         let zeros = quantize(isa, &[0.0; BLOCK]);
         assert_eq!((zeros[0].codes, zeros[0].scale, zeros[0].totals), ([0; BLOCK], 0.0, [0.0; 3]), "{isa:?}");

@@ -3,8 +3,8 @@
 #![allow(unsafe_code)]
 
 use super::buffer::{Buffer, Shared, Vector};
+use super::matmul::{Group, Grouped, Matmul};
 use super::matrix::Matrix;
-use super::product::{Group, Grouped, Products};
 use super::rows;
 use super::simd::Isa;
 use super::threads::ThreadPool;
@@ -57,12 +57,13 @@ impl Mixture {
     }
 
     /// Preallocates scratch for `rows` rows through `layer`, so that steps do not allocate.
-    pub fn reserve(&mut self, products: &mut Products, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
+    pub fn reserve(&mut self, matmul: &mut Matmul, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
             return Err(DeviceError::Unsupported("MoE layer has no experts".into()));
         };
-        let alike = |other: &Expert<Matrix, Vector>| gate_up.is_like(&other.gate_up) && down.is_like(&other.down);
-        if !layer.experts.iter().all(alike) {
+        let same_layout =
+            |other: &Expert<Matrix, Vector>| gate_up.same_layout(&other.gate_up) && down.same_layout(&other.down);
+        if !layer.experts.iter().all(same_layout) {
             return Err(DeviceError::Unsupported("experts of one layer must have the same dtype and shape".into()));
         }
         let (experts, picks) = (layer.experts.len(), rows * layer.routing.chosen);
@@ -78,7 +79,7 @@ impl Mixture {
             }
         }
         for weight in [gate_up, down] {
-            products.reserve(picks, picks, 2 * experts, weight)?;
+            matmul.reserve(picks, picks, 2 * experts, weight)?;
         }
         self.picks.reserve(picks);
         self.slots.reserve(picks);
@@ -92,19 +93,19 @@ impl Mixture {
     pub fn run(
         &mut self,
         threads: &mut ThreadPool,
-        (isa, products): (Isa, &mut Products),
+        (isa, matmul): (Isa, &mut Matmul),
         (x, routed): (&Buffer, &Buffer),
         rows: usize,
         layer: &Experts<Matrix, Vector>,
         out: &mut Buffer,
     ) {
-        let chosen = layer.routing.chosen;
+        let top_k = layer.routing.chosen;
         let scored = (&layer.router, layer.router_bias.as_ref());
-        products.run(threads, routed, rows, scored, false, &mut self.scores);
-        self.choose(threads, rows, layer);
-        let few = self.lay_out(products, rows, layer);
+        matmul.run(threads, routed, rows, scored, false, &mut self.scores);
+        self.route(threads, rows, layer);
+        let gemv_runs = self.permute(matmul, rows, layer);
 
-        let (width, total) = (x.cols(), rows * chosen);
+        let (width, total) = (x.cols(), rows * top_k);
         let (target, sources) = (Shared::new(self.x.as_mut_slice()), &self.sources);
         threads.run(total, (1 << 14) / width + 1, &|_, range| {
             for slot in range {
@@ -115,39 +116,39 @@ impl Mixture {
         });
         let Self { x: gathered, gate_up, activated, out: results, runs, .. } = self;
         let experts = layer.experts.len();
-        each_kind(runs, few, |runs, is_few| {
+        each_kind(runs, gemv_runs, |runs, uses_gemv| {
             let group = |i: usize| {
                 let Run { kind, first, rows, tiles } = runs[i];
                 let Expert { gate_up, gate_up_bias, .. } = &layer.experts[kind % experts];
                 Group { first, rows, tiles, weight: gate_up, bias: gate_up_bias.as_ref() }
             };
             let job = Grouped { x: gathered, groups: runs.len(), group: &group, add: false, out: gate_up };
-            products.grouped(threads, job, is_few);
+            matmul.grouped(threads, job, uses_gemv);
         });
         rows::glu(threads, isa, gate_up, total, layer.gating, activated);
-        each_kind(runs, few, |runs, is_few| {
+        each_kind(runs, gemv_runs, |runs, uses_gemv| {
             let group = |i: usize| {
                 let Run { kind, first, rows, tiles } = runs[i];
                 let Expert { down, down_bias, .. } = &layer.experts[kind % experts];
                 Group { first, rows, tiles, weight: down, bias: down_bias.as_ref() }
             };
             let job = Grouped { x: activated, groups: runs.len(), group: &group, add: false, out: results };
-            products.grouped(threads, job, is_few);
+            matmul.grouped(threads, job, uses_gemv);
         });
-        self.combine(threads, rows, chosen, out);
+        self.combine(threads, rows, top_k, out);
     }
 
-    fn choose(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>) {
-        let (chosen, experts) = (layer.routing.chosen, layer.experts.len());
-        self.picks.resize(rows * chosen, Pick::default());
+    fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>) {
+        let (top_k, experts) = (layer.routing.chosen, layer.experts.len());
+        self.picks.resize(rows * top_k, Pick::default());
         let (picks, scores) = (Shared::new(&mut self.picks), &self.scores);
         let correction = layer.correction.as_ref().map(Vector::as_slice);
         let scales = layer.scales.as_ref().map(Vector::as_slice);
         threads.run(rows, (1 << 12) / experts + 1, &|_, range| {
             for row in range {
                 // SAFETY: only this chunk of the parallel loop accesses row `row`.
-                let picks = unsafe { picks.range(row * chosen..(row + 1) * chosen) };
-                choose(scores.row(row), correction, &layer.routing, picks);
+                let picks = unsafe { picks.range(row * top_k..(row + 1) * top_k) };
+                route(scores.row(row), correction, &layer.routing, picks);
                 if let Some(scales) = scales {
                     picks.iter_mut().for_each(|pick| pick.weight *= scales[pick.expert as usize]);
                 }
@@ -156,10 +157,10 @@ impl Mixture {
     }
 
     /// Assigns each pick a slot so that every run is contiguous. Returns the number of GEMV runs.
-    fn lay_out(&mut self, products: &Products, rows: usize, layer: &Experts<Matrix, Vector>) -> usize {
+    fn permute(&mut self, matmul: &Matmul, rows: usize, layer: &Experts<Matrix, Vector>) -> usize {
         let experts = layer.experts.len();
         let Expert { gate_up, down, .. } = &layer.experts[0];
-        let decoding = products.decoding.min(rows) * layer.routing.chosen;
+        let decoding = matmul.decoding.min(rows) * layer.routing.chosen;
         let kind = |index: usize, pick: &Pick| pick.expert as usize + if index < decoding { 0 } else { experts };
         self.counts.clear();
         self.counts.resize(2 * experts, 0);
@@ -167,19 +168,19 @@ impl Mixture {
             self.counts[kind(i, pick)] += 1;
         }
         self.runs.clear();
-        let (mut first, mut few) = (0, 0);
+        let (mut first, mut gemv_runs) = (0, 0);
         for wanted in [true, false] {
             let mut tiles = 0;
             for (kind, &rows) in self.counts.iter().enumerate().filter(|(_, rows)| **rows > 0) {
                 let rows = rows as usize;
-                let is_few = [gate_up, down].iter().all(|weight| products.is_few(rows, kind < experts, weight));
-                if is_few == wanted {
+                let uses_gemv = [gate_up, down].iter().all(|weight| matmul.uses_gemv(rows, kind < experts, weight));
+                if uses_gemv == wanted {
                     self.runs.push(Run { kind, first, rows, tiles });
                     first += rows;
-                    tiles += products.tiles(rows);
+                    tiles += matmul.tiles(rows);
                 }
             }
-            few = if wanted { self.runs.len() } else { few };
+            gemv_runs = if wanted { self.runs.len() } else { gemv_runs };
         }
         for run in &self.runs {
             self.counts[run.kind] = run.first as u32;
@@ -193,19 +194,19 @@ impl Mixture {
             self.sources[*next as usize] = (i / layer.routing.chosen) as u32;
             *next += 1;
         }
-        few
+        gemv_runs
     }
 
     /// Adds the weighted sum of each row's expert outputs to `out`.
-    fn combine(&self, threads: &mut ThreadPool, rows: usize, chosen: usize, out: &mut Buffer) {
+    fn combine(&self, threads: &mut ThreadPool, rows: usize, top_k: usize, out: &mut Buffer) {
         let Self { picks, slots, out: results, .. } = self;
         let (width, stride) = (results.cols(), out.cols());
         let target = Shared::new(out.as_mut_slice());
-        threads.run(rows, (1 << 13) / (width * chosen) + 1, &|_, range| {
+        threads.run(rows, (1 << 13) / (width * top_k) + 1, &|_, range| {
             for row in range {
                 // SAFETY: only this chunk of the parallel loop accesses row `row`.
                 let out = unsafe { target.range(row * stride..row * stride + width) };
-                for i in row * chosen..(row + 1) * chosen {
+                for i in row * top_k..(row + 1) * top_k {
                     let weight = picks[i].weight;
                     out.iter_mut().zip(results.row(slots[i] as usize)).for_each(|(out, x)| *out += weight * x);
                 }
@@ -215,17 +216,17 @@ impl Mixture {
 }
 
 /// Visits the GEMV runs, then the GEMM runs, skipping an empty set.
-fn each_kind(runs: &[Run], few: usize, mut visit: impl FnMut(&[Run], bool)) {
-    let (few, many) = runs.split_at(few);
-    for (runs, is_few) in [(few, true), (many, false)] {
+fn each_kind(runs: &[Run], gemv_runs: usize, mut visit: impl FnMut(&[Run], bool)) {
+    let (gemv_runs, gemm_runs) = runs.split_at(gemv_runs);
+    for (runs, uses_gemv) in [(gemv_runs, true), (gemm_runs, false)] {
         if !runs.is_empty() {
-            visit(runs, is_few);
+            visit(runs, uses_gemv);
         }
     }
 }
 
 /// Top-k routing: selects the highest-scoring experts (ties go to the lower index) and computes their weights.
-fn choose(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
+fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
     let logistic = |score: f32| 1.0 / (1.0 + (-score).exp());
     let mut filled = 0;
     for (expert, &score) in scores.iter().enumerate() {

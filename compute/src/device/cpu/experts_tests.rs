@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::product_tests::{noise, raw};
+use super::matmul_tests::{noise, raw};
 use super::simd::tests::isas;
 use super::*;
 use crate::device::experts::{Expert, Routing};
@@ -23,7 +23,12 @@ fn vector(seed: u64, len: usize) -> Vector {
 }
 
 /// Reference output for one row; selects the top-k experts by sorting.
-fn plain(x: &[f32], layer: &Experts<Matrix, Vector>, router: &[f32], weights: &[(Vec<f32>, Vec<f32>)]) -> Vec<f64> {
+fn reference_row(
+    x: &[f32],
+    layer: &Experts<Matrix, Vector>,
+    router: &[f32],
+    weights: &[(Vec<f32>, Vec<f32>)],
+) -> Vec<f64> {
     let slice = |v: &Option<Vector>| v.as_ref().map(|v| v.as_slice().to_vec());
     let scores = reference::linear(x, router, HIDDEN, slice(&layer.router_bias).as_deref());
     let sigmoid = |x: f64| 1.0 / (1.0 + (-x).exp());
@@ -109,7 +114,7 @@ proptest! {
             let own = std::mem::replace(&mut layer.experts[0].down, other);
             prop_assert_eq!(device.reserve_experts(40, &layer).is_err(), experts > 1);
             layer.experts[0].down = own;
-            device.products.decoding = decoding;
+            device.matmul.decoding = decoding;
             let mut x = device.buffer(40, HIDDEN).unwrap();
             x.as_mut_slice().copy_from_slice(&noise(seed + 5, 40 * HIDDEN));
             let mut out = device.buffer(40, HIDDEN).unwrap();
@@ -117,7 +122,7 @@ proptest! {
             device.experts(&x, &x, rows, &layer, &mut out);
             prop_assert!(out.as_slice()[rows * HIDDEN..].iter().all(|x| *x == 1.0), "wrote beyond the rows");
             for r in 0..rows {
-                let want = plain(x.row(r), &layer, &plain_router, &weights);
+                let want = reference_row(x.row(r), &layer, &plain_router, &weights);
                 // Fast math rounds both operands of some matmuls to eight significant bits.
                 let tol = if fast { 0.1 } else { 1e-4 };
                 let size = want.iter().fold(1.0f64, |a, b| a.max(b.abs()));

@@ -15,25 +15,25 @@ use crate::device::tensor::DType;
 pub(super) const SUM: usize = 16;
 
 /// Software prefetch distance in bytes. Hardware prefetchers stop at page boundaries.
-const AHEAD: usize = 4096;
+const PREFETCH_DISTANCE: usize = 4096;
 
 /// Prefetches `bytes` bytes at [`PREFETCH_DISTANCE`] past `part`. A core stalls with more than about ten outstanding
 /// cache misses, so calls must be interleaved with the arithmetic rather than issued up front.
 #[inline(always)]
-pub(super) unsafe fn ask<S: Simd>(part: *const u8, bytes: usize) {
+pub(super) unsafe fn prefetch<S: Simd>(part: *const u8, bytes: usize) {
     for at in (0..bytes).step_by(64) {
         // SAFETY: the caller guarantees that the instruction set is available.
-        unsafe { S::prefetch(part.wrapping_add(AHEAD + at)) };
+        unsafe { S::prefetch(part.wrapping_add(PREFETCH_DISTANCE + at)) };
     }
 }
 
 /// Prefetches the next weights in equal parts while the current ones are multiplied, keeping memory busy.
-pub(super) struct Ahead {
+pub(super) struct Prefetcher {
     at: *const u8,
     step: usize,
 }
 
-impl Ahead {
+impl Prefetcher {
     /// Covers `bytes` bytes from `at` in `parts` parts. The address need not be valid.
     pub fn new(at: *const u8, bytes: usize, parts: usize) -> Self {
         Self { at, step: bytes.div_ceil(parts) }
@@ -41,8 +41,8 @@ impl Ahead {
 
     /// Prefetches the next part, up to `limit` bytes. `limit` should be a compile-time constant.
     #[inline(always)]
-    pub unsafe fn ask<S: Simd>(&mut self, most: usize) {
-        for line in 0..most.div_ceil(64) {
+    pub unsafe fn prefetch<S: Simd>(&mut self, limit: usize) {
+        for line in 0..limit.div_ceil(64) {
             if line > 0 && 64 * line >= self.step {
                 break;
             }
@@ -64,7 +64,7 @@ pub(super) trait Format {
     /// Bytes per group of one panel.
     const BYTES: usize;
     /// Whether [`gemv`](Self::gemv) issues its own prefetches, one part of a group at a time.
-    const ASKS: bool = false;
+    const PREFETCHES: bool = false;
 
     /// Packs one output feature, in its file encoding, into `lane` of a zeroed panel.
     fn pack(_dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
@@ -81,7 +81,7 @@ pub(super) trait Format {
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]);
 
     /// `acc[r] += group · x[r]`.
-    unsafe fn product<S: Simd, const V: usize, const R: usize>(
+    unsafe fn gemv<S: Simd, const V: usize, const R: usize>(
         group: *const u8,
         x: &[*const f32; R],
         sums: &[*const f32; R],
@@ -105,7 +105,7 @@ impl Format for F32 {
     }
 
     #[inline(always)]
-    unsafe fn product<S: Simd, const V: usize, const R: usize>(
+    unsafe fn gemv<S: Simd, const V: usize, const R: usize>(
         group: *const u8,
         x: &[*const f32; R],
         _: &[*const f32; R],
@@ -145,7 +145,7 @@ impl Format for F16 {
     }
 
     #[inline(always)]
-    unsafe fn product<S: Simd, const V: usize, const R: usize>(
+    unsafe fn gemv<S: Simd, const V: usize, const R: usize>(
         group: *const u8,
         x: &[*const f32; R],
         _: &[*const f32; R],
@@ -189,7 +189,7 @@ impl Format for Bf16 {
     }
 
     #[inline(always)]
-    unsafe fn product<S: Simd, const V: usize, const R: usize>(
+    unsafe fn gemv<S: Simd, const V: usize, const R: usize>(
         group: *const u8,
         x: &[*const f32; R],
         _: &[*const f32; R],

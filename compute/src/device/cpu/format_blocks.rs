@@ -5,7 +5,7 @@
 
 use std::marker::PhantomData;
 
-use super::format::{Format, SUM, ask};
+use super::format::{Format, SUM, prefetch};
 use super::layout::{BLOCK, LINE, Numbers, Piece, QUADS, Quantized, Scales};
 use super::simd::{PANEL, Simd, lanes};
 use crate::device::tensor::DType;
@@ -42,11 +42,11 @@ impl<Q: Quantized> Packed<Q> {
 
     /// [Prefetches](prefetch) part `part` of `parts` of an upcoming block.
     #[inline(always)]
-    pub unsafe fn ask_part<S: Simd>(&self, part: usize, parts: usize) {
+    pub unsafe fn prefetch_part<S: Simd>(&self, part: usize, parts: usize) {
         let lines = const { (Q::BYTES / Q::LAYOUT.blocks()).div_ceil(64) };
         let (first, end) = (lines * part / parts, lines * (part + 1) / parts);
         // SAFETY: the caller guarantees that the instruction set is available.
-        unsafe { ask::<S>(self.block.wrapping_add(64 * first), 64 * (end - first)) }
+        unsafe { prefetch::<S>(self.block.wrapping_add(64 * first), 64 * (end - first)) }
     }
 
     /// The codes of a quad, one in each byte.
@@ -159,7 +159,7 @@ unsafe fn piece<S: Simd>(lines: *const u32, piece: Piece) -> S::I {
 impl<Q: Quantized> Format for Q {
     const K: usize = BLOCK * Q::LAYOUT.blocks();
     const BYTES: usize = Q::LAYOUT.head() + Q::LAYOUT.blocks() * Q::LAYOUT.block_bytes();
-    const ASKS: bool = Q::LAYOUT.blocks() > 1;
+    const PREFETCHES: bool = Q::LAYOUT.blocks() > 1;
 
     fn pack(dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
         Q::LAYOUT.pack(const { &Q::LAYOUT.pieces() }, dtype, row, lane, panel);
@@ -170,7 +170,7 @@ impl<Q: Quantized> Format for Q {
     }
 
     #[inline(always)]
-    unsafe fn product<S: Simd, const V: usize, const R: usize>(
+    unsafe fn gemv<S: Simd, const V: usize, const R: usize>(
         group: *const u8,
         x: &[*const f32; R],
         sums: &[*const f32; R],
@@ -181,8 +181,8 @@ impl<Q: Quantized> Format for Q {
         unsafe {
             for index in 0..Q::K / BLOCK {
                 let block = Packed::<Q>::new(group, index);
-                if Q::ASKS {
-                    block.ask_part::<S>(0, 1);
+                if Q::PREFETCHES {
+                    block.prefetch_part::<S>(0, 1);
                 }
                 let quads = block.quads::<S, V>();
                 for run in 0..BLOCK / len {

@@ -7,7 +7,7 @@
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::format::{Ahead, Format};
+use super::format::{Format, Prefetcher};
 use super::matrix::{Segment, with_format};
 use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
@@ -74,20 +74,20 @@ impl Kernel for PackTile {
 /// # Safety
 /// `isa` must be available, `cols` must start at a group boundary, and `out` must hold `cols` rounded up to groups.
 #[inline(never)]
-pub(super) unsafe fn widen(isa: Isa, segment: &Segment, panel: usize, cols: Range<usize>, out: *mut f32) {
+pub(super) unsafe fn dequantize(isa: Isa, segment: &Segment, panel: usize, cols: Range<usize>, out: *mut f32) {
     let panel = segment.panel(panel);
     // SAFETY: guaranteed by the caller.
-    with_format!(segment.dtype, F => unsafe { dispatch(isa, Widen { panel, cols, out, format: PhantomData::<F> }) })
+    with_format!(segment.dtype, F => unsafe { dispatch(isa, Dequantize { panel, cols, out, format: PhantomData::<F> }) })
 }
 
-struct Widen<'a, F> {
+struct Dequantize<'a, F> {
     panel: &'a [u8],
     cols: Range<usize>,
     out: *mut f32,
     format: PhantomData<F>,
 }
 
-impl<F: Format> Kernel for Widen<'_, F> {
+impl<F: Format> Kernel for Dequantize<'_, F> {
     type Out = ();
 
     #[inline(always)]
@@ -133,11 +133,11 @@ impl Kernel for Gemm<'_> {
                 let next =
                     if panel + 1 < self.panels.end { (panel + 1, depth) } else { (self.panels.start, depth + 1) };
                 let next = self.segment.panel(next.0).as_ptr().wrapping_add(next.1 * size);
-                let mut ahead = Ahead::new(next, size, passes * cols);
+                let mut ahead = Prefetcher::new(next, size, passes * cols);
                 // SAFETY: the pointer fields have their documented shapes. The dequantized weights cover `cols` rounded
                 // up to groups, which is at most DEPTH.
                 unsafe {
-                    widen(S::ISA, self.segment, panel, k..k + cols, self.scratch);
+                    dequantize(S::ISA, self.segment, panel, k..k + cols, self.scratch);
                     for tile in 0..tiles {
                         let x = self.x.add((depth * tiles + tile) * DEPTH * TILE);
                         let rows = TILE.min(self.rows - tile * TILE);
@@ -159,7 +159,7 @@ impl Gemm<'_> {
         row: usize,
         rows: usize,
         cols: usize,
-        ahead: &mut Ahead,
+        ahead: &mut Prefetcher,
     ) {
         let out = self.segment.first + panel * PANEL;
         let outs = self.segment.panel_outs(panel);
@@ -204,7 +204,7 @@ unsafe fn micro_tile<S: Simd, const V: usize>(
     c: *mut f32,
     stride: usize,
     load: bool,
-    ahead: &mut Ahead,
+    ahead: &mut Prefetcher,
 ) {
     // SAFETY: guaranteed by the caller.
     unsafe {
@@ -254,7 +254,7 @@ pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
     c: *mut f32,
     stride: usize,
     load: bool,
-    mut ahead: Option<&mut Ahead>,
+    mut ahead: Option<&mut Prefetcher>,
 ) {
     // SAFETY: guaranteed by the caller.
     unsafe {
@@ -262,7 +262,7 @@ pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
         let (mut x, mut w) = (x, w);
         for _ in 0..depth {
             if let Some(ahead) = &mut ahead {
-                ahead.ask::<S>(64);
+                ahead.prefetch::<S>(64);
             }
             let weights: [S::F; W] = lanes!(S, W, v => S::load(w.wrapping_add(v * S::LANES)));
             for r in 0..R {

@@ -7,7 +7,7 @@
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::format::{Ahead, Format, SUM, ask};
+use super::format::{Format, Prefetcher, SUM, prefetch};
 use super::gemm::DEPTH;
 use super::matrix::{Segment, with_format};
 use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
@@ -59,7 +59,7 @@ impl Gemv<'_> {
         // gain, since later passes find the panel in cache.
         let passes = self.rows.div_ceil(8 / V);
         for panel in self.panels.clone() {
-            let mut ahead = Ahead::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
+            let mut ahead = Prefetcher::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
             let mut row = 0;
             while row < self.rows {
                 // SAFETY: `row` is below `self.rows`.
@@ -82,7 +82,7 @@ impl Gemv<'_> {
         &self,
         panel: usize,
         row: usize,
-        ahead: &mut Ahead,
+        ahead: &mut Prefetcher,
     ) -> usize {
         let rows = R.min(self.rows - row);
         let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
@@ -98,8 +98,8 @@ impl Gemv<'_> {
             for done in (0..self.segment.groups).step_by(DEPTH / F::K) {
                 let mut acc = [[S::splat(0.0); V]; R];
                 for _ in 0..(DEPTH / F::K).min(self.segment.groups - done) {
-                    if R > 1 && !F::ASKS {
-                        ahead.ask::<S>(F::BYTES);
+                    if R > 1 && !F::PREFETCHES {
+                        ahead.prefetch::<S>(F::BYTES);
                     }
                     step::<F, S, V, R>(group, &mut x, &mut sums, &mut acc);
                     group = group.add(F::BYTES);
@@ -143,13 +143,13 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
         for v in 0..V {
             S::store(lanes.as_mut_ptr().add(v * S::LANES), acc[v]);
         }
-        store_some(std::slice::from_raw_parts_mut(out, outs), &lanes, bias, first, add);
+        store_slow(std::slice::from_raw_parts_mut(out, outs), &lanes, bias, first, add);
     }
 }
 
 /// Slow path of [`store`] for a bias or a partial panel. Compiled once instead of into every kernel.
 #[inline(never)]
-fn store_some(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first: usize, add: bool) {
+fn store_slow(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first: usize, add: bool) {
     for (i, (out, sum)) in out.iter_mut().zip(sums).enumerate() {
         let sum = if add { *out + sum } else { *sum };
         *out = bias.map_or(sum, |bias| sum + bias[first + i]);
@@ -166,10 +166,10 @@ unsafe fn step<F: Format, S: Simd, const V: usize, const R: usize>(
 ) {
     // SAFETY: the caller passes a valid group and its activations.
     unsafe {
-        if R == 1 && !F::ASKS {
-            ask::<S>(group, F::BYTES);
+        if R == 1 && !F::PREFETCHES {
+            prefetch::<S>(group, F::BYTES);
         }
-        F::product::<S, V, R>(group, x, sums, acc);
+        F::gemv::<S, V, R>(group, x, sums, acc);
         for r in 0..R {
             x[r] = x[r].add(F::K);
             sums[r] = sums[r].wrapping_add(F::K / SUM);

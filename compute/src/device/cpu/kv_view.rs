@@ -47,7 +47,7 @@ impl KvView {
     }
 
     /// Whether a run is within the bounds of the pool.
-    pub fn holds(&self, run: &KvRun) -> bool {
+    pub fn contains(&self, run: &KvRun) -> bool {
         run.block < self.blocks && run.tokens as usize <= self.block_tokens
     }
 
@@ -85,7 +85,7 @@ pub(super) unsafe fn load<S: Simd>(row: *const u8, i: usize, dtype: KvDtype) -> 
 /// # Safety
 /// `row` must hold `d` elements, and `out` must hold `d` rounded up to LANES, at stride `step`.
 #[inline(always)]
-pub(super) unsafe fn widen<S: Simd>(
+pub(super) unsafe fn upcast<S: Simd>(
     row: *const u8,
     d: usize,
     dtype: KvDtype,
@@ -146,7 +146,7 @@ pub(super) unsafe fn load_pair<S: Simd>(row: *const u8, i: usize) -> (S::F, S::F
 /// # Safety
 /// As for [`upcast`].
 #[inline(always)]
-pub(super) unsafe fn widen_pairs<S: Simd>(row: *const u8, d: usize, ahead: *const u8, out: *mut f32, step: usize) {
+pub(super) unsafe fn upcast_pairs<S: Simd>(row: *const u8, d: usize, ahead: *const u8, out: *mut f32, step: usize) {
     // SAFETY: guaranteed by the caller.
     unsafe {
         for i in (0..d).step_by(2 * S::LANES) {

@@ -55,7 +55,7 @@ impl Lanes {
             let queries = &qkv.row(row as usize)[..shape.q_width()];
             lane.port.outbox.write_row((layer % SLOTS) as u8, i, bytemuck::cast_slice(queries));
         }
-        lane.port.words.raise_sent();
+        lane.port.words.increment_sent();
     }
 
     /// The partials in the inbox, or `None` if the lane was lost.

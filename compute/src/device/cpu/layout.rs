@@ -9,7 +9,7 @@
 use half::{bf16, f16};
 
 use super::affine::{self, RUN, Terms};
-use super::grids;
+use super::codebooks;
 use super::quant::half_at;
 use super::simd::PANEL;
 use crate::device::tensor::DType;
@@ -94,29 +94,29 @@ layouts! {
     Nvfp4: 4, 16, Scales::F32, table(&super::quant::MXFP4, 2.0, 4);
     Iq4Nl: 4, 32, Scales::F16, table(&super::quant::IQ4, 1.0, 4);
     Iq4Xs: 4, 32, Scales::Bytes(1.0), table(&super::quant::IQ4, 1.0, 4);
-    Iq3S: 4, 32, Scales::Bytes(1.0), table(&grids::IQ3_S, 1.0, 4);
-    Iq3Xxs: 4, 32, Scales::Bytes(0.25), table(&grids::IQ3_XXS, 1.0, 4);
-    Iq2: 3, 16, Scales::Bytes(0.125), table(&grids::IQ2, 1.0, 3);
-    Iq1: 3, 16, Scales::Bytes(0.125), table(&grids::IQ1, 1.0, 3);
+    Iq3S: 4, 32, Scales::Bytes(1.0), table(&codebooks::IQ3_S, 1.0, 4);
+    Iq3Xxs: 4, 32, Scales::Bytes(0.25), table(&codebooks::IQ3_XXS, 1.0, 4);
+    Iq2: 3, 16, Scales::Bytes(0.125), table(&codebooks::IQ2, 1.0, 3);
+    Iq1: 3, 16, Scales::Bytes(0.125), table(&codebooks::IQ1, 1.0, 3);
 }
 
 /// Lookup table for `bits`-bit codes: `values` times `factor`. [`affine::read`] divides the scale by the same factor.
 const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
-    let (mut numbers, mut place) = ([0; 16], 0);
-    while place < 16 {
-        if values[place] != 0.0 {
-            let code = if bits == 3 { short(place as u8) as usize } else { place };
+    let (mut numbers, mut index) = ([0; 16], 0);
+    while index < 16 {
+        if values[index] != 0.0 {
+            let code = if bits == 3 { to_3_bits(index as u8) as usize } else { index };
             assert!(numbers[code] == 0, "too few bits for the table");
-            numbers[code] = (values[place] * factor) as i8;
+            numbers[code] = (values[index] * factor) as i8;
         }
-        place += 1;
+        index += 1;
     }
     Numbers::Table(numbers)
 }
 
 /// Compresses to three bits an index into a table that uses only the first four entries of each half.
-const fn short(place: u8) -> u8 {
-    place & 3 | place >> 1 & 4
+const fn to_3_bits(index: u8) -> u8 {
+    index & 3 | index >> 1 & 4
 }
 
 impl Layout {
@@ -189,11 +189,11 @@ impl Layout {
         for raw in row.chunks_exact(dtype.block_bytes()) {
             affine::read(dtype, raw, codes, terms);
             if self.bits == 3 && matches!(self.numbers, Numbers::Table(_)) {
-                codes.iter_mut().for_each(|code| *code = short(*code));
+                codes.iter_mut().for_each(|code| *code = to_3_bits(*code));
             }
             let (head, mut common) = (panel.split_off_mut(..self.head()).expect("panel fits the row"), [1.0; 2]);
             for (term, head) in head.chunks_exact_mut(2 * PANEL).enumerate() {
-                common[term] = common_factor(dtype, raw, term);
+                common[term] = super_block_scale(dtype, raw, term);
                 head[2 * lane..][..2].copy_from_slice(&f16::from_f32(common[term]).to_le_bytes());
             }
             for (codes, terms) in codes.as_chunks::<BLOCK>().0.iter().zip(terms.as_chunks::<{ BLOCK / RUN }>().0) {
@@ -260,11 +260,11 @@ impl Layout {
 }
 
 /// The f16 super-block factor of the scales (`term` = 0) or offsets (`term` = 1) of 256 elements.
-fn common_factor(dtype: DType, raw: &[u8], term: usize) -> f32 {
+fn super_block_scale(dtype: DType, raw: &[u8], term: usize) -> f32 {
     match dtype {
         DType::Q2K => half_at(raw, 80 + 2 * term),
         DType::Q3K | DType::Q6K => half_at(raw, raw.len() - 2),
-        DType::Iq1M => grids::iq1_m_scale(raw),
+        DType::Iq1M => codebooks::iq1_m_scale(raw),
         _ => half_at(raw, 2 * term),
     }
 }

@@ -3,7 +3,7 @@
 
 use half::bf16;
 
-use super::buffer::{Arena, Plot, Shared};
+use super::buffer::{Arena, ArenaSlice, Shared};
 use super::format::Format;
 use super::simd::PANEL;
 use super::threads::ThreadPool;
@@ -58,11 +58,11 @@ pub(super) struct Segment {
     /// Number of groups along the input dimension.
     pub groups: usize,
     panel_bytes: usize,
-    data: Plot,
+    data: ArenaSlice,
 }
 
 impl Segment {
-    pub fn is_quantised(&self) -> bool {
+    pub fn is_quantized(&self) -> bool {
         self.dtype.block_len() > 1
     }
 
@@ -101,7 +101,7 @@ impl Segment {
         let total = panels
             .checked_mul(panel_bytes)
             .ok_or_else(|| DeviceError::OutOfMemory(format!("size of a {outs}x{cols} matrix overflows")))?;
-        let mut data = arena.take(total)?;
+        let mut data = arena.alloc(total)?;
         let target = Shared::new(data.bytes_mut());
         threads.run(panels, 1, &|_, range| {
             for panel in range {
@@ -148,12 +148,12 @@ impl Matrix {
         for part in parts {
             check(part, cols)?;
         }
-        let widened: Vec<_> =
-            parts.iter().map(|part| (part.dtype == DType::F8E4m3).then(|| widen(part, threads))).collect();
+        let dequantized: Vec<_> =
+            parts.iter().map(|part| (part.dtype == DType::F8E4m3).then(|| dequantize_fp8(part, threads))).collect();
         let parts: Vec<RawTensor<'_>> = parts
             .iter()
-            .zip(&widened)
-            .map(|(part, widened)| match widened {
+            .zip(&dequantized)
+            .map(|(part, dequantized)| match dequantized {
                 Some(bytes) => RawTensor { dtype: DType::Bf16, bytes, stored: None, scales: None, ..*part },
                 None => *part,
             })
@@ -183,7 +183,7 @@ impl Matrix {
     }
 
     /// Whether both matrices have the same shape and dtypes.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn same_layout(&self, other: &Self) -> bool {
         let shape = |segment: &Segment| (segment.dtype, segment.outs, segment.groups);
         self.cols == other.cols && self.segments.iter().map(shape).eq(other.segments.iter().map(shape))
     }
@@ -246,7 +246,7 @@ pub(super) fn check(part: &RawTensor<'_>, cols: usize) -> Result<()> {
 
 /// Dequantizes FP8 weights to bf16: code times scale in f32, rounded to nearest even. An FP8 model therefore uses as
 /// much memory on the CPU as a bf16 model.
-fn widen(part: &RawTensor<'_>, threads: &mut ThreadPool) -> Vec<u8> {
+fn dequantize_fp8(part: &RawTensor<'_>, threads: &mut ThreadPool) -> Vec<u8> {
     let row_bytes = 2 * part.cols;
     let mut bytes = vec![0; part.rows * row_bytes];
     let Some(scales) = part.scales else { unreachable!("`check` verified that FP8 tensors have scales") };

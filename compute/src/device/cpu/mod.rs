@@ -5,12 +5,13 @@ mod activations;
 pub mod affine;
 mod amx;
 mod attention;
-mod attention_few;
-mod attention_many;
+mod attention_decode;
+mod attention_prefill;
 #[cfg(test)]
 mod attention_tests;
 pub mod bandwidth;
 mod buffer;
+mod codebooks;
 mod dot;
 #[cfg(test)]
 mod dot_tests;
@@ -19,18 +20,18 @@ mod experts;
 mod experts_tests;
 mod format;
 mod format_blocks;
-mod format_dots;
+mod format_int8;
 mod gemm;
+mod gemm_int8;
 mod gemv;
-mod gemv_dots;
-mod grids;
+mod gemv_int8;
 mod kv_view;
 mod lanes;
 mod layout;
-mod matrix;
-mod product;
+mod matmul;
 #[cfg(test)]
-mod product_tests;
+mod matmul_tests;
+mod matrix;
 pub mod quant;
 pub mod reference;
 mod row_kernels;
@@ -38,7 +39,6 @@ mod rows;
 #[cfg(test)]
 mod rows_tests;
 mod simd;
-mod spread;
 mod step;
 mod ternary;
 pub mod threads;
@@ -53,7 +53,7 @@ use attention::{Attend, Attention};
 use buffer::Arena;
 use experts::Mixture;
 use lanes::{Lanes, Partials};
-use product::{FEW_ROWS, Products};
+use matmul::{GEMV_ROWS, Matmul};
 use step::Step;
 use threads::ThreadPool;
 
@@ -61,8 +61,8 @@ use super::experts::{Experts, Gating};
 use super::mailbox::LanePort;
 use super::tensor::RawTensor;
 use super::{
-    AttentionShape, Device, DeviceError, Growth, HeadNorms, HeldStep, HolderKernel, LaneRows, LayerAttention, Norm,
-    Pass, Result, Rope, SlotBody, StepInput,
+    AttentionShape, Device, DeviceError, HeadNorms, HeldStep, HolderKernel, LaneRows, LayerAttention, Norm, Pass,
+    QueryScaling, Result, Rope, SlotBody, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -109,7 +109,7 @@ pub struct CpuDevice {
     isa: Isa,
     weights: Arena,
     step: Step,
-    products: Products,
+    matmul: Matmul,
     mixture: Mixture,
     attention: Attention,
     lanes: Lanes,
@@ -122,7 +122,7 @@ impl CpuDevice {
         let threads = ThreadPool::new(options.threads, options.pin)?;
         let mut step = Step::default();
         step.reserve(options.max_rows);
-        let products = Products::new(isa, options.math, threads.threads())?;
+        let matmul = Matmul::new(isa, options.math, threads.threads())?;
         let attention = Attention::new(isa, threads.threads());
         let mixture = Mixture::new()?;
         Ok(Self {
@@ -131,7 +131,7 @@ impl CpuDevice {
             isa,
             weights: Arena::default(),
             step,
-            products,
+            matmul,
             mixture,
             attention,
             lanes: Lanes::default(),
@@ -147,7 +147,7 @@ impl Device for CpuDevice {
     fn describe(&self) -> String {
         let math = match self.options.math {
             Math::Exact => "exact f32 activations",
-            Math::Fast => match (self.products.dots.is_some(), self.products.amx) {
+            Math::Fast => match (self.matmul.dots.is_some(), self.matmul.amx) {
                 (true, true) => "int8 activations with quantised weights, bf16 prefill on AMX",
                 (true, false) => "int8 activations with quantised weights",
                 (false, _) => "exact f32 activations, as nothing else is faster here",
@@ -158,8 +158,8 @@ impl Device for CpuDevice {
 
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let matrix = Matrix::new(parts, &mut self.weights, &mut self.threads)?;
-        let most = self.options.max_rows;
-        self.products.reserve(most, most.min(FEW_ROWS), 1, &matrix)?;
+        let max_rows = self.options.max_rows;
+        self.matmul.reserve(max_rows, max_rows.min(GEMV_ROWS), 1, &matrix)?;
         Ok(matrix)
     }
 
@@ -183,7 +183,7 @@ impl Device for CpuDevice {
         }
         let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
         self.step.begin(rope, &StepInput { decoding, ..*step }, self.options.max_rows)?;
-        self.products.decoding = self.step.decoding;
+        self.matmul.decoding = self.step.decoding;
         Ok(Pass::Run { rows: step.tokens.len(), logits: step.logit_rows.len() })
     }
 
@@ -200,11 +200,11 @@ impl Device for CpuDevice {
     }
 
     fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        self.products.run(&mut self.threads, x, rows, (weight, bias), false, out);
+        self.matmul.run(&mut self.threads, x, rows, (weight, bias), false, out);
     }
 
     fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        self.products.run(&mut self.threads, x, rows, (weight, bias), true, out);
+        self.matmul.run(&mut self.threads, x, rows, (weight, bias), true, out);
     }
 
     fn rope_append(
@@ -218,10 +218,10 @@ impl Device for CpuDevice {
         rows::rope_append(&mut self.threads, self.isa, &self.step, shape, norms, layer, pool, qkv);
     }
 
-    fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Buffer) {
+    fn scale_queries(&mut self, shape: &AttentionShape, growth: QueryScaling, qkv: &mut Buffer) {
         let stride = qkv.cols();
         for (row, slot) in qkv.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.slots) {
-            let factor = growth.at(slot.position);
+            let factor = growth.factor(slot.position);
             if factor != 1.0 {
                 row[..shape.q_width()].iter_mut().for_each(|x| *x *= factor);
             }
@@ -248,7 +248,7 @@ impl Device for CpuDevice {
             q_stride: qkv.cols(),
             seqs: &self.step.seqs,
             runs: &self.step.runs,
-            prompts: self.step.decoding,
+            prefill_from: self.step.decoding,
             o: o.as_mut_slice(),
             o_stride,
             lse: lse.as_mut_slice(),
@@ -294,7 +294,7 @@ impl Device for CpuDevice {
         out.as_mut_slice()[..len].copy_from_slice(&x.as_slice()[..len]);
     }
 
-    fn gate_by(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
+    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
         rows::gate_by(&mut self.threads, self.isa, gate, rows, up, part, out);
     }
 
@@ -306,7 +306,7 @@ impl Device for CpuDevice {
         }
     }
 
-    fn cap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
+    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
         let cols = x.cols();
         x.as_mut_slice()[..rows * cols].iter_mut().for_each(|x| *x = limit * (*x / limit).tanh());
     }
@@ -316,14 +316,14 @@ impl Device for CpuDevice {
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
-        self.mixture.run(&mut self.threads, (self.isa, &mut self.products), (x, routed), rows, layer, out);
+        self.mixture.run(&mut self.threads, (self.isa, &mut self.matmul), (x, routed), rows, layer, out);
     }
 
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        self.mixture.reserve(&mut self.products, rows, layer)
+        self.mixture.reserve(&mut self.matmul, rows, layer)
     }
 
-    fn sink(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
+    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
         let (sinks, stride) = (sinks.as_slice(), o.cols());
         let head_dim = stride / sinks.len();
         for (r, o) in o.as_mut_slice().chunks_exact_mut(stride).enumerate().take(rows) {
@@ -334,14 +334,14 @@ impl Device for CpuDevice {
         }
     }
 
-    fn turn_by(&mut self, rope: &Rope) {
-        self.step.turn_by(rope);
+    fn select_rope(&mut self, rope: &Rope) {
+        self.step.set_rope(rope);
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
         let (cols, stride) = (x.cols(), out.cols());
         // Later matmuls run on the gathered rows, so count the decode rows among them.
-        self.products.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
+        self.matmul.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
         for (&row, out) in rows.iter().zip(out.as_mut_slice().chunks_exact_mut(stride)) {
             out[..cols].copy_from_slice(x.row(row as usize));
         }
@@ -360,21 +360,21 @@ pub struct CpuHolder {
     threads: ThreadPool,
     attention: Attention,
     /// f32 staging buffers for the queries and partials of debtors that send 16-bit values.
-    wide: (Vec<f32>, Vec<f32>),
+    staging: (Vec<f32>, Vec<f32>),
 }
 
 impl CpuHolder {
     /// Starts the thread pool.
     pub fn new(options: CpuOptions) -> Result<Self> {
-        Self::spinning(options, threads::SPIN)
+        Self::with_spin(options, threads::SPIN)
     }
 
     /// Like [`new`](Self::new), but idle workers spin for `spin` before they sleep.
-    pub fn spinning(options: CpuOptions, spin: std::time::Duration) -> Result<Self> {
+    pub fn with_spin(options: CpuOptions, spin: std::time::Duration) -> Result<Self> {
         let isa = options.isa.map_or_else(Isa::detect, Isa::checked)?;
-        let threads = ThreadPool::spinning(options.threads, options.pin, spin)?;
+        let threads = ThreadPool::with_spin(options.threads, options.pin, spin)?;
         let attention = Attention::new(isa, threads.threads());
-        Ok(Self { threads, attention, wide: Default::default() })
+        Ok(Self { threads, attention, staging: Default::default() })
     }
 }
 
@@ -388,20 +388,20 @@ impl HolderKernel for CpuHolder {
     ) -> Result<()> {
         let LayerAttention { heads: shape, window, kv: layer } = layer;
         let (window, layer) = (*window, *layer);
-        let Self { threads, attention, wide: (wide_q, wide_o) } = self;
+        let Self { threads, attention, staging: (q_f32, o_f32) } = self;
         let (width, heads, dtype) = (shape.q_width(), shape.heads, body.dtype);
         let elements = body.queries.len() / dtype.size();
-        let (narrow_o, lse) = body.partials.split_at_mut(elements * dtype.size());
+        let (o_bytes, lse) = body.partials.split_at_mut(elements * dtype.size());
         let lse: &mut [f32] = bytemuck::cast_slice_mut(lse);
-        let is_wide = dtype == QueryDtype::F32;
-        if !is_wide {
-            wide_q.resize(elements, 0.0);
-            wide_o.resize(elements, 0.0);
-            dtype.each(body.queries, |i, value| wide_q[i] = value);
+        let is_f32 = dtype == QueryDtype::F32;
+        if !is_f32 {
+            q_f32.resize(elements, 0.0);
+            o_f32.resize(elements, 0.0);
+            dtype.each(body.queries, |i, value| q_f32[i] = value);
         }
-        let (q, o) = match is_wide {
-            true => (bytemuck::cast_slice(body.queries), bytemuck::cast_slice_mut(&mut *narrow_o)),
-            false => (&**wide_q, &mut **wide_o),
+        let (q, o) = match is_f32 {
+            true => (bytemuck::cast_slice(body.queries), bytemuck::cast_slice_mut(&mut *o_bytes)),
+            false => (&**q_f32, &mut **o_f32),
         };
         let (seqs, runs) = (step.seqs, step.runs);
         let job = Attend {
@@ -413,15 +413,15 @@ impl HolderKernel for CpuHolder {
             q_stride: width,
             seqs,
             runs,
-            prompts: usize::MAX,
+            prefill_from: usize::MAX,
             o,
             o_stride: width,
             lse,
             lse_stride: heads,
         };
         attention.run(threads, job);
-        if !is_wide {
-            dtype.put(narrow_o, wide_o.iter().copied());
+        if !is_f32 {
+            dtype.put(o_bytes, o_f32.iter().copied());
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use half::{bf16, f16};
 
-use super::{grids, ternary};
+use super::{codebooks, ternary};
 use crate::device::tensor::DType;
 use crate::e4m3;
 
@@ -26,16 +26,16 @@ pub fn dequantize_row(dtype: DType, bytes: &[u8], out: &mut [f32]) {
         DType::Q6K => blocks::<210, 256>(bytes, out, q6_k),
         DType::Iq4Nl => blocks::<18, 32>(bytes, out, |block, out| table(half_at(block, 0), &block[2..], &IQ4, out)),
         DType::Iq4Xs => blocks::<136, 256>(bytes, out, iq4_xs),
-        DType::Q1_0 => blocks::<18, 128>(bytes, out, |block, out| ternary::values(dtype, block, out)),
-        DType::Tq1_0 => blocks::<54, 256>(bytes, out, |block, out| ternary::values(dtype, block, out)),
-        DType::Tq2_0 => blocks::<66, 256>(bytes, out, |block, out| ternary::values(dtype, block, out)),
-        DType::Iq1S => blocks::<50, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq1M => blocks::<56, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq2Xxs => blocks::<66, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq2Xs => blocks::<74, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq2S => blocks::<82, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq3Xxs => blocks::<98, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
-        DType::Iq3S => blocks::<110, 256>(bytes, out, |block, out| grids::values(dtype, block, out)),
+        DType::Q1_0 => blocks::<18, 128>(bytes, out, |block, out| ternary::dequantize(dtype, block, out)),
+        DType::Tq1_0 => blocks::<54, 256>(bytes, out, |block, out| ternary::dequantize(dtype, block, out)),
+        DType::Tq2_0 => blocks::<66, 256>(bytes, out, |block, out| ternary::dequantize(dtype, block, out)),
+        DType::Iq1S => blocks::<50, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq1M => blocks::<56, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq2Xxs => blocks::<66, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq2Xs => blocks::<74, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq2S => blocks::<82, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq3Xxs => blocks::<98, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
+        DType::Iq3S => blocks::<110, 256>(bytes, out, |block, out| codebooks::dequantize(dtype, block, out)),
         DType::Int4 => unreachable!("Int4 rows cannot be dequantized without their separate scales"),
         DType::Mxfp4 => blocks::<17, 32>(bytes, out, |block, out| table(mx_scale(block[0]), &block[1..], &MXFP4, out)),
         DType::Nvfp4 => blocks::<24, 32>(bytes, out, nvfp4),
@@ -95,21 +95,21 @@ pub(super) fn k_scale_min(s: &[u8], j: usize) -> (u8, u8) {
 }
 
 /// 5-bit code `i` of 32: 4 bytes of fifth bits, followed by the low nibbles.
-fn five(bytes: &[u8], i: usize) -> f32 {
+fn q5_code(bytes: &[u8], i: usize) -> f32 {
     nibble(&bytes[4..], i) + f32::from(bytes[i / 8] >> (i % 8) & 1) * 16.0
 }
 
 fn q5_0(block: &[u8; 22], out: &mut [f32; 32]) {
     let d = half_at(block, 0);
     for (i, x) in out.iter_mut().enumerate() {
-        *x = d * (five(&block[2..], i) - 16.0);
+        *x = d * (q5_code(&block[2..], i) - 16.0);
     }
 }
 
 fn q5_1(block: &[u8; 24], out: &mut [f32; 32]) {
     let (d, m) = (half_at(block, 0), half_at(block, 2));
     for (i, x) in out.iter_mut().enumerate() {
-        *x = d * five(&block[4..], i) + m;
+        *x = d * q5_code(&block[4..], i) + m;
     }
 }
 

@@ -98,10 +98,18 @@ pub fn merge(a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
 }
 
 /// Byte offset in the pool of one token's K (or V, if `v`) for one head.
-fn place(pool: &KvPool, of: &AttentionShape, layer: usize, block: u32, v: bool, head: usize, token: usize) -> usize {
+fn kv_offset(
+    pool: &KvPool,
+    attention: &AttentionShape,
+    layer: usize,
+    block: u32,
+    v: bool,
+    head: usize,
+    token: usize,
+) -> usize {
     let shape = pool.shape();
-    let heads = usize::from(v) * of.kv_heads + head;
-    let element = (heads * shape.block_tokens as usize + token) * of.head_dim;
+    let heads = usize::from(v) * attention.kv_heads + head;
+    let element = (heads * shape.block_tokens as usize + token) * attention.head_dim;
     pool.offset(layer, block) + element * shape.dtype.size()
 }
 
@@ -109,7 +117,7 @@ fn place(pool: &KvPool, of: &AttentionShape, layer: usize, block: u32, v: bool, 
 #[allow(clippy::too_many_arguments)]
 pub fn kv_at(
     pool: &KvPool,
-    of: &AttentionShape,
+    attention: &AttentionShape,
     layer: usize,
     block: u32,
     v: bool,
@@ -118,7 +126,7 @@ pub fn kv_at(
     index: usize,
 ) -> f32 {
     let shape = pool.shape();
-    let offset = place(pool, of, layer, block, v, head, token) + index * shape.dtype.size();
+    let offset = kv_offset(pool, attention, layer, block, v, head, token) + index * shape.dtype.size();
     assert!(offset + shape.dtype.size() <= pool.memory().len());
     // SAFETY: the range was checked above; the read is unaligned, and any bit pattern is valid.
     unsafe {
@@ -136,7 +144,7 @@ pub fn kv_at(
 #[allow(clippy::too_many_arguments)]
 pub fn write_kv(
     pool: &KvPool,
-    of: &AttentionShape,
+    attention: &AttentionShape,
     layer: usize,
     block: u32,
     v: bool,
@@ -145,7 +153,7 @@ pub fn write_kv(
     values: &[f32],
 ) {
     let shape = pool.shape();
-    let offset = place(pool, of, layer, block, v, head, token);
+    let offset = kv_offset(pool, attention, layer, block, v, head, token);
     assert!(offset + values.len() * shape.dtype.size() <= pool.memory().len());
     // SAFETY: in range, checked above; the block belongs to the writer.
     unsafe {
@@ -162,7 +170,7 @@ pub fn write_kv(
 }
 
 /// Whether the query at position `row` attends to the key at `position` (causal mask and sliding window).
-pub fn sees(row: u32, position: u32, window: Option<u32>) -> bool {
+pub fn is_visible(row: u32, position: u32, window: Option<u32>) -> bool {
     position <= row && window.is_none_or(|w| row - position < w)
 }
 
@@ -183,7 +191,7 @@ pub fn attention_head(
     let mut scores = Vec::new();
     for run in runs {
         for token in 0..run.tokens {
-            if sees(row, run.position + token, window) {
+            if is_visible(row, run.position + token, window) {
                 let key = |i| kv_at(pool, shape, layer, run.block, false, kv_head, token as usize, i);
                 let dot: f64 = q.iter().enumerate().map(|(i, &x)| f64::from(x) * f64::from(key(i))).sum();
                 scores.push((run.block, token as usize, dot * f64::from(shape.scale)));

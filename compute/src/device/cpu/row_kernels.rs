@@ -103,20 +103,20 @@ const SQRT_8_BY_PI: f32 = std::f32::consts::FRAC_2_SQRT_PI * std::f32::consts::S
 unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
     // SAFETY: the caller guarantees that the instruction set is available.
     unsafe {
-        let (mut gate, mut up, mut of) = (gate, up, gate);
+        let (mut gate, mut up, mut z) = (gate, up, gate);
         match gating {
             Gating::Silu => {}
             Gating::Gelu => {
                 let slope = S::fma(S::mul(gate, gate), S::splat(0.044_715 * SQRT_8_BY_PI), S::splat(SQRT_8_BY_PI));
-                of = S::mul(gate, slope);
+                z = S::mul(gate, slope);
             }
             Gating::Clamped => {
                 gate = S::min(gate, S::splat(CLAMP));
                 up = S::add(S::max(S::min(up, S::splat(CLAMP)), S::splat(-CLAMP)), S::splat(1.0));
-                of = S::mul(gate, S::splat(1.702));
+                z = S::mul(gate, S::splat(1.702));
             }
         }
-        let e = S::exp2(S::mul(of, S::splat(-std::f32::consts::LOG2_E)));
+        let e = S::exp2(S::mul(z, S::splat(-std::f32::consts::LOG2_E)));
         S::mul(S::div(gate, S::add(S::splat(1.0), e)), up)
     }
 }

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use super::buffer::{Buffer, Shared, Vector};
-use super::product::SendPtr;
+use super::matmul::SendPtr;
 use super::row_kernels::{Blend, Glu, RmsNorm, RopeAppend};
 use super::simd::{Isa, dispatch};
 use super::step::Step;
@@ -15,11 +15,11 @@ use crate::device::{AttentionShape, HeadNorms, Norm};
 use crate::kv::pool::KvPool;
 
 /// Minimum elements per chunk that justify waking a thread.
-const SHARE: usize = 1 << 14;
+const MIN_CHUNK: usize = 1 << 14;
 
 /// Rows of `cols` elements that a thread claims at a time.
 fn grain(cols: usize) -> usize {
-    SHARE.div_ceil(cols.max(1))
+    MIN_CHUNK.div_ceil(cols.max(1))
 }
 
 /// `out (+)= rms_norm(x)`. If the weight is shorter than a row, each chunk of that length is normalized separately.

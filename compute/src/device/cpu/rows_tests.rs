@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 
-use super::product_tests::noise;
+use super::matmul_tests::noise;
 use super::simd::tests::isas;
 use super::*;
 use crate::device::experts::Gating;
@@ -34,7 +34,9 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
     let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
     let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-    device.begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges, near: false }]).unwrap();
+    device
+        .begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges, peer_mapped: false }])
+        .unwrap();
 }
 
 fn device(isa: Isa, threads: usize) -> CpuDevice {
@@ -61,10 +63,10 @@ fn poisoned(device: &mut CpuDevice, rows: usize, cols: usize) -> Buffer {
     buffer
 }
 
-fn close(got: &[f32], want: &[f32], room: f32) {
+fn close(got: &[f32], want: &[f32], tolerance: f32) {
     assert_eq!(got.len(), want.len());
     for (i, (g, w)) in got.iter().zip(want).enumerate() {
-        assert!((g - w).abs() <= room * (1.0 + w.abs()), "element {i} is {g}, not {w}");
+        assert!((g - w).abs() <= tolerance * (1.0 + w.abs()), "element {i} is {g}, not {w}");
     }
 }
 
@@ -192,7 +194,7 @@ proptest! {
             let geometry = Geometry { heads, head_dim: d, max_rows: total, dtype: QueryDtype::F32 };
             let mailbox = || Arc::new(Mailbox::new(geometry).unwrap());
             let words = Arc::new(LaneWords::new(2).unwrap());
-            let port = LanePort { outbox: mailbox(), inbox: mailbox(), words, room: None };
+            let port = LanePort { outbox: mailbox(), inbox: mailbox(), words, gpudirect: None };
             device.open_lane(CREDITOR, port.clone()).unwrap();
             begin_with(&mut device, rows, d as u32, &ranges);
             device.send_queries(&shape, CREDITOR, 1, &qkv);
@@ -244,7 +246,7 @@ proptest! {
 }
 
 #[test]
-fn a_step_that_contradicts_itself_is_refused() {
+fn an_inconsistent_step_is_rejected() {
     let mut device = device(Isa::Portable, 1);
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
     let pool = KvPool::new(kv, 1).unwrap();

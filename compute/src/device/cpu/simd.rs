@@ -607,7 +607,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn exp2_is_close_everywhere_and_zero_far_below() {
+    fn exp2_is_accurate_and_underflows_to_zero() {
         for isa in isas() {
             let from: Vec<f32> = (0..16_000).map(|i| i as f32 / 64.0 - 125.0).collect();
             let mut x = from.clone();
@@ -642,7 +642,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn sums_keeps_the_order() {
+    fn horizontal_sums_are_in_lane_order() {
         for isa in isas() {
             let from: Vec<f32> = (0..256).map(|i| (i * i % 97) as f32).collect();
             let mut out = [0.0; 16];

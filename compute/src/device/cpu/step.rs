@@ -64,12 +64,12 @@ impl Step {
         refill(&mut self.seqs, step.seqs);
         refill(&mut self.runs, step.runs);
         self.decoding = step.decoding as usize;
-        self.turn_by(rope);
+        self.set_rope(rope);
         Ok(())
     }
 
     /// Computes the RoPE cos/sin tables for the positions of all rows.
-    pub fn turn_by(&mut self, rope: &Rope) {
+    pub fn set_rope(&mut self, rope: &Rope) {
         self.pairs = rope.inv_freq.len();
         self.interleaved = rope.interleaved;
         self.cos.clear();

@@ -30,7 +30,7 @@ pub(super) fn scale(dtype: DType, block: &[u8]) -> f32 {
 }
 
 /// Dequantizes one block.
-pub(super) fn values(dtype: DType, block: &[u8], out: &mut [f32]) {
+pub(super) fn dequantize(dtype: DType, block: &[u8], out: &mut [f32]) {
     let scale = scale(dtype, block);
     for (i, x) in out.iter_mut().enumerate() {
         *x = scale * (f32::from(code(dtype, block, i)) - 1.0);
@@ -45,7 +45,7 @@ mod tests {
     use crate::device::cpu::quant::dequantize_row;
 
     #[test]
-    fn a_bit_is_a_sign() {
+    fn q1_0_bits_are_signs() {
         let block = [&f16::from_f32(0.5).to_le_bytes()[..], &[0b0000_0110; 16]].concat();
         let mut values = [0.0; 128];
         dequantize_row(DType::Q1_0, &block, &mut values);

@@ -21,7 +21,7 @@ use crate::device::{DeviceError, Result};
 /// Default spin time: long enough to bridge the gap between the parallel loops of a step.
 pub const SPIN: Duration = Duration::from_micros(50);
 /// Spin time when pool threads outnumber cores, so that spinning would starve a working thread.
-const SPIN_CROWDED: Duration = Duration::from_micros(2);
+const SPIN_CONTENDED: Duration = Duration::from_micros(2);
 /// A gap this long while spinning means that the thread was preempted and the core is contended.
 const PREEMPTED: Duration = Duration::from_micros(200);
 /// Number of waits that skip spinning after a preemption.
@@ -39,9 +39,9 @@ static POOLS: AtomicUsize = AtomicUsize::new(0);
 /// The pool that last ran a loop, and when that last changed (µs since `START`).
 static LAST_POOL: AtomicUsize = AtomicUsize::new(0);
 static CHANGED: AtomicU64 = AtomicU64::new(0);
-static BEGUN: OnceLock<Instant> = OnceLock::new();
+static START: OnceLock<Instant> = OnceLock::new();
 /// Pools that alternate within this interval count as concurrently active.
-const TOGETHER: Duration = Duration::from_millis(20);
+const OVERLAP_WINDOW: Duration = Duration::from_millis(20);
 /// The core for the next pinned worker.
 static NEXT_CORE: AtomicUsize = AtomicUsize::new(0);
 
@@ -80,7 +80,7 @@ unsafe impl Send for Shared {}
 
 /// A thread pool of `threads − 1` workers plus the calling thread.
 pub struct ThreadPool {
-    name: usize,
+    id: usize,
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<()>>,
     spinner: Spinner,
@@ -90,11 +90,11 @@ impl ThreadPool {
     /// Starts a pool of `threads` threads, including the caller. With `pin`, each worker is pinned to one core of the
     /// process's affinity mask.
     pub fn new(threads: usize, pin: bool) -> Result<Self> {
-        Self::spinning(threads, pin, SPIN)
+        Self::with_spin(threads, pin, SPIN)
     }
 
     /// Like [`new`](Self::new), but idle threads spin for `spin` before they sleep.
-    pub fn spinning(threads: usize, pin: bool, spin: Duration) -> Result<Self> {
+    pub fn with_spin(threads: usize, pin: bool, spin: Duration) -> Result<Self> {
         let threads = threads.clamp(1, ACTIVE as usize);
         let allowed = allowed_cores();
         let shared = Arc::new(Shared {
@@ -109,8 +109,8 @@ impl ThreadPool {
             spin,
         });
         POOL_THREADS.fetch_add(threads, Ordering::Relaxed);
-        let name = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut pool = Self { name, shared, workers: Vec::with_capacity(threads - 1), spinner: Spinner::default() };
+        let id = POOLS.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut pool = Self { id, shared, workers: Vec::with_capacity(threads - 1), spinner: Spinner::default() };
         // The first core of this pool's range is left for the caller, which is not pinned.
         let first = NEXT_CORE.fetch_add(threads, Ordering::Relaxed);
         for index in 1..threads {
@@ -139,16 +139,16 @@ impl ThreadPool {
     /// `thread` is below [`threads`](Self::threads) and unique among concurrent calls. Returns when all calls are done,
     /// and rethrows a panic from any of them.
     pub fn run(&mut self, items: usize, grain: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
-        self.share(items, grain, usize::MAX, body);
+        self.fork_join(items, grain, usize::MAX, body);
     }
 
     /// Like [`run`](Self::run) with guided scheduling: ranges start long and shrink to `grain` items. Suits streaming
     /// reads, which are slow at the start of each range.
-    pub fn run_long(&mut self, items: usize, grain: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
-        self.share(items, grain, self.threads(), body);
+    pub fn run_guided(&mut self, items: usize, grain: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
+        self.fork_join(items, grain, self.threads(), body);
     }
 
-    fn share(&mut self, items: usize, grain: usize, shares: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
+    fn fork_join(&mut self, items: usize, grain: usize, shares: usize, body: &(dyn Fn(usize, Range<usize>) + Sync)) {
         if items == 0 {
             return;
         }
@@ -162,8 +162,8 @@ impl ThreadPool {
             }
             return;
         }
-        if LAST_POOL.load(Ordering::Relaxed) != self.name {
-            LAST_POOL.store(self.name, Ordering::Relaxed);
+        if LAST_POOL.load(Ordering::Relaxed) != self.id {
+            LAST_POOL.store(self.id, Ordering::Relaxed);
             CHANGED.store(micros(Instant::now()), Ordering::Relaxed);
         }
         let shared = &*self.shared;
@@ -226,14 +226,14 @@ impl Drop for ThreadPool {
 }
 
 fn micros(at: Instant) -> u64 {
-    at.saturating_duration_since(*BEGUN.get_or_init(Instant::now)).as_micros() as u64
+    at.saturating_duration_since(*START.get_or_init(Instant::now)).as_micros() as u64
 }
 
 /// Whether active pool threads outnumber cores. An idle pool, such as that of a creditor without debtors, does not
 /// compete for cores.
-fn is_crowded(cores: usize, now: Instant) -> bool {
+fn is_oversubscribed(cores: usize, now: Instant) -> bool {
     let changed = Duration::from_micros(CHANGED.load(Ordering::Relaxed));
-    POOL_THREADS.load(Ordering::Relaxed) > cores && Duration::from_micros(micros(now)) < changed + TOGETHER
+    POOL_THREADS.load(Ordering::Relaxed) > cores && Duration::from_micros(micros(now)) < changed + OVERLAP_WINDOW
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -328,7 +328,7 @@ impl Spinner {
             return false;
         }
         let start = Instant::now();
-        let limit = if is_crowded(shared.cores, start) { SPIN_CROWDED } else { shared.spin };
+        let limit = if is_oversubscribed(shared.cores, start) { SPIN_CONTENDED } else { shared.spin };
         let mut last = start;
         loop {
             for _ in 0..8 {
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_reaches_the_caller_and_the_pool_lives_on() {
+    fn a_panic_reaches_the_caller_and_the_pool_stays_usable() {
         let mut pool = ThreadPool::new(3, false).unwrap();
         for bad in [0, 50, 99] {
             let hit = catch_unwind(AssertUnwindSafe(|| {

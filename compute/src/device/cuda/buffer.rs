@@ -5,23 +5,23 @@ use std::sync::Arc;
 use super::driver::Context;
 use super::driver::memory::GpuMemory;
 use super::element::Element;
-use super::gemm::quantized::Codes;
+use super::gemm::quantized::QuantParams;
 use crate::device::Result;
-use crate::device::cpu::affine::Form;
+use crate::device::cpu::affine::CodeFormat;
 
 /// Maximum rows of the GEMV chain kernels, and the number of rows for which a buffer stores sums of squares.
-pub const FEW_ROWS: usize = 32;
+pub const GEMV_MAX_ROWS: usize = 32;
 
 /// Activations `[rows, cols]`, in the compute dtype or f32.
 pub struct Buffer {
     memory: GpuMemory,
     rows: usize,
     cols: usize,
-    single: bool,
+    is_f32: bool,
     squares: GpuMemory,
     /// `Some(eps)` if the RMSNorm of these rows is incomplete: the next linear layer must divide by the root mean
     /// square, using the sums of squares in `squares`.
-    pub(super) unscaled: Option<f32>,
+    pub(super) deferred_norm: Option<f32>,
 }
 
 impl Buffer {
@@ -31,12 +31,12 @@ impl Buffer {
         element: Element,
         rows: usize,
         cols: usize,
-        single: bool,
+        is_f32: bool,
     ) -> Result<Self> {
-        let size = if single { 4 } else { element.size() };
+        let size = if is_f32 { 4 } else { element.size() };
         let memory = GpuMemory::new(context, rows * cols * size, "activations")?;
-        let squares = GpuMemory::new(context, FEW_ROWS.min(rows) * cols.div_ceil(32) * 4, "activations")?;
-        Ok(Self { memory, rows, cols, single, squares, unscaled: None })
+        let squares = GpuMemory::new(context, GEMV_MAX_ROWS.min(rows) * cols.div_ceil(32) * 4, "activations")?;
+        Ok(Self { memory, rows, cols, is_f32, squares, deferred_norm: None })
     }
 
     pub fn address(&self) -> u64 {
@@ -61,8 +61,8 @@ impl Buffer {
         self.cols
     }
 
-    pub fn is_single(&self) -> bool {
-        self.single
+    pub fn is_f32(&self) -> bool {
+        self.is_f32
     }
 }
 
@@ -106,9 +106,9 @@ pub(super) enum Layout {
     /// See `cuda/gemm/fp8.cuh`.
     Fp8(Fp8Scales),
     /// See `cuda/gemm/quantized.cuh`.
-    Packed(Codes),
+    Quantized(QuantParams),
     /// See `cuda/moe/quantized.cuh`.
-    Strips(Form),
+    QuantizedExpert(CodeFormat),
 }
 
 /// A linear layer's weights `[outs, ins]`: in the compute dtype, FP8, or quantized.
@@ -135,13 +135,13 @@ impl Matrix {
     }
 
     /// The dequantization parameters, if the weights are quantized and not an expert's.
-    pub(super) fn packed(&self) -> Option<&Codes> {
-        if let Layout::Packed(codes) = &self.layout { Some(codes) } else { None }
+    pub(super) fn quantized(&self) -> Option<&QuantParams> {
+        if let Layout::Quantized(codes) = &self.layout { Some(codes) } else { None }
     }
 
     /// The quantization format, if the weights are a quantized expert's.
-    pub(super) fn strips(&self) -> Option<Form> {
-        if let Layout::Strips(form) = self.layout { Some(form) } else { None }
+    pub(super) fn expert_format(&self) -> Option<CodeFormat> {
+        if let Layout::QuantizedExpert(form) = self.layout { Some(form) } else { None }
     }
 
     /// The scales, if the weights are FP8.

@@ -28,7 +28,7 @@ impl Element {
     }
 
     /// The compute dtype for a KV cache of `dtype`.
-    pub fn of_kv(dtype: KvDtype) -> Result<Self> {
+    pub fn for_kv(dtype: KvDtype) -> Result<Self> {
         match dtype {
             KvDtype::Bf16 | KvDtype::Fp8 => Ok(Self::Bf16),
             KvDtype::F16 => Ok(Self::F16),
@@ -47,14 +47,14 @@ impl Element {
     }
 
     /// Converts to this type's bits, rounding to nearest even.
-    pub fn narrow(self, value: f32) -> u16 {
+    pub fn downcast(self, value: f32) -> u16 {
         match self {
             Self::Bf16 => half::bf16::from_f32(value).to_bits(),
             Self::F16 => half::f16::from_f32(value).to_bits(),
         }
     }
 
-    pub fn widen(self, bits: u16) -> f32 {
+    pub fn upcast(self, bits: u16) -> f32 {
         match self {
             Self::Bf16 => half::bf16::from_bits(bits).to_f32(),
             Self::F16 => half::f16::from_bits(bits).to_f32(),
@@ -67,12 +67,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gpu_computes_in_the_types_of_16_bits() {
+    fn compute_dtype_is_16_bit() {
         for dtype in [KvDtype::Bf16, KvDtype::Fp8] {
-            assert_eq!(Element::of_kv(dtype).unwrap(), Element::Bf16);
+            assert_eq!(Element::for_kv(dtype).unwrap(), Element::Bf16);
         }
-        assert_eq!(Element::of_kv(KvDtype::F16).unwrap(), Element::F16);
-        let refused = Element::of_kv(KvDtype::F32).unwrap_err().to_string();
-        assert!(refused.contains("f32") && refused.contains("bf16, f16 or fp8 (--kv-dtype)"), "{refused}");
+        assert_eq!(Element::for_kv(KvDtype::F16).unwrap(), Element::F16);
+        let error = Element::for_kv(KvDtype::F32).unwrap_err().to_string();
+        assert!(error.contains("f32") && error.contains("bf16, f16 or fp8 (--kv-dtype)"), "{error}");
     }
 }

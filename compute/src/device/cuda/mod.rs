@@ -24,39 +24,39 @@ use std::sync::Arc;
 
 pub use buffer::{Buffer, Matrix, Vector};
 pub use driver::images;
-pub use driver::memory::WholePages;
+pub use driver::memory::ExportableMemory;
 pub use element::Element;
 pub use exchange::holder::CudaHolder;
 pub use exchange::host_tier::TierHolder;
-pub use gemm::cublaslt::present as matrix_library;
+pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
 pub use options::CudaOptions;
 
-use attention::paged::{Attention, Ends};
-use attention::short::{NormsAt, ShortStep};
+use attention::paged::{Attention, AttentionIo};
+use attention::short::{NormAddresses, ShortStep};
 use driver::clock::Clock;
-use driver::graphs::{Kind, MAX_RECORDED, Recorded};
+use driver::graphs::{GraphCache, GraphKey, MAX_GRAPH_ROWS};
 use driver::kernels::Kernels;
-use driver::memory::{GpuMemory, Place};
-use driver::step_lock::Turns;
+use driver::memory::{GpuMemory, Placement};
+use driver::step_lock::StepLock;
 use driver::{Context, Stream};
-use exchange::inbox::Inboxes;
+use exchange::inbox::CudaInboxAllocator;
 use exchange::lanes::Lanes;
-use gemm::job::{End, Job};
-use gemm::linear::{Linears, Normed};
+use gemm::job::{Epilogue, LinearOp};
+use gemm::linear::{Linears, NormFusion};
 use gemm::load::Loader;
-use moe::experts::Mixtures;
-use rows::Rows;
-use sampling::sampler::Chooser;
-use step::{Addresses, Capacity, StepMemory, Taken};
+use moe::experts::Moe;
+use rows::RowKernels;
+use sampling::sampler::GpuSampler;
+use step::{Addresses, Capacity, StepInfo, StepMemory};
 
 use super::experts::{Experts, Gating};
-use super::inbox::{InboxMaker, PeerInbox};
+use super::inbox::{InboxAllocator, PeerInbox};
 use super::mailbox::LanePort;
 use super::tensor::RawTensor;
 use super::{
-    AttentionShape, Choice, Chosen, Device, DeviceError, Growth, HeadNorms, LaneRows, Norm, Pass, Result, Rope,
-    StepInput, StepTime,
+    AttentionShape, Device, DeviceError, HeadNorms, LaneRows, Norm, Pass, QueryScaling, Result, Rope, SampleRequest,
+    SampledToken, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -66,7 +66,7 @@ use crate::kv::rblock::InstanceId;
 /// kernel, all others the prefill kernel (`cuda/attention/paged_kv.cuh`).
 const DECODE_TILE: usize = 16;
 /// Initial capacity of a step's page list.
-const FIRST_PAGES: usize = 1 << 16;
+const INITIAL_PAGES: usize = 1 << 16;
 /// Offset of the logit row count in the step metadata.
 const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
 
@@ -74,31 +74,31 @@ const LOGIT_ROWS: u64 = std::mem::offset_of!(api::Step, logits) as u64;
 pub struct CudaDevice {
     // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: Drain,
-    recorded: Recorded,
+    graphs: GraphCache,
     options: CudaOptions,
     kernels: Arc<Kernels>,
-    rows: Rows,
+    rows: RowKernels,
     linears: Linears,
-    mixtures: Mixtures,
+    moe: Moe,
     attention: Attention,
     lanes: Lanes,
-    turns: Turns,
+    step_lock: StepLock,
     clock: Clock,
-    chooser: Option<Chooser>,
+    sampler: Option<GpuSampler>,
     /// u32 `[logits]`: the tokens sampled last, which the next step embeds.
-    chosen: GpuMemory,
+    sampled: GpuMemory,
     loader: Option<Loader>,
     step: StepMemory,
-    at: Addresses,
-    taken: Taken,
+    metadata: Addresses,
+    info: StepInfo,
     /// The rest of the step operates on its logit rows only.
     gathered: bool,
     /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,
     /// Where the experts that are being loaded are placed.
-    experts_at: Place,
+    expert_placement: Placement,
     /// The interval of query scaling, which is also the first position that it affects.
-    grow_every: Option<usize>,
+    query_scaling_interval: Option<usize>,
     /// The step's first error. Later kernel calls are skipped, and `end_step` returns it.
     failed: Option<DeviceError>,
     stream: Arc<Stream>,
@@ -118,7 +118,7 @@ impl Drop for Drain {
 impl Drop for CudaDevice {
     fn drop(&mut self) {
         // Unblock streams that wait for a creditor, because dropping `_drain` waits for the GPU.
-        self.lanes.lose_all();
+        self.lanes.open_all_gates();
     }
 }
 
@@ -130,42 +130,42 @@ impl CudaDevice {
         let stream = Arc::new(Stream::new(&context, false)?);
         let kernels = Arc::new(Kernels::load(&context, options.element)?);
         let padded = Linears::padded(options.max_rows);
-        let most = Capacity {
+        let capacity = Capacity {
             rows: padded,
             seqs: options.max_seqs.max(1),
             logits: options.max_seqs.max(1),
-            pages: FIRST_PAGES,
+            pages: INITIAL_PAGES,
         };
-        let step = StepMemory::new(&context, most, MAX_RECORDED)?;
+        let step = StepMemory::new(&context, capacity, MAX_GRAPH_ROWS)?;
         let at = step.addresses(0, 0);
         Ok(Self {
             _drain: Drain(context.clone()),
-            recorded: Recorded::default(),
-            rows: Rows::new(&context, &kernels, options.element, padded, options.batch_invariant)?,
+            graphs: GraphCache::default(),
+            rows: RowKernels::new(&context, &kernels, options.element, padded, options.batch_invariant)?,
             linears: Linears::new(&context, &kernels, &stream, &options)?,
-            mixtures: Mixtures::new(&context, &kernels, &stream, &options)?,
+            moe: Moe::new(&context, &kernels, &stream, &options)?,
             attention: Attention::new(
                 &context,
                 &kernels,
                 options.element,
-                (padded, most.seqs),
+                (padded, capacity.seqs),
                 options.batch_invariant,
             )?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
-            turns: Turns::new(&context, options.ordinal)?,
+            step_lock: StepLock::new(&context, options.ordinal)?,
             clock: Clock::new(&context)?,
-            chooser: None,
-            chosen: GpuMemory::new(&context, most.logits * size_of::<u32>(), "sampled tokens")?,
+            sampler: None,
+            sampled: GpuMemory::new(&context, capacity.logits * size_of::<u32>(), "sampled tokens")?,
             loader: None,
             kernels,
             options,
             step,
-            at,
-            taken: Taken::default(),
+            metadata: at,
+            info: StepInfo::default(),
             gathered: false,
             short: None,
-            experts_at: Place::Gpu,
-            grow_every: None,
+            expert_placement: Placement::Gpu,
+            query_scaling_interval: None,
             failed: None,
             stream,
             context,
@@ -174,10 +174,10 @@ impl CudaDevice {
 
     /// Autotunes cuBLASLt for smaller batch sizes. Call it after the warm-up steps, the largest of which must have run
     /// twice.
-    pub fn learn(&mut self) -> Result<()> {
+    pub fn autotune(&mut self) -> Result<()> {
         self.context.bind()?;
         let started = std::time::Instant::now();
-        self.linears.learn(&self.stream);
+        self.linears.autotune(&self.stream);
         self.stream.synchronize()?;
         tracing::info!(took = ?started.elapsed(), "autotuned cuBLASLt for all batch sizes");
         Ok(())
@@ -200,43 +200,43 @@ impl CudaDevice {
     /// Copies rows from the host to the start of `x`, for tests and benchmarks.
     pub fn upload(&mut self, x: &mut Buffer, values: &[f32]) -> Result<()> {
         self.context.bind()?;
-        self.settle()?;
+        self.flush_loads()?;
         self.linears.flush(&self.stream)?;
-        x.unscaled = None;
+        x.deferred_norm = None;
         self.rows.upload(&self.stream, x, values)
     }
 
     /// A creditor backend on the same GPU, for the rBlocks that this device's pool lends.
     pub fn holder(&self) -> Result<CudaHolder> {
-        CudaHolder::new(&self.context, &self.kernels, self.options.element, self.inbox_maker())
+        CudaHolder::new(&self.context, &self.kernels, self.options.element, self.new_inbox_allocator())
     }
 
     /// Inboxes leave half of the reserve free for the driver and cuBLASLt.
-    fn inbox_maker(&self) -> Arc<Inboxes> {
-        Arc::new(Inboxes::new(&self.context, self.reserve() / 2))
+    fn new_inbox_allocator(&self) -> Arc<CudaInboxAllocator> {
+        Arc::new(CudaInboxAllocator::new(&self.context, self.memory_reserve() / 2))
     }
 
     /// Merges the partials already in a lane's inbox, without waiting at the gate. For benchmarks.
     pub fn merge_again(&mut self, shape: &AttentionShape, creditor: InstanceId, o: &mut Buffer, lse: &mut Buffer) {
-        let rows = self.taken.rows;
-        self.attempt(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
+        let rows = self.info.rows;
+        self.try_launch(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
     }
 
     /// Device address of the number of rows in use.
     fn counts(&self) -> u64 {
-        self.at.step + if self.gathered { LOGIT_ROWS } else { 0 }
+        self.metadata.step + if self.gathered { LOGIT_ROWS } else { 0 }
     }
 
     /// Flushes the queued linear layers and runs `launch`, unless the step has already failed.
-    fn attempt<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
-        self.queue(|d| {
+    fn try_launch<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
+        self.try_enqueue(|d| {
             d.linears.flush(&d.stream)?;
             launch(d)
         })
     }
 
     /// Like [`try_launch`](Self::try_launch) without the flush: for linear layers, which may join the queue.
-    fn queue<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
+    fn try_enqueue<T: Default>(&mut self, launch: impl FnOnce(&mut Self) -> Result<T>) -> T {
         if self.failed.is_some() {
             return T::default();
         }
@@ -256,38 +256,39 @@ impl CudaDevice {
 
     /// See [`Device::begin_step`].
     fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        self.settle()?;
+        self.flush_loads()?;
         (self.failed, self.gathered) = (None, false);
         self.attention.begin();
-        self.context.quiet().free_due();
+        self.context.deferred_free().free_pending();
         let moved = self.step.reserve(step.runs.len(), &self.stream)?;
-        let turned = self.rows.fit(&self.stream, rope)?;
+        let rope_changed = self.rows.begin_step(&self.stream, rope)?;
         let closed = self.lanes.retire(&self.stream)?;
         self.lanes.begin(&self.stream, lanes)?;
-        if moved | turned | closed {
-            self.recorded.clear();
+        if moved | rope_changed | closed {
+            self.graphs.clear();
         }
-        self.taken = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
         self.clock.begin(&self.stream)?;
-        self.at = self.step.addresses(self.taken.rows, self.taken.seqs);
-        let (mut rows, mut logits) = (self.taken.rows, self.taken.logits);
-        let padded = driver::graphs::padded(rows);
-        let fits = self.attention.is_fit(pool);
+        self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
+        let (mut rows, mut logits) = (self.info.rows, self.info.logits);
+        let padded = driver::graphs::padded_batch_size(rows);
+        let fits = self.attention.is_prepared(pool);
         // Query scaling rules out the fused kernel, which applies RoPE to queries without storing them.
-        let grown = self.grow_every.is_some_and(|every| self.taken.deepest + self.taken.most > every);
-        let shares = self.attention.shares(padded, &self.taken).filter(|_| fits && lanes.is_empty() && !grown);
-        self.short = shares.map(|shares| ShortStep { shares, norms: NormsAt::default() });
-        let few = padded <= MAX_RECORDED.min(self.options.max_seqs);
-        let recorded = self.options.graphs && fits && self.taken.plain_decode && few;
-        if recorded && (lanes.is_empty() || self.lanes.can_be_recorded()?) {
+        let scaled =
+            self.query_scaling_interval.is_some_and(|every| self.info.max_position + self.info.max_seq_rows > every);
+        let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
+        self.short = shares.map(|shares| ShortStep { split: shares, norms: NormAddresses::default() });
+        let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
+        let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
+        if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
             let creditors = lanes.iter().map(|lane| lane.creditor).collect();
-            if self.recorded.begin(&self.stream, Kind { rows: padded, shares, creditors })? {
-                self.clock.pass(&self.stream)?;
+            if self.graphs.begin(&self.stream, GraphKey { rows: padded, short_split: shares, creditors })? {
+                self.clock.end_forward(&self.stream)?;
                 return Ok(Pass::Replayed);
             }
             (rows, logits) = (padded, padded);
         }
-        self.attempt(|d| d.rows.turn(&d.stream, &d.at, rows));
+        self.try_launch(|d| d.rows.fill_rope_tables(&d.stream, &d.metadata, rows));
         Ok(Pass::Run { rows, logits })
     }
 }
@@ -314,7 +315,7 @@ impl Device for CudaDevice {
     }
 
     fn begin_experts(&mut self, layer: usize) {
-        self.experts_at = if layer < self.options.host_experts { Place::Host } else { Place::Gpu };
+        self.expert_placement = if layer < self.options.host_experts { Placement::Host } else { Placement::Gpu };
     }
 
     fn load_expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
@@ -326,60 +327,60 @@ impl Device for CudaDevice {
     }
 
     fn buffer(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
-        let buffer = Buffer::new(&self.context, self.options.element, Linears::room(rows), cols, false)?;
+        let buffer = Buffer::new(&self.context, self.options.element, Linears::row_capacity(rows), cols, false)?;
         buffer.memory().fill(&self.stream, 0xff)?;
         Ok(buffer)
     }
 
     fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
-        let buffer = Buffer::new(&self.context, self.options.element, Linears::room(rows), cols, true)?;
+        let buffer = Buffer::new(&self.context, self.options.element, Linears::row_capacity(rows), cols, true)?;
         buffer.memory().fill(&self.stream, 0xff)?;
         Ok(buffer)
     }
 
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
         self.context.bind()?;
-        self.turns.take(&self.stream)?;
+        self.step_lock.acquire(&self.stream)?;
         let begun = self.begin(rope, step, pool, lanes);
         if !matches!(begun, Ok(Pass::Run { .. })) {
-            self.turns.give(&self.stream)?;
+            self.step_lock.release(&self.stream)?;
         }
         begun
     }
 
     fn end_step(&mut self) -> Result<()> {
-        self.attempt(|_| Ok(()));
-        let ended = self.recorded.end(&self.stream, self.failed.take());
-        self.turns.give(&self.stream).and(ended)?;
-        self.clock.pass(&self.stream)
+        self.try_launch(|_| Ok(()));
+        let ended = self.graphs.end(&self.stream, self.failed.take());
+        self.step_lock.release(&self.stream).and(ended)?;
+        self.clock.end_forward(&self.stream)
     }
 
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        out.unscaled = None;
-        let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-        self.attempt(|d| {
-            let chosen = d.chosen.address();
-            match d.linears.packed().embed(&d.stream, &d.at, chosen, rows, table, out)? {
+        out.deferred_norm = None;
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            let chosen = d.sampled.address();
+            match d.linears.quantized().embed(&d.stream, &d.metadata, chosen, rows, table, out)? {
                 true => Ok(()),
-                false => d.rows.embed(&d.stream, &d.at, chosen, rows, table, out),
+                false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, table, out),
             }
         });
     }
 
     fn rms_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        out.unscaled = None;
-        self.attempt(|d| d.rows.norm(&d.stream, d.counts(), rows, x, norm, out));
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.norm(&d.stream, d.counts(), rows, x, norm, out));
     }
 
     fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        out.unscaled = None;
-        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::stored_in(out) };
-        self.queue(|d| d.linears.plain(&d.stream, job));
+        out.deferred_norm = None;
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::store_for(out) };
+        self.try_enqueue(|d| d.linears.plain(&d.stream, job));
     }
 
     fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Add };
-        self.queue(|d| d.linears.add(&d.stream, job, None));
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Add };
+        self.try_enqueue(|d| d.linears.add(&d.stream, job, None));
     }
 
     fn linear_swiglu(
@@ -391,9 +392,9 @@ impl Device for CudaDevice {
         gate_up: &mut Buffer,
         out: &mut Buffer,
     ) {
-        out.unscaled = None;
-        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Swiglu };
-        self.queue(|d| d.linears.swiglu(&d.stream, job, gate_up));
+        out.deferred_norm = None;
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Swiglu };
+        self.try_enqueue(|d| d.linears.swiglu(&d.stream, job, gate_up));
     }
 
     fn linear_add_norm(
@@ -406,10 +407,10 @@ impl Device for CudaDevice {
         norm: Norm<'_, Vector>,
         normed: &mut Buffer,
     ) {
-        let job = Job { counts: self.counts(), x, rows, weight, bias, out, end: End::Add };
-        let fused = self.queue(|d| d.linears.add(&d.stream, job, Some((norm, normed))));
-        normed.unscaled = (fused == Normed::Unscaled).then_some(norm.eps);
-        if fused == Normed::No {
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Add };
+        let fused = self.try_enqueue(|d| d.linears.add(&d.stream, job, Some((norm, normed))));
+        normed.deferred_norm = (fused == NormFusion::Deferred).then_some(norm.eps);
+        if fused == NormFusion::Unfused {
             self.rms_norm(out, rows, norm, normed);
         }
     }
@@ -422,21 +423,21 @@ impl Device for CudaDevice {
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
-        let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-        self.attempt(|d| {
-            if shape.kv_heads > 0 && d.attention.fit(&d.kernels, &d.stream, shape, pool)? {
-                d.recorded.clear();
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
+                d.graphs.clear();
                 d.short = None; // the split was computed for another shape or pool
             }
             if norms.is_some_and(|norms| norms.v.is_some()) {
-                d.attention.forgo_short();
+                d.attention.disable_short();
             }
             if let Some(step) = &mut d.short {
-                step.norms = NormsAt::new(shape, norms);
+                step.norms = NormAddresses::new(shape, norms);
                 return Ok(());
             }
             let kv = Self::layer(pool, layer)?;
-            d.rows.rope_append(&d.stream, &d.at, rows, shape, norms, kv, pool.shape(), qkv)
+            d.rows.rope_append(&d.stream, &d.metadata, rows, shape, norms, kv, pool.shape(), qkv)
         });
     }
 
@@ -450,32 +451,32 @@ impl Device for CudaDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        o.unscaled = None;
-        let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-        self.attempt(|d| {
-            if d.attention.fit(&d.kernels, &d.stream, shape, pool)? {
-                d.recorded.clear();
+        o.deferred_norm = None;
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            if d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
+                d.graphs.clear();
             }
             match d.short {
                 Some(step) => {
-                    let turned = d.rows.turned()?;
-                    d.attention.run_short(&d.stream, &d.at, rows, window, layer, step, turned, qkv, o, lse)
+                    let rope_table = d.rows.current_rope_table()?;
+                    d.attention.run_short(&d.stream, &d.metadata, rows, window, layer, step, rope_table, qkv, o, lse)
                 }
                 None => {
-                    let ends = Ends::of(shape, qkv, o, lse);
-                    d.attention.run(&d.stream, &d.at, &d.taken, rows, window, layer, ends)
+                    let ends = AttentionIo::from_buffers(shape, qkv, o, lse);
+                    d.attention.run(&d.stream, &d.metadata, &d.info, rows, window, layer, ends)
                 }
             }
         });
     }
 
-    const AHEAD: bool = true;
+    const IS_ASYNC: bool = true;
 
-    fn is_recording(&self) -> bool {
-        self.recorded.rows().is_some()
+    fn is_capturing(&self) -> bool {
+        self.graphs.capturing_rows().is_some()
     }
 
-    fn is_well(&mut self) -> bool {
+    fn is_healthy(&mut self) -> bool {
         self.failed.is_none() && self.stream.is_done().is_ok()
     }
 
@@ -488,13 +489,13 @@ impl Device for CudaDevice {
         self.lanes.open(&self.stream, creditor, port)
     }
 
-    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
-        Some(self.inbox_maker())
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
+        Some(self.new_inbox_allocator())
     }
 
-    fn join_lane(&mut self, creditor: InstanceId, theirs: PeerInbox) -> Result<()> {
+    fn join_lane(&mut self, creditor: InstanceId, peer_inbox: PeerInbox) -> Result<()> {
         self.context.bind()?;
-        self.lanes.join(creditor, theirs)
+        self.lanes.join(creditor, peer_inbox)
     }
 
     fn close_lane(&mut self, creditor: InstanceId) {
@@ -502,9 +503,9 @@ impl Device for CudaDevice {
     }
 
     fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
-        let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-        let recorded = self.recorded.rows().is_some();
-        self.attempt(|d| d.lanes.send(&d.stream, shape, creditor, layer, rows, qkv, recorded));
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let capturing = self.graphs.capturing_rows().is_some();
+        self.try_launch(|d| d.lanes.send(&d.stream, shape, creditor, layer, rows, qkv, capturing));
     }
 
     fn merge_partials(
@@ -515,71 +516,71 @@ impl Device for CudaDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-        let recorded = self.recorded.rows().is_some();
-        self.attempt(|d| match recorded {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let capturing = self.graphs.capturing_rows().is_some();
+        self.try_launch(|d| match capturing {
             true => d.lanes.receive(&d.stream, shape, creditor, layer, rows, o, lse),
             false => d.lanes.merge(&d.stream, shape, creditor, layer, rows, o, lse),
         });
     }
 
     fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
-        out.unscaled = None;
-        self.attempt(|d| d.linears.activate(&d.stream, d.counts(), gate_up, (rows, 1), None, gating, out));
+        out.deferred_norm = None;
+        self.try_launch(|d| d.linears.activate(&d.stream, d.counts(), gate_up, (rows, 1), None, gating, out));
     }
 
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
-        out.unscaled = None;
-        self.attempt(|d| d.rows.narrow(&d.stream, d.counts(), rows, x, out));
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
     }
 
-    fn gate_by(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
-        out.unscaled = None;
-        self.attempt(|d| d.rows.gate_by(&d.stream, d.counts(), rows, gate, (up, part), out));
+    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.gelu_mul(&d.stream, d.counts(), rows, gate, (up, part), out));
     }
 
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
-        self.attempt(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
+        self.try_launch(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
     }
 
-    fn cap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
-        self.attempt(|d| d.rows.cap(&d.stream, d.counts(), rows, x, limit));
+    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
+        self.try_launch(|d| d.rows.softcap(&d.stream, d.counts(), rows, x, limit));
     }
 
     fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        self.attempt(|d| d.rows.add_normed(&d.stream, d.counts(), rows, x, norm, out));
+        self.try_launch(|d| d.rows.add_normed(&d.stream, d.counts(), rows, x, norm, out));
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
         // The router's GEMV may join the launch of the preceding linear layers.
-        self.queue(|d| {
+        self.try_enqueue(|d| {
             let counts = d.counts();
-            d.mixtures.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
+            d.moe.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
         });
     }
 
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
-        self.mixtures.reserve(&self.stream, rows, layer)
+        self.moe.reserve(&self.stream, rows, layer)
     }
 
-    fn sink(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
-        self.attempt(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
+    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
+        self.try_launch(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
     }
 
-    fn turn_by(&mut self, rope: &Rope) {
-        self.attempt(|d| d.rows.turn_by(rope));
+    fn select_rope(&mut self, rope: &Rope) {
+        self.try_launch(|d| d.rows.select_rope(rope));
     }
 
-    fn expect_growth(&mut self, growth: Growth) {
-        self.grow_every = Some(growth.every as usize);
+    fn enable_query_scaling(&mut self, scaling: QueryScaling) {
+        self.query_scaling_interval = Some(scaling.interval as usize);
     }
 
-    fn grow_queries(&mut self, shape: &AttentionShape, growth: Growth, qkv: &mut Buffer) {
+    fn scale_queries(&mut self, shape: &AttentionShape, scaling: QueryScaling, qkv: &mut Buffer) {
         // `begin` selects the fused kernel only if every row's factor is 1.
         if self.short.is_none() {
-            let rows = self.recorded.rows().unwrap_or(self.taken.rows);
-            self.attempt(|d| d.rows.grow(&d.stream, &d.at, rows, shape.q_width(), growth, qkv));
+            let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+            self.try_launch(|d| d.rows.scale_queries(&d.stream, &d.metadata, rows, shape.q_width(), scaling, qkv));
         }
     }
 
@@ -589,9 +590,9 @@ impl Device for CudaDevice {
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
-        (self.gathered, out.unscaled) = (true, None);
-        let rows = self.recorded.rows().unwrap_or(rows.len());
-        self.attempt(|d| d.rows.gather(&d.stream, &d.at, d.counts(), rows, x, out));
+        (self.gathered, out.deferred_norm) = (true, None);
+        let rows = self.graphs.capturing_rows().unwrap_or(rows.len());
+        self.try_launch(|d| d.rows.gather(&d.stream, &d.metadata, d.counts(), rows, x, out));
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -600,30 +601,32 @@ impl Device for CudaDevice {
         self.rows.download(&self.stream, x, rows, dst)
     }
 
-    const CHOOSES: bool = true;
+    const SAMPLES_ON_DEVICE: bool = true;
 
-    fn choose(&mut self, logits: &mut Buffer, choices: &[Choice<'_>]) -> Result<bool> {
+    fn sample(&mut self, logits: &mut Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
         self.context.bind()?;
-        let rows = self.taken.logits;
-        if !self.chooser.as_ref().is_some_and(|c| c.fits(rows, logits.cols())) {
-            let most = self.options.max_seqs.max(rows);
-            self.chooser = Some(Chooser::new(&self.context, &self.kernels, most, logits.cols())?);
+        let rows = self.info.logits;
+        if !self.sampler.as_ref().is_some_and(|c| c.fits(rows, logits.cols())) {
+            let max_rows = self.options.max_seqs.max(rows);
+            self.sampler = Some(GpuSampler::new(&self.context, &self.kernels, max_rows, logits.cols())?);
         }
-        let counts = self.at.step + LOGIT_ROWS;
-        let Self { chooser: Some(chooser), stream, chosen, clock, .. } = self else { unreachable!("created above") };
-        let staged = chooser.stage(rows, choices)?;
-        clock.choose(stream)?;
-        chooser.run(stream, counts, logits, staged, chosen)?;
+        let counts = self.metadata.step + LOGIT_ROWS;
+        let Self { sampler: Some(sampler), stream, sampled: chosen, clock, .. } = self else {
+            unreachable!("created above")
+        };
+        let staged = sampler.stage(rows, requests)?;
+        clock.begin_sampling(stream)?;
+        sampler.run(stream, counts, logits, staged, chosen)?;
         clock.end(stream)?;
         Ok(true)
     }
 
-    fn chosen(&mut self, chosen: &mut Vec<Chosen>) -> Result<()> {
-        self.chooser.as_mut().map_or(Ok(()), |chooser| chooser.read(chosen))
+    fn read_sampled(&mut self, chosen: &mut Vec<SampledToken>) -> Result<()> {
+        self.sampler.as_mut().map_or(Ok(()), |sampler| sampler.read(chosen))
     }
 
-    fn needs_rest(&self) -> bool {
-        self.context.quiet().is_due()
+    fn needs_drain(&self) -> bool {
+        self.context.deferred_free().has_pending()
     }
 
     fn step_time(&mut self) -> Result<Option<StepTime>> {

@@ -12,14 +12,14 @@ use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Stream};
 use super::element::Element;
 use super::step::Addresses;
-use crate::device::{AttentionShape, DeviceError, Growth, HeadNorms, Norm, Result, Rope};
+use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, QueryScaling, Result, Rope};
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Maximum number of cached RoPE tables; a model uses one or two.
-const MOST_ROPES: usize = 4;
+const MAX_ROPES: usize = 4;
 
 /// One RoPE's inverse frequencies and its cos/sin table for the current step.
-struct Angles {
+struct RopeCache {
     rope: Rope,
     inv_freq: GpuMemory,
     table: GpuMemory,
@@ -27,7 +27,7 @@ struct Angles {
 
 /// A step's RoPE cos/sin table, as kernels receive it.
 #[derive(Clone, Copy, Debug)]
-pub struct Turned {
+pub struct RopeTable {
     /// f32 `[rows, pairs, 2 (cos, sin)]`.
     pub table: u64,
     /// Number of rotated pairs per head.
@@ -37,24 +37,24 @@ pub struct Turned {
 }
 
 /// The row-wise kernels and their buffers.
-pub struct Rows {
+pub struct RowKernels {
     context: Arc<Context>,
     element: Element,
     embed: Kernel,
     gather: Kernel,
     rms_norm: Kernel,
     add_normed: Kernel,
-    add_normed_single: Kernel,
-    narrow: Kernel,
-    gate_by: Kernel,
+    add_normed_f32: Kernel,
+    downcast: Kernel,
+    gelu_mul: Kernel,
     scale: Kernel,
-    grow: Kernel,
-    cap: Kernel,
+    scale_queries: Kernel,
+    softcap: Kernel,
     sink: Kernel,
     rope_table: Kernel,
     rope_append: Kernel,
     /// One entry for each RoPE that the model uses.
-    angles: Vec<Angles>,
+    ropes: Vec<RopeCache>,
     /// Indices into `ropes` of the current layer's RoPE and the first layer's.
     current: usize,
     first: usize,
@@ -65,7 +65,7 @@ pub struct Rows {
     staging: Option<(GpuMemory, Pinned)>,
 }
 
-impl Rows {
+impl RowKernels {
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,
@@ -80,16 +80,16 @@ impl Rows {
             gather: kernels.plain("gather", 0)?,
             rms_norm: kernels.typed("rms_norm", 0)?,
             add_normed: kernels.typed("add_normed", 0)?,
-            add_normed_single: kernels.plain("add_normed_single", 0)?,
-            narrow: kernels.typed("narrow", 0)?,
-            gate_by: kernels.typed("gate_by", 0)?,
+            add_normed_f32: kernels.plain("add_normed_single", 0)?,
+            downcast: kernels.typed("narrow", 0)?,
+            gelu_mul: kernels.typed("gate_by", 0)?,
             scale: kernels.plain("scale", 0)?,
-            grow: kernels.typed("grow", 0)?,
-            cap: kernels.plain("cap", 0)?,
+            scale_queries: kernels.typed("grow", 0)?,
+            softcap: kernels.plain("cap", 0)?,
             sink: kernels.typed("sink", 0)?,
             rope_table: kernels.plain("rope_table", 0)?,
             rope_append: kernels.typed("rope_append", 0)?,
-            angles: Vec::new(),
+            ropes: Vec::new(),
             current: 0,
             first: 0,
             max_rows,
@@ -100,30 +100,30 @@ impl Rows {
 
     /// Selects the RoPE of a step's first layer. Returns true if it differs from the previous step's, which invalidates
     /// all CUDA graphs.
-    pub fn fit(&mut self, stream: &Stream, rope: &Rope) -> Result<bool> {
-        let known = self.angles.len();
+    pub fn begin_step(&mut self, stream: &Stream, rope: &Rope) -> Result<bool> {
+        let known = self.ropes.len();
         self.reserve(stream, rope)?;
-        self.turn_by(rope)?;
-        let other = self.current != self.first || self.angles.len() != known;
+        self.select_rope(rope)?;
+        let changed = self.current != self.first || self.ropes.len() != known;
         self.first = self.current;
-        Ok(other)
+        Ok(changed)
     }
 
     /// Selects the RoPE of the following layers. It must have been reserved before the step.
-    pub fn turn_by(&mut self, rope: &Rope) -> Result<()> {
-        self.current = self.angles.iter().position(|angles| angles.rope == *rope).ok_or_else(unfit)?;
+    pub fn select_rope(&mut self, rope: &Rope) -> Result<()> {
+        self.current = self.ropes.iter().position(|cache| cache.rope == *rope).ok_or_else(rope_not_reserved)?;
         Ok(())
     }
 
     /// Allocates the tables for `rope`, unless they are cached.
     pub fn reserve(&mut self, stream: &Stream, rope: &Rope) -> Result<()> {
-        if self.angles.iter().any(|angles| angles.rope == *rope) {
+        if self.ropes.iter().any(|cache| cache.rope == *rope) {
             return Ok(());
         }
-        if self.angles.len() == MOST_ROPES {
+        if self.ropes.len() == MAX_ROPES {
             // The cached tables belong to other models.
             stream.synchronize()?;
-            self.angles.clear();
+            self.ropes.clear();
         }
         let bytes: &[u8] = bytemuck::cast_slice(&rope.inv_freq);
         let mut staging = Pinned::new(&self.context, bytes.len())?;
@@ -132,14 +132,14 @@ impl Rows {
         inv_freq.upload(stream, 0, &staging, 0..bytes.len())?;
         stream.synchronize()?;
         let table = GpuMemory::new(&self.context, self.max_rows * rope.inv_freq.len() * 8, "RoPE tables")?;
-        self.angles.push(Angles { rope: rope.clone(), inv_freq, table });
+        self.ropes.push(RopeCache { rope: rope.clone(), inv_freq, table });
         Ok(())
     }
 
     /// Computes cos and sin for the step's positions, once for all layers.
-    pub fn turn(&self, stream: &Stream, at: &Addresses, rows: usize) -> Result<()> {
+    pub fn fill_rope_tables(&self, stream: &Stream, at: &Addresses, rows: usize) -> Result<()> {
         assert!(rows <= self.max_rows, "step has more rows than the RoPE tables");
-        for Angles { rope, inv_freq, table } in &self.angles {
+        for RopeCache { rope, inv_freq, table } in &self.ropes {
             let pairs = rope.inv_freq.len();
             let arguments = api::RopeTable {
                 inv_freq: inv_freq.address(),
@@ -150,16 +150,16 @@ impl Rows {
                 magnitude: rope.magnitude,
             };
             // SAFETY: the table holds `rows` rows of `pairs` pairs.
-            unsafe { self.rope_table.overlap(stream, Grid::new((rows * pairs).div_ceil(256), 256), &arguments)? };
+            unsafe { self.rope_table.launch_pdl(stream, Grid::new((rows * pairs).div_ceil(256), 256), &arguments)? };
         }
         Ok(())
     }
 
     /// The current layer's table, as written by [`fill_rope_tables`](Self::fill_rope_tables).
-    pub fn turned(&self) -> Result<Turned> {
-        let Some(Angles { rope, table, .. }) = self.angles.get(self.current) else { return Err(unfit()) };
+    pub fn current_rope_table(&self) -> Result<RopeTable> {
+        let Some(RopeCache { rope, table, .. }) = self.ropes.get(self.current) else { return Err(rope_not_reserved()) };
         let (pairs, interleaved) = (rope.inv_freq.len() as u32, rope.interleaved);
-        Ok(Turned { table: table.address(), pairs, interleaved })
+        Ok(RopeTable { table: table.address(), pairs, interleaved })
     }
 
     /// `out[r] = table[tokens[r]]`. Placeholder tokens are looked up at `sampled`, the output of the last sampling.
@@ -167,29 +167,26 @@ impl Rows {
         &self,
         stream: &Stream,
         at: &Addresses,
-        chosen: u64,
+        sampled: u64,
         rows: usize,
         table: &Matrix,
         out: &Buffer,
     ) -> Result<()> {
-        assert!(
-            out.is_single() && out.cols() == table.ins() && rows <= out.rows(),
-            "embedding: shape or dtype mismatch"
-        );
+        assert!(out.is_f32() && out.cols() == table.ins() && rows <= out.rows(), "embedding: shape or dtype mismatch");
         if table.fp8().is_some() {
             return Err(DeviceError::Unsupported("CUDA: embedding table in FP8".into()));
         }
         let arguments = api::Embed {
             table: table.address(),
             tokens: at.tokens,
-            chosen,
+            chosen: sampled,
             out: out.address(),
             rows: at.step,
             cols: out.cols() as u32,
             vocab: table.outs() as u32,
         };
         // SAFETY: sizes were checked; a token outside the table yields NaN.
-        unsafe { self.embed.overlap(stream, sweep(rows, out.cols()), &arguments) }
+        unsafe { self.embed.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
     }
 
     /// `out[i] = x[logit_rows[i]]`.
@@ -203,7 +200,7 @@ impl Rows {
         out: &Buffer,
     ) -> Result<()> {
         assert!(
-            x.is_single() && out.is_single() && x.cols() == out.cols() && rows <= out.rows(),
+            x.is_f32() && out.is_f32() && x.cols() == out.cols() && rows <= out.rows(),
             "gather: shape or dtype mismatch"
         );
         let arguments = api::Gather {
@@ -215,7 +212,7 @@ impl Rows {
             reserved: 0,
         };
         // SAFETY: sizes were checked, and the row indices were validated when the step was uploaded.
-        unsafe { self.gather.overlap(stream, sweep(rows, out.cols()), &arguments) }
+        unsafe { self.gather.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
     }
 
     /// `out[r] = x[r] / rms(x[r]) · weight`.
@@ -230,7 +227,7 @@ impl Rows {
     ) -> Result<()> {
         let cols = x.cols();
         assert!(
-            x.is_single() && !out.is_single() && out.cols() == cols && norm.weight.len() == cols,
+            x.is_f32() && !out.is_f32() && out.cols() == cols && norm.weight.len() == cols,
             "RMSNorm: shape or dtype mismatch"
         );
         assert!(rows <= x.rows() && rows <= out.rows(), "RMSNorm: too many rows");
@@ -248,7 +245,7 @@ impl Rows {
         let elements = if rows < 1024 && !self.batch_invariant { 256 } else { 1024 };
         let grid = Grid::new(rows, (32 * cols.div_ceil(elements)).min(1024) as u32);
         // SAFETY: sizes were checked.
-        unsafe { self.rms_norm.overlap(stream, grid, &arguments) }
+        unsafe { self.rms_norm.launch_pdl(stream, grid, &arguments) }
     }
 
     /// `out[r] += x[r] / rms(x[r]) · weight`, separately for each slice of a row that is as long as `weight`.
@@ -264,11 +261,11 @@ impl Rows {
         let cols = norm.weight.len();
         let parts = x.cols() / cols;
         assert!(
-            out.is_single() && out.cols() == x.cols() && x.cols() == parts * cols,
+            out.is_f32() && out.cols() == x.cols() && x.cols() == parts * cols,
             "add_normed: shape or dtype mismatch"
         );
         assert!(
-            rows <= x.rows() && rows <= out.rows() && x.unscaled.is_none(),
+            rows <= x.rows() && rows <= out.rows() && x.deferred_norm.is_none(),
             "add_normed: too many rows, or a deferred norm"
         );
         let arguments = api::AddNormed {
@@ -282,23 +279,23 @@ impl Rows {
             reserved: 0,
         };
         let grid = Grid::new(rows * parts, (32 * cols.div_ceil(256)).min(1024) as u32);
-        let kernel = if x.is_single() { &self.add_normed_single } else { &self.add_normed };
+        let kernel = if x.is_f32() { &self.add_normed_f32 } else { &self.add_normed };
         // SAFETY: sizes were checked.
-        unsafe { kernel.overlap(stream, grid, &arguments) }
+        unsafe { kernel.launch_pdl(stream, grid, &arguments) }
     }
 
     /// `out[r] = x[r]`, cast from f32 to the compute dtype.
-    pub fn narrow(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
-        assert!(x.is_single() && !out.is_single() && x.cols() == out.cols(), "downcast: shape or dtype mismatch");
+    pub fn downcast(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
+        assert!(x.is_f32() && !out.is_f32() && x.cols() == out.cols(), "downcast: shape or dtype mismatch");
         assert!(rows <= x.rows() && rows <= out.rows(), "downcast: too many rows");
         let (cols, x, out) = (x.cols(), x.address(), out.address());
-        let arguments = api::Narrow { x, out, rows: counts, cols: cols as u32, reserved: 0 };
+        let arguments = api::Downcast { x, out, rows: counts, cols: cols as u32, reserved: 0 };
         // SAFETY: sizes were checked.
-        unsafe { self.narrow.overlap(stream, sweep(rows, cols), &arguments) }
+        unsafe { self.downcast.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
     /// `out[r] = gelu(gate[r]) · up[r][part]`, where a row of `up` consists of slices as wide as `gate`.
-    pub fn gate_by(
+    pub fn gelu_mul(
         &self,
         stream: &Stream,
         counts: u64,
@@ -308,8 +305,8 @@ impl Rows {
         out: &Buffer,
     ) -> Result<()> {
         let cols = gate.cols();
-        assert!(!gate.is_single() && !out.is_single() && out.cols() == cols, "gelu_mul: shape or dtype mismatch");
-        assert!(up.is_single() && (part + 1) * cols <= up.cols(), "gelu_mul: `up` must be f32 and contain `part`");
+        assert!(!gate.is_f32() && !out.is_f32() && out.cols() == cols, "gelu_mul: shape or dtype mismatch");
+        assert!(up.is_f32() && (part + 1) * cols <= up.cols(), "gelu_mul: `up` must be f32 and contain `part`");
         assert!(rows <= gate.rows() && rows <= up.rows() && rows <= out.rows(), "gelu_mul: too many rows");
         let arguments = api::GateBy {
             gate: gate.address(),
@@ -320,50 +317,47 @@ impl Rows {
             stride: up.cols() as u32,
         };
         // SAFETY: sizes were checked.
-        unsafe { self.gate_by.overlap(stream, sweep(rows, cols), &arguments) }
+        unsafe { self.gelu_mul.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
     /// `x[r] *= factor`.
     pub fn scale(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, factor: f32) -> Result<()> {
-        assert!(x.is_single() && rows <= x.rows(), "scale: too many rows, or not f32");
+        assert!(x.is_f32() && rows <= x.rows(), "scale: too many rows, or not f32");
         let arguments = api::Scale { x: x.address(), rows: counts, cols: x.cols() as u32, factor };
         // SAFETY: sizes were checked.
-        unsafe { self.scale.overlap(stream, sweep(rows, x.cols()), &arguments) }
+        unsafe { self.scale.launch_pdl(stream, elementwise_grid(rows, x.cols()), &arguments) }
     }
 
     /// Logit soft-capping: `x[r] = limit · tanh(x[r] / limit)`.
-    pub fn cap(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, limit: f32) -> Result<()> {
-        assert!(x.is_single() && rows <= x.rows(), "softcap: too many rows, or not f32");
-        let arguments = api::Cap { x: x.address(), rows: counts, cols: x.cols() as u32, limit };
+    pub fn softcap(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, limit: f32) -> Result<()> {
+        assert!(x.is_f32() && rows <= x.rows(), "softcap: too many rows, or not f32");
+        let arguments = api::SoftCap { x: x.address(), rows: counts, cols: x.cols() as u32, limit };
         // SAFETY: sizes were checked.
-        unsafe { self.cap.overlap(stream, sweep(rows, x.cols()), &arguments) }
+        unsafe { self.softcap.launch_pdl(stream, elementwise_grid(rows, x.cols()), &arguments) }
     }
 
     /// Multiplies the queries, the first `width` elements of each row, by the factor for the row's position.
-    pub fn grow(
+    pub fn scale_queries(
         &self,
         stream: &Stream,
         at: &Addresses,
         rows: usize,
         width: usize,
-        growth: Growth,
+        scaling: QueryScaling,
         qkv: &Buffer,
     ) -> Result<()> {
-        assert!(
-            !qkv.is_single() && width <= qkv.cols() && rows <= qkv.rows(),
-            "query scaling: shape or dtype mismatch"
-        );
-        let arguments = api::Grow {
+        assert!(!qkv.is_f32() && width <= qkv.cols() && rows <= qkv.rows(), "query scaling: shape or dtype mismatch");
+        let arguments = api::ScaleQueries {
             x: qkv.address(),
             slots: at.slots,
             rows: at.step,
             stride: qkv.cols() as u32,
             cols: width as u32,
-            every: growth.every,
-            by: growth.by,
+            every: scaling.interval,
+            by: scaling.beta,
         };
         // SAFETY: sizes were checked.
-        unsafe { self.grow.overlap(stream, sweep(rows, width), &arguments) }
+        unsafe { self.scale_queries.launch_pdl(stream, elementwise_grid(rows, width), &arguments) }
     }
 
     /// See [`Device::apply_sinks`](crate::device::Device::apply_sinks).
@@ -378,7 +372,7 @@ impl Rows {
     ) -> Result<()> {
         let heads = sinks.len();
         assert!(
-            lse.is_single() && lse.cols() == heads && o.cols().is_multiple_of(heads) && !o.is_single(),
+            lse.is_f32() && lse.cols() == heads && o.cols().is_multiple_of(heads) && !o.is_f32(),
             "attention sinks: shape or dtype mismatch"
         );
         assert!(rows <= o.rows() && rows <= lse.rows(), "attention sinks: too many rows");
@@ -391,7 +385,7 @@ impl Rows {
             head_dim: (o.cols() / heads) as u32,
         };
         // SAFETY: sizes were checked.
-        unsafe { self.sink.overlap(stream, sweep(rows, o.cols()), &arguments) }
+        unsafe { self.sink.launch_pdl(stream, elementwise_grid(rows, o.cols()), &arguments) }
     }
 
     /// Applies the per-head norms and RoPE, and appends K and V to the pool layer at address `kv`.
@@ -406,18 +400,18 @@ impl Rows {
         pool: &KvShape,
         qkv: &Buffer,
     ) -> Result<()> {
-        let turned = self.turned()?;
+        let rope = self.current_rope_table()?;
         let d = shape.head_dim;
         assert!(
-            qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_single(),
+            qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_f32(),
             "RoPE: QKV shape or dtype mismatch"
         );
         // Above a head dimension of 256, the kernel works on 16 elements at a time.
-        if d > 512 || !d.is_multiple_of(2) || d > 256 && !(d.is_multiple_of(16) && turned.pairs.is_multiple_of(8)) {
-            let known = "an even number up to 256, and 512";
-            return Err(DeviceError::Unsupported(format!("CUDA: head dimension {d}; it must be {known}")));
+        if d > 512 || !d.is_multiple_of(2) || d > 256 && !(d.is_multiple_of(16) && rope.pairs.is_multiple_of(8)) {
+            let supported = "an even number up to 256, and 512";
+            return Err(DeviceError::Unsupported(format!("CUDA: head dimension {d}; it must be {supported}")));
         }
-        let Some((pool, spread)) = pool.with_heads(shape.kv_heads, d) else { return Err(others(shape)) };
+        let Some((pool, spread)) = pool.with_heads(shape.kv_heads, d) else { return Err(head_shape_mismatch(shape)) };
         let norm = |weight: Option<&Vector>| {
             assert!(weight.is_none_or(|weight| weight.len() == d), "per-head norm weights must have head_dim elements");
             weight.map_or(0, Vector::address)
@@ -425,7 +419,7 @@ impl Rows {
         let arguments = api::RopeAppend {
             qkv: qkv.address(),
             pool: kv,
-            table: turned.table,
+            table: rope.table,
             bias: 0,
             q_norm: norm(norms.map(|norms| norms.q)),
             k_norm: norm(norms.map(|norms| norms.k)),
@@ -436,34 +430,34 @@ impl Rows {
             kv_heads: shape.kv_heads as u32,
             head_dim: d as u32,
             block_tokens: pool.block_tokens,
-            pairs: turned.pairs,
-            interleaved: turned.interleaved.into(),
+            pairs: rope.pairs,
+            interleaved: rope.interleaved.into(),
             eps: norms.map_or(0.0, |norms| norms.eps),
             fp8: u32::from(pool.dtype == KvDtype::Fp8),
-            spread,
+            block_stride: spread,
             reserved: 0,
         };
         let lanes = d.div_ceil(16).next_power_of_two();
-        let shares = if rows >= 1024 { 1 } else { ((shape.heads + 2 * shape.kv_heads) * lanes).div_ceil(128) };
-        let grid = Grid { blocks: (rows.clamp(1, 2112) as u32, shares as u32, 1), threads: 128, cluster: 1 };
+        let splits = if rows >= 1024 { 1 } else { ((shape.heads + 2 * shape.kv_heads) * lanes).div_ceil(128) };
+        let grid = Grid { blocks: (rows.clamp(1, 2112) as u32, splits as u32, 1), threads: 128, cluster: 1 };
         // SAFETY: sizes were checked; the slots were checked against the pool when the step was uploaded.
-        unsafe { self.rope_append.overlap(stream, grid, &arguments) }
+        unsafe { self.rope_append.launch_pdl(stream, grid, &arguments) }
     }
 
     /// Copies the first `rows` rows of `x` to the host as f32.
     pub fn download(&mut self, stream: &Stream, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
         let count = rows * x.cols();
         assert!(rows <= x.rows() && dst.len() >= count, "download: too many rows");
-        let (element, size) = (self.element, if x.is_single() { 4 } else { self.element.size() });
+        let (element, size) = (self.element, if x.is_f32() { 4 } else { self.element.size() });
         let (_, host) = self.staging(count * size)?;
         x.memory().download(stream, 0, host, 0..count * size)?;
         stream.synchronize()?;
         let bytes = &host.bytes()[..count * size];
-        if x.is_single() {
+        if x.is_f32() {
             dst[..count].copy_from_slice(bytemuck::cast_slice(bytes));
         } else {
             let values: &[u16] = bytemuck::cast_slice(bytes);
-            dst.iter_mut().zip(values).for_each(|(to, &bits)| *to = element.widen(bits));
+            dst.iter_mut().zip(values).for_each(|(to, &bits)| *to = element.upcast(bits));
         }
         Ok(())
     }
@@ -472,14 +466,14 @@ impl Rows {
     pub fn upload(&mut self, stream: &Stream, x: &Buffer, values: &[f32]) -> Result<()> {
         assert!(values.len() <= x.rows() * x.cols(), "upload: too many values");
         let element = self.element;
-        let bytes = values.len() * if x.is_single() { 4 } else { element.size() };
+        let bytes = values.len() * if x.is_f32() { 4 } else { element.size() };
         stream.synchronize()?;
         let (_, host) = self.staging(bytes)?;
-        if x.is_single() {
+        if x.is_f32() {
             host.bytes_mut()[..bytes].copy_from_slice(bytemuck::cast_slice(values));
         } else {
             for (to, &value) in host.bytes_mut()[..bytes].chunks_exact_mut(2).zip(values) {
-                to.copy_from_slice(&element.narrow(value).to_ne_bytes());
+                to.copy_from_slice(&element.downcast(value).to_ne_bytes());
             }
         }
         x.memory().upload(stream, 0, host, 0..bytes)?;
@@ -489,22 +483,23 @@ impl Rows {
     fn staging(&mut self, bytes: usize) -> Result<&mut (GpuMemory, Pinned)> {
         if self.staging.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
             let bytes = bytes.next_power_of_two();
-            let made = (GpuMemory::new(&self.context, bytes, "a staging buffer")?, Pinned::new(&self.context, bytes)?);
-            self.staging = Some(made);
+            let buffers =
+                (GpuMemory::new(&self.context, bytes, "a staging buffer")?, Pinned::new(&self.context, bytes)?);
+            self.staging = Some(buffers);
         }
         Ok(self.staging.as_mut().expect("allocated above"))
     }
 }
 
-fn sweep(rows: usize, cols: usize) -> Grid {
+fn elementwise_grid(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
 }
 
-pub fn others(shape: &AttentionShape) -> DeviceError {
+pub fn head_shape_mismatch(shape: &AttentionShape) -> DeviceError {
     let AttentionShape { kv_heads, head_dim, .. } = shape;
     DeviceError::System(format!("CUDA: the KV pool does not fit {kv_heads} KV heads of dimension {head_dim}"))
 }
 
-fn unfit() -> DeviceError {
+fn rope_not_reserved() -> DeviceError {
     DeviceError::System("the step uses a RoPE that was not reserved".into())
 }

@@ -10,7 +10,7 @@ use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepInput};
 use crate::kv::rblock::KvRun;
 use crate::kv::step::CHOSEN;
 
-const _: () = assert!(CHOSEN == api::CHOSEN);
+const _: () = assert!(CHOSEN == api::SAMPLED_TOKEN);
 
 /// Number of pinned staging buffers, so that one can be filled while another is being copied.
 const IN_FLIGHT: usize = 2;
@@ -69,28 +69,28 @@ pub struct Addresses {
 
 /// The host's summary of the last step uploaded, from which it selects kernels and grids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Taken {
+pub struct StepInfo {
     pub rows: usize,
     pub seqs: usize,
     pub logits: usize,
-    pub fewest: usize,
-    pub most: usize,
+    pub min_seq_rows: usize,
+    pub max_seq_rows: usize,
     /// The largest position of any sequence's first row.
-    pub deepest: usize,
+    pub max_position: usize,
     /// Start and end of the page range that covers all sequences with more than one row.
-    pub long_pages: (usize, usize),
+    pub multi_row_pages: (usize, usize),
     /// Number of single-row sequences, and their total pages.
-    pub single: (usize, usize),
+    pub single_row: (usize, usize),
     /// (rows, pages) of the first eight sequences with more than one row.
-    pub several: [(usize, usize); 8],
+    pub multi_row: [(usize, usize); 8],
     /// Every sequence has one row and one logit row.
     pub plain_decode: bool,
 }
 
-impl Taken {
+impl StepInfo {
     /// (rows, pages) of every sequence with more than one row; `None` if there are more than eight.
     pub fn chunks(&self) -> Option<&[(usize, usize)]> {
-        self.several.get(..self.seqs - self.single.0)
+        self.multi_row.get(..self.seqs - self.single_row.0)
     }
 }
 
@@ -104,16 +104,16 @@ pub struct StepMemory {
     next: usize,
     pages: usize,
     /// Placeholder tokens and slots for [`upload_queries`](Self::upload_queries).
-    no_tokens: Vec<u32>,
-    no_slots: Vec<RowSlot>,
+    dummy_tokens: Vec<u32>,
+    dummy_slots: Vec<RowSlot>,
 }
 
 impl StepMemory {
     /// Allocates metadata for steps up to `max`. Steps of up to `small_rows` rows use a compact layout, which shortens
     /// the copy.
-    pub fn new(context: &Arc<Context>, most: Capacity, few: usize) -> Result<Self> {
-        let small = Capacity { rows: few.min(most.rows), seqs: few.min(most.seqs), ..most };
-        let layouts = [Layout::new(small), Layout::new(most)];
+    pub fn new(context: &Arc<Context>, max: Capacity, small_rows: usize) -> Result<Self> {
+        let small = Capacity { rows: small_rows.min(max.rows), seqs: small_rows.min(max.seqs), ..max };
+        let layouts = [Layout::new(small), Layout::new(max)];
         let bytes = layouts[1].end.max(layouts[0].end);
         let device = GpuMemory::new(context, bytes, "step metadata")?;
         let staging = (0..IN_FLIGHT)
@@ -125,9 +125,9 @@ impl StepMemory {
             device,
             staging,
             next: 0,
-            pages: most.pages,
-            no_tokens: Vec::new(),
-            no_slots: Vec::new(),
+            pages: max.pages,
+            dummy_tokens: Vec::new(),
+            dummy_slots: Vec::new(),
         })
     }
 
@@ -137,23 +137,29 @@ impl StepMemory {
             return Ok(false);
         }
         stream.synchronize()?;
-        let most = Capacity { pages: pages.next_power_of_two(), ..self.layouts[1].capacity };
-        *self = Self::new(&self.context, most, self.layouts[0].capacity.rows)?;
+        let capacity = Capacity { pages: pages.next_power_of_two(), ..self.layouts[1].capacity };
+        *self = Self::new(&self.context, capacity, self.layouts[0].capacity.rows)?;
         Ok(true)
     }
 
     /// Validates a step against a pool of `blocks` rBlocks of `block_tokens` tokens, and enqueues its copy to the GPU.
-    pub fn upload(&mut self, stream: &Stream, step: &StepInput<'_>, blocks: u32, block_tokens: u32) -> Result<Taken> {
+    pub fn upload(
+        &mut self,
+        stream: &Stream,
+        step: &StepInput<'_>,
+        blocks: u32,
+        block_tokens: u32,
+    ) -> Result<StepInfo> {
         let _metadata = range(c"metadata");
-        let taken = check(step, &self.layouts[1].capacity, blocks, block_tokens)?;
-        let layout = self.layout(taken.rows, taken.seqs);
+        let info = check(step, &self.layouts[1].capacity, blocks, block_tokens)?;
+        let layout = self.layout(info.rows, info.seqs);
         let (staging, event) = &mut self.staging[self.next];
         self.next = (self.next + 1) % IN_FLIGHT;
         // The copy that last used this buffer has normally finished long ago.
         event.synchronize()?;
         let bytes = staging.bytes_mut();
         let header =
-            api::Step { rows: taken.rows as u32, seqs: taken.seqs as u32, logits: taken.logits as u32, reserved: 0 };
+            api::Step { rows: info.rows as u32, seqs: info.seqs as u32, logits: info.logits as u32, reserved: 0 };
         bytes[..size_of::<api::Step>()].copy_from_slice(bytemuck::bytes_of(&header));
         put(bytes, layout.tokens, step.tokens.iter().copied());
         let slot = |s: &RowSlot| api::Slot { position: s.position, block: s.block, offset: s.offset };
@@ -166,7 +172,7 @@ impl StepMemory {
         let end = layout.pages + size_of::<api::Page>() * step.runs.len();
         self.device.upload(stream, 0, staging, 0..end)?;
         event.record(stream)?;
-        Ok(taken)
+        Ok(info)
     }
 
     /// Like [`upload`](Self::upload), for a creditor's step, whose rows have queries but no tokens or KV slots.
@@ -177,15 +183,15 @@ impl StepMemory {
         runs: &[KvRun],
         blocks: u32,
         block_tokens: u32,
-    ) -> Result<Taken> {
+    ) -> Result<StepInfo> {
         let rows = seqs.iter().map(|seq| seq.rows as usize).sum();
-        self.no_tokens.resize(rows, 0);
-        self.no_slots.resize(rows, RowSlot { position: 0, block: 0, offset: 0 });
-        let (tokens, slots) = (std::mem::take(&mut self.no_tokens), std::mem::take(&mut self.no_slots));
+        self.dummy_tokens.resize(rows, 0);
+        self.dummy_slots.resize(rows, RowSlot { position: 0, block: 0, offset: 0 });
+        let (tokens, slots) = (std::mem::take(&mut self.dummy_tokens), std::mem::take(&mut self.dummy_slots));
         let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[] };
-        let taken = self.upload(stream, &step, blocks, block_tokens);
-        (self.no_tokens, self.no_slots) = (tokens, slots);
-        taken
+        let info = self.upload(stream, &step, blocks, block_tokens);
+        (self.dummy_tokens, self.dummy_slots) = (tokens, slots);
+        info
     }
 
     /// The metadata addresses for a step of this size.
@@ -216,11 +222,11 @@ fn put<T: bytemuck::Pod>(bytes: &mut [u8], at: usize, values: impl ExactSizeIter
 }
 
 /// Validates and summarizes a step. The kernels do no bounds checks of their own.
-fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) -> Result<Taken> {
+fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u32) -> Result<StepInfo> {
     let bad = |what: String| Err(DeviceError::Unsupported(format!("invalid step: {what}")));
     let (rows, seqs, logits) = (step.tokens.len(), step.seqs.len(), step.logit_rows.len());
-    if rows > most.rows || seqs > most.seqs || logits > most.logits {
-        return bad(format!("{rows} rows, {seqs} sequences, {logits} logit rows exceed {most:?}"));
+    if rows > capacity.rows || seqs > capacity.seqs || logits > capacity.logits {
+        return bad(format!("{rows} rows, {seqs} sequences, {logits} logit rows exceed {capacity:?}"));
     }
     if step.slots.len() != rows {
         return bad(format!("{rows} rows with {} slots", step.slots.len()));
@@ -230,14 +236,14 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
     if !step.slots.iter().all(is_slot) || !step.runs.iter().all(is_run) {
         return bad(format!("a token is outside the pool of {blocks} blocks of {block_tokens}"));
     }
-    if step.tokens.iter().any(|&token| token & CHOSEN != 0 && (token & !CHOSEN) as usize >= most.logits) {
+    if step.tokens.iter().any(|&token| token & CHOSEN != 0 && (token & !CHOSEN) as usize >= capacity.logits) {
         return bad("a sampled-token placeholder refers to a logit row out of range".into());
     }
     if step.logit_rows.iter().any(|&row| row as usize >= rows) {
         return bad(format!("a logit row is out of range for {rows} rows"));
     }
     let mut row = 0;
-    let mut taken = Taken { rows, seqs, logits, plain_decode: seqs == rows && logits == rows, ..Taken::default() };
+    let mut info = StepInfo { rows, seqs, logits, plain_decode: seqs == rows && logits == rows, ..StepInfo::default() };
     for seq in step.seqs {
         if seq.row as usize != row || seq.rows == 0 {
             return bad(format!("sequence has {} rows at row {}, expected 1 or more at row {row}", seq.rows, seq.row));
@@ -252,33 +258,33 @@ fn check(step: &StepInput<'_>, most: &Capacity, blocks: u32, block_tokens: u32) 
             ));
         }
         let rows = seq.rows as usize;
-        taken.fewest = if taken.fewest == 0 { rows } else { taken.fewest.min(rows) };
-        taken.most = taken.most.max(rows);
-        taken.deepest = taken.deepest.max(seq.position as usize);
+        info.min_seq_rows = if info.min_seq_rows == 0 { rows } else { info.min_seq_rows.min(rows) };
+        info.max_seq_rows = info.max_seq_rows.max(rows);
+        info.max_position = info.max_position.max(seq.position as usize);
         let pages = seq.runs as usize;
         if rows == 1 {
-            taken.single = (taken.single.0 + 1, taken.single.1 + pages);
-        } else if let Some(free) = taken.several.iter_mut().find(|(rows, _)| *rows == 0) {
+            info.single_row = (info.single_row.0 + 1, info.single_row.1 + pages);
+        } else if let Some(free) = info.multi_row.iter_mut().find(|(rows, _)| *rows == 0) {
             *free = (rows, pages);
         }
         if rows > 1 && seq.runs > 0 {
-            let (first, end) = taken.long_pages;
+            let (first, end) = info.multi_row_pages;
             let begin = seq.run as usize;
             let first = if end == 0 { begin } else { first.min(begin) };
-            taken.long_pages = (first, end.max(begin + seq.runs as usize));
+            info.multi_row_pages = (first, end.max(begin + seq.runs as usize));
         }
     }
     if row != rows {
         return bad(format!("the sequences cover {row} of {rows} rows"));
     }
-    Ok(taken)
+    Ok(info)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MOST: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, pages: 8 };
+    const CAPACITY: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, pages: 8 };
 
     /// Two sequences, of two rows and one row, in a pool of three blocks of 16 tokens.
     struct Step {
@@ -307,35 +313,35 @@ mod tests {
             }
         }
 
-        fn checked(&self) -> Result<Taken> {
+        fn checked(&self) -> Result<StepInfo> {
             let Self { tokens, slots, seqs, runs, logit_rows } = self;
-            check(&StepInput { tokens, slots, seqs, runs, decoding: 0, logit_rows }, &MOST, 3, 16)
+            check(&StepInput { tokens, slots, seqs, runs, decoding: 0, logit_rows }, &CAPACITY, 3, 16)
         }
     }
 
     #[test]
-    fn what_a_step_holds_is_remembered() {
-        let taken = Step::new().checked().unwrap();
-        let expected = Taken {
-            single: (1, 1),
-            several: std::array::from_fn(|i| if i == 0 { (2, 2) } else { (0, 0) }),
+    fn check_summarizes_the_step() {
+        let info = Step::new().checked().unwrap();
+        let expected = StepInfo {
+            single_row: (1, 1),
+            multi_row: std::array::from_fn(|i| if i == 0 { (2, 2) } else { (0, 0) }),
             rows: 3,
             seqs: 2,
             logits: 2,
-            fewest: 1,
-            most: 2,
-            deepest: 16,
-            long_pages: (0, 2),
+            min_seq_rows: 1,
+            max_seq_rows: 2,
+            max_position: 16,
+            multi_row_pages: (0, 2),
             plain_decode: false,
         };
-        assert_eq!(taken, expected);
+        assert_eq!(info, expected);
     }
 
     #[test]
-    fn a_step_that_contradicts_itself_is_refused() {
+    fn invalid_steps_are_rejected() {
         const OUTSIDE: &str = "a token is outside the pool of 3 blocks of 16";
-        type Spoil = fn(&mut Step);
-        let spoilt: [(&str, Spoil); 11] = [
+        type Corrupt = fn(&mut Step);
+        let cases: [(&str, Corrupt); 11] = [
             ("sampled-token placeholder", |s| s.tokens[0] = CHOSEN | 4),
             ("9 rows", |s| s.tokens = vec![0; 9]),
             ("3 rows with 2 slots", |s| s.slots.truncate(2)),
@@ -348,9 +354,9 @@ mod tests {
             ("2 pages from index 2 exceed the step's 3 pages", |s| s.seqs[1].runs = 2),
             ("the sequences cover 2 of 3 rows", |s| s.seqs.truncate(1)),
         ];
-        for (what, spoil) in spoilt {
+        for (what, corrupt) in cases {
             let mut step = Step::new();
-            spoil(&mut step);
+            corrupt(&mut step);
             let error = step.checked().unwrap_err().to_string();
             assert!(error.contains(what), "{error:?} does not contain {what:?}");
         }

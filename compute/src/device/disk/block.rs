@@ -9,13 +9,13 @@ use std::sync::Arc;
 use super::file::StoredFile;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ReadMode {
     /// `O_DIRECT` read from the disk.
     Direct,
     /// Copy of data that is already in the page cache.
     Cached,
     /// Read through the page cache, because `O_DIRECT` is unavailable.
-    Through,
+    Buffered,
 }
 
 /// A file range to read. In direct mode, `offset`, `to` and `capacity` are multiples of the file's alignment.
@@ -23,15 +23,15 @@ pub struct Block {
     /// Sequence number of the piece that this block belongs to.
     pub piece: u64,
     pub file: Arc<StoredFile>,
-    pub way: Way,
+    pub mode: ReadMode,
     /// File offset of the first byte.
     pub offset: u64,
     /// Bytes at `to` that this block may write.
-    pub room: usize,
+    pub capacity: usize,
     /// Bytes that must be read, including leading alignment padding.
     pub need: usize,
     /// Bytes that the caller requested, excluding padding.
-    pub asked: usize,
+    pub requested: usize,
     /// Bytes read so far.
     done: usize,
     to: *mut u8,
@@ -44,11 +44,11 @@ unsafe impl Send for Block {}
 
 /// State of a block after a read call returns.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum ReadStatus {
     /// Finished, successfully or with [`Block::failed`] set.
-    Over,
+    Done,
     /// Short or interrupted read: read [`Block::rest`] next.
-    Again,
+    Retry,
     /// The `O_DIRECT` read was refused; fall back to a buffered read.
     Refused(String),
 }
@@ -60,37 +60,37 @@ impl Block {
     pub unsafe fn new(
         piece: u64,
         file: &Arc<StoredFile>,
-        way: Way,
+        mode: ReadMode,
         offset: u64,
-        room: usize,
+        capacity: usize,
         need: usize,
-        asked: usize,
+        requested: usize,
         to: *mut u8,
     ) -> Self {
-        assert!(0 < asked && asked <= need && need <= room, "invalid block sizes");
-        Self { piece, file: file.clone(), way, offset, room, need, asked, done: 0, to, failed: None }
+        assert!(0 < requested && requested <= need && need <= capacity, "invalid block sizes");
+        Self { piece, file: file.clone(), mode, offset, capacity, need, requested, done: 0, to, failed: None }
     }
 
     /// The remaining read: file offset, destination and length.
     pub fn rest(&self) -> (u64, *mut u8, usize) {
         let skip = self.skip();
-        let len = if self.way == Way::Direct { self.room } else { self.need } - skip;
+        let len = if self.mode == ReadMode::Direct { self.capacity } else { self.need } - skip;
         (self.offset + skip as u64, self.to.wrapping_add(skip), len)
     }
 
     /// Bytes that need not be read again. A direct read must resume at an aligned offset.
     fn skip(&self) -> usize {
-        match (self.way, self.file.direct()) {
-            (Way::Direct, Ok(direct)) => self.done / direct.align * direct.align,
+        match (self.mode, self.file.direct()) {
+            (ReadMode::Direct, Ok(direct)) => self.done / direct.align * direct.align,
             _ => self.done,
         }
     }
 
     /// Records the result of reading [`rest`](Self::rest).
-    pub fn advance(&mut self, result: io::Result<usize>) -> Next {
+    pub fn advance(&mut self, result: io::Result<usize>) -> ReadStatus {
         let skip = self.skip();
         match result {
-            Ok(read) if skip + read >= self.need => return Next::Over,
+            Ok(read) if skip + read >= self.need => return ReadStatus::Done,
             // No progress means end of file.
             Ok(read) if skip + read <= self.done => {
                 let end = self.offset + self.done as u64;
@@ -98,18 +98,20 @@ impl Block {
             }
             Ok(read) => {
                 self.done = skip + read;
-                return Next::Again;
+                return ReadStatus::Retry;
             }
             Err(error) => match error.raw_os_error() {
-                Some(libc::EINTR | libc::EAGAIN) => return Next::Again,
+                Some(libc::EINTR | libc::EAGAIN) => return ReadStatus::Retry,
                 // Errors returned by filesystems and drivers that do not support this O_DIRECT read.
-                Some(libc::EINVAL | libc::EOPNOTSUPP | libc::EFAULT | libc::ENOSYS) if self.way == Way::Direct => {
-                    return Next::Refused(format!("O_DIRECT read failed: {error}"));
+                Some(libc::EINVAL | libc::EOPNOTSUPP | libc::EFAULT | libc::ENOSYS)
+                    if self.mode == ReadMode::Direct =>
+                {
+                    return ReadStatus::Refused(format!("O_DIRECT read failed: {error}"));
                 }
                 _ => self.fail(&error.to_string()),
             },
         }
-        Next::Over
+        ReadStatus::Done
     }
 
     fn fail(&mut self, what: &str) {
@@ -118,24 +120,24 @@ impl Block {
     }
 
     /// Restarts the whole block in another mode.
-    pub fn restart(&mut self, way: Way) {
-        (self.way, self.done) = (way, 0);
+    pub fn restart(&mut self, mode: ReadMode) {
+        (self.mode, self.done) = (mode, 0);
     }
 
     /// Reads synchronously until the block is done or `O_DIRECT` is refused.
-    pub fn read(&mut self) -> Next {
+    pub fn read(&mut self) -> ReadStatus {
         loop {
             let (offset, to, len) = self.rest();
             // SAFETY: the range is inside this block's exclusive memory (see `new`), and any bytes are valid.
             let to = unsafe { std::slice::from_raw_parts_mut(to, len) };
-            let result = match (self.way, self.file.direct()) {
-                (Way::Direct, Ok(direct)) => direct.file.read_at(to, offset),
-                (Way::Direct, Err(because)) => return Next::Refused(because.to_owned()),
+            let result = match (self.mode, self.file.direct()) {
+                (ReadMode::Direct, Ok(direct)) => direct.file.read_at(to, offset),
+                (ReadMode::Direct, Err(reason)) => return ReadStatus::Refused(reason.to_owned()),
                 _ => self.file.buffered().read_at(to, offset),
             };
             match self.advance(result) {
-                Next::Again => {}
-                next => return next,
+                ReadStatus::Retry => {}
+                status => return status,
             }
         }
     }

@@ -13,9 +13,9 @@ use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags};
 /// Minimum alignment of `O_DIRECT` reads, in the file and in memory. A filesystem may require more.
 pub const ALIGN: usize = 4096;
 /// Number of confirmations after which a `cachestat` count of zero is trusted for a file.
-const BELIEVED: u32 = 4;
+const TRUST_THRESHOLD: u32 = 4;
 /// A filesystem that requires a larger alignment is read through the page cache.
-const MOST_ALIGN: usize = 1 << 20;
+const MAX_ALIGN: usize = 1 << 20;
 
 /// The location of data in a file.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ pub struct StoredFile {
     /// Why `O_DIRECT` was abandoned after the file had been opened with it.
     refused: OnceLock<String>,
     /// Number of probes that confirmed the `cachestat` count for this file.
-    counted: AtomicU32,
+    confirmations: AtomicU32,
 }
 
 /// The file opened with `O_DIRECT`.
@@ -58,7 +58,7 @@ impl StoredFile {
             buffered: OnceLock::new(),
             direct: OnceLock::new(),
             refused: OnceLock::new(),
-            counted: AtomicU32::new(0),
+            confirmations: AtomicU32::new(0),
         }
     }
 
@@ -85,7 +85,7 @@ impl StoredFile {
         if let Some(file) = self.buffered.get() {
             return file;
         }
-        let opened = self.again(OFlags::empty()).and_then(|file| {
+        let opened = self.reopen(OFlags::empty()).and_then(|file| {
             rustix::fs::fadvise(&file, 0, None, Advice::Random)?;
             Ok(file)
         });
@@ -98,39 +98,39 @@ impl StoredFile {
 
     /// The `O_DIRECT` handle, or the reason why there is none.
     pub(super) fn direct(&self) -> Result<&Direct, &str> {
-        if let Some(because) = self.refused.get() {
-            return Err(because);
+        if let Some(reason) = self.refused.get() {
+            return Err(reason);
         }
         self.direct.get_or_init(|| self.open_direct()).as_ref().map_err(String::as_str)
     }
 
     /// Disables `O_DIRECT` for this file after a read was refused.
-    pub(super) fn refuse(&self, because: String) {
-        let _ = self.refused.set(because);
+    pub(super) fn disable_direct(&self, reason: String) {
+        let _ = self.refused.set(reason);
     }
 
     /// Whether a `cachestat` count of zero can be trusted. On overlayfs the count is zero even for cached files.
-    pub(super) fn is_counted(&self) -> bool {
-        self.counted.load(Ordering::Relaxed) >= BELIEVED
+    pub(super) fn trusts_cachestat(&self) -> bool {
+        self.confirmations.load(Ordering::Relaxed) >= TRUST_THRESHOLD
     }
 
     /// Records a `cachestat` count that nothing contradicted. A nonzero count establishes trust at once.
-    pub(super) fn count_is(&self, pages: u64) {
-        let looks = if pages > 0 { BELIEVED } else { 1 };
-        self.counted.fetch_add(looks, Ordering::Relaxed);
+    pub(super) fn confirm_count(&self, pages: u64) {
+        let weight = if pages > 0 { TRUST_THRESHOLD } else { 1 };
+        self.confirmations.fetch_add(weight, Ordering::Relaxed);
     }
 
     /// Reopens the file through /proc with other flags.
-    fn again(&self, flags: OFlags) -> io::Result<File> {
+    fn reopen(&self, flags: OFlags) -> io::Result<File> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)
     }
 
     fn open_direct(&self) -> Result<Direct, String> {
         let refused = |error: io::Error| format!("cannot open with O_DIRECT: {error}");
-        let file = self.again(OFlags::DIRECT).map_err(refused)?;
-        let asked = rustix::fs::statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
-        let align = match asked {
+        let file = self.reopen(OFlags::DIRECT).map_err(refused)?;
+        let stat = rustix::fs::statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
+        let align = match stat {
             Ok(found) if found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 => {
                 (found.stx_dio_mem_align as usize).max(found.stx_dio_offset_align as usize)
             }
@@ -139,7 +139,7 @@ impl StoredFile {
         };
         match align {
             0 => Err("the filesystem does not support O_DIRECT for this file".into()),
-            align if align.is_power_of_two() && align <= MOST_ALIGN => Ok(Direct { file, align: align.max(ALIGN) }),
+            align if align.is_power_of_two() && align <= MAX_ALIGN => Ok(Direct { file, align: align.max(ALIGN) }),
             align => Err(format!("the filesystem requires an unsupported O_DIRECT alignment of {align} bytes")),
         }
     }

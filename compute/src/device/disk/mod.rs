@@ -9,14 +9,14 @@
 //! reported with the file name and byte range.
 
 mod block;
-mod cached;
 mod file;
+mod page_cache;
 mod reader;
 mod threads;
 mod uring;
 
 pub use file::{Stored, StoredFile};
-pub use reader::{How, Reader, Room, Sums};
+pub use reader::{ReadBuffer, ReadOptions, ReadStats, Reader};
 
 #[cfg(test)]
 mod tests;

@@ -8,9 +8,9 @@ use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::block::{Block, Next, Way};
-use super::cached::{Looker, Share};
+use super::block::{Block, ReadMode, ReadStatus};
 use super::file::{ALIGN, Stored, StoredFile};
+use super::page_cache::{CacheProbe, Residency};
 use super::threads::{Outcome, Threads};
 use super::uring::Uring;
 
@@ -20,14 +20,14 @@ use super::uring::Uring;
 /// # Safety
 ///
 /// `pointer` must be aligned to 4096 and writable for `size` bytes for the value's lifetime, even if it is moved.
-pub unsafe trait Room {
+pub unsafe trait ReadBuffer {
     fn pointer(&self) -> *mut u8;
     /// Size in bytes.
     fn size(&self) -> usize;
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct How {
+pub struct ReadOptions {
     /// Maximum bytes per read.
     pub block: usize,
     /// Maximum `O_DIRECT` reads in flight.
@@ -40,7 +40,7 @@ pub struct How {
     pub direct: bool,
 }
 
-impl Default for How {
+impl Default for ReadOptions {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self { block: 1 << 20, depth: 128, threads: cores.clamp(2, 16), io_uring: true, direct: true }
@@ -49,20 +49,20 @@ impl Default for How {
 
 /// Bytes read, by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct ReadStats {
     /// Read from the disk with `O_DIRECT`.
     pub direct: u64,
     /// Already in the page cache.
     pub cached: u64,
     /// Read through the page cache, because `O_DIRECT` was unavailable.
-    pub through: u64,
+    pub buffered: u64,
     /// Copied from process memory.
     pub copied: u64,
 }
 
-impl Sums {
+impl ReadStats {
     pub fn total(&self) -> u64 {
-        self.direct + self.cached + self.through + self.copied
+        self.direct + self.cached + self.buffered + self.copied
     }
 }
 
@@ -72,80 +72,80 @@ struct Piece {
     /// The requested bytes, within `taken`.
     bytes: Range<usize>,
     /// Blocks still pending in io_uring and in the threads, respectively.
-    flying: usize,
-    working: usize,
+    in_uring: usize,
+    in_threads: usize,
     failed: Option<String>,
 }
 
 /// Reads byte ranges in order; see the module documentation.
-pub struct Reader<M: Room> {
-    room: ManuallyDrop<M>,
+pub struct Reader<M: ReadBuffer> {
+    buffer: ManuallyDrop<M>,
     /// Unreleased pieces, oldest first. The first `handed` were handed out; the rest may still be loading.
     pieces: VecDeque<Piece>,
     handed: usize,
     /// Sequence number of the oldest piece.
     first: u64,
-    how: How,
-    looker: Looker,
+    options: ReadOptions,
+    cache: CacheProbe,
     uring: Option<Uring>,
     threads: Option<Threads>,
     outcomes: Vec<Outcome>,
-    sums: Sums,
-    said: bool,
+    stats: ReadStats,
+    logged: bool,
 }
 
-impl<M: Room> Reader<M> {
-    pub fn new(room: M, how: How) -> io::Result<Self> {
-        assert!(room.pointer().addr().is_multiple_of(ALIGN), "the read buffer must be page-aligned");
-        let how = How { block: how.block.next_multiple_of(ALIGN).max(ALIGN), ..how };
-        let uring = match (how.direct && how.io_uring).then(|| Uring::new(how.depth)) {
+impl<M: ReadBuffer> Reader<M> {
+    pub fn new(buffer: M, options: ReadOptions) -> io::Result<Self> {
+        assert!(buffer.pointer().addr().is_multiple_of(ALIGN), "the read buffer must be page-aligned");
+        let options = ReadOptions { block: options.block.next_multiple_of(ALIGN).max(ALIGN), ..options };
+        let uring = match (options.direct && options.io_uring).then(|| Uring::new(options.depth)) {
             None => None,
             Some(Ok(uring)) => Some(uring),
             Some(Err(error)) => {
-                tracing::info!(%error, threads = how.threads, "io_uring is unavailable; using reader threads");
+                tracing::info!(%error, threads = options.threads, "io_uring is unavailable; using reader threads");
                 None
             }
         };
         Ok(Self {
-            room: ManuallyDrop::new(room),
+            buffer: ManuallyDrop::new(buffer),
             pieces: VecDeque::new(),
             handed: 0,
             first: 0,
-            how,
-            looker: Looker::new(),
+            options,
+            cache: CacheProbe::new(),
             uring,
-            threads: Some(Threads::start(how.threads)?),
+            threads: Some(Threads::start(options.threads)?),
             outcomes: Vec::new(),
-            sums: Sums::default(),
-            said: false,
+            stats: ReadStats::default(),
+            logged: false,
         })
     }
 
-    pub fn room(&self) -> &M {
-        &self.room
+    pub fn buffer(&self) -> &M {
+        &self.buffer
     }
 
     /// Bytes read so far.
-    pub fn sums(&self) -> Sums {
-        self.sums
+    pub fn stats(&self) -> ReadStats {
+        self.stats
     }
 
     /// Maximum bytes per piece, chosen so that two pieces fit regardless of their offsets.
-    pub fn most(&self) -> usize {
-        (self.room.size() / 2 / ALIGN * ALIGN).saturating_sub(2 * ALIGN)
+    pub fn max_piece(&self) -> usize {
+        (self.buffer.size() / 2 / ALIGN * ALIGN).saturating_sub(2 * ALIGN)
     }
 
     /// Starts reading `len` bytes at `from`. Returns false if the ring is full: release the oldest piece first.
     pub fn begin(&mut self, from: Stored<'_>, len: usize) -> Result<bool, String> {
-        assert!(0 < len && len <= self.most(), "piece size {len} is outside 1..={}", self.most());
+        assert!(0 < len && len <= self.max_piece(), "piece size {len} is outside 1..={}", self.max_piece());
         let Some(end) = from.offset.checked_add(len as u64) else {
             return Err(format!("{}: offset {} plus length {len} overflows", from.file.name(), from.offset));
         };
-        let direct = if self.how.direct { from.file.direct().map(|d| d.align) } else { Err("") };
+        let direct = if self.options.direct { from.file.direct().map(|d| d.align) } else { Err("") };
         let align = direct.unwrap_or(ALIGN) as u64;
         let outer = from.offset / align * align..end.next_multiple_of(align);
-        let room = (outer.end - outer.start) as usize;
-        let Some(at) = self.place(room, align as usize) else {
+        let size = (outer.end - outer.start) as usize;
+        let Some(at) = self.find_free(size, align as usize) else {
             if self.pieces.is_empty() {
                 return Err(format!(
                     "{}: the read buffer is too small for an O_DIRECT alignment of {align} bytes",
@@ -157,56 +157,56 @@ impl<M: Room> Reader<M> {
         let head = (from.offset - outer.start) as usize;
         let number = self.first + self.pieces.len() as u64;
         self.pieces.push_back(Piece {
-            taken: at..at + room,
+            taken: at..at + size,
             bytes: at + head..at + head + len,
-            flying: 0,
-            working: 0,
+            in_uring: 0,
+            in_threads: 0,
             failed: None,
         });
-        let because = direct.err().map(str::to_owned);
-        let share = self.looker.look(from.file, from.offset..end);
-        let step = self.how.block as u64;
+        let reason = direct.err().map(str::to_owned);
+        let residency = self.cache.probe(from.file, from.offset..end);
+        let step = self.options.block as u64;
         let mut start = outer.start;
         while start < end {
             // Split at multiples of the block size in the file.
             let next = (start / step * step).saturating_add(step).max(start + align).min(outer.end) / align * align;
             let inner = start.max(from.offset)..next.min(end);
-            let cached = match share {
-                Share::Some => self.looker.look(from.file, inner.clone()) == Share::All,
-                share => share == Share::All,
+            let cached = match residency {
+                Residency::Some => self.cache.probe(from.file, inner.clone()) == Residency::All,
+                residency => residency == Residency::All,
             };
-            let way = match &because {
-                _ if cached => Way::Cached,
-                None => Way::Direct,
-                Some(because) => {
-                    self.say(from.file, because);
-                    Way::Through
+            let mode = match &reason {
+                _ if cached => ReadMode::Cached,
+                None => ReadMode::Direct,
+                Some(reason) => {
+                    self.log_fallback(from.file, reason);
+                    ReadMode::Buffered
                 }
             };
-            let (offset, last) = if way == Way::Direct { (start, next) } else { (inner.start, inner.end) };
-            let to = self.room.pointer().wrapping_add(at + (offset - outer.start) as usize);
-            let (room, need) = ((last - offset) as usize, (inner.end - offset) as usize);
-            let asked = (inner.end - inner.start) as usize;
+            let (offset, last) = if mode == ReadMode::Direct { (start, next) } else { (inner.start, inner.end) };
+            let to = self.buffer.pointer().wrapping_add(at + (offset - outer.start) as usize);
+            let (capacity, need) = ((last - offset) as usize, (inner.end - offset) as usize);
+            let requested = (inner.end - inner.start) as usize;
             // SAFETY: the range was free, the blocks of a piece do not overlap, and a piece is handed out only after
             // all its blocks complete. `drop` keeps the buffer alive until then.
-            let block = unsafe { Block::new(number, from.file, way, offset, room, need, asked, to) };
-            self.give(block);
+            let block = unsafe { Block::new(number, from.file, mode, offset, capacity, need, requested, to) };
+            self.submit(block);
             start = next;
         }
-        self.gather(false).map(|()| true)
+        self.poll(false).map(|()| true)
     }
 
     /// Like [`begin`](Self::begin), but copies bytes from process memory.
     pub fn copy(&mut self, from: &[u8]) -> bool {
-        assert!(!from.is_empty() && from.len() <= self.most(), "invalid piece size {}", from.len());
-        let room = from.len().next_multiple_of(ALIGN);
-        let Some(at) = self.place(room, ALIGN) else { return false };
+        assert!(!from.is_empty() && from.len() <= self.max_piece(), "invalid piece size {}", from.len());
+        let size = from.len().next_multiple_of(ALIGN);
+        let Some(at) = self.find_free(size, ALIGN) else { return false };
         // SAFETY: the range is free and inside the buffer. The source cannot overlap it, because the reader owns the
         // buffer.
-        unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.room.pointer().wrapping_add(at), from.len()) };
-        self.sums.copied += from.len() as u64;
+        unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.buffer.pointer().wrapping_add(at), from.len()) };
+        self.stats.copied += from.len() as u64;
         let bytes = at..at + from.len();
-        self.pieces.push_back(Piece { taken: at..at + room, bytes, flying: 0, working: 0, failed: None });
+        self.pieces.push_back(Piece { taken: at..at + size, bytes, in_uring: 0, in_threads: 0, failed: None });
         true
     }
 
@@ -215,16 +215,16 @@ impl<M: Room> Reader<M> {
     pub fn next(&mut self, wait: bool) -> Result<Option<Range<usize>>, String> {
         loop {
             let Some(piece) = self.pieces.get_mut(self.handed) else { return Ok(None) };
-            if piece.flying + piece.working == 0 {
+            if piece.in_uring + piece.in_threads == 0 {
                 if let Some(failed) = piece.failed.take() {
                     return Err(failed);
                 }
                 self.handed += 1;
                 return Ok(Some(piece.bytes.clone()));
             }
-            self.gather(wait)?;
+            self.poll(wait)?;
             let piece = &self.pieces[self.handed];
-            if !wait && piece.flying + piece.working > 0 {
+            if !wait && piece.in_uring + piece.in_threads > 0 {
                 return Ok(None);
             }
         }
@@ -235,11 +235,11 @@ impl<M: Room> Reader<M> {
         assert!(self.pieces.iter().take(self.handed).any(|p| p.bytes == *piece), "piece is not handed out");
         // SAFETY: the range is inside the buffer and fully read. It is not written again until it is released, which
         // needs `&mut self`.
-        unsafe { std::slice::from_raw_parts(self.room.pointer().wrapping_add(piece.start), piece.len()) }
+        unsafe { std::slice::from_raw_parts(self.buffer.pointer().wrapping_add(piece.start), piece.len()) }
     }
 
     /// Releases the oldest piece, which must have been handed out.
-    pub fn give_back(&mut self) {
+    pub fn release(&mut self) {
         assert!(self.handed > 0, "no piece is handed out");
         self.pieces.pop_front();
         self.handed -= 1;
@@ -257,40 +257,40 @@ impl<M: Room> Reader<M> {
     }
 
     /// Finds `len` free bytes after the newest piece, or wraps around to the start of the buffer.
-    fn place(&self, len: usize, align: usize) -> Option<usize> {
-        let base = self.room.pointer().addr();
+    fn find_free(&self, len: usize, align: usize) -> Option<usize> {
+        let base = self.buffer.pointer().addr();
         let aligned = |at: usize| (base + at).next_multiple_of(align) - base;
         let (Some(oldest), Some(newest)) = (self.pieces.front(), self.pieces.back()) else {
-            return (aligned(0) + len <= self.room.size()).then_some(aligned(0));
+            return (aligned(0) + len <= self.buffer.size()).then_some(aligned(0));
         };
         let (tail, head) = (oldest.taken.start, newest.taken.end);
         // The ring has wrapped, so only the gap between the newest and the oldest piece is free.
         if newest.taken.start < tail {
             return (aligned(head) + len <= tail).then_some(aligned(head));
         }
-        if aligned(head) + len <= self.room.size() {
+        if aligned(head) + len <= self.buffer.size() {
             return Some(aligned(head));
         }
         (aligned(0) + len <= tail).then_some(aligned(0))
     }
 
-    fn say(&mut self, file: &StoredFile, because: &str) {
-        if !std::mem::replace(&mut self.said, true) && self.how.direct {
-            tracing::info!(file = file.name(), because, "O_DIRECT is unavailable; reading through the page cache");
+    fn log_fallback(&mut self, file: &StoredFile, reason: &str) {
+        if !std::mem::replace(&mut self.logged, true) && self.options.direct {
+            tracing::info!(file = file.name(), reason, "O_DIRECT is unavailable; reading through the page cache");
         }
     }
 
     /// Submits a block to io_uring or to the threads.
-    fn give(&mut self, block: Block) {
+    fn submit(&mut self, block: Block) {
         let index = (block.piece - self.first) as usize;
         let Some(piece) = self.pieces.get_mut(index) else { return };
         match (&mut self.uring, &self.threads) {
-            (Some(uring), _) if block.way == Way::Direct => {
-                piece.flying += 1;
+            (Some(uring), _) if block.mode == ReadMode::Direct => {
+                piece.in_uring += 1;
                 uring.push(block);
             }
             (_, Some(threads)) => {
-                piece.working += 1;
+                piece.in_threads += 1;
                 threads.push(block);
             }
             (_, None) => piece.failed = Some("the reader has shut down".into()),
@@ -298,60 +298,60 @@ impl<M: Room> Reader<M> {
     }
 
     /// Processes finished blocks. With `wait`, blocks for a completion if the next piece is incomplete.
-    fn gather(&mut self, wait: bool) -> Result<(), String> {
+    fn poll(&mut self, wait: bool) -> Result<(), String> {
         let mut outcomes = std::mem::take(&mut self.outcomes);
         while let Some(outcome) = self.threads.as_ref().and_then(|threads| threads.take(false)) {
-            self.settle(outcome, false);
+            self.complete(outcome, false);
         }
-        let (flying, working) = self.pieces.get(self.handed).map_or((0, 0), |p| (p.flying, p.working));
+        let (in_uring, in_threads) = self.pieces.get(self.handed).map_or((0, 0), |p| (p.in_uring, p.in_threads));
         if let Some(uring) = self.uring.as_mut().filter(|uring| !uring.is_idle()) {
-            let turned = uring.turn(wait && flying > 0, &mut outcomes);
-            outcomes.drain(..).for_each(|outcome| self.settle(outcome, true));
-            turned.map_err(|error| format!("io_uring: {error}"))?;
+            let polled = uring.poll(wait && in_uring > 0, &mut outcomes);
+            outcomes.drain(..).for_each(|outcome| self.complete(outcome, true));
+            polled.map_err(|error| format!("io_uring: {error}"))?;
         }
         self.outcomes = outcomes;
-        if wait && flying == 0 && working > 0 {
+        if wait && in_uring == 0 && in_threads > 0 {
             match self.threads.as_ref().and_then(|threads| threads.take(true)) {
-                Some(outcome) => self.settle(outcome, false),
+                Some(outcome) => self.complete(outcome, false),
                 None => return Err("all reader threads have exited".into()),
             }
         }
         Ok(())
     }
 
-    fn settle(&mut self, (mut block, next): Outcome, flew: bool) {
+    fn complete(&mut self, (mut block, next): Outcome, from_uring: bool) {
         let index = (block.piece - self.first) as usize;
         let Some(piece) = self.pieces.get_mut(index) else { return };
-        *if flew { &mut piece.flying } else { &mut piece.working } -= 1;
+        *if from_uring { &mut piece.in_uring } else { &mut piece.in_threads } -= 1;
         match next {
-            Next::Refused(because) => {
+            ReadStatus::Refused(reason) => {
                 // Fall back to buffered reads for the rest of this file.
                 let file: Arc<StoredFile> = block.file.clone();
-                self.say(&file, &because);
-                file.refuse(because);
-                block.restart(Way::Through);
-                self.give(block);
+                self.log_fallback(&file, &reason);
+                file.disable_direct(reason);
+                block.restart(ReadMode::Buffered);
+                self.submit(block);
             }
             _ if block.failed.is_some() => piece.failed = piece.failed.take().or(block.failed),
             _ => {
-                *match block.way {
-                    Way::Direct => &mut self.sums.direct,
-                    Way::Cached => &mut self.sums.cached,
-                    Way::Through => &mut self.sums.through,
-                } += block.asked as u64;
+                *match block.mode {
+                    ReadMode::Direct => &mut self.stats.direct,
+                    ReadMode::Cached => &mut self.stats.cached,
+                    ReadMode::Buffered => &mut self.stats.buffered,
+                } += block.requested as u64;
             }
         }
     }
 }
 
-impl<M: Room> Drop for Reader<M> {
+impl<M: ReadBuffer> Drop for Reader<M> {
     fn drop(&mut self) {
         // Join the threads, so that none writes to the buffer anymore.
         self.threads = None;
-        let landed = self.uring.as_mut().map_or(Ok(()), Uring::drain);
-        match landed {
+        let drained = self.uring.as_mut().map_or(Ok(()), Uring::drain);
+        match drained {
             // SAFETY: the buffer is dropped only here, and no read into it is in flight.
-            Ok(()) => unsafe { ManuallyDrop::drop(&mut self.room) },
+            Ok(()) => unsafe { ManuallyDrop::drop(&mut self.buffer) },
             // The kernel may still write to the buffer, so leak it.
             Err(error) => tracing::error!(%error, "io_uring failed with reads in flight; leaking the read buffer"),
         }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use rustix::fs::Advice;
 
-use super::block::{Block, Next, Way};
-use super::cached::{Looker, Share, count};
+use super::block::{Block, ReadMode, ReadStatus};
+use super::page_cache::{CacheProbe, Residency, cachestat};
 use super::*;
 
 /// Page-aligned heap memory.
@@ -38,7 +38,7 @@ impl Drop for Plain {
 }
 
 // SAFETY: the pages have a stable heap address until the value is dropped.
-unsafe impl Room for Plain {
+unsafe impl ReadBuffer for Plain {
     fn pointer(&self) -> *mut u8 {
         self.0.cast()
     }
@@ -65,7 +65,7 @@ fn write(path: &Path, bytes: &[u8]) -> Arc<StoredFile> {
 }
 
 /// Asks the kernel to evict a file range from the page cache.
-fn forget(file: &StoredFile, range: Range<u64>) {
+fn evict(file: &StoredFile, range: Range<u64>) {
     rustix::fs::fadvise(file.file(), range.start, std::num::NonZeroU64::new(range.end - range.start), Advice::DontNeed)
         .unwrap();
 }
@@ -81,7 +81,7 @@ fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<us
         // Keep up to two pieces unreleased.
         while out.len() > 2 {
             out.pop_front();
-            reader.give_back();
+            reader.release();
         }
         Ok(true)
     };
@@ -89,7 +89,7 @@ fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<us
         let from = Stored { file, offset: run.start as u64 };
         while !reader.begin(from, run.len())? {
             if !take(reader, true)? {
-                reader.give_back();
+                reader.release();
             }
         }
         take(reader, false)?;
@@ -102,9 +102,9 @@ fn read_one(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, run: Range<usize
     read_all(reader, file, std::slice::from_ref(&run)).map(|mut found| found.remove(0))
 }
 
-fn how() -> impl Strategy<Value = How> {
+fn how() -> impl Strategy<Value = ReadOptions> {
     (1usize..40_000, 1usize..9, 1usize..4, any::<bool>(), any::<bool>())
-        .prop_map(|(block, depth, threads, io_uring, direct)| How { block, depth, threads, io_uring, direct })
+        .prop_map(|(block, depth, threads, io_uring, direct)| ReadOptions { block, depth, threads, io_uring, direct })
 }
 
 proptest! {
@@ -126,9 +126,9 @@ proptest! {
             let (a, b) = ((a * len as f64) as usize, (b * len as f64) as usize);
             a.min(b)..a.max(b) + 1
         };
-        forgotten.iter().map(span).for_each(|range| forget(&file, range.start as u64..range.end as u64));
+        forgotten.iter().map(span).for_each(|range| evict(&file, range.start as u64..range.end as u64));
         let mut reader = Reader::new(Plain::new(pages * 4096), how).unwrap();
-        let most = reader.most();
+        let most = reader.max_piece();
         prop_assume!(most > 0);
         let runs: Vec<Range<usize>> =
             wanted.iter().map(span).map(|run| run.start..run.end.min(run.start + most)).collect();
@@ -137,7 +137,7 @@ proptest! {
         for (run, found) in runs.iter().zip(&found) {
             prop_assert!(bytes[run.clone()] == found[..], "bytes {:?} of {}", run, len);
         }
-        let sums = reader.sums();
+        let sums = reader.stats();
         prop_assert_eq!(sums.total(), runs.iter().map(|r| r.len() as u64).sum::<u64>());
         prop_assert!(how.direct || sums.direct == 0);
         prop_assert_eq!((reader.waiting(), sums.copied), (0, 0));
@@ -151,37 +151,41 @@ fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) -> Re
 
 /// One attempt on a 4 MiB file whose second MiB is cached. Wrong data panics; an error means only that the cache state
 /// or the read mode was unexpected.
-fn with_a_megabyte_cached(file: &Arc<StoredFile>, bytes: &[u8], how: How) -> Result<(), String> {
+fn with_a_megabyte_cached(file: &Arc<StoredFile>, bytes: &[u8], options: ReadOptions) -> Result<(), String> {
     let whole = 0..bytes.len() as u64;
     let nothing_cached = || {
         // Pages with I/O in flight, for example from sampling, cannot be evicted, so finish reading them first.
         file.buffered().read_exact_at(&mut vec![0; bytes.len()], 0).unwrap();
-        forget(file, whole.clone());
-        expect("cached pages after eviction", count(file.file(), &whole), Some(0))
+        evict(file, whole.clone());
+        expect("cached pages after eviction", cachestat(file.file(), &whole), Some(0))
     };
     let second_megabyte_alone = || {
         nothing_cached()?;
         file.buffered().read_exact_at(&mut vec![0; 1 << 20], 1 << 20).unwrap();
-        expect("pages of the second megabyte", Looker::new().resident(file.file(), &whole), 256)
+        expect("pages of the second megabyte", CacheProbe::new().resident(file.file(), &whole), 256)
     };
     nothing_cached()?;
-    expect("sampling an uncached file", Looker::that_samples().look(file, whole.clone()), Share::None)?;
-    for mut looker in [Looker::new(), Looker::that_samples()] {
+    expect("sampling an uncached file", CacheProbe::sampling().probe(file, whole.clone()), Residency::None)?;
+    for mut cache in [CacheProbe::new(), CacheProbe::sampling()] {
         second_megabyte_alone()?;
-        expect("the whole file", looker.look(file, whole.clone()), Share::Some)?;
-        expect("the second megabyte", looker.look(file, 1 << 20..2 << 20), Share::All)?;
+        expect("the whole file", cache.probe(file, whole.clone()), Residency::Some)?;
+        expect("the second megabyte", cache.probe(file, 1 << 20..2 << 20), Residency::All)?;
     }
     for io_uring in [true, false] {
         second_megabyte_alone()?;
-        let mut reader = Reader::new(Plain::new(16 << 20), How { io_uring, ..how }).unwrap();
+        let mut reader = Reader::new(Plain::new(16 << 20), ReadOptions { io_uring, ..options }).unwrap();
         let runs = [0..1 << 20, 1 << 20..2 << 20, 1 << 19..3 << 20];
         let found = read_all(&mut reader, file, &runs).unwrap();
         for (run, found) in runs.into_iter().zip(found) {
             assert!(bytes[run] == found[..]);
         }
         let cached = 2 << 20;
-        expect("sums", reader.sums(), Sums { direct: (7 << 19) + (1 << 20) - cached, cached, ..Sums::default() })?;
-        expect("cached pages after O_DIRECT reads", count(file.file(), &(2 << 20..3 << 20)), Some(0))?;
+        expect(
+            "sums",
+            reader.stats(),
+            ReadStats { direct: (7 << 19) + (1 << 20) - cached, cached, ..ReadStats::default() },
+        )?;
+        expect("cached pages after O_DIRECT reads", cachestat(file.file(), &(2 << 20..3 << 20)), Some(0))?;
     }
     Ok(())
 }
@@ -192,13 +196,13 @@ fn cached_blocks_come_from_the_cache_and_the_others_from_the_disk() {
     let bytes = content(4 << 20, 5);
     let file = write(&dir.path().join("weights"), &bytes);
     let whole = 0..bytes.len() as u64;
-    for mut looker in [Looker::new(), Looker::that_samples()] {
-        assert_eq!(looker.look(&file, whole.clone()), Share::All);
-        assert_eq!(looker.resident(file.file(), &(5000..9000)), 2);
+    for mut cache in [CacheProbe::new(), CacheProbe::sampling()] {
+        assert_eq!(cache.probe(&file, whole.clone()), Residency::All);
+        assert_eq!(cache.resident(file.file(), &(5000..9000)), 2);
     }
-    forget(&file, whole.clone());
-    let how = How { block: 256 << 10, depth: 3, threads: 2, io_uring: true, direct: true };
-    if count(file.file(), &whole) != Some(0) || file.direct().is_err() {
+    evict(&file, whole.clone());
+    let how = ReadOptions { block: 256 << 10, depth: 3, threads: 2, io_uring: true, direct: true };
+    if cachestat(file.file(), &whole) != Some(0) || file.direct().is_err() {
         // An in-memory filesystem evicts nothing, and kernels before 6.5 have no `cachestat` to confirm eviction.
         let mut reader = Reader::new(Plain::new(16 << 20), how).unwrap();
         assert!(read_one(&mut reader, &file, 0..bytes.len()).unwrap() == bytes);
@@ -213,19 +217,19 @@ fn cached_blocks_come_from_the_cache_and_the_others_from_the_disk() {
 }
 
 #[test]
-fn a_file_that_ends_early_is_an_error_that_says_where() {
+fn a_truncated_file_is_an_error_with_the_offset() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("weights");
     let bytes = content(200_000, 9);
     for (io_uring, direct) in [(true, true), (false, true), (true, false)] {
         for (cut, forgotten) in [(150_001u64, true), (150_001, false), (147_456, true), (10, true)] {
             let file = write(&path, &bytes);
-            let how = How { block: 64 << 10, depth: 2, threads: 2, io_uring, direct };
+            let how = ReadOptions { block: 64 << 10, depth: 2, threads: 2, io_uring, direct };
             let mut reader = Reader::new(Plain::new(1 << 20), how).unwrap();
             OpenOptions::new().write(true).open(&path).unwrap().set_len(cut).unwrap();
             file.file().sync_all().unwrap();
             if forgotten {
-                forget(&file, 0..bytes.len() as u64);
+                evict(&file, 0..bytes.len() as u64);
             }
             // Reading exactly up to the end succeeds.
             let until = cut as usize;
@@ -242,13 +246,13 @@ fn a_file_that_ends_early_is_an_error_that_says_where() {
 }
 
 #[test]
-fn a_piece_of_more_blocks_than_the_queue_holds_comes_whole() {
+fn a_piece_with_more_blocks_than_the_queue_depth_is_read_fully() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = content(1 << 20, 3);
     let file = write(&dir.path().join("weights"), &bytes);
     for depth in [1, 2, 7] {
-        forget(&file, 0..bytes.len() as u64);
-        let how = How { block: 4096, depth, threads: 1, io_uring: true, direct: true };
+        evict(&file, 0..bytes.len() as u64);
+        let how = ReadOptions { block: 4096, depth, threads: 1, io_uring: true, direct: true };
         let mut reader = Reader::new(Plain::new(4 << 20), how).unwrap();
         let found = read_all(&mut reader, &file, &[1..bytes.len() - 1, 0..bytes.len()]).unwrap();
         assert!(found[0] == bytes[1..bytes.len() - 1] && found[1] == bytes);
@@ -256,11 +260,11 @@ fn a_piece_of_more_blocks_than_the_queue_holds_comes_whole() {
 }
 
 #[test]
-fn a_read_that_is_refused_is_an_error_that_names_the_file() {
+fn a_read_error_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     // A directory can be opened, but every read fails.
     let file = Arc::new(StoredFile::new(File::open(dir.path()).unwrap(), "weights of mine".into()));
-    let mut reader = Reader::new(Plain::new(1 << 20), How::default()).unwrap();
+    let mut reader = Reader::new(Plain::new(1 << 20), ReadOptions::default()).unwrap();
     let error = read_one(&mut reader, &file, 4_000..90_000).unwrap_err();
     assert!(error.starts_with("weights of mine: reading bytes 4000 to 90000: Is a directory"), "{error}");
     let beyond = Stored { file: &file, offset: u64::MAX - 3 };
@@ -268,27 +272,28 @@ fn a_read_that_is_refused_is_an_error_that_names_the_file() {
 }
 
 #[test]
-fn a_file_that_takes_no_direct_reads_goes_through_the_cache() {
+fn a_file_without_o_direct_falls_back_to_buffered_reads() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = content(300_000, 2);
     let file = write(&dir.path().join("weights"), &bytes);
-    forget(&file, 0..bytes.len() as u64);
-    file.refuse("not today".into());
+    evict(&file, 0..bytes.len() as u64);
+    file.disable_direct("not today".into());
     assert_eq!(file.direct().unwrap_err(), "not today");
-    let mut reader = Reader::new(Plain::new(1 << 20), How::default()).unwrap();
+    let mut reader = Reader::new(Plain::new(1 << 20), ReadOptions::default()).unwrap();
     assert!(read_one(&mut reader, &file, 77..bytes.len()).unwrap() == bytes[77..]);
-    let sums = reader.sums();
-    assert_eq!((sums.direct, sums.through + sums.cached), (0, bytes.len() as u64 - 77));
+    let sums = reader.stats();
+    assert_eq!((sums.direct, sums.buffered + sums.cached), (0, bytes.len() as u64 - 77));
 }
 
 #[test]
-fn memory_may_go_while_reads_are_under_way() {
+fn the_reader_can_be_dropped_with_reads_in_flight() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = content(8 << 20, 4);
     let file = write(&dir.path().join("weights"), &bytes);
     for round in 0..12 {
-        forget(&file, 0..bytes.len() as u64);
-        let how = How { block: 32 << 10, depth: 64, threads: 3, io_uring: round % 2 == 0, direct: round % 3 > 0 };
+        evict(&file, 0..bytes.len() as u64);
+        let how =
+            ReadOptions { block: 32 << 10, depth: 64, threads: 3, io_uring: round % 2 == 0, direct: round % 3 > 0 };
         let mut reader = Reader::new(Plain::new(8 << 20), how).unwrap();
         assert!(reader.begin(Stored { file: &file, offset: 5 }, 3 << 20).unwrap());
         assert!(reader.begin(Stored { file: &file, offset: 4 << 20 }, 3 << 20).unwrap());
@@ -298,11 +303,11 @@ fn memory_may_go_while_reads_are_under_way() {
 }
 
 #[test]
-fn memory_of_the_process_is_copied_in_between() {
+fn memory_copies_interleave_with_file_reads() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = content(50_000, 6);
     let file = write(&dir.path().join("weights"), &bytes);
-    let mut reader = Reader::new(Plain::new(64 << 10), How::default()).unwrap();
+    let mut reader = Reader::new(Plain::new(64 << 10), ReadOptions::default()).unwrap();
     assert!(reader.copy(b"before"));
     assert!(reader.begin(Stored { file: &file, offset: 49_000 }, 1000).unwrap());
     assert!(reader.copy(b"behind"));
@@ -310,10 +315,10 @@ fn memory_of_the_process_is_copied_in_between() {
     let found: Vec<&[u8]> = pieces.iter().map(|piece| reader.bytes(piece)).collect();
     assert_eq!(found, [&b"before"[..], &bytes[49_000..], b"behind"]);
     assert_eq!(reader.next(true), Ok(None));
-    assert_eq!((reader.handed(), reader.sums().copied), (3, 12));
+    assert_eq!((reader.handed(), reader.stats().copied), (3, 12));
     // Four of the sixteen pages are in use; two pieces of six pages fill the rest.
     assert!(reader.copy(&bytes[..24_000]) && reader.copy(&bytes[..24_000]) && !reader.copy(b"full"));
-    reader.give_back();
+    reader.release();
     assert!(reader.copy(b"where the first was") && !reader.copy(b"full"));
     let pieces: Vec<_> = (0..3).map(|_| reader.next(false).unwrap().unwrap()).collect();
     assert_eq!((reader.bytes(&pieces[1]), reader.bytes(&pieces[2])), (&bytes[..24_000], &b"where the first was"[..]));
@@ -322,43 +327,45 @@ fn memory_of_the_process_is_copied_in_between() {
 
 /// Feeds a block each kind of result that a read call can return.
 #[test]
-fn a_read_that_comes_short_goes_on() {
+fn a_short_read_is_resumed() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(&dir.path().join("weights"), &content(100_000, 8));
-    let room = Plain::new(16 << 10);
+    let buffer = Plain::new(16 << 10);
     let block = |way| {
         // SAFETY: the test never performs the read.
-        unsafe { Block::new(0, &file, way, 8192, 12_288, 9_000, 8_000, room.pointer()) }
+        unsafe { Block::new(0, &file, way, 8192, 12_288, 9_000, 8_000, buffer.pointer()) }
     };
-    let place = |block: &Block| (block.rest().0, block.rest().1.addr() - room.pointer().addr(), block.rest().2);
+    let place = |block: &Block| (block.rest().0, block.rest().1.addr() - buffer.pointer().addr(), block.rest().2);
     let system = |error: i32| Err(io::Error::from_raw_os_error(error));
 
-    let mut direct = block(Way::Direct);
+    let mut direct = block(ReadMode::Direct);
     assert_eq!(place(&direct), (8192, 0, 12_288));
-    assert_eq!((direct.advance(Ok(5_000)), place(&direct)), (Next::Again, (12_288, 4096, 8192)));
-    assert_eq!((direct.advance(system(libc::EINTR)), place(&direct)), (Next::Again, (12_288, 4096, 8192)));
-    assert_eq!(direct.advance(Ok(4_904)), Next::Over);
+    assert_eq!((direct.advance(Ok(5_000)), place(&direct)), (ReadStatus::Retry, (12_288, 4096, 8192)));
+    assert_eq!((direct.advance(system(libc::EINTR)), place(&direct)), (ReadStatus::Retry, (12_288, 4096, 8192)));
+    assert_eq!(direct.advance(Ok(4_904)), ReadStatus::Done);
     assert_eq!(direct.failed, None);
 
     // Reading the same bytes again is no progress, which means end of file.
-    let mut direct = block(Way::Direct);
-    assert_eq!(direct.advance(Ok(5_000)), Next::Again);
-    assert_eq!(direct.advance(Ok(904)), Next::Over);
+    let mut direct = block(ReadMode::Direct);
+    assert_eq!(direct.advance(Ok(5_000)), ReadStatus::Retry);
+    assert_eq!(direct.advance(Ok(904)), ReadStatus::Done);
     assert!(direct.failed.unwrap().ends_with("reading bytes 8192 to 17192: the file ends at byte 13192"));
 
-    let mut cached = block(Way::Cached);
-    assert_eq!((cached.advance(Ok(5_000)), place(&cached)), (Next::Again, (13_192, 5_000, 4_000)));
-    assert_eq!(cached.advance(Ok(0)), Next::Over);
+    let mut cached = block(ReadMode::Cached);
+    assert_eq!((cached.advance(Ok(5_000)), place(&cached)), (ReadStatus::Retry, (13_192, 5_000, 4_000)));
+    assert_eq!(cached.advance(Ok(0)), ReadStatus::Done);
     assert!(cached.failed.is_some());
 
-    let mut refused = block(Way::Direct);
-    assert!(matches!(refused.advance(system(libc::EINVAL)), Next::Refused(because) if because.contains("Invalid")));
-    refused.restart(Way::Through);
+    let mut refused = block(ReadMode::Direct);
+    assert!(
+        matches!(refused.advance(system(libc::EINVAL)), ReadStatus::Refused(because) if because.contains("Invalid"))
+    );
+    refused.restart(ReadMode::Buffered);
     assert_eq!(place(&refused), (8192, 0, 9_000));
-    assert_eq!(refused.advance(system(libc::EINVAL)), Next::Over);
+    assert_eq!(refused.advance(system(libc::EINVAL)), ReadStatus::Done);
     assert!(refused.failed.is_some());
 
-    let mut broken = block(Way::Direct);
-    assert_eq!(broken.advance(system(libc::EIO)), Next::Over);
+    let mut broken = block(ReadMode::Direct);
+    assert_eq!(broken.advance(system(libc::EIO)), ReadStatus::Done);
     assert!(broken.failed.unwrap().contains("weights: reading bytes 8192 to 17192: Input/output error"));
 }

@@ -6,10 +6,10 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-use super::block::{Block, Next};
+use super::block::{Block, ReadStatus};
 
 /// A finished block and its status, which is never [`ReadStatus::Retry`].
-pub type Outcome = (Block, Next);
+pub type Outcome = (Block, ReadStatus);
 
 #[derive(Default)]
 struct Queue {
@@ -20,7 +20,7 @@ struct Queue {
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    news: Condvar,
+    wakeup: Condvar,
 }
 
 impl Shared {
@@ -51,7 +51,7 @@ impl Threads {
     /// Queues a block for reading.
     pub fn push(&self, block: Block) {
         self.shared.lock().blocks.push_back(block);
-        self.shared.news.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
     /// Returns a finished block, blocking for one if `wait`. Also returns `None` if all threads have exited.
@@ -69,7 +69,7 @@ fn work(shared: &Shared, outcomes: &Sender<Outcome>) {
             }
             match queue.blocks.pop_front() {
                 Some(block) => break block,
-                None => queue = shared.news.wait(queue).unwrap_or_else(PoisonError::into_inner),
+                None => queue = shared.wakeup.wait(queue).unwrap_or_else(PoisonError::into_inner),
             }
         };
         drop(queue);
@@ -84,7 +84,7 @@ fn work(shared: &Shared, outcomes: &Sender<Outcome>) {
 impl Drop for Threads {
     fn drop(&mut self) {
         self.shared.lock().stop = true;
-        self.shared.news.notify_all();
+        self.shared.wakeup.notify_all();
         for thread in self.threads.drain(..) {
             // A worker's panic was already reported by the panic hook.
             let _ = thread.join();

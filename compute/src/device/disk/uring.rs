@@ -8,14 +8,14 @@ use std::os::fd::AsRawFd;
 
 use io_uring::{IoUring, Probe, opcode, types};
 
-use super::block::{Block, Next};
+use super::block::{Block, ReadStatus};
 use super::threads::Outcome;
 
 /// An io_uring instance and the blocks submitted to it.
 pub struct Uring {
     ring: IoUring,
     /// Blocks in flight, indexed by slot (the entry's `user_data`).
-    flying: Vec<Option<Block>>,
+    in_flight: Vec<Option<Block>>,
     free: Vec<usize>,
     /// Blocks waiting for a free slot.
     backlog: VecDeque<Block>,
@@ -31,8 +31,8 @@ impl Uring {
         if !probe.is_supported(opcode::Read::CODE) {
             return Err(io::Error::other("this kernel's io_uring does not support IORING_OP_READ"));
         }
-        let flying = std::iter::repeat_with(|| None).take(depth).collect();
-        Ok(Self { ring, flying, free: (0..depth).collect(), backlog: VecDeque::new() })
+        let in_flight = std::iter::repeat_with(|| None).take(depth).collect();
+        Ok(Self { ring, in_flight, free: (0..depth).collect(), backlog: VecDeque::new() })
     }
 
     /// Queues a block; a later [`poll`](Self::poll) submits it.
@@ -42,19 +42,19 @@ impl Uring {
 
     /// Whether no read is in flight or queued.
     pub fn is_idle(&self) -> bool {
-        self.backlog.is_empty() && self.is_landed()
+        self.backlog.is_empty() && self.none_in_flight()
     }
 
-    fn is_landed(&self) -> bool {
-        self.free.len() == self.flying.len()
+    fn none_in_flight(&self) -> bool {
+        self.free.len() == self.in_flight.len()
     }
 
     /// Submits queued reads and collects finished ones into `outcomes`. With `wait`, blocks until there is an outcome,
     /// unless nothing is in flight. An error means that the ring itself failed.
-    pub fn turn(&mut self, wait: bool, outcomes: &mut Vec<Outcome>) -> io::Result<()> {
+    pub fn poll(&mut self, wait: bool, outcomes: &mut Vec<Outcome>) -> io::Result<()> {
         loop {
             self.fill(outcomes)?;
-            let want = usize::from(wait && outcomes.is_empty() && !self.is_landed());
+            let want = usize::from(wait && outcomes.is_empty() && !self.none_in_flight());
             let entered = self.ring.submit_and_wait(want);
             self.collect(outcomes);
             match entered {
@@ -74,25 +74,25 @@ impl Uring {
             let Some(block) = self.backlog.pop_front() else { return Ok(()) };
             let file = match block.file.direct() {
                 Ok(direct) => direct.file.as_raw_fd(),
-                Err(because) => {
-                    let refused = Next::Refused(because.to_owned());
+                Err(reason) => {
+                    let refused = ReadStatus::Refused(reason.to_owned());
                     outcomes.push((block, refused));
                     continue;
                 }
             };
             let (offset, to, len) = block.rest();
-            let Some(place) = self.free.pop() else { return Ok(()) };
+            let Some(slot) = self.free.pop() else { return Ok(()) };
             // The kernel reads at most 2 GiB per call; the remainder is resubmitted as a short read.
             let len = len.min(1 << 30) as u32;
-            let entry = opcode::Read::new(types::Fd(file), to, len).offset(offset).build().user_data(place as u64);
-            self.flying[place] = Some(block);
+            let entry = opcode::Read::new(types::Fd(file), to, len).offset(offset).build().user_data(slot as u64);
+            self.in_flight[slot] = Some(block);
             // SAFETY: the block owns the memory and keeps the file open, and it stays in `in_flight` until its
             // completion arrives.
             let pushed = unsafe { self.ring.submission().push(&entry) };
             if pushed.is_err() {
                 // Not expected, since the queue has an entry per slot. Requeue the block so that nothing is lost.
-                self.backlog.extend(self.flying[place].take());
-                self.free.push(place);
+                self.backlog.extend(self.in_flight[slot].take());
+                self.free.push(slot);
                 return Err(io::Error::other("io_uring submission queue is full"));
             }
         }
@@ -101,12 +101,12 @@ impl Uring {
 
     fn collect(&mut self, outcomes: &mut Vec<Outcome>) {
         for completion in self.ring.completion() {
-            let place = completion.user_data() as usize;
-            let Some(mut block) = self.flying.get_mut(place).and_then(Option::take) else { continue };
-            self.free.push(place);
+            let slot = completion.user_data() as usize;
+            let Some(mut block) = self.in_flight.get_mut(slot).and_then(Option::take) else { continue };
+            self.free.push(slot);
             let result = completion.result();
             match block.advance(usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))) {
-                Next::Again => self.backlog.push_front(block),
+                ReadStatus::Retry => self.backlog.push_front(block),
                 next => outcomes.push((block, next)),
             }
         }
@@ -115,9 +115,9 @@ impl Uring {
     /// Discards queued reads and waits for those in flight. After an error, the kernel may still write to their memory.
     pub fn drain(&mut self) -> io::Result<()> {
         let mut outcomes = Vec::new();
-        while !self.is_landed() {
+        while !self.none_in_flight() {
             self.backlog.clear();
-            self.turn(true, &mut outcomes)?;
+            self.poll(true, &mut outcomes)?;
             outcomes.clear();
         }
         self.backlog.clear();

@@ -5,16 +5,16 @@ use super::*;
 proptest! {
     #[test]
     fn arbitrary_control_messages_never_panic(
-        mut bytes in prop::collection::vec(any::<u8>(), 0..3 * TOLD),
+        mut bytes in prop::collection::vec(any::<u8>(), 0..3 * ANNOUNCEMENT_BYTES),
         whole in any::<bool>(),
     ) {
-        prop_assert_eq!(Peer::default().greeted(&bytes).is_ok(), [16, 16 + 2 * 128].contains(&bytes.len()));
+        prop_assert_eq!(Peer::default().handle_greeting(&bytes).is_ok(), [16, 16 + 2 * 128].contains(&bytes.len()));
         if whole {
-            bytes.truncate(bytes.len() / TOLD * TOLD);
+            bytes.truncate(bytes.len() / ANNOUNCEMENT_BYTES * ANNOUNCEMENT_BYTES);
         }
-        let mut its = Peer { invited: Some([Id([0; 128]); 2]), ..Peer::default() };
-        prop_assert!(its.told(&Regions::default(), &bytes).is_err(), "copies to unregistered memory must be rejected");
-        prop_assert!(its.inbox.is_empty());
+        let mut state = Peer { offered_ids: Some([Id([0; 128]); 2]), ..Peer::default() };
+        prop_assert!(state.handle_announcement(&Regions::default(), &bytes).is_err(), "copies to unregistered memory must be rejected");
+        prop_assert!(state.inbox.is_empty());
     }
 }
 
@@ -39,29 +39,32 @@ unsafe impl GpuQueue for Idle {
 
 /// The peer's warm-up copy may be in flight before the local send is seen to complete.
 #[test]
-fn first_copies_are_here_when_theirs_have_come_not_when_ours_have_left() {
+fn warmup_advances_on_receive_completion_not_on_send_completion() {
     let peer = PeerId(1);
-    let flight = || Some(Flight { peer, count: 0, given: true, _memory: Vec::new() });
-    for (dialled, then) in [(true, First::Done), (false, First::Answer)] {
+    let flight = || Some(Flight { peer, count: 0, enqueued: true, _memory: Vec::new() });
+    for (dialled, then) in [(true, Warmup::Done), (false, Warmup::ReplyDue)] {
         let mut transfers = Transfers::new(Lib::broken());
         transfers.queues = Some([Box::new(Idle), Box::new(Idle)]);
-        transfers.peers.insert(peer, Peer { dialled, first: First::Comes, ..Peer::default() });
-        transfers.leaving = flight();
+        transfers.peers.insert(peer, Peer { outgoing: dialled, warmup: Warmup::Receiving, ..Peer::default() });
+        transfers.sending = flight();
         transfers.end_flights(&mut |_| {}).unwrap();
-        assert!(transfers.leaving.is_none());
-        assert_eq!(transfers.peers[&peer].first, First::Comes);
-        transfers.coming = flight();
+        assert!(transfers.sending.is_none());
+        assert_eq!(transfers.peers[&peer].warmup, Warmup::Receiving);
+        transfers.receiving = flight();
         transfers.end_flights(&mut |_| {}).unwrap();
-        assert_eq!(transfers.peers[&peer].first, then);
+        assert_eq!(transfers.peers[&peer].warmup, then);
     }
 }
 
 #[test]
-fn a_connections_first_copies_come_once() {
-    let told = [&SPARE.to_le_bytes()[..], &[0; 16 + 8], &FIRST.to_le_bytes(), &[0; 5]].concat();
-    let mut its = Peer { invited: Some([Id([0; 128]); 2]), ..Peer::default() };
-    assert_eq!(its.told(&Regions::default(), &told), Ok(()));
-    assert_eq!(its.first, First::Comes);
-    assert!(its.told(&Regions::default(), &told).is_err());
-    assert!(Peer::default().told(&Regions::default(), &told).is_err(), "no communicator was offered");
+fn second_warmup_copy_is_rejected() {
+    let announcement = [&WARMUP_REGION.to_le_bytes()[..], &[0; 16 + 8], &WARMUP_BYTES.to_le_bytes(), &[0; 5]].concat();
+    let mut state = Peer { offered_ids: Some([Id([0; 128]); 2]), ..Peer::default() };
+    assert_eq!(state.handle_announcement(&Regions::default(), &announcement), Ok(()));
+    assert_eq!(state.warmup, Warmup::Receiving);
+    assert!(state.handle_announcement(&Regions::default(), &announcement).is_err());
+    assert!(
+        Peer::default().handle_announcement(&Regions::default(), &announcement).is_err(),
+        "no communicator was offered"
+    );
 }

@@ -19,7 +19,7 @@ pub enum GidKind {
 
 impl GidKind {
     /// Converts an `ibv_gid_type` value; `None` if it is unknown.
-    pub(super) fn of_number(number: u32) -> Option<Self> {
+    pub(super) fn from_raw(number: u32) -> Option<Self> {
         match number {
             sys::IBV_GID_TYPE_IB => Some(Self::InfiniBand),
             sys::IBV_GID_TYPE_ROCE_V1 => Some(Self::RoceV1),
@@ -29,7 +29,7 @@ impl GidKind {
     }
 
     /// Parses a sysfs `gid_attrs/types` entry, which uses one name for InfiniBand and RoCE v1.
-    pub(super) fn of_sysfs(text: &str, link: Link) -> Option<Self> {
+    pub(super) fn from_sysfs(text: &str, link: Link) -> Option<Self> {
         match (text.trim(), link) {
             ("RoCE v2", _) => Some(Self::RoceV2),
             ("IB/RoCE v1", Link::InfiniBand) => Some(Self::InfiniBand),
@@ -60,7 +60,7 @@ pub struct Gid {
 
 impl Gid {
     /// The address's preference rank: 0 for IPv4, 1 for global or unique local IPv6, 2 for link-local or loopback.
-    fn reach(&self) -> u8 {
+    fn rank(&self) -> u8 {
         let address = Ipv6Addr::from(self.raw.raw);
         match address.to_ipv4_mapped() {
             Some(v4) if v4.is_link_local() || v4.is_loopback() => 2,
@@ -72,7 +72,7 @@ impl Gid {
 
     /// A description such as `RoCE v2, IPv4`.
     pub fn describe(&self) -> String {
-        match (self.kind, self.reach()) {
+        match (self.kind, self.rank()) {
             (GidKind::InfiniBand, _) => self.kind.to_string(),
             (kind, 0) => format!("{kind}, IPv4"),
             (kind, 1) => format!("{kind}, IPv6"),
@@ -94,7 +94,7 @@ impl fmt::Display for Gid {
 
 /// Selects a port's GID: index `wanted` if given, otherwise index 0 on InfiniBand. On Ethernet it prefers RoCE v2 over
 /// v1, then IPv4 over global IPv6 over link-local, then the lowest index.
-pub fn choose(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
+pub fn select(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
     if let Some(index) = wanted {
         return gids.iter().find(|gid| gid.index == index).copied().ok_or_else(|| {
             let used: Vec<String> = gids.iter().map(|gid| format!("{} ({gid}, {})", gid.index, gid.kind)).collect();
@@ -110,7 +110,7 @@ pub fn choose(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, Strin
             first.ok_or_else(|| "GID 0 is empty: is a subnet manager running?".to_string())
         }
         Link::Ethernet => {
-            let best = gids.iter().min_by_key(|gid| (gid.kind != GidKind::RoceV2, gid.reach(), gid.index)).copied();
+            let best = gids.iter().min_by_key(|gid| (gid.kind != GidKind::RoceV2, gid.rank(), gid.index)).copied();
             best.ok_or_else(|| "no GID: give the network interface an IP address and bring it up".to_string())
         }
         Link::Unknown(number) => Err(format!("unknown link layer {number}: set a GID index to use this port")),
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn ethernet_prefers_version_2_then_ipv4_then_global_then_low() {
         let mut gids = table();
-        for (index, words) in [
+        for (index, description) in [
             (5, "RoCE v2, IPv4"),
             (6, "RoCE v2, IPv4"),
             (3, "RoCE v2, IPv6"),
@@ -156,40 +156,40 @@ mod tests {
             (2, "RoCE v1, IPv6"),
             (0, "RoCE v1, link-local"),
         ] {
-            let chosen = choose(Link::Ethernet, &gids, None).expect("a GID is selected");
-            assert_eq!((chosen.index, chosen.describe().as_str()), (index, words));
+            let chosen = select(Link::Ethernet, &gids, None).expect("a GID is selected");
+            assert_eq!((chosen.index, chosen.describe().as_str()), (index, description));
             gids.retain(|gid| gid.index != index);
         }
-        assert!(choose(Link::Ethernet, &gids, None).unwrap_err().starts_with("no GID"));
+        assert!(select(Link::Ethernet, &gids, None).unwrap_err().starts_with("no GID"));
     }
 
     #[test]
-    fn an_ipv4_address_of_the_link_alone_comes_after_global_ipv6() {
+    fn link_local_ipv4_ranks_below_global_ipv6() {
         let gids = [gid(0, "169.254.7.7", GidKind::RoceV2), gid(1, "2001:db8::5", GidKind::RoceV2)];
-        assert_eq!(choose(Link::Ethernet, &gids, None).map(|gid| gid.index), Ok(1));
+        assert_eq!(select(Link::Ethernet, &gids, None).map(|gid| gid.index), Ok(1));
     }
 
     #[test]
-    fn infiniband_takes_the_first() {
+    fn infiniband_uses_gid_0() {
         let gids = [gid(0, "fe80::1", GidKind::InfiniBand), gid(1, "2001:db8::5", GidKind::InfiniBand)];
-        assert_eq!(choose(Link::InfiniBand, &gids, None).map(|gid| gid.index), Ok(0));
-        assert!(choose(Link::InfiniBand, &gids[1..], None).unwrap_err().contains("subnet manager"));
+        assert_eq!(select(Link::InfiniBand, &gids, None).map(|gid| gid.index), Ok(0));
+        assert!(select(Link::InfiniBand, &gids[1..], None).unwrap_err().contains("subnet manager"));
     }
 
     #[test]
-    fn an_index_that_is_asked_for_is_taken_or_refused_with_those_in_use() {
-        assert_eq!(choose(Link::Ethernet, &table(), Some(2)).map(|gid| gid.index), Ok(2));
-        let refused = choose(Link::Ethernet, &table()[5..], Some(9)).unwrap_err();
+    fn explicit_index_is_used_or_rejected_with_alternatives() {
+        assert_eq!(select(Link::Ethernet, &table(), Some(2)).map(|gid| gid.index), Ok(2));
+        let refused = select(Link::Ethernet, &table()[5..], Some(9)).unwrap_err();
         assert_eq!(refused, "GID index 9 is empty; in use: 5 (10.1.2.3, RoCE v2), 6 (10.1.2.4, RoCE v2)");
-        assert_eq!(choose(Link::Unknown(7), &table(), Some(5)).map(|gid| gid.index), Ok(5));
-        assert!(choose(Link::Unknown(7), &table(), None).is_err());
+        assert_eq!(select(Link::Unknown(7), &table(), Some(5)).map(|gid| gid.index), Ok(5));
+        assert!(select(Link::Unknown(7), &table(), None).is_err());
     }
 
     #[test]
-    fn sysfs_names_types_by_link() {
-        assert_eq!(GidKind::of_sysfs("RoCE v2\n", Link::Ethernet), Some(GidKind::RoceV2));
-        assert_eq!(GidKind::of_sysfs("IB/RoCE v1\n", Link::Ethernet), Some(GidKind::RoceV1));
-        assert_eq!(GidKind::of_sysfs("IB/RoCE v1\n", Link::InfiniBand), Some(GidKind::InfiniBand));
-        assert_eq!(GidKind::of_sysfs("RoCE v3\n", Link::Ethernet), None);
+    fn sysfs_gid_type_depends_on_the_link_layer() {
+        assert_eq!(GidKind::from_sysfs("RoCE v2\n", Link::Ethernet), Some(GidKind::RoceV2));
+        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", Link::Ethernet), Some(GidKind::RoceV1));
+        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", Link::InfiniBand), Some(GidKind::InfiniBand));
+        assert_eq!(GidKind::from_sysfs("RoCE v3\n", Link::Ethernet), None);
     }
 }

@@ -14,7 +14,7 @@ pub enum GpuDirect {
     /// No GPUDirect: data is copied through a pinned bounce buffer in host memory.
     Bounce {
         /// The reason that dmabuf and nvidia-peermem are unavailable.
-        because: String,
+        reason: String,
     },
 }
 
@@ -23,7 +23,7 @@ impl fmt::Display for GpuDirect {
         match self {
             Self::Dmabuf => f.write_str("dmabuf"),
             Self::PeerMem => f.write_str("nvidia-peermem"),
-            Self::Bounce { because } => write!(f, "a copy through host memory ({because})"),
+            Self::Bounce { reason } => write!(f, "a copy through host memory ({reason})"),
         }
     }
 }
@@ -32,21 +32,21 @@ impl fmt::Display for GpuDirect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DmabufSupport {
     Yes,
-    No { because: String },
+    No { reason: String },
 }
 
 impl DmabufSupport {
     /// Interprets the errno from registering file descriptor −1. A driver with dmabuf support looks the descriptor up
     /// and fails with `EBADF`.
-    pub(super) fn of_errno(errno: i32) -> Self {
-        let because = match errno {
+    pub(super) fn from_errno(errno: i32) -> Self {
+        let reason = match errno {
             libc::EBADF => return Self::Yes,
             libc::EOPNOTSUPP | libc::EPROTONOSUPPORT => {
                 "the NIC driver or the kernel (before 5.12) does not support dmabuf".to_string()
             }
             other => format!("the dmabuf probe failed: {}", std::io::Error::from_raw_os_error(other)),
         };
-        Self::No { because }
+        Self::No { reason }
     }
 }
 
@@ -59,17 +59,17 @@ pub fn peermem_loaded(sysfs: &Path) -> bool {
 
 impl GpuDirect {
     /// Selects the best available method.
-    pub fn choose(dmabuf: &DmabufSupport, peermem: bool) -> Self {
-        Self::choose_but(dmabuf, if peermem { Ok(()) } else { Err("the module nvidia_peermem is not loaded") })
+    pub fn select(dmabuf: &DmabufSupport, peermem: bool) -> Self {
+        Self::select_with_reason(dmabuf, if peermem { Ok(()) } else { Err("the module nvidia_peermem is not loaded") })
     }
 
     /// Like [`select`](Self::select), with the reason that nvidia-peermem is unusable.
-    pub(super) fn choose_but(dmabuf: &DmabufSupport, peermem: std::result::Result<(), &str>) -> Self {
+    pub(super) fn select_with_reason(dmabuf: &DmabufSupport, peermem: std::result::Result<(), &str>) -> Self {
         match (dmabuf, peermem) {
             (DmabufSupport::Yes, _) => Self::Dmabuf,
             (DmabufSupport::No { .. }, Ok(())) => Self::PeerMem,
-            (DmabufSupport::No { because }, Err(either)) => {
-                Self::Bounce { because: format!("{because}, and {either}") }
+            (DmabufSupport::No { reason }, Err(peermem_reason)) => {
+                Self::Bounce { reason: format!("{reason}, and {peermem_reason}") }
             }
         }
     }
@@ -80,20 +80,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probes_answer_chooses() {
-        let yes = DmabufSupport::of_errno(libc::EBADF);
-        let no = DmabufSupport::of_errno(libc::EOPNOTSUPP);
-        assert_eq!(GpuDirect::choose(&yes, true), GpuDirect::Dmabuf);
-        assert_eq!(GpuDirect::choose(&yes, false), GpuDirect::Dmabuf);
-        assert_eq!(GpuDirect::choose(&no, true), GpuDirect::PeerMem);
-        let bounce = GpuDirect::choose(&no, false).to_string();
+    fn probe_result_selects_the_method() {
+        let yes = DmabufSupport::from_errno(libc::EBADF);
+        let no = DmabufSupport::from_errno(libc::EOPNOTSUPP);
+        assert_eq!(GpuDirect::select(&yes, true), GpuDirect::Dmabuf);
+        assert_eq!(GpuDirect::select(&yes, false), GpuDirect::Dmabuf);
+        assert_eq!(GpuDirect::select(&no, true), GpuDirect::PeerMem);
+        let bounce = GpuDirect::select(&no, false).to_string();
         assert!(bounce.contains("does not support dmabuf, and the module nvidia_peermem is not loaded"), "{bounce}");
-        let odd = GpuDirect::choose(&DmabufSupport::of_errno(libc::ENODEV), false).to_string();
+        let odd = GpuDirect::select(&DmabufSupport::from_errno(libc::ENODEV), false).to_string();
         assert!(odd.contains("No such device"), "{odd}");
     }
 
     #[test]
-    fn the_module_is_seen_under_each_of_its_names() {
+    fn peermem_is_detected_under_each_module_name() {
         for name in ["module/nvidia_peermem", "module/nv_peer_mem"] {
             let folder = tempfile::tempdir().expect("create a temporary directory");
             assert!(!peermem_loaded(folder.path()));

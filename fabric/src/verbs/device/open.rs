@@ -34,11 +34,11 @@ impl List {
             Some(first) => Ok(Self { lib, first, len: usize::try_from(len).unwrap_or(0) }),
             None => {
                 let error = io::Error::last_os_error();
-                let because = match error.raw_os_error() {
+                let reason = match error.raw_os_error() {
                     Some(libc::ENOSYS) => "the kernel has no RDMA support: load the ib_uverbs module".to_string(),
                     _ => format!("listing the RDMA devices: {error}"),
                 };
-                Err(unavailable(because))
+                Err(unavailable(reason))
             }
         }
     }
@@ -58,7 +58,7 @@ impl List {
             }
             // SAFETY: `name` is a C string that lives as long as the list.
             let name = unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned();
-            Some((name, device, Transport::of_number(kind)))
+            Some((name, device, Transport::from_raw(kind)))
         })
     }
 }
@@ -119,8 +119,8 @@ impl Context {
     pub fn attributes(&self) -> Result<sys::ibv_device_attr> {
         let mut attributes = MaybeUninit::zeroed();
         // SAFETY: the context is open, and `attributes` is valid for writes.
-        let answer = unsafe { (self.lib.ibv_query_device)(self.raw(), attributes.as_mut_ptr()) };
-        check("querying an RDMA device", answer)?;
+        let status = unsafe { (self.lib.ibv_query_device)(self.raw(), attributes.as_mut_ptr()) };
+        check("querying an RDMA device", status)?;
         // SAFETY: all fields are integers, zeroed and then filled.
         Ok(unsafe { attributes.assume_init() })
     }
@@ -128,8 +128,8 @@ impl Context {
     fn port_attributes(&self, number: u8) -> Result<sys::ibv_port_attr> {
         let mut attributes = MaybeUninit::zeroed();
         // SAFETY: the context is open, and `attributes` is valid for writes.
-        let answer = unsafe { sys::query_port(self.lib, self.raw(), number, attributes.as_mut_ptr()) };
-        check("querying a port", answer)?;
+        let status = unsafe { sys::query_port(self.lib, self.raw(), number, attributes.as_mut_ptr()) };
+        check("querying a port", status)?;
         // SAFETY: all fields are integers, zeroed and then filled.
         Ok(unsafe { attributes.assume_init() })
     }
@@ -142,16 +142,16 @@ impl Context {
     /// Queries a port (numbered from 1), including its GID and P_Key tables.
     pub fn port(&self, number: u8, sysfs: &Path) -> Result<Port> {
         let attributes = self.port_attributes(number)?;
-        let link = Link::of_number(attributes.link_layer);
-        let folder = sysfs.join("class/infiniband").join(&self.name).join("ports").join(number.to_string());
+        let link = Link::from_raw(attributes.link_layer);
+        let port_dir = sysfs.join("class/infiniband").join(&self.name).join("ports").join(number.to_string());
         // A queue pair's `sgid_index` has 8 bits.
         let entries = attributes.gid_tbl_len.clamp(0, 256);
-        let gids = (0..=u8::MAX).take(entries as usize).filter_map(|index| self.gid(number, index, link, &folder));
+        let gids = (0..=u8::MAX).take(entries as usize).filter_map(|index| self.gid(number, index, link, &port_dir));
         let pkeys = (0..attributes.pkey_tbl_len.into()).map(|index| self.pkey(number, index));
-        let rate = std::fs::read_to_string(folder.join("rate")).ok();
+        let rate = std::fs::read_to_string(port_dir.join("rate")).ok();
         Ok(Port {
             number,
-            state: PortState::of_number(attributes.state),
+            state: PortState::from_raw(attributes.state),
             link,
             mtu: mtu_bytes(attributes.active_mtu),
             lid: attributes.lid,
@@ -173,19 +173,19 @@ impl Context {
     }
 
     /// Returns the GID at `index`, unless the entry is empty or of an unknown type.
-    fn gid(&self, port: u8, index: u8, link: Link, folder: &Path) -> Option<Gid> {
+    fn gid(&self, port: u8, index: u8, link: Link, port_dir: &Path) -> Option<Gid> {
         if let Some(query) = self.lib._ibv_query_gid_ex {
             let mut entry = sys::ibv_gid_entry::default();
             let size = size_of::<sys::ibv_gid_entry>();
             // SAFETY: the context is open, and `entry` is valid for writes of `size` bytes.
-            let answer = unsafe { query(self.raw(), port.into(), index.into(), &raw mut entry, 0, size) };
-            if answer == 0 {
-                let kind = GidKind::of_number(entry.gid_type)?;
+            let status = unsafe { query(self.raw(), port.into(), index.into(), &raw mut entry, 0, size) };
+            if status == 0 {
+                let kind = GidKind::from_raw(entry.gid_type)?;
                 return Some(Gid { index, raw: entry.gid, kind }).filter(in_use);
             }
             // `ENODATA` means an empty entry. Any other error means that the kernel lacks this call, so fall back to
             // sysfs.
-            if answer == libc::ENODATA {
+            if status == libc::ENODATA {
                 return None;
             }
         }
@@ -194,8 +194,8 @@ impl Context {
         if unsafe { (self.lib.ibv_query_gid)(self.raw(), port, index.into(), &raw mut raw) } != 0 {
             return None;
         }
-        let kind = std::fs::read_to_string(folder.join("gid_attrs/types").join(index.to_string()));
-        Some(Gid { index, raw, kind: GidKind::of_sysfs(&kind.ok()?, link)? }).filter(in_use)
+        let kind = std::fs::read_to_string(port_dir.join("gid_attrs/types").join(index.to_string()));
+        Some(Gid { index, raw, kind: GidKind::from_sysfs(&kind.ok()?, link)? }).filter(in_use)
     }
 }
 
@@ -244,12 +244,12 @@ impl Pd {
     /// Probes for dmabuf support by registering an invalid descriptor.
     pub fn dmabuf(&self) -> DmabufSupport {
         match self.register_dmabuf_raw(-1, 0, 4096, 0, sys::IBV_ACCESS_LOCAL_WRITE) {
-            Err(None) => DmabufSupport::No { because: "dmabuf needs libibverbs from rdma-core 34 or later".into() },
-            Err(Some(error)) => DmabufSupport::of_errno(error.raw_os_error().unwrap_or(0)),
+            Err(None) => DmabufSupport::No { reason: "dmabuf needs libibverbs from rdma-core 34 or later".into() },
+            Err(Some(error)) => DmabufSupport::from_errno(error.raw_os_error().unwrap_or(0)),
             Ok(mr) => {
                 // SAFETY: `mr` was just registered and is unused.
                 unsafe { (self.context.lib.ibv_dereg_mr)(mr.as_ptr()) };
-                DmabufSupport::No { because: "the driver accepted an invalid dmabuf descriptor".into() }
+                DmabufSupport::No { reason: "the driver accepted an invalid dmabuf descriptor".into() }
             }
         }
     }
@@ -342,7 +342,7 @@ impl Mr {
         let address = start.addr() as u64;
         // SAFETY: the caller guarantees that the range stays valid, and the `Mr` keeps `owner` alive.
         let raw = unsafe { (pd.context.lib.ibv_reg_mr_iova2)(pd.raw(), start.cast(), len, address, access.flags()) };
-        let raw = NonNull::new(raw).ok_or_else(|| registration(&io::Error::last_os_error(), len))?;
+        let raw = NonNull::new(raw).ok_or_else(|| registration_error(&io::Error::last_os_error(), len))?;
         Ok(Self { pd: Arc::clone(pd), raw, address, len, on_gpu: false, _owner: owner })
     }
 
@@ -364,14 +364,14 @@ impl Mr {
             .register_dmabuf_raw(dmabuf.as_raw_fd(), offset, len, address, access.flags())
             .or_else(|_| pd.register_dmabuf_raw(dmabuf.as_raw_fd(), offset, len, address, flags));
         let raw = registered.map_err(|error| match error {
-            Some(error) => registration(&error, len),
+            Some(error) => registration_error(&error, len),
             None => unavailable("dmabuf needs libibverbs from rdma-core 34 or later".into()),
         })?;
         Ok(Self { pd: Arc::clone(pd), raw, address, len, on_gpu: true, _owner: owner })
     }
 
     /// Marks a region that was registered by address as GPU memory.
-    pub fn of_gpu(mut self) -> Self {
+    pub fn mark_gpu(mut self) -> Self {
         self.on_gpu = true;
         self
     }
@@ -427,8 +427,8 @@ impl Drop for Mr {
     }
 }
 
-fn unavailable(because: String) -> Error {
-    Error::Unavailable { transport: "verbs", because }
+fn unavailable(reason: String) -> Error {
+    Error::Unavailable { transport: "verbs", reason }
 }
 
 fn last_error(what: &'static str) -> Error {
@@ -437,8 +437,8 @@ fn last_error(what: &'static str) -> Error {
 
 /// Converts the return value of a libibverbs function: 0, an errno, or −1 with `errno` set.
 #[inline]
-pub fn check(what: &'static str, answer: i32) -> Result<()> {
-    match answer {
+pub fn check(what: &'static str, status: i32) -> Result<()> {
+    match status {
         0 => Ok(()),
         errno @ 1.. => Err(Error::os(what, io::Error::from_raw_os_error(errno))),
         _ => Err(last_error(what)),
@@ -446,7 +446,7 @@ pub fn check(what: &'static str, answer: i32) -> Result<()> {
 }
 
 /// Builds the error for a failed registration, with a hint about the usual cause, `RLIMIT_MEMLOCK`.
-fn registration(error: &io::Error, len: usize) -> Error {
+fn registration_error(error: &io::Error, len: usize) -> Error {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     let hint = match (error.raw_os_error(), limit) {
         (Some(libc::ENOMEM | libc::EAGAIN | libc::EPERM), Some(limit)) => {

@@ -45,13 +45,13 @@ impl FromStr for Pkey {
 
 /// Returns the index in the port's P_Key table for `wanted`, or 0 (the default partition) for `None`. Prefers a
 /// full-member entry, because two limited members cannot communicate.
-pub fn choose(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, String> {
+pub fn select(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, String> {
     let Some(wanted) = wanted else { return Ok(0) };
-    let places = (0..=u16::MAX).zip(table).filter(|(_, pkey)| pkey.partition() == wanted.partition());
-    let best = places.min_by_key(|(place, pkey)| (!pkey.is_full(), *place));
-    best.map(|(place, _)| place).ok_or_else(|| {
-        let has: Vec<String> = used(table).map(|pkey| pkey.to_string()).collect();
-        format!("the port is not in partition {wanted}; its P_Keys: {}", has.join(", "))
+    let entries = (0..=u16::MAX).zip(table).filter(|(_, pkey)| pkey.partition() == wanted.partition());
+    let best = entries.min_by_key(|(index, pkey)| (!pkey.is_full(), *index));
+    best.map(|(index, _)| index).ok_or_else(|| {
+        let available: Vec<String> = used(table).map(|pkey| pkey.to_string()).collect();
+        format!("the port is not in partition {wanted}; its P_Keys: {}", available.join(", "))
     })
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hexadecimal_with_its_prefix_is_read_and_written() {
+    fn pkey_parses_and_prints_as_prefixed_hex() {
         assert_eq!("0x8001".parse(), Ok(Pkey(0x8001)));
         assert_eq!("0X1".parse(), Ok(Pkey(1)));
         assert_eq!((Pkey(0x8001).to_string(), Pkey(1).to_string()), ("0x8001".into(), "0x0001".into()));
@@ -75,15 +75,15 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_is_found_by_its_number_and_full_members_first() {
+    fn selection_matches_the_partition_and_prefers_full_members() {
         let table = [0xffff, 0, 0x0001, 0x8002, 0x8001, 0x8001].map(Pkey);
-        assert_eq!(choose(&table, None), Ok(0));
-        assert_eq!(choose(&table, Some(Pkey(1))), Ok(4));
-        assert_eq!(choose(&table, Some(Pkey(0x8001))), Ok(4));
-        assert_eq!(choose(&table[..4], Some(Pkey(0x8001))), Ok(2), "a limited member");
-        assert_eq!(choose(&table, Some(Pkey(0x7fff))), Ok(0));
-        let why = choose(&table[..2], Some(Pkey(0x8003))).unwrap_err();
+        assert_eq!(select(&table, None), Ok(0));
+        assert_eq!(select(&table, Some(Pkey(1))), Ok(4));
+        assert_eq!(select(&table, Some(Pkey(0x8001))), Ok(4));
+        assert_eq!(select(&table[..4], Some(Pkey(0x8001))), Ok(2), "a limited member");
+        assert_eq!(select(&table, Some(Pkey(0x7fff))), Ok(0));
+        let why = select(&table[..2], Some(Pkey(0x8003))).unwrap_err();
         assert_eq!(why, "the port is not in partition 0x8003; its P_Keys: 0xffff");
-        assert_eq!(choose(&[], None), Ok(0), "the default index needs no table");
+        assert_eq!(select(&[], None), Ok(0), "the default index needs no table");
     }
 }

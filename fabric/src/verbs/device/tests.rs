@@ -23,11 +23,11 @@ fn port(number: u8, link: Link, address: &str) -> Port {
 }
 
 fn device(tree: &Tree, name: &str, ports: Vec<Port>) -> Device {
-    let place = Place::of_nic(tree.root(), name);
+    let place = Location::of_nic(tree.root(), name);
     Device {
         name: name.into(),
         transport: Transport::InfiniBand,
-        place,
+        location: place,
         ports,
         dmabuf: DmabufSupport::Yes,
         peermem: false,
@@ -53,23 +53,23 @@ fn machine() -> (Tree, Vec<Device>) {
     (tree, devices)
 }
 
-fn chosen(rails: &Rails) -> Vec<String> {
-    rails.chosen.iter().map(|rail| format!("{}:{}", rail.device, rail.port)).collect()
+fn selected_names(rails: &Rails) -> Vec<String> {
+    rails.selected.iter().map(|rail| format!("{}:{}", rail.device, rail.port)).collect()
 }
 
 #[test]
-fn the_closest_come_first_then_the_fastest_then_by_name() {
+fn rails_are_ordered_by_distance_speed_and_name() {
     let (tree, devices) = machine();
     let config = VerbsConfig { max_rails: 9, near: Near::Pci("0000:18:00.0".into()), ..VerbsConfig::default() };
-    let near = config.near.place(tree.root()).expect("the GPU exists");
+    let near = config.near.locate(tree.root()).expect("the GPU exists");
     let order = rails(&devices, &near, &config);
-    assert_eq!(chosen(&order), ["mlx5_10:1", "mlx5_2:1", "mlx5_0:1", "mlx5_9:1", "roce_0:1", "roce_0:2"]);
-    assert_eq!(order.chosen[0].distance, Distance::Bridge(2));
-    assert!(order.passed_over.is_empty());
-    assert!(!order.chosen[0].global && order.chosen[4].global);
+    assert_eq!(selected_names(&order), ["mlx5_10:1", "mlx5_2:1", "mlx5_0:1", "mlx5_9:1", "roce_0:1", "roce_0:2"]);
+    assert_eq!(order.selected[0].distance, Distance::Bridge(2));
+    assert!(order.skipped.is_empty());
+    assert!(!order.selected[0].global && order.selected[4].global);
 
-    let nowhere = rails(&devices, &Place::default(), &config);
-    assert_eq!(chosen(&nowhere), ["mlx5_0:1", "mlx5_2:1", "mlx5_9:1", "mlx5_10:1", "roce_0:1", "roce_0:2"]);
+    let nowhere = rails(&devices, &Location::default(), &config);
+    assert_eq!(selected_names(&nowhere), ["mlx5_0:1", "mlx5_2:1", "mlx5_9:1", "mlx5_10:1", "roce_0:1", "roce_0:2"]);
 }
 
 /// A typical GPU host: two sockets with two PCIe switches each, two GPUs and two dual-port NICs per switch, and an
@@ -95,16 +95,16 @@ fn gpu_host() -> (Tree, Vec<Device>) {
 }
 
 /// The rails selected for the engine with `local_rank`.
-fn of_rank(machine: &(Tree, Vec<Device>), near: &Near, local_rank: u32, max_rails: usize) -> Vec<String> {
+fn rails_for_rank(machine: &(Tree, Vec<Device>), near: &Near, local_rank: u32, max_rails: usize) -> Vec<String> {
     let (tree, devices) = machine;
     let config = VerbsConfig { max_rails, local_rank, near: near.clone(), ..VerbsConfig::default() };
-    chosen(&rails(devices, &near.place(tree.root()).expect("the affinity target exists"), &config))
+    selected_names(&rails(devices, &near.locate(tree.root()).expect("the affinity target exists"), &config))
 }
 
 #[test]
-fn engines_of_one_host_begin_with_different_rails() {
+fn local_ranks_start_on_different_rails() {
     let machine = gpu_host();
-    let first = |near: &Near, rank| of_rank(&machine, near, rank, 1).remove(0);
+    let first = |near: &Near, rank| rails_for_rank(&machine, near, rank, 1).remove(0);
     // Without affinity: the first ports of all adapters, then their second ports.
     let anywhere: Vec<String> = (0..17).map(|rank| first(&Near::Anywhere, rank)).collect();
     let expected: Vec<String> = [1, 2].iter().flat_map(|p| (0..8).map(move |nic| format!("mlx5_{nic}:{p}"))).collect();
@@ -121,13 +121,13 @@ fn engines_of_one_host_begin_with_different_rails() {
 }
 
 #[test]
-fn a_rail_is_never_passed_by_for_one_that_is_further_slower_or_of_another_network() {
+fn local_rank_rotates_only_equally_good_rails() {
     let machine = gpu_host();
     let near = Near::Pci("0000:15:10.0".into());
     for rank in 0..9 {
         // Expected order: the ports under the GPU's switch in any order, the socket's other InfiniBand ports, its
         // equally distant Ethernet port, then the other socket's ports.
-        let all = of_rank(&machine, &near, rank, 99);
+        let all = rails_for_rank(&machine, &near, rank, 99);
         let sorted = |range: std::ops::Range<usize>| {
             let mut names = all[range].to_vec();
             names.sort_unstable();
@@ -141,52 +141,52 @@ fn a_rail_is_never_passed_by_for_one_that_is_further_slower_or_of_another_networ
     // A port that runs at half speed is no rank's first choice.
     devices[1].ports.iter_mut().for_each(|port| port.gigabits = Some(200));
     let machine = (tree, devices);
-    let firsts: Vec<String> = (0..4).map(|rank| of_rank(&machine, &near, rank, 1).remove(0)).collect();
+    let firsts: Vec<String> = (0..4).map(|rank| rails_for_rank(&machine, &near, rank, 1).remove(0)).collect();
     assert_eq!(firsts, ["mlx5_0:1", "mlx5_0:2", "mlx5_0:1", "mlx5_0:2"]);
 }
 
 #[test]
-fn the_rails_after_the_first_go_on_from_there() {
+fn additional_rails_follow_the_rotated_order() {
     let machine = gpu_host();
     let near = Near::Node(0);
-    assert_eq!(of_rank(&machine, &near, 0, 2), ["mlx5_0:1", "mlx5_1:1"]);
-    assert_eq!(of_rank(&machine, &near, 3, 3), ["mlx5_3:1", "mlx5_0:2", "mlx5_1:2"]);
-    assert_eq!(of_rank(&machine, &near, 7, 2), ["mlx5_3:2", "mlx5_0:1"]);
+    assert_eq!(rails_for_rank(&machine, &near, 0, 2), ["mlx5_0:1", "mlx5_1:1"]);
+    assert_eq!(rails_for_rank(&machine, &near, 3, 3), ["mlx5_3:1", "mlx5_0:2", "mlx5_1:2"]);
+    assert_eq!(rails_for_rank(&machine, &near, 7, 2), ["mlx5_3:2", "mlx5_0:1"]);
 }
 
 #[test]
-fn only_as_many_as_allowed_and_the_others_are_told() {
+fn rails_beyond_the_limit_are_reported_as_skipped() {
     let (tree, devices) = machine();
     let config = VerbsConfig { max_rails: 2, near: Near::Node(1), ..VerbsConfig::default() };
-    let near = config.near.place(tree.root()).expect("a NUMA node always resolves");
+    let near = config.near.locate(tree.root()).expect("a NUMA node always resolves");
     let two = rails(&devices, &near, &config);
-    assert_eq!(chosen(&two), ["mlx5_0:1", "mlx5_9:1"]);
-    assert_eq!(two.passed_over.len(), 4);
-    assert!(two.passed_over.contains(&("roce_0:2".into(), "usable; not needed for 2 rail(s)".into())));
+    assert_eq!(selected_names(&two), ["mlx5_0:1", "mlx5_9:1"]);
+    assert_eq!(two.skipped.len(), 4);
+    assert!(two.skipped.contains(&("roce_0:2".into(), "usable; not needed for 2 rail(s)".into())));
 }
 
 #[test]
-fn a_filter_takes_devices_and_ports_and_names_those_that_are_missing() {
+fn filter_matches_devices_and_ports_and_reports_missing_ones() {
     let (_tree, devices) = machine();
     let names = ["roce_0:2", "mlx5_2", "mlx5_7", "roce_0:3"].map(String::from).to_vec();
     let config = VerbsConfig { max_rails: 9, devices: names, ..VerbsConfig::default() };
-    let some = rails(&devices, &Place::default(), &config);
-    assert_eq!(chosen(&some), ["mlx5_2:1", "roce_0:2"]);
+    let some = rails(&devices, &Location::default(), &config);
+    assert_eq!(selected_names(&some), ["mlx5_2:1", "roce_0:2"]);
     for name in ["mlx5_7", "roce_0:3"] {
-        assert!(some.passed_over.contains(&(name.into(), "no such device or port".into())), "{name}");
+        assert!(some.skipped.contains(&(name.into(), "no such device or port".into())), "{name}");
     }
-    assert!(some.passed_over.contains(&("roce_0:1".into(), "excluded by the device filter".into())));
+    assert!(some.skipped.contains(&("roce_0:1".into(), "excluded by the device filter".into())));
 }
 
 #[test]
-fn what_cannot_be_used_is_passed_over_with_the_reason() {
+fn unusable_ports_are_skipped_with_a_reason() {
     let (tree, _) = machine();
     let why = |change: &dyn Fn(&mut Device)| {
         let mut one = device(&tree, "mlx5_2", vec![port(1, Link::InfiniBand, "fe80::1")]);
         change(&mut one);
-        let found = rails(&[one], &Place::default(), &VerbsConfig::default());
-        assert!(found.chosen.is_empty());
-        found.passed_over[0].1.clone()
+        let found = rails(&[one], &Location::default(), &VerbsConfig::default());
+        assert!(found.selected.is_empty());
+        found.skipped[0].1.clone()
     };
     assert_eq!(why(&|d| d.ports[0].state = PortState::Down), "the port is down");
     assert!(why(&|d| d.ports[0].state = PortState::Init).contains("subnet manager"));
@@ -201,13 +201,13 @@ fn what_cannot_be_used_is_passed_over_with_the_reason() {
 fn the_cap_lowers_the_mtu() {
     let (_tree, devices) = machine();
     let config = VerbsConfig { mtu_cap: 1024, ..VerbsConfig::default() };
-    assert_eq!(rails(&devices, &Place::default(), &config).chosen[0].mtu, 1024);
+    assert_eq!(rails(&devices, &Location::default(), &config).selected[0].mtu, 1024);
     assert_eq!((1..=6).map(mtu_bytes).collect::<Vec<_>>(), [256, 512, 1024, 2048, 4096, 0]);
     assert_eq!((mtu_number(2048), mtu_number(1500), mtu_number(0)), (Some(4), None, None));
 }
 
 #[test]
-fn a_configuration_that_the_hardware_cannot_hold_is_refused() {
+fn out_of_range_configuration_is_rejected() {
     assert_eq!(VerbsConfig::default().check(), Ok(()));
     let wrong = [
         VerbsConfig { service_level: 16, ..VerbsConfig::default() },
@@ -224,24 +224,28 @@ fn a_configuration_that_the_hardware_cannot_hold_is_refused() {
 }
 
 #[test]
-fn rates_as_sysfs_writes_them() {
+fn sysfs_rates_are_parsed() {
     assert_eq!(parse_rate("400 Gb/sec (4X NDR)\n"), Some(400));
     assert_eq!(parse_rate("2.5 Gb/sec (1X SDR)\n"), Some(2));
     assert_eq!(parse_rate("unknown\n"), None);
 }
 
 #[test]
-fn where_gpu_memory_must_be_reached_a_device_that_copies_is_passed_over() {
+fn require_gpu_direct_skips_devices_without_it() {
     let (_, mut devices) = machine();
-    let no = DmabufSupport::No { because: "the driver is old".into() };
+    let no = DmabufSupport::No { reason: "the driver is old".into() };
     devices.iter_mut().for_each(|device| device.dmabuf = no.clone());
     devices[2].dmabuf = DmabufSupport::Yes;
     let config = VerbsConfig { max_rails: 9, require_gpu_direct: true, ..VerbsConfig::default() };
-    let found = rails(&devices, &Place::default(), &config);
-    assert_eq!(chosen(&found), ["mlx5_2:1"]);
-    let (name, because) = &found.passed_over[0];
+    let found = rails(&devices, &Location::default(), &config);
+    assert_eq!(selected_names(&found), ["mlx5_2:1"]);
+    let (name, reason) = &found.skipped[0];
     assert_eq!(name, "mlx5_10:1");
-    assert!(because.contains("the driver is old, and the module nvidia_peermem is not loaded"), "{because}");
+    assert!(reason.contains("the driver is old, and the module nvidia_peermem is not loaded"), "{reason}");
     devices.iter_mut().for_each(|device| device.peermem = true);
-    assert_eq!(rails(&devices, &Place::default(), &config).chosen.len(), 6, "nvidia-peermem works for every device");
+    assert_eq!(
+        rails(&devices, &Location::default(), &config).selected.len(),
+        6,
+        "nvidia-peermem works for every device"
+    );
 }

@@ -18,7 +18,7 @@ pub enum Near {
 
 /// A device's position in the PCI and NUMA topology. Empty for a software device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
     /// The PCI path from the host bridge to the device: `pci0000:15`, `0000:15:01.0`, …, `0000:17:00.0`.
     pub pci: Vec<String>,
     /// The NUMA node, if the firmware reports one.
@@ -52,10 +52,10 @@ impl fmt::Display for Distance {
     }
 }
 
-impl Place {
+impl Location {
     /// Locates an RDMA device by its name under `class/infiniband`.
     pub fn of_nic(sysfs: &Path, name: &str) -> Self {
-        Self::of_folder(&sysfs.join("class/infiniband").join(name).join("device"))
+        Self::of_dir(&sysfs.join("class/infiniband").join(name).join("device"))
     }
 
     /// Locates a PCI device by its address. Accepts upper case and a missing domain.
@@ -69,12 +69,12 @@ impl Place {
             }
             _ => full,
         };
-        Self::of_folder(&sysfs.join("bus/pci/devices").join(full))
+        Self::of_dir(&sysfs.join("bus/pci/devices").join(full))
     }
 
     /// Locates a device by its sysfs directory, or a symlink to it.
-    fn of_folder(folder: &Path) -> Self {
-        let Ok(real) = fs::canonicalize(folder) else { return Self::default() };
+    fn of_dir(dir: &Path) -> Self {
+        let Ok(real) = fs::canonicalize(dir) else { return Self::default() };
         let parts = real.components().map(|part| part.as_os_str().to_string_lossy().into_owned());
         let pci: Vec<String> = parts.skip_while(|part| !is_host_bridge(part)).collect();
         let node = fs::read_to_string(real.join("numa_node")).ok().and_then(|text| text.trim().parse().ok());
@@ -100,13 +100,15 @@ impl Place {
 
 impl Near {
     /// Resolves the target to a location. Fails if the PCI device does not exist.
-    pub fn place(&self, sysfs: &Path) -> Result<Place, String> {
+    pub fn locate(&self, sysfs: &Path) -> Result<Location, String> {
         match self {
-            Self::Anywhere => Ok(Place::default()),
-            Self::Node(node) => Ok(Place { pci: Vec::new(), node: Some(*node) }),
-            Self::Pci(address) => match Place::of_pci(sysfs, address) {
-                place if place.pci.is_empty() => Err(format!("there is no PCI device {address}; lspci -D lists them")),
-                place => Ok(place),
+            Self::Anywhere => Ok(Location::default()),
+            Self::Node(node) => Ok(Location { pci: Vec::new(), node: Some(*node) }),
+            Self::Pci(address) => match Location::of_pci(sysfs, address) {
+                location if location.pci.is_empty() => {
+                    Err(format!("there is no PCI device {address}; lspci -D lists them"))
+                }
+                location => Ok(location),
             },
         }
     }
@@ -134,8 +136,8 @@ pub(super) mod tests {
     impl Tree {
         pub fn new() -> Self {
             let tree = Self(tempfile::tempdir().expect("create a temporary directory"));
-            for folder in ["bus/pci/devices", "class/infiniband"] {
-                fs::create_dir_all(tree.root().join(folder)).expect("create a directory");
+            for dir in ["bus/pci/devices", "class/infiniband"] {
+                fs::create_dir_all(tree.root().join(dir)).expect("create a directory");
             }
             tree
         }
@@ -146,11 +148,11 @@ pub(super) mod tests {
 
         /// Adds a PCI device at `path`, such as `pci0000:15/0000:15:01.0/0000:16:00.0`.
         pub fn pci(&self, path: &str, node: i32) {
-            let folder = self.root().join("devices").join(path);
-            fs::create_dir_all(&folder).expect("create a directory");
-            fs::write(folder.join("numa_node"), format!("{node}\n")).expect("write numa_node");
+            let dir = self.root().join("devices").join(path);
+            fs::create_dir_all(&dir).expect("create a directory");
+            fs::write(dir.join("numa_node"), format!("{node}\n")).expect("write numa_node");
             let address = path.rsplit('/').next().expect("the path ends in an address");
-            symlink(&folder, self.root().join("bus/pci/devices").join(address)).expect("create a symlink");
+            symlink(&dir, self.root().join("bus/pci/devices").join(address)).expect("create a symlink");
         }
 
         /// Adds an RDMA device: a PCI device, or a software device if `path` is `None`.
@@ -180,14 +182,14 @@ pub(super) mod tests {
     #[test]
     fn distances_from_a_gpu() {
         let tree = machine();
-        let gpu = Near::Pci("00000000:18:00.0".into()).place(tree.root()).expect("the GPU exists");
-        let far = |name| Place::of_nic(tree.root(), name).distance(&gpu);
-        assert_eq!(far("mlx5_0"), Distance::Bridge(4));
-        assert_eq!(far("mlx5_1"), Distance::HostBridge);
-        assert_eq!(far("mlx5_2"), Distance::Node);
-        assert_eq!(far("mlx5_3"), Distance::System);
-        assert_eq!(far("mlx5_4"), Distance::Unknown);
-        assert_eq!(far("rxe0"), Distance::Unknown);
+        let gpu = Near::Pci("00000000:18:00.0".into()).locate(tree.root()).expect("the GPU exists");
+        let distance = |name| Location::of_nic(tree.root(), name).distance(&gpu);
+        assert_eq!(distance("mlx5_0"), Distance::Bridge(4));
+        assert_eq!(distance("mlx5_1"), Distance::HostBridge);
+        assert_eq!(distance("mlx5_2"), Distance::Node);
+        assert_eq!(distance("mlx5_3"), Distance::System);
+        assert_eq!(distance("mlx5_4"), Distance::Unknown);
+        assert_eq!(distance("rxe0"), Distance::Unknown);
         let order = [Distance::Bridge(2), Distance::Bridge(4), Distance::HostBridge, Distance::Node, Distance::System];
         assert!(order.is_sorted() && Distance::System < Distance::Unknown);
     }
@@ -195,19 +197,19 @@ pub(super) mod tests {
     #[test]
     fn distances_from_a_numa_node() {
         let tree = machine();
-        let node = Near::Node(1).place(tree.root()).expect("a NUMA node always resolves");
-        assert_eq!(Place::of_nic(tree.root(), "mlx5_3").distance(&node), Distance::Node);
-        assert_eq!(Place::of_nic(tree.root(), "mlx5_0").distance(&node), Distance::System);
+        let node = Near::Node(1).locate(tree.root()).expect("a NUMA node always resolves");
+        assert_eq!(Location::of_nic(tree.root(), "mlx5_3").distance(&node), Distance::Node);
+        assert_eq!(Location::of_nic(tree.root(), "mlx5_0").distance(&node), Distance::System);
     }
 
     #[test]
-    fn addresses_in_their_several_spellings() {
+    fn pci_address_formats_are_normalized() {
         let tree = machine();
         for spelling in ["0000:A8:00.0", "a8:00.0", "00000000:a8:00.0"] {
-            assert_eq!(Place::of_pci(tree.root(), spelling).address(), Some("0000:a8:00.0"), "{spelling}");
+            assert_eq!(Location::of_pci(tree.root(), spelling).address(), Some("0000:a8:00.0"), "{spelling}");
         }
-        let missing = Near::Pci("0000:ff:00.0".into()).place(tree.root());
+        let missing = Near::Pci("0000:ff:00.0".into()).locate(tree.root());
         assert_eq!(missing, Err("there is no PCI device 0000:ff:00.0; lspci -D lists them".to_string()));
-        assert_eq!(Place::of_nic(tree.root(), "rxe0").address(), None);
+        assert_eq!(Location::of_nic(tree.root(), "rxe0").address(), None);
     }
 }

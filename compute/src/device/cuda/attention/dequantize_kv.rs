@@ -9,18 +9,18 @@ use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Properties, Stream};
-use crate::device::cuda::step::{Addresses, Taken};
+use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, Result};
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Size of the scratch buffer. Steps with more context use the slower kernel that dequantizes inline.
-pub const ROOM: usize = 256 << 20;
+pub const SCRATCH_BYTES: usize = 256 << 20;
 /// Maximum thread blocks per sequence, each of which dequantizes one page at a time.
-const AT_ONCE: usize = 1024;
+const MAX_BLOCKS_PER_SEQ: usize = 1024;
 
 /// The scratch buffer for dequantized pages, and the kernels that write and read it.
-pub struct Widened {
-    widen: Kernel,
+pub struct DequantizedKv {
+    dequantize: Kernel,
     /// The prefill kernel for KV in the compute dtype.
     pub prefill: Kernel,
     /// The TMA tensor map of the scratch buffer.
@@ -29,7 +29,7 @@ pub struct Widened {
     pages: usize,
 }
 
-impl Widened {
+impl DequantizedKv {
     /// True if prefill on `gpu` dequantizes KV of this dtype first.
     pub fn is_needed(gpu: &Properties, kv: KvDtype) -> bool {
         gpu.capability == (9, 0) && kv == KvDtype::Fp8
@@ -44,15 +44,15 @@ impl Widened {
         map: impl FnOnce(u64, u64) -> Result<TensorMap>,
     ) -> Result<Self> {
         let block = 2 * kv.layer_bytes();
-        let pages = ROOM / block;
+        let pages = SCRATCH_BYTES / block;
         let memory = GpuMemory::new(context, pages * block, "dequantized KV")?;
         let map = map(memory.address(), pages as u64)?;
-        Ok(Self { widen: kernels.typed("widen_pages", 0)?, prefill, map, memory, pages })
+        Ok(Self { dequantize: kernels.typed("widen_pages", 0)?, prefill, map, memory, pages })
     }
 
     /// True if the pages of all the step's multi-row sequences fit in the scratch buffer.
-    pub fn holds(&self, taken: &Taken) -> bool {
-        taken.long_pages.1 - taken.long_pages.0 <= self.pages
+    pub fn fits(&self, info: &StepInfo) -> bool {
+        info.multi_row_pages.1 - info.multi_row_pages.0 <= self.pages
     }
 
     pub fn address(&self) -> u64 {
@@ -64,14 +64,14 @@ impl Widened {
         &self,
         stream: &Stream,
         at: &Addresses,
-        taken: &Taken,
+        info: &StepInfo,
         shape: &AttentionShape,
         kv_shape: &KvShape,
         spread: u32,
         kv: u64,
     ) -> Result<()> {
-        let (first, end) = taken.long_pages;
-        let arguments = api::WidenPages {
+        let (first, end) = info.multi_row_pages;
+        let arguments = api::DequantizeKv {
             kv,
             out: self.memory.address(),
             seqs: at.seqs,
@@ -79,11 +79,14 @@ impl Widened {
             first: first as u32,
             group: (shape.heads / shape.kv_heads) as u32,
             block_elements: kv_shape.layer_bytes() as u32,
-            spread,
+            block_stride: spread,
         };
-        let grid =
-            Grid { blocks: ((end - first).clamp(1, AT_ONCE) as u32, taken.seqs as u32, 1), threads: 256, cluster: 1 };
+        let grid = Grid {
+            blocks: ((end - first).clamp(1, MAX_BLOCKS_PER_SEQ) as u32, info.seqs as u32, 1),
+            threads: 256,
+            cluster: 1,
+        };
         // SAFETY: the pages were checked against the pool when the step was uploaded, and the caller checked `fits`.
-        unsafe { self.widen.launch(stream, grid, &arguments) }
+        unsafe { self.dequantize.launch(stream, grid, &arguments) }
     }
 }

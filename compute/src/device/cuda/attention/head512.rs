@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::kernel_set::of_pool;
+use super::kernel_set::kv_suffix;
 use crate::device::Result;
 use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
@@ -18,15 +18,15 @@ const THREADS: u32 = 256;
 /// Packed query rows per prefill thread block.
 const ROWS: usize = 64;
 /// Size in bytes of one KV split's partial.
-const PART: usize = 4 * 16 * (HEAD_DIM + 2);
+const PARTIAL_BYTES: usize = 4 * 16 * (HEAD_DIM + 2);
 /// Maximum KV splits per sequence; a single thread sums over them.
-const MOST_SHARES: usize = 64;
+const MAX_SPLITS: usize = 64;
 
 /// The kernels and the split-KV scratch buffer.
-pub struct Wide {
+pub struct Head512 {
     decode: Kernel,
     prefill: Kernel,
-    join: Kernel,
+    merge: Kernel,
     /// One partial per thread block.
     parts: GpuMemory,
     /// Maximum thread blocks of a launch that splits the KV.
@@ -39,39 +39,39 @@ const fn shared(rows: usize) -> u32 {
     ((rows + 2 * 32) * PITCH + rows * 80) as u32
 }
 
-impl Wide {
+impl Head512 {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, kv: &KvShape) -> Result<Self> {
         let blocks = 2 * context.properties().multiprocessors as usize;
-        let kernel = |name: &str, rows| kernels.typed(&format!("attention_wide_{name}{}", of_pool(kv)), shared(rows));
+        let kernel = |name: &str, rows| kernels.typed(&format!("attention_wide_{name}{}", kv_suffix(kv)), shared(rows));
         Ok(Self {
             decode: kernel("decode", 16)?,
             prefill: kernel("prefill", ROWS)?,
-            join: kernels.typed("attention_wide_join", 0)?,
-            parts: GpuMemory::new(context, blocks * PART, "attention")?,
+            merge: kernels.typed("attention_wide_join", 0)?,
+            parts: GpuMemory::new(context, blocks * PARTIAL_BYTES, "attention")?,
             blocks,
         })
     }
 
     /// Attention for the sequences with few rows, among up to `seqs` sequences.
-    pub fn decode(&self, stream: &Stream, seqs: usize, arguments: api::AttentionWide) -> Result<()> {
+    pub fn decode(&self, stream: &Stream, seqs: usize, arguments: api::AttentionHead512) -> Result<()> {
         let (kv_heads, seqs) = (arguments.kv_heads, seqs.max(1) as u32);
-        let shares = (self.blocks / (kv_heads * seqs) as usize).clamp(1, MOST_SHARES) as u32;
-        let arguments = api::AttentionWide { parts: self.parts.address(), shares, ..arguments };
-        let grid = Grid { blocks: (shares, kv_heads, seqs), threads: THREADS, cluster: 1 };
+        let splits = (self.blocks / (kv_heads * seqs) as usize).clamp(1, MAX_SPLITS) as u32;
+        let arguments = api::AttentionHead512 { parts: self.parts.address(), shares: splits, ..arguments };
+        let grid = Grid { blocks: (splits, kv_heads, seqs), threads: THREADS, cluster: 1 };
         // SAFETY: the caller's buffers hold the step's rows. With several splits the grid has at most `self.blocks`
         // thread blocks, and `parts` holds a partial for each.
         unsafe {
             self.decode.launch(stream, grid, &arguments)?;
-            if shares > 1 {
+            if splits > 1 {
                 let grid = Grid { blocks: (kv_heads, seqs, 1), threads: THREADS, cluster: 1 };
-                self.join.launch(stream, grid, &arguments)?;
+                self.merge.launch(stream, grid, &arguments)?;
             }
         }
         Ok(())
     }
 
     /// Attention for the sequences that [`decode`](Self::decode) skips.
-    pub fn prefill(&self, stream: &Stream, rows: usize, seqs: usize, arguments: api::AttentionWide) -> Result<()> {
+    pub fn prefill(&self, stream: &Stream, rows: usize, seqs: usize, arguments: api::AttentionHead512) -> Result<()> {
         let group = (arguments.heads / arguments.kv_heads) as usize;
         let tiles = (rows * group).div_ceil(ROWS) + seqs;
         let grid = Grid { blocks: (tiles as u32, arguments.kv_heads, 1), threads: THREADS, cluster: 1 };

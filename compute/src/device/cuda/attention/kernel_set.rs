@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use super::dequantize_kv::Widened;
-use super::head512::{self, Wide};
-use super::short::Short;
-use super::tiles::{Tile, Unit};
+use super::dequantize_kv::DequantizedKv;
+use super::head512::{self, Head512};
+use super::short::ShortDecode;
+use super::tiles::{DecodeUnit, PrefillTile};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
-use crate::device::cuda::rows::others;
-use crate::device::cuda::step::Taken;
+use crate::device::cuda::rows::head_shape_mismatch;
+use crate::device::cuda::step::StepInfo;
 use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
@@ -22,28 +22,28 @@ const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
 const MAX_GROUP: usize = crate::device::cuda::DECODE_TILE;
 /// Bytes of shared memory that the decode kernel leaves free, so that a thread block of the split-KV merge can already
 /// be resident on the same SM.
-const JOIN_ROOM: u32 = 16 << 10;
+const MERGE_SHARED_BYTES: u32 = 16 << 10;
 
 /// The kernels for one pool and head shape.
-pub struct Fit {
+pub struct KernelSet {
     pub shape: AttentionShape,
-    pub whole: KvShape,
+    pub pool_shape: KvShape,
     /// The pool viewed as blocks of this head shape; each real rBlock holds `spread` of them.
     pub kv: KvShape,
     pub spread: u32,
     pub pool: u64,
     pub blocks: u32,
-    pub kernels: Fast,
-    pub short: Option<Short>,
+    pub kernels: Backend,
+    pub short: Option<ShortDecode>,
 }
 
-pub enum Fast {
+pub enum Backend {
     /// The tensor core kernels for [`HEAD_DIMS`].
     Tiled(Box<Tiled>),
     /// The tensor core kernels for head dimension 512.
-    Wide(Wide),
+    Head512(Head512),
     /// The fallback: one warp per row and head.
-    Plain(Kernel),
+    Generic(Kernel),
 }
 
 /// The tensor core kernels for decode and prefill, and their buffers.
@@ -51,8 +51,8 @@ pub struct Tiled {
     pub decode: Kernel,
     /// The decode kernel for up to 8 columns (query rows times GQA group size) per sequence.
     pub narrow: Kernel,
-    pub join: Kernel,
-    pub unit: Unit,
+    pub merge: Kernel,
+    pub unit: DecodeUnit,
     pub slots: u32,
     /// Hopper only: the TMA tensor map of the whole pool, stored in GPU memory.
     pub decode_map: Option<GpuMemory>,
@@ -60,7 +60,7 @@ pub struct Tiled {
     /// Hopper only: one TMA tensor map per layer.
     pub prefill_maps: Vec<TensorMap>,
     /// Present if FP8 KV is dequantized before prefill.
-    pub widened: Option<Widened>,
+    pub dequantized: Option<DequantizedKv>,
     pub prefill_grid: Grid,
     pub tile_rows: u32,
     pub tile_keys: u32,
@@ -68,27 +68,27 @@ pub struct Tiled {
 }
 
 /// The device properties that kernel selection depends on.
-pub struct Fitter<'a> {
+pub struct KernelSelector<'a> {
     pub context: &'a Arc<Context>,
     pub element: Element,
     pub batch_invariant: bool,
 }
 
-impl Fitter<'_> {
+impl KernelSelector<'_> {
     /// Selects the kernels for `shape` and the pool at device address `address`.
-    pub fn fit(
+    pub fn select(
         &self,
         kernels: &Kernels,
         stream: &Stream,
         shape: &AttentionShape,
         pool: &KvPool,
         address: u64,
-    ) -> Result<Fit> {
+    ) -> Result<KernelSet> {
         let Some((kv, spread)) = pool.shape().with_heads(shape.kv_heads, shape.head_dim) else {
-            return Err(others(shape));
+            return Err(head_shape_mismatch(shape));
         };
         let blocks = pool.blocks() * spread;
-        if Element::of_kv(kv.dtype)? != self.element {
+        if Element::for_kv(kv.dtype)? != self.element {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: {:?} KV with compute dtype {:?}",
                 kv.dtype, self.element
@@ -96,31 +96,31 @@ impl Fitter<'_> {
         }
         let group = shape.heads / shape.kv_heads;
         let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
-        let fast = match tiled {
-            true => Fast::Tiled(Box::new(self.tile(kernels, stream, shape, &kv, blocks, address)?)),
-            false if shape.head_dim == head512::HEAD_DIM => Fast::Wide(Wide::new(self.context, kernels, &kv)?),
+        let backend = match tiled {
+            true => Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, shape, &kv, blocks, address)?)),
+            false if shape.head_dim == head512::HEAD_DIM => Backend::Head512(Head512::new(self.context, kernels, &kv)?),
             false if shape.head_dim > 256 => {
-                let known = "up to 256, and 512";
+                let supported = "up to 256, and 512";
                 return Err(DeviceError::Unsupported(format!(
-                    "CUDA: head dimension {}; supported: {known}",
+                    "CUDA: head dimension {}; supported: {supported}",
                     shape.head_dim
                 )));
             }
-            false => Fast::Plain(kernels.typed(&format!("attention_plain{}", of_pool(&kv)), 0)?),
+            false => Backend::Generic(kernels.typed(&format!("attention_plain{}", kv_suffix(&kv)), 0)?),
         };
-        let short = Short::new(self.context.properties(), kernels, self.element, shape, &kv)?;
+        let short = ShortDecode::new(self.context.properties(), kernels, self.element, shape, &kv)?;
         let short = short.filter(|_| !self.batch_invariant);
-        let (shape, whole) = (*shape, *pool.shape());
-        Ok(Fit { shape, whole, kv, spread, pool: address, blocks, kernels: fast, short })
+        let (shape, pool_shape) = (*shape, *pool.shape());
+        Ok(KernelSet { shape, pool_shape, kv, spread, pool: address, blocks, kernels: backend, short })
     }
 
-    fn tile(
+    fn tiled_kernels(
         &self,
         kernels: &Kernels,
         stream: &Stream,
         shape: &AttentionShape,
         kv: &KvShape,
-        blocks_of_pool: u32,
+        pool_blocks: u32,
         address: u64,
     ) -> Result<Tiled> {
         let d = shape.head_dim;
@@ -128,8 +128,8 @@ impl Fitter<'_> {
         let blocks = properties.multiprocessors;
         let hopper = properties.capability == (9, 0);
         let shared = properties.shared_memory;
-        let unit = Unit::new(kv);
-        let (element, of_pool) = (kv.dtype.size(), of_pool(kv));
+        let unit = DecodeUnit::new(kv);
+        let (element, kv_suffix) = (kv.dtype.size(), kv_suffix(kv));
         let Some(slots) = unit.slots(d as u32, element as u32, shared) else {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: head dimension {d} needs more than {shared} bytes of shared memory"
@@ -137,49 +137,49 @@ impl Fitter<'_> {
         };
         // Request all the rest: with only the minimum, the driver would pick a carveout too small for the merge kernel
         // to share the SM.
-        let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(JOIN_ROOM));
-        let decode = kernels.typed(&format!("attention_decode_d{d}{of_pool}"), decode_shared)?;
-        let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{of_pool}"), decode_shared)?;
+        let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(MERGE_SHARED_BYTES));
+        let decode = kernels.typed(&format!("attention_decode_d{d}{kv_suffix}"), decode_shared)?;
+        let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{kv_suffix}"), decode_shared)?;
         let rows_of = |blocks: u64| 2 * blocks * shape.kv_heads as u64 * u64::from(kv.block_tokens);
         let decode_map = match hopper {
-            true => Some(self.decode_map(stream, shape, kv, address, rows_of(blocks_of_pool.into()), unit)?),
+            true => Some(self.decode_map(stream, shape, kv, address, rows_of(pool_blocks.into()), unit)?),
             false => None,
         };
-        let tile = Tile::new(d);
+        let tile = PrefillTile::new(d);
         let sm90 = |kernels: &Kernels| kernels.typed(&format!("attention_prefill_sm90_d{d}"), tile.shared(d as u32));
         let sm90_map = |address: u64, blocks: u64| self.prefill_map(d, kv.block_tokens, address, rows_of(blocks));
-        let hopper_takes = hopper && element == self.element.size();
+        let use_sm90 = hopper && element == self.element.size();
         // Not batch-invariant: whether KV is dequantized first depends on the step's total context.
-        let widened = match Widened::is_needed(properties, kv.dtype) && !self.batch_invariant {
-            true => Some(Widened::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
+        let dequantized = match DequantizedKv::is_needed(properties, kv.dtype) && !self.batch_invariant {
+            true => Some(DequantizedKv::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
             false => None,
         };
-        let layers = 0..if hopper_takes { kv.layers as usize } else { 0 };
-        let stride = kv.layer_bytes() * blocks_of_pool as usize;
-        let layer = |layer| sm90_map(address + (layer * stride) as u64, blocks_of_pool.into());
+        let layers = 0..if use_sm90 { kv.layers as usize } else { 0 };
+        let stride = kv.layer_bytes() * pool_blocks as usize;
+        let layer = |layer| sm90_map(address + (layer * stride) as u64, pool_blocks.into());
         let prefill_maps = layers.map(layer).collect::<Result<Vec<_>>>()?;
-        let (prefill, grid, tile_rows, tile_keys) = if hopper_takes {
+        let (prefill, grid, tile_rows, tile_keys) = if use_sm90 {
             (sm90(kernels)?, Grid::new(blocks as usize, tile.threads), tile.rows, tile.keys)
         } else {
             let keys = if d == 256 { 32 } else { 64 };
             let pitch = ((d as u32 * element as u32 / 16) | 1) * 16;
             let kernel = kernels
-                .typed(&format!("attention_prefill_d{d}{of_pool}"), 64 * (d as u32 + 8) * 2 + 4 * keys * pitch)?;
+                .typed(&format!("attention_prefill_d{d}{kv_suffix}"), 64 * (d as u32 + 8) * 2 + 4 * keys * pitch)?;
             let grid = Grid::new((blocks * kernel.occupancy(128)?) as usize, 128);
             (kernel, grid, 64, keys)
         };
-        let parts = 4 * 2 * blocks as usize * unit.together as usize * 16 * (d + 2);
+        let parts = 4 * 2 * blocks as usize * unit.heads_per_box as usize * 16 * (d + 2);
         let parts = GpuMemory::new(self.context, parts, "attention")?;
         Ok(Tiled {
             decode,
             narrow,
-            join: kernels.typed("decode_join", 0)?,
+            merge: kernels.typed("decode_join", 0)?,
             unit,
             slots,
             decode_map,
             prefill,
             prefill_maps,
-            widened,
+            dequantized,
             prefill_grid: grid,
             tile_rows,
             tile_keys,
@@ -190,14 +190,14 @@ impl Fitter<'_> {
     /// The TMA tensor map of one pool layer for Hopper's prefill kernel.
     fn prefill_map(&self, d: usize, block_tokens: u32, address: u64, rows: u64) -> Result<TensorMap> {
         let row_bytes = (d * self.element.size()) as u64;
-        let keys = Tile::new(d).keys;
+        let keys = PrefillTile::new(d).keys;
         let piece = (block_tokens & block_tokens.wrapping_neg()).min(keys & keys.wrapping_neg());
         let wide = if d.is_multiple_of(64) { (64, d as u64 / 64) } else { (d as u64, 1) };
         let tensor = Tensor {
             address,
             dims: &[wide.0, 8, wide.1, rows / 8],
             strides: &[row_bytes, 128, 8 * row_bytes],
-            piece: &[64, 8, wide.1 as u32, piece / 8],
+            box_dims: &[64, 8, wide.1 as u32, piece / 8],
             swizzle: Swizzle::Bytes128,
             promotion: 256,
         };
@@ -211,7 +211,7 @@ impl Fitter<'_> {
         kv: &KvShape,
         address: u64,
         rows: u64,
-        unit: Unit,
+        unit: DecodeUnit,
     ) -> Result<GpuMemory> {
         // The map counts in two-byte elements, whatever the KV dtype.
         let d = (shape.head_dim * kv.dtype.size() / 2) as u64;
@@ -224,7 +224,7 @@ impl Fitter<'_> {
             address,
             dims: &[width, 8, d / width, rows * u64::from(kv.layers) / 8],
             strides: &[2 * d, 2 * width, 16 * d],
-            piece: &[width as u32, 8, (d / width) as u32, unit.copied / 8],
+            box_dims: &[width as u32, 8, (d / width) as u32, unit.box_rows / 8],
             swizzle,
             promotion: 128,
         };
@@ -238,21 +238,21 @@ impl Fitter<'_> {
     }
 }
 
-impl Fit {
-    pub fn is_of(&self, pool: &KvPool) -> bool {
-        let is_there = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
-        is_there && self.whole == *pool.shape()
+impl KernelSet {
+    pub fn is_for(&self, pool: &KvPool) -> bool {
+        let same_memory = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
+        same_memory && self.pool_shape == *pool.shape()
     }
 }
 
 impl Tiled {
     /// The dequantization buffer, if this step's prefill uses it.
-    pub fn widened(&self, taken: &Taken) -> Option<&Widened> {
-        self.widened.as_ref().filter(|widened| widened.holds(taken))
+    pub fn dequantized(&self, info: &StepInfo) -> Option<&DequantizedKv> {
+        self.dequantized.as_ref().filter(|dequantized| dequantized.fits(info))
     }
 }
 
 /// The kernel name suffix for a KV dtype that differs from the compute dtype.
-pub fn of_pool(kv: &KvShape) -> &'static str {
+pub fn kv_suffix(kv: &KvShape) -> &'static str {
     if kv.dtype == KvDtype::Fp8 { "_fp8" } else { "" }
 }

@@ -15,31 +15,31 @@
 
 use std::sync::Arc;
 
-use super::dequantize_kv::Widened;
-use super::kernel_set::{Fast, Fit, Fitter};
-use super::short::{Shares, ShortStep};
-use super::tiles::Tile;
+use super::dequantize_kv::DequantizedKv;
+use super::kernel_set::{Backend, KernelSelector, KernelSet};
+use super::short::{KvSplit, ShortStep};
+use super::tiles::PrefillTile;
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::Buffer;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
-use crate::device::cuda::rows::Turned;
-use crate::device::cuda::step::{Addresses, Taken};
+use crate::device::cuda::rows::RopeTable;
+use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
 
 /// Columns (query rows times GQA group size) of the narrow decode kernel.
 const NARROW: usize = 8;
 /// Minimum decode work units per thread block.
-const LEAST_UNITS: u32 = 1;
+const MIN_UNITS: u32 = 1;
 /// Maximum cached kernel sets. A model has one or two head shapes; a creditor's debtors may have more.
-const MOST_FITS: usize = 8;
+const MAX_KERNEL_SETS: usize = 8;
 
 /// Device addresses of an attention launch's queries and outputs.
 #[derive(Clone, Copy, Debug)]
-pub struct Ends {
+pub struct AttentionIo {
     /// `[rows, q_stride]`; each row starts with its queries.
     pub q: u64,
     /// Row stride of `q` in elements.
@@ -50,8 +50,8 @@ pub struct Ends {
     pub lse: u64,
 }
 
-impl Ends {
-    pub fn of(shape: &AttentionShape, qkv: &Buffer, o: &Buffer, lse: &Buffer) -> Self {
+impl AttentionIo {
+    pub fn from_buffers(shape: &AttentionShape, qkv: &Buffer, o: &Buffer, lse: &Buffer) -> Self {
         assert!(
             qkv.cols() >= shape.q_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads,
             "attention buffer widths"
@@ -63,7 +63,7 @@ impl Ends {
 /// The planners' work lists, shared by all layers with the same window and head shape.
 struct Plan {
     window: u32,
-    fit: usize,
+    kernel_set: usize,
     /// The plan was computed for the current step.
     fresh: bool,
     /// Grid size of the decode kernel.
@@ -85,7 +85,7 @@ pub struct Attention {
     decode_plan: Kernel,
     prefill_plan: Kernel,
     plans: Vec<Plan>,
-    fits: Vec<Fit>,
+    kernel_sets: Vec<KernelSet>,
     /// Index of the current layer's kernel set.
     current: usize,
 }
@@ -107,25 +107,25 @@ impl Attention {
             decode_plan: kernels.plain("decode_plan", 0)?,
             prefill_plan: kernels.plain("prefill_plan", 0)?,
             plans: Vec::new(),
-            fits: Vec::new(),
+            kernel_sets: Vec::new(),
             current: 0,
         })
     }
 
     /// True if kernels have been prepared for `pool`.
-    pub fn is_fit(&self, pool: &KvPool) -> bool {
-        self.fits.first().is_some_and(|fit| fit.is_of(pool))
+    pub fn is_prepared(&self, pool: &KvPool) -> bool {
+        self.kernel_sets.first().is_some_and(|set| set.is_for(pool))
     }
 
     /// The KV split for [`run_short`](Self::run_short), if it can run this step padded to `rows` rows.
-    pub fn shares(&self, rows: usize, taken: &Taken) -> Option<Shares> {
-        let [fit] = &self.fits[..] else { return None };
-        fit.short.as_ref()?.takes(rows, taken)
+    pub fn short_split(&self, rows: usize, info: &StepInfo) -> Option<KvSplit> {
+        let [set] = &self.kernel_sets[..] else { return None };
+        set.short.as_ref()?.plan(rows, info)
     }
 
     /// Disables [`run_short`](Self::run_short), for models with features that its kernel lacks.
-    pub fn forgo_short(&mut self) {
-        self.fits.iter_mut().for_each(|fit| fit.short = None);
+    pub fn disable_short(&mut self) {
+        self.kernel_sets.iter_mut().for_each(|set| set.short = None);
     }
 
     /// Raises the maximum numbers of rows and sequences per step.
@@ -145,22 +145,29 @@ impl Attention {
 
     /// Selects the kernel set for `shape` and `pool`. Returns true if it had to be created, which invalidates all CUDA
     /// graphs.
-    pub fn fit(&mut self, kernels: &Kernels, stream: &Stream, shape: &AttentionShape, pool: &KvPool) -> Result<bool> {
+    pub fn prepare(
+        &mut self,
+        kernels: &Kernels,
+        stream: &Stream,
+        shape: &AttentionShape,
+        pool: &KvPool,
+    ) -> Result<bool> {
         let Some(address) = pool.device_address() else {
             return Err(DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into()));
         };
-        if let Some(known) = self.fits.iter().position(|fit| fit.shape == *shape && fit.is_of(pool)) {
+        if let Some(known) = self.kernel_sets.iter().position(|set| set.shape == *shape && set.is_for(pool)) {
             self.current = known;
             return Ok(false);
         }
         stream.synchronize()?;
-        if self.fits.len() == MOST_FITS || !self.is_fit(pool) {
+        if self.kernel_sets.len() == MAX_KERNEL_SETS || !self.is_prepared(pool) {
             self.plans.clear();
-            self.fits.clear();
+            self.kernel_sets.clear();
         }
-        let fitter = Fitter { context: &self.context, element: self.element, batch_invariant: self.batch_invariant };
-        self.fits.push(fitter.fit(kernels, stream, shape, pool, address)?);
-        self.current = self.fits.len() - 1;
+        let selector =
+            KernelSelector { context: &self.context, element: self.element, batch_invariant: self.batch_invariant };
+        self.kernel_sets.push(selector.select(kernels, stream, shape, pool, address)?);
+        self.current = self.kernel_sets.len() - 1;
         Ok(true)
     }
 
@@ -170,26 +177,26 @@ impl Attention {
         &mut self,
         stream: &Stream,
         at: &Addresses,
-        taken: &Taken,
+        info: &StepInfo,
         rows: usize,
         window: Option<u32>,
         layer: usize,
-        ends: Ends,
+        io: AttentionIo,
     ) -> Result<()> {
-        let Some(fit) = self.fits.get(self.current) else {
+        let Some(set) = self.kernel_sets.get(self.current) else {
             return Err(DeviceError::System("attention kernels were not prepared for a KV pool".into()));
         };
-        let shape = fit.shape;
-        let Ends { q, q_stride, o, lse } = ends;
+        let shape = set.shape;
+        let AttentionIo { q, q_stride, o, lse } = io;
         let q_stride = q_stride as u32;
         let window = window.unwrap_or(0);
         let kv = self.layer(layer);
-        match &fit.kernels {
-            Fast::Tiled(_) => {}
-            Fast::Wide(wide) => {
-                let (decodes, prefills) = kinds(taken, &shape, self.batch_invariant);
-                let seqs = if taken.plain_decode { rows } else { taken.seqs };
-                let arguments = api::AttentionWide {
+        match &set.kernels {
+            Backend::Tiled(_) => {}
+            Backend::Head512(wide) => {
+                let (decodes, prefills) = decodes_and_prefills(info, &shape, self.batch_invariant);
+                let seqs = if info.plain_decode { rows } else { info.seqs };
+                let arguments = api::AttentionHead512 {
                     qkv: q,
                     kv,
                     o,
@@ -201,10 +208,10 @@ impl Attention {
                     q_stride,
                     heads: shape.heads as u32,
                     kv_heads: shape.kv_heads as u32,
-                    block_tokens: fit.kv.block_tokens,
+                    block_tokens: set.kv.block_tokens,
                     window,
                     scale: shape.scale,
-                    spread: fit.spread,
+                    block_stride: set.spread,
                     shares: decodes.into(),
                 };
                 if decodes {
@@ -212,8 +219,8 @@ impl Attention {
                 }
                 return if prefills { wide.prefill(stream, rows, seqs, arguments) } else { Ok(()) };
             }
-            Fast::Plain(kernel) => {
-                let arguments = api::AttentionPlain {
+            Backend::Generic(kernel) => {
+                let arguments = api::AttentionGeneric {
                     qkv: q,
                     kv,
                     o,
@@ -225,10 +232,10 @@ impl Attention {
                     heads: shape.heads as u32,
                     kv_heads: shape.kv_heads as u32,
                     head_dim: shape.head_dim as u32,
-                    block_tokens: fit.kv.block_tokens,
+                    block_tokens: set.kv.block_tokens,
                     window,
                     scale: shape.scale,
-                    spread: fit.spread,
+                    block_stride: set.spread,
                 };
                 let rows = rows.max(1) as u32;
                 let grid = Grid { blocks: (rows, shape.heads.div_ceil(4) as u32, 1), threads: 128, cluster: 1 };
@@ -236,22 +243,22 @@ impl Attention {
                 return unsafe { kernel.launch(stream, grid, &arguments) };
             }
         }
-        let (blocks, kv_shape, spread) = (fit.blocks, fit.kv, fit.spread);
-        let (decodes, prefills) = kinds(taken, &shape, self.batch_invariant);
-        let (index, planned) = self.plan(stream, at, taken, window)?;
-        let Some(Fit { kernels: Fast::Tiled(tiled), .. }) = self.fits.get(self.current) else {
+        let (blocks, kv_shape, spread) = (set.blocks, set.kv, set.spread);
+        let (decodes, prefills) = decodes_and_prefills(info, &shape, self.batch_invariant);
+        let (index, planned) = self.plan(stream, at, info, window)?;
+        let Some(KernelSet { kernels: Backend::Tiled(tiled), .. }) = self.kernel_sets.get(self.current) else {
             unreachable!("the other kernel kinds returned above")
         };
         let plan = &self.plans[index];
         // Prefill goes first because it has few, long work items; decode fills the remaining SMs.
         if prefills {
-            let widened = tiled.widened(taken);
-            if let Some(widened) = widened {
-                widened.run(stream, at, taken, &shape, &kv_shape, spread, kv)?;
+            let dequantized = tiled.dequantized(info);
+            if let Some(dequantized) = dequantized {
+                dequantized.run(stream, at, info, &shape, &kv_shape, spread, kv)?;
             }
             let arguments = api::Prefill {
                 q,
-                kv: widened.map_or(kv, Widened::address),
+                kv: dequantized.map_or(kv, DequantizedKv::address),
                 o,
                 lse,
                 seqs: at.seqs,
@@ -263,14 +270,14 @@ impl Attention {
                 block_tokens: kv_shape.block_tokens,
                 window,
                 scale: shape.scale,
-                gathered: widened.map_or(api::NOT_GATHERED, |_| taken.long_pages.0 as u32),
-                spread,
+                gathered: dequantized.map_or(api::NOT_GATHERED, |_| info.multi_row_pages.0 as u32),
+                block_stride: spread,
             };
             // SAFETY: as above.
             unsafe {
-                match (widened, tiled.prefill_maps.get(layer)) {
-                    (Some(Widened { prefill, map, .. }), _) => {
-                        let grid = Grid::new(self.blocks(), Tile::new(shape.head_dim).threads);
+                match (dequantized, tiled.prefill_maps.get(layer)) {
+                    (Some(DequantizedKv { prefill, map, .. }), _) => {
+                        let grid = Grid::new(self.sm_count(), PrefillTile::new(shape.head_dim).threads);
                         prefill.launch_with_map(stream, grid, &arguments, map, false)?;
                     }
                     (None, Some(map)) => {
@@ -299,15 +306,15 @@ impl Attention {
                 kv_heads: shape.kv_heads as u32,
                 block_tokens: kv_shape.block_tokens,
                 window,
-                box_rows: tiled.unit.copied,
-                together: tiled.unit.together,
+                box_rows: tiled.unit.box_rows,
+                heads_per_box: tiled.unit.heads_per_box,
                 slots: tiled.slots,
                 scale: shape.scale,
                 q_stride,
-                spread,
-                beside: prefills.into(),
+                block_stride: spread,
+                skip_wait: prefills.into(),
             };
-            let join = api::DecodeJoin {
+            let join = api::DecodeMerge {
                 cuts: plan.cuts.address(),
                 parts: tiled.parts.address(),
                 o,
@@ -315,20 +322,20 @@ impl Attention {
                 heads: shape.heads as u32,
                 kv_heads: shape.kv_heads as u32,
                 head_dim: shape.head_dim as u32,
-                together: tiled.unit.together,
+                heads_per_box: tiled.unit.heads_per_box,
             };
             // SAFETY: as above; the plan is for this step, and the plan and split-KV buffers have the sizes that api.h
             // requires.
             unsafe {
                 let grid = Grid::new(plan.decode_blocks, tiled.unit.threads());
-                let narrow = most_decoded(taken, &shape) * (shape.heads / shape.kv_heads) <= NARROW;
+                let narrow = max_decode_rows(info, &shape) * (shape.heads / shape.kv_heads) <= NARROW;
                 let kernel = if narrow { tiled.narrow } else { tiled.decode };
                 match planned && !prefills {
                     // No PDL right after the planner: the kernel reads the plan, and KV, before it waits.
                     true => kernel.launch(stream, grid, &arguments)?,
-                    false => kernel.overlap(stream, grid, &arguments)?,
+                    false => kernel.launch_pdl(stream, grid, &arguments)?,
                 }
-                tiled.join.overlap(stream, Grid::new(self.blocks(), 256), &join)?;
+                tiled.merge.launch_pdl(stream, Grid::new(self.sm_count(), 256), &join)?;
             }
         }
         Ok(())
@@ -343,45 +350,48 @@ impl Attention {
         window: Option<u32>,
         layer: usize,
         step: ShortStep,
-        turned: Turned,
+        rope: RopeTable,
         qkv: &Buffer,
         o: &Buffer,
         lse: &Buffer,
     ) -> Result<()> {
-        let Some(Fit { shape, kv, short: Some(short), .. }) = self.fits.get(self.current) else {
+        let Some(KernelSet { shape, kv, short: Some(short), .. }) = self.kernel_sets.get(self.current) else {
             return Err(DeviceError::System("attention kernels were not prepared for a KV pool".into()));
         };
-        short.run(stream, at, rows, shape, window, step, turned, (self.layer(layer), kv), qkv, o, lse)
+        short.run(stream, at, rows, shape, window, step, rope, (self.layer(layer), kv), qkv, o, lse)
     }
 
     /// The device address of a layer of the pool.
     fn layer(&self, layer: usize) -> u64 {
-        self.fits.get(self.current).map_or(0, |f| f.pool + (layer * f.kv.layer_bytes() * f.blocks as usize) as u64)
+        self.kernel_sets
+            .get(self.current)
+            .map_or(0, |f| f.pool + (layer * f.kv.layer_bytes() * f.blocks as usize) as u64)
     }
 
-    fn blocks(&self) -> usize {
+    fn sm_count(&self) -> usize {
         self.context.properties().multiprocessors as usize
     }
 
     /// Returns the index of the step's plan for `window`, and whether this call launched the planners.
-    fn plan(&mut self, stream: &Stream, at: &Addresses, taken: &Taken, window: u32) -> Result<(usize, bool)> {
-        let Some(Fit { shape, kv, kernels: Fast::Tiled(tiled), .. }) = self.fits.get(self.current) else {
+    fn plan(&mut self, stream: &Stream, at: &Addresses, info: &StepInfo, window: u32) -> Result<(usize, bool)> {
+        let Some(KernelSet { shape, kv, kernels: Backend::Tiled(tiled), .. }) = self.kernel_sets.get(self.current)
+        else {
             return Err(DeviceError::System("only the tiled attention kernels use a plan".into()));
         };
         let group = (shape.heads / shape.kv_heads) as u32;
         let capacity = self.max_rows * group as usize / tiled.tile_rows as usize + self.max_seqs;
-        let fit = self.current;
-        let index = match self.plans.iter().position(|plan| (plan.window, plan.fit) == (window, fit)) {
+        let kernel_set = self.current;
+        let index = match self.plans.iter().position(|plan| (plan.window, plan.kernel_set) == (window, kernel_set)) {
             Some(index) => index,
             None => {
-                let items = 48 * (self.blocks() + self.max_seqs * shape.kv_heads / tiled.unit.together as usize);
+                let items = 48 * (self.sm_count() + self.max_seqs * shape.kv_heads / tiled.unit.heads_per_box as usize);
                 self.plans.push(Plan {
                     window,
-                    fit,
+                    kernel_set,
                     fresh: false,
                     decode_blocks: 0,
                     items: GpuMemory::new(&self.context, items, "attention")?,
-                    cuts: GpuMemory::new(&self.context, 20 * (self.blocks() + 1), "attention")?,
+                    cuts: GpuMemory::new(&self.context, 20 * (self.sm_count() + 1), "attention")?,
                     spans: GpuMemory::new(&self.context, 16 * (self.max_seqs + 1), "attention")?,
                     prefill: GpuMemory::new(&self.context, 4 * (8 + 8 * capacity), "attention")?,
                 });
@@ -392,12 +402,13 @@ impl Attention {
         if std::mem::replace(&mut plan.fresh, true) {
             return Ok((index, false));
         }
-        let (decodes, prefills) = kinds(taken, shape, self.batch_invariant);
+        let (decodes, prefills) = decodes_and_prefills(info, shape, self.batch_invariant);
         if decodes {
             plan.decode_blocks = self.context.properties().multiprocessors as usize;
             if prefills && !tiled.prefill_maps.is_empty() {
                 let (tile_rows, block_tokens) = (tiled.tile_rows as usize, kv.block_tokens as usize);
-                plan.decode_blocks = beside_prefill(taken, shape, tile_rows, block_tokens, plan.decode_blocks);
+                plan.decode_blocks =
+                    decode_blocks_alongside_prefill(info, shape, tile_rows, block_tokens, plan.decode_blocks);
             }
             let arguments = api::DecodePlan {
                 step: at.step,
@@ -411,19 +422,19 @@ impl Attention {
                 head_dim: shape.head_dim as u32,
                 block_tokens: kv.block_tokens,
                 window,
-                box_rows: tiled.unit.copied,
-                together: tiled.unit.together,
+                box_rows: tiled.unit.box_rows,
+                heads_per_box: tiled.unit.heads_per_box,
                 grid: plan.decode_blocks as u32,
-                least: LEAST_UNITS,
+                min_units: MIN_UNITS,
                 reserved: 0,
             };
             // SAFETY: the plan's buffers have the sizes that api.h requires.
             unsafe { self.decode_plan.launch(stream, Grid::new(1, 1024), &arguments)? };
         }
         if prefills {
-            let (tile_rows, tile_keys) = match tiled.widened(taken) {
+            let (tile_rows, tile_keys) = match tiled.dequantized(info) {
                 Some(_) => {
-                    let tile = Tile::new(shape.head_dim);
+                    let tile = PrefillTile::new(shape.head_dim);
                     (tile.rows, tile.keys)
                 }
                 None => (tiled.tile_rows, tiled.tile_keys),
@@ -453,35 +464,41 @@ impl Attention {
 
 /// Whether a step needs the decode kernel and the prefill kernel, by the rule of `is_decode` in
 /// `cuda/attention/paged_kv.cuh`.
-fn kinds(taken: &Taken, shape: &AttentionShape, prefills_all: bool) -> (bool, bool) {
+fn decodes_and_prefills(info: &StepInfo, shape: &AttentionShape, prefills_all: bool) -> (bool, bool) {
     let decode =
         |rows: usize| !prefills_all && rows * (shape.heads / shape.kv_heads) <= crate::device::cuda::DECODE_TILE;
-    (taken.seqs > 0 && decode(taken.fewest), taken.seqs > 0 && !decode(taken.most))
+    (info.seqs > 0 && decode(info.min_seq_rows), info.seqs > 0 && !decode(info.max_seq_rows))
 }
 
 /// Upper bound on the rows of any sequence that uses the decode kernel.
-fn most_decoded(taken: &Taken, shape: &AttentionShape) -> usize {
+fn max_decode_rows(info: &StepInfo, shape: &AttentionShape) -> usize {
     let decoded = crate::device::cuda::DECODE_TILE / (shape.heads / shape.kv_heads);
-    let Some(chunks) = taken.chunks() else { return taken.most.min(decoded) };
+    let Some(chunks) = info.chunks() else { return info.max_seq_rows.min(decoded) };
     chunks.iter().map(|(rows, _)| *rows).filter(|rows| *rows <= decoded).max().unwrap_or(1)
 }
 
 /// Grid size for decode alongside Hopper's prefill kernel: one thread block per SM that prefill leaves free, if that
 /// finishes sooner than `all` thread blocks, some of which would start only after prefill.
-fn beside_prefill(taken: &Taken, shape: &AttentionShape, tile_rows: usize, block_tokens: usize, all: usize) -> usize {
-    let Some(chunks) = taken.chunks() else { return all };
-    let (mut pages, mut tiles, mut longest) = (taken.single.1, 0, 0);
-    for &(rows, own) in chunks {
+fn decode_blocks_alongside_prefill(
+    info: &StepInfo,
+    shape: &AttentionShape,
+    tile_rows: usize,
+    block_tokens: usize,
+    all: usize,
+) -> usize {
+    let Some(chunks) = info.chunks() else { return all };
+    let (mut pages, mut tiles, mut longest) = (info.single_row.1, 0, 0);
+    for &(rows, seq_pages) in chunks {
         match rows * (shape.heads / shape.kv_heads) {
-            ..=crate::device::cuda::DECODE_TILE => pages += own,
-            packed => (tiles, longest) = (tiles + packed.div_ceil(tile_rows), longest.max(own)),
+            ..=crate::device::cuda::DECODE_TILE => pages += seq_pages,
+            packed => (tiles, longest) = (tiles + packed.div_ceil(tile_rows), longest.max(seq_pages)),
         }
     }
-    let left = all.saturating_sub(tiles * shape.kv_heads);
+    let free_sms = all.saturating_sub(tiles * shape.kv_heads);
     // The unit is the time a thread block takes to decode one key. Prefill takes three units per key, plus a startup
     // cost equal to 300 keys.
     let (decode, prefill) = (pages * block_tokens * shape.kv_heads, 3 * (longest * block_tokens + 300));
-    if left > 0 && decode / left < prefill + decode / all { left } else { all }
+    if free_sms > 0 && decode / free_sms < prefill + decode / all { free_sms } else { all }
 }
 
 #[cfg(test)]
@@ -491,21 +508,29 @@ mod tests {
     const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0 };
 
     /// 32 decoding sequences of `pages` pages each, plus a prefill chunk of `rows` rows.
-    fn mixed(pages: usize, rows: usize) -> Taken {
+    fn mixed(pages: usize, rows: usize) -> StepInfo {
         let (single, several) = ((32, 32 * pages), [(rows, 40); 8]);
-        Taken { rows: 32 + rows, seqs: 33, fewest: 1, most: rows, single, several, ..Taken::default() }
+        StepInfo {
+            rows: 32 + rows,
+            seqs: 33,
+            min_seq_rows: 1,
+            max_seq_rows: rows,
+            single_row: single,
+            multi_row: several,
+            ..StepInfo::default()
+        }
     }
 
     #[test]
-    fn decoding_makes_way_for_a_few_rows_of_a_prompt() {
-        let blocks = |pages, rows| beside_prefill(&mixed(pages, rows), &SHAPE, 128, 16, 132);
+    fn decode_leaves_sms_to_a_small_prefill() {
+        let blocks = |pages, rows| decode_blocks_alongside_prefill(&mixed(pages, rows), &SHAPE, 128, 16, 132);
         assert_eq!(blocks(70, 224), 76);
         assert_eq!(blocks(2000, 224), 132, "long contexts need all SMs");
         assert_eq!([blocks(70, 480), blocks(70, 4064)], [132, 132], "prefill leaves too few SMs, or none");
     }
 
     #[test]
-    fn the_end_of_a_prompt_may_be_decoded() {
-        assert_eq!([2, 4, 5].map(|rows| most_decoded(&mixed(1, rows), &SHAPE)), [2, 4, 1]);
+    fn a_short_prefill_chunk_uses_the_decode_kernel() {
+        assert_eq!([2, 4, 5].map(|rows| max_decode_rows(&mixed(1, rows), &SHAPE)), [2, 4, 1]);
     }
 }

@@ -8,8 +8,8 @@ use crate::device::cuda::buffer::{Buffer, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::{Properties, Stream};
 use crate::device::cuda::element::Element;
-use crate::device::cuda::rows::Turned;
-use crate::device::cuda::step::{Addresses, Taken};
+use crate::device::cuda::rows::RopeTable;
+use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, HeadNorms, Result};
 use crate::kv::rblock::KvShape;
 
@@ -19,23 +19,23 @@ const HEAD_DIMS: [usize; 2] = [64, 128];
 const MAX_GROUP: usize = 8;
 /// Maximum key elements (tokens times head dimension) per thread block, for batches of one, two, and more rows. Beyond
 /// these the paged kernels are faster.
-const REACH: [usize; 3] = [24 << 10, 16 << 10, 12 << 10];
+const MAX_KEY_ELEMENTS: [usize; 3] = [24 << 10, 16 << 10, 12 << 10];
 /// Maximum dynamic shared memory per thread block (256 tokens with a GQA group of 4). With 10 KiB, a thread block of
 /// the GEMV chain no longer fits on the same SM, and a step takes 5 to 8% longer.
 const SHARED: usize = 5 << 10;
 /// Tokens times GQA group size that one thread block handles before the KV is split, which costs synchronization.
-const ALONE: usize = 256;
+const SPLIT_THRESHOLD: usize = 256;
 /// Upper limit on that threshold, in tokens.
-const ALONE_MOST: usize = 64;
+const MAX_UNSPLIT_TOKENS: usize = 64;
 /// Maximum thread blocks per row and KV head.
-const SHARERS: usize = 8;
+const MAX_SPLITS: usize = 8;
 /// Maximum grid size per SM. With more thread blocks the paged kernels are faster.
-const BLOCKS: usize = 2;
+const MAX_BLOCKS_PER_SM: usize = 2;
 /// Threads per thread block.
 const THREADS: u32 = 256;
 
 /// The fused kernel for one head shape.
-pub struct Short {
+pub struct ShortDecode {
     kernel: Kernel,
     kv_heads: usize,
     head_dim: usize,
@@ -44,14 +44,14 @@ pub struct Short {
     /// Maximum grid size.
     blocks: usize,
     /// Tokens that one thread block handles before the KV is split.
-    alone: usize,
+    split_threshold: usize,
     /// Maximum thread blocks per row and KV head.
-    sharers: usize,
+    max_splits: usize,
 }
 
 /// Device addresses of a layer's QK-norm weights.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NormsAt {
+pub struct NormAddresses {
     /// 0 if absent.
     pub q: u64,
     /// 0 if absent.
@@ -59,7 +59,7 @@ pub struct NormsAt {
     pub eps: f32,
 }
 
-impl NormsAt {
+impl NormAddresses {
     pub fn new(shape: &AttentionShape, norms: Option<HeadNorms<'_, Vector>>) -> Self {
         let Some(HeadNorms { q, k, v: None, eps }) = norms else {
             assert!(norms.is_none(), "the short-context kernel does not support a V norm");
@@ -75,7 +75,7 @@ impl NormsAt {
 
 /// How the tokens of one row and KV head are split across thread blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Shares {
+pub struct KvSplit {
     pub blocks: usize,
     /// Capacity of each thread block, in tokens.
     pub tokens: usize,
@@ -85,12 +85,12 @@ pub struct Shares {
 #[derive(Clone, Copy, Debug)]
 pub struct ShortStep {
     /// The result of [`ShortDecode::plan`].
-    pub shares: Shares,
+    pub split: KvSplit,
     /// The current layer's norms.
-    pub norms: NormsAt,
+    pub norms: NormAddresses,
 }
 
-impl Short {
+impl ShortDecode {
     /// Returns `None` if the kernel does not support this head shape or KV dtype.
     pub fn new(
         properties: &Properties,
@@ -108,19 +108,21 @@ impl Short {
             kv_heads: shape.kv_heads,
             head_dim: shape.head_dim,
             group,
-            blocks: BLOCKS * properties.multiprocessors as usize,
-            alone: (ALONE / group).min(ALONE_MOST),
+            blocks: MAX_BLOCKS_PER_SM * properties.multiprocessors as usize,
+            split_threshold: (SPLIT_THRESHOLD / group).min(MAX_UNSPLIT_TOKENS),
             // GPUs before Hopper have no thread block clusters.
-            sharers: if properties.capability.0 >= 9 { SHARERS } else { 1 },
+            max_splits: if properties.capability.0 >= 9 { MAX_SPLITS } else { 1 },
         }))
     }
 
     /// The KV split for a step padded to `rows` rows; `None` unless it is a pure decode step with short enough
     /// contexts.
-    pub fn takes(&self, rows: usize, taken: &Taken) -> Option<Shares> {
-        let most = self.blocks / (rows.max(1) * self.kv_heads);
-        let reach = (REACH[rows.clamp(1, REACH.len()) - 1] / self.head_dim).min(room(self.group));
-        shares(taken.deepest, self.alone, reach, most.min(self.sharers)).filter(|_| taken.plain_decode)
+    pub fn plan(&self, rows: usize, info: &StepInfo) -> Option<KvSplit> {
+        let max_blocks = self.blocks / (rows.max(1) * self.kv_heads);
+        let max_tokens = (MAX_KEY_ELEMENTS[rows.clamp(1, MAX_KEY_ELEMENTS.len()) - 1] / self.head_dim)
+            .min(token_capacity(self.group));
+        kv_split(info.max_position, self.split_threshold, max_tokens, max_blocks.min(self.max_splits))
+            .filter(|_| info.plain_decode)
     }
 
     /// Applies RoPE, appends KV and attends, for `rows` single-row sequences.
@@ -131,8 +133,8 @@ impl Short {
         rows: usize,
         shape: &AttentionShape,
         window: Option<u32>,
-        ShortStep { shares, norms }: ShortStep,
-        turned: Turned,
+        ShortStep { split: shares, norms }: ShortStep,
+        rope: RopeTable,
         (kv, pool): (u64, &KvShape),
         qkv: &Buffer,
         o: &Buffer,
@@ -146,7 +148,7 @@ impl Short {
         let arguments = api::DecodeShort {
             qkv: qkv.address(),
             pool: kv,
-            table: turned.table,
+            table: rope.table,
             q_norm: norms.q,
             k_norm: norms.k,
             slots: at.slots,
@@ -158,22 +160,22 @@ impl Short {
             heads: shape.heads as u32,
             kv_heads: shape.kv_heads as u32,
             block_tokens: pool.block_tokens,
-            pairs: turned.pairs,
-            interleaved: turned.interleaved.into(),
+            pairs: rope.pairs,
+            interleaved: rope.interleaved.into(),
             window: window.unwrap_or(0),
             eps: norms.eps,
             scale: shape.scale,
             tokens: shares.tokens as u32,
             reserved: 0,
         };
-        assert!((1..=self.sharers).contains(&shares.blocks), "KV split exceeds the cluster size");
+        assert!((1..=self.max_splits).contains(&shares.blocks), "KV split exceeds the cluster size");
         let blocks = ((self.kv_heads * shares.blocks) as u32, rows.max(1) as u32, 1);
         let grid = Grid { blocks, threads: THREADS, cluster: shares.blocks as u32 };
         let kernel = self.kernel.with_shared(shared(shares.tokens, self.group));
         // SAFETY: the buffers hold `rows` rows of the right widths, as checked above. Blocks and pages were validated
         // when the step was uploaded, and `plan` ensured that no context exceeds the thread blocks' capacity. The
         // kernel waits for its predecessor before it touches what the step's kernels write.
-        unsafe { kernel.overlap(stream, grid, &arguments) }
+        unsafe { kernel.launch_pdl(stream, grid, &arguments) }
     }
 }
 
@@ -183,27 +185,30 @@ fn shared(tokens: usize, group: usize) -> u32 {
 }
 
 /// The most tokens that fit in [`SHARED`] bytes.
-fn room(group: usize) -> usize {
+fn token_capacity(group: usize) -> usize {
     (SHARED / 4 - group) / (group + 1)
 }
 
 /// Splits `context` cached tokens across a power of two of thread blocks, at most `max_blocks`. Each holds
 /// `split_threshold` tokens if that suffices, otherwise `max_tokens`.
-fn shares(deepest: usize, alone: usize, reach: usize, most: usize) -> Option<Shares> {
-    let most = 1 << most.checked_ilog2()?;
-    let blocks = deepest.div_ceil(alone).next_power_of_two().min(most);
-    let tokens = if deepest <= blocks * alone { alone } else { reach };
-    (deepest <= blocks * tokens).then_some(Shares { blocks, tokens })
+fn kv_split(context: usize, split_threshold: usize, max_tokens: usize, max_blocks: usize) -> Option<KvSplit> {
+    let max_blocks = 1 << max_blocks.checked_ilog2()?;
+    let blocks = context.div_ceil(split_threshold).next_power_of_two().min(max_blocks);
+    let tokens = if context <= blocks * split_threshold { split_threshold } else { max_tokens };
+    (context <= blocks * tokens).then_some(KvSplit { blocks, tokens })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_GROUP, SHARED, Shares, room, shared, shares};
+    use super::{KvSplit, MAX_GROUP, SHARED, kv_split, shared, token_capacity};
 
     #[test]
-    fn as_few_blocks_share_a_row_as_it_is_long() {
-        let found = |alone, reach, most, all: &[usize]| -> Vec<Option<(usize, usize)>> {
-            let one = |&deepest| shares(deepest, alone, reach, most).map(|Shares { blocks, tokens }| (blocks, tokens));
+    fn kv_is_split_across_as_few_blocks_as_possible() {
+        let found = |split_threshold, max_tokens, max_blocks, all: &[usize]| -> Vec<Option<(usize, usize)>> {
+            let one = |&context| {
+                kv_split(context, split_threshold, max_tokens, max_blocks)
+                    .map(|KvSplit { blocks, tokens }| (blocks, tokens))
+            };
             all.iter().map(one).collect()
         };
         let of_one = [Some((1, 64)), Some((1, 64)), Some((2, 64)), Some((8, 64)), Some((8, 128)), None];
@@ -214,9 +219,9 @@ mod tests {
     }
 
     #[test]
-    fn as_many_positions_as_there_is_room_for() {
+    fn token_capacity_fills_shared_memory() {
         for group in 1..=MAX_GROUP {
-            let sizes = [0, 1].map(|more| shared(room(group) + more, group) as usize);
+            let sizes = [0, 1].map(|more| shared(token_capacity(group) + more, group) as usize);
             assert!(sizes[0] <= SHARED && SHARED < sizes[1], "{group}: {sizes:?}");
         }
     }

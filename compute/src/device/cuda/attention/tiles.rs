@@ -4,30 +4,30 @@ use crate::device::cuda::api;
 use crate::kv::rblock::KvShape;
 
 /// Maximum KV rows per copy, and maximum pipeline stages (slots) per thread block. Raising either is slower on an H200.
-const COPIED: u32 = 64;
-const MOST_SLOTS: u32 = 5;
+const MAX_BOX_ROWS: u32 = 64;
+const MAX_SLOTS: u32 = 5;
 
 /// The decode kernel's unit of work: see `cuda/attention/decode.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unit {
+pub struct DecodeUnit {
     /// KV rows per unit.
     pub rows: u32,
     /// KV rows per copy (TMA box).
-    pub copied: u32,
+    pub box_rows: u32,
     /// KV heads that one copy spans.
-    pub together: u32,
+    pub heads_per_box: u32,
 }
 
-impl Unit {
+impl DecodeUnit {
     pub fn new(kv: &KvShape) -> Self {
         let (rows, tokens) = (if kv.head_dim <= 128 { 128 } else { 64 }, kv.block_tokens);
-        if COPIED.is_multiple_of(tokens) {
-            let fits = |heads: &u32| kv.kv_heads.is_multiple_of(*heads) && *heads <= COPIED / tokens;
-            let together = [8, 4, 2, 1].into_iter().find(fits).unwrap_or(1);
-            return Self { rows, copied: together * tokens, together };
+        if MAX_BOX_ROWS.is_multiple_of(tokens) {
+            let fits = |heads: &u32| kv.kv_heads.is_multiple_of(*heads) && *heads <= MAX_BOX_ROWS / tokens;
+            let heads_per_box = [8, 4, 2, 1].into_iter().find(fits).unwrap_or(1);
+            return Self { rows, box_rows: heads_per_box * tokens, heads_per_box };
         }
-        let fits = |copied: &u32| tokens.is_multiple_of(*copied);
-        Self { rows, copied: [COPIED, 32, 16].into_iter().find(fits).unwrap_or(16), together: 1 }
+        let fits = |box_rows: &u32| tokens.is_multiple_of(*box_rows);
+        Self { rows, box_rows: [MAX_BOX_ROWS, 32, 16].into_iter().find(fits).unwrap_or(16), heads_per_box: 1 }
     }
 
     /// Threads per thread block: the consumer warps and one producer warp.
@@ -42,15 +42,15 @@ impl Unit {
     }
 
     /// The most pipeline stages that fit in `available` bytes, for KV elements of `element` bytes.
-    pub fn slots(self, head_dim: u32, element: u32, room: u32) -> Option<u32> {
-        let most = MOST_SLOTS * 2 / element;
-        (2..=most.min(api::DECODE_SLOTS)).rev().find(|&slots| self.shared(slots, head_dim, element) <= room)
+    pub fn slots(self, head_dim: u32, element: u32, available: u32) -> Option<u32> {
+        let max_slots = MAX_SLOTS * 2 / element;
+        (2..=max_slots.min(api::DECODE_SLOTS)).rev().find(|&slots| self.shared(slots, head_dim, element) <= available)
     }
 }
 
 /// A tile of Hopper's prefill kernel; mirrors `Shape` in `cuda/attention/prefill_producer.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tile {
+pub struct PrefillTile {
     /// Query rows, with the heads of a GQA group packed as rows.
     pub rows: u32,
     /// Query tiles in flight.
@@ -63,7 +63,7 @@ pub struct Tile {
     pub threads: u32,
 }
 
-impl Tile {
+impl PrefillTile {
     pub const fn new(head_dim: usize) -> Self {
         match head_dim {
             64 => Self { rows: 192, queries: 2, keys: 96, stages: 4, threads: 512 },

@@ -37,15 +37,15 @@ fn read(stream: &Stream, kernels: &Kernels) -> Result<f64> {
         reserved: 0,
     };
     let blocks = 4 * context.properties().multiprocessors as usize;
-    let marks = [Event::new(context, true)?, Event::new(context, true)?];
+    let events = [Event::new(context, true)?, Event::new(context, true)?];
     let mut best = f32::INFINITY;
     for _ in 0..RUNS {
-        marks[0].record(stream)?;
+        events[0].record(stream)?;
         // SAFETY: `memory` holds `pieces` 16-byte vectors, and `sink` one u32.
         unsafe { kernel.launch(stream, Grid::new(blocks, 512), &arguments)? };
-        marks[1].record(stream)?;
-        marks[1].synchronize()?;
-        best = best.min(marks[1].since(&marks[0])?);
+        events[1].record(stream)?;
+        events[1].synchronize()?;
+        best = best.min(events[1].since(&events[0])?);
     }
     Ok(bytes as f64 / (f64::from(best) / 1e3))
 }

@@ -9,7 +9,7 @@ use crate::device::{Result, StepTime};
 pub struct Clock {
     began: [Event; 2],
     /// Recorded at the end of the forward pass.
-    passed: [Event; 2],
+    forward_done: [Event; 2],
     ended: [Event; 2],
     /// The last time that sampling was enqueued on an idle stream, and that step's number.
     late: (Event, usize),
@@ -23,7 +23,7 @@ impl Clock {
     pub fn new(context: &Context) -> Result<Self> {
         let event = || Event::new(context, true);
         let two = || -> Result<_> { Ok([event()?, event()?]) };
-        Ok(Self { began: two()?, passed: two()?, ended: two()?, late: (event()?, 0), steps: 0, marked: [0; 2] })
+        Ok(Self { began: two()?, forward_done: two()?, ended: two()?, late: (event()?, 0), steps: 0, marked: [0; 2] })
     }
 
     /// Call before a step's first kernel.
@@ -33,12 +33,12 @@ impl Clock {
     }
 
     /// Call after the last kernel of the forward pass.
-    pub fn pass(&mut self, stream: &Stream) -> Result<()> {
-        self.passed[self.steps % 2].record(stream)
+    pub fn end_forward(&mut self, stream: &Stream) -> Result<()> {
+        self.forward_done[self.steps % 2].record(stream)
     }
 
     /// Call before the sampling kernels. If the stream is still busy, the GPU has not been idle and no event is needed.
-    pub fn choose(&mut self, stream: &Stream) -> Result<()> {
+    pub fn begin_sampling(&mut self, stream: &Stream) -> Result<()> {
         if stream.is_done()? {
             self.late.1 = self.steps;
             self.late.0.record(stream)?;
@@ -63,7 +63,8 @@ impl Clock {
             later.since(earlier).map(|ms| Duration::from_secs_f64(f64::from(ms.max(0.0)) / 1000.0))
         };
         let whole = since(&self.ended[step % 2], &self.began[step % 2])?;
-        let within = if self.late.1 == step { since(&self.late.0, &self.passed[step % 2])? } else { Duration::ZERO };
+        let within =
+            if self.late.1 == step { since(&self.late.0, &self.forward_done[step % 2])? } else { Duration::ZERO };
         let between = match before > 0 && before + 1 == step {
             true => since(&self.began[step % 2], &self.ended[before % 2])?,
             false => Duration::ZERO,

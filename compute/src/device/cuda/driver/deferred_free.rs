@@ -23,16 +23,16 @@ unsafe impl Send for Handle {}
 type Free = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
-struct Held {
+struct State {
     /// Streams with work that may block, and that have not been seen idle since.
     waiting: Vec<Handle>,
-    due: Vec<Free>,
+    pending: Vec<Free>,
     /// While set, no blocking work may be enqueued.
-    closed: bool,
+    paused: bool,
 }
 
-impl Held {
-    fn is_quiet(&mut self) -> bool {
+impl State {
+    fn none_waiting(&mut self) -> bool {
         // SAFETY: streams are forgotten before they are destroyed or captured. An error means that the GPU has failed,
         // in which case no stream is waiting.
         self.waiting.retain(|stream| unsafe { sys::cuStreamQuery(stream.0) } == sys::CUresult::CUDA_ERROR_NOT_READY);
@@ -41,78 +41,78 @@ impl Held {
 
     /// Runs the pending frees, unless a stream may be waiting.
     fn free(&mut self) {
-        if self.is_quiet() {
-            self.due.drain(..).for_each(|free| free());
+        if self.none_waiting() {
+            self.pending.drain(..).for_each(|free| free());
         }
     }
 }
 
 #[derive(Default)]
 struct Shared {
-    held: Mutex<Held>,
+    state: Mutex<State>,
     changed: Condvar,
-    has_guests: AtomicBool,
+    has_external_kernels: AtomicBool,
 }
 
 /// Shared by all users of one GPU in this process, like the primary context.
 #[derive(Clone)]
-pub struct Quiet(Arc<Shared>);
+pub struct DeferredFree(Arc<Shared>);
 
 /// How long [`DeferredFree::exclusive`] waits for all streams to be unblocked; other engines' steps may follow each
 /// other without a gap. If proceeding then stalls a peer, the peer's own timeout breaks the deadlock.
-const PATIENCE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Quiet {
-    pub fn of(device: c_int) -> Self {
-        static GPUS: Mutex<BTreeMap<c_int, Quiet>> = Mutex::new(BTreeMap::new());
+impl DeferredFree {
+    pub fn for_device(device: c_int) -> Self {
+        static GPUS: Mutex<BTreeMap<c_int, DeferredFree>> = Mutex::new(BTreeMap::new());
         let mut gpus = GPUS.lock().unwrap_or_else(PoisonError::into_inner);
         gpus.entry(device).or_insert_with(|| Self(Arc::default())).clone()
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes that a library (NCCL) now runs copy kernels on this GPU that wait for a peer's and occupy SMs.
-    pub fn take_guests(&self) {
-        self.0.has_guests.store(true, Ordering::Relaxed);
+    pub fn expect_external_kernels(&self) {
+        self.0.has_external_kernels.store(true, Ordering::Relaxed);
     }
 
-    pub fn has_guests(&self) -> bool {
-        self.0.has_guests.load(Ordering::Relaxed)
+    pub fn has_external_kernels(&self) -> bool {
+        self.0.has_external_kernels.load(Ordering::Relaxed)
     }
 
     /// Runs `enqueue`, which adds work to `stream` that may block on a peer.
-    pub fn wait<T>(&self, stream: sys::CUstream, give: impl FnOnce() -> T) -> T {
-        let mut held = self.held();
-        while held.closed {
-            held = self.0.changed.wait(held).unwrap_or_else(PoisonError::into_inner);
+    pub fn enqueue_blocking<T>(&self, stream: sys::CUstream, enqueue: impl FnOnce() -> T) -> T {
+        let mut state = self.state();
+        while state.paused {
+            state = self.0.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        if !held.waiting.contains(&Handle(stream)) {
-            held.waiting.push(Handle(stream));
+        if !state.waiting.contains(&Handle(stream)) {
+            state.waiting.push(Handle(stream));
         }
-        give()
+        enqueue()
     }
 
     /// Runs `act`, which may make the driver load code and wait for all streams, while no stream is blocked. After
     /// [`IDLE_TIMEOUT`] it runs `act` regardless.
-    pub fn alone<T>(&self, act: impl FnOnce() -> T) -> T {
-        let until = Instant::now() + PATIENCE;
-        let closed = loop {
-            let mut held = self.held();
-            if !held.closed && held.is_quiet() {
-                held.closed = true;
+    pub fn exclusive<T>(&self, act: impl FnOnce() -> T) -> T {
+        let until = Instant::now() + IDLE_TIMEOUT;
+        let paused = loop {
+            let mut state = self.state();
+            if !state.paused && state.none_waiting() {
+                state.paused = true;
                 break true;
             }
-            drop(held);
+            drop(state);
             if Instant::now() > until {
                 break false;
             }
             std::thread::yield_now();
         };
         let done = act();
-        if closed {
-            self.held().closed = false;
+        if paused {
+            self.state().paused = false;
             self.0.changed.notify_all();
         }
         done
@@ -120,25 +120,25 @@ impl Quiet {
 
     /// Stops querying `stream`.
     pub fn forget(&self, stream: sys::CUstream) {
-        self.held().waiting.retain(|known| known.0 != stream);
+        self.state().waiting.retain(|known| known.0 != stream);
     }
 
     /// Runs `free` now if no stream is waiting, otherwise in a later call. The context must be current on this thread.
     pub fn free(&self, free: impl FnOnce() + Send + 'static) {
-        let mut held = self.held();
-        held.due.push(Box::new(free));
-        held.free();
+        let mut state = self.state();
+        state.pending.push(Box::new(free));
+        state.free();
     }
 
-    pub fn is_due(&self) -> bool {
-        !self.held().due.is_empty()
+    pub fn has_pending(&self) -> bool {
+        !self.state().pending.is_empty()
     }
 
     /// Runs the deferred frees, unless a stream may still be waiting.
-    pub fn free_due(&self) {
-        let mut held = self.held();
-        if !held.due.is_empty() {
-            held.free();
+    pub fn free_pending(&self) {
+        let mut state = self.state();
+        if !state.pending.is_empty() {
+            state.free();
         }
     }
 }

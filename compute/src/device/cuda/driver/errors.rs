@@ -10,19 +10,19 @@ use crate::device::DeviceError;
 /// Converts a driver error that occurred while doing `what`.
 pub fn failed(what: &str, error: DriverError) -> DeviceError {
     let text = error.error_string().map_or_else(|_| "unknown".into(), CStr::to_string_lossy);
-    refused(what, error.0, &text)
+    classify(what, error.0, &text)
 }
 
-fn refused(what: &str, code: Code, text: &str) -> DeviceError {
+fn classify(what: &str, code: Code, text: &str) -> DeviceError {
     if code == Code::CUDA_ERROR_OUT_OF_MEMORY {
-        return DeviceError::OutOfMemory(format!("{what}: not enough GPU memory; {FOR_STEPS}"));
+        return DeviceError::OutOfMemory(format!("{what}: not enough GPU memory; {STEP_ADVICE}"));
     }
-    let said = format!("{what}: {text} ({code:?})");
-    if ends(code) { DeviceError::Lost(said) } else { DeviceError::System(said) }
+    let message = format!("{what}: {text} ({code:?})");
+    if is_fatal(code) { DeviceError::Lost(message) } else { DeviceError::System(message) }
 }
 
 /// True for sticky errors: every later call in the context fails, and only a new process can use the GPU again.
-fn ends(code: Code) -> bool {
+fn is_fatal(code: Code) -> bool {
     use Code as C;
     matches!(
         code,
@@ -49,40 +49,40 @@ fn ends(code: Code) -> bool {
     )
 }
 
-const FOR_STEPS: &str = "reduce --kv-memory, --chunk-tokens or --max-sequences, or stop another process \
+const STEP_ADVICE: &str = "reduce --kv-memory, --chunk-tokens or --max-sequences, or stop another process \
                          on this GPU";
-const FOR_WEIGHTS: &str = "use a smaller model, another GPU (--device cuda:N) or experts in host memory \
+const WEIGHTS_ADVICE: &str = "use a smaller model, another GPU (--device cuda:N) or experts in host memory \
                            (--host-experts), or stop another process on this GPU";
-const FOR_THE_POOL: &str = "reduce --kv-memory or --kv-tokens, or omit both to use all free memory";
+const POOL_ADVICE: &str = "reduce --kv-memory or --kv-tokens, or omit both to use all free memory";
 
 /// The error for a failed GPU allocation. `free` is (free, total) bytes, if known. The label `what` also selects the
 /// advice, so the labels matched here must stay in sync with the callers.
-pub fn no_room(asked: usize, what: &str, free: Option<(usize, usize)>) -> DeviceError {
+pub fn out_of_gpu_memory(requested: usize, what: &str, free: Option<(usize, usize)>) -> DeviceError {
     let free = free.map_or(String::new(), |(free, total)| format!(" ({} of {} free)", size(free), size(total)));
     let advice = match what {
-        "weights" | "loading weights" => FOR_WEIGHTS,
-        "the KV pool" => FOR_THE_POOL,
-        _ => FOR_STEPS,
+        "weights" | "loading weights" => WEIGHTS_ADVICE,
+        "the KV pool" => POOL_ADVICE,
+        _ => STEP_ADVICE,
     };
-    DeviceError::OutOfMemory(format!("cannot allocate {} of GPU memory for {what}{free}; {advice}", size(asked)))
+    DeviceError::OutOfMemory(format!("cannot allocate {} of GPU memory for {what}{free}; {advice}", size(requested)))
 }
 
-pub fn no_pinned_room(asked: usize) -> DeviceError {
+pub fn out_of_pinned_memory(requested: usize) -> DeviceError {
     DeviceError::OutOfMemory(format!(
         "cannot pin {} of host memory: the host is out of memory, or the process reached its locked-memory \
          limit (ulimit -l); reduce --host-kv-memory, --chunk-tokens or --max-sequences",
-        size(asked)
+        size(requested)
     ))
 }
 
 /// The error when weights and activations leave too little memory for a KV pool.
-pub fn no_pool(left: usize, reserve: usize, least: usize) -> DeviceError {
+pub fn pool_too_small(left: usize, reserve: usize, minimum: usize) -> DeviceError {
     DeviceError::OutOfMemory(format!(
         "weights and activations leave {} of GPU memory for the KV cache after a reserve of {}; the smallest pool \
-         needs {}; {FOR_WEIGHTS}, or reduce --chunk-tokens or --max-sequences",
+         needs {}; {WEIGHTS_ADVICE}, or reduce --chunk-tokens or --max-sequences",
         size(left),
         size(reserve),
-        size(least)
+        size(minimum)
     ))
 }
 
@@ -101,39 +101,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_ends_the_context_loses_the_device() {
-        let lost = refused("a step on the GPU", Code::CUDA_ERROR_ILLEGAL_ADDRESS, "an illegal memory access");
+    fn only_sticky_errors_lose_the_device() {
+        let lost = classify("a step on the GPU", Code::CUDA_ERROR_ILLEGAL_ADDRESS, "an illegal memory access");
         assert!(matches!(&lost, DeviceError::Lost(_)));
         assert_eq!(
             lost.to_string(),
             "the device is lost: a step on the GPU: an illegal memory access (CUDA_ERROR_ILLEGAL_ADDRESS)"
         );
         for code in [Code::CUDA_ERROR_ECC_UNCORRECTABLE, Code::CUDA_ERROR_LAUNCH_FAILED, Code::CUDA_ERROR_UNKNOWN] {
-            assert!(matches!(refused("it", code, ""), DeviceError::Lost(_)), "{code:?}");
+            assert!(matches!(classify("it", code, ""), DeviceError::Lost(_)), "{code:?}");
         }
         for code in [Code::CUDA_ERROR_INVALID_VALUE, Code::CUDA_ERROR_NOT_FOUND, Code::CUDA_ERROR_NOT_SUPPORTED] {
-            assert!(matches!(refused("it", code, ""), DeviceError::System(_)), "{code:?}");
+            assert!(matches!(classify("it", code, ""), DeviceError::System(_)), "{code:?}");
         }
-        assert!(matches!(refused("it", Code::CUDA_ERROR_OUT_OF_MEMORY, ""), DeviceError::OutOfMemory(_)));
+        assert!(matches!(classify("it", Code::CUDA_ERROR_OUT_OF_MEMORY, ""), DeviceError::OutOfMemory(_)));
     }
 
     #[test]
-    fn who_has_no_room_is_told_what_was_asked_what_is_free_and_what_helps() {
+    fn out_of_memory_errors_give_sizes_and_advice() {
         let free = Some((3 << 20, 143_771 << 20));
-        let pool = no_room(500 << 30, "the KV pool", free).to_string();
+        let pool = out_of_gpu_memory(500 << 30, "the KV pool", free).to_string();
         assert_eq!(
             pool,
             "out of memory: cannot allocate 500.00 GiB of GPU memory for the KV pool (3.0 MiB of 140.40 GiB free); \
              reduce --kv-memory or --kv-tokens, or omit both to use all free memory"
         );
-        let weights = no_room(224 << 20, "weights", free).to_string();
+        let weights = out_of_gpu_memory(224 << 20, "weights", free).to_string();
         assert!(weights.contains("224.0 MiB") && weights.contains("a smaller model, another GPU (--device cuda:N)"));
         assert!(!weights.contains("--kv-memory"), "the pool is allocated after the weights: {weights}");
-        let activations = no_room(5 << 10, "activations", None).to_string();
+        let activations = out_of_gpu_memory(5 << 10, "activations", None).to_string();
         assert!(activations.contains("5.0 KiB") && activations.contains("--chunk-tokens or --max-sequences"));
-        let pinned = no_pinned_room(1 << 30).to_string();
+        let pinned = out_of_pinned_memory(1 << 30).to_string();
         assert!(pinned.contains("1.00 GiB") && pinned.contains("ulimit -l") && !pinned.contains("GPU"), "{pinned}");
-        let none = no_pool(100, 719 << 20, 64 << 10).to_string();
+        let none = pool_too_small(100, 719 << 20, 64 << 10).to_string();
         assert!(none.contains("leave 100 bytes") && none.contains("719.0 MiB") && none.contains("64.0 KiB"), "{none}");
     }
 }

@@ -2,28 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use crate::device::cuda::attention::short::Shares;
+use crate::device::cuda::attention::short::KvSplit;
 use crate::device::cuda::driver::{Graph, Stream};
 use crate::device::{DeviceError, Result};
 use crate::kv::rblock::InstanceId;
 
 /// Largest batch size that is captured as a CUDA graph.
-pub const MAX_RECORDED: usize = 512;
+pub const MAX_GRAPH_ROWS: usize = 512;
 /// Maximum cache entries. As creditors come and go, some keys never recur.
-const MAX_KINDS: usize = 256;
+const MAX_GRAPHS: usize = 256;
 
 /// Steps with equal keys can share a CUDA graph.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kind {
+pub struct GraphKey {
     /// The [padded](padded_batch_size) batch size.
     pub rows: usize,
     /// The KV split of the short-context kernel, if the step uses it.
-    pub shares: Option<Shares>,
+    pub short_split: Option<KvSplit>,
     /// The creditors that hold KV of the step.
     pub creditors: Vec<InstanceId>,
 }
 
-enum Known {
+enum Entry {
     /// One such step has run eagerly, so lazy allocation and autotuning are done.
     Warm,
     Graph(Graph),
@@ -31,13 +31,13 @@ enum Known {
 
 /// The captured CUDA graphs, and the key of the capture in progress.
 #[derive(Default)]
-pub struct Recorded {
-    known: BTreeMap<Kind, Known>,
-    recording: Option<Kind>,
+pub struct GraphCache {
+    entries: BTreeMap<GraphKey, Entry>,
+    capturing: Option<GraphKey>,
 }
 
 /// The batch size of the CUDA graph that runs a decode step of `rows` rows.
-pub fn padded(rows: usize) -> usize {
+pub fn padded_batch_size(rows: usize) -> usize {
     match rows {
         0..=8 => rows.next_power_of_two(),
         9..=64 => rows.next_multiple_of(8),
@@ -46,51 +46,51 @@ pub fn padded(rows: usize) -> usize {
     }
 }
 
-impl Recorded {
+impl GraphCache {
     pub fn clear(&mut self) {
-        self.known.clear();
+        self.entries.clear();
     }
 
     /// Begins a step. Returns true if a CUDA graph was replayed. Otherwise the caller launches the kernels: eagerly the
     /// first time that `key` is seen, and into a capture the second time.
-    pub fn begin(&mut self, stream: &Stream, kind: Kind) -> Result<bool> {
-        match self.known.get(&kind) {
-            Some(Known::Graph(graph)) => {
+    pub fn begin(&mut self, stream: &Stream, key: GraphKey) -> Result<bool> {
+        match self.entries.get(&key) {
+            Some(Entry::Graph(graph)) => {
                 stream.launch(graph)?;
                 return Ok(true);
             }
-            Some(Known::Warm) => {
+            Some(Entry::Warm) => {
                 stream.begin_capture()?;
-                self.recording = Some(kind);
+                self.capturing = Some(key);
             }
             None => {
-                if self.known.len() >= MAX_KINDS {
+                if self.entries.len() >= MAX_GRAPHS {
                     // A graph's last launch may still be running.
                     stream.synchronize()?;
-                    self.known.clear();
+                    self.entries.clear();
                 }
-                self.known.insert(kind, Known::Warm);
+                self.entries.insert(key, Entry::Warm);
             }
         }
         Ok(false)
     }
 
     /// The batch size of the step being captured, if any.
-    pub fn rows(&self) -> Option<usize> {
-        self.recording.as_ref().map(|kind| kind.rows)
+    pub fn capturing_rows(&self) -> Option<usize> {
+        self.capturing.as_ref().map(|key| key.rows)
     }
 
     /// Ends a step. If it was being captured, launches and caches the graph. Returns `failure`, a kernel's error, if
     /// there is one.
-    pub fn end(&mut self, stream: &Stream, refused: Option<DeviceError>) -> Result<()> {
-        let Some(kind) = self.recording.take() else { return refused.map_or(Ok(()), Err) };
+    pub fn end(&mut self, stream: &Stream, failure: Option<DeviceError>) -> Result<()> {
+        let Some(key) = self.capturing.take() else { return failure.map_or(Ok(()), Err) };
         let graph = stream.end_capture();
-        if let Some(error) = refused {
+        if let Some(error) = failure {
             return Err(error);
         }
         let graph = graph?;
         stream.launch(&graph)?;
-        self.known.insert(kind, Known::Graph(graph));
+        self.entries.insert(key, Entry::Graph(graph));
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::c_void;
 use cudarc::driver::sys::CUtensorMap;
 
 use super::images::{IMAGES, Image, WITHOUT_KERNELS};
-use crate::device::cuda::driver::{Context, Function, Launch, Module, Stream};
+use crate::device::cuda::driver::{Context, Function, LaunchConfig, Module, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
@@ -34,7 +34,7 @@ impl Kernels {
             let kernels: BTreeSet<_> = image.kernels().collect();
             Module::load(context, image.name, image.code, kernels.into_iter())
         };
-        let modules = context.quiet().alone(|| IMAGES.iter().map(load).collect::<Result<_>>())?;
+        let modules = context.deferred_free().exclusive(|| IMAGES.iter().map(load).collect::<Result<_>>())?;
         Ok(Self { modules, element })
     }
 
@@ -85,8 +85,8 @@ impl Kernel {
 
     /// For a kernel that shares SMs with kernels needing nearly all shared memory: see
     /// [`Function::prefer_max_carveout`].
-    pub fn beside_others(self) -> Result<Self> {
-        self.function.leave_memory()?;
+    pub fn with_max_carveout(self) -> Result<Self> {
+        self.function.prefer_max_carveout()?;
         Ok(self)
     }
 
@@ -107,7 +107,7 @@ impl Kernel {
     /// # Safety
     ///
     /// As for `launch`. The kernel must also wait for its predecessor before it touches data that others write.
-    pub unsafe fn overlap<T: bytemuck::Pod>(self, stream: &Stream, grid: Grid, arguments: &T) -> Result<()> {
+    pub unsafe fn launch_pdl<T: bytemuck::Pod>(self, stream: &Stream, grid: Grid, arguments: &T) -> Result<()> {
         // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [std::ptr::from_ref(arguments).cast_mut().cast()], true) }
     }
@@ -124,11 +124,11 @@ impl Kernel {
         grid: Grid,
         arguments: &T,
         map: &TensorMap,
-        overlaps: bool,
+        pdl: bool,
     ) -> Result<()> {
         let arguments = std::ptr::from_ref(arguments).cast_mut().cast();
         // SAFETY: guaranteed by the caller.
-        unsafe { self.start(stream, grid, &mut [arguments, std::ptr::from_ref(&map.0).cast_mut().cast()], overlaps) }
+        unsafe { self.start(stream, grid, &mut [arguments, std::ptr::from_ref(&map.0).cast_mut().cast()], pdl) }
     }
 
     /// Like [`launch_pdl`](Self::launch_pdl), for an argument struct that is not `Pod`.
@@ -136,21 +136,21 @@ impl Kernel {
     /// # Safety
     ///
     /// As for `launch_pdl`; `arguments` must point to the kernel's argument struct.
-    pub unsafe fn overlap_raw(self, stream: &Stream, grid: Grid, arguments: *const c_void) -> Result<()> {
+    pub unsafe fn launch_pdl_raw(self, stream: &Stream, grid: Grid, arguments: *const c_void) -> Result<()> {
         // SAFETY: guaranteed by the caller.
         unsafe { self.start(stream, grid, &mut [arguments.cast_mut()], true) }
     }
 
     /// Maximum number of clusters of `cluster` thread blocks that can be resident at once.
-    pub fn clusters(self, threads: u32, cluster: u32) -> Result<u32> {
-        self.function.clusters(threads, self.shared, cluster)
+    pub fn max_active_clusters(self, threads: u32, cluster: u32) -> Result<u32> {
+        self.function.max_active_clusters(threads, self.shared, cluster)
     }
 
-    unsafe fn start(self, stream: &Stream, grid: Grid, arguments: &mut [*mut c_void], overlaps: bool) -> Result<()> {
-        let how =
-            Launch { grid: grid.blocks, block: grid.threads, shared: self.shared, cluster: grid.cluster, overlaps };
+    unsafe fn start(self, stream: &Stream, grid: Grid, arguments: &mut [*mut c_void], pdl: bool) -> Result<()> {
+        let config =
+            LaunchConfig { grid: grid.blocks, block: grid.threads, shared: self.shared, cluster: grid.cluster, pdl };
         // SAFETY: guaranteed by the caller.
-        unsafe { self.function.launch(stream, how, arguments) }
+        unsafe { self.function.launch(stream, config, arguments) }
     }
 
     /// Maximum resident thread blocks per SM.
@@ -181,7 +181,7 @@ pub struct Tensor<'a> {
     /// Stride in bytes of each dimension but the innermost.
     pub strides: &'a [u64],
     /// Size of the box in elements, per dimension.
-    pub piece: &'a [u32],
+    pub box_dims: &'a [u32],
     pub swizzle: Swizzle,
     /// L2 promotion size in bytes: 128 or 256.
     pub promotion: u32,
@@ -211,7 +211,7 @@ impl TensorMap {
         };
         let rank = tensor.dims.len();
         assert!(
-            tensor.strides.len() + 1 == rank && tensor.piece.len() == rank,
+            tensor.strides.len() + 1 == rank && tensor.box_dims.len() == rank,
             "dims, strides and box must have matching ranks"
         );
         let steps = &[1u32; 5][..rank];
@@ -226,7 +226,7 @@ impl TensorMap {
                 tensor.address as *mut c_void,
                 tensor.dims.as_ptr(),
                 tensor.strides.as_ptr(),
-                tensor.piece.as_ptr(),
+                tensor.box_dims.as_ptr(),
                 steps.as_ptr(),
                 sys::CUtensorMapInterleave::CU_TENSOR_MAP_INTERLEAVE_NONE,
                 swizzle,

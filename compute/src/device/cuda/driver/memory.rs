@@ -13,10 +13,10 @@ use distkv_fabric::GpuQueue;
 use distkv_fabric::GpuRange;
 use distkv_fabric::Memory;
 
-use super::errors::{no_pinned_room, no_room};
+use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
 use crate::device::cuda::driver::{Context, Stream, failed};
-use crate::device::cuda::exchange::batched_copy::Copies;
+use crate::device::cuda::exchange::batched_copy::BatchedCopy;
 use crate::device::{DeviceError, Result};
 use crate::kv::pool::DeviceMemory;
 
@@ -27,12 +27,12 @@ pub struct GpuMemory {
     context: Arc<Context>,
     address: u64,
     len: usize,
-    place: Place,
+    placement: Placement,
 }
 
 /// Where an allocation is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Placement {
     Gpu,
     /// Pinned host memory, which the GPU reads over the bus.
     Host,
@@ -45,23 +45,23 @@ impl GpuMemory {
         // SAFETY: only allocates; the memory is not read.
         let allocate = || unsafe { result::malloc_sync(len.max(1)) };
         let allocated = allocate().or_else(|_| {
-            context.quiet().free_due();
+            context.deferred_free().free_pending();
             allocate()
         });
         let address = allocated.map_err(|e| match e.0 {
-            OUT_OF_MEMORY => no_room(len, what, result::mem_get_info().ok()),
+            OUT_OF_MEMORY => out_of_gpu_memory(len, what, result::mem_get_info().ok()),
             _ => failed(&format!("allocating {:.1} MiB for {what}", len as f64 / (1 << 20) as f64), e),
         })?;
-        Ok(Self { context: context.clone(), address, len, place: Place::Gpu })
+        Ok(Self { context: context.clone(), address, len, placement: Placement::Gpu })
     }
 
     /// Like [`new`](Self::new), in GPU or pinned host memory.
-    pub fn at(place: Place, context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
-        if place == Place::Gpu {
+    pub fn at(placement: Placement, context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
+        if placement == Placement::Gpu {
             return Self::new(context, len, what);
         }
-        let address = lock_host(context, len)? as u64;
-        Ok(Self { context: context.clone(), address, len, place })
+        let address = alloc_pinned(context, len)? as u64;
+        Ok(Self { context: context.clone(), address, len, placement })
     }
 
     /// The device address.
@@ -70,7 +70,7 @@ impl GpuMemory {
     }
 
     pub fn is_on_host(&self) -> bool {
-        self.place == Place::Host
+        self.placement == Placement::Host
     }
 
     pub fn len(&self) -> usize {
@@ -134,7 +134,7 @@ impl GpuMemory {
 
     /// Makes the driver's synchronous copies on this allocation complete before they return, so that NIC accesses
     /// cannot overtake them.
-    fn wait_for_copies(&self) -> Result<()> {
+    fn enable_sync_memops(&self) -> Result<()> {
         self.context.bind()?;
         let on: u32 = 1;
         let attribute = sys::CUpointer_attribute::CU_POINTER_ATTRIBUTE_SYNC_MEMOPS;
@@ -147,9 +147,8 @@ impl GpuMemory {
 
 /// Checks that `len` bytes at offset `at` are within the allocation (`address`, `size`) and aligned to `page`.
 fn exportable(address: u64, size: usize, at: usize, len: usize, page: usize) -> Result<()> {
-    let refuse = |because: String| {
-        Err(DeviceError::Unsupported(format!("CUDA: cannot export GPU memory as a dmabuf: {because}")))
-    };
+    let refuse =
+        |reason: String| Err(DeviceError::Unsupported(format!("CUDA: cannot export GPU memory as a dmabuf: {reason}")));
     let begin = address + at as u64;
     if len == 0 || at.checked_add(len).is_none_or(|end| end > size) {
         return refuse(format!("{len} bytes at offset {at} are not within the allocation of {size} bytes"));
@@ -164,14 +163,14 @@ fn exportable(address: u64, size: usize, at: usize, len: usize, page: usize) -> 
 
 impl Drop for GpuMemory {
     fn drop(&mut self) {
-        let (context, address, place) = (self.context.clone(), self.address, self.place);
-        self.context.quiet().free(move || {
+        let (context, address, placement) = (self.context.clone(), self.address, self.placement);
+        self.context.deferred_free().free(move || {
             if context.bind().is_ok() {
                 // SAFETY: allocated in `new` or `at`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe {
-                    match place {
-                        Place::Gpu => result::free_sync(address),
-                        Place::Host => result::free_host(address as *mut c_void),
+                    match placement {
+                        Placement::Gpu => result::free_sync(address),
+                        Placement::Host => result::free_host(address as *mut c_void),
                     }
                 };
             }
@@ -181,18 +180,18 @@ impl Drop for GpuMemory {
 
 /// The GPU's large page size. Allocations of whole large pages are aligned to it, whereas smaller ones share a page
 /// with others (seen on an H200) and need not be aligned to a host page.
-const WHOLE: usize = 2 << 20;
+const GPU_PAGE: usize = 2 << 20;
 
 /// GPU memory rounded up to whole large pages, so that all of it can be exported as a dma-buf.
-pub struct WholePages {
+pub struct ExportableMemory {
     memory: GpuMemory,
     len: usize,
 }
 
-impl WholePages {
+impl ExportableMemory {
     /// Allocates `len` bytes. `what` labels the allocation in error messages.
     pub fn new(context: &Arc<Context>, len: usize, what: &str) -> Result<Self> {
-        Ok(Self { memory: GpuMemory::new(context, len.max(1).next_multiple_of(WHOLE), what)?, len })
+        Ok(Self { memory: GpuMemory::new(context, len.max(1).next_multiple_of(GPU_PAGE), what)?, len })
     }
 
     /// Exports a range as a dma-buf: see [`GpuMemory::export`].
@@ -203,7 +202,7 @@ impl WholePages {
 
 // SAFETY: the allocation lives as long as this value. Only stream copies and kernels access it; it is never borrowed as
 // a slice.
-unsafe impl GpuRange for WholePages {
+unsafe impl GpuRange for ExportableMemory {
     fn device_address(&self) -> u64 {
         self.memory.address
     }
@@ -213,7 +212,7 @@ unsafe impl GpuRange for WholePages {
     }
 
     fn prepare(&self) -> std::result::Result<(), String> {
-        self.memory.wait_for_copies().map_err(|e| e.to_string())
+        self.memory.enable_sync_memops().map_err(|e| e.to_string())
     }
 
     fn export(&self) -> std::result::Result<Dmabuf, String> {
@@ -225,7 +224,7 @@ unsafe impl GpuRange for WholePages {
     fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, String> {
         let make = || {
             let (context, stream) = (&self.memory.context, Stream::new(&self.memory.context, true)?);
-            context.quiet().take_guests();
+            context.deferred_free().expect_external_kernels();
             Ok::<_, DeviceError>(Queue { stream, spare: Arc::new(Self::new(context, 1, "a transport's stream")?) })
         };
         make().map(|queue| Box::new(queue) as Box<dyn GpuQueue>).map_err(|e| e.to_string())
@@ -235,7 +234,7 @@ unsafe impl GpuRange for WholePages {
 /// A stream for a library that copies with its own kernels (NCCL).
 struct Queue {
     stream: Stream,
-    spare: Arc<WholePages>,
+    spare: Arc<ExportableMemory>,
 }
 
 // SAFETY: the stream lives as long as this value.
@@ -260,36 +259,40 @@ unsafe impl GpuQueue for Queue {
 /// The GPU memory of a KV pool. Copies to and from it are ordered after all work on the device's stream, and block
 /// until they finish.
 pub struct KvMemory {
-    pages: Arc<WholePages>,
+    pages: Arc<ExportableMemory>,
     /// Pinned host regions that are frequent targets of KV copies.
-    reached: Mutex<Vec<Reached>>,
-    copies: Copies,
+    registered: Mutex<Vec<Registered>>,
+    copies: BatchedCopy,
     stream: Arc<Stream>,
 }
 
 impl KvMemory {
     pub fn new(stream: &Arc<Stream>, kernels: &Kernels, len: usize) -> Result<Self> {
-        let pages = Arc::new(WholePages::new(stream.context(), len, "the KV pool")?);
-        Ok(Self { pages, reached: Mutex::default(), copies: Copies::new(kernels)?, stream: stream.clone() })
+        let pages = Arc::new(ExportableMemory::new(stream.context(), len, "the KV pool")?);
+        Ok(Self { pages, registered: Mutex::default(), copies: BatchedCopy::new(kernels)?, stream: stream.clone() })
     }
 
     /// The device address of `offset`, after checking that `len` bytes there are within the pool.
-    fn place(&self, offset: usize, len: usize) -> u64 {
+    fn checked_address(&self, offset: usize, len: usize) -> u64 {
         assert!(offset.checked_add(len).is_some_and(|end| end <= self.pages.len), "copy exceeds the KV pool");
         self.pages.memory.address + offset as u64
     }
 
     /// Copies `len` bytes for each (pool offset, device address) in `parts`. `direction` maps the two addresses to
     /// (destination, source).
-    fn copy_near(
+    fn copy_on_device(
         &self,
         parts: &[(usize, u64)],
         len: usize,
-        way: fn(u64, u64) -> (u64, u64),
+        direction: fn(u64, u64) -> (u64, u64),
     ) -> std::result::Result<(), String> {
         let copy = || {
             self.stream.context().bind()?;
-            self.copies.run(&self.stream, parts.iter().map(|&(at, there)| way(self.place(at, len), there)), len)?;
+            self.copies.run(
+                &self.stream,
+                parts.iter().map(|&(at, other_address)| direction(self.checked_address(at, len), other_address)),
+                len,
+            )?;
             self.stream.synchronize()
         };
         copy().map_err(|e: DeviceError| e.to_string())
@@ -315,7 +318,7 @@ impl DeviceMemory for KvMemory {
     }
 
     fn read(&self, offset: usize, to: &mut [u8]) -> std::result::Result<(), String> {
-        let from = self.place(offset, to.len());
+        let from = self.checked_address(offset, to.len());
         let mut copy = || {
             self.stream.context().bind()?;
             // SAFETY: the range was checked, and `to` outlives the copy because the stream is synchronized below.
@@ -327,16 +330,16 @@ impl DeviceMemory for KvMemory {
     }
 
     fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> std::result::Result<(), String> {
-        let reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(reached) = reached.iter().find(|reached| std::ptr::eq(&**reached.memory(), to)) {
+        let registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(registered) = registered.iter().find(|registered| std::ptr::eq(&**registered.memory(), to)) {
             assert!(parts.iter().all(|(_, at)| at + len <= to.len()), "copy exceeds the destination");
             return self
-                .copy_out(&parts.iter().map(|&(from, at)| (from, reached.address(at))).collect::<Vec<_>>(), len);
+                .copy_out(&parts.iter().map(|&(from, at)| (from, registered.address(at))).collect::<Vec<_>>(), len);
         }
         let copy = || {
             self.stream.context().bind()?;
             for &(from, at) in parts {
-                copy_out(&self.stream, self.place(from, len), to, at, len)?;
+                copy_out(&self.stream, self.checked_address(from, len), to, at, len)?;
             }
             self.stream.synchronize()
         };
@@ -344,21 +347,21 @@ impl DeviceMemory for KvMemory {
     }
 
     fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> std::result::Result<(), String> {
-        self.copy_near(parts, len, |here, there| (there, here))
+        self.copy_on_device(parts, len, |pool_address, other_address| (other_address, pool_address))
     }
 
     fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> std::result::Result<(), String> {
-        self.copy_near(parts, len, |here, there| (here, there))
+        self.copy_on_device(parts, len, |pool_address, other_address| (pool_address, other_address))
     }
 
     fn reach(&self, memory: &Arc<Memory>) -> std::result::Result<(), String> {
-        let reached = Reached::new(self.stream.context(), memory).map_err(|e| e.to_string())?;
-        self.reached.lock().unwrap_or_else(PoisonError::into_inner).push(reached);
+        let registered = Registered::new(self.stream.context(), memory).map_err(|e| e.to_string())?;
+        self.registered.lock().unwrap_or_else(PoisonError::into_inner).push(registered);
         Ok(())
     }
 
     fn write(&self, offset: usize, from: &[u8]) -> std::result::Result<(), String> {
-        let to = self.place(offset, from.len());
+        let to = self.checked_address(offset, from.len());
         let copy = || {
             self.stream.context().bind()?;
             // SAFETY: as in `read`.
@@ -371,12 +374,12 @@ impl DeviceMemory for KvMemory {
 }
 
 /// Allocates pinned (page-locked) host memory, mapped at the same address on the GPU.
-fn lock_host(context: &Arc<Context>, len: usize) -> Result<*mut c_void> {
+fn alloc_pinned(context: &Arc<Context>, len: usize) -> Result<*mut c_void> {
     context.bind()?;
     let flags = sys::CU_MEMHOSTALLOC_PORTABLE | sys::CU_MEMHOSTALLOC_DEVICEMAP;
     // SAFETY: only allocates; the memory is not read.
     unsafe { result::malloc_host(len.max(1), flags) }.map_err(|e| match e.0 {
-        OUT_OF_MEMORY => no_pinned_room(len),
+        OUT_OF_MEMORY => out_of_pinned_memory(len),
         _ => failed(&format!("pinning {:.1} MiB of host memory", len as f64 / (1 << 20) as f64), e),
     })
 }
@@ -396,7 +399,7 @@ unsafe impl Sync for Pinned {}
 impl Pinned {
     /// Allocates `len` zeroed bytes. The memory is cached rather than write-combined, so host reads are fast.
     pub fn new(context: &Arc<Context>, len: usize) -> Result<Self> {
-        let (pointer, len) = (lock_host(context, len)?, len.max(1));
+        let (pointer, len) = (alloc_pinned(context, len)?, len.max(1));
         // SAFETY: allocated just now, with this length.
         unsafe { std::ptr::write_bytes(pointer.cast::<u8>(), 0, len) };
         Ok(Self { context: context.clone(), pointer, len })
@@ -423,7 +426,7 @@ impl Pinned {
 impl Drop for Pinned {
     fn drop(&mut self) {
         let (context, address) = (self.context.clone(), self.pointer as usize);
-        self.context.quiet().free(move || {
+        self.context.deferred_free().free(move || {
             if context.bind().is_ok() {
                 // SAFETY: allocated in `new`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe { result::free_host(address as *mut c_void) };
@@ -462,12 +465,12 @@ pub fn copy_out(stream: &Stream, from: u64, to: &Memory, at: usize, len: usize) 
 }
 
 /// Existing host memory, pinned and registered with CUDA, so that the GPU can access it at its host address.
-pub struct Reached {
+pub struct Registered {
     context: Arc<Context>,
     memory: Arc<Memory>,
 }
 
-impl Reached {
+impl Registered {
     pub fn new(context: &Arc<Context>, memory: &Arc<Memory>) -> Result<Self> {
         context.bind()?;
         let begun = Instant::now();
@@ -475,18 +478,18 @@ impl Reached {
         let (begin, len) = (memory.as_ptr().cast::<c_void>(), memory.len());
         // SAFETY: the mapping lives as long as `memory`, which is held until it is unregistered.
         unsafe { sys::cuMemHostRegister_v2(begin, len, flags) }.result().map_err(|e| match e.0 {
-            OUT_OF_MEMORY => no_pinned_room(len),
+            OUT_OF_MEMORY => out_of_pinned_memory(len),
             _ => failed(&format!("pinning {:.1} MiB of shared memory", len as f64 / (1 << 20) as f64), e),
         })?;
         tracing::debug!(bytes = len, took = ?begun.elapsed(), "pinned host memory for the GPU");
-        let reached = Self { context: context.clone(), memory: memory.clone() };
+        let registered = Self { context: context.clone(), memory: memory.clone() };
         let mut address = 0;
         // SAFETY: the memory was registered just now; one address is written.
         unsafe { sys::cuMemHostGetDevicePointer_v2(&mut address, begin, 0) }
             .result()
             .map_err(|e| failed("querying the device address of pinned memory", e))?;
         match address == begin as u64 {
-            true => Ok(reached),
+            true => Ok(registered),
             false => Err(DeviceError::Unsupported(
                 "CUDA: this GPU does not map pinned host memory at its host address".into(),
             )),
@@ -504,10 +507,10 @@ impl Reached {
     }
 }
 
-impl Drop for Reached {
+impl Drop for Registered {
     fn drop(&mut self) {
         let (context, memory) = (self.context.clone(), self.memory.clone());
-        self.context.quiet().free(move || {
+        self.context.deferred_free().free(move || {
             if context.bind().is_ok() {
                 // SAFETY: registered in `new`; the owner waited for all work that used it before dropping it.
                 let _ = unsafe { sys::cuMemHostUnregister(memory.as_ptr().cast()) };
@@ -525,7 +528,7 @@ mod tests {
         let (at, size) = (0x7f12_3440_0000, 4 << 20);
         assert!(exportable(at, size, 0, size, 4096).is_ok());
         assert!(exportable(at, size, 64 << 10, 64 << 10, 64 << 10).is_ok());
-        let refused = [
+        let cases = [
             (at, 0, 0, 4096, "not within the allocation"),
             (at, size, 4096, 4096, "not within the allocation"),
             (at, usize::MAX, 4096, 4096, "not within the allocation"),
@@ -534,9 +537,9 @@ mod tests {
             (at + 512, 4096, 0, 4096, "address 0x7f1234400200"),
             (at, 4096, 4096, 64 << 10, "not aligned to the host page size of 65536 bytes"),
         ];
-        for (address, len, offset, page, told) in refused {
+        for (address, len, offset, page, expected) in cases {
             let error = exportable(address, size, offset, len, page).expect_err("the range is invalid").to_string();
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cudarc::driver::result;
 use cudarc::driver::sys;
 
-use crate::device::cuda::driver::deferred_free::Quiet;
+use crate::device::cuda::driver::deferred_free::DeferredFree;
 pub use crate::device::cuda::driver::errors::failed;
 use crate::device::{DeviceError, Result};
 
@@ -32,7 +32,7 @@ use crate::device::{DeviceError, Result};
 /// # Safety
 ///
 /// The process must still be single-threaded and must not have used a GPU.
-pub unsafe fn have_queues() {
+pub unsafe fn set_max_connections() {
     const NAME: &str = "CUDA_DEVICE_MAX_CONNECTIONS";
     if std::env::var_os(NAME).is_none() {
         // SAFETY: no other thread accesses the environment, as the caller guarantees.
@@ -46,7 +46,7 @@ pub fn count() -> Result<usize> {
     if !unsafe { sys::is_culib_present() } {
         return Err(DeviceError::Unsupported("CUDA: libcuda.so.1, NVIDIA's driver library, was not found".into()));
     }
-    crate::device::cuda::driver::symbols::driver()?;
+    crate::device::cuda::driver::symbols::check_driver()?;
     result::init().map_err(|e| failed("initializing the CUDA driver", e))?;
     result::device::get_count().map(|n| n as usize).map_err(|e| failed("counting GPUs", e))
 }
@@ -109,7 +109,7 @@ pub struct Context {
     device: sys::CUdevice,
     context: sys::CUcontext,
     properties: Properties,
-    quiet: Quiet,
+    deferred_free: DeferredFree,
 }
 
 // SAFETY: a context is a handle that any thread may make current.
@@ -125,7 +125,7 @@ impl Context {
         // SAFETY: the driver just returned `device`.
         let context =
             unsafe { result::primary_ctx::retain(device) }.map_err(|e| failed("creating the CUDA context", e))?;
-        let context = Arc::new(Self { device, context, properties, quiet: Quiet::of(device) });
+        let context = Arc::new(Self { device, context, properties, deferred_free: DeferredFree::for_device(device) });
         context.bind()?;
         Ok(context)
     }
@@ -145,14 +145,14 @@ impl Context {
         &self.properties
     }
 
-    pub fn quiet(&self) -> &Quiet {
-        &self.quiet
+    pub fn deferred_free(&self) -> &DeferredFree {
+        &self.deferred_free
     }
 
     /// Free GPU memory in bytes, taking all processes into account.
     pub fn free_memory(&self) -> Result<usize> {
         self.bind()?;
-        self.quiet.free_due();
+        self.deferred_free.free_pending();
         result::mem_get_info().map(|(free, _)| free).map_err(|e| failed("querying free GPU memory", e))
     }
 
@@ -234,7 +234,7 @@ pub struct Stream {
     context: Arc<Context>,
     stream: sys::CUstream,
     /// The stream is being captured into a CUDA graph.
-    records: AtomicBool,
+    capturing: AtomicBool,
 }
 
 // SAFETY: a stream is a handle that any thread with the context may use.
@@ -244,15 +244,15 @@ unsafe impl Sync for Stream {}
 
 impl Stream {
     /// Creates a non-blocking stream of the highest or the lowest priority.
-    pub fn new(context: &Arc<Context>, urgent: bool) -> Result<Self> {
+    pub fn new(context: &Arc<Context>, high_priority: bool) -> Result<Self> {
         context.bind()?;
         let make = || {
             let (least, greatest) = result::stream::get_priority_range()?;
-            let priority = if urgent { greatest } else { least };
+            let priority = if high_priority { greatest } else { least };
             result::stream::create_with_priority(result::stream::StreamKind::NonBlocking, priority)
         };
         let stream = make().map_err(|e| failed("creating a CUDA stream", e))?;
-        Ok(Self { context: context.clone(), stream, records: AtomicBool::new(false) })
+        Ok(Self { context: context.clone(), stream, capturing: AtomicBool::new(false) })
     }
 
     pub fn context(&self) -> &Arc<Context> {
@@ -289,15 +289,20 @@ impl Stream {
     /// The word must stay accessible to this GPU until the stream has passed the wait, and must eventually reach
     /// `value`.
     pub unsafe fn wait_for_word(&self, address: u64, value: u32) -> Result<()> {
-        let least = sys::CUstreamWaitValue_flags::CU_STREAM_WAIT_VALUE_GEQ as u32;
+        let flags = sys::CUstreamWaitValue_flags::CU_STREAM_WAIT_VALUE_GEQ as u32;
         // SAFETY: guaranteed by the caller.
-        let given = self.may_wait(|| unsafe { sys::cuStreamWaitValue32_v2(self.stream, address, value, least) });
-        given.result().map_err(|e| failed("enqueuing cuStreamWaitValue32", e))
+        let status =
+            self.enqueue_blocking(|| unsafe { sys::cuStreamWaitValue32_v2(self.stream, address, value, flags) });
+        status.result().map_err(|e| failed("enqueuing cuStreamWaitValue32", e))
     }
 
     /// Enqueues work that may block on a peer, and registers the stream with [`DeferredFree`].
-    pub fn may_wait<T>(&self, give: impl FnOnce() -> T) -> T {
-        if self.records.load(Ordering::Relaxed) { give() } else { self.context.quiet.wait(self.stream, give) }
+    pub fn enqueue_blocking<T>(&self, enqueue: impl FnOnce() -> T) -> T {
+        if self.capturing.load(Ordering::Relaxed) {
+            enqueue()
+        } else {
+            self.context.deferred_free.enqueue_blocking(self.stream, enqueue)
+        }
     }
 
     /// Writes `value` to `address` once all earlier work has finished and is visible system-wide.
@@ -315,8 +320,8 @@ impl Stream {
     /// Begins capturing enqueued work into a CUDA graph instead of running it.
     pub fn begin_capture(&self) -> Result<()> {
         // A capturing stream must not be queried.
-        self.context.quiet.forget(self.stream);
-        self.records.store(true, Ordering::Relaxed);
+        self.context.deferred_free.forget(self.stream);
+        self.capturing.store(true, Ordering::Relaxed);
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
         // SAFETY: the stream is valid.
         unsafe { result::stream::begin_capture(self.stream, mode) }.map_err(|e| failed("capturing a CUDA graph", e))
@@ -324,16 +329,16 @@ impl Stream {
 
     /// Ends the capture and instantiates the CUDA graph.
     pub fn end_capture(&self) -> Result<Graph> {
-        self.records.store(false, Ordering::Relaxed);
+        self.capturing.store(false, Ordering::Relaxed);
         // SAFETY: the stream is valid; the graph is instantiated and then destroyed exactly once.
         unsafe {
             let graph = result::stream::end_capture(self.stream).map_err(|e| failed("capturing a CUDA graph", e))?;
             if graph.is_null() {
                 return Err(DeviceError::System("capturing a CUDA graph: the capture was invalidated".into()));
             }
-            let made = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
+            let instantiated = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
             let _ = result::graph::destroy(graph);
-            made.map(|exec| Graph { exec }).map_err(|e| failed("instantiating a CUDA graph", e))
+            instantiated.map(|exec| Graph { exec }).map_err(|e| failed("instantiating a CUDA graph", e))
         }
     }
 
@@ -342,7 +347,10 @@ impl Stream {
         // SAFETY: both handles are valid, and the memory that the graph uses lives as long as the device.
         let launch = || unsafe { result::graph::launch(graph.exec, self.stream) };
         // The graph may wait for creditors.
-        self.context.quiet.wait(self.stream, launch).map_err(|e| failed("launching a CUDA graph", e))
+        self.context
+            .deferred_free
+            .enqueue_blocking(self.stream, launch)
+            .map_err(|e| failed("launching a CUDA graph", e))
     }
 
     /// The driver's handle.
@@ -353,7 +361,7 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.context.quiet.forget(self.stream);
+        self.context.deferred_free.forget(self.stream);
         if self.context.bind().is_ok() {
             // SAFETY: created in `new` and not used afterwards.
             let _ = unsafe { result::stream::destroy(self.stream) };
@@ -425,7 +433,7 @@ impl Drop for Event {
 
 /// A kernel launch configuration.
 #[derive(Clone, Copy, Debug)]
-pub struct Launch {
+pub struct LaunchConfig {
     /// Thread blocks per dimension.
     pub grid: (u32, u32, u32),
     /// Threads per thread block.
@@ -435,7 +443,7 @@ pub struct Launch {
     /// Thread blocks per cluster, along x; 1 disables clusters.
     pub cluster: u32,
     /// Programmatic dependent launch (PDL): the kernel may start before its predecessor ends, and waits for it itself.
-    pub overlaps: bool,
+    pub pdl: bool,
 }
 
 /// A kernel in a loaded module.
@@ -500,7 +508,7 @@ impl Module {
 impl Function {
     /// Requests the maximum shared memory carveout, so that thread blocks that need nearly all shared memory can run on
     /// an SM alongside this kernel. An SM's carveout changes only while the SM is empty.
-    pub fn leave_memory(self) -> Result<()> {
+    pub fn prefer_max_carveout(self) -> Result<()> {
         let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_PREFERRED_SHARED_MEMORY_CARVEOUT;
         // SAFETY: its module lives as long as the context.
         unsafe { result::function::set_function_attribute(self.function, attribute, 100) }
@@ -513,30 +521,35 @@ impl Function {
     ///
     /// The arguments must match the kernel's parameters, and every address in them must stay valid for the kernel's
     /// accesses until it has finished.
-    pub unsafe fn launch(self, stream: &Stream, how: Launch, arguments: &mut [*mut std::ffi::c_void]) -> Result<()> {
+    pub unsafe fn launch(
+        self,
+        stream: &Stream,
+        options: LaunchConfig,
+        arguments: &mut [*mut std::ffi::c_void],
+    ) -> Result<()> {
         // SAFETY: all zeros is a valid attribute, which the driver ignores.
         let mut attributes: [sys::CUlaunchAttribute; 2] = unsafe { MaybeUninit::zeroed().assume_init() };
         let mut count = 0;
-        if how.overlaps {
+        if options.pdl {
             attributes[0].id = sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION;
             attributes[0].value.programmaticStreamSerializationAllowed = 1;
             count = 1;
         }
-        if how.cluster > 1 {
+        if options.cluster > 1 {
             attributes[count].id = sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_CLUSTER_DIMENSION;
-            attributes[count].value.clusterDim.x = how.cluster;
+            attributes[count].value.clusterDim.x = options.cluster;
             attributes[count].value.clusterDim.y = 1;
             attributes[count].value.clusterDim.z = 1;
             count += 1;
         }
         let config = sys::CUlaunchConfig {
-            gridDimX: how.grid.0,
-            gridDimY: how.grid.1,
-            gridDimZ: how.grid.2,
-            blockDimX: how.block,
+            gridDimX: options.grid.0,
+            gridDimY: options.grid.1,
+            gridDimZ: options.grid.2,
+            blockDimX: options.block,
             blockDimY: 1,
             blockDimZ: 1,
-            sharedMemBytes: how.shared,
+            sharedMemBytes: options.shared,
             hStream: stream.stream,
             attrs: attributes.as_mut_ptr(),
             numAttrs: count as u32,
@@ -548,7 +561,7 @@ impl Function {
     }
 
     /// Maximum resident clusters of `cluster` thread blocks, each with `block` threads and `shared` bytes.
-    pub fn clusters(self, block: u32, shared: u32, cluster: u32) -> Result<u32> {
+    pub fn max_active_clusters(self, block: u32, shared: u32, cluster: u32) -> Result<u32> {
         // SAFETY: all zeros is a valid attribute, which the driver ignores.
         let mut attribute: sys::CUlaunchAttribute = unsafe { MaybeUninit::zeroed().assume_init() };
         attribute.id = sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_CLUSTER_DIMENSION;

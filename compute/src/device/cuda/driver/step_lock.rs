@@ -22,13 +22,13 @@ struct Shared {
 static GPUS: Mutex<BTreeMap<usize, Weak<Shared>>> = Mutex::new(BTreeMap::new());
 
 /// One engine's handle on its GPU's step lock.
-pub struct Turns {
+pub struct StepLock {
     shared: Arc<Shared>,
     ended: Arc<Event>,
-    mine: bool,
+    held: bool,
 }
 
-impl Turns {
+impl StepLock {
     pub fn new(context: &Context, ordinal: usize) -> Result<Self> {
         let mut gpus = GPUS.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = gpus.get(&ordinal).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -36,31 +36,31 @@ impl Turns {
             gpus.insert(ordinal, Arc::downgrade(&shared));
             shared
         });
-        Ok(Self { shared, ended: Arc::new(Event::new(context, false)?), mine: false })
+        Ok(Self { shared, ended: Arc::new(Event::new(context, false)?), held: false })
     }
 
     /// Call before enqueuing a step. Takes the lock and makes `stream` wait for another engine's last step.
-    pub fn take(&mut self, stream: &Stream) -> Result<()> {
-        if self.mine {
+    pub fn acquire(&mut self, stream: &Stream) -> Result<()> {
+        if self.held {
             return Ok(());
         }
         let mut last = self.shared.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = loop {
+        let previous = loop {
             match last.take() {
-                Some(before) => break before,
+                Some(previous) => break previous,
                 None => last = self.shared.free.wait(last).unwrap_or_else(PoisonError::into_inner),
             }
         };
-        self.mine = true;
-        match before {
-            Some(before) if !Arc::ptr_eq(&before, &self.ended) => stream.wait_for(&before),
+        self.held = true;
+        match previous {
+            Some(previous) if !Arc::ptr_eq(&previous, &self.ended) => stream.wait_for(&previous),
             _ => Ok(()),
         }
     }
 
     /// Call once the step is fully enqueued, or abandoned.
-    pub fn give(&mut self, stream: &Stream) -> Result<()> {
-        if !std::mem::take(&mut self.mine) {
+    pub fn release(&mut self, stream: &Stream) -> Result<()> {
+        if !std::mem::take(&mut self.held) {
             return Ok(());
         }
         let recorded = self.ended.record(stream);
@@ -70,9 +70,9 @@ impl Turns {
     }
 }
 
-impl Drop for Turns {
+impl Drop for StepLock {
     fn drop(&mut self) {
-        if self.mine {
+        if self.held {
             *self.shared.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(None);
             self.shared.free.notify_one();
         }

@@ -76,7 +76,7 @@ pub const DRIVER: &[&str] = &[
 ];
 
 /// Functions of libcublasLt.so.13.
-pub const MATRICES: &[&str] = &[
+pub const CUBLASLT: &[&str] = &[
     "cublasLtCreate",
     "cublasLtDestroy",
     "cublasLtMatmul",
@@ -93,7 +93,7 @@ pub const MATRICES: &[&str] = &[
 ];
 
 /// Checks the driver library, which must already have been found.
-pub fn driver() -> Result<()> {
+pub fn check_driver() -> Result<()> {
     // SAFETY: the library was found before; symbols are looked up by name.
     let library = unsafe { cudarc::driver::sys::culib() };
     // SAFETY: as above; nothing is called.
@@ -104,30 +104,30 @@ pub fn driver() -> Result<()> {
     let mut version: c_int = 0;
     // SAFETY: `cuDriverGetVersion` has had this signature in every driver version; it writes one integer.
     unsafe {
-        if let Ok(ask) = library.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(b"cuDriverGetVersion\0") {
-            ask(&mut version);
+        if let Ok(get_version) = library.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(b"cuDriverGetVersion\0") {
+            get_version(&mut version);
         }
     }
     Err(too_old(&missing, version))
 }
 
 fn too_old(missing: &[&str], version: c_int) -> DeviceError {
-    let made_for = match version {
+    let version_note = match version {
         1.. => format!(" (CUDA {}.{})", version / 1000, version % 1000 / 10),
         _ => String::new(),
     };
     DeviceError::Unsupported(format!(
-        "CUDA: the driver{made_for} is too old: it lacks {}; install a driver for CUDA 13 (580 or newer)",
+        "CUDA: the driver{version_note} is too old: it lacks {}; install a driver for CUDA 13 (580 or newer)",
         listed(missing)
     ))
 }
 
 /// Checks cuBLASLt, which must already have been found.
-pub fn matrices() -> Result<()> {
+pub fn check_cublaslt() -> Result<()> {
     // SAFETY: the library was found before; symbols are looked up by name.
     let library = unsafe { cudarc::cublaslt::sys::culib() };
     // SAFETY: as above; nothing is called.
-    let missing = missing(MATRICES, |name| unsafe { library.get::<*const c_void>(name).is_ok() });
+    let missing = missing(CUBLASLT, |name| unsafe { library.get::<*const c_void>(name).is_ok() });
     if missing.is_empty() {
         return Ok(());
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     /// The cudarc wrappers that we use, and the library functions that each calls.
-    const BY_WAY_OF: &[(&str, &[&str])] = &[
+    const WRAPPERS: &[(&str, &[&str])] = &[
         ("ctx::set_current", &["cuCtxSetCurrent"]),
         ("ctx::synchronize", &["cuCtxSynchronize"]),
         ("device::get", &["cuDeviceGet"]),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_called_is_asked_for() {
+    fn symbol_lists_match_the_calls_in_the_source() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/device/cuda");
         let mut called = BTreeSet::new();
         let mut unread = vec![folder];
@@ -241,19 +241,19 @@ mod tests {
                 if path.starts_with("stream::StreamKind") || path.starts_with(|c: char| c.is_ascii_uppercase()) {
                     continue;
                 }
-                let way = BY_WAY_OF.iter().find(|(way, _)| *way == path);
-                let (_, names) = way
+                let wrapper = WRAPPERS.iter().find(|(wrapper, _)| *wrapper == path);
+                let (_, names) = wrapper
                     .unwrap_or_else(|| panic!("{path}: add this wrapper and the functions that it calls to WRAPPERS"));
                 called.extend(names.iter().map(|name| (*name).to_owned()));
             }
         }
         called.insert("cuGetErrorString".into());
-        let asked: BTreeSet<String> = DRIVER.iter().chain(MATRICES).map(|name| (*name).to_owned()).collect();
-        assert_eq!(called, asked);
+        let listed_symbols: BTreeSet<String> = DRIVER.iter().chain(CUBLASLT).map(|name| (*name).to_owned()).collect();
+        assert_eq!(called, listed_symbols);
     }
 
     #[test]
-    fn who_has_an_old_driver_is_told_what_it_lacks() {
+    fn old_driver_error_lists_missing_symbols() {
         let has = |name: &[u8]| name != b"cuGraphLaunch\0" && name != b"cuInit\0";
         let missing = missing(DRIVER, has);
         assert_eq!(missing, ["cuGraphLaunch", "cuInit"]);

@@ -17,57 +17,57 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use distkv_fabric::Memory;
 
-use super::batched_copy::Copies;
-use super::inbox::{Inboxes, Met};
-use super::responder::Answers;
+use super::batched_copy::BatchedCopy;
+use super::inbox::{CudaInboxAllocator, JoinedInboxes};
+use super::responder::Responder;
 use crate::device::cuda::api;
-use crate::device::cuda::attention::paged::Ends;
+use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{Pinned, Reached, copy_in, copy_out};
+use crate::device::cuda::driver::memory::{Pinned, Registered, copy_in, copy_out};
 use crate::device::cuda::element::Element;
-use crate::device::inbox::{InboxMaker, InboxSize};
+use crate::device::inbox::{InboxAllocator, InboxSize};
 use crate::device::{
-    AttentionShape, DeviceError, DirectEnds, HeldStep, HolderKernel, LayerAttention, Result, SlotBody,
+    AttentionShape, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody,
 };
 use crate::kv::exchange::{Joins, QueryDtype};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId};
 
 /// Polls of the completion word between checks for a stream error.
-const LOOKS: u32 = 1 << 14;
+const POLLS: u32 = 1 << 14;
 /// Maximum joined lanes. The GPU has 32 hardware work queues, and a waiting stream blocks the others in its queue.
-const MOST_JOINED: usize = 16;
+const MAX_JOINED: usize = 16;
 /// Maximum layers for a joined lane. All launches of a step must fit in the driver's launch queue, because a thread
 /// that blocks on a full queue serves no other debtor.
-const MOST_LAYERS: usize = 160;
+const MAX_LAYERS: usize = 160;
 
 /// The creditor backend for a KV pool in GPU memory.
 pub struct CudaHolder {
     // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: crate::device::cuda::Drain,
     element: Element,
-    answers: Answers,
+    responder: Responder,
     /// The registered host memory of all live lanes.
-    reached: Vec<Reached>,
+    registered: Vec<Registered>,
     joined: BTreeMap<u64, Joined>,
     /// Staging buffer for queries and partials whose dtype differs from the compute dtype.
     converted: Option<Pinned>,
-    inboxes: Arc<Inboxes>,
+    inboxes: Arc<CudaInboxAllocator>,
     /// The GPU writes `count` here when the partials are ready.
-    answered: Pinned,
+    completed: Pinned,
     count: u32,
     open_gate: Kernel,
-    copies: Copies,
+    copies: BatchedCopy,
     kernels: Arc<Kernels>,
     context: Arc<Context>,
 }
 
 /// A lane whose two devices access each other's inboxes directly.
 struct Joined {
-    answers: Answers,
+    responder: Responder,
     layers: Arc<[LayerAttention]>,
-    met: Met,
+    inboxes: JoinedInboxes,
 }
 
 impl CudaHolder {
@@ -76,37 +76,37 @@ impl CudaHolder {
         context: &Arc<Context>,
         kernels: &Arc<Kernels>,
         element: Element,
-        inboxes: Arc<Inboxes>,
+        inboxes: Arc<CudaInboxAllocator>,
     ) -> Result<Self> {
         Ok(Self {
             _drain: crate::device::cuda::Drain(context.clone()),
             element,
             inboxes,
-            answers: Answers::new(context, kernels, element, 0)?,
-            reached: Vec::new(),
+            responder: Responder::new(context, kernels, element, 0)?,
+            registered: Vec::new(),
             joined: BTreeMap::new(),
             converted: None,
-            answered: Pinned::new(context, size_of::<u32>())?,
+            completed: Pinned::new(context, size_of::<u32>())?,
             count: 0,
             open_gate: kernels.plain("open_gate", 0)?,
-            copies: Copies::new(kernels)?,
+            copies: BatchedCopy::new(kernels)?,
             kernels: kernels.clone(),
             context: context.clone(),
         })
     }
 
     /// Waits for the last launch by polling, because a thread that sleeps on the GPU wakes tens of microseconds late.
-    fn await_answer(&self) -> Result<()> {
+    fn wait_for_completion(&self) -> Result<()> {
         // SAFETY: the word is pinned and aligned, and the GPU also writes it atomically.
-        let word = unsafe { AtomicU32::from_ptr(self.answered.address() as *mut u32) };
+        let word = unsafe { AtomicU32::from_ptr(self.completed.address() as *mut u32) };
         loop {
-            for _ in 0..LOOKS {
+            for _ in 0..POLLS {
                 if word.load(Ordering::Acquire) == self.count {
                     return Ok(());
                 }
                 std::hint::spin_loop();
             }
-            if self.answers.stream.is_done()? && word.load(Ordering::Acquire) != self.count {
+            if self.responder.stream.is_done()? && word.load(Ordering::Acquire) != self.count {
                 return Err(DeviceError::System(
                     "CUDA: the creditor's stream finished without signaling its partials".into(),
                 ));
@@ -124,7 +124,7 @@ impl CudaHolder {
         }
         let memory = self.converted.as_mut().expect("allocated above");
         let to = bytemuck::cast_slice_mut::<u8, u16>(&mut memory.bytes_mut()[..bytes]);
-        body.dtype.each(body.queries, |i, value| to[i] = element.narrow(value));
+        body.dtype.each(body.queries, |i, value| to[i] = element.downcast(value));
         Ok((memory.address(), memory.address() + bytes as u64))
     }
 
@@ -133,7 +133,7 @@ impl CudaHolder {
         let Some(memory) = &self.converted else { return };
         let bytes = rows * shape.q_width() * self.element.size();
         let (o, lse) = memory.bytes()[bytes..][..bytes + rows * shape.heads * 4].split_at(bytes);
-        let values = bytemuck::cast_slice::<u8, u16>(o).iter().map(|&bits| self.element.widen(bits));
+        let values = bytemuck::cast_slice::<u8, u16>(o).iter().map(|&bits| self.element.upcast(bits));
         let (to, to_lse) = body.partials.split_at_mut(rows * shape.q_width() * body.dtype.size());
         body.dtype.put(to, values);
         to_lse.copy_from_slice(lse);
@@ -143,23 +143,23 @@ impl CudaHolder {
 impl Drop for CudaHolder {
     fn drop(&mut self) {
         // Unblock streams that wait for a debtor, because dropping `_drain` waits for the GPU.
-        self.joined.values().for_each(|joined| joined.met.words.lose());
+        self.joined.values().for_each(|joined| joined.inboxes.words.open_all_gates());
     }
 }
 
 impl HolderKernel for CudaHolder {
-    fn holds(&self, pool: &KvPool) -> bool {
+    fn supports_pool(&self, pool: &KvPool) -> bool {
         pool.device_address().is_some()
     }
 
-    fn reach(&mut self, memory: &Arc<Memory>) -> Result<()> {
-        self.reached.push(Reached::new(&self.context, memory)?);
+    fn register_memory(&mut self, memory: &Arc<Memory>) -> Result<()> {
+        self.registered.push(Registered::new(&self.context, memory)?);
         Ok(())
     }
 
-    fn release(&mut self, memory: &Arc<Memory>) {
+    fn unregister_memory(&mut self, memory: &Arc<Memory>) {
         // No GPU work uses this memory between calls.
-        self.reached.retain(|reached| !Arc::ptr_eq(reached.memory(), memory));
+        self.registered.retain(|registered| !Arc::ptr_eq(registered.memory(), memory));
     }
 
     fn micro_attention(
@@ -172,19 +172,19 @@ impl HolderKernel for CudaHolder {
         let shape = &layer.heads;
         let (rows, width) = (step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>(), shape.q_width());
         assert!(body.queries.len() == rows * width * body.dtype.size(), "query bytes must match the step's rows");
-        let own = body.dtype == self.element.query_dtype();
-        let (q, o) = match own {
+        let same_dtype = body.dtype == self.element.query_dtype();
+        let (q, o) = match same_dtype {
             true => (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64),
             false => self.convert(rows, shape, &body)?,
         };
         self.attend_in_place(layer, pool, step, (q, o))?;
-        if !own {
+        if !same_dtype {
             self.convert_back(rows, shape, &mut body);
         }
         Ok(())
     }
 
-    fn takes_in_place(&self, dtype: QueryDtype) -> bool {
+    fn supports_in_place(&self, dtype: QueryDtype) -> bool {
         dtype == self.element.query_dtype()
     }
 
@@ -196,19 +196,19 @@ impl HolderKernel for CudaHolder {
         (q, o): (u64, u64),
     ) -> Result<()> {
         self.context.bind()?;
-        self.answers.take(pool, step)?;
-        let (rows, width) = (self.answers.rows(), layer.heads.q_width());
+        self.responder.upload_step(pool, step)?;
+        let (rows, width) = (self.responder.rows(), layer.heads.q_width());
         if !q.is_multiple_of(16) || !o.is_multiple_of(16) {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: mailbox for {rows} rows of {width} elements is not 16-byte aligned"
             )));
         }
         let lse = o + (rows * width * self.element.size()) as u64;
-        self.answers.attend(layer, pool, Ends { q, q_stride: width, o, lse })?;
+        self.responder.attend(layer, pool, AttentionIo { q, q_stride: width, o, lse })?;
         self.count = self.count.wrapping_add(1);
         // SAFETY: the word is pinned and lives as long as `self`, which waits for the stream before it is dropped.
-        unsafe { self.answers.stream.write_word(self.answered.address(), self.count)? };
-        self.await_answer()
+        unsafe { self.responder.stream.write_word(self.completed.address(), self.count)? };
+        self.wait_for_completion()
     }
 
     fn attend_joined(
@@ -218,52 +218,52 @@ impl HolderKernel for CudaHolder {
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
-        let places = self.joined.get(&lane).ok_or_else(|| unknown(lane))?.met.places(index);
-        self.attend_in_place(layer, pool, step, places)
+        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.inboxes.addresses(index);
+        self.attend_in_place(layer, pool, step, addresses)
     }
 
     fn joins(&self, _: InstanceId) -> Option<Joins> {
-        (self.joined.len() < MOST_JOINED).then_some(Joins::Always)
+        (self.joined.len() < MAX_JOINED).then_some(Joins::Always)
     }
 
-    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
         Some(self.inboxes.clone())
     }
 
-    fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
+    fn join(&mut self, lane: u64, endpoints: DirectEndpoints) -> Result<()> {
         self.context.bind()?;
-        let (layers, geometry) = (ends.layers.clone(), ends.geometry);
-        let size = InboxSize { layers: ends.words.layers(), geometry, ring: 0 };
+        let (layers, geometry) = (endpoints.layers.clone(), endpoints.geometry);
+        let size = InboxSize { layers: endpoints.words.layers(), geometry, ring: 0 };
         let fits =
-            geometry.dtype == self.element.query_dtype() && size.layers <= MOST_LAYERS && size.layers == layers.len();
-        if self.joined.len() >= MOST_JOINED || !fits {
+            geometry.dtype == self.element.query_dtype() && size.layers <= MAX_LAYERS && size.layers == layers.len();
+        if self.joined.len() >= MAX_JOINED || !fits {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: cannot join a lane of {size:?}: too many lanes or layers, or another dtype"
             )));
         }
-        let answers = Answers::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
-        self.joined.insert(lane, Joined { answers, layers, met: Met::new(&self.context, ends)? });
+        let responder = Responder::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
+        self.joined.insert(lane, Joined { responder, layers, inboxes: JoinedInboxes::new(&self.context, endpoints)? });
         Ok(())
     }
 
-    fn answer_ahead(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
+    fn enqueue_step(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         self.context.bind()?;
-        let Some(Joined { answers, layers, met }) = self.joined.get_mut(&lane) else {
-            return Err(unknown(lane));
+        let Some(Joined { responder, layers, inboxes: met }) = self.joined.get_mut(&lane) else {
+            return Err(lane_not_joined(lane));
         };
-        answers.take(pool, step)?;
+        responder.upload_step(pool, step)?;
         // Preparing synchronizes the stream, so do it before the stream starts waiting for the debtor.
-        layers.iter().try_for_each(|layer| answers.fit(layer, pool))?;
-        let (geometry, rows) = (met.geometry, answers.rows());
+        layers.iter().try_for_each(|layer| responder.prepare(layer, pool))?;
+        let (geometry, rows) = (met.geometry, responder.rows());
         for (layer, attention) in layers.iter().enumerate() {
-            let (q, o) = met.places(layer);
+            let (q, o) = met.addresses(layer);
             let gate = met.inbox.gate(layer);
-            let exchange = geometry.with(attention.heads.head_dim);
+            let exchange = geometry.row_layout(attention.heads.head_dim);
             let lse = o + exchange.bytes(rows) as u64;
             // The debtor reopens our gate in its next step, which after the last layer may be immediately.
             let is_last = layer + 1 == layers.len();
-            let told = api::OpenGate {
-                gate: met.theirs.at.gate(layer),
+            let arguments = api::OpenGate {
+                gate: met.peer.at.gate(layer),
                 passed: gate,
                 closes_first: is_last.into(),
                 reserved: 0,
@@ -271,23 +271,23 @@ impl HolderKernel for CudaHolder {
             // SAFETY: the lane keeps both sides' gates and mailboxes alive, and they hold these rows. The gate is
             // opened by the debtor, or when the lane closes.
             unsafe {
-                answers.stream.wait_for_word(gate, 1)?;
-                answers.attend(attention, pool, Ends { q, q_stride: exchange.width, o, lse })?;
-                self.open_gate.overlap(&answers.stream, Grid::new(1, 1), &told)?;
+                responder.stream.wait_for_word(gate, 1)?;
+                responder.attend(attention, pool, AttentionIo { q, q_stride: exchange.width, o, lse })?;
+                self.open_gate.launch_pdl(&responder.stream, Grid::new(1, 1), &arguments)?;
             }
         }
         Ok(())
     }
 
-    fn part(&mut self, lane: u64) {
+    fn leave(&mut self, lane: u64) {
         let Some(joined) = self.joined.remove(&lane) else { return };
         // This does not block on the debtor, because the caller has opened the gates.
-        if let Err(error) = self.context.bind().and_then(|()| joined.answers.stream.synchronize()) {
+        if let Err(error) = self.context.bind().and_then(|()| joined.responder.stream.synchronize()) {
             tracing::warn!(%error, "the CUDA stream of a closed lane failed");
         }
     }
 
-    fn take_in(
+    fn import_layer(
         &mut self,
         pool: &Arc<KvPool>,
         layer: usize,
@@ -298,44 +298,50 @@ impl HolderKernel for CudaHolder {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
         for (i, &block) in blocks.iter().enumerate() {
-            copy_in(&self.answers.stream, place(pool, layer, block)?, from, at + i * bytes, bytes)?;
+            copy_in(&self.responder.stream, block_address(pool, layer, block)?, from, at + i * bytes, bytes)?;
         }
-        self.answers.stream.synchronize()
+        self.responder.stream.synchronize()
     }
 
-    fn take_over(&mut self, pool: &Arc<KvPool>, layer: usize, blocks: &[BlockIndex], from: u64) -> Result<()> {
+    fn import_layer_from_device(
+        &mut self,
+        pool: &Arc<KvPool>,
+        layer: usize,
+        blocks: &[BlockIndex],
+        from: u64,
+    ) -> Result<()> {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
-        let places = blocks.iter().map(|&block| place(pool, layer, block)).collect::<Result<Vec<_>>>()?;
-        self.copies.run(&self.answers.stream, places.into_iter().zip((from..).step_by(bytes)), bytes)?;
-        self.answers.stream.synchronize()
+        let addresses = blocks.iter().map(|&block| block_address(pool, layer, block)).collect::<Result<Vec<_>>>()?;
+        self.copies.run(&self.responder.stream, addresses.into_iter().zip((from..).step_by(bytes)), bytes)?;
+        self.responder.stream.synchronize()
     }
 
-    fn give_over(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
+    fn export_block_to_device(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
-        let places = (0..pool.shape().layers as usize).map(|layer| place(pool, layer, block));
-        let places = places.collect::<Result<Vec<_>>>()?;
-        self.copies.run(&self.answers.stream, (to..).step_by(bytes).zip(places), bytes)?;
-        self.answers.stream.synchronize()
+        let addresses = (0..pool.shape().layers as usize).map(|layer| block_address(pool, layer, block));
+        let addresses = addresses.collect::<Result<Vec<_>>>()?;
+        self.copies.run(&self.responder.stream, (to..).step_by(bytes).zip(addresses), bytes)?;
+        self.responder.stream.synchronize()
     }
 
-    fn give_back(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
+    fn export_block(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
         for layer in 0..pool.shape().layers as usize {
-            copy_out(&self.answers.stream, place(pool, layer, block)?, to, at + layer * bytes, bytes)?;
+            copy_out(&self.responder.stream, block_address(pool, layer, block)?, to, at + layer * bytes, bytes)?;
         }
-        self.answers.stream.synchronize()
+        self.responder.stream.synchronize()
     }
 }
 
-pub(crate) fn unknown(lane: u64) -> DeviceError {
+pub(crate) fn lane_not_joined(lane: u64) -> DeviceError {
     DeviceError::System(format!("CUDA: lane {lane} was not joined"))
 }
 
 /// The device address of one layer of an rBlock.
-fn place(pool: &KvPool, layer: usize, block: BlockIndex) -> Result<u64> {
+fn block_address(pool: &KvPool, layer: usize, block: BlockIndex) -> Result<u64> {
     assert!(layer < pool.shape().layers as usize && block < pool.blocks(), "layer or rBlock is outside the pool");
     let base =
         pool.device_address().ok_or_else(|| DeviceError::Unsupported("CUDA: the KV pool is not on the GPU".into()))?;

@@ -9,24 +9,24 @@ use std::sync::Arc;
 
 use distkv_fabric::Memory;
 
-use super::holder::unknown;
-use super::inbox::{Inboxes, Met};
-use super::responder::Answers;
+use super::holder::lane_not_joined;
+use super::inbox::{CudaInboxAllocator, JoinedInboxes};
+use super::responder::Responder;
 use crate::device::cuda::api;
-use crate::device::cuda::attention::paged::Ends;
+use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, Reached, copy_in};
+use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, Registered, copy_in};
 use crate::device::cuda::element::Element;
-use crate::device::inbox::InboxMaker;
-use crate::device::{AttnSeq, DeviceError, DirectEnds, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
+use crate::device::inbox::InboxAllocator;
+use crate::device::{AttnSeq, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
 use crate::kv::exchange::{Joins, MANY_QUERIES};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
 /// The GPU buffer for one piece of KV takes the free memory divided by this, up to [`MAX_PIECE_BYTES`].
-const SHARE: usize = 4;
-const MOST: usize = 128 << 20;
+const FREE_MEMORY_DIVISOR: usize = 4;
+const MAX_PIECE_BYTES: usize = 128 << 20;
 
 /// The creditor backend for a host tier; one per transport.
 pub struct TierHolder {
@@ -38,7 +38,7 @@ pub struct TierHolder {
     gpu: Option<std::result::Result<Gpu, String>>,
     /// Registered with the GPU once it is used.
     mailboxes: Vec<Arc<Memory>>,
-    joined: BTreeMap<u64, Met>,
+    joined: BTreeMap<u64, JoinedInboxes>,
     context: Arc<Context>,
 }
 
@@ -46,20 +46,20 @@ pub struct TierHolder {
 struct Gpu {
     // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: crate::device::cuda::Drain,
-    answers: Answers,
+    responder: Responder,
     element: Element,
     merge: Kernel,
-    reached: Vec<Reached>,
+    registered: Vec<Registered>,
     /// The host pool and its registration, if pinning succeeded.
-    source: Option<(Arc<Memory>, Option<Reached>)>,
+    source: Option<(Arc<Memory>, Option<Registered>)>,
     /// The GPU pool for one piece of one layer, and the host pool's shape.
     piece: Option<(KvPool, KvShape)>,
     /// The current step's id and pieces.
     step: Option<(u64, Vec<Piece>)>,
     /// Partials of the second and later pieces, before they are merged.
-    later: Option<GpuMemory>,
+    piece_partials: Option<GpuMemory>,
     rows: Option<(GpuMemory, Pinned, usize)>,
-    pieces: u64,
+    last_piece_id: u64,
     context: Arc<Context>,
 }
 
@@ -85,20 +85,20 @@ impl TierHolder {
             let runs = &step.runs[seq.run as usize..(seq.run + seq.runs) as usize];
             runs.iter().map(|run| u64::from(run.tokens)).sum::<u64>()
         };
-        let (mut asked, mut all) = (0, 0);
+        let (mut pairs, mut all) = (0, 0);
         for seq in step.seqs {
             let keys = keys(seq);
-            (asked, all) = (asked + keys * u64::from(seq.rows), all + keys);
+            (pairs, all) = (pairs + keys * u64::from(seq.rows), all + keys);
         }
-        body.dtype == self.element.query_dtype() && all > 0 && asked >= MANY_QUERIES * all
+        body.dtype == self.element.query_dtype() && all > 0 && pairs >= MANY_QUERIES * all
     }
 
     /// Initializes the GPU state on first use.
     fn gpu(&mut self) -> std::result::Result<&mut Gpu, String> {
         let Self { context, element, mailboxes, .. } = self;
         let gpu = self.gpu.get_or_insert_with(|| {
-            let made = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
-            made.inspect_err(|error| {
+            let created = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
+            created.inspect_err(|error| {
                 tracing::warn!(error, "prefill attention over the host tier falls back to the CPU")
             })
         });
@@ -107,20 +107,20 @@ impl TierHolder {
 }
 
 impl HolderKernel for TierHolder {
-    fn reach(&mut self, memory: &Arc<Memory>) -> Result<()> {
+    fn register_memory(&mut self, memory: &Arc<Memory>) -> Result<()> {
         self.mailboxes.push(memory.clone());
         if let Some(Ok(gpu)) = &mut self.gpu {
-            gpu.reached.push(Reached::new(&gpu.context, memory)?);
+            gpu.registered.push(Registered::new(&gpu.context, memory)?);
         }
-        self.cpu.reach(memory)
+        self.cpu.register_memory(memory)
     }
 
-    fn release(&mut self, memory: &Arc<Memory>) {
+    fn unregister_memory(&mut self, memory: &Arc<Memory>) {
         self.mailboxes.retain(|mailbox| !Arc::ptr_eq(mailbox, memory));
         if let Some(Ok(gpu)) = &mut self.gpu {
-            gpu.reached.retain(|reached| !Arc::ptr_eq(reached.memory(), memory));
+            gpu.registered.retain(|registered| !Arc::ptr_eq(registered.memory(), memory));
         }
-        self.cpu.release(memory);
+        self.cpu.unregister_memory(memory);
     }
 
     fn micro_attention(
@@ -143,11 +143,11 @@ impl HolderKernel for TierHolder {
         (debtor == self.engine).then_some(Joins::Prompts)
     }
 
-    fn inboxes(&self) -> Option<Arc<dyn InboxMaker>> {
-        Some(Arc::new(Inboxes::new(&self.context, 2 * MOST)))
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
+        Some(Arc::new(CudaInboxAllocator::new(&self.context, 2 * MAX_PIECE_BYTES)))
     }
 
-    fn join(&mut self, lane: u64, ends: DirectEnds) -> Result<()> {
+    fn join(&mut self, lane: u64, ends: DirectEndpoints) -> Result<()> {
         if ends.geometry.dtype != self.element.query_dtype() {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: cannot join a lane with {:?} queries",
@@ -155,7 +155,7 @@ impl HolderKernel for TierHolder {
             )));
         }
         self.gpu().map_err(DeviceError::System)?;
-        self.joined.insert(lane, Met::new(&self.context, ends)?);
+        self.joined.insert(lane, JoinedInboxes::new(&self.context, ends)?);
         Ok(())
     }
 
@@ -166,11 +166,11 @@ impl HolderKernel for TierHolder {
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
-        let places = self.joined.get(&lane).ok_or_else(|| unknown(lane))?.places(index);
-        self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, places)
+        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.addresses(index);
+        self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, addresses)
     }
 
-    fn part(&mut self, lane: u64) {
+    fn leave(&mut self, lane: u64) {
         self.joined.remove(&lane);
     }
 }
@@ -181,16 +181,16 @@ impl Gpu {
         let kernels = Arc::new(Kernels::load(&context, element)?);
         Ok(Self {
             _drain: crate::device::cuda::Drain(context.clone()),
-            answers: Answers::new(&context, &kernels, element, 0)?,
+            responder: Responder::new(&context, &kernels, element, 0)?,
             element,
             merge: kernels.typed("merge", 0)?,
-            reached: mailboxes.iter().map(|memory| Reached::new(&context, memory)).collect::<Result<_>>()?,
+            registered: mailboxes.iter().map(|memory| Registered::new(&context, memory)).collect::<Result<_>>()?,
             source: None,
             piece: None,
             step: None,
-            later: None,
+            piece_partials: None,
             rows: None,
-            pieces: 0,
+            last_piece_id: 0,
             context,
         })
     }
@@ -206,39 +206,40 @@ impl Gpu {
         // A piece has one layer.
         let layer = LayerAttention { kv: 0, ..*layer };
         self.context.bind()?;
-        self.reach(pool.memory());
-        self.fit(pool.shape())?;
+        self.pin_pool(pool.memory());
+        self.reserve_piece(pool.shape())?;
         let Some((piece, _)) = &self.piece else { unreachable!("allocated by `reserve_piece`") };
         if self.step.as_ref().is_none_or(|(id, _)| *id != step.id) {
-            self.step = Some((step.id, cut(step, piece.blocks(), &mut self.pieces)));
+            self.step = Some((step.id, split_into_pieces(step, piece.blocks(), &mut self.last_piece_id)));
         }
         let Some((_, pieces)) = &self.step else { unreachable!("set above") };
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
         let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
         for (i, part) in pieces.iter().enumerate() {
-            copy_blocks(&self.answers, pool, kv, &part.from, piece)?;
+            copy_blocks(&self.responder, pool, kv, &part.from, piece)?;
             let step = HeldStep { id: part.id, seqs: &part.seqs, runs: &part.runs };
-            self.answers.take(piece, &step)?;
+            self.responder.upload_step(piece, &step)?;
             if i == 0 {
-                let ends = Ends { q, q_stride: width, o, lse: o + bytes as u64 };
-                self.answers.attend(&layer, piece, ends)?;
+                let io = AttentionIo { q, q_stride: width, o, lse: o + bytes as u64 };
+                self.responder.attend(&layer, piece, io)?;
                 continue;
             }
             let all = bytes + rows * shape.heads * 4;
-            if self.later.as_ref().is_none_or(|later| later.len() < all) {
-                self.answers.stream.synchronize()?;
-                self.later = Some(GpuMemory::new(&self.context, all.next_power_of_two(), "host tier partials")?);
+            if self.piece_partials.as_ref().is_none_or(|piece_partials| piece_partials.len() < all) {
+                self.responder.stream.synchronize()?;
+                self.piece_partials =
+                    Some(GpuMemory::new(&self.context, all.next_power_of_two(), "host tier partials")?);
             }
-            let theirs = self.later.as_ref().expect("allocated above").address();
-            let ends = Ends { q, q_stride: width, o: theirs, lse: theirs + bytes as u64 };
-            self.answers.attend(&layer, piece, ends)?;
-            let list = all_rows(&self.context, &self.answers, &mut self.rows, rows)?;
+            let partials = self.piece_partials.as_ref().expect("allocated above").address();
+            let ends = AttentionIo { q, q_stride: width, o: partials, lse: partials + bytes as u64 };
+            self.responder.attend(&layer, piece, ends)?;
+            let list = all_rows(&self.context, &self.responder, &mut self.rows, rows)?;
             let arguments = api::Merge {
-                remote_o: theirs,
+                remote_o: partials,
                 rows: list,
                 // A dummy gate: the word after the row list, which nothing waits on.
                 gate: list + (rows as u64 + 1) * 4,
-                begun: 0,
+                start_time: 0,
                 o,
                 lse: o + bytes as u64,
                 heads: shape.heads as u32,
@@ -246,40 +247,43 @@ impl Gpu {
             };
             let blocks = (rows * shape.heads).div_ceil(8).min(1024);
             // SAFETY: both partials cover these rows in order, and the GPU can access the mailbox.
-            unsafe { self.merge.launch(&self.answers.stream, Grid::new(blocks, 256), &arguments)? };
+            unsafe { self.merge.launch(&self.responder.stream, Grid::new(blocks, 256), &arguments)? };
         }
-        self.answers.stream.synchronize()
+        self.responder.stream.synchronize()
     }
 
     /// Pins the host pool, so that copies run at full bus speed.
-    fn reach(&mut self, memory: &Arc<Memory>) {
+    fn pin_pool(&mut self, memory: &Arc<Memory>) {
         if self.source.as_ref().is_none_or(|(source, _)| !Arc::ptr_eq(source, memory)) {
-            let reached = Reached::new(&self.context, memory);
-            let reached =
-                reached.inspect_err(|error| tracing::warn!(%error, "cannot pin the host tier; copies are slower"));
-            self.source = Some((memory.clone(), reached.ok()));
+            let registered = Registered::new(&self.context, memory);
+            let registered =
+                registered.inspect_err(|error| tracing::warn!(%error, "cannot pin the host tier; copies are slower"));
+            self.source = Some((memory.clone(), registered.ok()));
         }
     }
 
     /// Allocates the GPU pool for one piece of one layer.
-    fn fit(&mut self, shape: &KvShape) -> Result<()> {
+    fn reserve_piece(&mut self, shape: &KvShape) -> Result<()> {
         if self.piece.as_ref().is_some_and(|(_, of)| of == shape) {
             return Ok(());
         }
-        self.answers.stream.synchronize()?;
+        self.responder.stream.synchronize()?;
         (self.piece, self.step) = (None, None);
         let one = KvShape { layers: 1, ..*shape };
-        let bytes = (self.context.free_memory()? / SHARE).min(MOST).max(one.block_bytes());
-        let memory =
-            KvMemory::new(&self.answers.stream, self.answers.kernels(), bytes / one.block_bytes() * one.block_bytes())?;
+        let bytes = (self.context.free_memory()? / FREE_MEMORY_DIVISOR).min(MAX_PIECE_BYTES).max(one.block_bytes());
+        let memory = KvMemory::new(
+            &self.responder.stream,
+            self.responder.kernels(),
+            bytes / one.block_bytes() * one.block_bytes(),
+        )?;
         self.piece = Some((KvPool::on_device(one, Arc::new(memory)), *shape));
         Ok(())
     }
 }
 
 /// Splits a step's KV into pieces of at most `blocks` blocks, numbered after `last_id`.
-fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
-    let mut cut = Vec::new();
+fn split_into_pieces(step: &HeldStep<'_>, blocks: u32, last_id: &mut u64) -> Vec<Piece> {
+    let mut pieces_out = Vec::new();
     // A step without KV still needs one piece, to produce its empty partials.
     let none = step.runs.is_empty().then_some(step.runs);
     for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
@@ -288,19 +292,19 @@ fn cut(step: &HeldStep<'_>, blocks: u32, pieces: &mut u64) -> Vec<Piece> {
             let (from, to) = (seq.run.clamp(begin, end), (seq.run + seq.runs).clamp(begin, end));
             AttnSeq { run: from - begin, runs: to - from, ..*seq }
         };
-        *pieces += 1;
-        cut.push(Piece {
-            id: *pieces,
+        *last_id += 1;
+        pieces_out.push(Piece {
+            id: *last_id,
             seqs: step.seqs.iter().map(here).collect(),
             runs: runs.iter().zip(0..).map(|(run, block)| KvRun { block, ..*run }).collect(),
             from: runs.iter().map(|run| run.block).collect(),
         });
     }
-    cut
+    pieces_out
 }
 
 /// Copies one layer of the host blocks `from` to the start of `piece`, coalescing consecutive blocks.
-fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
+fn copy_blocks(responder: &Responder, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
     let bytes = pool.shape().layer_bytes();
     let to = piece
         .device_address()
@@ -308,7 +312,7 @@ fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockInde
     let mut at = 0;
     for run in from.chunk_by(|a, b| a + 1 == *b) {
         let (begin, len) = (pool.offset(layer, run[0]), run.len() * bytes);
-        copy_in(&answers.stream, to + at as u64, pool.memory(), begin, len)?;
+        copy_in(&responder.stream, to + at as u64, pool.memory(), begin, len)?;
         at += len;
     }
     Ok(())
@@ -317,18 +321,18 @@ fn copy_blocks(answers: &Answers, pool: &KvPool, layer: usize, from: &[BlockInde
 /// The device address of a row list that names all `rows` rows, followed by a zero word.
 fn all_rows(
     context: &Arc<Context>,
-    answers: &Answers,
+    responder: &Responder,
     list: &mut Option<(GpuMemory, Pinned, usize)>,
     rows: usize,
 ) -> Result<u64> {
     if list.as_ref().is_none_or(|(.., of)| *of != rows) {
-        answers.stream.synchronize()?;
+        responder.stream.synchronize()?;
         let bytes = (rows + 2) * size_of::<u32>();
         let (device, mut host) = (GpuMemory::new(context, bytes, "the host tier")?, Pinned::new(context, bytes)?);
         let words: &mut [u32] = bytemuck::cast_slice_mut(&mut host.bytes_mut()[..bytes]);
         words[0] = rows as u32;
         words[1..=rows].iter_mut().zip(0..).for_each(|(word, row)| *word = row);
-        device.upload(&answers.stream, 0, &host, 0..bytes)?;
+        device.upload(&responder.stream, 0, &host, 0..bytes)?;
         *list = Some((device, host, rows));
     }
     Ok(list.as_ref().expect("allocated above").0.address())
@@ -345,7 +349,7 @@ mod tests {
         let seqs = [(0, 3, 0, 2), (3, 1, 2, 0), (4, 9, 2, 5)];
         let seqs = seqs.map(|(row, rows, run, runs)| AttnSeq { row, rows, position: 500, run, runs });
         let mut pieces = 0;
-        let cut = cut(&HeldStep { id: 1, seqs: &seqs, runs: &runs }, 3, &mut pieces);
+        let cut = split_into_pieces(&HeldStep { id: 1, seqs: &seqs, runs: &runs }, 3, &mut pieces);
         assert_eq!((cut.len(), pieces), (3, 3));
         for (seq, of) in seqs.iter().enumerate() {
             let mut found = Vec::new();

@@ -11,29 +11,29 @@ use std::sync::Arc;
 use cudarc::driver::{result, sys};
 use distkv_fabric::GpuRange;
 
-use crate::device::cuda::driver::memory::{Reached, WholePages};
+use crate::device::cuda::driver::memory::{ExportableMemory, Registered};
 use crate::device::cuda::driver::{Context, NicWrites, Stream, failed};
-use crate::device::inbox::{DeviceInbox, InboxMaker, InboxSize, PeerInbox};
+use crate::device::inbox::{DeviceInbox, InboxAllocator, InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords};
-use crate::device::{DeviceError, DirectEnds, Result};
+use crate::device::{DeviceError, DirectEndpoints, Result};
 use crate::kv::exchange::SLOTS;
 
 const FILE: sys::CUmemAllocationHandleType = sys::CUmemAllocationHandleType::CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR;
 
 /// Allocates and imports inboxes on one GPU.
-pub struct Inboxes {
+pub struct CudaInboxAllocator {
     context: Arc<Context>,
     /// Bytes of GPU memory that allocations must leave free.
-    spared: usize,
+    keep_free: usize,
 }
 
-impl Inboxes {
-    pub fn new(context: &Arc<Context>, spared: usize) -> Self {
-        Self { context: context.clone(), spared }
+impl CudaInboxAllocator {
+    pub fn new(context: &Arc<Context>, keep_free: usize) -> Self {
+        Self { context: context.clone(), keep_free }
     }
 
     /// The allocation properties of shareable GPU memory.
-    fn kind(&self) -> sys::CUmemAllocationProp {
+    fn properties(&self) -> sys::CUmemAllocationProp {
         sys::CUmemAllocationProp {
             type_: sys::CUmemAllocationType::CU_MEM_ALLOCATION_TYPE_PINNED,
             requestedHandleTypes: FILE,
@@ -54,24 +54,24 @@ impl Inboxes {
     }
 
     /// Rounds `bytes` up to the allocation granularity.
-    fn whole(&self, bytes: usize) -> Result<usize> {
-        let (mut page, kind) = (0, self.kind());
-        let least = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
+    fn round_to_granularity(&self, bytes: usize) -> Result<usize> {
+        let (mut page, properties) = (0, self.properties());
+        let flags = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
         // SAFETY: writes one integer to `page`.
-        unsafe { sys::cuMemGetAllocationGranularity(&mut page, &kind, least) }
+        unsafe { sys::cuMemGetAllocationGranularity(&mut page, &properties, flags) }
             .result()
             .map_err(|e| failed("querying the GPU allocation granularity", e))?;
         Ok(bytes.next_multiple_of(page.max(1)))
     }
 
     /// Maps `memory` into this process, with read and write access for this GPU.
-    fn map(&self, memory: Allocated, bytes: usize) -> Result<Mapped> {
+    fn map(&self, memory: Allocation, bytes: usize) -> Result<Mapped> {
         let mut address = 0;
         // SAFETY: only reserves an address range.
         unsafe { sys::cuMemAddressReserve(&mut address, bytes, 0, 0, 0) }
             .result()
             .map_err(|e| failed("reserving addresses for an inbox", e))?;
-        let range = Range { address, bytes };
+        let range = AddressRange { address, bytes };
         // SAFETY: the range was just reserved with this length; the driver checks the allocation's size.
         unsafe { sys::cuMemMap(address, bytes, 0, memory.0, 0) }
             .result()
@@ -87,17 +87,17 @@ impl Inboxes {
     }
 }
 
-impl InboxMaker for Inboxes {
-    fn make(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>> {
+impl InboxAllocator for CudaInboxAllocator {
+    fn allocate(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>> {
         self.context.bind()?;
-        let bytes = self.whole(size.bytes())?;
-        self.spare(bytes, "an inbox")?;
-        let (mut handle, kind) = (0, self.kind());
+        let bytes = self.round_to_granularity(size.bytes())?;
+        self.check_free_memory(bytes, "an inbox")?;
+        let (mut handle, properties) = (0, self.properties());
         // SAFETY: only allocates, and writes `handle`.
-        unsafe { sys::cuMemCreate(&mut handle, bytes, &kind, 0) }
+        unsafe { sys::cuMemCreate(&mut handle, bytes, &properties, 0) }
             .result()
             .map_err(|e| failed(&format!("allocating {:.1} MiB for an inbox", mib(bytes)), e))?;
-        let memory = Allocated(handle);
+        let memory = Allocation(handle);
         let mut file: c_int = -1;
         // SAFETY: for this handle type the driver writes an int.
         unsafe { sys::cuMemExportToShareableHandle((&raw mut file).cast(), handle, FILE, 0) }
@@ -111,7 +111,7 @@ impl InboxMaker for Inboxes {
         // SAFETY: the driver just opened this descriptor, and we own it.
         let file = unsafe { OwnedFd::from_raw_fd(file) };
         let memory = self.map(memory, bytes)?;
-        let inbox = Own { stream: Stream::new(&self.context, true)?, gates: size.slots_at(), file, memory };
+        let inbox = LocalInbox { stream: Stream::new(&self.context, true)?, gates: size.slots_at(), file, memory };
         // Probe that a stream can wait at a gate in this memory, before a lane depends on it.
         // SAFETY: the address is the first gate, which is opened before the wait.
         unsafe {
@@ -123,7 +123,7 @@ impl InboxMaker for Inboxes {
         Ok(Arc::new(inbox))
     }
 
-    fn open(&self, file: OwnedFd, size: InboxSize) -> Result<Arc<dyn DeviceInbox>> {
+    fn import(&self, file: OwnedFd, size: InboxSize) -> Result<Arc<dyn DeviceInbox>> {
         self.context.bind()?;
         let mut handle = 0;
         let number = file.as_raw_fd() as usize as *mut c_void;
@@ -131,27 +131,27 @@ impl InboxMaker for Inboxes {
         unsafe { sys::cuMemImportFromShareableHandle(&mut handle, number, FILE) }
             .result()
             .map_err(|e| failed("importing another GPU's inbox", e))?;
-        let memory = self.map(Allocated(handle), self.whole(size.bytes())?)?;
+        let memory = self.map(Allocation(handle), self.round_to_granularity(size.bytes())?)?;
         // Probe write access harmlessly, by closing a gate that is already closed.
         let stream = Stream::new(&self.context, true)?;
         // SAFETY: the address is the first gate, which is not opened before we accept the peer's offer.
         unsafe { stream.write_word(memory.address, 0)? };
         stream.synchronize()?;
-        Ok(Arc::new(Theirs(memory)))
+        Ok(Arc::new(ImportedInbox(memory)))
     }
 
-    fn make_room(&self, bytes: usize) -> Result<Arc<dyn GpuRange>> {
+    fn allocate_gpudirect(&self, bytes: usize) -> Result<Arc<dyn GpuRange>> {
         self.context.bind()?;
         if self.context.properties().nic_writes == NicWrites::Unordered {
             return Err(DeviceError::Unsupported(
                 "CUDA: this GPU may see a NIC's writes late, and the driver cannot flush them".into(),
             ));
         }
-        self.spare(bytes, "a lane")?;
-        Ok(Arc::new(WholePages::new(&self.context, bytes, "a lane")?))
+        self.check_free_memory(bytes, "a lane")?;
+        Ok(Arc::new(ExportableMemory::new(&self.context, bytes, "a lane")?))
     }
 
-    fn see_writes(&self) -> Result<()> {
+    fn flush_nic_writes(&self) -> Result<()> {
         if self.context.properties().nic_writes != NicWrites::Flushed {
             return Ok(());
         }
@@ -165,10 +165,10 @@ impl InboxMaker for Inboxes {
     }
 }
 
-impl Inboxes {
+impl CudaInboxAllocator {
     /// Fails unless `bytes` can be allocated while leaving `keep_free`. `what` labels the allocation in the error.
-    fn spare(&self, bytes: usize, what: &str) -> Result<()> {
-        if self.context.free_memory()? < self.spared + bytes {
+    fn check_free_memory(&self, bytes: usize, what: &str) -> Result<()> {
+        if self.context.free_memory()? < self.keep_free + bytes {
             return Err(DeviceError::OutOfMemory(format!(
                 "cannot allocate {:.1} MiB for {what} on the GPU",
                 mib(bytes)
@@ -183,9 +183,9 @@ fn mib(bytes: usize) -> f64 {
 }
 
 /// A physical allocation, created or imported.
-struct Allocated(sys::CUmemGenericAllocationHandle);
+struct Allocation(sys::CUmemGenericAllocationHandle);
 
-impl Drop for Allocated {
+impl Drop for Allocation {
     fn drop(&mut self) {
         // SAFETY: each handle is released once; the driver keeps the memory until it is unmapped.
         let _ = unsafe { sys::cuMemRelease(self.0) };
@@ -193,12 +193,12 @@ impl Drop for Allocated {
 }
 
 /// A reserved range of virtual addresses.
-struct Range {
+struct AddressRange {
     address: u64,
     bytes: usize,
 }
 
-impl Drop for Range {
+impl Drop for AddressRange {
     fn drop(&mut self) {
         // SAFETY: reserved once, and nothing is mapped there any more.
         let _ = unsafe { sys::cuMemAddressFree(self.address, self.bytes) };
@@ -209,14 +209,14 @@ impl Drop for Range {
 struct Mapped {
     address: u64,
     /// `None` only during drop.
-    held: Option<(Range, Allocated)>,
+    held: Option<(AddressRange, Allocation)>,
     context: Arc<Context>,
 }
 
 impl Drop for Mapped {
     fn drop(&mut self) {
         let (context, held) = (self.context.clone(), self.held.take());
-        self.context.quiet().free(move || {
+        self.context.deferred_free().free(move || {
             if let Some((range, _memory)) = &held
                 && context.bind().is_ok()
             {
@@ -228,7 +228,7 @@ impl Drop for Mapped {
 }
 
 /// An inbox that this process allocated.
-struct Own {
+struct LocalInbox {
     /// A dedicated stream, because the others may be blocked at the gates.
     stream: Stream,
     /// Size of the gate area in bytes.
@@ -237,7 +237,7 @@ struct Own {
     memory: Mapped,
 }
 
-impl Own {
+impl LocalInbox {
     fn fill_gates(&self, byte: u8) -> Result<()> {
         self.stream.context().bind()?;
         // SAFETY: the gates are the first `self.gates` bytes of the mapping.
@@ -246,7 +246,7 @@ impl Own {
     }
 }
 
-impl DeviceInbox for Own {
+impl DeviceInbox for LocalInbox {
     fn address(&self) -> u64 {
         self.memory.address
     }
@@ -263,7 +263,7 @@ impl DeviceInbox for Own {
     }
 }
 
-impl Drop for Own {
+impl Drop for LocalInbox {
     fn drop(&mut self) {
         // A memset from `open_gates` may still be running.
         let _ = self.stream.context().bind().and_then(|()| self.stream.synchronize());
@@ -271,9 +271,9 @@ impl Drop for Own {
 }
 
 /// A peer's inbox, mapped into this process.
-struct Theirs(Mapped);
+struct ImportedInbox(Mapped);
 
-impl DeviceInbox for Theirs {
+impl DeviceInbox for ImportedInbox {
     fn address(&self) -> u64 {
         self.0.address
     }
@@ -287,19 +287,19 @@ impl DeviceInbox for Theirs {
 
 /// The device addresses of an inbox's slots and gates.
 #[derive(Clone, Copy, Debug)]
-pub struct Gated {
+pub struct InboxAddresses {
     slots: u64,
     gates: u64,
 }
 
-impl Gated {
+impl InboxAddresses {
     /// Slots and gates in pinned host memory.
-    pub fn on_host(slots: &Reached, words: &Reached) -> Self {
+    pub fn on_host(slots: &Registered, words: &Registered) -> Self {
         Self::at(slots.address(0), words)
     }
 
     /// Slots at the device address `slots`, gates in pinned host memory.
-    pub fn at(slots: u64, words: &Reached) -> Self {
+    pub fn at(slots: u64, words: &Registered) -> Self {
         Self { slots, gates: words.address(LaneWords::gate_at(0)) }
     }
 
@@ -320,66 +320,69 @@ impl Gated {
 }
 
 /// A peer's inbox, kept accessible to this GPU.
-pub struct Held {
-    pub at: Gated,
+pub struct MappedInbox {
+    pub at: InboxAddresses,
     _memory: Memory,
 }
 
 enum Memory {
-    Host { _reached: [Reached; 2] },
+    Host { _registered: [Registered; 2] },
     Device { _inbox: Arc<dyn DeviceInbox> },
 }
 
-impl Held {
+impl MappedInbox {
     pub fn new(context: &Arc<Context>, inbox: PeerInbox, size: InboxSize) -> Result<Self> {
         if !inbox.fits(size) {
             return Err(DeviceError::Unsupported("CUDA: the peer's inbox is too small for this lane".into()));
         }
         Ok(match inbox {
             PeerInbox::Host { slots, words } => {
-                let reached = [Reached::new(context, &slots)?, Reached::new(context, &words)?];
-                Self { at: Gated::on_host(&reached[0], &reached[1]), _memory: Memory::Host { _reached: reached } }
+                let registered = [Registered::new(context, &slots)?, Registered::new(context, &words)?];
+                Self {
+                    at: InboxAddresses::on_host(&registered[0], &registered[1]),
+                    _memory: Memory::Host { _registered: registered },
+                }
             }
             PeerInbox::Device(inbox) => {
-                Self { at: Gated::on_device(&*inbox, size), _memory: Memory::Device { _inbox: inbox } }
+                Self { at: InboxAddresses::on_device(&*inbox, size), _memory: Memory::Device { _inbox: inbox } }
             }
         })
     }
 }
 
 /// Both inboxes of a joined lane, as the creditor's GPU addresses them.
-pub struct Met {
+pub struct JoinedInboxes {
     /// Receives queries; in host or GPU memory.
-    pub inbox: Gated,
+    pub inbox: InboxAddresses,
     /// The debtor's inbox, which receives partials.
-    pub theirs: Held,
+    pub peer: MappedInbox,
     pub geometry: Geometry,
     /// Our words, which also keep the device-resident inbox alive.
     pub words: Arc<LaneWords>,
     /// Keeps the host inbox alive and the words registered.
-    _host: (Arc<distkv_fabric::Memory>, Reached),
+    _host: (Arc<distkv_fabric::Memory>, Registered),
 }
 
-impl Met {
+impl JoinedInboxes {
     /// Maps both inboxes. The holder has already registered our host inbox.
-    pub fn new(context: &Arc<Context>, ends: DirectEnds) -> Result<Self> {
-        let DirectEnds { geometry, inbox, words, theirs, .. } = ends;
+    pub fn new(context: &Arc<Context>, endpoints: DirectEndpoints) -> Result<Self> {
+        let DirectEndpoints { geometry, inbox, words, peer_inbox: peer, .. } = endpoints;
         let size = InboxSize { layers: words.layers(), geometry, ring: 0 };
-        let reached = Reached::new(context, words.memory())?;
+        let registered = Registered::new(context, words.memory())?;
         Ok(Self {
             inbox: match words.device_inbox() {
-                Some(inbox) => Gated::on_device(&**inbox, size),
-                None => Gated::at(inbox.as_ptr() as u64, &reached),
+                Some(inbox) => InboxAddresses::on_device(&**inbox, size),
+                None => InboxAddresses::at(inbox.as_ptr() as u64, &registered),
             },
-            theirs: Held::new(context, theirs, size)?,
+            peer: MappedInbox::new(context, peer, size)?,
             geometry,
             words,
-            _host: (inbox, reached),
+            _host: (inbox, registered),
         })
     }
 
     /// The device addresses of a layer's queries and partials.
-    pub fn places(&self, layer: usize) -> (u64, u64) {
-        (self.inbox.slot(&self.geometry, layer), self.theirs.at.slot(&self.geometry, layer))
+    pub fn addresses(&self, layer: usize) -> (u64, u64) {
+        (self.inbox.slot(&self.geometry, layer), self.peer.at.slot(&self.geometry, layer))
     }
 }

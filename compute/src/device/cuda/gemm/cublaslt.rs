@@ -24,7 +24,7 @@ const CANDIDATES: usize = 12;
 const FEW_CANDIDATES: usize = 3;
 /// Row counts within about 1/8 of each other share an algorithm: prefill steps can have any row count, and requests
 /// must not wait for each to be tuned.
-const ROWS_SHARE: usize = 8;
+const BUCKETS_PER_DOUBLING: usize = 8;
 /// Runs per algorithm; the first is a warm-up.
 const RUNS: usize = 4;
 
@@ -39,7 +39,7 @@ const BLK128X128_32F: i32 = 5;
 
 /// How the GEMM result is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Into {
+pub enum OutputMode {
     /// Stored in the compute dtype.
     Working,
     /// Stored as f32.
@@ -50,7 +50,7 @@ pub enum Into {
 
 /// The element type and scaling of both GEMM inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Factors {
+pub enum Operands {
     /// The compute dtype.
     Working,
     /// FP8 without scales.
@@ -72,7 +72,7 @@ pub struct Scales {
 
 /// `out[rows, outs] (+)= x[rows, ins] · w[outs, ins]ᵀ`, with device addresses.
 #[derive(Clone, Copy, Debug)]
-pub struct Product {
+pub struct Gemm {
     pub rows: usize,
     /// Output features.
     pub outs: usize,
@@ -87,17 +87,17 @@ pub struct Product {
     pub out: u64,
     /// Row stride of `out` in elements.
     pub out_stride: usize,
-    pub into: Into,
-    pub factors: Factors,
+    pub into: OutputMode,
+    pub factors: Operands,
     /// Used only with FP8 operands.
     pub scales: Scales,
 }
 
 /// Checks that a recent enough cuBLASLt is installed.
-pub fn present() -> Result<()> {
+pub fn check_available() -> Result<()> {
     // SAFETY: only tries to load the library.
     match unsafe { sys::is_culib_present() } {
-        true => crate::device::cuda::driver::symbols::matrices(),
+        true => crate::device::cuda::driver::symbols::check_cublaslt(),
         false => Err(DeviceError::Unsupported(
             "CUDA: libcublasLt.so.13 was not found; it comes with the CUDA toolkit, and as nvidia-cublas from PyPI \
              (add its directory to LD_LIBRARY_PATH)"
@@ -106,9 +106,9 @@ pub fn present() -> Result<()> {
     }
 }
 
-type Key = (usize, usize, usize, usize, usize, Into, Factors);
+type Key = (usize, usize, usize, usize, usize, OutputMode, Operands);
 /// ([`row_bucket`], output features, input features, output mode, operands).
-type Likes = (usize, usize, usize, Into, Factors);
+type AlgorithmKey = (usize, usize, usize, OutputMode, Operands);
 
 /// The cuBLASLt descriptors of one shape, and its algorithm.
 struct Plan {
@@ -121,23 +121,23 @@ struct Plan {
 
 /// A cuBLASLt handle and its cache of tuned shapes. Tuning a new shape makes the library load kernels, so every shape
 /// of a CUDA graph, which may wait for peers, must have run before the capture.
-pub struct Blas {
+pub struct CublasLt {
     handle: sys::cublasLtHandle_t,
     context: Arc<Context>,
     workspace: GpuMemory,
     element: Element,
     plans: BTreeMap<Key, Plan>,
-    algorithms: BTreeMap<Likes, sys::cublasLtMatmulAlgo_t>,
+    algorithms: BTreeMap<AlgorithmKey, sys::cublasLtMatmulAlgo_t>,
     /// The latest GEMM with the most rows for each layer shape, collected until [`autotune`](Self::autotune).
-    largest: Option<BTreeMap<Key, Product>>,
+    largest: Option<BTreeMap<Key, Gemm>>,
 }
 
 // SAFETY: the handles are used by one thread at a time, because `CublasLt` is not `Sync`.
-unsafe impl Send for Blas {}
+unsafe impl Send for CublasLt {}
 
-impl Blas {
+impl CublasLt {
     pub fn new(context: &Arc<Context>, element: Element) -> Result<Self> {
-        present()?;
+        check_available()?;
         context.bind()?;
         let workspace = GpuMemory::new(context, WORKSPACE, "the cuBLASLt workspace")?;
         let handle = result::create_handle().map_err(|e| failed("creating a handle", e))?;
@@ -153,11 +153,11 @@ impl Blas {
     }
 
     /// True if cuBLASLt has an algorithm for such operands on this GPU.
-    pub fn multiplies(&self, factors: Factors) -> bool {
+    pub fn supports(&self, factors: Operands) -> bool {
         // The addresses are arbitrary, because nothing runs.
         let scales = Scales { w: 256, x: 256 };
         let (rows, outs, ins) = (256, 4096, 4096);
-        let product = Product {
+        let gemm = Gemm {
             rows,
             outs,
             ins,
@@ -166,30 +166,30 @@ impl Blas {
             x_stride: ins,
             out: 0,
             out_stride: outs,
-            into: Into::Working,
+            into: OutputMode::Working,
             factors,
             scales,
         };
-        let found = Plan::new(self.element, &product).and_then(|plan| self.candidates(&plan));
+        let found = Plan::new(self.element, &gemm).and_then(|plan| self.candidates(&plan));
         found.is_ok_and(|found| !found.is_empty())
     }
 
     /// Enqueues a GEMM, after tuning its shape if that is new.
-    pub fn run(&mut self, stream: &Stream, product: &Product) -> Result<()> {
-        self.plan(stream, product)?;
-        self.expect(product);
-        let plan = &self.plans[&key(product)];
-        plan.scale(product).map_err(|e| failed("setting FP8 scales", e))?;
+    pub fn run(&mut self, stream: &Stream, gemm: &Gemm) -> Result<()> {
+        self.plan(stream, gemm)?;
+        self.note_shape(gemm);
+        let plan = &self.plans[&key(gemm)];
+        plan.set_scales(gemm).map_err(|e| failed("setting FP8 scales", e))?;
         let algorithm = plan.algorithm.as_ref();
-        self.matmul(stream, product, plan, algorithm, product.out).map_err(|e| failed(&format!("{product:?}"), e))
+        self.matmul(stream, gemm, plan, algorithm, gemm.out).map_err(|e| failed(&format!("{gemm:?}"), e))
     }
 
     /// Includes this shape in [`autotune`](Self::autotune) without running it.
-    pub fn expect(&mut self, product: &Product) {
+    pub fn note_shape(&mut self, gemm: &Gemm) {
         if let Some(largest) = &mut self.largest {
-            let known = largest.entry(key(&Product { rows: 0, ..*product })).or_insert(*product);
-            if known.rows <= product.rows {
-                *known = *product;
+            let known = largest.entry(key(&Gemm { rows: 0, ..*gemm })).or_insert(*gemm);
+            if known.rows <= gemm.rows {
+                *known = *gemm;
             }
         }
     }
@@ -197,11 +197,11 @@ impl Blas {
     /// Tunes every shape seen so far for the row counts `smaller_sizes(max_rows)`. This reuses and overwrites the
     /// buffers of the largest GEMMs, so the last of those steps must have been a repeat, in which no buffer was
     /// reallocated.
-    pub fn learn<I: Iterator<Item = usize>>(&mut self, stream: &Stream, fewer: impl Fn(usize) -> I) {
-        for product in self.largest.take().into_iter().flat_map(BTreeMap::into_values) {
-            for rows in fewer(product.rows) {
-                assert!(rows <= product.rows, "the buffers hold only {} rows", product.rows);
-                if let Err(error) = self.plan(stream, &Product { rows, ..product }) {
+    pub fn autotune<I: Iterator<Item = usize>>(&mut self, stream: &Stream, smaller_sizes: impl Fn(usize) -> I) {
+        for gemm in self.largest.take().into_iter().flat_map(BTreeMap::into_values) {
+            for rows in smaller_sizes(gemm.rows) {
+                assert!(rows <= gemm.rows, "the buffers hold only {} rows", gemm.rows);
+                if let Err(error) = self.plan(stream, &Gemm { rows, ..gemm }) {
                     // Not fatal: a step that needs this shape retries, then reports the error or falls back.
                     tracing::info!(rows, %error, "cannot autotune a cuBLASLt GEMM in advance; retrying at first use");
                 }
@@ -209,16 +209,16 @@ impl Blas {
         }
     }
 
-    fn plan(&mut self, stream: &Stream, product: &Product) -> Result<()> {
-        if !self.plans.contains_key(&key(product)) {
-            let mut plan = Plan::new(self.element, product).map_err(|e| failed("creating GEMM descriptors", e))?;
-            let likes = (alike(product.rows), product.outs, product.ins, product.into, product.factors);
-            plan.algorithm = self.algorithms.get(&likes).copied().filter(|known| self.fits(&plan, known));
+    fn plan(&mut self, stream: &Stream, gemm: &Gemm) -> Result<()> {
+        if !self.plans.contains_key(&key(gemm)) {
+            let mut plan = Plan::new(self.element, gemm).map_err(|e| failed("creating GEMM descriptors", e))?;
+            let algorithm_key = (row_bucket(gemm.rows), gemm.outs, gemm.ins, gemm.into, gemm.factors);
+            plan.algorithm = self.algorithms.get(&algorithm_key).copied().filter(|known| self.fits(&plan, known));
             if plan.algorithm.is_none() {
-                self.context.quiet().alone(|| self.tune(stream, product, &mut plan))?;
-                self.algorithms.extend(plan.algorithm.map(|chosen| (likes, chosen)));
+                self.context.deferred_free().exclusive(|| self.tune(stream, gemm, &mut plan))?;
+                self.algorithms.extend(plan.algorithm.map(|algorithm| (algorithm_key, algorithm)));
             }
-            self.plans.insert(key(product), plan);
+            self.plans.insert(key(gemm), plan);
         }
         Ok(())
     }
@@ -235,40 +235,40 @@ impl Blas {
         }
     }
 
-    fn tune(&self, stream: &Stream, product: &Product, plan: &mut Plan) -> Result<()> {
+    fn tune(&self, stream: &Stream, product: &Gemm, plan: &mut Plan) -> Result<()> {
         let mut found = self.proposals(product, plan)?;
         let shape = (product.outs, product.ins, product.into, product.factors);
-        let alike = |&(rows, outs, ins, .., into, of): &Key| rows > product.rows && (outs, ins, into, of) == shape;
-        if self.plans.keys().any(alike) {
+        let is_larger = |&(rows, outs, ins, .., into, of): &Key| rows > product.rows && (outs, ins, into, of) == shape;
+        if self.plans.keys().any(is_larger) {
             found.truncate(FEW_CANDIDATES);
         }
         // Timing runs must not accumulate into the real output, so they use scratch memory. In the other modes the real
         // GEMM overwrites their results.
-        let elsewhere = match product.into {
-            Into::AddSingle => {
+        let scratch = match product.into {
+            OutputMode::AddSingle => {
                 let memory = GpuMemory::new(&self.context, product.rows * product.out_stride * 4, "GEMM autotuning")?;
                 memory.fill(stream, 0)?;
                 Some(memory)
             }
-            Into::Working | Into::Single => None,
+            OutputMode::Working | OutputMode::Single => None,
         };
-        let out = elsewhere.as_ref().map_or(product.out, GpuMemory::address);
+        let out = scratch.as_ref().map_or(product.out, GpuMemory::address);
         // In a step the weights come from DRAM, so L2 is flushed before each run.
         let cache = GpuMemory::new(&self.context, 2 * self.context.properties().l2, "GEMM autotuning")?;
-        let marks = [Event::new(&self.context, true)?, Event::new(&self.context, true)?];
+        let events = [Event::new(&self.context, true)?, Event::new(&self.context, true)?];
         let mut best = f32::INFINITY;
         for algorithm in found {
             let mut fastest = f32::INFINITY;
             for run in 0..RUNS {
                 cache.fill(stream, run as u8)?;
-                marks[0].record(stream)?;
+                events[0].record(stream)?;
                 if self.matmul(stream, product, plan, Some(&algorithm), out).is_err() {
                     break;
                 }
-                marks[1].record(stream)?;
-                marks[1].synchronize()?;
+                events[1].record(stream)?;
+                events[1].synchronize()?;
                 if run > 0 {
-                    fastest = fastest.min(marks[1].since(&marks[0])?);
+                    fastest = fastest.min(events[1].since(&events[0])?);
                 }
             }
             if fastest < best {
@@ -283,8 +283,8 @@ impl Blas {
         Ok(())
     }
 
-    fn proposals(&self, product: &Product, plan: &Plan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
-        self.candidates(plan).map_err(|e| failed(&format!("no algorithm for {product:?}"), e))
+    fn proposals(&self, gemm: &Gemm, plan: &Plan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
+        self.candidates(plan).map_err(|e| failed(&format!("no algorithm for {gemm:?}"), e))
     }
 
     fn candidates(&self, plan: &Plan) -> std::result::Result<Vec<sys::cublasLtMatmulAlgo_t>, CublasError> {
@@ -297,7 +297,7 @@ impl Blas {
             result::set_matmul_pref_attribute(preference, attribute, (&raw const bytes).cast(), size_of::<usize>())?;
             let mut found: [sys::cublasLtMatmulHeuristicResult_t; CANDIDATES] = std::mem::zeroed();
             let mut count = 0;
-            let asked = sys::cublasLtMatmulAlgoGetHeuristic(
+            let status = sys::cublasLtMatmulAlgoGetHeuristic(
                 self.handle,
                 plan.operation,
                 plan.w,
@@ -311,7 +311,7 @@ impl Blas {
             )
             .result();
             result::destroy_matmul_pref(preference)?;
-            asked?;
+            status?;
             Ok(found[..count.max(0) as usize].iter().map(|f| f.algo).collect())
         }
     }
@@ -319,12 +319,12 @@ impl Blas {
     fn matmul(
         &self,
         stream: &Stream,
-        product: &Product,
+        gemm: &Gemm,
         plan: &Plan,
         algorithm: Option<&sys::cublasLtMatmulAlgo_t>,
         out: u64,
     ) -> std::result::Result<(), CublasError> {
-        let (alpha, beta) = (1.0f32, if product.into == Into::AddSingle { 1.0f32 } else { 0.0 });
+        let (alpha, beta) = (1.0f32, if gemm.into == OutputMode::AddSingle { 1.0f32 } else { 0.0 });
         let algorithm = algorithm.map_or(std::ptr::null(), std::ptr::from_ref);
         // SAFETY: the descriptors match the memory at these addresses, which the caller of `run` took from allocations
         // that live as long as the device.
@@ -334,9 +334,9 @@ impl Blas {
                 plan.operation,
                 (&raw const alpha).cast(),
                 (&raw const beta).cast(),
-                product.w as *const c_void,
+                gemm.w as *const c_void,
                 plan.w,
-                product.x as *const c_void,
+                gemm.x as *const c_void,
                 plan.x,
                 out as *const c_void,
                 plan.out,
@@ -351,7 +351,7 @@ impl Blas {
     }
 }
 
-impl Drop for Blas {
+impl Drop for CublasLt {
     fn drop(&mut self) {
         // SAFETY: created in `new`. An error cannot be handled here.
         let _ = unsafe { result::destroy_handle(self.handle) };
@@ -359,24 +359,24 @@ impl Drop for Blas {
 }
 
 /// The largest row count that shares an algorithm with `rows`.
-fn alike(rows: usize) -> usize {
-    rows.next_multiple_of((rows.next_power_of_two() / (2 * ROWS_SHARE)).max(1))
+fn row_bucket(rows: usize) -> usize {
+    rows.next_multiple_of((rows.next_power_of_two() / (2 * BUCKETS_PER_DOUBLING)).max(1))
 }
 
-fn key(p: &Product) -> Key {
+fn key(p: &Gemm) -> Key {
     (p.rows, p.outs, p.ins, p.x_stride, p.out_stride, p.into, p.factors)
 }
 
 impl Plan {
     /// cuBLASLt is column-major, so it sees a row-major `[a, b]` as `b × a`. The result is therefore `outs × rows` = Wᵀ
     /// · X, where W is `ins × outs`.
-    fn new(element: Element, p: &Product) -> std::result::Result<Self, CublasError> {
+    fn new(element: Element, p: &Gemm) -> std::result::Result<Self, CublasError> {
         let working = match element {
             Element::Bf16 => sys::cudaDataType::CUDA_R_16BF,
             Element::F16 => sys::cudaDataType::CUDA_R_16F,
         };
         let single = sys::cudaDataType::CUDA_R_32F;
-        let out = if p.into == Into::Working { working } else { single };
+        let out = if p.into == OutputMode::Working { working } else { single };
         let operation = result::create_matmul_desc(sys::cublasComputeType_t::CUBLAS_COMPUTE_32F, single)?;
         let transposed = 1i32;
         let attribute = sys::cublasLtMatmulDescAttributes_t::CUBLASLT_MATMUL_DESC_TRANSA;
@@ -385,7 +385,7 @@ impl Plan {
             result::set_matmul_desc_attribute(operation, attribute, (&raw const transposed).cast(), size_of::<i32>())?;
         }
         let layout = result::create_matrix_layout;
-        let factor = if p.factors == Factors::Working { working } else { sys::cudaDataType::CUDA_R_8F_E4M3 };
+        let factor = if p.factors == Operands::Working { working } else { sys::cudaDataType::CUDA_R_8F_E4M3 };
         let plan = Self {
             operation,
             w: layout(factor, p.ins as u64, p.outs as u64, p.ins as i64)?,
@@ -394,9 +394,9 @@ impl Plan {
             algorithm: None,
         };
         let modes = match p.factors {
-            Factors::Working | Factors::Bare => return Ok(plan),
-            Factors::Codes => [OUTER_VEC_32F; 2],
-            Factors::Blocks => [BLK128X128_32F, VEC128_32F],
+            Operands::Working | Operands::Bare => return Ok(plan),
+            Operands::Codes => [OUTER_VEC_32F; 2],
+            Operands::Blocks => [BLK128X128_32F, VEC128_32F],
         };
         use sys::cublasLtMatmulDescAttributes_t as A;
         for (attribute, mode) in
@@ -407,14 +407,14 @@ impl Plan {
                 result::set_matmul_desc_attribute(operation, attribute, (&raw const mode).cast(), size_of::<i32>())?;
             }
         }
-        plan.scale(p)?;
+        plan.set_scales(p)?;
         Ok(plan)
     }
 
     /// Sets the scale pointers of FP8 operands.
-    fn scale(&self, p: &Product) -> std::result::Result<(), CublasError> {
+    fn set_scales(&self, p: &Gemm) -> std::result::Result<(), CublasError> {
         use sys::cublasLtMatmulDescAttributes_t as A;
-        if matches!(p.factors, Factors::Working | Factors::Bare) {
+        if matches!(p.factors, Operands::Working | Operands::Bare) {
             return Ok(());
         }
         let Scales { w, x } = &p.scales;
@@ -452,10 +452,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_numbers_of_rows_have_an_algorithm_of_their_own() {
-        assert_eq!([1, 9, 16, 17, 100, 128, 2049, 2304, 4096].map(alike), [1, 9, 16, 18, 104, 128, 2304, 2304, 4096]);
-        let kinds: std::collections::BTreeSet<_> = (65..=8192).map(alike).collect();
-        assert_eq!(kinds.len(), 7 * ROWS_SHARE);
-        assert!((1..=8192).all(|rows| alike(rows) >= rows && (alike(rows) - rows) * ROWS_SHARE < rows));
+    fn row_counts_fall_into_few_buckets() {
+        assert_eq!(
+            [1, 9, 16, 17, 100, 128, 2049, 2304, 4096].map(row_bucket),
+            [1, 9, 16, 18, 104, 128, 2304, 2304, 4096]
+        );
+        let buckets: std::collections::BTreeSet<_> = (65..=8192).map(row_bucket).collect();
+        assert_eq!(buckets.len(), 7 * BUCKETS_PER_DOUBLING);
+        assert!(
+            (1..=8192).all(|rows| row_bucket(rows) >= rows && (row_bucket(rows) - rows) * BUCKETS_PER_DOUBLING < rows)
+        );
     }
 }

@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
-use super::cublaslt::{Blas, Factors, Into, Product, Scales};
-use super::fp8_trial::{Trial, Way};
-use super::job::{End, Job};
+use super::cublaslt::{CublasLt, Gemm, Operands, OutputMode, Scales};
+use super::fp8_trial::{Fp8Path, Trial};
+use super::job::{Epilogue, LinearOp};
 use super::load::Loader;
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Fp8Scales, Layout, Matrix, Vector};
@@ -28,28 +28,28 @@ const BLOCK: usize = 128;
 const RUN: usize = 16;
 
 /// Rows, threads and bytes of shared memory of the GEMV kernel `linear_fp8`.
-const FEW: (usize, u32, u32) = (8, 256, 114_688);
+const GEMV: (usize, u32, u32) = (8, 256, 114_688);
 /// Maximum bricks per thread block, for each instantiation of the GEMV kernel.
-const FEW_BRICKS: [usize; 2] = [4, 14];
+const GEMV_BRICKS: [usize; 2] = [4, 14];
 /// Maximum GEMV passes per layer. Each reads one byte per weight, whereas dequantizing followed by a GEMM moves five.
-const TIMES: usize = 4;
+const MAX_PASSES: usize = 4;
 /// Up to this many outputs, cuBLASLt runs an unscaled GEMM and our kernel applies the scales. Its scaled GEMM has only
 /// 128 × 128 tiles, too few to fill all SMs.
-const FEW_SUMS: usize = 1 << 20;
+const MAX_UNSCALED_OUTPUTS: usize = 1 << 20;
 
 /// The kernels for FP8 weights, and their scratch buffers.
-pub struct Fp8 {
+pub struct Fp8Linear {
     context: Arc<Context>,
     element: Element,
     /// Indexed by [`GEMV_BRICKS`], then by per-row or block scales. `None` if the GPU has too little shared memory.
-    few: [[Option<Kernel>; 2]; 2],
-    widen: Kernel,
-    narrow: Kernel,
+    gemv: [[Option<Kernel>; 2]; 2],
+    dequantize: Kernel,
+    quantize_activations: Kernel,
     scale: Kernel,
     /// The unscaled GEMM output, which `scale` reads.
     sums: Option<GpuMemory>,
     /// Enables FP8 GEMM in cuBLASLt, for weights with per-feature scales and with block scales.
-    narrows: [bool; 2],
+    fp8_activations: [bool; 2],
     max_rows: usize,
     scratch: Option<GpuMemory>,
     /// The GEMV chain supports every FP8 matrix loaded so far.
@@ -57,10 +57,10 @@ pub struct Fp8 {
     /// Indexed by [`Fp8Path`].
     trials: [Trial; 3],
     /// Set to 1 when a NaN weight is loaded.
-    flag: GpuMemory,
+    nan_flag: GpuMemory,
 }
 
-impl Fp8 {
+impl Fp8Linear {
     /// `fp8_activations` enables FP8 GEMM in cuBLASLt, for weights with per-feature scales and with block scales.
     pub fn new(
         context: &Arc<Context>,
@@ -68,29 +68,29 @@ impl Fp8 {
         stream: &Stream,
         element: Element,
         max_rows: usize,
-        narrows: [bool; 2],
+        fp8_activations: [bool; 2],
     ) -> Result<Self> {
-        let few = |bricks: usize, blocks: &str| {
-            let fits = FEW.2 <= context.properties().shared_memory;
-            fits.then(|| kernels.typed(&format!("linear_fp8{blocks}_b{bricks}"), FEW.2)).transpose()
+        let gemv = |bricks: usize, blocks: &str| {
+            let fits = GEMV.2 <= context.properties().shared_memory;
+            fits.then(|| kernels.typed(&format!("linear_fp8{blocks}_b{bricks}"), GEMV.2)).transpose()
         };
-        let [a, b] = FEW_BRICKS;
-        let flag = GpuMemory::new(context, 4, "weights")?;
-        flag.fill(stream, 0)?;
+        let [a, b] = GEMV_BRICKS;
+        let nan_flag = GpuMemory::new(context, 4, "weights")?;
+        nan_flag.fill(stream, 0)?;
         Ok(Self {
             context: context.clone(),
             element,
-            few: [[few(a, "")?, few(a, "_blocks")?], [few(b, "")?, few(b, "_blocks")?]],
-            widen: kernels.typed("widen_fp8", 0)?,
-            narrow: kernels.typed("narrow_rows", 0)?,
+            gemv: [[gemv(a, "")?, gemv(a, "_blocks")?], [gemv(b, "")?, gemv(b, "_blocks")?]],
+            dequantize: kernels.typed("widen_fp8", 0)?,
+            quantize_activations: kernels.typed("narrow_rows", 0)?,
             scale: kernels.typed("scale_sums", 0)?,
             sums: None,
-            narrows,
+            fp8_activations,
             max_rows,
             scratch: None,
             chained: true,
             trials: Default::default(),
-            flag,
+            nan_flag,
         })
     }
 
@@ -103,33 +103,33 @@ impl Fp8 {
         self.chained
     }
 
-    pub fn tried(&mut self, way: Way, trial: Trial) {
-        self.trials[way as usize] = trial;
+    pub fn set_trial(&mut self, path: Fp8Path, trial: Trial) {
+        self.trials[path as usize] = trial;
     }
 
     /// Falls back to a slower path from now on, because `path` failed or gave a wrong result.
-    pub fn refused(&mut self, way: Way, error: &DeviceError) {
-        tracing::warn!(?way, %error, "a fast FP8 GEMM path failed; falling back to a slower one");
-        self.tried(way, Trial::Failed);
+    pub fn disable_path(&mut self, path: Fp8Path, error: &DeviceError) {
+        tracing::warn!(?path, %error, "a fast FP8 GEMM path failed; falling back to a slower one");
+        self.set_trial(path, Trial::Failed);
     }
 
-    pub fn trial(&self, way: Way) -> Trial {
-        self.trials[way as usize]
+    pub fn trial(&self, path: Fp8Path) -> Trial {
+        self.trials[path as usize]
     }
 
-    pub fn has_held(&self, way: Way) -> bool {
-        self.trial(way) == Trial::Held
+    pub fn has_passed(&self, path: Fp8Path) -> bool {
+        self.trial(path) == Trial::Passed
     }
 
     /// The cuBLASLt FP8 path for `rows` rows of this layer, if there is one.
-    pub fn narrows(&self, rows: usize, weight: &Matrix) -> Option<Way> {
+    pub fn cublaslt_path(&self, rows: usize, weight: &Matrix) -> Option<Fp8Path> {
         // cuBLASLt needs dimensions that are multiples of 4; with block scales, that includes the rows.
         let scales = weight.fp8().filter(|_| weight.outs().is_multiple_of(BRICK) && rows.is_multiple_of(4))?;
-        let [codes, blocks] = self.narrows;
+        let [codes, blocks] = self.fp8_activations;
         match scales.cols {
-            1 => codes.then_some(Way::Codes),
+            1 => codes.then_some(Fp8Path::Codes),
             // cuBLASLt supports only 128 × 128 blocks.
-            _ => (blocks && 1 << scales.shift == BLOCK).then_some(Way::Blocks),
+            _ => (blocks && 1 << scales.shift == BLOCK).then_some(Fp8Path::Blocks),
         }
     }
 
@@ -149,11 +149,13 @@ impl Fp8 {
         }
         parts.iter().try_for_each(fp8::check_scales)?;
         let pitch = ins.next_multiple_of(BLOCK);
-        let narrowed =
-            self.narrows.contains(&true).then(|| self.codes_bytes(pitch) + self.max_rows * pitch.div_ceil(BLOCK) * 4);
-        self.reserve(narrowed.unwrap_or(0).max(outs * ins * self.element.size()))?;
+        let activation_bytes = self
+            .fp8_activations
+            .contains(&true)
+            .then(|| self.codes_bytes(pitch) + self.max_rows * pitch.div_ceil(BLOCK) * 4);
+        self.reserve(activation_bytes.unwrap_or(0).max(outs * ins * self.element.size()))?;
         if self.sums.is_none() {
-            self.sums = Some(GpuMemory::new(&self.context, FEW_SUMS * 4, "activations")?);
+            self.sums = Some(GpuMemory::new(&self.context, MAX_UNSCALED_OUTPUTS * 4, "activations")?);
         }
         self.chained &= ins == pitch && outs.is_multiple_of(4);
         let memory = Arc::new(GpuMemory::new(&self.context, outs.next_multiple_of(BRICK) * pitch, "weights")?);
@@ -162,7 +164,7 @@ impl Fp8 {
         let kernel = kernels.plain("pack_fp8", 0)?;
         let mut at = 0;
         for part in parts {
-            loader.load_fp8(stream, kernel, part, &memory, at, self.flag.address())?;
+            loader.load_fp8(stream, kernel, part, &memory, at, self.nan_flag.address())?;
             at += part.rows * part.cols;
         }
         let scales = self.load_scales(stream, parts, ins, outs)?;
@@ -173,11 +175,11 @@ impl Fp8 {
     /// [`BLOCK`] output features. Blocks span fewer output features if the parts' boundaries require it.
     fn load_scales(&self, stream: &Stream, parts: &[RawTensor<'_>], ins: usize, outs: usize) -> Result<Fp8Scales> {
         let mut all = Vec::new();
-        let (mut start, mut shift, mut several) = (0usize, BLOCK.trailing_zeros(), false);
+        let (mut start, mut shift, mut blockwise) = (0usize, BLOCK.trailing_zeros(), false);
         for part in parts {
             let Some(scales) = part.scales else { unreachable!("`check_scales` requires scales") };
             let (rows, cols) = scales.block;
-            several |= cols < ins;
+            blockwise |= cols < ins;
             if cols < ins && cols != BLOCK {
                 let problem = format!("CUDA: FP8 scales cover {cols} input features; must be {BLOCK} or a whole row");
                 return Err(DeviceError::Unsupported(problem));
@@ -189,8 +191,8 @@ impl Fp8 {
             all.push((start, scales));
             start += part.rows;
         }
-        let cols = if several { ins.div_ceil(BLOCK).next_multiple_of(4) } else { 1 };
-        let shift = if several { shift } else { 0 };
+        let cols = if blockwise { ins.div_ceil(BLOCK).next_multiple_of(4) } else { 1 };
+        let shift = if blockwise { shift } else { 0 };
         let mut values: Vec<f32> = Vec::new();
         for feature in (0..outs).step_by(1 << shift) {
             let found = all.iter().rev().find(|(start, _)| *start <= feature);
@@ -228,7 +230,7 @@ impl Fp8 {
             return Ok(());
         }
         let mut found = Pinned::new(&self.context, 4)?;
-        self.flag.download(stream, 0, &mut found, 0..4)?;
+        self.nan_flag.download(stream, 0, &mut found, 0..4)?;
         stream.synchronize()?;
         match found.bytes()[..4] {
             [0, 0, 0, 0] => Ok(()),
@@ -237,42 +239,42 @@ impl Fp8 {
     }
 
     /// The GEMV kernel for a matrix, and its bricks per thread block.
-    fn kernel(&self, weight: &Matrix, end: End) -> Option<(Kernel, usize)> {
+    fn kernel(&self, weight: &Matrix, end: Epilogue) -> Option<(Kernel, usize)> {
         let bricks = self.bricks(weight, end);
-        let i = FEW_BRICKS.iter().position(|most| bricks <= *most)?;
-        self.few[i][usize::from(weight.fp8()?.cols > 1)].map(|kernel| (kernel, bricks))
+        let i = GEMV_BRICKS.iter().position(|most| bricks <= *most)?;
+        self.gemv[i][usize::from(weight.fp8()?.cols > 1)].map(|kernel| (kernel, bricks))
     }
 
     /// True if [`run`](Self::run) can run this layer.
-    pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
-        let outs = if end == End::Swiglu { 2 * BRICK } else { 1 };
-        rows <= TIMES * FEW.0
+    pub fn supports(&self, LinearOp { rows, weight, x, epilogue: end, .. }: LinearOp<'_>) -> bool {
+        let outs = if end == Epilogue::Swiglu { 2 * BRICK } else { 1 };
+        rows <= MAX_PASSES * GEMV.0
             && x.cols().is_multiple_of(8)
             && weight.outs().is_multiple_of(outs)
             && self.kernel(weight, end).is_some()
     }
 
     /// Bricks per thread block of `linear_fp8`, chosen so that the grid fills whole waves of SMs.
-    fn bricks(&self, weight: &Matrix, end: End) -> usize {
-        let together = if end == End::Swiglu { 2 } else { 1 };
+    fn bricks(&self, weight: &Matrix, end: Epilogue) -> usize {
+        let together = if end == Epilogue::Swiglu { 2 } else { 1 };
         let all = weight.outs().div_ceil(BRICK * together);
         let blocks = self.context.properties().multiprocessors as usize;
-        let most = FEW_BRICKS[1] / together;
+        let most = GEMV_BRICKS[1] / together;
         let waves = all.div_ceil(blocks * most);
         all.div_ceil(blocks * waves.max(1)).max(1) * together
     }
 
     /// GEMV, with one launch per eight rows.
-    pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
-        let Job { counts, x, rows, weight, bias, out, end } = job;
+    pub fn run(&self, stream: &Stream, op: LinearOp<'_>) -> Result<()> {
+        let LinearOp { counts, x, rows, weight, bias, out, epilogue: end } = op;
         let Some(scales) = weight.fp8() else { unreachable!("`supports` checked that the weights are FP8") };
-        assert!(x.unscaled.is_none(), "only the GEMV chain can finish a deferred norm");
-        let width = job.results();
+        assert!(x.deferred_norm.is_none(), "only the GEMV chain can finish a deferred norm");
+        let width = op.output_width();
         assert!(out.cols() == width, "output buffer has the wrong width");
-        let out_size = if out.is_single() { 4 } else { self.element.size() };
+        let out_size = if out.is_f32() { 4 } else { self.element.size() };
         let Some((kernel, bricks)) = self.kernel(weight, end) else { unreachable!("`supports` found a kernel") };
-        for first in (0..rows).step_by(FEW.0) {
-            let arguments = api::LinearFp8 {
+        for first in (0..rows).step_by(GEMV.0) {
+            let arguments = api::GemvFp8 {
                 weights: weight.address(),
                 scales: scales.memory.address(),
                 x: x.address() + (first * x.cols() * self.element.size()) as u64,
@@ -285,80 +287,88 @@ impl Fp8 {
                 out_features: weight.outs() as u32,
                 scale_shift: scales.shift,
                 scale_cols: scales.cols,
-                end: end as u32,
+                epilogue: end as u32,
                 bricks: bricks as u32,
             };
-            let grid = Grid::new(weight.outs().div_ceil(BRICK).div_ceil(bricks), FEW.1);
+            let grid = Grid::new(weight.outs().div_ceil(BRICK).div_ceil(bricks), GEMV.1);
             // SAFETY: the matrix was packed for this shape; the caller checked that x and out hold `rows` rows, of
             // which the kernel touches only those in use.
-            unsafe { kernel.overlap(stream, grid, &arguments)? };
+            unsafe { kernel.launch_pdl(stream, grid, &arguments)? };
         }
         Ok(())
     }
 
     /// Quantizes the activations of `gemm` to FP8 and returns the equivalent FP8 GEMM, or `None` if no validated FP8
     /// path applies.
-    pub fn narrow(&self, stream: &Stream, counts: u64, weight: &Matrix, product: &Product) -> Result<Option<Product>> {
+    pub fn quantize_activations(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        weight: &Matrix,
+        gemm: &Gemm,
+    ) -> Result<Option<Gemm>> {
         let (Some(scales), Some(scratch)) = (weight.fp8(), &self.scratch) else { return Ok(None) };
-        let way =
-            self.narrows(product.rows, weight).filter(|way| self.has_held(*way) && product.x_stride.is_multiple_of(8));
-        let Some(way) = way else { return Ok(None) };
-        let blocks = way == Way::Blocks;
-        let (rows, pitch) = (product.rows, weight.ins().next_multiple_of(BLOCK));
+        let path = self
+            .cublaslt_path(gemm.rows, weight)
+            .filter(|path| self.has_passed(*path) && gemm.x_stride.is_multiple_of(8));
+        let Some(path) = path else { return Ok(None) };
+        let blocks = path == Fp8Path::Blocks;
+        let (rows, pitch) = (gemm.rows, weight.ins().next_multiple_of(BLOCK));
         assert!(rows <= self.max_rows, "FP8 GEMM: too many rows");
         let x = Scales { w: scales.memory.address(), x: scratch.address() + self.codes_bytes(pitch) as u64 };
-        let arguments = api::NarrowRows {
-            x: product.x,
+        let arguments = api::QuantizeRowsFp8 {
+            x: gemm.x,
             codes: scratch.address(),
             scales: x.x,
             rows: counts,
-            x_stride: product.x_stride as u32,
+            x_stride: gemm.x_stride as u32,
             in_features: weight.ins() as u32,
             all_rows: if blocks { rows as u32 } else { 0 },
             reserved: 0,
         };
         // SAFETY: x holds these rows; scratch for them and their scales was reserved when the matrix was loaded.
-        unsafe { self.narrow.overlap(stream, Grid::new(rows, 256), &arguments)? };
-        let factors = if blocks { Factors::Blocks } else { Factors::Codes };
+        unsafe { self.quantize_activations.launch_pdl(stream, Grid::new(rows, 256), &arguments)? };
+        let factors = if blocks { Operands::Blocks } else { Operands::Codes };
         let (w, codes) = (weight.address(), scratch.address());
-        Ok(Some(Product { ins: pitch, w, x: codes, x_stride: pitch, factors, scales: x, ..*product }))
+        Ok(Some(Gemm { ins: pitch, w, x: codes, x_stride: pitch, factors, scales: x, ..*gemm }))
     }
 
     /// Runs the FP8 GEMM returned by [`quantize_activations`](Self::quantize_activations).
-    pub fn multiply(&self, stream: &Stream, blas: &mut Blas, counts: u64, product: &Product) -> Result<()> {
-        let Product { rows, outs, out, out_stride, into, factors, scales, .. } = *product;
-        let is_few = factors == Factors::Codes && rows * outs <= FEW_SUMS && out_stride.is_multiple_of(4);
-        let Some(sums) = self.sums.as_ref().filter(|_| is_few) else { return blas.run(stream, product) };
+    pub fn run_cublaslt(&self, stream: &Stream, blas: &mut CublasLt, counts: u64, gemm: &Gemm) -> Result<()> {
+        let Gemm { rows, outs, out, out_stride, into, factors, scales, .. } = *gemm;
+        let is_small =
+            factors == Operands::Codes && rows * outs <= MAX_UNSCALED_OUTPUTS && out_stride.is_multiple_of(4);
+        let Some(sums) = self.sums.as_ref().filter(|_| is_small) else { return blas.run(stream, gemm) };
         let sums = sums.address();
         blas.run(
             stream,
-            &Product { out: sums, out_stride: outs, into: Into::Single, factors: Factors::Bare, ..*product },
+            &Gemm { out: sums, out_stride: outs, into: OutputMode::Single, factors: Operands::Bare, ..*gemm },
         )?;
         let arguments = api::ScaleSums {
             sums,
-            of_rows: scales.x,
-            of_outs: scales.w,
+            row_scales: scales.x,
+            feature_scales: scales.w,
             out,
             rows: counts,
             out_features: outs as u32,
             out_stride: out_stride as u32,
-            single: (into != Into::Working).into(),
-            adds: (into == Into::AddSingle).into(),
+            single: (into != OutputMode::Working).into(),
+            adds: (into == OutputMode::AddSingle).into(),
         };
         // SAFETY: the sums fit their buffer, as checked; all other addresses come from `gemm`.
-        unsafe { self.scale.overlap(stream, Grid::new((rows * outs).div_ceil(4 * 256), 256), &arguments) }
+        unsafe { self.scale.launch_pdl(stream, Grid::new((rows * outs).div_ceil(4 * 256), 256), &arguments) }
     }
 
     /// The address of a matrix in the compute dtype. An FP8 matrix is first dequantized into the scratch buffer.
-    pub fn wide(&self, stream: &Stream, weight: &Matrix) -> Result<u64> {
+    pub fn dequantize(&self, stream: &Stream, weight: &Matrix) -> Result<u64> {
         let Some(scales) = weight.fp8() else { return Ok(weight.address()) };
         let Some(scratch) = &self.scratch else { unreachable!("allocated when the matrix was loaded") };
-        self.widen_into(stream, weight, scales, scratch, 0)?;
+        self.dequantize_into(stream, weight, scales, scratch, 0)?;
         Ok(scratch.address())
     }
 
     /// Dequantizes a matrix into `out`, starting at element `at`.
-    fn widen_into(
+    fn dequantize_into(
         &self,
         stream: &Stream,
         weight: &Matrix,
@@ -368,7 +378,7 @@ impl Fp8 {
     ) -> Result<()> {
         let size = self.element.size();
         assert!((at + weight.outs() * weight.ins()) * size <= out.len(), "dequantized matrix exceeds its buffer");
-        let arguments = api::WidenFp8 {
+        let arguments = api::DequantizeFp8 {
             weights: weight.address(),
             scales: scales.memory.address(),
             out: out.address() + (at * size) as u64,
@@ -379,11 +389,11 @@ impl Fp8 {
         };
         let grid = Grid::new((weight.outs() * weight.ins()).div_ceil(256 * RUN).min(8192), 256);
         // SAFETY: the matrix has this shape and fits in `out`, as checked.
-        unsafe { self.widen.overlap(stream, grid, &arguments) }
+        unsafe { self.dequantize.launch_pdl(stream, grid, &arguments) }
     }
 
     /// Loads an FP8 part of a mixed-dtype matrix, dequantized, into `out` at element `at`.
-    pub fn load_widened(
+    pub fn load_dequantized(
         &mut self,
         loader: &mut Loader,
         stream: &Stream,
@@ -393,9 +403,9 @@ impl Fp8 {
         at: usize,
     ) -> Result<()> {
         let matrix = self.load(loader, stream, kernels, std::slice::from_ref(part))?;
-        loader.settle(stream)?;
+        loader.flush(stream)?;
         if let Some(scales) = matrix.fp8() {
-            self.widen_into(stream, &matrix, scales, out, at)?;
+            self.dequantize_into(stream, &matrix, scales, out, at)?;
         }
         // `matrix` is freed on return.
         stream.synchronize()

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
-use super::chain::Chain;
-use super::cublaslt::{Blas, Factors, Into, Product, Scales};
-use super::fp8::Fp8;
-use super::fp8_trial::{Trial, Way};
-use super::job::{End, Job, Next};
-use super::quantized::Packed;
-use super::sm90::Dense;
+use super::chain::GemvChain;
+use super::cublaslt::{CublasLt, Gemm, Operands, OutputMode, Scales};
+use super::fp8::Fp8Linear;
+use super::fp8_trial::{Fp8Path, Trial};
+use super::job::{Epilogue, LinearOp, NextNorm};
+use super::quantized::QuantizedLinear;
+use super::sm90::Sm90Gemm;
 use crate::device::cpu::Math;
 use crate::device::cuda::CudaOptions;
 use crate::device::cuda::api;
-use crate::device::cuda::buffer::{Buffer, FEW_ROWS, Vector};
+use crate::device::cuda::buffer::{Buffer, GEMV_MAX_ROWS, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
@@ -24,25 +24,25 @@ use crate::device::{DeviceError, Result};
 
 /// How much of the following RMSNorm a residual add has computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Normed {
+pub enum NormFusion {
     #[default]
-    No,
+    Unfused,
     /// Everything but the division by the root mean square, which the next layer does.
-    Unscaled,
-    Yes,
+    Deferred,
+    Complete,
 }
 
 /// The kernels and state for a device's linear layers.
 pub struct Linears {
     context: Arc<Context>,
     element: Element,
-    blas: Blas,
-    chain: Option<Chain>,
-    dense: Option<Dense>,
+    blas: CublasLt,
+    chain: Option<GemvChain>,
+    sm90: Option<Sm90Gemm>,
     /// Every layer uses `sm90`.
     batch_invariant: bool,
-    fp8: Fp8,
-    packed: Packed,
+    fp8: Fp8Linear,
+    quantized: QuantizedLinear,
     add: Kernel,
     add_bias: Kernel,
     glu: Kernel,
@@ -54,17 +54,17 @@ pub struct Linears {
 impl Linears {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, options: &CudaOptions) -> Result<Self> {
         let CudaOptions { element, max_rows, fenced_below, math, batch_invariant, .. } = *options;
-        let blas = Blas::new(context, element)?;
-        let narrows = [Factors::Codes, Factors::Blocks].map(|of| math == Math::Fast && blas.multiplies(of));
+        let blas = CublasLt::new(context, element)?;
+        let fp8_activations = [Operands::Codes, Operands::Blocks].map(|of| math == Math::Fast && blas.supports(of));
         Ok(Self {
             context: context.clone(),
             element,
             blas,
-            chain: Chain::new(context, kernels, element, fenced_below)?,
-            dense: Dense::new(context, kernels, options)?,
+            chain: GemvChain::new(context, kernels, element, fenced_below)?,
+            sm90: Sm90Gemm::new(context, kernels, options)?,
             batch_invariant,
-            fp8: Fp8::new(context, kernels, stream, element, Self::room(max_rows), narrows)?,
-            packed: Packed::new(context, kernels, element)?,
+            fp8: Fp8Linear::new(context, kernels, stream, element, Self::row_capacity(max_rows), fp8_activations)?,
+            quantized: QuantizedLinear::new(context, kernels, element)?,
             add: kernels.typed("add", 0)?,
             add_bias: kernels.typed("add_bias", 0)?,
             glu: kernels.typed("glu", 0)?,
@@ -77,7 +77,7 @@ impl Linears {
     /// count would need autotuning.
     pub fn padded(rows: usize) -> usize {
         let step = match rows {
-            0..=FEW_ROWS => return rows.next_power_of_two(),
+            0..=GEMV_MAX_ROWS => return rows.next_power_of_two(),
             33..=512 => 64,
             513..=2048 => 256,
             _ => 512,
@@ -86,9 +86,9 @@ impl Linears {
     }
 
     /// Autotunes cuBLASLt for the padded row counts below the largest so far, so that no request waits for it.
-    pub fn learn(&mut self, stream: &Stream) {
-        let few = if self.chain.is_some() { FEW_ROWS } else { 0 };
-        self.blas.learn(stream, |rows| {
+    pub fn autotune(&mut self, stream: &Stream) {
+        let few = if self.chain.is_some() { GEMV_MAX_ROWS } else { 0 };
+        self.blas.autotune(stream, |rows| {
             let mut sizes: Vec<_> = (few + 1..rows).map(Self::padded).filter(|size| *size < rows).collect();
             sizes.dedup();
             sizes.into_iter().rev()
@@ -96,55 +96,57 @@ impl Linears {
     }
 
     /// The capacity that a buffer needs for any kernel to process `rows` rows.
-    pub fn room(rows: usize) -> usize {
-        Chain::room(Self::padded(rows))
+    pub fn row_capacity(rows: usize) -> usize {
+        GemvChain::row_capacity(Self::padded(rows))
     }
 
-    pub fn fp8(&mut self) -> &mut Fp8 {
+    pub fn fp8(&mut self) -> &mut Fp8Linear {
         &mut self.fp8
     }
 
-    pub fn packed(&mut self) -> &mut Packed {
-        &mut self.packed
+    pub fn quantized(&mut self) -> &mut QuantizedLinear {
+        &mut self.quantized
     }
 
     /// Runs `x · Wᵀ` through cuBLASLt. `output` is (address, row stride, mode).
-    fn multiply(&mut self, stream: &Stream, job: Job<'_>, place: (u64, usize, Into)) -> Result<()> {
-        let Job { counts, x, weight, .. } = job;
-        assert!(x.unscaled.is_none(), "only the GEMV kernels can finish a deferred norm");
-        let mut product = product(job, place);
-        if let Some(wide) = self.packed.wide(stream, weight)? {
-            product.w = wide;
-            return self.blas.run(stream, &product);
+    fn run_cublaslt(&mut self, stream: &Stream, op: LinearOp<'_>, output: (u64, usize, OutputMode)) -> Result<()> {
+        let LinearOp { counts, x, weight, .. } = op;
+        assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
+        let mut gemm = cublaslt_gemm(op, output);
+        if let Some(dequantized) = self.quantized.dequantize(stream, weight)? {
+            gemm.w = dequantized;
+            return self.blas.run(stream, &gemm);
         }
-        if let Some(codes) = self.fp8.narrow(stream, counts, weight, &product)? {
-            let way = if codes.factors == Factors::Blocks { Way::Blocks } else { Way::Codes };
-            match self.fp8.multiply(stream, &mut self.blas, counts, &codes) {
+        if let Some(codes) = self.fp8.quantize_activations(stream, counts, weight, &gemm)? {
+            let path = if codes.factors == Operands::Blocks { Fp8Path::Blocks } else { Fp8Path::Codes };
+            match self.fp8.run_cublaslt(stream, &mut self.blas, counts, &codes) {
                 Ok(()) => return Ok(()),
-                Err(error) => self.fp8.refused(way, &error),
+                Err(error) => self.fp8.disable_path(path, &error),
             }
         }
-        product.w = self.fp8.wide(stream, weight)?;
-        self.blas.run(stream, &product)
+        gemm.w = self.fp8.dequantize(stream, weight)?;
+        self.blas.run(stream, &gemm)
     }
 
     /// The GEMV chain, if it can run `op`.
-    fn chain(&mut self, job: Job<'_>) -> Option<&mut Chain> {
-        let relied_on = job.weight.fp8().is_none() || self.fp8.has_held(Way::Chain);
-        self.chain.as_mut().filter(|c| relied_on && c.takes(job))
+    fn chain(&mut self, op: LinearOp<'_>) -> Option<&mut GemvChain> {
+        let validated = op.weight.fp8().is_none() || self.fp8.has_passed(Fp8Path::Chain);
+        self.chain.as_mut().filter(|c| validated && c.supports(op))
     }
 
     /// The fast FP8 path that `op` would use, if that path has not been validated yet.
-    fn untried(&self, job: Job<'_>) -> Option<Way> {
-        let Job { x, rows, weight, .. } = job;
-        let way = if self.chain.as_ref().is_some_and(|chain| chain.takes(job)) {
-            Some(Way::Chain)
-        } else if self.fp8.takes(job) {
+    fn unvalidated_path(&self, op: LinearOp<'_>) -> Option<Fp8Path> {
+        let LinearOp { x, rows, weight, .. } = op;
+        let path = if self.chain.as_ref().is_some_and(|chain| chain.supports(op)) {
+            Some(Fp8Path::Chain)
+        } else if self.fp8.supports(op) {
             None
         } else {
-            self.fp8.narrows(rows_of_product(x, rows), weight)
+            self.fp8.cublaslt_path(gemm_rows(x, rows), weight)
         };
-        way.filter(|way| weight.fp8().is_some() && x.unscaled.is_none() && self.fp8.trial(*way) == Trial::Due)
+        path.filter(|path| {
+            weight.fp8().is_some() && x.deferred_norm.is_none() && self.fp8.trial(*path) == Trial::Pending
+        })
     }
 
     pub(crate) fn element(&self) -> Element {
@@ -157,102 +159,102 @@ impl Linears {
     }
 
     /// Runs `op` with one of our kernels; returns `None` if cuBLASLt must run it.
-    fn run_own(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Option<Normed>> {
-        job.check();
-        if self.batch_invariant || self.is_dense(job) {
+    fn run_own(&mut self, stream: &Stream, op: LinearOp<'_>, next: NextNorm<'_>) -> Result<Option<NormFusion>> {
+        op.check();
+        if self.batch_invariant || self.prefers_sm90(op) {
             self.flush(stream)?;
-            return self.run_dense(stream, job, next).map(Some);
+            return self.run_sm90(stream, op, next).map(Some);
         }
         // Defer the norm only in bf16, because an unnormalized row overflows f16, and only if the chain supports every
         // matrix, because the other dense kernels cannot finish the norm.
-        let scaled_later = self.element == Element::Bf16
-            && (!self.fp8.used() || (self.fp8.is_chained() && self.fp8.has_held(Way::Chain)))
-            && self.packed.is_chained()
-            && job.weight.outs().is_multiple_of(64);
-        if let Some(chain) = self.chain(job) {
-            let next = next.filter(|_| scaled_later);
-            chain.push(stream, job, next)?;
-            return Ok(Some(next.map_or(Normed::No, |_| Normed::Unscaled)));
+        let defer_norm = self.element == Element::Bf16
+            && (!self.fp8.used() || (self.fp8.is_chained() && self.fp8.has_passed(Fp8Path::Chain)))
+            && self.quantized.is_chained()
+            && op.weight.outs().is_multiple_of(64);
+        if let Some(chain) = self.chain(op) {
+            let next = next.filter(|_| defer_norm);
+            chain.push(stream, op, next)?;
+            return Ok(Some(next.map_or(NormFusion::Unfused, |_| NormFusion::Deferred)));
         }
         self.flush(stream)?;
-        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.takes_in_turns(job)) {
-            chain.run_in_turns(stream, job)?;
-        } else if self.fp8.takes(job) {
-            self.fp8.run(stream, job)?;
-        } else if self.packed.takes(job) {
-            self.packed.run(stream, job)?;
+        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.prefers_multi_pass(op)) {
+            chain.run_multi_pass(stream, op)?;
+        } else if self.fp8.supports(op) {
+            self.fp8.run(stream, op)?;
+        } else if self.quantized.supports(op) {
+            self.quantized.run(stream, op)?;
         } else {
             return Ok(None);
         }
-        Ok(Some(Normed::No))
+        Ok(Some(NormFusion::Unfused))
     }
 
     /// True if [`Sm90Gemm`] is the fastest kernel for `op`.
-    fn is_dense(&self, job: Job<'_>) -> bool {
-        let in_fp8 = self.fp8.narrows(rows_of_product(job.x, job.rows), job.weight).is_some();
-        let in_turns = self.chain.as_ref().is_some_and(|chain| chain.takes_in_turns(job));
-        self.dense.is_some() && Dense::is_fastest(&job) && !in_fp8 && !in_turns
+    fn prefers_sm90(&self, op: LinearOp<'_>) -> bool {
+        let in_fp8 = self.fp8.cublaslt_path(gemm_rows(op.x, op.rows), op.weight).is_some();
+        let multi_pass = self.chain.as_ref().is_some_and(|chain| chain.prefers_multi_pass(op));
+        self.sm90.is_some() && Sm90Gemm::is_fastest(&op) && !in_fp8 && !multi_pass
     }
 
     /// Runs `op` with [`Sm90Gemm`], dequantizing the weights first if necessary.
-    fn run_dense(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
-        let Some(dense) = self.dense.as_mut().filter(|_| Dense::takes(&job)) else {
-            let ins = job.weight.ins();
+    fn run_sm90(&mut self, stream: &Stream, op: LinearOp<'_>, next: NextNorm<'_>) -> Result<NormFusion> {
+        let Some(sm90) = self.sm90.as_mut().filter(|_| Sm90Gemm::supports(&op)) else {
+            let ins = op.weight.ins();
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: --batch-invariant needs a multiple of 8 input features, but a layer has {ins}"
             )));
         };
-        let weights = match self.packed.wide(stream, job.weight)? {
-            Some(wide) => wide,
-            None => self.fp8.wide(stream, job.weight)?,
+        let weights = match self.quantized.dequantize(stream, op.weight)? {
+            Some(dequantized) => dequantized,
+            None => self.fp8.dequantize(stream, op.weight)?,
         };
-        Ok(if dense.run(stream, job, weights, next)? { Normed::Yes } else { Normed::No })
+        Ok(if sm90.run(stream, op, weights, next)? { NormFusion::Complete } else { NormFusion::Unfused })
     }
 
     /// Runs a layer whose result is [stored](Epilogue::store_for) as it is.
-    pub fn plain(&mut self, stream: &Stream, job: Job<'_>) -> Result<()> {
-        job.check();
-        let Job { counts, rows, weight, bias, out, .. } = job;
-        let place = (out.address(), out.cols(), if out.is_single() { Into::Single } else { Into::Working });
-        if let Some(way) = self.untried(job).filter(|_| !self.batch_invariant) {
-            let by = |linears: &mut Self| match linears.chain(job).filter(|_| way == Way::Chain) {
-                Some(chain) => chain.push(stream, Job { bias: None, ..job }, None),
-                None => linears.multiply(stream, job, place),
+    pub fn plain(&mut self, stream: &Stream, op: LinearOp<'_>) -> Result<()> {
+        op.check();
+        let LinearOp { counts, rows, weight, bias, out, .. } = op;
+        let output = (out.address(), out.cols(), if out.is_f32() { OutputMode::Single } else { OutputMode::Working });
+        if let Some(path) = self.unvalidated_path(op).filter(|_| !self.batch_invariant) {
+            let fast = |linears: &mut Self| match linears.chain(op).filter(|_| path == Fp8Path::Chain) {
+                Some(chain) => chain.push(stream, LinearOp { bias: None, ..op }, None),
+                None => linears.run_cublaslt(stream, op, output),
             };
-            self.fp8.tried(way, Trial::Held);
-            self.try_way(stream, way, (out, rows), by, |linears| {
-                let product = Product { w: linears.fp8.wide(stream, weight)?, ..product(job, place) };
-                linears.blas.run(stream, &product)
+            self.fp8.set_trial(path, Trial::Passed);
+            self.validate_fp8_path(stream, path, (out, rows), fast, |linears| {
+                let gemm = Gemm { w: linears.fp8.dequantize(stream, weight)?, ..cublaslt_gemm(op, output) };
+                linears.blas.run(stream, &gemm)
             })?;
         }
-        if self.run_own(stream, job, None)?.is_some() {
+        if self.run_own(stream, op, None)?.is_some() {
             return Ok(());
         }
-        self.multiply(stream, job, place)?;
+        self.run_cublaslt(stream, op, output)?;
         let Some(bias) = bias else { return Ok(()) };
-        assert!(!out.is_single() && out.cols() == weight.outs(), "bias add: shape or dtype mismatch");
+        assert!(!out.is_f32() && out.cols() == weight.outs(), "bias add: shape or dtype mismatch");
         let arguments =
             api::AddBias { x: out.address(), bias: bias.address(), rows: counts, cols: out.cols() as u32, reserved: 0 };
         // SAFETY: `out` holds `rows` rows of `cols`, as checked.
-        unsafe { self.add_bias.overlap(stream, wide(rows, out.cols()), &arguments) }
+        unsafe { self.add_bias.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
     }
 
     /// Runs a layer with a [residual add](Epilogue::Add), and fuses the RMSNorm `next` if the kernel can.
-    pub fn add(&mut self, stream: &Stream, job: Job<'_>, next: Next<'_>) -> Result<Normed> {
-        if let Some(normed) = self.run_own(stream, job, next)? {
+    pub fn add(&mut self, stream: &Stream, op: LinearOp<'_>, next: NextNorm<'_>) -> Result<NormFusion> {
+        if let Some(normed) = self.run_own(stream, op, next)? {
             return Ok(normed);
         }
-        let Job { counts, rows, bias, out, .. } = job;
+        let LinearOp { counts, rows, bias, out, .. } = op;
         let Some(bias) = bias else {
-            self.multiply(stream, job, (out.address(), out.cols(), Into::AddSingle))?;
-            return Ok(Normed::No);
+            self.run_cublaslt(stream, op, (out.address(), out.cols(), OutputMode::AddSingle))?;
+            return Ok(NormFusion::Unfused);
         };
         let size = Self::padded(self.max_rows) * out.cols() * self.element.size();
         if self.scratch.as_ref().is_none_or(|s| s.len() < size) {
             self.scratch = Some(GpuMemory::new(&self.context, size, "a residual add with bias")?);
         }
         let scratch = self.scratch.as_ref().map_or(0, GpuMemory::address);
-        self.multiply(stream, job, (scratch, out.cols(), Into::Working))?;
+        self.run_cublaslt(stream, op, (scratch, out.cols(), OutputMode::Working))?;
         let arguments = api::Add {
             x: out.address(),
             delta: scratch,
@@ -262,24 +264,24 @@ impl Linears {
             reserved: 0,
         };
         // SAFETY: both hold `rows` rows of `cols`, as checked.
-        unsafe { self.add.overlap(stream, wide(rows, out.cols()), &arguments)? };
-        Ok(Normed::No)
+        unsafe { self.add.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments)? };
+        Ok(NormFusion::Unfused)
     }
 
     /// Runs a layer with [SwiGLU](Epilogue::Swiglu); `gate_up` is scratch space.
-    pub fn swiglu(&mut self, stream: &Stream, job: Job<'_>, gate_up: &Buffer) -> Result<()> {
-        let apart = Job { bias: None, out: gate_up, end: End::Plain, ..job };
-        apart.check();
-        if job.weight.is_plain() && !self.batch_invariant {
+    pub fn swiglu(&mut self, stream: &Stream, op: LinearOp<'_>, gate_up: &Buffer) -> Result<()> {
+        let unfused = LinearOp { bias: None, out: gate_up, epilogue: Epilogue::Plain, ..op };
+        unfused.check();
+        if op.weight.is_plain() && !self.batch_invariant {
             // Some row counts use cuBLASLt even if the largest does not, so autotune this shape too.
-            self.blas.expect(&product(apart, (gate_up.address(), gate_up.cols(), Into::Working)));
+            self.blas.note_shape(&cublaslt_gemm(unfused, (gate_up.address(), gate_up.cols(), OutputMode::Working)));
         }
-        if self.run_own(stream, job, None)?.is_some() {
+        if self.run_own(stream, op, None)?.is_some() {
             return Ok(());
         }
-        self.plain(stream, apart)?;
+        self.plain(stream, unfused)?;
         self.flush(stream)?;
-        self.activate(stream, job.counts, gate_up, (job.rows, 1), job.bias, Gating::Silu, job.out)
+        self.activate(stream, op.counts, gate_up, (op.rows, 1), op.bias, Gating::Silu, op.out)
     }
 
     /// Adds the bias and applies the gated activation. The buffers hold `copies` rows for each row of the step.
@@ -304,19 +306,19 @@ impl Linears {
             out: out.address(),
             rows: counts,
             cols: out.cols() as u32,
-            gating: gating.number(),
+            gating: gating.kernel_code(),
             copies: copies as u32,
             reserved: 0,
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048).min(8448), 256);
         // SAFETY: both hold `rows` rows, of 2 · cols and cols.
-        unsafe { self.glu.overlap(stream, grid, &arguments) }
+        unsafe { self.glu.launch_pdl(stream, grid, &arguments) }
     }
 }
 
 impl Gating {
     /// The `GATING_*` constant of `cuda/api.h`.
-    pub(crate) fn number(self) -> u32 {
+    pub(crate) fn kernel_code(self) -> u32 {
         match self {
             Self::Silu => api::GATING_SILU,
             Self::Gelu => api::GATING_GELU,
@@ -326,14 +328,17 @@ impl Gating {
 }
 
 /// The padded row count that cuBLASLt computes, limited to the capacity of `x`.
-fn rows_of_product(x: &Buffer, rows: usize) -> usize {
+fn gemm_rows(x: &Buffer, rows: usize) -> usize {
     Linears::padded(rows).min(x.rows())
 }
 
 /// Describes a layer as a cuBLASLt GEMM in the compute dtype.
-fn product(Job { x, rows, weight, .. }: Job<'_>, (out, out_stride, into): (u64, usize, Into)) -> Product {
-    Product {
-        rows: rows_of_product(x, rows),
+fn cublaslt_gemm(
+    LinearOp { x, rows, weight, .. }: LinearOp<'_>,
+    (out, out_stride, into): (u64, usize, OutputMode),
+) -> Gemm {
+    Gemm {
+        rows: gemm_rows(x, rows),
         outs: weight.outs(),
         ins: weight.ins(),
         w: weight.address(),
@@ -342,11 +347,11 @@ fn product(Job { x, rows, weight, .. }: Job<'_>, (out, out_stride, into): (u64, 
         out,
         out_stride,
         into,
-        factors: Factors::Working,
+        factors: Operands::Working,
         scales: Scales::default(),
     }
 }
 
-fn wide(rows: usize, cols: usize) -> Grid {
+fn elementwise_grid(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
 }

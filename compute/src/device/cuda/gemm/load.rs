@@ -14,12 +14,12 @@ use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Event, Stream, failed};
-use crate::device::disk::{How, Reader, Room};
+use crate::device::disk::{ReadBuffer, ReadOptions, Reader};
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
 /// Size of the pinned staging buffer, and of its counterpart on the GPU.
-const ROOM: usize = 128 << 20;
+const STAGING_BYTES: usize = 128 << 20;
 /// Maximum bytes per piece. A few pieces are being copied or converted while the rest of the staging buffer is being
 /// filled from disk.
 const PIECE: usize = 16 << 20;
@@ -37,7 +37,7 @@ struct Staging {
 unsafe impl Send for Staging {}
 
 // SAFETY: the pinned memory never moves, is page-aligned, and is owned exclusively.
-unsafe impl Room for Staging {
+unsafe impl ReadBuffer for Staging {
     fn pointer(&self) -> *mut u8 {
         self.pointer
     }
@@ -57,11 +57,11 @@ struct Conversion {
     size: usize,
     elements: usize,
     /// Set if the piece is FP8, which is packed instead of converted.
-    packed: Option<Packed>,
+    fp8: Option<Fp8Packing>,
 }
 
 #[derive(Clone, Copy)]
-struct Packed {
+struct Fp8Packing {
     /// Input features.
     ins: usize,
     /// Address of the flag that a NaN code sets.
@@ -82,25 +82,25 @@ pub struct Loader {
     /// Time spent waiting for reads, and for the GPU.
     waited: (Duration, Duration),
     /// The first lossy conversion, as (from, to), for the log.
-    rounded: Option<(DType, &'static str)>,
+    lossy: Option<(DType, &'static str)>,
 }
 
 impl Loader {
     pub fn new(context: &Arc<Context>) -> Result<Self> {
-        let mut memory = Pinned::new(context, ROOM)?;
+        let mut memory = Pinned::new(context, STAGING_BYTES)?;
         let pointer = memory.bytes_mut().as_mut_ptr();
-        let staging = Staging { _memory: memory, pointer, size: ROOM };
-        let reader = Reader::new(staging, How::default())
+        let staging = Staging { _memory: memory, pointer, size: STAGING_BYTES };
+        let reader = Reader::new(staging, ReadOptions::default())
             .map_err(|e| DeviceError::System(format!("starting the weight reader threads: {e}")))?;
         Ok(Self {
             reader,
-            device: GpuMemory::new(context, ROOM, "loading weights")?,
+            device: GpuMemory::new(context, STAGING_BYTES, "loading weights")?,
             waiting: VecDeque::new(),
             busy: VecDeque::new(),
             spare: Vec::new(),
             began: Instant::now(),
             waited: Default::default(),
-            rounded: None,
+            lossy: None,
         })
     }
 
@@ -127,8 +127,9 @@ impl Loader {
             )));
         }
         assert!((at + elements) * size <= out.len(), "tensor exceeds its matrix");
-        self.rounded = self.rounded.or(loses(dtype, to));
-        let from = name(dtype).ok_or_else(|| DeviceError::Unsupported(format!("CUDA: weights of type {dtype}")))?;
+        self.lossy = self.lossy.or(lossy_conversion(dtype, to));
+        let from = kernel_dtype_name(dtype)
+            .ok_or_else(|| DeviceError::Unsupported(format!("CUDA: weights of type {dtype}")))?;
         let kernel = kernels.plain(&format!("convert_{from}_{to}"), 0)?;
         self.send(stream, tensor, |first, elements| Conversion {
             kernel,
@@ -136,7 +137,7 @@ impl Loader {
             at: at + first,
             size,
             elements,
-            packed: None,
+            fp8: None,
         })
     }
 
@@ -158,14 +159,14 @@ impl Loader {
             return Err(DeviceError::Unsupported(problem));
         }
         assert!(at + elements <= out.len(), "tensor exceeds its matrix");
-        let packed = Some(Packed { ins: tensor.cols, flag });
+        let fp8 = Some(Fp8Packing { ins: tensor.cols, flag });
         self.send(stream, tensor, |first, elements| Conversion {
             kernel,
             out: out.clone(),
             at: at + first,
             size: 1,
             elements,
-            packed,
+            fp8,
         })
     }
 
@@ -184,7 +185,7 @@ impl Loader {
             let bytes = |elements: usize| elements / dtype.block_len() * dtype.block_bytes();
             let range = bytes(first)..bytes(first + count);
             while !self.begin(tensor, range.clone())? {
-                self.make_room(stream)?;
+                self.reclaim_staging(stream)?;
             }
             self.waiting.push_back(conversion(first, count));
             while self.launch(stream, false)? {}
@@ -198,17 +199,17 @@ impl Loader {
     }
 
     /// Waits for all pending reads and enqueues their copies and conversions.
-    pub fn settle(&mut self, stream: &Stream) -> Result<()> {
+    pub fn flush(&mut self, stream: &Stream) -> Result<()> {
         while self.launch(stream, true)? {}
         Ok(())
     }
 
     /// Waits until all weights are on the GPU, and logs the throughput.
     pub fn finish(mut self, stream: &Stream) -> Result<()> {
-        self.settle(stream)?;
+        self.flush(stream)?;
         stream.synchronize()?;
         let seconds = self.began.elapsed().as_secs_f64();
-        let (sums, gb) = (self.reader.sums(), |bytes: u64| format!("{:.3} GB", bytes as f64 / 1e9));
+        let (sums, gb) = (self.reader.stats(), |bytes: u64| format!("{:.3} GB", bytes as f64 / 1e9));
         tracing::info!(
             "weights: {} in {seconds:.3} s, {:.2} GB/s: {} by direct I/O, {} from the page cache, {} by buffered \
              reads; waited {:.3} s for reads, {:.3} s for the GPU",
@@ -216,11 +217,11 @@ impl Loader {
             sums.total() as f64 / 1e9 / seconds,
             gb(sums.direct),
             gb(sums.cached),
-            gb(sums.through),
+            gb(sums.buffered),
             self.waited.0.as_secs_f64(),
             self.waited.1.as_secs_f64()
         );
-        if let Some((from, to)) = self.rounded {
+        if let Some((from, to)) = self.lossy {
             tracing::info!("converted {from} weights to {to} to match the KV cache; --kv-dtype {from} avoids this");
         }
         Ok(())
@@ -253,16 +254,16 @@ impl Loader {
         // `drop`).
         unsafe { result::memcpy_htod_async(from, bytes, stream.raw()) }
             .map_err(|e| failed("copying weights to the GPU", e))?;
-        let Conversion { kernel, out, at, size, elements, packed } = conversion;
+        let Conversion { kernel, out, at, size, elements, fp8 } = conversion;
         let grid = Grid::new(elements.div_ceil(TILE).min(1 << 20), 256);
-        match packed {
+        match fp8 {
             None => {
                 let out = out.address() + (at * size) as u64;
                 let arguments = api::Convert { bytes: from, out, offset: 0, elements: elements as u64 };
                 // SAFETY: the copy holds `elements` elements, and they fit in `out`, as checked in `load`.
                 unsafe { kernel.launch(stream, grid, &arguments)? };
             }
-            Some(Packed { ins, flag }) => {
+            Some(Fp8Packing { ins, flag }) => {
                 let arguments = api::PackFp8 {
                     codes: from,
                     weights: out.address(),
@@ -288,14 +289,14 @@ impl Loader {
 
     /// Waits until the GPU is done with the oldest piece and frees its staging space. If no piece has been launched,
     /// waits for one to be read and launches it instead.
-    fn make_room(&mut self, stream: &Stream) -> Result<()> {
+    fn reclaim_staging(&mut self, stream: &Stream) -> Result<()> {
         if self.busy.is_empty() {
             return self.launch(stream, true).map(drop);
         }
         let waiting = Instant::now();
         if let Some(event) = self.busy.pop_front() {
             event.synchronize()?;
-            self.reader.give_back();
+            self.reader.release();
             self.spare.push(event);
         }
         self.waited.1 += waiting.elapsed();
@@ -312,7 +313,7 @@ impl Drop for Loader {
 
 /// Detects conversions between the 16-bit types: f16 to bf16 loses precision, bf16 to f16 loses values above 65504 and
 /// very small ones.
-fn loses(from: DType, to: &str) -> Option<(DType, &'static str)> {
+fn lossy_conversion(from: DType, to: &str) -> Option<(DType, &'static str)> {
     match (from, to) {
         (DType::F16, "bf16") => Some((from, "bf16")),
         (DType::Bf16, "f16") => Some((from, "f16")),
@@ -321,24 +322,24 @@ fn loses(from: DType, to: &str) -> Option<(DType, &'static str)> {
 }
 
 /// Dequantizes to f32 on the CPU if no conversion kernel supports the tensor's dtype or scales.
-pub(crate) fn widened(part: &RawTensor<'_>) -> Option<Vec<u8>> {
+pub(crate) fn dequantize_on_host(part: &RawTensor<'_>) -> Option<Vec<u8>> {
     let row_bytes = part.dtype.bytes(part.cols).filter(|row| row * part.rows == part.bytes.len())?;
-    if name(part.dtype).is_some() && part.scales.is_none() {
+    if kernel_dtype_name(part.dtype).is_some() && part.scales.is_none() {
         return None;
     }
     let mut all = vec![0u8; part.rows * part.cols * size_of::<f32>()];
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
     let rows = part.rows.div_ceil(threads);
-    let shares = all.chunks_mut(rows * part.cols * size_of::<f32>()).zip(part.bytes.chunks(rows * row_bytes));
+    let chunks = all.chunks_mut(rows * part.cols * size_of::<f32>()).zip(part.bytes.chunks(rows * row_bytes));
     std::thread::scope(|scope| {
-        for (share, (out, bytes)) in shares.enumerate() {
+        for (chunk, (out, bytes)) in chunks.enumerate() {
             scope.spawn(move || {
                 let mut row = vec![0.0; part.cols];
                 let own = out.chunks_exact_mut(row.len() * size_of::<f32>()).zip(bytes.chunks(row_bytes));
                 for (i, (out, bytes)) in own.enumerate() {
                     dequantize_row(part.dtype, bytes, &mut row);
                     if let Some(scales) = &part.scales {
-                        let scale = scales.row(share * rows + i, part.cols);
+                        let scale = scales.row(chunk * rows + i, part.cols);
                         let runs = row.chunks_mut(scales.block.1).zip(scale);
                         runs.for_each(|(run, scale)| run.iter_mut().for_each(|x| *x *= scale));
                     }
@@ -351,7 +352,7 @@ pub(crate) fn widened(part: &RawTensor<'_>) -> Option<Vec<u8>> {
 }
 
 /// The dtype's name in `convert_<from>_<to>`, if such a kernel exists.
-fn name(dtype: DType) -> Option<&'static str> {
+fn kernel_dtype_name(dtype: DType) -> Option<&'static str> {
     Some(match dtype {
         DType::F32 => "f32",
         DType::F16 => "f16",

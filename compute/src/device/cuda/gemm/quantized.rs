@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use super::job::{End, Job};
+use super::job::{Epilogue, LinearOp};
 use super::repack::{pack_expert, pack_matrix};
-use crate::device::cpu::affine::{self, Form, RUN};
+use crate::device::cpu::affine::{self, CodeFormat, RUN};
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Buffer, Layout, Matrix, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{GpuMemory, Pinned, Place};
+use crate::device::cuda::driver::memory::{GpuMemory, Pinned, Placement};
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::step::Addresses;
@@ -20,33 +20,33 @@ use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
 /// Output features and threads per thread block of the GEMV kernel.
-const FEW: (usize, u32) = (32, 256);
+const GEMV_BLOCK: (usize, u32) = (32, 256);
 /// Maximum rows for the GEMV kernel; with more, dequantizing the whole matrix is faster.
-const MOST_ROWS: usize = 16;
+const MAX_ROWS: usize = 16;
 /// Size of the pinned staging buffer for loading weights.
-const ROOM: usize = 32 << 20;
+const STAGING_BYTES: usize = 32 << 20;
 
 /// The dequantization parameters of a matrix.
-pub struct Codes {
+pub struct QuantParams {
     /// Scales and offsets.
     pub scales: GpuMemory,
     /// Factor on the stored scales and offsets.
     pub unit: f32,
-    pub form: Form,
+    pub form: CodeFormat,
 }
 
 /// Describes a quantization format to the kernels for compute dtype `element`.
-pub fn coding(element: Element, form: Form) -> api::Coding {
+pub fn coding(element: Element, form: CodeFormat) -> api::QuantFormat {
     let table = form.table.unwrap_or_default();
-    let numbers = [0, 1].map(|byte| table.map(|number| element.narrow(number.into()).to_le_bytes()[byte]));
-    api::Coding {
+    let numbers = [0, 1].map(|byte| table.map(|number| element.downcast(number.into()).to_le_bytes()[byte]));
+    api::QuantFormat {
         form: match (form.bits, form.table) {
-            (_, Some(_)) => api::PACKED_TABLE,
-            (4, None) => api::PACKED_NIBBLES,
-            _ => api::PACKED_BYTES,
+            (_, Some(_)) => api::QUANT_LUT4,
+            (4, None) => api::QUANT_INT4,
+            _ => api::QUANT_INT8,
         },
         halves: (form.shared == RUN).into(),
-        floats: affine::form(DType::Mxfp4).is_some_and(|e2m1| e2m1.table == form.table).into(),
+        floats: affine::code_format(DType::Mxfp4).is_some_and(|e2m1| e2m1.table == form.table).into(),
         reserved: 0,
         table: bytemuck::cast(table),
         numbers: bytemuck::cast(numbers),
@@ -54,11 +54,11 @@ pub fn coding(element: Element, form: Form) -> api::Coding {
 }
 
 /// The kernels for quantized weights, and the scratch buffer for one dequantized matrix.
-pub struct Packed {
+pub struct QuantizedLinear {
     context: Arc<Context>,
     element: Element,
-    few: Kernel,
-    widen: Kernel,
+    gemv: Kernel,
+    dequantize: Kernel,
     embed: Kernel,
     scratch: Option<GpuMemory>,
     /// The GEMV chain supports every quantized matrix loaded so far.
@@ -67,13 +67,13 @@ pub struct Packed {
     staging: Option<Pinned>,
 }
 
-impl Packed {
+impl QuantizedLinear {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
             element,
-            few: kernels.typed("packed_few", 0)?,
-            widen: kernels.typed("widen_packed", 0)?,
+            gemv: kernels.typed("packed_few", 0)?,
+            dequantize: kernels.typed("widen_packed", 0)?,
             embed: kernels.plain("embed_packed", 0)?,
             scratch: None,
             chained: true,
@@ -86,12 +86,12 @@ impl Packed {
     }
 
     /// True if all `parts` are quantized, so that the matrix can stay quantized.
-    pub fn takes_in(parts: &[RawTensor<'_>]) -> bool {
-        !parts.is_empty() && parts.iter().all(|part| affine::form(part.dtype).is_some())
+    pub fn is_quantized(parts: &[RawTensor<'_>]) -> bool {
+        !parts.is_empty() && parts.iter().all(|part| affine::code_format(part.dtype).is_some())
     }
 
     /// Frees the staging buffer.
-    pub fn loaded(&mut self) {
+    pub fn finish_loading(&mut self) {
         self.staging = None;
     }
 
@@ -104,54 +104,59 @@ impl Packed {
             self.scratch = Some(GpuMemory::new(&self.context, bytes, "a dequantized matrix")?);
         }
         let outs = check(parts)?;
-        let Some(host) = pack_matrix(parts) else { return Err(no_number(&parts[0])) };
+        let Some(host) = pack_matrix(parts) else { return Err(non_finite_error(&parts[0])) };
         let (codes, scales) =
-            (self.bring(Place::Gpu, stream, &host.codes)?, self.bring(Place::Gpu, stream, &host.scales)?);
+            (self.upload(Placement::Gpu, stream, &host.codes)?, self.upload(Placement::Gpu, stream, &host.scales)?);
         self.chained &= parts[0].cols.is_multiple_of(64) && outs.is_multiple_of(4);
-        let layout = Layout::Packed(Codes { scales, unit: host.unit, form: host.form });
+        let layout = Layout::Quantized(QuantParams { scales, unit: host.unit, form: host.form });
         Ok(Matrix::new(Arc::new(codes), outs, parts[0].cols, layout))
     }
 
     /// Loads an expert's matrix, which is never dequantized as a whole.
-    pub fn load_expert(&mut self, place: Place, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+    pub fn load_expert(&mut self, place: Placement, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let outs = check(parts)?;
-        let Some((words, form)) = pack_expert(parts, self.element) else { return Err(no_number(&parts[0])) };
-        Ok(Matrix::new(Arc::new(self.bring(place, stream, &words)?), outs, parts[0].cols, Layout::Strips(form)))
+        let Some((words, form)) = pack_expert(parts, self.element) else { return Err(non_finite_error(&parts[0])) };
+        Ok(Matrix::new(
+            Arc::new(self.upload(place, stream, &words)?),
+            outs,
+            parts[0].cols,
+            Layout::QuantizedExpert(form),
+        ))
     }
 
     /// Copies repacked weights to a new allocation.
-    fn bring(&mut self, place: Place, stream: &Stream, words: &[u32]) -> Result<GpuMemory> {
+    fn upload(&mut self, place: Placement, stream: &Stream, words: &[u32]) -> Result<GpuMemory> {
         let staging = match &mut self.staging {
             Some(staging) => staging,
-            none => none.insert(Pinned::new(&self.context, ROOM)?),
+            none => none.insert(Pinned::new(&self.context, STAGING_BYTES)?),
         };
         let bytes: &[u8] = bytemuck::cast_slice(words);
         let memory = GpuMemory::at(place, &self.context, bytes.len(), "weights")?;
-        for (i, piece) in bytes.chunks(ROOM).enumerate() {
+        for (i, piece) in bytes.chunks(STAGING_BYTES).enumerate() {
             staging.bytes_mut()[..piece.len()].copy_from_slice(piece);
-            memory.upload(stream, i * ROOM, staging, 0..piece.len())?;
+            memory.upload(stream, i * STAGING_BYTES, staging, 0..piece.len())?;
             stream.synchronize()?;
         }
         Ok(memory)
     }
 
     /// True if [`run`](Self::run) can run this layer.
-    pub fn takes(&self, Job { rows, weight, x, end, .. }: Job<'_>) -> bool {
-        weight.packed().is_some() && rows <= MOST_ROWS && x.cols().is_multiple_of(4) && end != End::Swiglu
+    pub fn supports(&self, LinearOp { rows, weight, x, epilogue: end, .. }: LinearOp<'_>) -> bool {
+        weight.quantized().is_some() && rows <= MAX_ROWS && x.cols().is_multiple_of(4) && end != Epilogue::Swiglu
     }
 
     /// GEMV with any epilogue but SwiGLU.
-    pub fn run(&self, stream: &Stream, job: Job<'_>) -> Result<()> {
-        let Job { counts, x, weight, bias, out, end, .. } = job;
-        let Some(codes) = weight.packed() else { unreachable!("`supports` checked that the weights are quantized") };
-        assert!(x.unscaled.is_none() && !x.is_single(), "input must be fully normalized and in the compute dtype");
+    pub fn run(&self, stream: &Stream, op: LinearOp<'_>) -> Result<()> {
+        let LinearOp { counts, x, weight, bias, out, epilogue: end, .. } = op;
+        let Some(codes) = weight.quantized() else { unreachable!("`supports` checked that the weights are quantized") };
+        assert!(x.deferred_norm.is_none() && !x.is_f32(), "input must be fully normalized and in the compute dtype");
         let end = match end {
-            End::Plain => api::PACKED_WORKING,
-            End::Add => api::PACKED_ADDED,
-            End::Logits => api::PACKED_SINGLE,
-            End::Swiglu => unreachable!("`supports` excludes SwiGLU"),
+            Epilogue::Plain => api::QUANT_OUT_STORE,
+            Epilogue::Add => api::QUANT_OUT_ADD_F32,
+            Epilogue::Logits => api::QUANT_OUT_STORE_F32,
+            Epilogue::Swiglu => unreachable!("`supports` excludes SwiGLU"),
         };
-        let arguments = api::PackedLinear {
+        let arguments = api::QuantizedGemv {
             codes: weight.address(),
             scales: codes.scales.address(),
             x: x.address(),
@@ -164,20 +169,22 @@ impl Packed {
             x_stride: x.cols() as u32,
             out_stride: out.cols() as u32,
             coding: coding(self.element, codes.form),
-            end,
+            epilogue: end,
         };
         // SAFETY: the matrix was repacked for this shape; x and out hold `rows` rows.
-        unsafe { self.few.overlap(stream, Grid::new(weight.outs().div_ceil(FEW.0), FEW.1), &arguments) }
+        unsafe {
+            self.gemv.launch_pdl(stream, Grid::new(weight.outs().div_ceil(GEMV_BLOCK.0), GEMV_BLOCK.1), &arguments)
+        }
     }
 
     /// Dequantizes a matrix into the scratch buffer and returns its address, valid until the next call. Returns `None`
     /// if the matrix is not quantized.
-    pub fn wide(&self, stream: &Stream, weight: &Matrix) -> Result<Option<u64>> {
-        let Some(codes) = weight.packed() else { return Ok(None) };
+    pub fn dequantize(&self, stream: &Stream, weight: &Matrix) -> Result<Option<u64>> {
+        let Some(codes) = weight.quantized() else { return Ok(None) };
         let Some(scratch) = &self.scratch else { unreachable!("allocated when the matrix was loaded") };
         let size = self.element.size();
         assert!(weight.outs() * weight.ins() * size <= scratch.len(), "dequantization scratch is too small");
-        let arguments = api::WidenPacked {
+        let arguments = api::DequantizeWeights {
             codes: weight.address(),
             scales: codes.scales.address(),
             out: scratch.address(),
@@ -189,7 +196,7 @@ impl Packed {
         };
         let blocks = (weight.outs() * weight.ins()).div_ceil(4 * 8 * 256);
         // SAFETY: the matrix was repacked for this shape, and fits the scratch buffer.
-        unsafe { self.widen.overlap(stream, Grid::new(blocks, 256), &arguments)? };
+        unsafe { self.dequantize.launch_pdl(stream, Grid::new(blocks, 256), &arguments)? };
         Ok(Some(scratch.address()))
     }
 
@@ -198,21 +205,18 @@ impl Packed {
         &self,
         stream: &Stream,
         at: &Addresses,
-        chosen: u64,
+        sampled: u64,
         rows: usize,
         table: &Matrix,
         out: &Buffer,
     ) -> Result<bool> {
-        let Some(codes) = table.packed() else { return Ok(false) };
-        assert!(
-            out.is_single() && out.cols() == table.ins() && rows <= out.rows(),
-            "embedding: shape or dtype mismatch"
-        );
-        let arguments = api::EmbedPacked {
+        let Some(codes) = table.quantized() else { return Ok(false) };
+        assert!(out.is_f32() && out.cols() == table.ins() && rows <= out.rows(), "embedding: shape or dtype mismatch");
+        let arguments = api::EmbedQuantized {
             codes: table.address(),
             scales: codes.scales.address(),
             tokens: at.tokens,
-            chosen,
+            chosen: sampled,
             out: out.address(),
             rows: at.step,
             unit: codes.unit,
@@ -223,7 +227,7 @@ impl Packed {
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(8 * 256), 256);
         // SAFETY: sizes were checked; a token outside the table yields NaN.
-        unsafe { self.embed.overlap(stream, grid, &arguments)? };
+        unsafe { self.embed.launch_pdl(stream, grid, &arguments)? };
         Ok(true)
     }
 }
@@ -239,6 +243,6 @@ fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
     Ok(parts.iter().map(|part| part.rows).sum())
 }
 
-fn no_number(part: &RawTensor<'_>) -> DeviceError {
+fn non_finite_error(part: &RawTensor<'_>) -> DeviceError {
     DeviceError::Unsupported(format!("{} weights contain a scale that is NaN or out of range", part.dtype))
 }

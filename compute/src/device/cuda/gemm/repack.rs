@@ -3,7 +3,7 @@
 use half::f16;
 use rayon::prelude::*;
 
-use crate::device::cpu::affine::{self, Form, RUN, Terms};
+use crate::device::cpu::affine::{self, CodeFormat, RUN, Terms};
 use crate::device::cuda::element::Element;
 use crate::device::tensor::{DType, RawTensor};
 
@@ -15,23 +15,23 @@ pub const FEATURES: usize = 16;
 const LARGEST: f32 = 16384.0;
 
 /// A repacked matrix in host memory, laid out as in `cuda/gemm/quantized.cuh`.
-pub struct Host {
+pub struct Repacked {
     pub codes: Vec<u32>,
     pub scales: Vec<u32>,
     pub unit: f32,
-    pub form: Form,
+    pub form: CodeFormat,
 }
 
 #[derive(Clone, Copy)]
-struct Lie {
-    form: Form,
+struct Packing {
+    form: CodeFormat,
     /// Use the MoE layout.
     expert: bool,
     chunks: usize,
 }
 
-impl Lie {
-    fn new(form: Form, expert: bool, cols: usize) -> Self {
+impl Packing {
+    fn new(form: CodeFormat, expert: bool, cols: usize) -> Self {
         Self { form, expert, chunks: cols.div_ceil(CHUNK) }
     }
 
@@ -47,93 +47,98 @@ impl Lie {
 }
 
 /// Packs the parts of an expert's matrix as one; `None` if a scale or offset is not finite in the compute dtype.
-pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, Form)> {
-    let (lie, codes, terms) = pack_parts(parts, true)?;
-    let (mut words, mut are_numbers) = (Vec::with_capacity(codes.len() + terms.len()), true);
-    let infinite = element.narrow(f32::INFINITY);
-    let mut narrow = |x: f32| {
-        let bits = element.narrow(x);
-        are_numbers &= bits & infinite != infinite;
+pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, CodeFormat)> {
+    let (packing, codes, terms) = pack_parts(parts, true)?;
+    let (mut words, mut all_finite) = (Vec::with_capacity(codes.len() + terms.len()), true);
+    let infinite = element.downcast(f32::INFINITY);
+    let mut downcast = |x: f32| {
+        let bits = element.downcast(x);
+        all_finite &= bits & infinite != infinite;
         u32::from(bits)
     };
-    let chunks = codes.chunks_exact(CHUNK * lie.form.bits as usize / 32);
-    for (codes, terms) in chunks.zip(terms.chunks_exact(CHUNK / lie.form.shared)) {
+    let chunks = codes.chunks_exact(CHUNK * packing.form.bits as usize / 32);
+    for (codes, terms) in chunks.zip(terms.chunks_exact(CHUNK / packing.form.shared)) {
         words.extend_from_slice(codes);
-        words.extend(terms.iter().map(|terms| narrow(terms.scale) | narrow(terms.offset) << 16));
+        words.extend(terms.iter().map(|terms| downcast(terms.scale) | downcast(terms.offset) << 16));
     }
-    are_numbers.then_some((words, lie.form))
+    all_finite.then_some((words, packing.form))
 }
 
 /// The codes, scales and offsets of all parts, concatenated, in a format that can represent every part.
-fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Lie, Vec<u32>, Vec<Terms>)> {
-    let form = parts.iter().map(|part| affine::form(part.dtype)).reduce(|a, b| Some(common(a?, b?)))??;
-    let lie = Lie::new(form, expert, parts[0].cols);
+fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32>, Vec<Terms>)> {
+    let form =
+        parts.iter().map(|part| affine::code_format(part.dtype)).reduce(|a, b| Some(common_format(a?, b?)))??;
+    let packing = Packing::new(form, expert, parts[0].cols);
     let outs = parts.iter().map(|part| part.rows).sum::<usize>();
     // TMA loads two chunks of 4-bit codes at once, even at the end of the last row, so add a chunk of padding.
-    let mut codes = vec![0; outs * lie.words() + CHUNK / 8];
-    let mut terms = vec![Terms::default(); outs * lie.groups()];
+    let mut codes = vec![0; outs * packing.words() + CHUNK / 8];
+    let mut terms = vec![Terms::default(); outs * packing.groups()];
     let mut first = 0;
     for part in parts {
         let end = first + part.rows;
-        let codes = &mut codes[first * lie.words()..end * lie.words()];
-        pack_rows(part, &lie, codes, &mut terms[first * lie.groups()..end * lie.groups()]);
+        let codes = &mut codes[first * packing.words()..end * packing.words()];
+        pack_rows(part, &packing, codes, &mut terms[first * packing.groups()..end * packing.groups()]);
         first = end;
     }
-    Some((lie, codes, terms))
+    Some((packing, codes, terms))
 }
 
 /// Packs the parts of a non-expert matrix as one; `None` if a scale or offset is not finite.
-pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Host> {
-    let (lie, codes, terms) = pack_parts(parts, false)?;
-    let (form, outs) = (lie.form, parts.iter().map(|part| part.rows).sum::<usize>());
+pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
+    let (packing, codes, terms) = pack_parts(parts, false)?;
+    let (form, outs) = (packing.form, parts.iter().map(|part| part.rows).sum::<usize>());
     let unit = unit(&terms, form)?;
     let groups = CHUNK / form.shared;
-    let mut scales = vec![0; lie.chunks * outs.next_multiple_of(FEATURES) * groups];
+    let mut scales = vec![0; packing.chunks * outs.next_multiple_of(FEATURES) * groups];
     scales.par_chunks_exact_mut(outs.next_multiple_of(FEATURES) * groups).enumerate().for_each(|(chunk, scales)| {
-        for (scales, terms) in scales.chunks_exact_mut(groups).zip(terms.chunks_exact(lie.groups())) {
+        for (scales, terms) in scales.chunks_exact_mut(groups).zip(terms.chunks_exact(packing.groups())) {
             let terms = &terms[chunk * groups..][..groups];
-            scales.iter_mut().zip(terms).for_each(|(to, terms)| *to = both(terms, unit));
+            scales.iter_mut().zip(terms).for_each(|(to, terms)| *to = pack_scale_and_offset(terms, unit));
         }
     });
-    Some(Host { codes, scales, unit, form })
+    Some(Repacked { codes, scales, unit, form })
 }
 
 /// A format that can represent both `a` and `b`.
-fn common(a: Form, b: Form) -> Form {
+fn common_format(a: CodeFormat, b: CodeFormat) -> CodeFormat {
     let shared = a.shared.min(b.shared);
     match (a.table, b.table) {
-        _ if (a.bits, a.table) == (b.bits, b.table) => Form { shared, ..a },
+        _ if (a.bits, a.table) == (b.bits, b.table) => CodeFormat { shared, ..a },
         // Lookup table entries are bytes, so 8-bit codes can hold them directly.
-        _ => Form { bits: 8, shared, table: None },
+        _ => CodeFormat { bits: 8, shared, table: None },
     }
 }
 
 /// The divisor of scales and offsets that makes them and the weights fit f16. It is a power of two, so that the
 /// division is exact.
-fn unit(terms: &[Terms], form: Form) -> Option<f32> {
-    let most = if form.bits == 4 && form.table.is_none() { 15.0 } else { 255.0 };
-    let largest = terms.iter().fold(0.0f32, |largest, t| largest.max(t.scale.abs() * most).max(t.offset.abs()));
-    let numbers = terms.iter().all(|t| t.scale.is_finite() && t.offset.is_finite());
-    numbers.then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
+fn unit(terms: &[Terms], form: CodeFormat) -> Option<f32> {
+    let max_code = if form.bits == 4 && form.table.is_none() { 15.0 } else { 255.0 };
+    let largest = terms.iter().fold(0.0f32, |largest, t| largest.max(t.scale.abs() * max_code).max(t.offset.abs()));
+    let all_finite = terms.iter().all(|t| t.scale.is_finite() && t.offset.is_finite());
+    all_finite.then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
 }
 
 /// A scale and its offset as two f16 in one word.
-fn both(terms: &Terms, unit: f32) -> u32 {
+fn pack_scale_and_offset(terms: &Terms, unit: f32) -> u32 {
     let half = |x: f32| u32::from(f16::from_f32(x / unit).to_bits());
     half(terms.scale) | half(terms.offset) << 16
 }
 
 /// Packs a tensor's rows on all cores.
-fn pack_rows(part: &RawTensor<'_>, lie: &Lie, codes: &mut [u32], terms: &mut [Terms]) {
+fn pack_rows(part: &RawTensor<'_>, packing: &Packing, codes: &mut [u32], terms: &mut [Terms]) {
     let row_bytes = part.dtype.bytes(part.cols).unwrap_or(0);
-    (codes.par_chunks_mut(lie.words()), terms.par_chunks_mut(lie.groups()), part.bytes.par_chunks(row_bytes.max(1)))
+    (
+        codes.par_chunks_mut(packing.words()),
+        terms.par_chunks_mut(packing.groups()),
+        part.bytes.par_chunks(row_bytes.max(1)),
+    )
         .into_par_iter()
-        .for_each(|(codes, terms, bytes)| pack_row(part.dtype, bytes, lie, codes, terms));
+        .for_each(|(codes, terms, bytes)| pack_row(part.dtype, bytes, packing, codes, terms));
 }
 
-fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [Terms]) {
-    let (len, shared, planes) = (dtype.block_len(), lie.form.shared, lie.form.bits as usize / 4);
-    let table = affine::form(dtype).and_then(|own| own.table).filter(|_| lie.form.table.is_none());
+fn pack_row(dtype: DType, bytes: &[u8], packing: &Packing, words: &mut [u32], to: &mut [Terms]) {
+    let (len, shared, planes) = (dtype.block_len(), packing.form.shared, packing.form.bits as usize / 4);
+    let table = affine::code_format(dtype).and_then(|own| own.table).filter(|_| packing.form.table.is_none());
     let (mut codes, mut terms) = ([0u8; 256], [Terms::default(); 256 / RUN]);
     for (block, bytes) in bytes.chunks_exact(dtype.block_bytes()).enumerate() {
         affine::read(dtype, bytes, &mut codes[..len], &mut terms[..len / RUN]);
@@ -149,13 +154,14 @@ fn pack_row(dtype: DType, bytes: &[u8], lie: &Lie, words: &mut [u32], to: &mut [
             for plane in 0..planes {
                 let words = &mut words[(chunk * planes + plane) * (CHUNK / 8)..][..CHUNK / 8];
                 // One word holds four pairs of elements, `stride` apart.
-                let word = |first: usize, apart: usize| {
+                let word = |first: usize, stride: usize| {
                     let code = |i: usize| u32::from(codes[first + i] >> (4 * plane) & 15);
-                    (0..4)
-                        .fold(0, |word, pair| word | (code(pair * apart) | code(pair * apart + 1) << 16) << (4 * pair))
+                    (0..4).fold(0, |word, pair| {
+                        word | (code(pair * stride) | code(pair * stride + 1) << 16) << (4 * pair)
+                    })
                 };
                 for i in 0..4 {
-                    match lie.expert {
+                    match packing.expert {
                         true => words[step * 4 + i] = word(8 * i, 2),
                         false => words[i * 4 + step] = word(2 * i, 8),
                     }

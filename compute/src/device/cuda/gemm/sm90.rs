@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use super::job::{End, Job, Next};
-use super::tiling::{LARGEST_TILE, SHARED, Shape, Tilings, WIDTHS};
+use super::job::{Epilogue, LinearOp, NextNorm};
+use super::tiling::{LARGEST_TILE, SHARED, Shape, TilingCache, WIDTHS};
 use crate::device::Result;
 use crate::device::cuda::api;
-use crate::device::cuda::buffer::{FEW_ROWS, Vector};
+use crate::device::cuda::buffer::{GEMV_MAX_ROWS, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
@@ -18,18 +18,18 @@ use crate::device::cuda::options::CudaOptions;
 /// Threads per thread block.
 const THREADS: u32 = 320;
 /// Row elements per thread of the split-K reduction `sum_splits`, and the widest row that it supports.
-const SUMMED: usize = 8;
-const MOST_SUMMED: usize = 1024 * SUMMED;
+const REDUCE_PER_THREAD: usize = 8;
+const MAX_REDUCE_WIDTH: usize = 1024 * REDUCE_PER_THREAD;
 
 /// The kernel's argument struct.
 #[repr(C, align(128))]
 struct Arguments {
     weights: TensorMap,
     x: TensorMap,
-    product: api::LinearMany,
+    gemm: api::GemmSm90,
 }
 
-pub struct Dense {
+pub struct Sm90Gemm {
     element: Element,
     /// One per entry of [`WIDTHS`].
     kernels: Vec<Kernel>,
@@ -37,11 +37,11 @@ pub struct Dense {
     /// Thread blocks that can be resident at once.
     blocks: usize,
     /// Split-K scratch, one f32 tile per thread block; `None` disables split-K.
-    sums: Option<GpuMemory>,
-    tilings: Tilings,
+    split_sums: Option<GpuMemory>,
+    tilings: TilingCache,
 }
 
-impl Dense {
+impl Sm90Gemm {
     /// Returns `None` unless the GPU is a Hopper.
     pub fn new(context: &Arc<Context>, all: &Kernels, options: &CudaOptions) -> Result<Option<Self>> {
         if context.properties().capability != (9, 0) {
@@ -49,103 +49,100 @@ impl Dense {
         }
         let kernel = |(features, depth)| all.typed(&format!("linear_many_n{features}_d{depth}"), SHARED as u32);
         let kernels = WIDTHS.into_iter().map(kernel).collect::<Result<Vec<_>>>()?;
-        let blocks = 2 * kernels[0].clusters(THREADS, 2)?.max(1) as usize;
+        let blocks = 2 * kernels[0].max_active_clusters(THREADS, 2)?.max(1) as usize;
         let sums = || GpuMemory::new(context, blocks * LARGEST_TILE * size_of::<f32>(), "linear layers");
         Ok(Some(Self {
             element: options.element,
             kernels,
-            sum_splits: all.typed("sum_splits", 0)?.beside_others()?,
+            sum_splits: all.typed("sum_splits", 0)?.with_max_carveout()?,
             blocks,
-            sums: (!options.batch_invariant).then(sums).transpose()?,
-            tilings: Tilings::new(blocks),
+            split_sums: (!options.batch_invariant).then(sums).transpose()?,
+            tilings: TilingCache::new(blocks),
         }))
     }
 
     /// TMA needs rows that are a multiple of 16 bytes.
-    pub fn takes(job: &Job<'_>) -> bool {
-        job.weight.ins().is_multiple_of(8)
+    pub fn supports(op: &LinearOp<'_>) -> bool {
+        op.weight.ins().is_multiple_of(8)
     }
 
     /// True if this kernel beats both cuBLASLt and the GEMV chain, as measured on an H200.
-    pub fn is_fastest(job: &Job<'_>) -> bool {
-        let Job { x, rows, weight, end, .. } = *job;
+    pub fn is_fastest(op: &LinearOp<'_>) -> bool {
+        let LinearOp { x, rows, weight, epilogue: end, .. } = *op;
         let fastest = match rows {
             0..=16 => false,
-            17..=FEW_ROWS => weight.is_plain(),
+            17..=GEMV_MAX_ROWS => weight.is_plain(),
             33..=128 | 193..=256 => true,
             // cuBLASLt has tiles that fit these row counts better.
-            129..=192 | 257..=320 | 385..=448 if weight.is_plain() && end != End::Logits => false,
+            129..=192 | 257..=320 | 385..=448 if weight.is_plain() && end != Epilogue::Logits => false,
             // cuBLASLt is as fast, but does not fuse SwiGLU, and would autotune the logits GEMM while requests wait.
-            _ => matches!(end, End::Swiglu | End::Logits),
+            _ => matches!(end, Epilogue::Swiglu | Epilogue::Logits),
         };
-        fastest && Self::takes(job) && job.results().is_multiple_of(8) && x.unscaled.is_none()
+        fastest && Self::supports(op) && op.output_width().is_multiple_of(8) && x.deferred_norm.is_none()
     }
 
     /// Runs `op` with the compute-dtype weights at address `weights`. Returns true if it also computed `next`.
-    pub fn run(&mut self, stream: &Stream, job: Job<'_>, weights: u64, next: Next<'_>) -> Result<bool> {
-        let Job { counts, x, rows, weight, bias, out, end } = job;
-        assert!(x.unscaled.is_none(), "only the GEMV kernels can finish a deferred norm");
-        let (ins, features, results) = (weight.ins(), weight.outs(), job.results());
-        let ragged = !(results | out.cols()).is_multiple_of(8);
-        let sums = self.sums.as_ref().filter(|_| end == End::Add && !ragged && results <= MOST_SUMMED);
-        let tiling = self.tilings.of(Shape { rows, ins, features, ragged, may_split: sums.is_some() });
+    pub fn run(&mut self, stream: &Stream, op: LinearOp<'_>, weights: u64, next: NextNorm<'_>) -> Result<bool> {
+        let LinearOp { counts, x, rows, weight, bias, out, epilogue: end } = op;
+        assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
+        let (ins, features, width) = (weight.ins(), weight.outs(), op.output_width());
+        let ragged = !(width | out.cols()).is_multiple_of(8);
+        let sums = self.split_sums.as_ref().filter(|_| end == Epilogue::Add && !ragged && width <= MAX_REDUCE_WIDTH);
+        let tiling = self.tilings.get(Shape { rows, ins, features, ragged, may_split: sums.is_some() });
         let sums = sums.filter(|_| tiling.splits > 1);
-        assert!(
-            sums.is_none_or(|sums| tiling.splits * rows * results * 4 <= sums.len()),
-            "split-K scratch is too small"
-        );
-        let map = |address, lines: usize, piece: usize, halved: bool| {
+        assert!(sums.is_none_or(|sums| tiling.splits * rows * width * 4 <= sums.len()), "split-K scratch is too small");
+        let map = |address, lines: usize, box_rows: usize, halved: bool| {
             let (dims, strides) = (&[ins as u64, lines as u64], &[(ins * self.element.size()) as u64]);
-            let (piece, swizzle) = (&[64, piece as u32 >> u32::from(halved)], Swizzle::Bytes128);
-            TensorMap::new(self.element, &Tensor { address, dims, strides, piece, swizzle, promotion: 128 })
+            let (piece, swizzle) = (&[64, box_rows as u32 >> u32::from(halved)], Swizzle::Bytes128);
+            TensorMap::new(self.element, &Tensor { address, dims, strides, box_dims: piece, swizzle, promotion: 128 })
         };
         let arguments = Arguments {
-            weights: map(weights, features, tiling.features(), end == End::Swiglu || tiling.paired)?,
+            weights: map(weights, features, tiling.features(), end == Epilogue::Swiglu || tiling.paired)?,
             // Map all rows of the buffer: loading unused rows is faster than TMA's out-of-bounds zero fill.
             x: map(x.address(), x.rows(), tiling.rows, false)?,
-            product: api::LinearMany {
+            gemm: api::GemmSm90 {
                 bias: bias.map_or(0, Vector::address),
                 out: sums.map_or(out.address(), GpuMemory::address),
                 rows: counts,
                 most_rows: rows as u32,
                 in_features: ins as u32,
-                results: results as u32,
+                results: width as u32,
                 stride: out.cols() as u32,
-                end: if sums.is_some() { End::Logits } else { end } as u32,
+                epilogue: if sums.is_some() { Epilogue::Logits } else { end } as u32,
                 tile_rows: tiling.rows as u32,
                 splits: tiling.splits as u32,
                 paired: tiling.paired.into(),
                 stages: tiling.stages() as u32,
                 band: tiling.band() as u32,
-                widened: (!weight.is_plain()).into(),
+                wait_for_weights: (!weight.is_plain()).into(),
                 reserved: 0,
             },
         };
         let grid = Grid { cluster: tiling.cluster() as u32, ..Grid::new(tiling.grid(self.blocks), THREADS) };
         let kernel = self.kernels[tiling.width].with_shared(tiling.shared() as u32);
         // SAFETY: `op` was checked, the tensor maps end where x and the weights end, and the split-K sums fit.
-        unsafe { kernel.overlap_raw(stream, grid, (&raw const arguments).cast())? };
+        unsafe { kernel.launch_pdl_raw(stream, grid, (&raw const arguments).cast())? };
         let Some(sums) = sums else { return Ok(false) };
         if let Some((norm, normed)) = next {
             assert!(
-                norm.weight.len() == results && normed.cols() == results && rows <= normed.rows(),
+                norm.weight.len() == width && normed.cols() == width && rows <= normed.rows(),
                 "RMSNorm: shape mismatch"
             );
         }
-        let arguments = api::SumSplits {
+        let arguments = api::SplitKReduce {
             x: out.address(),
             sums: sums.address(),
             weight: next.map_or(0, |(norm, _)| norm.weight.address()),
             out: next.map_or(0, |(_, normed)| normed.address()),
             rows: counts,
             most_rows: rows as u32,
-            cols: results as u32,
+            cols: width as u32,
             splits: tiling.splits as u32,
             eps: next.map_or(0.0, |(norm, _)| norm.eps),
         };
-        let grid = Grid::new(rows, results.div_ceil(SUMMED).next_multiple_of(32) as u32);
+        let grid = Grid::new(rows, width.div_ceil(REDUCE_PER_THREAD).next_multiple_of(32) as u32);
         // SAFETY: all buffers hold `rows` rows of `width` elements, as checked.
-        unsafe { self.sum_splits.overlap(stream, grid, &arguments)? };
+        unsafe { self.sum_splits.launch_pdl(stream, grid, &arguments)? };
         Ok(next.is_some())
     }
 }

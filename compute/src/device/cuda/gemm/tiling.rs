@@ -19,7 +19,7 @@ const STAGES: usize = 32;
 /// Rows that sweep all the weights together, so that their activations stay in L2.
 const BAND: usize = 2048;
 /// More than the number of distinct GEMM shapes in any step.
-const REMEMBERED: usize = 32;
+const CACHE_SIZE: usize = 32;
 
 /// The shape of a GEMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,23 +48,23 @@ pub struct Tiling {
 }
 
 /// Recently selected tilings. Selection takes longer than a launch, and every layer of a step has the same shapes.
-pub struct Tilings {
+pub struct TilingCache {
     blocks: usize,
     newest_first: VecDeque<Tiling>,
 }
 
-impl Tilings {
+impl TilingCache {
     /// `blocks` is the number of thread blocks that can be resident at once.
     pub fn new(blocks: usize) -> Self {
-        Self { blocks, newest_first: VecDeque::with_capacity(REMEMBERED) }
+        Self { blocks, newest_first: VecDeque::with_capacity(CACHE_SIZE) }
     }
 
     /// The best tiling for `shape`.
-    pub fn of(&mut self, shape: Shape) -> Tiling {
+    pub fn get(&mut self, shape: Shape) -> Tiling {
         if let Some(known) = self.newest_first.iter().find(|tiling| tiling.shape == shape) {
             return *known;
         }
-        self.newest_first.truncate(REMEMBERED - 1);
+        self.newest_first.truncate(CACHE_SIZE - 1);
         self.newest_first.push_front(Tiling::best(shape, self.blocks));
         self.newest_first[0]
     }
@@ -80,8 +80,9 @@ impl Tiling {
             let tiles = shape.rows.div_ceil(most).next_multiple_of(1 + usize::from(paired));
             (shape.rows.div_ceil(tiles).next_multiple_of(8), paired)
         });
-        let cuts = widths.flat_map(|width| splits.iter().map(move |&splits| (width, splits)));
-        cuts.flat_map(|(width, splits)| heights.map(|(rows, paired)| Self { shape, width, rows, splits, paired }))
+        let candidates = widths.flat_map(|width| splits.iter().map(move |&splits| (width, splits)));
+        candidates
+            .flat_map(|(width, splits)| heights.map(|(rows, paired)| Self { shape, width, rows, splits, paired }))
             .filter(|tiling| tiling.is_possible(blocks))
             .min_by_key(|tiling| (1e3 * tiling.microseconds(blocks)) as u64)
             .expect("the narrowest 64-row tiling is always valid")
@@ -157,14 +158,14 @@ impl Tiling {
 
     /// Number of pipeline stages.
     pub fn stages(&self) -> usize {
-        let (stage, beside) = self.bytes();
-        ((SHARED - beside) / stage).min(STAGES)
+        let (stage, extra) = self.bytes();
+        ((SHARED - extra) / stage).min(STAGES)
     }
 
     /// Bytes of shared memory per thread block.
     pub fn shared(&self) -> usize {
-        let (stage, beside) = self.bytes();
-        self.stages() * stage + beside
+        let (stage, extra) = self.bytes();
+        self.stages() * stage + extra
     }
 }
 
@@ -176,13 +177,13 @@ mod tests {
 
     /// The expected (features, rows, splits) are the fastest as measured on an H200.
     #[test]
-    fn llama_3_8b_has_the_tiles_that_were_measured() {
+    fn cost_model_picks_the_measured_best_for_llama_3_8b() {
         let tile = |rows, (ins, features)| {
             let best = Tiling::best(Shape { rows, ins, features, ragged: false, may_split: features == 4096 }, 132);
             (best.features(), best.rows, best.splits)
         };
         let layer = [(4096, 6144), (4096, 4096), (4096, 28672), (14336, 4096)];
-        assert_eq!(layer.map(|product| tile(32, product)), [(48, 32, 1), (64, 32, 2), (224, 32, 1), (64, 32, 2)]);
+        assert_eq!(layer.map(|shape| tile(32, shape)), [(48, 32, 1), (64, 32, 2), (224, 32, 1), (64, 32, 2)]);
         assert_eq!(
             layer.map(|product| tile(256, product)),
             [(192, 64, 1), (128, 128, 2), (224, 128, 1), (128, 128, 2)]
@@ -192,19 +193,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_tiling_does_not_depend_on_those_before(
-            products in prop::collection::vec((1..12usize, any::<bool>(), any::<bool>()), 100),
+        fn cache_does_not_change_the_selected_tiling(
+            shapes in prop::collection::vec((1..12usize, any::<bool>(), any::<bool>()), 100),
         ) {
-            let mut tilings = Tilings::new(132);
-            for (rows, ragged, may_split) in products {
+            let mut tilings = TilingCache::new(132);
+            for (rows, ragged, may_split) in shapes {
                 let shape = Shape { rows: 24 * rows, ins: 4096, features: 4096, ragged, may_split };
-                prop_assert_eq!(tilings.of(shape), Tiling::best(shape, 132));
-                prop_assert!(tilings.newest_first.len() <= REMEMBERED);
+                prop_assert_eq!(tilings.get(shape), Tiling::best(shape, 132));
+                prop_assert!(tilings.newest_first.len() <= CACHE_SIZE);
             }
         }
 
         #[test]
-        fn any_product_has_tiles_that_the_kernel_takes(
+        fn every_shape_has_a_valid_tiling(
             (rows, ins, features) in (prop_oneof![1..600usize, 1..40_000usize], 1..4000usize, 1..40_000usize),
             (ragged, may_split) in any::<(bool, bool)>(),
             clusters in 1..=66usize,

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::fp8;
 use super::load::{self, Loader};
-use super::quantized::Packed;
+use super::quantized::QuantizedLinear;
 use crate::device::cuda::CudaDevice;
 use crate::device::cuda::buffer::Layout;
 use crate::device::cuda::buffer::{Matrix, Vector};
-use crate::device::cuda::driver::memory::{GpuMemory, Place};
+use crate::device::cuda::driver::memory::{GpuMemory, Placement};
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
@@ -19,24 +19,24 @@ impl CudaDevice {
         if parts.iter().all(fp8::is_fp8) && !parts.is_empty() {
             return self.load_fp8(parts);
         }
-        if Packed::takes_in(parts) {
+        if QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
-            return self.linears.packed().load(&self.stream, parts);
+            return self.linears.quantized().load(&self.stream, parts);
         }
-        self.place(Place::Gpu, parts)
+        self.load_plain(Placement::Gpu, parts)
     }
 
     /// See [`Device::load_expert`].
     pub(crate) fn expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         width(parts)?;
-        if Packed::takes_in(parts) {
+        if QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
-            return self.linears.packed().load_expert(self.experts_at, &self.stream, parts);
+            return self.linears.quantized().load_expert(self.expert_placement, &self.stream, parts);
         }
-        self.place(self.experts_at, parts)
+        self.load_plain(self.expert_placement, parts)
     }
 
-    fn place(&mut self, placement: Place, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+    fn load_plain(&mut self, placement: Placement, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let (element, cols) = (self.options.element, width(parts)?);
         let (memory, elements) = self.load_parts(parts, element.suffix(), element.size(), placement)?;
         let outs = elements / cols.max(1);
@@ -48,14 +48,14 @@ impl CudaDevice {
         if parts.iter().any(fp8::is_fp8) {
             return Err(DeviceError::Unsupported("CUDA: norm weights or bias in FP8".into()));
         }
-        let (memory, elements) = self.load_parts(parts, DType::F32.to_string().as_str(), 4, Place::Gpu)?;
+        let (memory, elements) = self.load_parts(parts, DType::F32.to_string().as_str(), 4, Placement::Gpu)?;
         Ok(Vector::new(memory, elements))
     }
 
     /// Waits until all weights are on the GPU, and frees the loader's buffers.
-    pub fn loaded(&mut self) -> Result<()> {
+    pub fn finish_loading(&mut self) -> Result<()> {
         self.context.bind()?;
-        self.linears.packed().loaded();
+        self.linears.quantized().finish_loading();
         match self.loader.take() {
             Some(loader) => loader.finish(&self.stream)?,
             None => self.stream.synchronize()?,
@@ -65,13 +65,13 @@ impl CudaDevice {
 
     /// Weights load in the background. This enqueues all pending uploads, so that later work on the stream sees them.
     /// Call it before anything that reads weights.
-    pub(crate) fn settle(&mut self) -> Result<()> {
+    pub(crate) fn flush_loads(&mut self) -> Result<()> {
         let Some(loader) = self.loader.as_mut().filter(|loader| loader.is_busy()) else { return Ok(()) };
-        let settled = loader.settle(&self.stream);
-        if settled.is_err() {
+        let flushed = loader.flush(&self.stream);
+        if flushed.is_err() {
             self.loader = None;
         }
-        settled
+        flushed
     }
 
     /// Like [`load_parts`](Self::load_parts), for a matrix that is entirely FP8 and stays so.
@@ -95,7 +95,7 @@ impl CudaDevice {
         parts: &[RawTensor<'_>],
         to: &str,
         size: usize,
-        placement: Place,
+        placement: Placement,
     ) -> Result<(Arc<GpuMemory>, usize)> {
         self.context.bind()?;
         if self.loader.is_none() {
@@ -109,16 +109,16 @@ impl CudaDevice {
         let mut at = 0;
         parts.iter().filter(|part| !fp8::is_fp8(part)).try_for_each(crate::device::fp8::check)?;
         for part in parts {
-            let begun = if fp8::is_fp8(part) {
-                linears.fp8().load_widened(loader, stream, kernels, part, &memory, at)
-            } else if let Some(bytes) = load::widened(part) {
+            let started = if fp8::is_fp8(part) {
+                linears.fp8().load_dequantized(loader, stream, kernels, part, &memory, at)
+            } else if let Some(bytes) = load::dequantize_on_host(part) {
                 let part = RawTensor { dtype: DType::F32, bytes: &bytes, stored: None, scales: None, ..*part };
                 // Flush before `bytes` is dropped.
-                loader.load(stream, kernels, &part, to, size, &memory, at).and_then(|()| loader.settle(stream))
+                loader.load(stream, kernels, &part, to, size, &memory, at).and_then(|()| loader.flush(stream))
             } else {
                 loader.load(stream, kernels, part, to, size, &memory, at)
             };
-            if let Err(error) = begun {
+            if let Err(error) = started {
                 // The load is incomplete, so the loader must not be used again.
                 self.loader = None;
                 return Err(error);

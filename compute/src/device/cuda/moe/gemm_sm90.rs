@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::experts::{Either, Picks, Weights};
+use super::experts::{Assignments, ExpertWeights, KernelPair};
 use crate::device::Result;
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Buffer, Matrix};
@@ -21,27 +21,27 @@ const TILE: usize = 128;
 const THREADS: u32 = 384;
 const SHARED: u32 = 197_632;
 
-pub struct Many {
+pub struct Sm90GroupedGemm {
     element: Element,
     blocks: usize,
-    kernel: Either,
+    kernel: KernelPair,
     /// The counter from which thread blocks take their next tile; zero between launches.
-    drawn: GpuMemory,
+    tile_counter: GpuMemory,
 }
 
-impl Many {
+impl Sm90GroupedGemm {
     /// Returns `None` unless the GPU is a Hopper.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, element: Element) -> Result<Option<Self>> {
         if context.properties().capability != (9, 0) {
             return Ok(None);
         }
-        let drawn = GpuMemory::new(context, 8, "activations")?;
-        drawn.fill(stream, 0)?;
+        let tile_counter = GpuMemory::new(context, 8, "activations")?;
+        tile_counter.fill(stream, 0)?;
         Ok(Some(Self {
             element,
             blocks: context.properties().multiprocessors as usize,
-            kernel: Either::new(kernels, "experts_many", SHARED)?,
-            drawn,
+            kernel: KernelPair::new(kernels, "experts_many", SHARED)?,
+            tile_counter,
         }))
     }
 
@@ -52,7 +52,7 @@ impl Many {
                 address: matrix.address(),
                 dims: &[matrix.ins() as u64, matrix.outs() as u64],
                 strides: &[matrix.ins() as u64 * 2],
-                piece: &[64, TILE as u32],
+                box_dims: &[64, TILE as u32],
                 swizzle: Swizzle::Bytes128,
                 promotion: 128,
             };
@@ -69,8 +69,8 @@ impl Many {
         stream: &Stream,
         x: &Buffer,
         source: u64,
-        picks: &Picks,
-        weights: &Weights,
+        assignments: &Assignments,
+        weights: &ExpertWeights,
         gating: Option<Gating>,
         out: &Buffer,
     ) -> Result<bool> {
@@ -78,28 +78,28 @@ impl Many {
         if !out.cols().is_multiple_of(8) || (weights.form.is_none() && weights.maps.is_none()) {
             return Ok(false);
         }
-        let arguments = api::ExpertsMany {
+        let arguments = api::MoeGemmSm90 {
             x: x.address(),
             source,
             maps: weights.maps.as_ref().map_or(0, GpuMemory::address),
             weights: weights.addresses.address(),
             out: out.address(),
-            first: picks.first,
-            drawn: self.drawn.address(),
+            first: assignments.first,
+            tile_counters: self.tile_counter.address(),
             in_features: x.cols() as u32,
             out_features: outs as u32,
-            chosen: picks.chosen as u32,
-            experts: picks.experts as u32,
+            chosen: assignments.top_k as u32,
+            experts: assignments.experts as u32,
             gated: gating.is_some().into(),
-            gating: gating.map_or(0, Gating::number),
+            gating: gating.map_or(0, Gating::kernel_code),
             feature_bytes: weights.feature_bytes as u32,
             reserved: 0,
             coding: weights.coding,
         };
-        let tiles = (picks.rows * picks.chosen / TILE + picks.experts) * outs.div_ceil(2 * TILE);
+        let tiles = (assignments.rows * assignments.top_k / TILE + assignments.experts) * outs.div_ceil(2 * TILE);
         let grid = Grid::new(tiles.min(self.blocks), THREADS);
         // SAFETY: the matrices have these widths, as checked in `reserve`, and no expert has more than all rows.
-        unsafe { self.kernel.of(weights).overlap(stream, grid, &arguments)? };
+        unsafe { self.kernel.for_weights(weights).launch_pdl(stream, grid, &arguments)? };
         Ok(true)
     }
 }

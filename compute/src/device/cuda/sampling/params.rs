@@ -6,7 +6,7 @@
 
 use bytemuck::Zeroable;
 
-use crate::device::Choice;
+use crate::device::SampleRequest;
 use crate::device::cuda::api::{SampleEntry, SampleRow};
 
 /// No logprobs for this row.
@@ -28,13 +28,13 @@ pub const fn bytes(rows: usize, entries: usize) -> usize {
 }
 
 /// Upper bound on the bytes that [`write`] uses.
-pub fn room(rows: usize, choices: &[Choice<'_>]) -> usize {
-    bytes(rows, choices.iter().map(|choice| choice.seen.len() + choice.bias.len()).sum())
+pub fn max_bytes(rows: usize, requests: &[SampleRequest<'_>]) -> usize {
+    bytes(rows, requests.iter().map(|request| request.seen.len() + request.bias.len()).sum())
 }
 
 /// Serializes `requests` for `rows` logit rows, with at most `top` top logprobs each. Returns the bytes used.
-pub fn write(to: &mut [u8], rows: usize, choices: &[Choice<'_>], top: u32) -> usize {
-    let (head, entries) = to[..room(rows, choices)].split_at_mut(entries_at(rows));
+pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u32) -> usize {
+    let (head, entries) = to[..max_bytes(rows, requests)].split_at_mut(entries_at(rows));
     let (params, counts) = head.split_at_mut(counts_at(rows));
     let params: &mut [SampleRow] = bytemuck::cast_slice_mut(params);
     let counts: &mut [u32] = bytemuck::cast_slice_mut(counts);
@@ -42,47 +42,49 @@ pub fn write(to: &mut [u8], rows: usize, choices: &[Choice<'_>], top: u32) -> us
     params.fill(SampleRow { top_p: 1.0, repetition: 1.0, ..SampleRow::zeroed() });
     counts.fill(NONE);
     let (mut used, mut masks) = (0, 0);
-    for choice in choices {
-        masks += u32::from(choice.allowed.is_some());
-        let own = fold(choice.seen, choice.bias, &mut entries[used..]);
-        params[choice.row as usize] = SampleRow {
+    for request in requests {
+        masks += u32::from(request.allowed.is_some());
+        let count = fold(request.seen, request.bias, &mut entries[used..]);
+        params[request.row as usize] = SampleRow {
             // Exact, because the value is a multiple of 2⁻⁵³.
-            unit: (choice.unit * (1u64 << 53) as f64) as u64,
+            unit: (request.uniform * (1u64 << 53) as f64) as u64,
             entry: used as u32,
-            entries: own as u32,
-            temperature: choice.temperature,
-            top_p: choice.top_p,
-            min_p: choice.min_p,
-            top_k: choice.top_k,
-            repetition: choice.repetition,
-            presence: choice.presence,
-            frequency: choice.frequency,
-            mask: if choice.allowed.is_some() { masks } else { 0 },
+            entries: count as u32,
+            temperature: request.temperature,
+            top_p: request.top_p,
+            min_p: request.min_p,
+            top_k: request.top_k,
+            repetition: request.repetition,
+            presence: request.presence,
+            frequency: request.frequency,
+            mask: if request.allowed.is_some() { masks } else { 0 },
         };
-        counts[choice.row as usize] = choice.logprobs.map_or(NONE, |n| n.min(top));
-        used += own;
+        counts[request.row as usize] = request.logprobs.map_or(NONE, |n| n.min(top));
+        used += count;
     }
     bytes(rows, used)
 }
 
 /// Writes one entry per distinct token that was seen or has a bias. Returns the number of entries.
 fn fold(seen: &[(u32, u32)], bias: &[(u32, f32)], to: &mut [SampleEntry]) -> usize {
-    let (of_seen, others) = to[..seen.len() + bias.len()].split_at_mut(seen.len());
-    for (entry, &(token, generated)) in of_seen.iter_mut().zip(seen) {
+    let (seen_entries, bias_entries) = to[..seen.len() + bias.len()].split_at_mut(seen.len());
+    for (entry, &(token, generated)) in seen_entries.iter_mut().zip(seen) {
         *entry = SampleEntry { token, generated, seen: 1, bias: 0.0 };
     }
-    for (entry, &(token, bias)) in others.iter_mut().zip(bias) {
+    for (entry, &(token, bias)) in bias_entries.iter_mut().zip(bias) {
         *entry = SampleEntry { token, generated: 0, seen: 0, bias };
     }
-    others.sort_by_key(|entry| entry.token);
+    bias_entries.sort_by_key(|entry| entry.token);
     let mut kept = 0;
-    for i in 0..others.len() {
-        let entry = others[i];
-        match of_seen.binary_search_by_key(&entry.token, |entry| entry.token) {
-            Ok(at) => of_seen[at].bias += entry.bias,
-            Err(_) if kept > 0 && others[kept - 1].token == entry.token => others[kept - 1].bias += entry.bias,
+    for i in 0..bias_entries.len() {
+        let entry = bias_entries[i];
+        match seen_entries.binary_search_by_key(&entry.token, |entry| entry.token) {
+            Ok(at) => seen_entries[at].bias += entry.bias,
+            Err(_) if kept > 0 && bias_entries[kept - 1].token == entry.token => {
+                bias_entries[kept - 1].bias += entry.bias
+            }
             Err(_) => {
-                others[kept] = entry;
+                bias_entries[kept] = entry;
                 kept += 1;
             }
         }

@@ -10,7 +10,7 @@ use crate::device::cuda::buffer::Buffer;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Event, Stream};
-use crate::device::{Choice, Chosen, DeviceError, Logprobs, Result};
+use crate::device::{DeviceError, Logprobs, Result, SampleRequest, SampledToken};
 
 /// Maximum top logprobs per row.
 const TOP: usize = 20;
@@ -24,7 +24,7 @@ const CLUSTER: u32 = 8;
 const WORDS: usize = 3 + 2 * TOP;
 
 /// The sampling kernels and their buffers.
-pub struct Chooser {
+pub struct GpuSampler {
     context: Arc<Context>,
     argmax: Kernel,
     sample: Option<Kernel>,
@@ -43,7 +43,7 @@ pub struct Chooser {
     /// Scratch space for token probabilities, if a row does not fit in shared memory.
     weights: Option<GpuMemory>,
     /// Row and number of top logprobs of each request in flight.
-    asked: Vec<(u32, Option<u32>)>,
+    pending: Vec<(u32, Option<u32>)>,
     /// Recorded after the last kernel.
     done: Event,
 }
@@ -57,7 +57,7 @@ pub struct Staged {
     mask_bytes: usize,
 }
 
-impl Chooser {
+impl GpuSampler {
     /// For up to `max_rows` rows of `vocab` logits.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, max_rows: usize, vocab: usize) -> Result<Self> {
         if vocab > MAX_VOCAB {
@@ -87,7 +87,7 @@ impl Chooser {
             masks: None,
             results: Pinned::new(context, max_rows * WORDS * 4)?,
             weights,
-            asked: Vec::new(),
+            pending: Vec::new(),
             done: Event::new(context, false)?,
         })
     }
@@ -98,21 +98,22 @@ impl Chooser {
     }
 
     /// Writes `requests` for `rows` logit rows to the staging buffers. Call [`run`](Self::run) next.
-    pub fn stage(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<Staged> {
-        assert!(choices.iter().all(|c| (c.row as usize) < rows), "sampling request for a row without logits");
-        let plain =
-            |c: &Choice<'_>| c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none();
-        let greedy = choices.iter().all(plain);
-        let logprobs = choices.iter().any(|c| c.logprobs.is_some());
+    pub fn stage(&mut self, rows: usize, requests: &[SampleRequest<'_>]) -> Result<Staged> {
+        assert!(requests.iter().all(|c| (c.row as usize) < rows), "sampling request for a row without logits");
+        let plain = |c: &SampleRequest<'_>| {
+            c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none()
+        };
+        let greedy = requests.iter().all(plain);
+        let logprobs = requests.iter().any(|c| c.logprobs.is_some());
         let mut staged = Staged { rows, greedy, logprobs, parameter_bytes: 0, mask_bytes: 0 };
         if !greedy || logprobs {
             // Wait until the previous upload no longer reads the staging buffers.
             self.done.synchronize()?;
-            staged.parameter_bytes = self.stage_parameters(rows, choices)?;
-            staged.mask_bytes = self.stage_masks(choices.iter().filter_map(|choice| choice.allowed))?;
+            staged.parameter_bytes = self.stage_parameters(rows, requests)?;
+            staged.mask_bytes = self.stage_masks(requests.iter().filter_map(|request| request.allowed))?;
         }
-        self.asked.clear();
-        self.asked.extend(choices.iter().map(|choice| (choice.row, choice.logprobs)));
+        self.pending.clear();
+        self.pending.extend(requests.iter().map(|request| (request.row, request.logprobs)));
         Ok(staged)
     }
 
@@ -129,7 +130,7 @@ impl Chooser {
         let Staged { rows, greedy, logprobs, parameter_bytes, mask_bytes } = staged;
         let vocab = self.vocab;
         assert!(
-            logits.is_single() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
+            logits.is_f32() && logits.cols() == vocab && rows <= logits.rows() && rows <= self.max_rows,
             "logits do not match the sampler's shape"
         );
         assert!(rows * size_of::<u32>() <= next.len(), "buffer for sampled tokens is too small");
@@ -157,7 +158,7 @@ impl Chooser {
             };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
             // SAFETY: the logits and the results hold `rows` rows, as checked.
-            unsafe { self.argmax.overlap(stream, grid, &arguments)? };
+            unsafe { self.argmax.launch_pdl(stream, grid, &arguments)? };
         } else {
             let arguments = api::Sample {
                 logits: logits.address(),
@@ -177,7 +178,7 @@ impl Chooser {
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads, cluster };
             // SAFETY: as above; parameters and entries were uploaded for `rows` rows, and the kernel skips tokens
             // outside the vocabulary.
-            unsafe { kernel.overlap(stream, grid, &arguments)? };
+            unsafe { kernel.launch_pdl(stream, grid, &arguments)? };
         }
         if logprobs {
             let arguments = api::Logprobs {
@@ -194,18 +195,18 @@ impl Chooser {
             let cluster = if self.clusters { CLUSTER } else { 1 };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads: 1024, cluster };
             // SAFETY: as above.
-            unsafe { self.logprobs.overlap(stream, grid, &arguments)? };
+            unsafe { self.logprobs.launch_pdl(stream, grid, &arguments)? };
         }
         self.done.record(stream)
     }
 
-    fn stage_parameters(&mut self, rows: usize, choices: &[Choice<'_>]) -> Result<usize> {
-        let needed = params::room(rows, choices);
+    fn stage_parameters(&mut self, rows: usize, requests: &[SampleRequest<'_>]) -> Result<usize> {
+        let needed = params::max_bytes(rows, requests);
         if needed > self.parameters.0.len() {
             let bytes = needed.next_power_of_two();
             self.parameters = (GpuMemory::new(&self.context, bytes, "sampling")?, Pinned::new(&self.context, bytes)?);
         }
-        Ok(params::write(self.parameters.1.bytes_mut(), rows, choices, TOP.min(self.vocab) as u32))
+        Ok(params::write(self.parameters.1.bytes_mut(), rows, requests, TOP.min(self.vocab) as u32))
     }
 
     fn stage_masks<'a>(&mut self, masks: impl Iterator<Item = &'a [u32]> + Clone) -> Result<usize> {
@@ -215,24 +216,25 @@ impl Chooser {
             return Ok(0);
         }
         if self.masks.as_ref().is_none_or(|(device, _)| device.len() < bytes) {
-            let room = bytes.next_power_of_two();
-            self.masks = Some((GpuMemory::new(&self.context, room, "sampling")?, Pinned::new(&self.context, room)?));
+            let capacity = bytes.next_power_of_two();
+            self.masks =
+                Some((GpuMemory::new(&self.context, capacity, "sampling")?, Pinned::new(&self.context, capacity)?));
         }
         let Some((_, host)) = &mut self.masks else { unreachable!("allocated above") };
         for (mask, to) in masks.zip(host.bytes_mut().chunks_exact_mut(words * 4)) {
-            let given: &[u8] = bytemuck::cast_slice(&mask[..mask.len().min(words)]);
-            to[..given.len()].copy_from_slice(given);
-            to[given.len()..].fill(0);
+            let mask_bytes: &[u8] = bytemuck::cast_slice(&mask[..mask.len().min(words)]);
+            to[..mask_bytes.len()].copy_from_slice(mask_bytes);
+            to[mask_bytes.len()..].fill(0);
         }
         Ok(bytes)
     }
 
     /// Waits for the kernels and appends their results to `out`.
-    pub fn read(&mut self, chosen: &mut Vec<Chosen>) -> Result<()> {
+    pub fn read(&mut self, out: &mut Vec<SampledToken>) -> Result<()> {
         self.done.synchronize()?;
         let words: &[u32] = bytemuck::cast_slice(self.results.bytes());
         let max_rows = self.max_rows;
-        for (row, logprobs) in self.asked.drain(..) {
+        for (row, logprobs) in self.pending.drain(..) {
             let row = row as usize;
             let (token, flag) = (words[row], words[max_rows + row]);
             let top = |n: u32| {
@@ -240,10 +242,10 @@ impl Chooser {
                 let values = &words[(3 + TOP) * max_rows + row * TOP..][..n as usize];
                 tokens.iter().zip(values).map(|(&token, &bits)| (token, f32::from_bits(bits))).collect()
             };
-            chosen.push(Chosen {
+            out.push(SampledToken {
                 token: (flag == 0).then_some(token),
                 logprobs: logprobs.map(|n| Logprobs {
-                    chosen: f32::from_bits(words[2 * max_rows + row]),
+                    sampled: f32::from_bits(words[2 * max_rows + row]),
                     top: top(n.min(TOP as u32).min(self.vocab as u32)),
                 }),
             });

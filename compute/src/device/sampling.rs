@@ -1,0 +1,50 @@
+//! Sampling requests and results, for devices that sample without copying the logits to the host. The fields mean the
+//! same as in `SamplingParams` (`model/sampler`) and apply in the same order: bias, penalties, token mask, temperature,
+//! min_p, top_k, top_p, random draw.
+
+/// Sampling parameters for one row of logits.
+#[derive(Clone, Copy, Debug)]
+pub struct SampleRequest<'a> {
+    /// Row of the step's logits.
+    pub row: u32,
+    /// 0 means greedy sampling, which ignores `top_p`, `top_k`, `min_p` and `uniform`.
+    pub temperature: f32,
+    /// Keep the smallest set of tokens with at least this probability mass.
+    pub top_p: f32,
+    /// Keep the k likeliest; 0 keeps all.
+    pub top_k: u32,
+    /// Keep tokens at least this fraction as likely as the likeliest.
+    pub min_p: f32,
+    /// The random number for the draw, uniform in [0, 1).
+    pub uniform: f64,
+    /// Logit bias as (token, bias).
+    pub bias: &'a [(u32, f32)],
+    /// Bitmask of the allowed tokens, least significant bit first; `None` allows all.
+    pub allowed: Option<&'a [u32]>,
+    /// The distinct tokens to penalize, in ascending order, each with the number of times it was generated.
+    pub seen: &'a [(u32, u32)],
+    /// Repetition penalty: divides positive logits of `seen` tokens and multiplies negative ones.
+    pub repetition: f32,
+    /// Presence penalty: subtracted once from the logit of a generated token.
+    pub presence: f32,
+    /// Frequency penalty: subtracted from a token's logit for each time it was generated.
+    pub frequency: f32,
+    /// Also return the logprobs of the sampled token and of this many top tokens.
+    pub logprobs: Option<u32>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct SampledToken {
+    /// `None` if a logit was infinite or NaN.
+    pub token: Option<u32>,
+    /// Present if requested.
+    pub logprobs: Option<Logprobs>,
+}
+
+/// Natural log-probabilities of the raw distribution, before bias, penalties and temperature.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Logprobs {
+    pub sampled: f32,
+    /// The likeliest tokens in descending order; ties go to the lower token id.
+    pub top: Vec<(u32, f32)>,
+}

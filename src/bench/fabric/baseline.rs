@@ -1,0 +1,48 @@
+//! Latency baseline: a bare ping-pong of the same size, with the same backoff as the transport under test.
+
+use anyhow::Result;
+use hdrhistogram::Histogram;
+
+use super::{Lap, slots};
+
+/// One end of a baseline connection.
+pub(super) trait Baseline {
+    /// Name used in the report.
+    fn name(&self) -> &'static str;
+    /// Allocates as much buffer memory as the transport's slots, so that both see the same cache behavior.
+    fn reserve(&mut self, size: usize);
+    fn send(&mut self, at: usize, size: usize) -> Result<()>;
+    fn receive(&mut self, at: usize, size: usize) -> Result<()>;
+}
+
+impl dyn Baseline {
+    /// Records `rounds` round trips, after an unrecorded one that waits for the peer to receive the command.
+    pub fn ping(&mut self, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
+        self.reserve(size);
+        let mut lap = Lap::new();
+        for i in 0..=rounds {
+            let at = i as usize % slots(size) * size;
+            self.send(at, size)?;
+            lap.record(into);
+            self.receive(at, size)?;
+            if i == 0 {
+                lap = Lap::new();
+            } else {
+                lap.end();
+            }
+        }
+        lap.record(into);
+        Ok(())
+    }
+
+    /// The other side of [`ping`](Self::ping).
+    pub fn pong(&mut self, size: usize, rounds: u32) -> Result<()> {
+        self.reserve(size);
+        for i in 0..=rounds {
+            let at = i as usize % slots(size) * size;
+            self.receive(at, size)?;
+            self.send(at, size)?;
+        }
+        Ok(())
+    }
+}

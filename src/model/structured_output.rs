@@ -1,0 +1,152 @@
+//! Structured output: computes the mask of tokens that a grammar allows next, using llguidance.
+//!
+//! The ingress compiles a grammar and sends it as text to a remote runner, which compiles it again. The matcher's state
+//! follows from the generated tokens, so a request can resume on another node.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use llguidance::api::TopLevelGrammar;
+use llguidance::toktrie::{ApproximateTokEnv, SimpleVob, TokEnv, TokRxInfo, TokTrie};
+use llguidance::{Matcher, ParserFactory};
+
+use crate::model::tokenizer::Tokenizer;
+
+/// Maximum grammar size, in bytes.
+pub const MAX_GRAMMAR: usize = 1 << 18;
+
+/// The grammar that a completion must match.
+#[derive(Clone)]
+pub struct Constraint {
+    /// Source text.
+    grammar: Arc<str>,
+    /// Matcher state before the first token. `None` if the grammar came from another node and is not compiled yet.
+    start: Option<Arc<Mutex<Matcher>>>,
+}
+
+impl Constraint {
+    /// Creates an uncompiled constraint; compile it with [`GrammarCompiler::compile`] before use.
+    pub fn from_text(grammar: &str) -> Self {
+        Self { grammar: grammar.into(), start: None }
+    }
+
+    pub fn grammar(&self) -> &str {
+        &self.grammar
+    }
+
+    /// Returns a matcher advanced past the `generated` tokens, or `None` if the grammar is not compiled.
+    pub fn matcher(&self, generated: &[u32]) -> Option<GrammarMatcher> {
+        let start = self.start.as_ref()?;
+        let mut matcher = start.lock().unwrap_or_else(PoisonError::into_inner).deep_clone();
+        // An error is sticky: the next mask computation reports it.
+        let _ = matcher.consume_tokens(generated);
+        Some(GrammarMatcher { matcher })
+    }
+}
+
+impl PartialEq for Constraint {
+    fn eq(&self, other: &Self) -> bool {
+        self.grammar == other.grammar
+    }
+}
+
+impl fmt::Debug for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Constraint").field(&self.grammar).finish()
+    }
+}
+
+/// Converts a regular expression to a Lark terminal. `\d` and `\w` match only ASCII, as in JSON Schema.
+pub fn regex_rule(regex: &str) -> String {
+    format!("/{}/", llguidance::regex_to_lark(regex, "dw"))
+}
+
+/// Compiles grammars for one vocabulary.
+pub struct GrammarCompiler {
+    tokenizer: Tokenizer,
+    vocab: usize,
+    eos_tokens: Vec<u32>,
+    /// Built on first use, because it takes about a second for a large vocabulary.
+    factory: OnceLock<Result<ParserFactory, String>>,
+}
+
+impl GrammarCompiler {
+    /// Creates a compiler for a model with `vocab` logits and the EOS tokens `eos_tokens`.
+    pub fn new(tokenizer: Tokenizer, vocab: usize, eos_tokens: Vec<u32>) -> Self {
+        Self { tokenizer, vocab, eos_tokens, factory: OnceLock::new() }
+    }
+
+    /// Compiles a grammar in llguidance's Lark dialect. The error is a one-line reason for the client.
+    pub fn compile(&self, grammar: &str) -> Result<Constraint, String> {
+        if grammar.len() > MAX_GRAMMAR {
+            return Err(format!("the grammar has {} bytes; at most {MAX_GRAMMAR} are allowed", grammar.len()));
+        }
+        let parsed = TopLevelGrammar::from_lark(grammar.to_owned());
+        let factory = self.factory.get_or_init(|| self.factory().map_err(|e| format!("{e:#}"))).as_ref()?;
+        let parser = factory.create_parser(parsed).map_err(|e| first_line(&format!("{e:#}")))?;
+        let mut matcher = Matcher::new(Ok(parser));
+        // Reject a grammar that allows no first token now, before generation starts.
+        matcher.compute_mask().map_err(|e| first_line(&format!("{e:#}")))?;
+        Ok(Constraint { grammar: grammar.into(), start: Some(Arc::new(Mutex::new(matcher))) })
+    }
+
+    fn factory(&self) -> anyhow::Result<ParserFactory> {
+        let eos = *self.eos_tokens.first().ok_or_else(|| anyhow::anyhow!("the model has no EOS token"))?;
+        let token_bytes = |id: u32| {
+            let mut bytes = self.tokenizer.token_bytes(id);
+            if self.tokenizer.is_special(id) {
+                // Special tokens never match grammar text.
+                bytes.insert(0, TokTrie::SPECIAL_TOKEN_MARKER);
+            }
+            bytes
+        };
+        let vocab_bytes: Vec<Vec<u8>> = (0..self.vocab as u32).map(token_bytes).collect();
+        let trie =
+            TokTrie::from(&TokRxInfo::new(self.vocab as u32, eos), &vocab_bytes).with_eos_tokens(&self.eos_tokens);
+        let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
+        let mut factory = ParserFactory::new_simple(&env)?;
+        factory.quiet();
+        // Error messages are returned to clients.
+        factory.limits_mut().verbose_errors = false;
+        Ok(factory)
+    }
+}
+
+fn first_line(message: &str) -> String {
+    message.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Tracks the grammar state of one completion.
+pub struct GrammarMatcher {
+    matcher: Matcher,
+}
+
+/// The tokens that may come next.
+pub struct TokenMask(SimpleVob);
+
+impl TokenMask {
+    /// One bit per token, least significant bit first.
+    pub fn bits(&self) -> &[u32] {
+        self.0.as_slice()
+    }
+}
+
+impl GrammarMatcher {
+    /// Computes the mask for the next token. If the grammar is complete, the mask allows only EOS.
+    pub fn next_token_mask(&mut self) -> Result<TokenMask, String> {
+        self.matcher.compute_mask_or_eos().map(TokenMask).map_err(|e| first_line(&e.to_string()))
+    }
+
+    /// Advances the matcher by `token`.
+    pub fn accept(&mut self, token: u32) -> Result<(), String> {
+        self.matcher.consume_token(token).map_err(|e| first_line(&e.to_string()))
+    }
+
+    /// Returns true if only EOS may follow.
+    pub fn is_terminated(&self) -> bool {
+        self.matcher.is_stopped()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! Escaping of special tokens in user text, against prompt injection.
+//!
+//! A chat template writes special tokens between messages. If a message contains the string of a special token, it must
+//! be encoded as plain text, or its author could start a turn of another role. So [`MARK`] is inserted before each such
+//! string before rendering; the unmarked special tokens in the result come from the template.
+
+use std::collections::HashMap;
+
+use aho_corasick::{AhoCorasick, MatchKind};
+use tokenizers::{AddedToken, Tokenizer as Inner};
+
+use crate::model::error::{ModelError, Result};
+
+/// Escapes the special token string that follows it. A Unicode noncharacter, reserved for internal use.
+pub const MARK: char = '\u{fdd0}';
+/// Encloses the id in the alias of a real special token.
+const ALIAS_DELIMITER: char = '\u{fdd1}';
+
+/// A vocabulary's special tokens.
+pub(super) struct SpecialTokens {
+    /// `None` if the vocabulary has no special tokens.
+    finder: Option<AhoCorasick>,
+    /// Token ids in ascending order, indexed by the finder's pattern id.
+    ids: Vec<u32>,
+}
+
+impl SpecialTokens {
+    pub(super) fn new(inner: &Inner) -> Result<Self> {
+        let tokens = inner.get_added_tokens_decoder();
+        let mut tokens: Vec<(u32, &AddedToken)> = tokens
+            .iter()
+            .filter(|(_, token)| token.special && !token.content.is_empty())
+            .map(|(id, t)| (*id, t))
+            .collect();
+        tokens.sort_unstable_by_key(|(id, _)| *id);
+        let finder = (!tokens.is_empty())
+            .then(|| {
+                let texts = tokens.iter().map(|(_, token)| &token.content);
+                AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts)
+            })
+            .transpose()
+            .map_err(|e| ModelError::Tokenizer(format!("cannot index special tokens: {e}")))?;
+        Ok(Self { finder, ids: tokens.iter().map(|(id, _)| *id).collect() })
+    }
+
+    pub(super) fn contains(&self, id: u32) -> bool {
+        self.ids.binary_search(&id).is_ok()
+    }
+
+    /// Returns true if `text` contains the string of a special token.
+    pub(super) fn occurs_in(&self, text: &str) -> bool {
+        self.finder.as_ref().is_some_and(|finder| finder.is_match(text))
+    }
+
+    /// Removes any existing marks from `text`, then inserts [`MARK`] before each special token string.
+    pub(super) fn mark(&self, text: &str) -> String {
+        let text = text.replace([MARK, ALIAS_DELIMITER], "");
+        let mut out = String::with_capacity(text.len() + 8);
+        let mut rest = 0;
+        for found in self.finder.iter().flat_map(|finder| finder.find_iter(&text)) {
+            out.push_str(&text[rest..found.start()]);
+            out.push(MARK);
+            rest = found.start();
+        }
+        out.push_str(&text[rest..]);
+        out
+    }
+
+    /// Replaces unmarked special tokens with their aliases for [`EscapingTokenizer`], and removes the marks.
+    fn replace_with_aliases(&self, text: &str) -> String {
+        let mut out = String::with_capacity(text.len() + 64);
+        let mut rest = 0;
+        for found in self.finder.iter().flat_map(|finder| finder.find_iter(text)) {
+            let before = &text[rest..found.start()];
+            // Drop stray marks too: a template may have cut a string right after one.
+            out.extend(before.chars().filter(|c| *c != MARK));
+            if before.ends_with(MARK) {
+                out.push_str(&text[found.range()]);
+            } else {
+                out.push_str(&alias(self.ids[found.pattern().as_usize()]));
+            }
+            rest = found.end();
+        }
+        out.extend(text[rest..].chars().filter(|c| *c != MARK));
+        out
+    }
+}
+
+fn alias(id: u32) -> String {
+    format!("{ALIAS_DELIMITER}{id}{ALIAS_DELIMITER}")
+}
+
+/// A tokenizer that encodes special token strings as plain text. Real special tokens are added under aliases, so the
+/// `tokenizers` crate still splits the text around them as usual.
+pub(super) struct EscapingTokenizer {
+    inner: Inner,
+    /// Maps each alias's id to the model's token id.
+    alias_ids: HashMap<u32, u32>,
+}
+
+impl EscapingTokenizer {
+    pub(super) fn new(inner: &Inner) -> Self {
+        let mut escaping = inner.clone();
+        escaping.set_encode_special_tokens(true);
+        let mut specials = inner.get_added_tokens_decoder();
+        specials.retain(|_, token| token.special && !token.content.is_empty());
+        let aliases: Vec<AddedToken> = specials
+            .iter()
+            .map(|(id, token)| AddedToken {
+                content: alias(*id),
+                special: false,
+                normalized: false,
+                single_word: false,
+                ..token.clone()
+            })
+            .collect();
+        escaping.add_tokens(&aliases);
+        let alias_ids = specials.keys().filter_map(|id| Some((escaping.token_to_id(&alias(*id))?, *id))).collect();
+        Self { inner: escaping, alias_ids }
+    }
+
+    /// Encodes text that may contain marks.
+    pub(super) fn encode(&self, specials: &SpecialTokens, text: &str, add_special: bool) -> Result<Vec<u32>> {
+        let text = specials.replace_with_aliases(text);
+        let encoding = self.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
+        Ok(encoding.get_ids().iter().map(|id| self.alias_ids.get(id).copied().unwrap_or(*id)).collect())
+    }
+}

@@ -1,0 +1,297 @@
+//! Runs all choices of a request and sends the response, as one JSON object or as server-sent events (SSE).
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::error::ApiError;
+use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
+use super::metrics::Metrics;
+use super::state::{InflightGuard, Model, ServerState, TextModel};
+use crate::engine;
+use crate::model::sampler::TokenLogprobs;
+
+/// An SSE comment is sent after this long without an event, so that proxies keep the connection open during a long
+/// prefill.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Events buffered for a slow client before the server stops reading from the engine streams.
+const BACKLOG: usize = 64;
+
+/// Formats the response of one endpoint. The `on_*` methods return SSE events.
+pub(super) trait ResponseFormatter: Send + Sync {
+    /// Called before a choice's first text.
+    fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent>;
+    /// Called for each new piece of text.
+    fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent>;
+    /// Called when a choice finishes.
+    fn on_finish(&mut self, choice: usize, end: &Finish) -> Vec<SseEvent>;
+    /// Called after all choices have finished.
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent>;
+    /// Called instead of `on_done` if the request fails mid-stream.
+    fn on_error(&mut self, error: &ApiError) -> SseEvent {
+        SseEvent::data(&error.body())
+    }
+    /// Builds the non-streaming response body.
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value;
+}
+
+/// One server-sent event.
+pub(super) struct SseEvent(String);
+
+impl SseEvent {
+    pub(super) fn data(data: &Value) -> Self {
+        Self(format!("data: {data}\n\n"))
+    }
+
+    /// An event named after the `type` field of `data`.
+    pub(super) fn named(data: &Value) -> Self {
+        Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
+    }
+
+    /// The terminator of completion and chat completion streams.
+    pub(super) fn done() -> Self {
+        Self("data: [DONE]\n\n".into())
+    }
+}
+
+/// The complete output of a choice.
+#[derive(Default)]
+pub(super) struct ChoiceOutput {
+    pub prompt_logprobs: Option<Vec<TokenLogprobs>>,
+    pub text: String,
+    pub tokens: Vec<OutputToken>,
+    pub end: Finish,
+}
+
+/// A request that is ready to run.
+pub(super) struct Job {
+    pub specs: Vec<ChoiceSpec>,
+    /// Total prompt tokens; each prompt counts once, regardless of `n`.
+    pub prompt_tokens: usize,
+    /// Choices per prompt.
+    pub n: usize,
+    pub stream: bool,
+    pub arrived: Instant,
+    pub formatter: Box<dyn ResponseFormatter>,
+}
+
+impl Job {
+    /// Submits the choices and returns the response. Nothing is sent until the engine has accepted all of them.
+    pub(super) async fn run(
+        self,
+        state: &Arc<ServerState>,
+        model: &Model,
+        admitted: InflightGuard,
+    ) -> Result<Response, ApiError> {
+        let mut streams = Vec::with_capacity(self.specs.len());
+        for ChoiceSpec { request, stop, prompt_only } in self.specs {
+            let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
+            let params =
+                OutputParams { stop, min_tokens, prompt_tokens: request.prompt.len(), prompt_logprobs, prompt_only };
+            // A rejection drops the earlier streams, which cancels them.
+            streams.push((model.engine.place(request).await?, params));
+        }
+        let running = Running {
+            text: model.text.clone(),
+            metrics: state.metrics.clone(),
+            arrived: self.arrived,
+            streams,
+            usage: Usage { prompt_tokens: self.prompt_tokens, n: self.n, ..Usage::default() },
+        };
+        if self.stream {
+            Ok(running.into_sse(self.formatter, admitted))
+        } else {
+            running.collect(self.formatter).await.map(|body| axum::Json(body).into_response())
+        }
+    }
+}
+
+/// Submitted choices.
+struct Running {
+    text: Arc<dyn TextModel>,
+    metrics: Arc<Metrics>,
+    arrived: Instant,
+    streams: Vec<(engine::Stream, OutputParams)>,
+    usage: Usage,
+}
+
+impl Running {
+    /// Collects every choice. Dropping the future cancels them.
+    async fn collect(self, mut formatter: Box<dyn ResponseFormatter>) -> Result<Value, ApiError> {
+        let Self { text, metrics, arrived, streams, mut usage } = self;
+        let mut collected: Vec<ChoiceOutput> = streams.iter().map(|_| ChoiceOutput::default()).collect();
+        let mut choices = Choices::new(streams, &*text, arrived, &metrics);
+        while let Some((index, event)) = choices.next(&mut usage).await {
+            let choice = &mut collected[index];
+            match event {
+                Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
+                Event::Text { text, tokens } => {
+                    choice.text.push_str(&text);
+                    choice.tokens.extend(tokens);
+                }
+                Event::Finished(end) => choice.end = end,
+                Event::Failed(message) => return Err(ApiError::internal(message)),
+            }
+        }
+        Ok(formatter.full_response(&collected, &usage))
+    }
+
+    /// Returns an SSE response fed by a spawned task. A client disconnect ends the task and cancels the choices.
+    fn into_sse(self, formatter: Box<dyn ResponseFormatter>, admitted: InflightGuard) -> Response {
+        let (frames, body) = mpsc::channel::<Result<Bytes, Infallible>>(BACKLOG);
+        tokio::spawn(async move {
+            let _admitted = admitted;
+            tokio::select! {
+                () = frames.closed() => {}
+                // A send fails only if the client has disconnected.
+                _ = self.send(formatter, &frames) => {}
+            }
+        });
+        let headers = [
+            (header::CONTENT_TYPE, "text/event-stream"),
+            (header::CACHE_CONTROL, "no-cache"),
+            // Stops nginx from buffering the events.
+            (header::HeaderName::from_static("x-accel-buffering"), "no"),
+        ];
+        (headers, Body::from_stream(ReceiverStream::new(body))).into_response()
+    }
+
+    async fn send(self, mut formatter: Box<dyn ResponseFormatter>, frames: &SseSender) -> Option<()> {
+        let Self { text, metrics, arrived, streams, mut usage } = self;
+        let mut choices = Choices::new(streams, &*text, arrived, &metrics);
+        loop {
+            let next = match tokio::time::timeout(KEEP_ALIVE, choices.next(&mut usage)).await {
+                Ok(next) => next,
+                Err(_) => {
+                    frames.send(Ok(Bytes::from_static(b": waiting\n\n"))).await.ok()?;
+                    continue;
+                }
+            };
+            let Some((index, event)) = next else { break };
+            let events = match event {
+                Event::Started { prompt_logprobs } => formatter.on_start(index, prompt_logprobs.as_deref()),
+                Event::Text { text, tokens } => formatter.on_text(index, &text, &tokens),
+                Event::Finished(end) => formatter.on_finish(index, &end),
+                // The error event ends the stream; `on_done` is skipped.
+                Event::Failed(message) => {
+                    return send(frames, [formatter.on_error(&ApiError::internal(message))]).await;
+                }
+            };
+            send(frames, events).await?;
+        }
+        send(frames, formatter.on_done(&usage)).await
+    }
+}
+
+type SseSender = mpsc::Sender<Result<Bytes, Infallible>>;
+
+/// Sends events; returns `None` if the client has disconnected.
+async fn send(frames: &SseSender, events: impl IntoIterator<Item = SseEvent>) -> Option<()> {
+    for frame in events {
+        frames.send(Ok(Bytes::from(frame.0))).await.ok()?;
+    }
+    Some(())
+}
+
+/// Resolves to a choice's index, its state and its next event.
+type NextEvent<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
+
+/// Merges the event streams of a request's choices.
+struct Choices<'a> {
+    pending: FuturesUnordered<NextEvent<'a>>,
+}
+
+impl<'a> Choices<'a> {
+    fn new(
+        streams: Vec<(engine::Stream, OutputParams)>,
+        text: &'a dyn TextModel,
+        arrived: Instant,
+        metrics: &Arc<Metrics>,
+    ) -> Self {
+        let pending = streams
+            .into_iter()
+            .enumerate()
+            .map(|(index, (stream, params))| {
+                next_event(index, Generation::new(stream, text, params, arrived, metrics.clone()))
+            })
+            .collect();
+        Self { pending }
+    }
+
+    /// The next event of any choice; `None` once all have ended.
+    async fn next(&mut self, usage: &mut Usage) -> Option<(usize, Event)> {
+        let (index, generation, event) = self.pending.next().await?;
+        if matches!(event, Event::Finished(_) | Event::Failed(_)) {
+            usage.add(index, &generation);
+        } else {
+            self.pending.push(next_event(index, generation));
+        }
+        Some((index, event))
+    }
+}
+
+fn next_event<'a>(index: usize, mut generation: Generation<'a>) -> NextEvent<'a> {
+    Box::pin(async move {
+        let event = generation.next().await;
+        (index, generation, event)
+    })
+}
+
+/// Token usage of a request.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub prompt_tokens: usize,
+    pub completion_tokens: usize,
+    pub cached_tokens: usize,
+    n: usize,
+}
+
+impl Usage {
+    fn add(&mut self, choice: usize, generation: &Generation<'_>) {
+        self.completion_tokens += generation.generated;
+        // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
+        if choice.is_multiple_of(self.n.max(1)) {
+            self.cached_tokens += generation.cached_tokens;
+        }
+    }
+
+    /// The `usage` object of completions and chat completions.
+    pub(super) fn json(&self) -> Value {
+        json!({
+            "prompt_tokens": self.prompt_tokens,
+            "completion_tokens": self.completion_tokens,
+            "total_tokens": self.prompt_tokens + self.completion_tokens,
+            "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
+        })
+    }
+}
+
+/// Runs CPU-heavy work such as tokenization on the blocking pool, off the threads that serve connections.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) => Err(ApiError::internal(format!("request preprocessing failed: {error}"))),
+    }
+}
+
+/// A random ID in the style of the Responses and Messages APIs, e.g. `msg_…`.
+pub(super) fn item_id(prefix: &str) -> String {
+    format!("{prefix}_{:032x}", rand::random::<u128>())
+}
+
+/// A random ID in the style of OpenAI completions, e.g. `chatcmpl-…`.
+pub(super) fn response_id(prefix: &str) -> String {
+    format!("{prefix}-{:032x}", rand::random::<u128>())
+}

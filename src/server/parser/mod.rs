@@ -1,0 +1,189 @@
+//! Streaming parser that splits model output into reasoning, tool calls and content.
+
+mod arguments;
+mod channels;
+mod format;
+mod scan;
+mod tool_calls;
+
+use channels::ChannelParser;
+pub(super) use format::{ReasoningMode, ToolCallFormat, control_token, grammar};
+use tool_calls::ToolCallParser;
+
+/// A fragment of parsed output.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Part {
+    Text(String),
+    Reasoning(String),
+    /// Starts a call to the named tool.
+    ToolCall(String),
+    /// A fragment of the current call's arguments. The fragments concatenate to JSON.
+    Arguments(String),
+}
+
+/// A tool that may be called.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Tool {
+    pub name: String,
+    /// JSON schema of its arguments.
+    pub parameters: serde_json::Value,
+}
+
+/// How to parse the output of one request.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ParserConfig {
+    pub reasoning_mode: ReasoningMode,
+    /// The tool call format; `None` if no tool may be called.
+    pub call_format: Option<ToolCallFormat>,
+    pub tools: Vec<Tool>,
+    /// Allow more than one tool call.
+    pub parallel: bool,
+    /// Tool calls are optional, but must match their tool's schema (`strict` with `tool_choice: auto`).
+    pub strict_auto: bool,
+    /// The output uses gpt-oss channels, which define their own reasoning and tool call syntax.
+    pub channels: bool,
+}
+
+impl ParserConfig {
+    /// The markers that must reach the parser even if they are control tokens.
+    pub(super) fn markers(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let (start_marker, end_marker) = self.reasoning_mode.markers();
+        let calls = self.call_format.map(ToolCallFormat::markers).unwrap_or_default();
+        let calls = if self.channels { &channels::MARKERS } else { calls };
+        [start_marker, end_marker].into_iter().filter(|mark| !mark.is_empty()).chain(calls.iter().copied())
+    }
+}
+
+/// Parses the output of one choice.
+pub(super) struct OutputParser {
+    reasoning_mode: ReasoningMode,
+    calls: Option<ToolCallParser>,
+    channels: Option<ChannelParser>,
+    /// Text held back because it may be the start of a marker.
+    held: String,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Only whitespace so far; a reasoning block may still open.
+    Start,
+    /// Inside a reasoning block that has only whitespace so far.
+    ReasoningStart,
+    Reasoning,
+    /// Skipping whitespace between the reasoning block and the content.
+    AfterReasoning,
+    Content,
+}
+
+impl OutputParser {
+    pub(super) fn new(config: &ParserConfig) -> Self {
+        let state = match config.reasoning_mode {
+            ReasoningMode::Never => State::Content,
+            ReasoningMode::Optional(_) => State::Start,
+            ReasoningMode::Open(_) => State::ReasoningStart,
+        };
+        let calls = config.call_format.map(|style| ToolCallParser::new(style, &config.tools, config.parallel));
+        let channels = config.channels.then(|| ChannelParser::new(calls.is_some(), config.parallel));
+        Self { reasoning_mode: config.reasoning_mode, calls, channels, held: String::new(), state }
+    }
+
+    /// Whether a tool call has been parsed.
+    pub(super) fn has_called(&self) -> bool {
+        self.calls.as_ref().is_some_and(ToolCallParser::has_calls)
+            || self.channels.as_ref().is_some_and(ChannelParser::has_calls)
+    }
+
+    /// Feeds more output and returns the parts that it completes.
+    pub(super) fn push(&mut self, text: &str) -> Vec<Part> {
+        let mut parts = Vec::new();
+        if let Some(channels) = &mut self.channels {
+            channels.push(text, &mut parts);
+            return parts;
+        }
+        self.held.push_str(text);
+        self.advance(false, &mut parts);
+        parts
+    }
+
+    /// Flushes the remaining parts at the end of the output.
+    pub(super) fn finish(&mut self) -> Vec<Part> {
+        let mut parts = Vec::new();
+        if let Some(channels) = &mut self.channels {
+            channels.finish(&mut parts);
+            return parts;
+        }
+        self.advance(true, &mut parts);
+        if let Some(calls) = &mut self.calls {
+            calls.finish(&mut parts);
+        }
+        parts
+    }
+
+    fn advance(&mut self, end: bool, parts: &mut Vec<Part>) {
+        let (start_marker, end_marker) = self.reasoning_mode.markers();
+        if self.state == State::Start {
+            let text = self.held.trim_start();
+            if let Some(reasoning) = text.strip_prefix(start_marker) {
+                self.held = reasoning.to_owned();
+                self.state = State::ReasoningStart;
+            } else if end || !start_marker.starts_with(text) {
+                self.state = State::Content;
+            } else {
+                return;
+            }
+        }
+        if self.state == State::ReasoningStart {
+            self.held = self.held.trim_start().to_owned();
+            let label = self.reasoning_mode.label();
+            if !end && label.starts_with(&self.held) {
+                return;
+            }
+            if let Some(rest) = self.held.strip_prefix(label).filter(|_| !label.is_empty()) {
+                self.held = rest.trim_start().to_owned();
+            }
+            self.state = State::Reasoning;
+        }
+        if self.state == State::Reasoning {
+            let (reasoning, closed) = match self.held.find(end_marker) {
+                Some(at) => {
+                    let after = self.held.split_off(at + end_marker.len());
+                    let mut reasoning = std::mem::replace(&mut self.held, after);
+                    reasoning.truncate(at);
+                    (reasoning.trim_end().to_owned(), true)
+                }
+                None => {
+                    // Hold back trailing whitespace: it is dropped if the end marker follows.
+                    let mark = if end { 0 } else { scan::overlap(&self.held, end_marker) };
+                    let text = &self.held[..self.held.len() - mark];
+                    let keep = if end { text.len() } else { text.trim_end().len() };
+                    let rest = self.held.split_off(keep);
+                    (std::mem::replace(&mut self.held, rest), false)
+                }
+            };
+            if !reasoning.is_empty() {
+                parts.push(Part::Reasoning(reasoning));
+            }
+            if !closed {
+                return;
+            }
+            self.state = State::AfterReasoning;
+        }
+        if self.state == State::AfterReasoning {
+            self.held = self.held.trim_start().to_owned();
+            if self.held.is_empty() {
+                return;
+            }
+            self.state = State::Content;
+        }
+        let text = std::mem::take(&mut self.held);
+        match &mut self.calls {
+            Some(calls) => calls.push(&text, parts),
+            None if text.is_empty() => {}
+            None => parts.push(Part::Text(text)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
