@@ -1,8 +1,10 @@
 //! Runs the CUDA kernels on the CPU (`cuda_on_cpu/`): one on OS threads under the sanitizers, the others on an emulator
 //! that schedules fibers in a seeded random order.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The text between two markers, without them.
@@ -33,24 +35,52 @@ fn host_decode_short(source: &str) -> String {
     text[..text.find("#define SHORT(").expect("the kernel has entry points")].to_owned()
 }
 
-/// Compiles the test program `name` against the files in `folder` and runs `cases` seeds. `DISTKV_CASES` overrides the
-/// count.
-fn compile_and_run(name: &str, folder: &Path, options: &[&str], cases: &str) {
+/// Adds the relative path and the content of every file below `folder` to `hash`.
+fn hash_files(root: &Path, folder: &Path, hash: &mut DefaultHasher) {
+    let paths: BTreeSet<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    for path in paths {
+        match path.is_dir() {
+            true => hash_files(root, &path, hash),
+            false => (path.strip_prefix(root).unwrap(), fs::read(&path).unwrap()).hash(hash),
+        }
+    }
+}
+
+/// Compiles the test program `name` against the files in `folder`. Compiling takes longer than running, so the latest
+/// build of each program and set of options is cached in the target folder.
+fn compile(name: &str, folder: &Path, options: &[&str]) -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cuda_on_cpu");
-    let program = folder.join(name);
-    let compiled = Command::new(std::env::var("CXX").unwrap_or_else(|_| "c++".into()))
-        .args(["-std=c++17", "-O1", "-g", "-w", "-Wno-psabi", "-fno-sanitize-recover=all", "-pthread"])
-        .args(options)
-        .arg("-I")
-        .arg(folder)
-        .arg("-I")
-        .arg(&sources)
-        .arg(sources.join(name).with_extension("cpp"))
-        .arg("-o")
-        .arg(&program)
-        .output()
-        .unwrap();
-    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+    let compiler = std::env::var("CXX").unwrap_or_else(|_| "c++".into());
+    let options =
+        [&["-std=c++17", "-O1", "-g", "-w", "-Wno-psabi", "-fno-sanitize-recover=all", "-pthread"], options].concat();
+    let mut hash = DefaultHasher::new();
+    options.hash(&mut hash);
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{:016x}", hash.finish()));
+    Command::new(&compiler).arg("--version").output().unwrap().stdout.hash(&mut hash);
+    hash_files(&sources, &sources, &mut hash);
+    hash_files(folder, folder, &mut hash);
+    let program = cache.join(format!("{:016x}", hash.finish()));
+    if !program.exists() {
+        let _ = fs::remove_dir_all(&cache);
+        fs::create_dir_all(&cache).unwrap();
+        let mut command = Command::new(compiler);
+        command
+            .args(options)
+            .arg("-I")
+            .arg(folder)
+            .arg("-I")
+            .arg(&sources)
+            .arg(sources.join(name).with_extension("cpp"));
+        let compiled = command.arg("-o").arg(cache.join("new")).output().unwrap();
+        assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+        fs::rename(cache.join("new"), &program).unwrap();
+    }
+    program
+}
+
+/// Runs `cases` seeds of the test program `name`. `DISTKV_CASES` overrides the count.
+fn compile_and_run(name: &str, folder: &Path, options: &[&str], cases: &str) {
+    let program = compile(name, folder, options);
     let cases = std::env::var("DISTKV_CASES").unwrap_or_else(|_| cases.into());
     let ran = Command::new(&program).arg(cases).output().unwrap();
     let stdout = String::from_utf8_lossy(&ran.stdout);
