@@ -2,7 +2,7 @@
 //! handshake, and as a cluster member, whose records authenticate but have arbitrary content.
 #![no_main]
 
-use distkv_fabric::secure::{Bootstrap, Greeting, Heard, Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
+use distkv_fabric::secure::{Bootstrap, BootstrapEvent, Greeting, Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: (u8, u8, &[u8])| {
@@ -13,7 +13,7 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
         for mut side in
             [Bootstrap::accept(&secret, Purpose::Tcp), Bootstrap::connect(&secret, Purpose::Tcp, greeting).unwrap()]
         {
-            assert!(hear(&mut side, bytes, cut).is_empty(), "an unauthenticated peer was accepted");
+            assert!(feed_all(&mut side, bytes, cut).is_empty(), "an unauthenticated peer was accepted");
         }
         return;
     }
@@ -33,31 +33,31 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
         let content = &content[..content.len().min(MAX_PLAIN)];
         let _ = member.seal(kind, &[content], &mut records);
     }
-    let heard = hear(&mut side, &records, cut);
-    assert!(heard.len() <= 2);
-    if let Some(first) = heard.first() {
-        assert!(matches!(first, Heard::Greeting(_)), "the greeting must come first");
+    let events = feed_all(&mut side, &records, cut);
+    assert!(events.len() <= 2);
+    if let Some(first) = events.first() {
+        assert!(matches!(first, BootstrapEvent::Greeting(_)), "the greeting must come first");
     }
 });
 
 /// Feeds `bytes` to `side` until it fails, completes or runs out of input, and returns its events.
-fn hear(side: &mut Bootstrap, bytes: &[u8], cut: u8) -> Vec<Heard> {
+fn feed_all(side: &mut Bootstrap, bytes: &[u8], cut: u8) -> Vec<BootstrapEvent> {
     let (mut all, mut at) = (Vec::new(), 0);
     while at < bytes.len() && !side.is_complete() {
         let piece = &bytes[at..bytes.len().min(at + usize::from(cut) + 1)];
         match side.feed(piece) {
-            Ok((taken, heard)) => {
+            Ok((taken, event)) => {
                 assert!(taken <= piece.len());
-                assert!(taken > 0 || heard.is_some() || all.contains(&Heard::Ready));
+                assert!(taken > 0 || event.is_some() || all.contains(&BootstrapEvent::Ready));
                 at += taken;
-                if taken == 0 && heard.is_none() {
+                if taken == 0 && event.is_none() {
                     break;
                 }
-                all.extend(heard);
+                all.extend(event);
             }
             Err(refused) => {
-                assert_ne!(refused, Refused::Over, "the first error must name a cause");
-                assert_eq!(side.feed(bytes), Err(Refused::Over));
+                assert_ne!(refused, Refused::Closed, "the first error must name a cause");
+                assert_eq!(side.feed(bytes), Err(Refused::Closed));
                 assert!(!side.is_complete());
                 break;
             }

@@ -16,7 +16,7 @@ fuzz_target!(|input: (u16, u8, u8, &[u8])| {
     for content in &contents {
         sealer.seal(Kind::Data, &[content], &mut stream).unwrap();
     }
-    let sound = stream.clone();
+    let original = stream.clone();
     if !stream.is_empty() {
         let at = usize::from(at) % stream.len();
         match change % 4 {
@@ -26,22 +26,22 @@ fuzz_target!(|input: (u16, u8, u8, &[u8])| {
             _ => stream.truncate(at),
         }
     }
-    let same = stream.iter().zip(&sound).take_while(|(a, b)| a == b).count();
+    let same = stream.iter().zip(&original).take_while(|(a, b)| a == b).count();
     let mut opener = Opener::new([1; 32]).unwrap();
     let (mut window, mut opened, mut read) = (&mut stream[..], 0, 0);
     loop {
         match opener.open(window) {
             Ok(Some(record)) => {
                 assert_eq!(&window[record.content.clone()], contents[opened]);
-                read += record.taken;
+                read += record.consumed;
                 assert!(read <= same, "a modified record was authenticated");
                 opened += 1;
-                window = &mut window[record.taken..];
+                window = &mut window[record.consumed..];
             }
             Ok(None) => break,
             Err(refused) => {
                 assert_eq!(refused, Refused::Tampered);
-                assert_eq!(opener.open(window), Err(Refused::Over));
+                assert_eq!(opener.open(window), Err(Refused::Closed));
                 break;
             }
         }

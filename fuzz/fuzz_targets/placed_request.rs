@@ -3,13 +3,13 @@
 #![no_main]
 
 use distkv::ingress::Keys;
-use distkv::ingress::wire::{Frame, Order};
+use distkv::ingress::wire::{ForwardedRequest, Frame};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let mut again = Vec::new();
-    if let Ok(order) = Order::decode(bytes) {
-        order.encode(&mut again);
+    if let Ok(request) = ForwardedRequest::decode(bytes) {
+        request.encode(&mut again);
         assert_eq!(again, bytes);
     }
     again.clear();
@@ -19,6 +19,6 @@ fuzz_target!(|bytes: &[u8]| {
     }
     // On the wire, bytes that were not sealed with the key must never be accepted.
     let keys = Keys::new([0; 32]);
-    assert!(keys.open_order(bytes).is_none());
-    assert!(!matches!(keys.answer(&[0; 16]).hear(&mut bytes.to_vec()), Ok(Some(_))));
+    assert!(keys.open_request(bytes).is_none());
+    assert!(!matches!(keys.reply_codec(&[0; 16]).decode(&mut bytes.to_vec()), Ok(Some(_))));
 });
