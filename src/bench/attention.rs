@@ -87,7 +87,7 @@ fn kv_dtype(name: &str) -> Result<KvDtype, String> {
 pub struct Figures {
     /// One sample per iteration; on a GPU, the mean time per launch of one graph replay.
     pub histograms: Vec<(String, Histogram<u64>)>,
-    /// Derived from the medians.
+    /// Scalar results, derived from the median times.
     pub values: Vec<(String, f64, &'static str)>,
 }
 
@@ -152,7 +152,7 @@ fn on_cpu(args: &Args, work: &Problem) -> anyhow::Result<Figures> {
     let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
     let options = CpuOptions::default();
     let threads = args.threads.unwrap_or(options.threads);
-    let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("allocating the KV cache")?);
+    let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("cannot allocate the KV cache")?);
     fill(&pool)?;
     let rows = args.batch * args.rows;
     let q = work.queries(rows, shape.q_width());
@@ -205,7 +205,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     let mut figures = run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;
     figures.values.insert(0, ("launches timed together".into(), launches as f64, ""));
 
-    // Time the merge too: one partial per row, laid out like a creditor's reply.
+    // Also time merging partial attention results: one per row, laid out like a creditor's reply.
     let (creditor, all, dtype) = (InstanceId(1), 0..rows as u32, device.query_dtype());
     let geometry = Geometry { heads: shape.heads, head_dim: shape.head_dim, max_rows: rows, dtype };
     let mut inbox = Mailbox::new(geometry)?;

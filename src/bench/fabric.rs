@@ -92,7 +92,7 @@ pub struct Args {
 const REGION: usize = 64 << 20;
 /// Maximum transfer size, which leaves several offsets to cycle through.
 const MAX_SIZE: usize = 16 << 20;
-/// Number of offsets that a ping-pong cycles through, like the slots of a mailbox.
+/// Number of buffer offsets that a ping-pong cycles through, to mimic a creditor's mailbox of query buffers.
 const SLOTS: usize = 8;
 /// Round trips per batch. Transport and baseline alternate in short batches so that noise affects both equally.
 const BATCH_ROUNDS: u32 = 200;
@@ -118,7 +118,7 @@ pub fn run(args: Args) -> Result<()> {
         report.note(format!("streamed writes cycle through at most {places} offsets"));
     }
     for subject in &args.transport {
-        measure(*subject, &args, &mut report).with_context(|| format!("measuring {subject}"))?;
+        measure(*subject, &args, &mut report).with_context(|| format!("cannot benchmark {subject}"))?;
     }
     report.emit(&args.output)
 }

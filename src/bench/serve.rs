@@ -108,7 +108,7 @@ pub struct Args {
 }
 
 fn fields(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))
+    serde_json::from_str(text).map_err(|error| format!("the value is not a JSON object: {error}"))
 }
 
 /// Default duration of a measurement, in seconds.
@@ -116,7 +116,7 @@ const DEFAULT_SECONDS: f64 = 30.0;
 /// Number of request lengths to sample for a time-bounded closed loop; they repeat after that.
 const SAMPLED_LENGTHS: usize = 10_000;
 
-/// One measurement.
+/// The workload of one measurement: one client count, request rate or trace.
 struct Load {
     /// Prefix of this measurement's rows in the report; empty if there is only one.
     name: String,
@@ -139,7 +139,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.requests != Some(0), "--requests must be at least 1");
     let loads = loads(&args)?;
     // One thread is enough: the client mostly waits and takes timestamps.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the client")?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start tokio")?;
     let (report, error) = runtime.block_on(measure(&args, loads))?;
     // Cancels requests still in flight after Ctrl-C.
     drop(runtime);
@@ -175,7 +175,7 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     };
     if !args.rate.is_empty() {
         let load = |rate: &f64| {
-            // Five standard deviations above the expected arrivals: too few about once in a million runs.
+            // Generate five standard deviations more arrivals than expected; they run out about once in a million runs.
             let expected = time.map_or(f64::MAX, |time| rate * time.as_secs_f64());
             let enough = (expected + 5.0 * expected.sqrt() + 10.0) as usize;
             let mut jobs = jobs(*rate, args.requests.unwrap_or(usize::MAX).min(enough));
@@ -244,7 +244,7 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
             let mut warm = Metrics::new(args.limits, begin);
             let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
             if let Some(error) = warm.all_failed() {
-                bail!("{}: {error}", args.url);
+                bail!("warmup requests to {} failed: {error}", args.url);
             }
             if stopped {
                 report.note("stopped by Ctrl-C during the warm-up");
@@ -317,7 +317,7 @@ mod tests {
     fn arrivals_are_seeded_poisson_at_the_requested_rate() {
         let times = |args: &[&str]| loads_of(args)[0].jobs.iter().map(|job| job.at).collect::<Vec<_>>();
         let ten = times(&["--rate", "10", "--seconds", "100"]);
-        // Five standard deviations.
+        // Allow five standard deviations of the Poisson arrival count.
         assert!(ten.len().abs_diff(1000) < 158, "{}", ten.len());
         assert!(ten.is_sorted() && ten.last().unwrap().as_secs_f64() > 95.0);
         // Exponential inter-arrival times: the standard deviation equals the mean.

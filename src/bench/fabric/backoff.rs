@@ -1,5 +1,5 @@
-//! Backoff for polling loops. Transport and baseline share it; otherwise, on a busy machine, the comparison would
-//! measure which of them yields the CPU sooner.
+//! Backoff for polling loops. The transport under test and its baseline (a bare socket or bare NCCL) share it;
+//! otherwise, on a busy machine, the comparison would measure which of them yields the CPU sooner.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use anyhow::Result;
 /// Start yielding the core after this long. Exceeds a round trip even on emulated RDMA, so yields are not measured.
 const YIELD_AFTER: Duration = Duration::from_micros(50);
 /// Start sleeping after this long. Exceeds a 64 KiB transfer on emulated RDMA (1.1 ms), because waking a sleeper costs
-/// the sender 50 µs there.
+/// the sender 50 µs on emulated RDMA.
 const SLEEP_AFTER: Duration = Duration::from_millis(2);
 
 /// Backoff state of one wait.

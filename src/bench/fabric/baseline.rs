@@ -5,18 +5,18 @@ use hdrhistogram::Histogram;
 
 use super::{Lap, slots};
 
-/// One end of a baseline connection.
+/// One end of a bare socket or bare NCCL connection, which a transport's latency is compared with.
 pub(super) trait Baseline {
     /// Name used in the report.
     fn name(&self) -> &'static str;
-    /// Allocates as much buffer memory as the transport's slots, so that both see the same cache behavior.
+    /// Allocates as much buffer memory as the transport's ping-pong cycles through, for equal CPU cache behavior.
     fn reserve(&mut self, size: usize);
     fn send(&mut self, at: usize, size: usize) -> Result<()>;
     fn receive(&mut self, at: usize, size: usize) -> Result<()>;
 }
 
 impl dyn Baseline {
-    /// Records `rounds` round trips, after an unrecorded one that waits for the peer to receive the command.
+    /// Records `rounds` round trips, after an untimed one that waits for the peer to start its `pong` loop.
     pub fn ping(&mut self, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
         self.reserve(size);
         let mut lap = Lap::new();

@@ -73,7 +73,7 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // Both calls are no-ops after `join`.
+        // `kill` and `wait` are no-ops if `join` already reaped the process.
         if let Self::Process(child) = self {
             let _ = child.kill();
             let _ = child.wait();
@@ -99,7 +99,7 @@ pub(super) fn serve(subject: Subject, args: &Args, address: Address) -> Result<(
             ["floor-ping", size, rounds] => {
                 baseline
                     .as_mut()
-                    .context("baseline ping before the baseline was opened")?
+                    .context("cannot answer a baseline ping: no baseline connection is open")?
                     .pong(size.parse()?, rounds.parse()?)?;
             }
             ["quit"] => return Ok(()),

@@ -23,7 +23,7 @@ const DATA: u8 = 0;
 /// First byte of a message that carries a remote key.
 const KEY: u8 = b'k';
 
-/// A connection to another side.
+/// A connection to another benchmark process or thread.
 pub(super) struct Link {
     peer: PeerId,
     /// Key of the peer's receive buffer.
@@ -177,7 +177,7 @@ impl Side {
         Ok(())
     }
 
-    /// Waits for the next command or reply on a link.
+    /// Waits for the next benchmark command or reply on connection `link`.
     pub fn recv_command(&mut self, link: usize) -> Result<String> {
         String::from_utf8(self.recv_bytes(link)?).context("benchmark command is not UTF-8")
     }
@@ -261,7 +261,7 @@ impl Side {
         Ok(())
     }
 
-    /// Times back-to-back round trips on one link. Each is recorded while the next is in flight, to hide that cost.
+    /// Times back-to-back round trips to one peer. Each is recorded during the next, to hide the cost of recording.
     pub fn ping(&mut self, link: usize, verb: Verb, size: usize, rounds: u32, into: &mut Histogram<u64>) -> Result<()> {
         self.send_command(link, &format!("ping {} {size} {rounds}", verb.name()))?;
         let mut lap = Lap::new();

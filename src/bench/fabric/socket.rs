@@ -12,7 +12,7 @@ use super::slots;
 
 pub(super) struct Socket {
     stream: TcpStream,
-    /// Sized like the transport's slots, so that both see the same cache behavior.
+    /// As large as the buffer range that the transport's ping-pong cycles through, for equal CPU cache behavior.
     source: Vec<u8>,
     target: Vec<u8>,
 }

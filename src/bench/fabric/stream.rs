@@ -11,7 +11,7 @@ use super::subject::Verb;
 const WINDOW: usize = 256;
 const WINDOW_BYTES: usize = 64 << 20;
 
-/// Result of a stream.
+/// Result of one throughput test.
 pub(super) struct StreamResult {
     /// Transfers acknowledged by each peer when posting stopped.
     pub acknowledged: Vec<u64>,

@@ -106,7 +106,7 @@ fn build_requests(
         if let Some(due) = due {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
-        // The measurement has ended.
+        // Sending fails once the measurement has ended.
         if requests.blocking_send(PreparedRequest { due, body, max_tokens: job.output }).is_err() {
             return;
         }

@@ -116,7 +116,7 @@ pub fn text(numbers: impl Iterator<Item = u64>) -> String {
 /// Reads one prompt per line: plain text, or JSON with `prompt` or `messages` and optional extra `fields`.
 pub fn from_file(path: &Path) -> anyhow::Result<Vec<RequestInput>> {
     let shown = path.display();
-    let text = text_file::read(path).with_context(|| format!("--prompts {shown}"))?;
+    let text = text_file::read(path).with_context(|| format!("cannot read --prompts {shown}"))?;
     let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
     let prompts: Vec<_> = lines
         .map(|(line, number)| {

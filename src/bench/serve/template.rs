@@ -41,7 +41,7 @@ pub struct OptionalFields {
 }
 
 impl OptionalFields {
-    /// Combinations to try in order until the server accepts one.
+    /// Combinations of optional request fields, tried in order until the server accepts one.
     const FALLBACKS: [Self; 4] =
         [Self::new(true, true, true), Self::new(true, false, true), Self::USAGE_ONLY, Self::NONE];
     const USAGE_ONLY: Self = Self::new(false, false, true);
@@ -72,7 +72,7 @@ impl RequestTemplate {
             match template.send(client, Prompt::Text("word".into()), 1).await {
                 Ok(_) => return Ok(template),
                 Err(error) if error.is_bad_request() && *optional != OptionalFields::NONE => {}
-                Err(error) => bail!("{}: {error}", client.url(route.path())),
+                Err(error) => bail!("probe request to {} failed: {error}", client.url(route.path())),
             }
         }
         unreachable!("the last combination always returns")
@@ -110,11 +110,11 @@ impl RequestTemplate {
             let completion = self.send(client, Prompt::Text(prompt), 1).await;
             completion.map(|answer| (words, answer.usage.map_or(0, |usage| usage.prompt_tokens)))
         };
-        let refused = |error: RequestError| anyhow!("{}: {error}", client.url(self.route.path()));
+        let refused = |error: RequestError| anyhow!("request to {} failed: {error}", client.url(self.route.path()));
         let few = count(2).await.map_err(refused)?;
         let some = count(8).await.map_err(refused)?;
         let Some(scale) = Scale::fit(few, some) else { return Ok(None) };
-        // Eight words are a poor sample if the tokenizer splits some. If this prompt is too long, the run reports it.
+        // Refine tokens per word with a full-length prompt. If that is too long, the measurement reports the error.
         let many = count(scale.words(tokens).max(16)).await;
         Ok(Some(many.ok().and_then(|many| Scale::fit(few, many)).unwrap_or(scale)))
     }
@@ -132,8 +132,10 @@ impl Route {
 
 async fn first_model(client: &Client) -> anyhow::Result<String> {
     let url = client.url("models");
-    let models =
-        client.get("models").await.map_err(|error| anyhow!("{url}: {error}; is this an OpenAI-compatible server?"))?;
+    let models = client
+        .get("models")
+        .await
+        .map_err(|error| anyhow!("cannot list models at {url}: {error}; is this an OpenAI-compatible server?"))?;
     let first = models.pointer("/data/0/id").and_then(Value::as_str).map(str::to_owned);
     first.ok_or_else(|| anyhow!("{url} lists no model; name one with --model"))
 }
@@ -161,7 +163,10 @@ mod tests {
         assert_eq!(found(&["ignore_eos", "min_tokens"]).await.unwrap().optional, OptionalFields::USAGE_ONLY);
         assert_eq!(found(&["ignore_eos", "stream_options"]).await.unwrap().optional, OptionalFields::NONE);
         let error = found(&["messages"]).await.unwrap_err().to_string();
-        assert!(error.ends_with("/v1/chat/completions: HTTP 400 Bad Request: unknown field messages"), "{error}");
+        assert!(
+            error.ends_with("/v1/chat/completions failed: HTTP 400 Bad Request: unknown field messages"),
+            "{error}"
+        );
     }
 
     #[test]

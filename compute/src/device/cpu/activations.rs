@@ -8,23 +8,23 @@ use super::layout::BLOCK;
 /// A block whose absmax is below this is treated as all zeros, because the inverse of its scale could overflow.
 const SMALLEST: f32 = 1e-30;
 
-/// `x ≈ scale · code`.
+/// A block of 32 activations quantized to int8: `x[i] ≈ scale · codes[i]`.
 #[repr(C)]
 #[derive(Clone, Copy, bytemuck::Zeroable, bytemuck::Pod)]
 pub(super) struct Block {
-    /// In −127 ..= 127.
+    /// Quantized activations, in −127 ..= 127.
     pub codes: [i8; BLOCK],
     pub scale: f32,
-    /// `scale` times the sum of the codes: first half, second half, whole block.
+    /// `scale` times the sum of the int8 values in the first half, the second half and the whole block.
     pub totals: [f32; 3],
-    /// Negated code sums for the same three ranges, in the accumulator format of
+    /// Negated sums of the int8 values (first half, second half, whole block), in the accumulator format of
     /// [`Dot::dot_small`](super::dot::Dot::dot_small).
     pub neg_sums: [u32; 3],
 }
 
 impl Block {
-    /// The array holds two sums per half block: of the first two codes of every four, and of the last two. With
-    /// `pairs`, an accumulator lane keeps these two sums separate, in 16 bits each.
+    /// `[a, b, c, d]` holds two sums per half block: of the first two int8 values of every four, and of the last two.
+    /// With `pairs`, each SIMD lane of the accumulator keeps these two sums separate, in 16 bits each.
     #[inline(always)]
     fn new(codes: [i8; BLOCK], scale: f32, [a, b, c, d]: [i32; 4], pairs: bool) -> Self {
         let sums = [(a, b), (c, d), (a + c, b + d)];
@@ -87,7 +87,7 @@ fn quantize_avx2(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
         let (x, (scale, inverse)): ([__m256; 4], _) = (cast(*x), scale(out.scale));
         let eight = |i: usize| _mm256_cvtps_epi32(_mm256_mul_ps(x[i], _mm256_set1_ps(inverse)));
         let codes = _mm256_packs_epi16(_mm256_packs_epi32(eight(0), eight(1)), _mm256_packs_epi32(eight(2), eight(3)));
-        // Each 128-bit half holds two quads from the first half of the block, then two from the second.
+        // Each 128-bit half holds eight int8 values from the block's first half, then eight from its second.
         let twos = _mm256_maddubs_epi16(_mm256_set1_epi8(1), codes);
         let twos = _mm_add_epi16(_mm256_castsi256_si128(twos), _mm256_extracti128_si256::<1>(twos));
         let sums = _mm_add_epi16(_mm_shuffle_epi32::<0b1000>(twos), _mm_shuffle_epi32::<0b1101>(twos));

@@ -1,11 +1,11 @@
-//! Decodes GGUF and similar quantized blocks into a common affine form (codes, scales and offsets), for devices that
-//! keep weights quantized.
+//! Decodes GGUF and similar quantized blocks into a common affine form, for devices that keep weights quantized: an
+//! integer *code* per weight, and scales and offsets shared by consecutive weights.
 
 use super::quant::{IQ4, MXFP4, half_at, iq4_xs_scale, k_scale_min, mx_scale, q3_k_scale};
 use super::{codebooks, ternary};
 use crate::device::tensor::DType;
 
-/// Minimum number of elements that share a scale and an offset.
+/// Minimum number of consecutive weights that share a scale and an offset.
 pub const RUN: usize = 16;
 
 /// Dequantization parameters: `value = scale · code + offset`.
@@ -15,18 +15,18 @@ pub struct Terms {
     pub offset: f32,
 }
 
-/// Describes the codes that [`read`] produces for a dtype.
+/// Describes the quantized weights (codes) that [`read`] produces for a dtype.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CodeFormat {
-    /// Bits per code: 4 or 8.
+    /// Bits per quantized weight: 4 or 8.
     pub bits: u32,
-    /// Elements that share [`Terms`]: 16 or 32.
+    /// Consecutive weights that share a scale and an offset: 16 or 32.
     pub shared: usize,
-    /// Lookup table for 4-bit codes, in formats whose values are not evenly spaced.
+    /// Lookup table for 4-bit quantized weights, in formats whose values are not evenly spaced.
     pub table: Option<[u8; 16]>,
 }
 
-/// Zero points of the tables, subtracted by the offset. Powers of two keep the offset as exact as the scale.
+/// Zero points of the lookup tables, which [`Terms::offset`] cancels. Powers of two keep it as exact as the scale.
 const IQ4_ZERO: f32 = 128.0;
 const E2M1_ZERO: f32 = 16.0;
 const GRID_ZERO: f32 = 64.0;
@@ -43,7 +43,7 @@ const fn numbers(values: [f32; 16], factor: f32, zero: f32) -> [u8; 16] {
     table
 }
 
-/// The code format of `dtype`, or `None` if it is not a block format with an affine form.
+/// The [`CodeFormat`] of `dtype`, or `None` if it cannot be decoded into integers with scales and offsets.
 pub const fn code_format(dtype: DType) -> Option<CodeFormat> {
     let (bits, shared, table) = match dtype {
         DType::Q4_0 | DType::Q4_1 | DType::Q4K | DType::Q1_0 | DType::Tq1_0 | DType::Tq2_0 => (4, 32, None),
@@ -69,13 +69,13 @@ struct Output<'a> {
 }
 
 impl Output<'_> {
-    /// Fills codes and terms from closures. Generic, because an indirect call per element would dominate the cost.
+    /// Fills quantized weights, scales and offsets from closures. Generic, to avoid an indirect call per weight.
     fn all(&mut self, code: impl Fn(usize) -> u8, terms_at: impl Fn(usize) -> Terms) {
         self.codes.iter_mut().enumerate().for_each(|(i, to)| *to = code(i));
         self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = terms_at(j));
     }
 
-    /// Like `all`, for formats that store the low and the high bits of every 32 codes in two planes of 32 bytes.
+    /// Like `all`, for formats that store the low and the high bits of every 32 weights in two bit planes of 32 bytes.
     /// `place` returns the byte offset and first bit of each plane; `bits` holds their widths.
     fn planes(
         &mut self,
@@ -97,7 +97,7 @@ impl Output<'_> {
         self.terms.iter_mut().enumerate().for_each(|(j, to)| *to = terms_at(j));
     }
 
-    /// Adds a fifth bit to each of 32 codes.
+    /// Adds the fifth (highest) bit to each of 32 quantized weights.
     fn fifths(&mut self, bits: &[u8]) {
         for (codes, &bits) in self.codes.as_chunks_mut::<8>().0.iter_mut().zip(bits) {
             // Each byte isolates one bit, and the addition carries that bit to the top of the byte.
@@ -106,7 +106,7 @@ impl Output<'_> {
         }
     }
 
-    /// Like `all`, for formats that store every 32 codes as nibbles, low nibbles first.
+    /// Like `all`, for formats that store every 32 quantized weights as nibbles, low nibbles first.
     fn nibbles(&mut self, bytes: &[u8], terms_at: impl Fn(usize) -> Terms) {
         for (codes, bytes) in self.codes.as_chunks_mut::<32>().0.iter_mut().zip(bytes.as_chunks::<16>().0) {
             codes[..16].copy_from_slice(&bytes.map(|byte| byte & 15));
@@ -116,7 +116,7 @@ impl Output<'_> {
     }
 }
 
-/// Decodes one block of a dtype that has a [`code_format`]: one code per element and one [`Terms`] per [`RUN`].
+/// Decodes one block of a dtype that has a [`code_format`]: an integer per weight and a [`Terms`] per [`RUN`] weights.
 pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
     assert!(
         block.len() == dtype.block_bytes() && codes.len() == dtype.block_len() && terms.len() * RUN == codes.len(),

@@ -16,7 +16,7 @@ use crate::device::tensor::DType;
 pub(super) const TILE: usize = 16;
 /// Input features per AMX tile.
 pub(super) const DEPTH: usize = 32;
-/// Input features dequantized at a time; a multiple of every format's group length.
+/// Input features dequantized at a time; a multiple of every weight format's `Format::K`.
 const DEQUANT_COLS: usize = 256;
 
 /// Number of u16 elements in `rows` × `cols` packed activations.
@@ -29,7 +29,7 @@ pub(super) fn scratch(cols: usize) -> usize {
     DEQUANT_COLS * PANEL * 4 + cols.next_multiple_of(DEQUANT_COLS) * PANEL * 2 + 2 * TILE * PANEL * 4
 }
 
-/// Whether AMX is usable. The first call requests permission from the kernel with `arch_prctl`.
+/// Whether AMX is usable. The first call requests permission from Linux with `arch_prctl`.
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 pub(super) fn available() -> bool {
     use std::sync::OnceLock;
@@ -55,14 +55,14 @@ pub(super) fn available() -> bool {
 
 /// Converts one row of activation tiles to bf16, zero-padding missing rows and columns.
 pub(super) struct PackTile {
-    /// First row and column.
+    /// Pointer to the first activation of the tile row.
     pub x: *const f32,
     pub x_stride: usize,
-    /// 1 ..= TILE.
+    /// Activation rows to pack, 1 ..= TILE.
     pub rows: usize,
     /// Total number of input features.
     pub cols: usize,
-    /// `[cols / DEPTH][TILE][DEPTH]`, rounded up.
+    /// Packed bf16 activations, `[cols / DEPTH][TILE][DEPTH]`, rounded up to whole tiles.
     pub out: *mut u16,
 }
 
@@ -94,11 +94,11 @@ impl Kernel for PackTile {
     }
 }
 
-/// `out (+)= x · Wᵀ (+ bias)` for a range of a segment's panels.
+/// AMX GEMM, `out (+)= x · Wᵀ (+ bias)`, for a range of weight panels (32 output features each).
 pub(super) struct AmxGemm<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
-    /// `[tiles][depths][TILE][DEPTH]` bf16.
+    /// Packed bf16 activations, `[tiles][depths][TILE][DEPTH]`.
     pub x: *const u16,
     pub rows: usize,
     pub cols: usize,
@@ -122,7 +122,7 @@ impl Kernel for AmxGemm<'_> {
         let floats = self.scratch.cast::<f32>();
         let rounded = self.scratch.wrapping_add(DEQUANT_COLS * PANEL * 4);
         let sums = rounded.wrapping_add(self.cols.next_multiple_of(DEQUANT_COLS) * PANEL * 2).cast::<f32>();
-        // SAFETY: the pointer fields have their documented shapes, and the kernel granted AMX permission.
+        // SAFETY: the pointer fields have their documented shapes, and Linux granted AMX permission.
         unsafe {
             tiles::configure();
             for panel in self.panels.clone() {
@@ -210,7 +210,7 @@ mod tiles {
     };
 
     /// # Safety
-    /// The kernel must have granted AMX permission.
+    /// Linux must have granted AMX permission.
     #[inline(always)]
     pub unsafe fn configure() {
         // SAFETY: guaranteed by the caller; `CONFIG` is a valid 64-byte configuration.
@@ -225,7 +225,7 @@ mod tiles {
         unsafe { asm!("tilerelease", options(nostack, nomem)) };
     }
 
-    /// `sums[32][32] = x · w` for two row tiles and one panel.
+    /// `sums[32][32] = x · w` for two AMX tiles of activation rows and one weight panel.
     ///
     /// # Safety
     /// The tiles must be configured. `first` and `second` must each hold `depths` tiles of 1024 bytes, and `weights`

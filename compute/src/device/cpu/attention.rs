@@ -1,7 +1,7 @@
 //! Paged MicroAttention: splits a step into work items for the thread pool and merges each row's partials.
 //!
-//! A long context is split across threads (split-KV, as in Flash-Decoding). Each part produces an unnormalized output
-//! and its online softmax maximum and sum.
+//! A long context is split across threads (split-KV, as in Flash-Decoding). Each KV split (`part` in the code) produces
+//! a partial: an unnormalized output and its online softmax maximum and sum.
 //!
 //! A row's result is bitwise independent of the other rows in the step. A decode sequence is split according to its own
 //! length only. Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
@@ -20,7 +20,7 @@ use crate::kv::rblock::KvRun;
 
 /// GQA group size from which decode rows also use the prefill kernel, which has one SIMD lane per query vector.
 const LARGE_GROUP: usize = 16;
-/// Minimum tokens per split of a decode sequence.
+/// Minimum tokens per KV split of a decode sequence.
 const PART_TOKENS: usize = 256;
 /// The head dimension is padded to a multiple of this on every instruction set.
 pub(super) const PAD: usize = 16;
@@ -46,18 +46,18 @@ pub(super) struct Attend<'a> {
     pub lse_stride: usize,
 }
 
-/// How a sequence is split. Part `p` of row `r` and head `h` is partial `first + (p · rows + r) · heads + h`.
+/// A sequence's KV splits. Split `p` of row `r` and head `h` writes partial `first + (p · rows + r) · heads + h`.
 #[derive(Clone, Copy)]
 struct Plan {
     parts: u32,
     first: u32,
 }
 
-/// A unit of work that one thread claims.
+/// An attention work item, which one thread claims.
 #[derive(Clone, Copy)]
 struct Item {
     seq: u32,
-    /// `None` processes all parts in order, accumulating into the same partials.
+    /// Index of the KV split. `None` processes all splits in order, accumulating into the same partials.
     part: Option<u32>,
     /// The KV head and its first query vector (prefill), or `None` for all heads (decode).
     head: Option<(u32, u32)>,
@@ -76,7 +76,7 @@ pub(super) struct Stats {
 impl Stats {
     pub const NONE: Self = Self { max: f32::NEG_INFINITY, sum: 0.0 };
 
-    /// Merges the state for further keys. Returns the rescale factors for the old and the new output.
+    /// Merges in the softmax state of more keys. Returns the factors that rescale the old and the new attention output.
     #[inline(always)]
     pub fn add(&mut self, other: Self) -> (f32, f32) {
         let max = if other.max > self.max { other.max } else { self.max };
@@ -96,7 +96,7 @@ pub(super) struct Partials {
     pub stats: *mut f32,
 }
 
-// SAFETY: items write disjoint partials.
+// SAFETY: attention work items write disjoint partials.
 unsafe impl Send for Partials {}
 // SAFETY: as above.
 unsafe impl Sync for Partials {}
@@ -157,8 +157,8 @@ impl Attention {
                     let cut = |part: u32| runs.len() * part as usize / plan.parts as usize;
                     let runs = &runs[cut(part)..cut(part + 1)];
                     let kernel = Decode { kv, q, position, group, scale, window, runs, scratch, partials, first };
-                    // SAFETY: the rows and runs were checked above, scratch and partials were sized for them, and no
-                    // other item has this part of the sequence.
+                    // SAFETY: the rows and KV runs were checked above, scratch and partials were sized for them, and no
+                    // other work item has this KV split.
                     unsafe { dispatch(isa, kernel) };
                     continue;
                 };
@@ -166,7 +166,7 @@ impl Attention {
                 let lanes = LANES.min(seq.rows as usize * group - lane);
                 let wanted = item.part.map_or(0..usize::MAX, |part| part as usize..part as usize + 1);
                 let mut add = false;
-                // A sequence without keys still needs one empty span to initialize its partials.
+                // A sequence without keys still runs the kernel once, on no KV, to initialize its partials.
                 let empty: [&[KvRun]; 1] = [&[]];
                 let all = spans(runs).chain(empty.into_iter().filter(|_| runs.is_empty()));
                 for (_, runs) in all.enumerate().filter(|(i, _)| wanted.contains(i)) {
@@ -188,7 +188,7 @@ impl Attention {
                         add,
                         heads,
                     };
-                    // SAFETY: as above; other items cover other query vectors or parts.
+                    // SAFETY: as for the decode kernel; other work items cover other query vectors or KV splits.
                     unsafe { dispatch(isa, kernel) };
                     add = true;
                 }
@@ -197,7 +197,7 @@ impl Attention {
         let o = Shared::new(job.o);
         let lse = Shared::new(job.lse);
         let rows = seqs.iter().map(|s| s.rows as usize).sum::<usize>();
-        // Merging is cheap, so use a large grain that parallelizes only big steps.
+        // Merging partials is cheap, so give each thread many rows; only big steps run in parallel.
         let grain = (65536 / (heads * padded)).max(1);
         threads.run(rows, grain, &|_, range| {
             let mut before = 0;
@@ -222,7 +222,7 @@ impl Attention {
         });
     }
 
-    /// Splits the work into items and returns the number of partials needed.
+    /// Splits a step's attention into work items and returns the number of partials needed.
     fn plan(&mut self, job: &Attend<'_>, threads: usize) -> usize {
         let Attend { shape, seqs, runs, .. } = *job;
         self.plans.clear();
@@ -230,8 +230,8 @@ impl Attention {
         let group = shape.heads / shape.kv_heads;
         let is_prefill = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prefill_from || group >= LARGE_GROUP;
         let tiles = |seq: &AttnSeq| (seq.rows as usize * group).div_ceil(LANES) * shape.kv_heads;
-        // With enough query tiles to occupy all threads, each item processes its spans sequentially, which needs no
-        // partials per span.
+        // Split a prefill's KV across threads only if there are too few query tiles to occupy them all, because every
+        // KV split needs its own partials.
         let split = seqs.iter().filter(|seq| is_prefill(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
         let mut partials = 0;
         for (index, seq) in seqs.iter().enumerate() {
@@ -264,7 +264,7 @@ impl Attention {
     }
 }
 
-/// Groups a prefill sequence's runs by [`SPAN`].
+/// Groups a prefill sequence's KV runs into spans of [`SPAN`] token positions.
 fn spans(runs: &[KvRun]) -> impl Iterator<Item = &[KvRun]> {
     runs.chunk_by(|a, b| a.position / SPAN == b.position / SPAN)
 }

@@ -46,7 +46,7 @@ impl Kernel for Decode<'_> {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        // bf16, the common case, gets a specialized copy; the other dtypes share one.
+        // bf16 KV, the common case, gets a specialized kernel; the other KV dtypes share a generic one.
         // SAFETY: the caller guarantees that the pointer fields have their documented shapes.
         unsafe {
             if self.kv.dtype == KvDtype::Bf16 && self.kv.head_dim.is_multiple_of(2 * S::LANES) && !S::PLAIN {
@@ -59,8 +59,8 @@ impl Kernel for Decode<'_> {
 }
 
 impl Decode<'_> {
-    /// With `PAIRED`, head elements are kept in the order in which bf16 pairs upcast: in each `2 · LANES` elements, the
-    /// even ones first.
+    /// Attends with all KV heads. With `PAIRED`, query and output vectors are stored in the order that a pairwise bf16
+    /// upcast produces: in each `2 · LANES` elements, the even ones first.
     #[inline(always)]
     unsafe fn attend<S: Simd, const PAIRED: bool>(&self, dtype: KvDtype) {
         // Process only as many KV heads per pass as fit the L1 budget.
@@ -81,12 +81,12 @@ impl Decode<'_> {
         let (vectors, heads) = (self.group, to - from);
         let all = heads * vectors;
         let tokens = kv.block_tokens.next_multiple_of(PAD);
-        // SAFETY: `scratch` sizes the scratch buffer for all of these arrays.
+        // SAFETY: `Decode::scratch` sizes the scratch buffer for all of these arrays.
         unsafe {
             let q = self.scratch;
             let acc = q.add(all * padded);
             let stats = acc.add(all * padded);
-            // `[padded / LANES][LANES tokens][LANES]`
+            // Keys upcast to f32, `[padded / LANES][LANES tokens][LANES]`.
             let tile = stats.add((2 * all).next_multiple_of(PAD));
             let scores = tile.add(PAD * padded);
             // Load the scaled query vectors, grouped by KV head, and reset the accumulators.
@@ -158,7 +158,7 @@ impl Decode<'_> {
         }
     }
 
-    /// The token range of a run that the causal mask and sliding window leave visible.
+    /// The token range of a KV run that the causal mask and sliding window leave visible.
     #[inline(always)]
     fn visible(&self, run: &KvRun) -> (usize, usize) {
         let position = i64::from(self.position);
@@ -336,7 +336,7 @@ impl Decode<'_> {
         }
     }
 
-    /// Accumulates one block's weighted values for `N` query vectors. Returns `N`.
+    /// Adds one KV block's values, weighted by softmax, to the outputs of `N` query vectors. Returns `N`.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     unsafe fn add_values<S: Simd, const N: usize, const PAIRED: bool>(

@@ -16,7 +16,7 @@ pub(super) const LANES: usize = 2 * PANEL;
 const PANELS: usize = LANES / PANEL;
 /// Tokens per KV tile.
 const TOKENS: usize = 32;
-/// Tokens per span. Each span is accumulated separately, then merged with [`Stats::add`].
+/// Token positions per KV span. Attention over each span is computed separately, then merged with [`Stats::add`].
 pub(super) const SPAN: u32 = 1024;
 
 /// Attention of up to `LANES` query vectors of one KV head over a list of KV runs.
@@ -29,7 +29,7 @@ pub(super) struct Prefill<'a> {
     pub head: usize,
     /// First query vector: `row · group + head in group`.
     pub lane: usize,
-    /// 1 ..= LANES.
+    /// Number of query vectors (one per SIMD lane), 1 ..= LANES.
     pub lanes: usize,
     /// Position of the sequence's first row.
     pub position: u32,
@@ -44,7 +44,7 @@ pub(super) struct Prefill<'a> {
     pub partials: Partials,
     /// Index of the partial for row 0 and head 0; partials are row-major.
     pub first: usize,
-    /// Merge into the existing partials of earlier spans instead of overwriting them.
+    /// Merge into the partials of earlier KV spans instead of overwriting them.
     pub add: bool,
     /// Query heads.
     pub heads: usize,
@@ -52,9 +52,9 @@ pub(super) struct Prefill<'a> {
 
 /// Pointers to the arrays in the scratch buffer.
 struct Scratch {
-    /// `[PANELS][padded][PANEL]`.
+    /// Query vectors, `[PANELS][padded][PANEL]`.
     q: *mut f32,
-    /// `[PANELS][padded][PANEL]`.
+    /// Output accumulators, `[PANELS][padded][PANEL]`.
     acc: *mut f32,
     /// `[TOKENS][padded]`.
     keys: *mut f32,
@@ -62,11 +62,11 @@ struct Scratch {
     values: *mut f32,
     /// `[TOKENS][PANEL]`.
     scores: *mut f32,
-    /// Running maxima `[LANES]`.
+    /// Running softmax maxima, `[LANES]`.
     max: *mut f32,
-    /// Running sums `[LANES]`.
+    /// Running softmax sums, `[LANES]`.
     sum: *mut f32,
-    /// Positions of the rows, `[LANES]`.
+    /// Token position of each query vector, `[LANES]`.
     rows: *mut u32,
 }
 
@@ -138,7 +138,7 @@ impl Kernel for Prefill<'_> {
 }
 
 impl Prefill<'_> {
-    /// Row and query head of a lane.
+    /// Row and query head of the query vector in SIMD lane `lane`.
     #[inline(always)]
     fn row_and_head(&self, lane: usize) -> (usize, usize) {
         let vector = self.lane + lane;
@@ -155,7 +155,7 @@ impl Prefill<'_> {
                 *buffers.acc.add(i) = 0.0;
             }
             for lane in 0..LANES {
-                // Padding lanes repeat the last query vector; their results are never read.
+                // Unused SIMD lanes repeat the last query vector; their results are never read.
                 let (row, head) = self.row_and_head(lane.min(self.lanes - 1));
                 let from = self.q.add(row * self.q_stride + head * d);
                 let to = buffers.q.add(lane / PANEL * padded * PANEL + lane % PANEL);
@@ -169,7 +169,7 @@ impl Prefill<'_> {
         }
     }
 
-    /// Online softmax update of all lanes with one KV tile.
+    /// Online softmax update of all query vectors with one KV tile.
     #[inline(always)]
     unsafe fn attend_tile<S: Simd, const V: usize>(
         &self,
@@ -240,7 +240,7 @@ impl Prefill<'_> {
 
     #[inline(always)]
     unsafe fn end(&self, buffers: &Scratch, padded: usize) {
-        // SAFETY: as in `run`; only this item writes the partials of these lanes.
+        // SAFETY: as in `run`; only this work item writes the partials of these query vectors.
         unsafe {
             for lane in 0..self.lanes {
                 let (row, head) = self.row_and_head(lane);
@@ -293,7 +293,7 @@ unsafe fn gemm<S: Simd, const V: usize>(
                 row += left;
             }
         } else {
-            // Eight accumulators saturate two FMA units only at a latency of 4 cycles. Zen 2 has 5, so use twelve.
+            // Eight accumulators saturate two FMA units only if FMA latency is 4 cycles. Zen 2's is 5, so use twelve.
             let by_six = rows / 12 * 12;
             for row in (0..by_six).step_by(6) {
                 for half in 0..V / 2 {

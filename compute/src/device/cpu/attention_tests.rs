@@ -29,7 +29,7 @@ struct Spec {
     block_tokens: usize,
     dtype: KvDtype,
     window: Option<u32>,
-    /// Per sequence: rows, preceding context length, and whether every third run is on another instance.
+    /// Per sequence: rows, preceding context length, and whether every third KV run is on another instance.
     seqs: Vec<(u32, u32, bool)>,
     /// Approximate magnitude of the largest scores.
     extreme: f32,
@@ -211,7 +211,7 @@ proptest! {
         let case = spec.case();
         for isa in isas() {
             let whole = case.run(isa, 2, &case.seqs, &case.runs);
-            // Assign every run to one of four parts, as if spread over four instances.
+            // Assign every KV run to one of four subsets, as if spread over four instances.
             let mut merged: Option<(Vec<f32>, Vec<f32>)> = None;
             for part in 0..4 {
                 let mut seqs = Vec::new();
@@ -239,7 +239,7 @@ proptest! {
     }
 }
 
-/// Bits of a row's outputs and lse.
+/// Bit patterns of a row's attention outputs and log-sum-exps.
 fn bits(case: &Case, row: u32, (o, lse): &(Vec<f32>, Vec<f32>)) -> Vec<u32> {
     let (width, heads, row) = (case.shape.q_width(), case.shape.heads, row as usize);
     o[row * width..][..width].iter().chain(&lse[row * heads..][..heads]).map(|x| x.to_bits()).collect()
@@ -282,7 +282,7 @@ proptest! {
         threads in 1usize..6,
     ) {
         let mut spec = spec;
-        // Long enough for several spans and parts.
+        // Make the first sequence long enough for several KV splits, in prefill and in decode.
         spec.seqs[0].1 += longer;
         assert_batch_invariant(&spec, cut, threads);
     }

@@ -27,7 +27,7 @@ impl Default for Aligned {
     }
 }
 
-/// Gives the dangling pointer of an empty [`Aligned`] its alignment.
+/// Page-aligned type that gives the dangling pointer of an empty [`Aligned`] its alignment.
 #[repr(align(4096))]
 struct Page;
 

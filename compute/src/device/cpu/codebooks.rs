@@ -1,19 +1,19 @@
-//! Codebooks ("grids" in llama.cpp) of GGUF's 1- to 3-bit IQ formats. A code selects the magnitudes of eight or four
-//! consecutive weights; the signs are stored separately.
+//! Codebooks ("grids" in llama.cpp) of GGUF's 1- to 3-bit IQ formats. A codebook index selects the magnitudes of eight
+//! or four consecutive weights; the signs are stored separately.
 
 use half::f16;
 
 use super::quant::half_at;
 use crate::device::tensor::DType;
 
-/// Value tables, indexed by [`codes`]: eight magnitudes followed by their negatives.
+/// Unscaled weight values, indexed by the output of [`codes`]: eight magnitudes followed by their negatives.
 pub(super) const IQ2: [f32; 16] = signed([8., 25., 43., 0., 0., 0., 0., 0.]);
 pub(super) const IQ3_XXS: [f32; 16] = signed([4., 12., 20., 28., 36., 44., 52., 62.]);
 pub(super) const IQ3_S: [f32; 16] = signed([1., 3., 5., 7., 9., 11., 13., 15.]);
-/// In units of 1/8: −1, 0 and 1, shifted up or down by 1/8 for all eight weights of a codebook entry.
+/// IQ1 weight values in units of 1/8: −1, 0 and 1, shifted up or down by 1/8 for all eight weights of a codebook entry.
 pub(super) const IQ1: [f32; 16] = [-7., 1., 9., 0., 0., 0., 0., 0., -9., -1., 7., 0., 0., 0., 0., 0.];
 
-/// The value table of `dtype`, or `None` if it has no codebook.
+/// The table of unscaled weight values of `dtype`, or `None` if it has no codebook.
 pub(super) const fn table(dtype: DType) -> Option<&'static [f32; 16]> {
     Some(match dtype {
         DType::Iq1S | DType::Iq1M => &IQ1,
@@ -35,7 +35,7 @@ const fn signed(magnitudes: [f32; 8]) -> [f32; 16] {
     all
 }
 
-/// Value-table indices of the eight elements of a block that start at `8 * i`.
+/// Indices into [`table`] of the eight weights of a block that start at `8 * i`.
 pub(super) fn codes(dtype: DType, block: &[u8], i: usize) -> [u8; 8] {
     let word = |at: usize| u32::from_le_bytes([block[at], block[at + 1], block[at + 2], block[at + 3]]);
     // Only seven of the eight signs are stored; the eighth makes the number of negative signs even.
@@ -77,7 +77,7 @@ pub(super) fn codes(dtype: DType, block: &[u8], i: usize) -> [u8; 8] {
             let high = |n: usize| usize::from(block[66 + n / 8] >> (n % 8) & 1);
             (both(&|n| POINTS_IQ3_S[usize::from(block[2 + n]) | high(n) << 8]), 3, block[74 + i])
         }
-        other => unreachable!("{other} has no grid"),
+        other => unreachable!("{other} has no codebook"),
     };
     std::array::from_fn(|k| (points >> (bits * k) & ((1 << bits) - 1)) as u8 | (signs >> k & 1) << 3)
 }
@@ -87,7 +87,7 @@ fn iq3_s_scale(block: &[u8], j: usize) -> u8 {
     (block[106 + j / 2] >> (j % 2 * 4) & 15) * 2 + 1
 }
 
-/// Each word holds four 3-bit scales and four bits of the block's f16 scale.
+/// The four u16 scale fields of an IQ1_M block. Each holds four 3-bit scales and four bits of the block's f16 scale.
 fn iq1_m_words(block: &[u8]) -> [u16; 4] {
     std::array::from_fn(|k| u16::from_le_bytes([block[48 + 2 * k], block[49 + 2 * k]]))
 }

@@ -1,5 +1,5 @@
-//! int8 dot products, four consecutive k per 32-bit lane: AVX-512 and AVX2, with or without VNNI, plus a scalar
-//! reference. The arithmetic is exact, so all variants give identical sums.
+//! int8 dot products, four consecutive input features per 32-bit SIMD lane: AVX-512 and AVX2, with or without VNNI,
+//! plus a scalar reference. The arithmetic is exact, so all variants give identical sums.
 #![allow(unsafe_code)]
 // The safety contract of all methods is stated once, on the trait.
 #![allow(clippy::missing_safety_doc, clippy::undocumented_unsafe_blocks)]
@@ -64,44 +64,44 @@ pub(super) type I<D> = <<D as Dot>::S as Simd>::I;
 /// A vector of f32 lanes.
 pub(super) type F<D> = <<D as Dot>::S as Simd>::F;
 
-/// Per-lane dot products of four unsigned weight codes and four signed activations in −127 ..= 127.
+/// Dot products, per SIMD lane, of four unsigned quantized weights (`codes`) and four activations in −127 ..= 127.
 ///
 /// # Safety
 /// All methods require the instruction set to be available. [`dispatch_dot`] ensures this for a [`DotKernel`].
 pub(super) trait Dot: Copy + Send + Sync + 'static {
     type S: Simd;
-    /// Whether large batches should [unpack the codes once](super::gemm_int8). Without VNNI a dot product takes two
+    /// Whether large batches should [unpack the weights once](super::gemm_int8). Without VNNI a dot product takes two
     /// instructions, which leaves no spare issue slots for unpacking.
     const UNPACK_ONCE: bool = false;
 
     /// Maps each byte, which must be below 16, through `table`.
     unsafe fn look_up(table: &[u8; 16], codes: I<Self>) -> I<Self>;
     /// Optimization barrier that returns `a` unchanged. Without it the compiler computes one row after another and
-    /// spills the shared codes to memory, which runs at a third of the speed.
+    /// spills the weights that all rows share to memory, which runs at a third of the speed.
     #[inline(always)]
     unsafe fn materialize(a: I<Self>) -> I<Self> {
         a
     }
-    /// Initial accumulator that cancels a bias of `center` in the codes: 128 for [`dot_full`](Self::dot_full),
-    /// otherwise 0 or a smaller power of two. For `neg_sum`, see [`Block`](super::activations::Block).
+    /// Initial accumulator that cancels the bias `center` in the quantized weights: 128 for
+    /// [`dot_full`](Self::dot_full), else 0 or a smaller power of two. `neg_sum` is from `Block::neg_sums`.
     #[inline(always)]
     unsafe fn init(neg_sum: u32, center: u8) -> I<Self> {
         unsafe {
             if center == 0 { Self::S::splat_i(0) } else { Self::S::shl(Self::S::splat_i(neg_sum), center.ilog2()) }
         }
     }
-    /// Accumulates products of codes below 128. `acc` is meaningful only after [`finish`](Self::finish); at that point
-    /// the sums of each adjacent pair must fit 16 bits, though they may wrap around before.
+    /// Accumulates `x` times quantized weights below 128. `acc` is meaningful only after [`finish`](Self::finish); by
+    /// then the sums of each adjacent pair must fit 16 bits, though they may wrap around before.
     unsafe fn dot_small(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
     /// Converts the accumulator of [`dot_small`](Self::dot_small) to 32-bit sums.
     unsafe fn finish(acc: I<Self>) -> I<Self>;
-    /// Accumulates products of full 8-bit codes, which are biased by 128.
+    /// Accumulates `x` times full 8-bit quantized weights, which are biased by 128.
     unsafe fn dot_full(acc: I<Self>, codes: I<Self>, x: I<Self>) -> I<Self>;
 }
 
 /// A kernel that is compiled once for each [`DotIsa`].
 pub(super) trait DotKernel {
-    /// `V` is the number of SIMD vectors across one panel.
+    /// `V` is the number of SIMD vectors across one weight panel (32 output features).
     ///
     /// # Safety
     /// As for [`Dot`], and the kernel's fields must be valid. Implementations must be `#[inline(always)]`, or they are
@@ -302,7 +302,7 @@ mod x86 {
 #[derive(Clone, Copy)]
 pub(super) struct PlainDot;
 
-/// Adds each lane's four products of `codes` and `x`.
+/// Adds to each SIMD lane its four products of quantized weights (`codes`) and activations (`x`).
 #[cfg(test)]
 fn plain(acc: [u32; 8], codes: [u32; 8], x: [u32; 8]) -> [u32; 8] {
     std::array::from_fn(|i| {

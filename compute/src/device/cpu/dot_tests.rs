@@ -128,7 +128,7 @@ impl Case {
             let got = self.run(dots, 0..self.rows());
             for (i, (got, (want, scale))) in got.iter().zip(&want).enumerate() {
                 let error = (f64::from(*got) - want).abs();
-                // Zero points and minima cancel against the codes, so intermediate terms can be several times the sum.
+                // Zero points and minima cancel against the quantized weights, so terms can be several times the sum.
                 assert!(
                     error <= 1e-5 * scale + 1e-35,
                     "{dots:?} element {i}: got {got}, expected {want}, magnitude {scale}"
@@ -205,7 +205,7 @@ proptest! {
         };
         for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
             if extreme {
-                // Set every code and every sub-block scale to an extreme value.
+                // Set every quantized weight and every sub-block scale to an extreme value.
                 block.fill(if seed % 2 == 0 { 0xff } else { 0x80 });
             }
             for at in halves {
@@ -250,7 +250,7 @@ fn every_dtype_is_correct_in_every_kernel() {
     }
 }
 
-/// Worst case for overflow: all activations are ±127 and all codes of a block are equal.
+/// Worst case for overflow: all activations are ±127 and all quantized weights of a block are equal.
 #[test]
 fn accumulators_do_not_overflow() {
     for &dtype in QUANTIZED {

@@ -18,28 +18,28 @@ struct Pick {
     weight: f32,
 }
 
-/// The decode rows or the prefill rows of one expert.
+/// The decode rows or the prefill rows of one expert, which are contiguous in the permuted buffers.
 #[derive(Clone, Copy)]
 struct Run {
     /// The expert index for decode rows; the index plus the number of experts for prefill rows.
     kind: usize,
     first: usize,
     rows: usize,
-    /// Number of row tiles in the preceding runs.
+    /// Number of GEMM row tiles in all preceding `Run`s.
     tiles: usize,
 }
 
 /// Scratch buffers for MoE layers.
 pub(super) struct Mixture {
-    /// `[rows, top_k]`, sorted by expert within each row.
+    /// Selected experts, `[rows, top_k]`, sorted by expert within each row.
     picks: Vec<Pick>,
-    /// For each pick, its row (slot) in the permuted buffers below.
+    /// For each entry of `picks`, its row in the permuted buffers, which are sorted by expert.
     slots: Vec<u32>,
-    /// For each slot, the input row that it holds.
+    /// For each permuted row, the input row that it holds.
     sources: Vec<u32>,
-    /// Row count per [`Run`] kind; later reused as the next free slot of each kind.
+    /// Row count per [`Run::kind`]; later reused as the next free permuted row of each kind.
     counts: Vec<u32>,
-    /// GEMV runs first, then GEMM runs.
+    /// Row ranges per expert: first the ranges that use GEMV, then the ranges that use GEMM.
     runs: Vec<Run>,
     scores: Buffer,
     x: Buffer,
@@ -109,7 +109,7 @@ impl Mixture {
         let (target, sources) = (Shared::new(self.x.as_mut_slice()), &self.sources);
         threads.run(total, (1 << 14) / width + 1, &|_, range| {
             for slot in range {
-                // SAFETY: only one chunk writes each slot.
+                // SAFETY: only one chunk of the parallel loop writes each permuted row.
                 let to = unsafe { target.range(slot * width..(slot + 1) * width) };
                 to.copy_from_slice(x.row(sources[slot] as usize));
             }
@@ -156,7 +156,7 @@ impl Mixture {
         });
     }
 
-    /// Assigns each pick a slot so that every run is contiguous. Returns the number of GEMV runs.
+    /// Orders the (row, expert) pairs so that each expert's rows are contiguous. Returns how many `runs` use GEMV.
     fn permute(&mut self, matmul: &Matmul, rows: usize, layer: &Experts<Matrix, Vector>) -> usize {
         let experts = layer.experts.len();
         let Expert { gate_up, down, .. } = &layer.experts[0];
@@ -215,7 +215,7 @@ impl Mixture {
     }
 }
 
-/// Visits the GEMV runs, then the GEMM runs, skipping an empty set.
+/// Visits the experts' row ranges that use GEMV, then the ranges that use GEMM, skipping an empty set.
 fn each_kind(runs: &[Run], gemv_runs: usize, mut visit: impl FnMut(&[Run], bool)) {
     let (gemv_runs, gemm_runs) = runs.split_at(gemv_runs);
     for (runs, uses_gemv) in [(gemv_runs, true), (gemm_runs, false)] {

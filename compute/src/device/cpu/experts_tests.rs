@@ -83,7 +83,7 @@ proptest! {
         seed in 0u64..1 << 40,
     ) {
         let routing = Routing { chosen: chosen.min(experts), logistic, normalised, scale: 1.5 };
-        // Two dtypes, to cover layouts with and without offsets.
+        // Two dtypes, to cover quantization with and without offsets.
         let (dtype, down_dtype) = if quantized { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
         for isa in isas() {
             let math = if fast { Math::Fast } else { Math::Exact };

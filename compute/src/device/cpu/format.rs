@@ -11,7 +11,7 @@
 use super::simd::{PANEL, Simd};
 use crate::device::tensor::DType;
 
-/// Activation sums are precomputed over runs of this many elements.
+/// Number of consecutive activations in each precomputed activation sum.
 pub(super) const SUM: usize = 16;
 
 /// Software prefetch distance in bytes. Hardware prefetchers stop at page boundaries.
@@ -27,19 +27,19 @@ pub(super) unsafe fn prefetch<S: Simd>(part: *const u8, bytes: usize) {
     }
 }
 
-/// Prefetches the next weights in equal parts while the current ones are multiplied, keeping memory busy.
+/// Prefetches the next weights in equal portions while the current weights are multiplied, keeping memory busy.
 pub(super) struct Prefetcher {
     at: *const u8,
     step: usize,
 }
 
 impl Prefetcher {
-    /// Covers `bytes` bytes from `at` in `parts` parts. The address need not be valid.
+    /// Prepares to prefetch `bytes` bytes from `at` in `parts` calls. The address need not be valid.
     pub fn new(at: *const u8, bytes: usize, parts: usize) -> Self {
         Self { at, step: bytes.div_ceil(parts) }
     }
 
-    /// Prefetches the next part, up to `limit` bytes. `limit` should be a compile-time constant.
+    /// Prefetches the next portion of weights, up to `limit` bytes. `limit` should be a compile-time constant.
     #[inline(always)]
     pub unsafe fn prefetch<S: Simd>(&mut self, limit: usize) {
         for line in 0..limit.div_ceil(64) {
@@ -53,20 +53,21 @@ impl Prefetcher {
     }
 }
 
-/// A packed weight format. `acc` and `x` cover `R` rows.
+/// A packed weight format. Its unit is the *group*: the weights of `K` input features for a panel's 32 output features.
+/// `acc` and `x` cover `R` rows.
 ///
 /// # Safety
 /// All unsafe methods: `group` must point to [`BYTES`](Self::BYTES) bytes, each `x` to [`K`](Self::K) activations, and
 /// each `sums` to their `K / SUM` sums.
 pub(super) trait Format {
-    /// Input features per group.
+    /// Input features per weight group.
     const K: usize;
-    /// Bytes per group of one panel.
+    /// Bytes per weight group (`K` input features × 32 output features).
     const BYTES: usize;
-    /// Whether [`gemv`](Self::gemv) issues its own prefetches, one part of a group at a time.
+    /// Whether [`gemv`](Self::gemv) issues its own weight prefetches, interleaved with the arithmetic.
     const PREFETCHES: bool = false;
 
-    /// Packs one output feature, in its file encoding, into `lane` of a zeroed panel.
+    /// Packs one output feature's weights, in their file encoding, into column `lane` of a zeroed weight panel.
     fn pack(_dtype: DType, row: &[u8], lane: usize, panel: &mut [u8]) {
         let size = Self::BYTES / PANEL;
         for (raw, group) in row.chunks_exact(size).zip(panel.chunks_exact_mut(Self::BYTES)) {
@@ -77,7 +78,7 @@ pub(super) trait Format {
         panel[last + lane * size..][..rest.len()].copy_from_slice(rest);
     }
 
-    /// Dequantizes one lane (output feature) of a group.
+    /// Dequantizes the weights of output feature `lane` in a weight group.
     fn unpack_lane(group: &[u8], lane: usize, out: &mut [f32]);
 
     /// `acc[r] += group · x[r]`.
@@ -88,11 +89,11 @@ pub(super) trait Format {
         acc: &mut [[S::F; V]; R],
     );
 
-    /// Dequantizes the group to f32, as `[K][32]`.
+    /// Dequantizes the weight group to f32, as `[K][32]`.
     unsafe fn unpack<S: Simd, const V: usize>(group: *const u8, out: *mut f32);
 }
 
-/// `[k][32]` f32.
+/// f32 weights, packed as `[input feature][32 output features]`.
 pub(super) struct F32;
 
 impl Format for F32 {
@@ -133,7 +134,7 @@ impl Format for F32 {
     }
 }
 
-/// `[k][32]` f16.
+/// f16 weights, packed as `[input feature][32 output features]`.
 pub(super) struct F16;
 
 impl Format for F16 {
@@ -173,8 +174,8 @@ impl Format for F16 {
     }
 }
 
-/// `[k / 2][32][2]` bf16. A 32-bit lane holds two consecutive k, which upcast with one shift and one mask. This is also
-/// the layout that AMX needs.
+/// bf16 weights, packed as `[input features / 2][32][2]`. A 32-bit SIMD lane holds two consecutive input features,
+/// which upcast with one shift and one mask. This is also the layout that AMX needs.
 pub(super) struct Bf16;
 
 impl Format for Bf16 {
@@ -222,7 +223,7 @@ impl Format for Bf16 {
     }
 }
 
-/// Upcasts the two bf16 values in each lane to f32.
+/// Upcasts the two bf16 values in each SIMD lane to f32.
 #[inline(always)]
 unsafe fn halves<S: Simd>(pair: S::I) -> (S::F, S::F) {
     // SAFETY: the caller guarantees that the instruction set is available.

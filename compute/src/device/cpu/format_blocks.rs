@@ -10,7 +10,7 @@ use super::layout::{BLOCK, LINE, Numbers, Piece, QUADS, Quantized, Scales};
 use super::simd::{PANEL, Simd, lanes};
 use crate::device::tensor::DType;
 
-/// Unrolls `$body` for each quad of a block. The quad index is a constant because it selects the instructions.
+/// Unrolls `$body` for each quad (four input features) of a block. The index is a constant: it selects instructions.
 macro_rules! each_quad {
     ($quad:ident => $body:expr) => {
         each_quad!($quad => $body; 0 1 2 3 4 5 6 7)
@@ -22,10 +22,10 @@ macro_rules! each_quad {
 }
 pub(super) use each_quad;
 
-/// One packed block of a panel.
+/// One packed block of quantized weights: 32 input features × 32 output features.
 ///
 /// # Safety
-/// All unsafe methods: as for [`Simd`]; the group must still be alive, and `vector` must be inside the panel.
+/// All unsafe methods: as for [`Simd`]; the weights must still be alive, and `vector` must be inside the weight panel.
 pub(super) struct Packed<Q> {
     group: *const u8,
     block: *const u8,
@@ -33,14 +33,14 @@ pub(super) struct Packed<Q> {
 }
 
 impl<Q: Quantized> Packed<Q> {
-    /// Block number `block` of the group at `group`.
+    /// Block number `block` of the weight group at `group`.
     #[inline(always)]
     pub fn new(group: *const u8, block: usize) -> Self {
         let at = const { Q::LAYOUT.head() } + block * const { Q::LAYOUT.block_bytes() };
         Self { group, block: group.wrapping_add(at), layout: PhantomData }
     }
 
-    /// [Prefetches](prefetch) part `part` of `parts` of an upcoming block.
+    /// [Prefetches](prefetch) portion `part` of `parts` of an upcoming weight block.
     #[inline(always)]
     pub unsafe fn prefetch_part<S: Simd>(&self, part: usize, parts: usize) {
         let lines = const { (Q::BYTES / Q::LAYOUT.blocks()).div_ceil(64) };
@@ -49,7 +49,7 @@ impl<Q: Quantized> Packed<Q> {
         unsafe { prefetch::<S>(self.block.wrapping_add(64 * first), 64 * (end - first)) }
     }
 
-    /// The codes of a quad, one in each byte.
+    /// The quantized weights of input features `4 · QUAD..4 · QUAD + 4`, one in each byte.
     #[inline(always)]
     pub unsafe fn codes<S: Simd, const QUAD: usize>(&self, vector: usize) -> S::I {
         // SAFETY: the caller upholds the type's safety contract.
@@ -66,7 +66,7 @@ impl<Q: Quantized> Packed<Q> {
         }
     }
 
-    /// The scales (`TERM` = 0) or offsets (`TERM` = 1) of a run.
+    /// The scales (`TERM` = 0) or offsets (`TERM` = 1) of sub-block `run`, for one SIMD vector of output features.
     #[inline(always)]
     pub unsafe fn term<S: Simd, const TERM: usize>(&self, run: usize, vector: usize) -> S::F {
         // SAFETY: the caller upholds the type's safety contract.
@@ -99,7 +99,7 @@ impl<Q: Quantized> Packed<Q> {
         values
     };
 
-    /// The unscaled value of byte `i` of a quad, plus [`ZERO`](Self::ZERO).
+    /// The unscaled weight in byte `i` of each SIMD lane of `codes`, plus [`ZERO`](Self::ZERO).
     #[inline(always)]
     unsafe fn number<S: Simd>(codes: S::I, i: u32) -> S::F {
         // SAFETY: the caller guarantees that the instruction set is available.
@@ -116,7 +116,7 @@ impl<Q: Quantized> Packed<Q> {
         }
     }
 
-    /// Assembles the codes of all quads. Skipped for 4- and 8-bit layouts, which are read directly.
+    /// Unpacks all of the block's weights to one per byte. Skipped for 4- and 8-bit layouts, which are read directly.
     #[inline(always)]
     unsafe fn quads<S: Simd, const V: usize>(&self) -> [[S::I; V]; QUADS] {
         // SAFETY: the caller upholds the type's safety contract.
@@ -131,7 +131,7 @@ impl<Q: Quantized> Packed<Q> {
         }
     }
 
-    /// Two consecutive quads, as input for [`number`](Self::number).
+    /// The quantized weights of eight consecutive input features (two quads), as input for [`number`](Self::number).
     #[inline(always)]
     unsafe fn pair<S: Simd, const V: usize>(&self, quads: &[[S::I; V]; QUADS], pair: usize) -> [[S::I; V]; 2] {
         // SAFETY: the caller upholds the type's safety contract.
@@ -146,10 +146,10 @@ impl<Q: Quantized> Packed<Q> {
     }
 }
 
-/// Extracts one bit field of each code and shifts it into position.
+/// Extracts one bit field of each quantized weight and shifts it into position.
 #[inline(always)]
 unsafe fn piece<S: Simd>(lines: *const u32, piece: Piece) -> S::I {
-    // SAFETY: `lines` points to a vector in the first line of a block.
+    // SAFETY: `lines` points to a SIMD vector in the first `LINE` bytes of a block's quantized weights.
     unsafe {
         let line = S::load_i(lines.add(piece.line * LINE / 4));
         S::and(S::shr(line, piece.from - piece.to), S::splat_i(u32::from_le_bytes([piece.mask; 4])))

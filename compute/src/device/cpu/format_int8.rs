@@ -1,5 +1,5 @@
-//! Inner loop of the int8 kernels: multiplies a block of quantized weights by int8 activations. Each run is summed in
-//! integers, then multiplied once by both scales.
+//! Inner loop of the int8 kernels: multiplies a block of quantized weights by int8 activations. Each sub-block (`run`)
+//! is summed in integers, then multiplied once by the weight scale and the activation scale.
 #![allow(unsafe_code)]
 // Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
@@ -12,7 +12,7 @@ use super::simd::Simd;
 
 impl Layout {
     /// Bias added to the weights, because the instructions need them unsigned; the initial accumulator cancels it. It
-    /// is 0 or a power of two. The corrected sum of a run fits 16 bits unless the bias is 128.
+    /// is 0 or a power of two. The corrected dot product of a sub-block fits 16 bits unless the bias is 128.
     const fn center(&self) -> u8 {
         match self.numbers {
             Numbers::ZeroPoint(zero) => zero,
@@ -28,7 +28,7 @@ impl Layout {
         }
     }
 
-    /// The lookup table with the bias added.
+    /// The lookup table of weight values, made unsigned by adding [`center`](Self::center).
     const fn unsigned(&self) -> [u8; 16] {
         let (mut all, mut i) = ([0; 16], 0);
         while let (Numbers::Table(table), true) = (self.numbers, i < 16) {
@@ -39,13 +39,13 @@ impl Layout {
     }
 }
 
-/// A block of a panel as the int8 kernels read it: `weight = scale · (byte − center) + offset`.
+/// A block of quantized weights as the int8 kernels read it: `weight = scale · (byte − center) + offset`.
 ///
 /// # Safety
-/// All methods: as for [`Dot`], and `vector` must be inside the panel.
+/// All methods: as for [`Dot`], and `vector` must be inside the weight panel.
 pub(super) trait Weights {
     unsafe fn bytes<D: Dot, const QUAD: usize>(&self, vector: usize) -> I<D>;
-    /// Prefetches one quad's share of the upcoming weights.
+    /// Prefetches an eighth of an upcoming weight block; `QUAD` selects which.
     #[inline(always)]
     unsafe fn prefetch<D: Dot, const QUAD: usize>(&self) {}
     /// Returns `[scale, offset]`.
@@ -87,7 +87,7 @@ impl<Q: Quantized> Weights for Packed<Q> {
     }
 }
 
-/// `acc[r] += weights · x[r]` for `W` vectors of the panel starting at `vector`.
+/// `acc[r] += weights · x[r]` for `W` SIMD vectors of output features, starting at `vector`.
 ///
 /// # Safety
 /// As for [`Weights`], and each `x` must point to a valid block.
@@ -105,7 +105,7 @@ pub(super) unsafe fn dot_block<Q: Quantized, D: Dot, const W: usize, const R: us
     }
 }
 
-/// One quad of [`dot_block`]. The first quad of a run initializes `sums`; the last adds them to `acc`.
+/// Four input features of [`dot_block`]. A sub-block's first call initializes `sums`; its last adds them to `acc`.
 #[inline(always)]
 unsafe fn dot_quad<Q: Quantized, D: Dot, const W: usize, const R: usize, const QUAD: usize>(
     weights: &impl Weights,
@@ -117,7 +117,7 @@ unsafe fn dot_quad<Q: Quantized, D: Dot, const W: usize, const R: usize, const Q
     const { assert!(Q::LAYOUT.center() == 128 || Q::LAYOUT.center() as usize * Q::LAYOUT.run <= 512) };
     let run = const { 4 * QUAD / Q::LAYOUT.run };
     let part = if const { Q::LAYOUT.run == BLOCK } { 2 } else { run };
-    // SAFETY: guaranteed by the caller of `dot_block`; `codes` is the first field of a block.
+    // SAFETY: guaranteed by the caller of `dot_block`; `codes` is the first field of an activation `Block`.
     unsafe {
         if const { (4 * QUAD).is_multiple_of(Q::LAYOUT.run) } {
             for r in 0..R {
@@ -143,7 +143,7 @@ unsafe fn dot_quad<Q: Quantized, D: Dot, const W: usize, const R: usize, const Q
                 let [scale, offset] = weights.terms::<D>(run, vector + v);
                 for r in 0..R {
                     let sum = if const { Q::LAYOUT.center() == 128 } { sums[r][v] } else { D::finish(sums[r][v]) };
-                    // Multiply the two scales first, so that a representable result cannot overflow midway.
+                    // Multiply weight scale by activation scale first, so a representable result cannot overflow.
                     acc[r][v] = D::S::fma(D::S::to_f(sum), D::S::mul(scale, D::S::splat((*x[r]).scale)), acc[r][v]);
                     if const { Q::LAYOUT.has_offsets() } {
                         acc[r][v] = D::S::fma(offset, D::S::splat((*x[r]).totals[part]), acc[r][v]);

@@ -13,9 +13,9 @@ use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
 /// Rows per activation tile.
 pub(super) const TILE: usize = 12;
-/// Input features per pass (the K tile); a multiple of every format's group length.
+/// Input features per pass (the K tile); a multiple of every weight format's `Format::K`.
 pub(super) const DEPTH: usize = 256;
-/// Bytes of per-thread scratch: one K tile of one panel in f32.
+/// Bytes of per-thread scratch: one K tile of one weight panel in f32.
 pub(super) const SCRATCH: usize = DEPTH * PANEL * 4;
 
 /// Number of f32 elements in `rows` × `cols` packed activations.
@@ -25,12 +25,12 @@ pub(super) fn packed_len(rows: usize, cols: usize) -> usize {
 
 /// Packs one activation tile as `[DEPTH][TILE]`, zero-padding missing rows and columns.
 pub(super) struct PackTile {
-    /// First row and column of the tile.
+    /// Pointer to the first activation of the tile.
     pub x: *const f32,
     pub x_stride: usize,
-    /// 1 ..= TILE.
+    /// Activation rows to pack, 1 ..= TILE.
     pub rows: usize,
-    /// 1 ..= DEPTH.
+    /// Input features to pack, 1 ..= DEPTH.
     pub cols: usize,
     pub out: *mut f32,
 }
@@ -69,10 +69,11 @@ impl Kernel for PackTile {
     }
 }
 
-/// Dequantizes the input features `cols` of a panel to f32, as `[k][PANEL]`.
+/// Dequantizes the input features `cols` of a weight panel to f32, as `[input feature][PANEL]`.
 ///
 /// # Safety
-/// `isa` must be available, `cols` must start at a group boundary, and `out` must hold `cols` rounded up to groups.
+/// `isa` must be available, `cols` must start at a multiple of `Format::K`, and `out` must hold `cols` rounded up to
+/// one.
 #[inline(never)]
 pub(super) unsafe fn dequantize(isa: Isa, segment: &Segment, panel: usize, cols: Range<usize>, out: *mut f32) {
     let panel = segment.panel(panel);
@@ -100,11 +101,11 @@ impl<F: Format> Kernel for Dequantize<'_, F> {
     }
 }
 
-/// `out = x · Wᵀ` for a range of a segment's panels.
+/// f32 GEMM, `out = x · Wᵀ`, for a range of weight panels (32 output features each).
 pub(super) struct Gemm<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
-    /// `[depths][tiles][DEPTH][TILE]`.
+    /// Packed activations, `[depths][tiles][DEPTH][TILE]`.
     pub x: *const f32,
     pub rows: usize,
     pub cols: usize,
@@ -135,7 +136,7 @@ impl Kernel for Gemm<'_> {
                 let next = self.segment.panel(next.0).as_ptr().wrapping_add(next.1 * size);
                 let mut ahead = Prefetcher::new(next, size, passes * cols);
                 // SAFETY: the pointer fields have their documented shapes. The dequantized weights cover `cols` rounded
-                // up to groups, which is at most DEPTH.
+                // up to whole weight groups, which is at most DEPTH.
                 unsafe {
                     dequantize(S::ISA, self.segment, panel, k..k + cols, self.scratch);
                     for tile in 0..tiles {

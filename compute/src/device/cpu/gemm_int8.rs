@@ -1,5 +1,5 @@
-//! int8 GEMM for quantized weights. A slice of a panel is unpacked once into plain bytes and f32 scales, then reused
-//! for many rows. Results are bitwise identical to [`gemv_int8`](super::gemv_int8).
+//! int8 GEMM for quantized weights. A slice of a weight panel is unpacked once into plain bytes and f32 scales, then
+//! reused for many rows. Results are bitwise identical to [`gemv_int8`](super::gemv_int8).
 #![allow(unsafe_code)]
 // Index loops instead of iterators: closures do not inherit the kernel's target features.
 #![allow(clippy::needless_range_loop)]
@@ -13,33 +13,33 @@ use super::gemv_int8::{Int8Gemv, ROWS};
 use super::layout::{BLOCK, QUADS, Quantized};
 use super::simd::{PANEL, Simd};
 
-/// Blocks unpacked at a time; a multiple of the blocks per group of every format.
+/// Weight blocks unpacked at a time; a multiple of every format's `Layout::blocks`.
 const BLOCKS: usize = 8;
 
-/// Maximum rows that share one unpacking.
+/// Maximum activation rows that share one unpacking of the weights.
 pub(super) const GEMM_ROWS: usize = 64;
 
 /// Per-thread scratch.
 #[repr(C, align(64))]
 struct Scratch {
     blocks: [Unpacked; BLOCKS],
-    /// Accumulators, one panel per row.
+    /// Accumulators: 32 output features per row.
     sums: [[f32; PANEL]; GEMM_ROWS],
 }
 const _: () = assert!(size_of::<Scratch>() <= super::gemm::SCRATCH);
 
-/// One unpacked block of a panel.
+/// A block of 32 × 32 quantized weights, unpacked to one byte each.
 #[repr(C)]
 struct Unpacked {
     quads: [[u32; PANEL]; QUADS],
-    /// Scales and offsets of each run.
+    /// Scales and offsets of each sub-block.
     terms: [[[f32; PANEL]; 2]; 2],
 }
 
 impl Unpacked {
     #[inline(always)]
     unsafe fn fill<Q: Quantized, D: Dot, const V: usize>(&mut self, block: &Packed<Q>) {
-        // SAFETY: the caller guarantees the instruction set and a valid block; `V` vectors span one panel.
+        // SAFETY: the caller guarantees the instruction set and a valid block; `V` vectors span one weight panel.
         unsafe {
             for v in 0..V {
                 let at = v * D::S::LANES;

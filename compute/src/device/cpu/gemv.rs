@@ -12,14 +12,14 @@ use super::gemm::DEPTH;
 use super::matrix::{Segment, with_format};
 use super::simd::{Isa, Kernel, PANEL, Simd, dispatch, lanes};
 
-/// `out = x · Wᵀ` for a range of a segment's panels.
+/// f32 GEMV, `out = x · Wᵀ`, for a range of weight panels (32 output features each).
 pub(super) struct Gemv<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
-    /// `[rows, groups · K]` with row stride `x_stride`.
+    /// Activations, `[rows, input features]` padded to whole weight groups, with row stride `x_stride`.
     pub x: *const f32,
     pub x_stride: usize,
-    /// Sums of `x` over runs of 16 elements, with row stride `sums_stride`. Only quantized formats read them.
+    /// Sums of every 16 elements of `x`, with row stride `sums_stride`. Only quantized formats read them.
     pub sums: *const f32,
     pub sums_stride: usize,
     pub rows: usize,
@@ -55,8 +55,8 @@ impl Gemv<'_> {
 
     #[inline(always)]
     unsafe fn panels<F: Format, S: Simd, const V: usize>(self) {
-        // Sixteen registers fit 2 rows of 4 vectors or 4 rows of 2. More tile shapes would slow every build for little
-        // gain, since later passes find the panel in cache.
+        // Sixteen SIMD registers fit 2 rows of 4 vectors or 4 rows of 2. More tile shapes would slow every build for
+        // little gain, since later passes find the weight panel in cache.
         let passes = self.rows.div_ceil(8 / V);
         for panel in self.panels.clone() {
             let mut ahead = Prefetcher::new(self.segment.panel(panel).as_ptr_range().end, F::BYTES, passes);
@@ -87,7 +87,7 @@ impl Gemv<'_> {
         let rows = R.min(self.rows - row);
         let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
         let mut group = self.segment.panel(panel).as_ptr();
-        // SAFETY: the panel holds `groups` groups, and `x` and `sums` hold `self.rows` rows.
+        // SAFETY: the weight panel holds `groups` weight groups, and `x` and `sums` hold `self.rows` rows.
         unsafe {
             // Pad a partial tile by repeating the last row.
             let mut x: [*const f32; R] =
@@ -147,7 +147,7 @@ pub(super) unsafe fn store<S: Simd, const V: usize>(
     }
 }
 
-/// Slow path of [`store`] for a bias or a partial panel. Compiled once instead of into every kernel.
+/// Slow path of [`store`] for a bias or under 32 output features. Compiled once instead of into every kernel.
 #[inline(never)]
 fn store_slow(out: &mut [f32], sums: &[f32; PANEL], bias: Option<&[f32]>, first: usize, add: bool) {
     for (i, (out, sum)) in out.iter_mut().zip(sums).enumerate() {
@@ -164,7 +164,7 @@ unsafe fn step<F: Format, S: Simd, const V: usize, const R: usize>(
     sums: &mut [*const f32; R],
     acc: &mut [[S::F; V]; R],
 ) {
-    // SAFETY: the caller passes a valid group and its activations.
+    // SAFETY: the caller passes a valid weight group and its activations.
     unsafe {
         if R == 1 && !F::PREFETCHES {
             prefetch::<S>(group, F::BYTES);

@@ -18,10 +18,10 @@ use super::layout::{BLOCK, Quantized};
 use super::matrix::{Segment, with_layout};
 use super::simd::{PANEL, Simd};
 
-/// Rows computed per pass over a panel in a batch.
+/// Activation rows computed per pass over a weight panel in a batch.
 pub(super) const ROWS: usize = 4;
 
-/// `out = x · Wᵀ` for a range of a quantized segment's panels.
+/// int8 GEMV, `out = x · Wᵀ`, for a range of quantized weight panels (32 output features each).
 pub(super) struct Int8Gemv<'a> {
     pub segment: &'a Segment,
     pub panels: Range<usize>,
@@ -62,7 +62,7 @@ impl Int8Gemv<'_> {
             let mut row = 0;
             while row < self.rows {
                 let left = self.rows - row;
-                // The registers fit 4 rows of 2 vectors; passes for further vectors find the panel in cache.
+                // The registers fit 4 rows of 2 SIMD vectors; later passes find the weight panel in cache.
                 // SAFETY: `row` is below `self.rows`.
                 unsafe {
                     if left == 1 {
@@ -87,7 +87,7 @@ impl Int8Gemv<'_> {
         }
     }
 
-    /// Computes up to `R` rows starting at `row`, for `W` vectors of the panel starting at `vector`.
+    /// Computes up to `R` rows starting at `row`, for `W` SIMD vectors of output features starting at `vector`.
     #[inline(always)]
     unsafe fn block<Q: Quantized, D: Dot, const W: usize, const R: usize>(
         &self,
@@ -97,7 +97,7 @@ impl Int8Gemv<'_> {
     ) {
         let rows = R.min(self.rows - row);
         let weights = self.segment.panel(panel);
-        // SAFETY: `weights` holds `groups` groups, and `x` holds the matching activations.
+        // SAFETY: `weights` holds `groups` weight groups, and `x` holds the matching activations.
         unsafe {
             // Pad a partial tile by repeating the last row.
             let mut x = [self.x; R];

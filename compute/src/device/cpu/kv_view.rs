@@ -11,7 +11,7 @@ use crate::kv::rblock::{KvDtype, KvRun};
 #[derive(Clone, Copy)]
 pub(super) struct KvView {
     base: *const u8,
-    /// Bytes per block in this layer.
+    /// Bytes per KV block in this layer.
     pub block_bytes: usize,
     /// Bytes of one head's K (or V) in a block.
     pub head_bytes: usize,
@@ -22,7 +22,7 @@ pub(super) struct KvView {
     blocks: u32,
 }
 
-// SAFETY: the view only reads. The pool keeps the memory alive, and the rBlock table's rules exclude concurrent writes.
+// SAFETY: the view only reads. The KV pool keeps the memory alive, and the rBlock table excludes concurrent writes.
 unsafe impl Send for KvView {}
 // SAFETY: as above.
 unsafe impl Sync for KvView {}
@@ -46,12 +46,12 @@ impl KvView {
         }
     }
 
-    /// Whether a run is within the bounds of the pool.
+    /// Whether a KV run is within the bounds of the KV pool.
     pub fn contains(&self, run: &KvRun) -> bool {
         run.block < self.blocks && run.tokens as usize <= self.block_tokens
     }
 
-    /// Start of a block, which stores its K heads, then its V heads.
+    /// Start of a KV block, which stores its K heads, then its V heads.
     pub fn block(&self, run: &KvRun) -> *const u8 {
         self.base.wrapping_add(run.block as usize * self.block_bytes)
     }

@@ -1,5 +1,5 @@
-//! The debtor's side of lanes on the CPU: queries are copied to the outbox and partials read from the inbox
-//! synchronously.
+//! The debtor's side of its lanes (attention channels to creditors) on the CPU: queries are copied to the outbox and
+//! partial results read from the inbox synchronously.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -58,7 +58,7 @@ impl Lanes {
         lane.port.words.increment_sent();
     }
 
-    /// The partials in the inbox, or `None` if the lane was lost.
+    /// A creditor's partial attention results for `layer`, or `None` if the lane to the creditor was lost.
     pub fn partials(&self, shape: &AttentionShape, creditor: InstanceId, layer: usize) -> Option<Partials<'_>> {
         let Lane { port, rows } = self.open.get(&creditor)?;
         let count = rows.iter().map(ExactSizeIterator::len).sum::<usize>();

@@ -1,10 +1,10 @@
-//! Layout of quantized weights in a panel. One description covers all GGUF formats, and every kernel is generated from
-//! it: `weight = scale · number + offset`, where the number is a code of 2 to 8 bits or a table entry indexed by the
-//! code.
+//! Layout of quantized weights in a panel (32 output features). One description covers all GGUF formats, and every
+//! kernel is generated from it: `weight = scale · number + offset`, where the number is the stored integer of 2 to 8
+//! bits (the *code*) or a table entry indexed by it.
 //!
-//! A *line* holds four bytes for each output feature of a panel. A *quad* is the codes of four consecutive k, one per
-//! byte, as int8 dot product instructions expect. A block of 32 k stores its scales, then its offsets, then eight quads
-//! in as many lines as a code has bits.
+//! A *line* holds four bytes for each output feature of a panel. A *quad* is the codes of four consecutive input
+//! features, one per byte, as int8 dot product instructions expect. A block of 32 input features stores its scales,
+//! then its offsets, then eight quads in as many lines as a code has bits.
 
 use half::{bf16, f16};
 
@@ -16,9 +16,9 @@ use crate::device::tensor::DType;
 
 /// Input features per block.
 pub(super) const BLOCK: usize = 32;
-/// Quads per block.
+/// Sets of four consecutive input features (quads) per block.
 pub(super) const QUADS: usize = BLOCK / 4;
-/// Bytes per line.
+/// Bytes per line of packed weights: four for each of a panel's 32 output features.
 pub(super) const LINE: usize = 4 * PANEL;
 
 /// Storage type of scales and offsets.
@@ -31,25 +31,25 @@ pub(super) enum Scales {
     Bytes(f32),
 }
 
-/// How codes map to numbers.
+/// How a stored quantized weight maps to its unscaled value.
 #[derive(Clone, Copy)]
 pub(super) enum Numbers {
-    /// The code minus this zero point, a power of two.
+    /// The stored integer minus this zero point, a power of two.
     ZeroPoint(u8),
-    /// The code itself. Only these layouts store offsets.
+    /// The stored integer itself. Only these layouts store offsets.
     Offset,
-    /// A table entry indexed by the code.
+    /// A table entry indexed by the stored integer.
     Table([i8; 16]),
 }
 
-/// A bit field in each byte of a line that holds part of a code.
+/// A bit field that holds some bits of a quantized weight, in each byte of the block's `line`-th [`LINE`] bytes.
 #[derive(Clone, Copy)]
 pub(super) struct Piece {
     pub line: usize,
-    /// Lowest bit of the field in the stored byte (`from`) and in the code (`to`).
+    /// Lowest bit of the field in the packed byte (`from`) and in the quantized weight (`to`).
     pub from: u32,
     pub to: u32,
-    /// Mask of the field in the code; 0 for an unused piece.
+    /// Mask of the field in the quantized weight; 0 if the field is unused.
     pub mask: u8,
 }
 
@@ -100,13 +100,13 @@ layouts! {
     Iq1: 3, 16, Scales::Bytes(0.125), table(&codebooks::IQ1, 1.0, 3);
 }
 
-/// Lookup table for `bits`-bit codes: `values` times `factor`. [`affine::read`] divides the scale by the same factor.
+/// Lookup table for `bits`-bit weights: `values` times `factor`. [`affine::read`] divides the scale by `factor`.
 const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
     let (mut numbers, mut index) = ([0; 16], 0);
     while index < 16 {
         if values[index] != 0.0 {
             let code = if bits == 3 { to_3_bits(index as u8) as usize } else { index };
-            assert!(numbers[code] == 0, "too few bits for the table");
+            assert!(numbers[code] == 0, "the lookup table has more values than `bits` can index");
             numbers[code] = (values[index] * factor) as i8;
         }
         index += 1;
@@ -124,12 +124,12 @@ impl Layout {
         matches!(self.numbers, Numbers::Offset)
     }
 
-    /// Blocks per group.
+    /// Blocks per weight group: eight if they share a super-block scale, otherwise one.
     pub const fn blocks(&self) -> usize {
         if matches!(self.scales, Scales::Bytes(_)) { 8 } else { 1 }
     }
 
-    /// Bytes of super-block scales that precede a group's blocks.
+    /// Bytes of super-block scales at the start of a weight group.
     pub const fn head(&self) -> usize {
         if self.blocks() > 1 { 2 * PANEL * (1 + self.has_offsets() as usize) } else { 0 }
     }
@@ -148,7 +148,7 @@ impl Layout {
         BLOCK / self.run * PANEL * self.scale_size()
     }
 
-    /// Byte offset of the first line in a block.
+    /// Byte offset of the quantized weights in a block, after its scales and offsets.
     pub const fn lines(&self) -> usize {
         self.scale_bytes() * (1 + self.has_offsets() as usize)
     }
@@ -157,8 +157,8 @@ impl Layout {
         self.lines() + self.bits * LINE
     }
 
-    /// Where the code bits of each quad are stored. A byte holds as many whole codes as fit, which take one or two
-    /// instructions to extract; the last quads are assembled from the leftover bits.
+    /// The bit fields that store each quad (four quantized weights). A byte holds as many whole weights as fit, which
+    /// take one or two instructions to extract; the last quads are assembled from the leftover bits.
     pub const fn pieces(&self) -> [[Piece; 3]; QUADS] {
         let (bits, whole) = (self.bits, 8 / self.bits);
         let spare = 8 - whole * bits;
@@ -181,7 +181,7 @@ impl Layout {
         all
     }
 
-    /// Packs one output feature's `dtype` blocks, in their file encoding, into `lane` of a zeroed panel.
+    /// Packs one output feature's `dtype` blocks, in their file encoding, into column `lane` of a zeroed weight panel.
     #[inline(always)]
     pub fn pack(&self, pieces: &[[Piece; 3]; QUADS], dtype: DType, row: &[u8], lane: usize, mut panel: &mut [u8]) {
         let (mut codes, mut terms) = ([0; 256], [Terms::default(); 256 / RUN]);
@@ -229,7 +229,7 @@ impl Layout {
         }
     }
 
-    /// Dequantizes one lane (output feature) of a group.
+    /// Dequantizes the weights of output feature `lane` in a weight group.
     pub fn read(&self, pieces: &[[Piece; 3]; QUADS], group: &[u8], lane: usize, out: &mut [f32]) {
         let blocks = group[self.head()..].chunks_exact(self.block_bytes());
         for (block, out) in blocks.zip(out.chunks_exact_mut(BLOCK)) {
@@ -259,7 +259,7 @@ impl Layout {
     }
 }
 
-/// The f16 super-block factor of the scales (`term` = 0) or offsets (`term` = 1) of 256 elements.
+/// The f16 multiplier of all scales (`term` = 0) or offsets (`term` = 1) in a super-block of 256 weights.
 fn super_block_scale(dtype: DType, raw: &[u8], term: usize) -> f32 {
     match dtype {
         DType::Q2K => half_at(raw, 80 + 2 * term),

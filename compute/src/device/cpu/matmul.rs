@@ -24,7 +24,7 @@ use crate::device::Result;
 /// Maximum rows for GEMV, which dequantizes weights in registers. With more rows it pays to dequantize once into
 /// scratch and reuse the result across row tiles (GEMM).
 pub(super) const GEMV_ROWS: usize = 16;
-/// The lower limit that applies with only 16 vector registers (AVX2), with quantized weights, or with AMX.
+/// Replaces [`GEMV_ROWS`] with only 16 vector registers (AVX2), with quantized weights, or with AMX.
 const GEMV_ROWS_LOW: usize = 8;
 /// Maximum rows for which threads claim long ranges of weights, which stream faster. With more rows the work is
 /// compute-bound, and a slow core with a long range would keep the others waiting.
@@ -35,13 +35,13 @@ const STREAMING_ROWS: usize = 8;
 pub(super) struct Group<'a> {
     pub first: usize,
     pub rows: usize,
-    /// Number of row tiles in the preceding groups, as counted by [`Matmul::tiles`].
+    /// Number of row tiles in the preceding row groups, as counted by [`Matmul::tiles`].
     pub tiles: usize,
     pub weight: &'a Matrix,
     pub bias: Option<&'a Vector>,
 }
 
-/// Returns the group with the given index.
+/// Returns the row group of a grouped matmul with the given index.
 pub(super) type GroupAt<'a> = dyn Fn(usize) -> Group<'a> + Sync + 'a;
 
 /// A grouped matmul: `out (+)= x · Wᵀ (+ bias)` for adjacent groups of rows. The weights of all groups have the same
@@ -69,7 +69,7 @@ impl<'a> Grouped<'a> {
     }
 }
 
-/// Splits a range of panels, numbered across all groups, into one range per group.
+/// Splits a range of weight panels, numbered across a grouped matmul, into one range per row group.
 fn each_group(range: Range<usize>, panels: usize, mut visit: impl FnMut(usize, Range<usize>)) {
     let mut at = range.start;
     while at < range.end {
@@ -106,7 +106,7 @@ impl Matmul {
         Ok(Self { isa, amx, dots, decoding: usize::MAX, packed, quantized, sums, scratch })
     }
 
-    /// Whether every segment of `weight` runs on the int8 kernels.
+    /// Whether all of `weight` runs on the int8 kernels.
     fn all_int8(&self, weight: &Matrix) -> bool {
         self.dots.is_some() && weight.segments().iter().all(Segment::is_quantized)
     }
@@ -126,7 +126,7 @@ impl Matmul {
     pub fn reserve(&mut self, rows: usize, gemv_rows: usize, groups: usize, weight: &Matrix) -> Result<()> {
         let cols = weight.cols();
         let padded = gemv_rows * cols.next_multiple_of(DEPTH);
-        // Each group may end in a partial tile.
+        // Each row group may end in a partial tile.
         let tiled = packed_len(rows + (groups - 1) * (self.tile() - 1), cols);
         self.sums.grow(padded / SUM * 4)?;
         if self.dots.is_some() {
@@ -216,7 +216,7 @@ impl Matmul {
         let quantized = SendPtr(self.quantized.bytes().as_ptr().cast::<Block>());
         let (mut base, mut stride) = (x.row(all.start).as_ptr(), x.cols());
         if weight.segments().iter().any(|s| cols % s.group_len() != 0) {
-            // The last weight group extends past the last column, so use a zero-padded copy of the input.
+            // The packed weights are padded past the last column, so use a zero-padded copy of the input.
             stride = cols.next_multiple_of(DEPTH);
             let padded = &mut self.packed.f32s_mut()[..all.len() * stride];
             for (r, padded) in all.clone().zip(padded.chunks_exact_mut(stride)) {
@@ -313,7 +313,7 @@ impl Matmul {
         let cols = weight.cols();
         let isa = self.isa;
         let (tiles, depths) = (total_tiles(&job, TILE), cols.div_ceil(DEPTH));
-        // Each group is packed as `[depths][tiles][DEPTH][TILE]`.
+        // Each row group's activations are packed as `[depths][tiles][DEPTH][TILE]`.
         let packed = Shared::new(&mut self.packed.f32s_mut()[..tiles * depths * TILE * DEPTH]);
         threads.run(tiles * depths, 4, &|_, range| {
             for i in range {
@@ -423,7 +423,7 @@ fn total_tiles(job: &Grouped<'_>, tile: usize) -> usize {
     last.tiles + last.rows.div_ceil(tile)
 }
 
-/// Finds the group that contains `tile` by binary search.
+/// Finds the row group that contains row tile `tile` by binary search.
 fn group_of(groups: usize, group: &GroupAt<'_>, tile: usize) -> usize {
     let (mut low, mut high) = (0, groups);
     while high - low > 1 {
@@ -437,12 +437,12 @@ fn group_of(groups: usize, group: &GroupAt<'_>, tile: usize) -> usize {
     low
 }
 
-/// Panels that a thread claims at a time: at most `limit`, and few enough that all threads finish together.
+/// Weight panels that a thread claims at a time: at most `limit`, and few enough that all threads finish together.
 fn grain(weight: &Matrix, groups: usize, threads: usize, limit: usize) -> usize {
     (groups * weight.panels() / (threads * 8)).clamp(1, limit)
 }
 
-/// Minimum panels per chunk (about 16 KiB), so that reading a chunk takes longer than claiming it.
+/// Minimum weight panels that a thread claims (about 16 KiB), so that reading them takes longer than claiming them.
 fn min_grain(weight: &Matrix) -> usize {
     ((16 << 10) / (weight.bytes() / weight.panels()).max(1)).max(1)
 }

@@ -82,7 +82,7 @@ pub(super) fn raw(dtype: DType, rows: usize, cols: usize, seed: u64) -> Vec<u8> 
         DType::Tq2_0 => put(66, &[64]),
         DType::Iq1S => put(50, &[0]),
         DType::Iq1M => {
-            // The scale is stored in the top four bits of four u16 words.
+            // The IQ1_M block scale is stored in the top four bits of four u16 values.
             for (block, x) in bytes.chunks_exact_mut(56).zip(noise(seed + 1, len)) {
                 let half = half::f16::from_f32(x / 64.0).to_bits();
                 (0..4).for_each(|k| block[49 + 2 * k] = block[49 + 2 * k] & 15 | ((half >> (4 * k)) as u8) << 4);
@@ -259,7 +259,7 @@ proptest! {
             }
             let matrix = device.load_matrix(&tensors).unwrap();
             let values = noise(seed + 9, rows * cols);
-            // With more than 8 decode rows, invariance is guaranteed only for float weights.
+            // With more than 8 decode rows, batch invariance is guaranteed only for float weights.
             let promised = isa == Isa::Portable || device.matmul.gemv_matches_gemm(&matrix) || device.matmul.uses_gemv(decoding, true, &matrix);
             prop_assert!(promised || decoding > 8);
             let mut run = |values: &[f32], decoding: usize| -> Vec<u32> {

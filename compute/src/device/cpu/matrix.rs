@@ -26,13 +26,13 @@ macro_rules! with_layout {
                 type $Q = $crate::device::cpu::layout::$layout;
                 $body
             })*
-            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("not a block format"),
+            DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3 | DType::Int4 => unreachable!("dtype has no blocks"),
         }
     }};
 }
 pub(super) use with_layout;
 
-/// Like `with_layout!`, but sets `$F` to the packed format of any segment, including float ones.
+/// Like `with_layout!`, but sets `$F` to the packed weight format of any `$dtype`, including floats.
 macro_rules! with_format {
     ($dtype:expr, $F:ident => $body:expr) => {
         $crate::device::cpu::matrix::with_format!($dtype, $F => $body; F32 F16 Bf16)
@@ -49,13 +49,13 @@ macro_rules! with_format {
 }
 pub(super) use with_format;
 
-/// Consecutive output features of one dtype, packed in panels of 32. The last panel is zero-padded.
+/// The weights of consecutive output features with one dtype, in panels of 32 features. The last panel is zero-padded.
 pub(super) struct Segment {
     pub dtype: DType,
     /// First output feature.
     pub first: usize,
     pub outs: usize,
-    /// Number of groups along the input dimension.
+    /// Number of weight groups (`Format::K` input features each) per panel.
     pub groups: usize,
     panel_bytes: usize,
     data: ArenaSlice,
@@ -66,7 +66,7 @@ impl Segment {
         self.dtype.block_len() > 1
     }
 
-    /// Input features per group.
+    /// Input features per weight group.
     pub fn group_len(&self) -> usize {
         with_format!(self.dtype, F => F::K)
     }
@@ -75,12 +75,12 @@ impl Segment {
         self.outs.div_ceil(PANEL)
     }
 
-    /// The packed groups of a panel.
+    /// The packed weights of one panel (32 output features).
     pub fn panel(&self, panel: usize) -> &[u8] {
         &self.data.bytes()[panel * self.panel_bytes..][..self.panel_bytes]
     }
 
-    /// Number of output features in a panel, excluding padding.
+    /// Number of output features in a weight panel, excluding padding.
     pub fn panel_outs(&self, panel: usize) -> usize {
         (self.outs - panel * PANEL).min(PANEL)
     }
@@ -105,7 +105,7 @@ impl Segment {
         let target = Shared::new(data.bytes_mut());
         threads.run(panels, 1, &|_, range| {
             for panel in range {
-                // SAFETY: each panel is packed by one thread.
+                // SAFETY: each weight panel is packed by one thread.
                 let bytes = unsafe { target.range(panel * panel_bytes..(panel + 1) * panel_bytes) };
                 for lane in 0..PANEL.min(outs - panel * PANEL) {
                     let mut out = panel * PANEL + lane;
@@ -205,7 +205,7 @@ impl Matrix {
         }
     }
 
-    /// Splits a range of panels, numbered across all segments, into one range per segment.
+    /// Splits a range of weight panels, numbered across the whole matrix, into one range per [`Segment`].
     pub(super) fn for_panels(
         &self,
         panels: std::ops::Range<usize>,
@@ -244,8 +244,8 @@ pub(super) fn check(part: &RawTensor<'_>, cols: usize) -> Result<()> {
     fp8::check(part)
 }
 
-/// Dequantizes FP8 weights to bf16: code times scale in f32, rounded to nearest even. An FP8 model therefore uses as
-/// much memory on the CPU as a bf16 model.
+/// Dequantizes FP8 weights to bf16: FP8 value times scale in f32, rounded to nearest even. An FP8 model therefore uses
+/// as much memory on the CPU as a bf16 model.
 fn dequantize_fp8(part: &RawTensor<'_>, threads: &mut ThreadPool) -> Vec<u8> {
     let row_bytes = 2 * part.cols;
     let mut bytes = vec![0; part.rows * row_bytes];

@@ -94,7 +94,7 @@ pub(super) fn k_scale_min(s: &[u8], j: usize) -> (u8, u8) {
     }
 }
 
-/// 5-bit code `i` of 32: 4 bytes of fifth bits, followed by the low nibbles.
+/// 5-bit quantized weight `i` of 32. `bytes` holds 4 bytes of fifth bits, followed by the low nibbles.
 fn q5_code(bytes: &[u8], i: usize) -> f32 {
     nibble(&bytes[4..], i) + f32::from(bytes[i / 8] >> (i % 8) & 1) * 16.0
 }
@@ -113,10 +113,10 @@ fn q5_1(block: &[u8; 24], out: &mut [f32; 32]) {
     }
 }
 
-/// Values of the codes of IQ4_NL and IQ4_XS.
+/// Unscaled weight for each 4-bit value of IQ4_NL and IQ4_XS.
 pub(super) const IQ4: [f32; 16] =
     [-127., -104., -83., -65., -49., -35., -22., -10., 1., 13., 25., 38., 53., 69., 89., 113.];
-/// Values of E2M1.
+/// The 16 values of the E2M1 4-bit float format.
 pub(super) const MXFP4: [f32; 16] = [0., 0.5, 1., 1.5, 2., 3., 4., 6., -0., -0.5, -1., -1.5, -2., -3., -4., -6.];
 
 fn table(scale: f32, codes: &[u8], values: &[f32; 16], out: &mut [f32]) {
@@ -154,7 +154,7 @@ fn iq4_xs(block: &[u8; 136], out: &mut [f32; 256]) {
     }
 }
 
-/// The code of element `i` of a Q2_K block.
+/// Quantized weight `i` of a Q2_K block.
 fn q2_k_code(block: &[u8], i: usize) -> u8 {
     block[16 + i / 128 * 32 + i % 32] >> (2 * (i / 32 % 4)) & 3
 }
@@ -175,7 +175,7 @@ pub(super) fn q3_k_scale(block: &[u8], j: usize) -> i8 {
     (low | high << 4) as i8 - 32
 }
 
-/// The code of element `i` of a Q3_K block, in −4 ..= 3.
+/// Quantized weight `i` of a Q3_K block, in −4 ..= 3.
 fn q3_k_code(block: &[u8], i: usize) -> i8 {
     let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
     let low = block[32 + half * 32 + l] >> (2 * run) & 3;
@@ -221,9 +221,9 @@ fn q4_k(block: &[u8; 144], out: &mut [f32; 256]) {
     }
 }
 
-/// The 6-bit code of element `i` of a Q6_K block.
+/// 6-bit quantized weight `i` of a Q6_K block.
 fn q6_k_code(block: &[u8], i: usize) -> u8 {
-    // In each half of 128 elements, four runs of 32 share 64 low-bit bytes and 32 high-bit bytes.
+    // In each half of 128 weights, four sets of 32 share 64 low-bit bytes and 32 high-bit bytes.
     let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
     let low = block[half * 64 + run % 2 * 32 + l];
     let low = if run < 2 { low & 15 } else { low >> 4 };

@@ -155,7 +155,7 @@ pub fn write_kv(
     let shape = pool.shape();
     let offset = kv_offset(pool, attention, layer, block, v, head, token);
     assert!(offset + values.len() * shape.dtype.size() <= pool.memory().len());
-    // SAFETY: in range, checked above; the block belongs to the writer.
+    // SAFETY: the range was checked above, and the caller owns the KV block.
     unsafe {
         let at = pool.memory().as_ptr().add(offset);
         for (i, &x) in values.iter().enumerate() {
@@ -174,8 +174,8 @@ pub fn is_visible(row: u32, position: u32, window: Option<u32>) -> bool {
     position <= row && window.is_none_or(|w| row - position < w)
 }
 
-/// MicroAttention of one query head at position `row` over `runs`. Returns the log-sum-exp (natural log); if no key is
-/// visible, it is −∞ and `o` is 0.
+/// MicroAttention of one query head at position `row` over the KV in `runs`. Returns the log-sum-exp (natural log); if
+/// no key is visible, it is −∞ and `o` is 0.
 #[allow(clippy::too_many_arguments)]
 pub fn attention_head(
     q: &[f32],

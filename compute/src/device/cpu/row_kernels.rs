@@ -97,8 +97,8 @@ const CLAMP: f32 = 7.0;
 /// √(8/π).
 const SQRT_8_BY_PI: f32 = std::f32::consts::FRAC_2_SQRT_PI * std::f32::consts::SQRT_2;
 
-/// Every variant is `gate · sigmoid(z) · up`. SiLU has `z = gate`; GELU (tanh approximation) has `z = √(8/π) · (gate +
-/// 0.044715 · gate³)`.
+/// Every gated activation is `gate · sigmoid(z) · up`. SiLU has `z = gate`; GELU (tanh approximation) has `z = √(8/π) ·
+/// (gate + 0.044715 · gate³)`.
 #[inline(always)]
 unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
     // SAFETY: the caller guarantees that the instruction set is available.
@@ -158,11 +158,11 @@ pub(super) struct RopeAppend<'a> {
     pub head_dim: usize,
     /// Norm weights for q, k and v (each `[head_dim]`, or null for no norm), and epsilon.
     pub norms: ([*const f32; 3], f32),
-    /// One value per rotated pair. Dimensions beyond them are not rotated (partial RoPE).
+    /// RoPE cosines and sines, one per rotated pair. Dimensions beyond them are not rotated (partial RoPE).
     pub cos: &'a [f32],
     pub sin: &'a [f32],
     pub interleaved: bool,
-    /// This token's slot in the first K head. Heads are `head_stride` bytes apart, and V heads follow K heads.
+    /// This token's KV cache address in the first K head. Heads are `head_stride` bytes apart; V heads follow K heads.
     pub kv: *mut u8,
     pub head_stride: usize,
     pub dtype: KvDtype,
@@ -177,7 +177,7 @@ impl Kernel for RopeAppend<'_> {
         let ([q, k, v], eps) = self.norms;
         for h in 0..self.heads + 2 * self.kv_heads {
             let is_value = h >= self.heads + self.kv_heads;
-            // SAFETY: head `h` is inside the row, and its slot is inside the block.
+            // SAFETY: head `h` is inside the QKV row, and its destination is inside the KV block.
             unsafe {
                 let head = self.qkv.add(h * d);
                 let weight = if h < self.heads { q } else { [k, v][usize::from(is_value)] };

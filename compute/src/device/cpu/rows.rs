@@ -14,7 +14,7 @@ use crate::device::experts::Gating;
 use crate::device::{AttentionShape, HeadNorms, Norm};
 use crate::kv::pool::KvPool;
 
-/// Minimum elements per chunk that justify waking a thread.
+/// Minimum elements per chunk of a parallel loop that justify waking a thread.
 const MIN_CHUNK: usize = 1 << 14;
 
 /// Rows of `cols` elements that a thread claims at a time.
@@ -107,7 +107,10 @@ pub(super) fn rope_append(
     let kv = pool.shape().with_heads(shape.kv_heads, d).expect("the KV pool fits the attention heads of the layer").0;
     assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows() && layer < kv.layers as usize);
     assert!(step.pairs <= d / 2, "RoPE dimension exceeds the head dimension");
-    assert!(step.slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot out of range");
+    assert!(
+        step.slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens),
+        "KV slot is outside the pool"
+    );
     let eps = norms.map_or(0.0, |norms| norms.eps);
     let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
         let weight = weight.map(Vector::as_slice);
@@ -138,7 +141,7 @@ pub(super) fn rope_append(
                 head_stride: kv.head_bytes(),
                 dtype: kv.dtype,
             };
-            // SAFETY: as above; the slot's block belongs to this step.
+            // SAFETY: as above; the destination KV block belongs to this step.
             unsafe { dispatch(isa, kernel) };
         }
     });

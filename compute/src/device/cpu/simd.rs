@@ -198,7 +198,7 @@ pub(super) use lanes;
 /// A kernel that is compiled once for each instruction set.
 pub(super) trait Kernel {
     type Out;
-    /// `V` is the number of SIMD vectors across one panel.
+    /// `V` is the number of SIMD vectors that hold [`PANEL`] elements.
     ///
     /// # Safety
     /// As for [`Simd`], and the kernel's fields must be valid. Implementations must be `#[inline(always)]`, or they are
@@ -298,7 +298,7 @@ pub(super) mod x86 {
             and(a: __m512i, b: __m512i) -> __m512i = _mm512_and_si512(a, b);
             or(a: __m512i, b: __m512i) -> __m512i = _mm512_or_si512(a, b);
             xor(a: __m512i, b: __m512i) -> __m512i = _mm512_xor_si512(a, b);
-            // A constant count folds into the instruction.
+            // A constant shift count becomes an immediate operand.
             shr(a: __m512i, bits: u32) -> __m512i = _mm512_srl_epi32(a, _mm_cvtsi32_si128(bits as i32));
             shl(a: __m512i, bits: u32) -> __m512i = _mm512_sll_epi32(a, _mm_cvtsi32_si128(bits as i32));
             sra(a: __m512i, bits: u32) -> __m512i = _mm512_sra_epi32(a, _mm_cvtsi32_si128(bits as i32));
@@ -311,7 +311,7 @@ pub(super) mod x86 {
             lookup(a: __m512i, table: &[f32; 16]) -> __m512 = _mm512_permutexvar_ps(a, _mm512_loadu_ps(table.as_ptr()));
             as_f(a: __m512i) -> __m512 = _mm512_castsi512_ps(a);
             select_within(a: __m512i, b: __m512i, span: __m512i, x: __m512, y: __m512) -> __m512 = {
-                // If a > b, the difference wraps to a distance that no span exceeds.
+                // If a > b, `b − a` wraps to a value of at least `span`, so the lane selects `y`.
                 let inside = _mm512_cmplt_epu32_mask(_mm512_sub_epi32(b, a), span);
                 _mm512_mask_blend_ps(inside, y, x)
             };
@@ -402,13 +402,13 @@ pub(super) mod x86 {
             and(a: __m256i, b: __m256i) -> __m256i = _mm256_and_si256(a, b);
             or(a: __m256i, b: __m256i) -> __m256i = _mm256_or_si256(a, b);
             xor(a: __m256i, b: __m256i) -> __m256i = _mm256_xor_si256(a, b);
-            // A constant count folds into the instruction.
+            // A constant shift count becomes an immediate operand.
             shr(a: __m256i, bits: u32) -> __m256i = _mm256_srl_epi32(a, _mm_cvtsi32_si128(bits as i32));
             shl(a: __m256i, bits: u32) -> __m256i = _mm256_sll_epi32(a, _mm_cvtsi32_si128(bits as i32));
             sra(a: __m256i, bits: u32) -> __m256i = _mm256_sra_epi32(a, _mm_cvtsi32_si128(bits as i32));
             to_f(a: __m256i) -> __m256 = _mm256_cvtepi32_ps(a);
             nibble(a: __m256i) -> __m256 = _mm256_cvtepi32_ps(_mm256_and_si256(a, _mm256_set1_epi32(15)));
-            // Each permute uses three index bits; the fourth, shifted into the sign bit, selects between them.
+            // Each permute uses three index bits; the fourth, shifted into the sign bit, picks the table half.
             lookup(a: __m256i, table: &[f32; 16]) -> __m256 = {
                 let low = _mm256_permutevar8x32_ps(_mm256_loadu_ps(table.as_ptr()), a);
                 let high = _mm256_permutevar8x32_ps(_mm256_loadu_ps(table.as_ptr().add(8)), a);

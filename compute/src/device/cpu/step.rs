@@ -12,9 +12,9 @@ pub(super) struct Step {
     pub runs: Vec<KvRun>,
     /// Number of decode rows, which come first in the batch.
     pub decoding: usize,
-    /// `[rows, pairs]`.
+    /// RoPE cosines, `[rows, pairs]`.
     pub cos: Vec<f32>,
-    /// `[rows, pairs]`.
+    /// RoPE sines, `[rows, pairs]`.
     pub sin: Vec<f32>,
     pub pairs: usize,
     pub interleaved: bool,

@@ -3,11 +3,11 @@
 use super::quant::half_at;
 use crate::device::tensor::DType;
 
-/// Element `i` of a block, plus 1.
+/// Unscaled weight `i` of a block, plus 1 to make it unsigned.
 pub(super) fn code(dtype: DType, block: &[u8], i: usize) -> u8 {
     match dtype {
         DType::Q1_0 => (block[2 + i / 8] >> (i % 8) & 1) * 2,
-        // Same layout as Q2_K, without the 16 bytes before the codes.
+        // Same layout as Q2_K, without the 16 scale bytes before the weights.
         DType::Tq2_0 => block[i / 128 * 32 + i % 32] >> (2 * (i / 32 % 4)) & 3,
         DType::Tq1_0 => {
             // Five base-3 digits per byte (four in the last four bytes). Consecutive elements are in consecutive bytes.

@@ -24,7 +24,7 @@ pub const SPIN: Duration = Duration::from_micros(50);
 const SPIN_CONTENDED: Duration = Duration::from_micros(2);
 /// A gap this long while spinning means that the thread was preempted and the core is contended.
 const PREEMPTED: Duration = Duration::from_micros(200);
-/// Number of waits that skip spinning after a preemption.
+/// Number of times that a thread sleeps without spinning first, after it was preempted.
 const BACK_OFF: u32 = 64;
 
 const ACTIVE: u64 = 0xffff;
@@ -36,11 +36,11 @@ const EPOCH: u64 = 1 << 32;
 static POOL_THREADS: AtomicUsize = AtomicUsize::new(0);
 /// Counter for pool ids, which start at 1.
 static POOLS: AtomicUsize = AtomicUsize::new(0);
-/// The pool that last ran a loop, and when that last changed (µs since `START`).
+/// Id of the pool that last ran a parallel loop; `CHANGED` is when that id last changed (µs since `START`).
 static LAST_POOL: AtomicUsize = AtomicUsize::new(0);
 static CHANGED: AtomicU64 = AtomicU64::new(0);
 static START: OnceLock<Instant> = OnceLock::new();
-/// Pools that alternate within this interval count as concurrently active.
+/// Thread pools that take turns running loops within this interval count as concurrently active.
 const OVERLAP_WINDOW: Duration = Duration::from_millis(20);
 /// The core for the next pinned worker.
 static NEXT_CORE: AtomicUsize = AtomicUsize::new(0);
@@ -52,15 +52,15 @@ struct Job {
     body: *const Body,
     items: usize,
     grain: usize,
-    /// Each claim takes at least `1 / shares` of the remaining items.
+    /// A thread claims at least `1 / shares` of the remaining loop indices at a time.
     shares: usize,
 }
 
 struct Shared {
-    /// Epoch in the upper 32 bits; `WAITING` if the caller sleeps until the workers leave; `OPEN` if workers may still
-    /// enter the job; the number of workers inside in `ACTIVE`.
+    /// Job counter (epoch) in the upper 32 bits; `WAITING` if the caller sleeps until the workers leave the job; `OPEN`
+    /// if workers may still enter it; the number of workers in it in the `ACTIVE` bits.
     state: CachePadded<AtomicU64>,
-    /// First item not yet claimed.
+    /// First loop index that no thread has claimed yet.
     next: CachePadded<AtomicUsize>,
     job: UnsafeCell<Option<Job>>,
     asleep: Box<[CachePadded<AtomicBool>]>,
@@ -71,11 +71,10 @@ struct Shared {
     spin: Duration,
 }
 
-// SAFETY: only the single caller (`run` takes `&mut self`) writes `job`, and only while no worker is inside and none
-// may enter. Workers read it only between entering (acquire on `state`) and leaving (release on `state`).
+// SAFETY: only the single caller (`run` takes `&mut self`) writes `job`, and only while no worker is in the job and
+// none may enter. Workers read it only between entering (acquire on `state`) and leaving (release on `state`).
 unsafe impl Sync for Shared {}
-// SAFETY: as above; the pointer in `job` is used only while `run` keeps its
-// target alive.
+// SAFETY: as above; the pointer in `job` is used only while `run` keeps its target alive.
 unsafe impl Send for Shared {}
 
 /// A thread pool of `threads − 1` workers plus the calling thread.
@@ -195,7 +194,7 @@ impl ThreadPool {
         }
     }
 
-    /// Waits until every worker has left the closed job.
+    /// Waits until all workers have left the current parallel loop, which no new worker may enter.
     #[cold]
     fn wait(&mut self) {
         let shared = &*self.shared;
@@ -240,7 +239,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Claims and runs chunks until none is left. A panic aborts the job: unclaimed chunks are skipped.
+/// Claims and runs chunks of a parallel loop until none is left. After a panic, unclaimed chunks are skipped.
 fn take_chunks(shared: &Shared, job: Job, thread: usize) {
     let result = catch_unwind(AssertUnwindSafe(|| {
         let mut start = shared.next.load(Ordering::Relaxed);
@@ -284,7 +283,7 @@ fn work(shared: &Shared, index: usize) {
         }
         let mut state = shared.state.load(Ordering::Acquire);
         seen = state & !(EPOCH - 1);
-        // Enter only the job of the observed epoch, and only while it is open.
+        // Join only the parallel loop that this worker saw start (epoch `seen`), and only while it is `OPEN`.
         let entered = loop {
             if state & OPEN == 0 || state & !(EPOCH - 1) != seen {
                 break false;
@@ -429,7 +428,7 @@ mod tests {
     #[test]
     fn sleeping_workers_are_woken() {
         let mut pool = ThreadPool::new(2, false).unwrap();
-        // The two items wait for each other, so the loop finishes only if the worker wakes up.
+        // The two loop iterations wait for each other, so the loop finishes only if the worker wakes up.
         for _ in 0..3 {
             while !pool.shared.asleep[0].load(Ordering::SeqCst) {
                 std::thread::yield_now();

@@ -20,13 +20,13 @@ pub enum ReadMode {
 
 /// A file range to read. In direct mode, `offset`, `to` and `capacity` are multiples of the file's alignment.
 pub struct Block {
-    /// Sequence number of the piece that this block belongs to.
+    /// Sequence number of the requested range (the reader's `Piece`) that this read belongs to.
     pub piece: u64,
     pub file: Arc<StoredFile>,
     pub mode: ReadMode,
     /// File offset of the first byte.
     pub offset: u64,
-    /// Bytes at `to` that this block may write.
+    /// Bytes at `to` that this read may write.
     pub capacity: usize,
     /// Bytes that must be read, including leading alignment padding.
     pub need: usize,
@@ -42,7 +42,7 @@ pub struct Block {
 // SAFETY: the block has exclusive access to the memory at `to` until it completes (see `Block::new`).
 unsafe impl Send for Block {}
 
-/// State of a block after a read call returns.
+/// State of a [`Block`] after a read system call returns.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReadStatus {
     /// Finished, successfully or with [`Block::failed`] set.
@@ -67,7 +67,10 @@ impl Block {
         requested: usize,
         to: *mut u8,
     ) -> Self {
-        assert!(0 < requested && requested <= need && need <= capacity, "invalid block sizes");
+        assert!(
+            0 < requested && requested <= need && need <= capacity,
+            "read sizes violate 0 < requested <= need <= capacity"
+        );
         Self { piece, file: file.clone(), mode, offset, capacity, need, requested, done: 0, to, failed: None }
     }
 
@@ -116,15 +119,15 @@ impl Block {
 
     fn fail(&mut self, what: &str) {
         let end = self.offset + self.need as u64;
-        self.failed = Some(format!("{}: reading bytes {} to {end}: {what}", self.file.name(), self.offset));
+        self.failed = Some(format!("{}: cannot read bytes {} to {end}: {what}", self.file.name(), self.offset));
     }
 
-    /// Restarts the whole block in another mode.
+    /// Restarts the read from its first byte in another [`ReadMode`].
     pub fn restart(&mut self, mode: ReadMode) {
         (self.mode, self.done) = (mode, 0);
     }
 
-    /// Reads synchronously until the block is done or `O_DIRECT` is refused.
+    /// Reads synchronously until the file range is complete, the read fails or `O_DIRECT` is refused.
     pub fn read(&mut self) -> ReadStatus {
         loop {
             let (offset, to, len) = self.rest();

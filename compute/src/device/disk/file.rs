@@ -12,7 +12,7 @@ use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags};
 
 /// Minimum alignment of `O_DIRECT` reads, in the file and in memory. A filesystem may require more.
 pub const ALIGN: usize = 4096;
-/// Number of confirmations after which a `cachestat` count of zero is trusted for a file.
+/// Number of times that `mincore` must confirm a `cachestat` count of zero before it is trusted for a file.
 const TRUST_THRESHOLD: u32 = 4;
 /// A filesystem that requires a larger alignment is read through the page cache.
 const MAX_ALIGN: usize = 1 << 20;
@@ -33,7 +33,7 @@ pub struct StoredFile {
     direct: OnceLock<Result<Direct, String>>,
     /// Why `O_DIRECT` was abandoned after the file had been opened with it.
     refused: OnceLock<String>,
-    /// Number of probes that confirmed the `cachestat` count for this file.
+    /// Number of page cache probes that confirmed the `cachestat` count for this file.
     confirmations: AtomicU32,
 }
 
@@ -66,7 +66,7 @@ impl StoredFile {
         &self.name
     }
 
-    /// The original handle.
+    /// The file handle that was passed to [`new`](Self::new).
     pub fn file(&self) -> &File {
         &self.file
     }
@@ -76,7 +76,7 @@ impl StoredFile {
         let end = offset + to.len() as u64;
         self.buffered().read_exact_at(to, offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => format!("{}: the file ends before byte {end}", self.name),
-            _ => format!("{}: reading bytes {offset} to {end}: {error}", self.name),
+            _ => format!("{}: cannot read bytes {offset} to {end}: {error}", self.name),
         })
     }
 
@@ -114,7 +114,7 @@ impl StoredFile {
         self.confirmations.load(Ordering::Relaxed) >= TRUST_THRESHOLD
     }
 
-    /// Records a `cachestat` count that nothing contradicted. A nonzero count establishes trust at once.
+    /// Records a `cachestat` page count known to be correct. A nonzero count makes `cachestat` trusted at once.
     pub(super) fn confirm_count(&self, pages: u64) {
         let weight = if pages > 0 { TRUST_THRESHOLD } else { 1 };
         self.confirmations.fetch_add(weight, Ordering::Relaxed);

@@ -105,8 +105,8 @@ impl CacheProbe {
         found.iter().map(|page| u64::from(page & 1)).sum()
     }
 
-    /// Samples the range with one-byte `RWF_NOWAIT` reads, one in each of its parts. A miss may pull that page (but no
-    /// neighbor) into the cache, so the offsets are random.
+    /// Samples the range with one-byte `RWF_NOWAIT` reads, one per equal subrange. A miss may pull that page (but no
+    /// neighbor) into the page cache, so the offsets are random.
     fn sample(&self, file: &StoredFile, range: Range<u64>) -> Residency {
         let (len, random) = (range.end - range.start, RandomState::new());
         let (mut hits, mut all) = (0, 0);

@@ -1,4 +1,4 @@
-//! The reader: fills pieces of a ring buffer from files and hands them out in order.
+//! Reads file ranges into a ring buffer and returns them in order. A *piece* is the buffer space of one range.
 
 #![allow(unsafe_code)]
 
@@ -14,8 +14,8 @@ use super::page_cache::{CacheProbe, Residency};
 use super::threads::{Outcome, Threads};
 use super::uring::Uring;
 
-/// A staging buffer with a stable address. Nothing else may access it while a reader owns it, except to read pieces
-/// that were handed out.
+/// A staging buffer with a stable address. Nothing else may access it while a reader owns it, except to read the ranges
+/// that [`Reader::next`] returned.
 ///
 /// # Safety
 ///
@@ -67,11 +67,11 @@ impl ReadStats {
 }
 
 struct Piece {
-    /// The range of the buffer that the piece occupies, including alignment padding.
+    /// The occupied range of the ring buffer, including alignment padding.
     taken: Range<usize>,
     /// The requested bytes, within `taken`.
     bytes: Range<usize>,
-    /// Blocks still pending in io_uring and in the threads, respectively.
+    /// Reads still pending in io_uring and in the reader threads, respectively.
     in_uring: usize,
     in_threads: usize,
     failed: Option<String>,
@@ -80,10 +80,10 @@ struct Piece {
 /// Reads byte ranges in order; see the module documentation.
 pub struct Reader<M: ReadBuffer> {
     buffer: ManuallyDrop<M>,
-    /// Unreleased pieces, oldest first. The first `handed` were handed out; the rest may still be loading.
+    /// Unreleased ring buffer ranges, oldest first. `next` returned the first `handed`; the rest may still be loading.
     pieces: VecDeque<Piece>,
     handed: usize,
-    /// Sequence number of the oldest piece.
+    /// Sequence number of the oldest entry of `pieces`.
     first: u64,
     options: ReadOptions,
     cache: CacheProbe,
@@ -130,14 +130,14 @@ impl<M: ReadBuffer> Reader<M> {
         self.stats
     }
 
-    /// Maximum bytes per piece, chosen so that two pieces fit regardless of their offsets.
+    /// Maximum bytes per requested range, chosen so that two ranges fit the ring buffer regardless of their offsets.
     pub fn max_piece(&self) -> usize {
         (self.buffer.size() / 2 / ALIGN * ALIGN).saturating_sub(2 * ALIGN)
     }
 
-    /// Starts reading `len` bytes at `from`. Returns false if the ring is full: release the oldest piece first.
+    /// Starts reading `len` bytes at `from`. Returns false if the ring buffer is full: call `release` first.
     pub fn begin(&mut self, from: Stored<'_>, len: usize) -> Result<bool, String> {
-        assert!(0 < len && len <= self.max_piece(), "piece size {len} is outside 1..={}", self.max_piece());
+        assert!(0 < len && len <= self.max_piece(), "read length {len} is outside 1..={}", self.max_piece());
         let Some(end) = from.offset.checked_add(len as u64) else {
             return Err(format!("{}: offset {} plus length {len} overflows", from.file.name(), from.offset));
         };
@@ -168,7 +168,7 @@ impl<M: ReadBuffer> Reader<M> {
         let step = self.options.block as u64;
         let mut start = outer.start;
         while start < end {
-            // Split at multiples of the block size in the file.
+            // Split the range into reads at file offsets that are multiples of the read size.
             let next = (start / step * step).saturating_add(step).max(start + align).min(outer.end) / align * align;
             let inner = start.max(from.offset)..next.min(end);
             let cached = match residency {
@@ -187,8 +187,8 @@ impl<M: ReadBuffer> Reader<M> {
             let to = self.buffer.pointer().wrapping_add(at + (offset - outer.start) as usize);
             let (capacity, need) = ((last - offset) as usize, (inner.end - offset) as usize);
             let requested = (inner.end - inner.start) as usize;
-            // SAFETY: the range was free, the blocks of a piece do not overlap, and a piece is handed out only after
-            // all its blocks complete. `drop` keeps the buffer alive until then.
+            // SAFETY: the buffer range was free, its reads do not overlap, and `next` returns it only after all of them
+            // complete. `drop` keeps the buffer alive until then.
             let block = unsafe { Block::new(number, from.file, mode, offset, capacity, need, requested, to) };
             self.submit(block);
             start = next;
@@ -198,7 +198,7 @@ impl<M: ReadBuffer> Reader<M> {
 
     /// Like [`begin`](Self::begin), but copies bytes from process memory.
     pub fn copy(&mut self, from: &[u8]) -> bool {
-        assert!(!from.is_empty() && from.len() <= self.max_piece(), "invalid piece size {}", from.len());
+        assert!(!from.is_empty() && from.len() <= self.max_piece(), "cannot stage a copy of {} bytes", from.len());
         let size = from.len().next_multiple_of(ALIGN);
         let Some(at) = self.find_free(size, ALIGN) else { return false };
         // SAFETY: the range is free and inside the buffer. The source cannot overlap it, because the reader owns the
@@ -210,8 +210,8 @@ impl<M: ReadBuffer> Reader<M> {
         true
     }
 
-    /// Hands out the next piece, as a range of the buffer, once it is fully read. Returns `None` if there is no piece
-    /// or, without `wait`, if it is not ready.
+    /// Returns the buffer range of the next requested file range once it is fully read. Returns `None` if nothing is
+    /// pending or, without `wait`, if the data is not ready.
     pub fn next(&mut self, wait: bool) -> Result<Option<Range<usize>>, String> {
         loop {
             let Some(piece) = self.pieces.get_mut(self.handed) else { return Ok(None) };
@@ -230,33 +230,33 @@ impl<M: ReadBuffer> Reader<M> {
         }
     }
 
-    /// The contents of a piece that [`next`](Self::next) handed out and that is not yet released.
+    /// The contents of a buffer range that [`next`](Self::next) returned and that is not yet released.
     pub fn bytes(&self, piece: &Range<usize>) -> &[u8] {
-        assert!(self.pieces.iter().take(self.handed).any(|p| p.bytes == *piece), "piece is not handed out");
+        assert!(self.pieces.iter().take(self.handed).any(|p| p.bytes == *piece), "buffer range is not handed out");
         // SAFETY: the range is inside the buffer and fully read. It is not written again until it is released, which
         // needs `&mut self`.
         unsafe { std::slice::from_raw_parts(self.buffer.pointer().wrapping_add(piece.start), piece.len()) }
     }
 
-    /// Releases the oldest piece, which must have been handed out.
+    /// Frees the oldest range of the ring buffer, which [`next`](Self::next) must have returned.
     pub fn release(&mut self) {
-        assert!(self.handed > 0, "no piece is handed out");
+        assert!(self.handed > 0, "there is no buffer range to release");
         self.pieces.pop_front();
         self.handed -= 1;
         self.first += 1;
     }
 
-    /// Number of pieces handed out and not yet released.
+    /// Number of buffer ranges that [`next`](Self::next) returned and that are not yet released.
     pub fn handed(&self) -> usize {
         self.handed
     }
 
-    /// Number of pieces requested and not yet handed out.
+    /// Number of requested ranges that [`next`](Self::next) has not yet returned.
     pub fn waiting(&self) -> usize {
         self.pieces.len() - self.handed
     }
 
-    /// Finds `len` free bytes after the newest piece, or wraps around to the start of the buffer.
+    /// Finds `len` free bytes after the newest allocation in the ring buffer, or wraps around to its start.
     fn find_free(&self, len: usize, align: usize) -> Option<usize> {
         let base = self.buffer.pointer().addr();
         let aligned = |at: usize| (base + at).next_multiple_of(align) - base;
@@ -264,7 +264,7 @@ impl<M: ReadBuffer> Reader<M> {
             return (aligned(0) + len <= self.buffer.size()).then_some(aligned(0));
         };
         let (tail, head) = (oldest.taken.start, newest.taken.end);
-        // The ring has wrapped, so only the gap between the newest and the oldest piece is free.
+        // The ring buffer has wrapped, so only the gap between the newest and the oldest allocation is free.
         if newest.taken.start < tail {
             return (aligned(head) + len <= tail).then_some(aligned(head));
         }
@@ -280,7 +280,7 @@ impl<M: ReadBuffer> Reader<M> {
         }
     }
 
-    /// Submits a block to io_uring or to the threads.
+    /// Submits a read to io_uring or to the reader threads.
     fn submit(&mut self, block: Block) {
         let index = (block.piece - self.first) as usize;
         let Some(piece) = self.pieces.get_mut(index) else { return };
@@ -297,7 +297,7 @@ impl<M: ReadBuffer> Reader<M> {
         }
     }
 
-    /// Processes finished blocks. With `wait`, blocks for a completion if the next piece is incomplete.
+    /// Processes finished reads. With `wait`, waits for one if the next requested range is incomplete.
     fn poll(&mut self, wait: bool) -> Result<(), String> {
         let mut outcomes = std::mem::take(&mut self.outcomes);
         while let Some(outcome) = self.threads.as_ref().and_then(|threads| threads.take(false)) {
@@ -307,7 +307,7 @@ impl<M: ReadBuffer> Reader<M> {
         if let Some(uring) = self.uring.as_mut().filter(|uring| !uring.is_idle()) {
             let polled = uring.poll(wait && in_uring > 0, &mut outcomes);
             outcomes.drain(..).for_each(|outcome| self.complete(outcome, true));
-            polled.map_err(|error| format!("io_uring: {error}"))?;
+            polled.map_err(|error| format!("cannot poll io_uring: {error}"))?;
         }
         self.outcomes = outcomes;
         if wait && in_uring == 0 && in_threads > 0 {

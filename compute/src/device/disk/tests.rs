@@ -70,7 +70,7 @@ fn evict(file: &StoredFile, range: Range<u64>) {
         .unwrap();
 }
 
-/// Reads each range into its own piece and returns the contents in order.
+/// Reads each file range with a separate request and returns the contents in order.
 fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<usize>]) -> Result<Vec<Vec<u8>>, String> {
     let mut found = Vec::new();
     let mut out = VecDeque::new();
@@ -78,7 +78,7 @@ fn read_all(reader: &mut Reader<Plain>, file: &Arc<StoredFile>, runs: &[Range<us
         let Some(piece) = reader.next(wait)? else { return Ok(false) };
         found.push(reader.bytes(&piece).to_vec());
         out.push_back(piece);
-        // Keep up to two pieces unreleased.
+        // Keep up to two buffer ranges unreleased.
         while out.len() > 2 {
             out.pop_front();
             reader.release();
@@ -235,7 +235,7 @@ fn a_truncated_file_is_an_error_with_the_offset() {
             let until = cut as usize;
             assert!(read_one(&mut reader, &file, 0..until).unwrap() == bytes[..until]);
             let error = read_one(&mut reader, &file, until - 7..until + 1).unwrap_err();
-            assert!(error.contains("weights: reading bytes "), "{error}");
+            assert!(error.contains("weights: cannot read bytes "), "{error}");
             assert!(error.ends_with(&format!("the file ends at byte {cut}")), "{error}");
             // A range entirely past the end fails too.
             let mut reader = Reader::new(Plain::new(1 << 20), how).unwrap();
@@ -266,7 +266,7 @@ fn a_read_error_names_the_file() {
     let file = Arc::new(StoredFile::new(File::open(dir.path()).unwrap(), "weights of mine".into()));
     let mut reader = Reader::new(Plain::new(1 << 20), ReadOptions::default()).unwrap();
     let error = read_one(&mut reader, &file, 4_000..90_000).unwrap_err();
-    assert!(error.starts_with("weights of mine: reading bytes 4000 to 90000: Is a directory"), "{error}");
+    assert!(error.starts_with("weights of mine: cannot read bytes 4000 to 90000: Is a directory"), "{error}");
     let beyond = Stored { file: &file, offset: u64::MAX - 3 };
     assert!(reader.begin(beyond, 100).unwrap_err().contains("weights of mine"));
 }
@@ -316,7 +316,7 @@ fn memory_copies_interleave_with_file_reads() {
     assert_eq!(found, [&b"before"[..], &bytes[49_000..], b"behind"]);
     assert_eq!(reader.next(true), Ok(None));
     assert_eq!((reader.handed(), reader.stats().copied), (3, 12));
-    // Four of the sixteen pages are in use; two pieces of six pages fill the rest.
+    // Four of the buffer's sixteen pages are in use; two copies of six pages fill the rest.
     assert!(reader.copy(&bytes[..24_000]) && reader.copy(&bytes[..24_000]) && !reader.copy(b"full"));
     reader.release();
     assert!(reader.copy(b"where the first was") && !reader.copy(b"full"));
@@ -325,7 +325,7 @@ fn memory_copies_interleave_with_file_reads() {
     assert_eq!((reader.handed(), reader.waiting()), (5, 0));
 }
 
-/// Feeds a block each kind of result that a read call can return.
+/// Feeds a `Block` each kind of result that a read system call can return.
 #[test]
 fn a_short_read_is_resumed() {
     let dir = tempfile::tempdir().unwrap();
@@ -349,7 +349,7 @@ fn a_short_read_is_resumed() {
     let mut direct = block(ReadMode::Direct);
     assert_eq!(direct.advance(Ok(5_000)), ReadStatus::Retry);
     assert_eq!(direct.advance(Ok(904)), ReadStatus::Done);
-    assert!(direct.failed.unwrap().ends_with("reading bytes 8192 to 17192: the file ends at byte 13192"));
+    assert!(direct.failed.unwrap().ends_with("cannot read bytes 8192 to 17192: the file ends at byte 13192"));
 
     let mut cached = block(ReadMode::Cached);
     assert_eq!((cached.advance(Ok(5_000)), place(&cached)), (ReadStatus::Retry, (13_192, 5_000, 4_000)));
@@ -367,5 +367,5 @@ fn a_short_read_is_resumed() {
 
     let mut broken = block(ReadMode::Direct);
     assert_eq!(broken.advance(system(libc::EIO)), ReadStatus::Done);
-    assert!(broken.failed.unwrap().contains("weights: reading bytes 8192 to 17192: Input/output error"));
+    assert!(broken.failed.unwrap().contains("weights: cannot read bytes 8192 to 17192: Input/output error"));
 }

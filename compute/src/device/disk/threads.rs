@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use super::block::{Block, ReadStatus};
 
-/// A finished block and its status, which is never [`ReadStatus::Retry`].
+/// A finished read and its status, which is never [`ReadStatus::Retry`].
 pub type Outcome = (Block, ReadStatus);
 
 #[derive(Default)]
@@ -48,13 +48,13 @@ impl Threads {
         Ok(this)
     }
 
-    /// Queues a block for reading.
+    /// Queues a read for the worker threads.
     pub fn push(&self, block: Block) {
         self.shared.lock().blocks.push_back(block);
         self.shared.wakeup.notify_one();
     }
 
-    /// Returns a finished block, blocking for one if `wait`. Also returns `None` if all threads have exited.
+    /// Returns a finished read, waiting for one if `wait`. Also returns `None` if all threads have exited.
     pub fn take(&self, wait: bool) -> Option<Outcome> {
         if wait { self.outcomes.recv().ok() } else { self.outcomes.try_recv().ok() }
     }
@@ -80,7 +80,7 @@ fn work(shared: &Shared, outcomes: &Sender<Outcome>) {
     }
 }
 
-/// After the drop, no thread accesses any block's memory.
+/// Joins the workers, so that none writes to a read's destination afterward.
 impl Drop for Threads {
     fn drop(&mut self) {
         self.shared.lock().stop = true;

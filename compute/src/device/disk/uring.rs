@@ -11,13 +11,13 @@ use io_uring::{IoUring, Probe, opcode, types};
 use super::block::{Block, ReadStatus};
 use super::threads::Outcome;
 
-/// An io_uring instance and the blocks submitted to it.
+/// An io_uring instance and the reads submitted to it.
 pub struct Uring {
     ring: IoUring,
-    /// Blocks in flight, indexed by slot (the entry's `user_data`).
+    /// Reads in flight, indexed by their submission queue entry's `user_data`.
     in_flight: Vec<Option<Block>>,
     free: Vec<usize>,
-    /// Blocks waiting for a free slot.
+    /// Reads waiting for a free index in `in_flight`.
     backlog: VecDeque<Block>,
 }
 
@@ -35,7 +35,7 @@ impl Uring {
         Ok(Self { ring, in_flight, free: (0..depth).collect(), backlog: VecDeque::new() })
     }
 
-    /// Queues a block; a later [`poll`](Self::poll) submits it.
+    /// Queues a read; a later [`poll`](Self::poll) submits it.
     pub fn push(&mut self, block: Block) {
         self.backlog.push_back(block);
     }
@@ -90,7 +90,7 @@ impl Uring {
             // completion arrives.
             let pushed = unsafe { self.ring.submission().push(&entry) };
             if pushed.is_err() {
-                // Not expected, since the queue has an entry per slot. Requeue the block so that nothing is lost.
+                // Not expected: the submission queue is as large as `in_flight`. Requeue the read so it is not lost.
                 self.backlog.extend(self.in_flight[slot].take());
                 self.free.push(slot);
                 return Err(io::Error::other("io_uring submission queue is full"));
