@@ -79,7 +79,8 @@ pub struct Extras {
     pub norm_offset: f32,
     /// RoPE of the sliding-window layers, if it differs from that of the full-attention layers.
     pub local_rope: Option<Rope>,
-    /// LongRoPE's short variant and its length limit: used in all layers if no sequence can exceed the limit.
+    /// LongRoPE's original context length and its short-context RoPE, which all layers use if no sequence can be
+    /// longer.
     pub short_rope: Option<(usize, Rope)>,
     /// Position-dependent query scaling for long contexts (Llama 4 style).
     pub growth: Option<QueryScaling>,
@@ -198,7 +199,7 @@ impl ModelConfig {
         if let Some((_, rope)) = config.extras.short_rope.take().filter(|(limit, _)| tokens <= *limit) {
             config.rope = rope;
         }
-        // The query scale is 1 within the original context.
+        // Position-dependent query scaling has no effect within the original context length.
         config.extras.growth = config.extras.growth.filter(|growth| tokens > growth.interval as usize);
         config
     }

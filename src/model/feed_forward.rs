@@ -12,8 +12,8 @@ pub enum FeedForward<D: Device> {
 }
 
 impl<D: Device> FeedForward<D> {
-    /// Returns true if the block's input goes only to linear layers that the small-batch kernels support (a router
-    /// needs a multiple of 4 experts). These can finish a norm fused by [`Device::linear_add_norm`].
+    /// Returns true if the preceding RMSNorm can be fused with [`Device::linear_add_norm`]: the block's input must go
+    /// only to linear layers that the small-batch kernels support (a MoE router needs a multiple of 4 experts).
     pub fn accepts_fused_norm(&self) -> bool {
         match self {
             Self::Dense(_) => true,
@@ -113,8 +113,8 @@ impl<D: Device> Scratch<D> {
 }
 
 impl<D: Device> ParallelMoe<D> {
-    /// Sums both branches, applies the `post` norm, and adds the result to `residual`. `normed` holds the dense MLP's
-    /// input and is overwritten.
+    /// Sums the outputs of the dense MLP and the experts, applies the `post` norm, and adds the result to `residual`.
+    /// `normed` holds the dense MLP's input and is overwritten.
     pub fn run(
         &self,
         device: &mut D,

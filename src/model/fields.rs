@@ -28,7 +28,7 @@ fn as_integer(value: &Value) -> Option<u64> {
 
 impl<'a> Fields<'a> {
     pub fn new(file: &'a str, value: &'a Value) -> Result<Self> {
-        let map = value.as_object().ok_or_else(|| ModelError::file(file, "not a JSON object"))?;
+        let map = value.as_object().ok_or_else(|| ModelError::file(file, "the file is not a JSON object"))?;
         Ok(Self { file, prefix: String::new(), map })
     }
 
@@ -86,7 +86,7 @@ impl<'a> Fields<'a> {
     }
 
     pub fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
-        value.ok_or_else(|| self.error(name, "missing"))
+        value.ok_or_else(|| self.error(name, "the field is missing"))
     }
 
     /// Reads one token id or a list of token ids.

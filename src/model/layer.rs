@@ -17,10 +17,10 @@ pub enum LoadError {
     #[error("parameter {0:?} is missing from the model's weights")]
     Missing(Param),
     /// The device failed to load a parameter.
-    #[error("loading {param:?}: {source}")]
+    #[error("cannot load parameter {param:?}: {source}")]
     Device { param: Param, source: device::DeviceError },
     /// The device failed to allocate activation buffers.
-    #[error("allocating activations: {0}")]
+    #[error("cannot allocate activation buffers: {0}")]
     Activations(#[from] device::DeviceError),
 }
 
@@ -63,7 +63,7 @@ pub struct Loader<'a, D: Device> {
     device: &'a mut D,
     source: &'a dyn WeightSource,
     config: &'a ModelConfig,
-    /// Maximum rows per step.
+    /// Maximum rows (tokens) per step.
     rows: usize,
     loaded: u64,
     progress: &'a mut dyn FnMut(u64),
@@ -130,14 +130,14 @@ impl<'a, D: Device> Loader<'a, D> {
         })
     }
 
-    /// Loads the model-wide weights of the per-layer inputs, if the model has them.
+    /// Loads the model-wide weights of the per-layer input embeddings (Gemma 4), if the model has them.
     pub fn per_layer_inputs(&mut self) -> Result<Option<PerLayerInputs<D>>, LoadError> {
         let Some(inputs) = self.config.extras.token_inputs else { return Ok(None) };
         let (table, context) = (self.matrix(&[Param::TokenInputs])?, self.matrix(&[Param::ContextInputs])?);
         Ok(Some(PerLayerInputs { width: inputs.width, table, context, norm: self.norm(Param::InputsNorm, 1.0)? }))
     }
 
-    /// Returns all-ones weights for the value norm, if `layer` has one.
+    /// Returns all-ones weights for the RMSNorm of the value heads, if `layer` has that norm.
     fn value_norm(&mut self, layer: usize) -> Result<Option<D::Vector>, LoadError> {
         if !self.config.extras.normed_values || layer >= self.config.kv_layers() {
             return Ok(None);

@@ -25,7 +25,7 @@ impl Mapping {
         let file = File::open(path).map_err(|e| ModelError::io(path, e))?;
         let meta = file.metadata().map_err(|e| ModelError::io(path, e))?;
         if !meta.is_file() {
-            return Err(ModelError::file(&path.display().to_string(), "not a regular file"));
+            return Err(ModelError::file(&path.display().to_string(), "the path is not a regular file"));
         }
         if meta.len() == 0 {
             return Err(ModelError::file(&path.display().to_string(), "the file is empty"));
@@ -63,7 +63,7 @@ impl Mapping {
         // and file-backed, so a later read sees the file's bytes as before.
         let released = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
         if let Err(error) = released {
-            // Harmless, except that the pages stay resident.
+            // A failed `madvise` is harmless, except that the pages stay resident.
             tracing::debug!(file = self.name(), %error, "failed to release mapped pages");
         }
     }

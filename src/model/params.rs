@@ -137,8 +137,8 @@ impl OptionalParams {
         }
     }
 
-    /// Lists the model's parameters with their shapes, in load order. The largest come first: a tensor is resident
-    /// twice while it is loaded (mapped and packed), and that peak should not add to all the other weights.
+    /// Lists the model's parameters with their shapes, in load order. The largest come first, while little else is
+    /// loaded, because a tensor is in memory twice during loading: in the file mapping and in the device's layout.
     pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
         let experts = |layer| {
             let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);

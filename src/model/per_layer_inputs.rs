@@ -3,19 +3,19 @@
 
 use crate::device::{self, Device, Norm};
 
-/// Model-wide weights that compute the inputs of all layers.
+/// Model-wide weights that compute the per-layer input embeddings of all layers.
 pub struct PerLayerInputs<D: Device> {
-    /// Input size per layer.
+    /// Embedding size per layer.
     pub width: usize,
-    /// `[vocab, layers · width]`.
+    /// Embedding table, `[vocab, layers · width]`.
     pub table: D::Matrix,
-    /// `[layers · width, hidden]`.
+    /// Projection of the token embedding, `[layers · width, hidden]`.
     pub context: D::Matrix,
-    /// `[width]`.
+    /// RMSNorm weights for the projected token embedding, `[width]`.
     pub norm: D::Vector,
 }
 
-/// A layer's weights for adding its input to the residual stream.
+/// A layer's weights for adding its per-layer input embedding to the residual stream.
 pub struct PerLayerInputBlock<D: Device> {
     pub gate: D::Matrix,
     pub projection: D::Matrix,
@@ -24,10 +24,10 @@ pub struct PerLayerInputBlock<D: Device> {
 
 /// Activations of one step.
 pub struct Scratch<D: Device> {
-    /// f32 `[rows, layers · width]`.
+    /// The input embeddings of all layers, f32 `[rows, layers · width]`.
     inputs: D::Buffer,
     context: D::Buffer,
-    /// `[rows, width]`.
+    /// Output of one layer's gate projection, `[rows, width]`.
     gate: D::Buffer,
     gated: D::Buffer,
 }
@@ -43,7 +43,7 @@ impl<D: Device> PerLayerInputs<D> {
         })
     }
 
-    /// Computes the inputs of all layers. `residual` holds the step's token embeddings; `x` is scratch.
+    /// Computes the input embeddings of all layers. `residual` holds the step's token embeddings; `x` is scratch.
     pub fn prepare(
         &self,
         device: &mut D,
@@ -64,7 +64,7 @@ impl<D: Device> PerLayerInputs<D> {
 }
 
 impl<D: Device> PerLayerInputBlock<D> {
-    /// Gates, projects and normalizes the input of `layer`, and adds it to `residual`. `x` is scratch.
+    /// Gates, projects and normalizes the input embedding of `layer`, and adds it to `residual`. `x` is scratch.
     pub fn run(
         &self,
         device: &mut D,

@@ -15,11 +15,11 @@ pub enum RopeScaling {
         /// ≥ 1 in practice, > 0 always.
         factor: f64,
     },
-    /// Only the highest-frequency pairs of each head are rotated (Gemma 4).
+    /// Only the highest-frequency dimension pairs of each head are rotated (Gemma 4).
     Proportional {
         /// Divisor of the frequencies.
         factor: f64,
-        /// Fraction of the pairs that is rotated (`partial_rotary_factor`).
+        /// Fraction of the dimension pairs that is rotated (`partial_rotary_factor`).
         fraction: f64,
     },
     /// Llama 3.1: low frequencies are divided by `factor`, high ones are kept, and the band between is interpolated.
@@ -42,16 +42,16 @@ pub enum RopeScaling {
         /// A dimension with fewer rotations than this over `original` positions is fully scaled.
         beta_slow: f64,
         original: f64,
-        /// Round the ends of the ramp to whole dimensions.
+        /// Round the ends of YaRN's interpolation ramp to whole dimensions.
         truncate: bool,
     },
     /// Each frequency is divided by its own factor (GGUF's `rope_freqs`).
     Factors(Vec<f32>),
     /// LongRoPE (arXiv 2402.13753): two sets of per-frequency divisors.
     LongRope {
-        /// Used for contexts longer than `original`.
+        /// Frequency divisors for contexts longer than `original`.
         long: Vec<f32>,
-        /// Used for contexts of up to `original` tokens.
+        /// Frequency divisors for contexts of up to `original` tokens.
         short: Vec<f32>,
         /// Multiplier of cos and sin.
         attention_factor: f64,
@@ -76,7 +76,7 @@ pub fn yarn_mscale(factor: f64, mscale: f64) -> f64 {
     if factor <= 1.0 { 1.0 } else { 0.1 * mscale * factor.ln() + 1.0 }
 }
 
-/// Computes the inverse frequencies of the `head_dim / 2` pairs in f64, and rounds them once.
+/// Computes RoPE's `head_dim / 2` inverse frequencies in f64, and rounds them to f32 once.
 pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: bool) -> Rope {
     let dim = head_dim as f64;
     let unscaled = (0..head_dim / 2).map(|i| theta.powf(-2.0 * i as f64 / dim));

@@ -1,7 +1,7 @@
 //! Structured output: computes the mask of tokens that a grammar allows next, using llguidance.
 //!
-//! The ingress compiles a grammar and sends it as text to a remote runner, which compiles it again. The matcher's state
-//! follows from the generated tokens, so a request can resume on another node.
+//! The node that receives a request compiles its grammar. If another node runs the request, the grammar is sent as text
+//! and compiled again. The matcher's state follows from the generated tokens, so a request can resume elsewhere.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -38,7 +38,7 @@ impl Constraint {
     pub fn matcher(&self, generated: &[u32]) -> Option<GrammarMatcher> {
         let start = self.start.as_ref()?;
         let mut matcher = start.lock().unwrap_or_else(PoisonError::into_inner).deep_clone();
-        // An error is sticky: the next mask computation reports it.
+        // The matcher keeps any error, and the next `next_token_mask` call reports it.
         let _ = matcher.consume_tokens(generated);
         Some(GrammarMatcher { matcher })
     }
@@ -106,7 +106,7 @@ impl GrammarCompiler {
         let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
         let mut factory = ParserFactory::new_simple(&env)?;
         factory.quiet();
-        // Error messages are returned to clients.
+        // Keep llguidance's error messages short, because they are returned to clients.
         factory.limits_mut().verbose_errors = false;
         Ok(factory)
     }

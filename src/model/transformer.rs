@@ -48,7 +48,7 @@ pub struct Transformer<D: Device> {
 
 impl<D: Device> Transformer<D> {
     /// Loads all weights, then allocates activations for steps of up to `max_rows` rows and `max_logits` rows of
-    /// logits. Each parameter's mapped pages are released once it is packed, so the weights are never resident twice.
+    /// logits. Each parameter's mapped pages are released once it is loaded, so the weights are never resident twice.
     /// `progress` is called with the bytes loaded so far.
     pub fn load(
         device: &mut D,
@@ -67,8 +67,8 @@ impl<D: Device> Transformer<D> {
             device.reserve_rope(local)?;
         }
         let mut loader = Loader::new(device, source, config, max_rows, &mut progress);
-        // Load the largest tensors first: a tensor is resident twice while it is packed, and that peak should not add
-        // to all the other weights.
+        // Load the largest tensors first, while little else is loaded: during loading a tensor is in memory twice, in
+        // the file mapping and in the device's layout.
         let embedding = loader.matrix(&[Param::Embedding])?;
         let lm_head = if config.tied_embeddings { None } else { Some(loader.matrix(&[Param::LmHead])?) };
         let layers = (0..config.layers).map(|layer| loader.layer(layer)).collect::<Result<Vec<_>, _>>()?;
@@ -163,7 +163,8 @@ impl<D: Device> Transformer<D> {
         for (index, layer) in self.layers.iter().enumerate() {
             let _layer = range(c"layer");
             let heads = row_heads(config, index);
-            let attn = s.attn.iter_mut().find(|known| known.heads == heads).expect("all layouts exist");
+            let attn =
+                s.attn.iter_mut().find(|known| known.heads == heads).expect("every QKV layout has attention buffers");
             device.linear(&s.normed, rows, &layer.qkv, layer.qkv_bias.as_ref(), &mut attn.qkv);
             attend(device, pool, hook, config, layer, index, attn, local);
             if let Some(sinks) = &layer.sinks {
@@ -171,8 +172,9 @@ impl<D: Device> Transformer<D> {
             }
             project_output(device, rows, layer, config.norm_eps, &attn.attn_out, &mut s.normed, &mut s.residual);
             let next = self.layers.get(index + 1).map(|next| norm(&next.attention_norm));
-            // After the last attention, a row is needed only for its logits, and most prefill rows have none, so gather
-            // the logit rows first. Not with per-layer inputs, which are indexed by the step's rows.
+            // After the last layer's attention, only the rows that produce logits are needed (few, in a prefill), so
+            // gather them before the MLP. Per-layer input embeddings prevent this: they are indexed by the original
+            // row.
             gathered = next.is_none() && logits < rows && layer.per_layer_input.is_none();
             if !gathered {
                 run_mlp(device, Rows::All(rows), config, layer, index, next, s);
@@ -207,8 +209,8 @@ impl<D: Device> Transformer<D> {
         device.download(&self.scratch.normed, rows, to)
     }
 
-    /// Samples tokens from the last step's logits on the device; [`Device::chosen`] returns them. Returns false if the
-    /// device leaves sampling to the host.
+    /// Samples tokens from the last step's logits on the device; [`Device::read_sampled`] returns them. Returns false
+    /// if the device leaves sampling to the host.
     pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
         device.sample(&mut self.scratch.logits, params)
     }

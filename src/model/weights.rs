@@ -17,7 +17,7 @@ pub enum Param {
     TokenInputs,
     /// Projection from the token embedding to the per-layer inputs `[layers · width, hidden]` (Gemma 4).
     ContextInputs,
-    /// RMSNorm of that projection, applied to each layer's slice `[width]` (Gemma 4).
+    /// RMSNorm of the `ContextInputs` projection, applied to each layer's slice `[width]` (Gemma 4).
     InputsNorm,
     /// A parameter of the layer with this index.
     Layer(usize, LayerParam),
@@ -82,7 +82,7 @@ pub enum LayerParam {
     InputGate,
     /// Projection from the gated per-layer input to the residual stream `[hidden, width]`.
     InputProjection,
-    /// RMSNorm of that projection's output.
+    /// RMSNorm of the output of `InputProjection`.
     InputPostNorm,
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Block {
     pub content: String,
 }
 
-/// A change to the last block.
+/// A change to the last output block (reasoning, text or tool call).
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
     Start,
@@ -25,7 +25,7 @@ pub(super) enum Change {
     Stop,
 }
 
-/// The blocks so far.
+/// The reasoning, text and tool call blocks of a response so far.
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     pub all: Vec<Block>,
@@ -60,7 +60,7 @@ impl Blocks {
         }
     }
 
-    /// Closes the last block if it is still open.
+    /// Closes the last output block if it is still open.
     pub(super) fn end(&mut self, on_change: &mut impl FnMut(Change, usize, &Block)) {
         if std::mem::take(&mut self.open) {
             self.notify(Change::Stop, on_change);

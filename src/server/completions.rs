@@ -44,7 +44,7 @@ impl Prompt {
             }
         }
         decoded += stream.finish().chars().count();
-        // Some tokenizers prepend a space.
+        // The decoded tokens can be longer than the prompt text, because some tokenizers prepend a space.
         let text_len = self.text.chars().count();
         let before = decoded.saturating_sub(text_len);
         self.offsets.iter_mut().for_each(|offset| *offset = offset.saturating_sub(before).min(text_len));

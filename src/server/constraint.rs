@@ -97,9 +97,10 @@ fn tighten_schema(schema: &mut Value, close: bool) {
             let has_properties = map.contains_key("properties");
             for (name, inner) in map.iter_mut() {
                 match name.as_str() {
-                    // These hold values, not schemas.
+                    // These JSON Schema keywords hold literal values, not subschemas.
                     "const" | "enum" | "default" | "examples" => {}
-                    // These subschemas apply to the same object, so closing one would forbid the others' properties.
+                    // These subschemas apply to the same object, so forbidding unlisted properties in one would reject
+                    // those that the others list.
                     "allOf" | "if" | "then" | "else" | "not" => tighten_schema(inner, false),
                     "anyOf" | "oneOf" => tighten_schema(inner, close && !has_properties),
                     _ => tighten_schema(inner, close),
@@ -154,7 +155,7 @@ fn response_format(format: &Map<String, Value>) -> Result<Option<StructuredOutpu
     match format.get("type") {
         Some(Value::String(kind)) => match kind.as_str() {
             "text" => Ok(None),
-            // llama-server accepts a schema here.
+            // llama-server accepts a `schema` with type `json_object` too.
             "json_object" => {
                 let schema = format.get("schema").filter(|schema| !schema.is_null()).cloned();
                 Ok(Some(StructuredOutput::json(FIELD, &schema.unwrap_or_else(object))))

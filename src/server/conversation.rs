@@ -97,7 +97,8 @@ impl Conversation {
             ("tools", self.chat.tools.is_some(), without_tools),
             ("documents", self.chat.documents.is_some(), without_documents),
         ] {
-            // A template that fails without the field evidently uses it.
+            // If the prompt is the same without the field, the template ignores it. A render error means that it is
+            // used.
             if given && render(&without).is_ok_and(|without| without.text == prompt.text) {
                 return Err(ApiError::unsupported(field, "this model's chat template ignores it"));
             }

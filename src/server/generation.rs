@@ -10,7 +10,7 @@ use super::stop::{StopMatcher, StopResult};
 use crate::engine::{self, FinishReason, Output, Request};
 use crate::model::sampler::TokenLogprobs;
 
-/// A choice before it is submitted.
+/// One choice (an entry of the response's `choices`) before it is submitted to the engine.
 pub(super) struct ChoiceSpec {
     pub request: Request,
     pub stop: StopOptions,

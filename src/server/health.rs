@@ -95,7 +95,7 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
     found.map(Json).ok_or_else(|| ApiError::unknown_model(&id, &served.name))
 }
 
-/// `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
+/// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
 pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
@@ -130,7 +130,7 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
     })))
 }
 
-/// `{tokens}` to `{prompt}`.
+/// `/detokenize`: maps `{tokens}` to `{prompt}`.
 pub(super) async fn detokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;

@@ -98,7 +98,7 @@ impl Job {
             let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
             let params =
                 OutputParams { stop, min_tokens, prompt_tokens: request.prompt.len(), prompt_logprobs, prompt_only };
-            // A rejection drops the earlier streams, which cancels them.
+            // If the engine rejects this choice, the streams of the earlier choices are dropped, which cancels them.
             streams.push((model.engine.place(request).await?, params));
         }
         let running = Running {
@@ -116,7 +116,7 @@ impl Job {
     }
 }
 
-/// Submitted choices.
+/// The choices of a request that the engine has accepted.
 struct Running {
     text: Arc<dyn TextModel>,
     metrics: Arc<Metrics>,

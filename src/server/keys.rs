@@ -77,7 +77,7 @@ impl KeyFile {
                 Err(error) => tracing::warn!(%error, "cannot reload the API key file; keeping the old keys"),
             }
         }
-        // No early exit, so that timing reveals nothing.
+        // Compare with every key hash, without an early exit, so that timing does not reveal which key matched.
         cache.1.iter().fold(false, |found, hash| found | (*hash == given))
     }
 }

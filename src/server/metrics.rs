@@ -28,7 +28,8 @@ pub struct Latency {
 impl Latency {
     fn new(bounds: &[f64]) -> Self {
         // 1 µs to 1 hour at 3 significant digits is a valid range, so only the allocation could fail.
-        let exact = Hdr::new_with_bounds(1, 3_600_000_000, 3).unwrap_or_else(|_| Hdr::new(3).expect("valid precision"));
+        let exact = Hdr::new_with_bounds(1, 3_600_000_000, 3)
+            .unwrap_or_else(|_| Hdr::new(3).expect("3 digits is a valid precision"));
         Self { buckets: Histogram::new(bounds.iter().copied()), exact: Mutex::new(exact) }
     }
 
@@ -57,7 +58,7 @@ impl Latency {
     }
 }
 
-/// Ignores poisoning: after a panic elsewhere, at worst one sample is missing.
+/// Locks `mutex`, ignoring poisoning: after a panic elsewhere, at worst one latency sample is missing.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

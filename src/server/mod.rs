@@ -126,7 +126,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let (drained, stop) = oneshot::channel::<()>();
     let server = listener.into().serve(router(state.clone()), plaintext_router(state.clone()), async {
-        // The sender is only dropped if this future is dropped.
+        // A receive error means that the whole `serve` future was dropped, so it can be ignored.
         let _ = stop.await;
     });
     let drain = async {

@@ -28,7 +28,7 @@ pub(super) enum MaxTokens {
 
 /// The common fields of a request.
 pub(super) struct Options {
-    /// The caller sets `logprobs`, because the two endpoints use different fields for it.
+    /// `sampling.logprobs` is left to the caller, because chat and completions read it from different fields.
     pub sampling: SamplingParams,
     pub max_tokens: MaxTokens,
     /// The request field that set `max_tokens`, for error messages.
@@ -218,7 +218,7 @@ impl Options {
         Ok(())
     }
 
-    /// The `n` choices of one prompt.
+    /// Builds the engine request and output options of each of the `n` choices for one prompt.
     pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, prompt_logprobs: bool) -> Vec<ChoiceSpec> {
         (0..self.n)
             .map(|index| ChoiceSpec {

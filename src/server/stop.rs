@@ -80,7 +80,7 @@ impl StopMatcher {
         self.take(self.held.len())
     }
 
-    /// Removes the first `len` held bytes and returns those that are not hidden.
+    /// Removes the first `len` bytes of `held` and returns them without the `hidden` ranges (control tokens).
     fn take(&mut self, len: usize) -> String {
         let rest = self.held.split_off(len);
         let taken = std::mem::replace(&mut self.held, rest);

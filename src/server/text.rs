@@ -97,7 +97,7 @@ impl TextModel for ModelText {
     }
 }
 
-/// Holds `None` after `finish`.
+/// An incremental detokenizer. Holds `None` after `finish`.
 struct Detokenizer(Option<DecodeStream>);
 
 impl TextStream for Detokenizer {

@@ -21,7 +21,7 @@ pub use prompt::{Chat, Ending, Prompt};
 
 const DEFAULT: &str = "default";
 const TOOL_USE: &str = "tool_use";
-/// Instruction budget per render. A chat of a thousand messages needs a few hundred thousand instructions.
+/// Limit on minijinja VM instructions per render. A chat of a thousand messages needs a few hundred thousand.
 const FUEL: u64 = 10_000_000;
 
 /// A model's chat template. Cheap to clone, usable from any thread.
@@ -90,7 +90,7 @@ impl ChatTemplate {
             }
         }
         if !templates.iter().any(|(name, _)| *name == DEFAULT) {
-            return Err(error("has no template named \"default\""));
+            return Err(error("the list has no template named \"default\""));
         }
         Self::build(file, templates.into_iter(), special)
     }

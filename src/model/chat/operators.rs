@@ -8,7 +8,7 @@ pub(super) const JOIN: &str = "python_join";
 /// Filter for printf-style formatting; its arguments are the values.
 pub(super) const FORMAT: &str = "python_fill";
 
-/// Returns `template` with the operators replaced by filters.
+/// Returns `template` with the `~` and string `%` operators replaced by filters.
 pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
     if !template.contains(['~', '%']) {
         return template.into();
@@ -36,7 +36,7 @@ pub(super) fn as_filters(template: &str) -> Cow<'_, str> {
             out.push_str(tag);
             continue;
         }
-        // A `-` or `+` at either end is whitespace control.
+        // A `-` or `+` at either end of a Jinja tag is whitespace control.
         let inner = &tag[2..tag.len() - 2];
         let begin = usize::from(inner.starts_with(['-', '+']));
         let end = inner.len() - usize::from(inner.len() > begin && inner.ends_with(['-', '+']));
@@ -87,7 +87,7 @@ fn token(code: &str) -> &str {
     &code[..len.unwrap_or(code.len())]
 }
 
-/// Rewrites the operators in an expression or statement, innermost brackets first.
+/// Rewrites `~` and string `%` in a Jinja expression or statement, innermost brackets first.
 fn rewrite(code: &str) -> String {
     if !code.contains(['~', '%']) {
         return code.to_owned();
@@ -136,7 +136,7 @@ fn is_boundary(item: &str, before: Option<&str>) -> bool {
     match item {
         "and" | "or" | "if" | "else" | "elif" | "set" | "for" | "print" | "do" | "include" | "," | "=" | ":" | "+"
         | "==" | "!=" | "<" | ">" | "<=" | ">=" => true,
-        // `x is not none`, `x is in y`
+        // After `is`, these keywords name a Jinja test, not an operator: `x is not none`, `x is in y`.
         "not" | "in" => before != Some("is"),
         // After another operator, or at the start, `-` is unary.
         "-" => before.is_some_and(|before| !["~", "*", "/", "//", "%", "**"].contains(&before)),

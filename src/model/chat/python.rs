@@ -169,7 +169,8 @@ impl Json {
             return;
         }
         for c in quoted.chars() {
-            // Keep the escape mark unescaped, or the text after it would be encoded as a special token.
+            // Do not JSON-escape `MARK`: it keeps the special token string after it from being tokenized as a special
+            // token.
             if c.is_ascii() || c == MARK {
                 out.push(c);
             } else {

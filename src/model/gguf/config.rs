@@ -93,13 +93,13 @@ impl<'a> Metadata<'_, 'a> {
 
     pub(super) fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
         let Some(value) = self.raw(name) else { return Ok(None) };
-        // Per-layer values are stored as an array. All of them must be equal here.
+        // GGUF stores per-layer values as an array. This key must have the same value in every layer.
         let one = match value {
             Value::Array(array) => {
                 let mut values = array.iter();
                 let first = values.next();
                 if values.any(|v| Some(v) != first) {
-                    return Err(self.error(name, "differs between layers, which is not supported"));
+                    return Err(self.error(name, "the value differs between layers, which is not supported"));
                 }
                 first.and_then(|v| v.as_u64())
             }
@@ -136,7 +136,7 @@ impl<'a> Metadata<'_, 'a> {
     }
 
     pub(super) fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
-        value.ok_or_else(|| self.error(name, "missing"))
+        value.ok_or_else(|| self.error(name, "the key is missing"))
     }
 }
 
@@ -154,7 +154,7 @@ fn show(value: Value<'_>) -> String {
 pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let text = |name: &str| gguf.get(name).and_then(|v| v.as_str());
     let arch = text("general.architecture")
-        .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "missing or not a string"))?;
+        .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "the key is missing or not a string"))?;
     let family = family::detect(gguf, arch)?;
     if let Some(kind) = text("general.type").filter(|kind| *kind != "model") {
         return Err(ModelError::field(gguf.file, "general.type", format!("\"{kind}\" is not a model")));
@@ -207,13 +207,17 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
 
     let embedding = gguf
         .tensor("token_embd.weight")
-        .ok_or_else(|| ModelError::tensor(gguf.file, "token_embd.weight", "missing"))?;
+        .ok_or_else(|| ModelError::tensor(gguf.file, "token_embd.weight", "the tensor is missing"))?;
     let vocab = embedding.dims.get(1).copied().unwrap_or(1);
     if vocab > MAX_DIM {
-        return Err(ModelError::tensor(gguf.file, "token_embd.weight", format!("vocabulary of {vocab} is too large")));
+        return Err(ModelError::tensor(
+            gguf.file,
+            "token_embd.weight",
+            format!("vocabulary size {vocab} is too large"),
+        ));
     }
     if let Some(n) = metadata.count("vocab_size", MAX_DIM)?.filter(|n| *n != vocab) {
-        return Err(metadata.error("vocab_size", format!("{n}, but token_embd.weight has {vocab} rows")));
+        return Err(metadata.error("vocab_size", format!("the value is {n}, but token_embd.weight has {vocab} rows")));
     }
     let (bos, eos) = (id(gguf, "bos", vocab)?, eos(gguf, vocab)?);
     let present = |name: &str| gguf.tensor(&format!("blk.0.{name}")).is_some();
@@ -267,12 +271,14 @@ fn reject_unknown(metadata: &Metadata<'_, '_>, family: Family) -> Result<()> {
     if let Some(value) = metadata.raw("expert_count").filter(|v| v.as_u64() != Some(0))
         && !matches!(family, Family::Mixtral | Family::Qwen3Moe | Family::GptOss | Family::Glm4Moe | Family::Gemma4)
     {
-        return Err(metadata.error("expert_count", format!("{}: this architecture has no experts", show(value))));
+        return Err(metadata
+            .error("expert_count", format!("the value is {}, but this architecture has no experts", show(value))));
     }
     if let Some(value) = metadata.raw("attention.sliding_window").filter(|v| v.as_u64() != Some(0))
         && !matches!(family, Family::Phi3 | Family::Gemma3 | Family::Gemma4 | Family::GptOss)
     {
-        let problem = format!("{}: sliding windows are not supported with this architecture", show(value));
+        let problem =
+            format!("the value is {}, but sliding windows are not supported with this architecture", show(value));
         return Err(metadata.error("attention.sliding_window", problem));
     }
     if metadata.raw("attention.causal").is_some_and(|v| v.as_bool() != Some(true)) {
@@ -327,7 +333,9 @@ fn rotary(
     let kind = match metadata.raw("rope.scaling.type") {
         None => None,
         Some(Value::Str(kind)) => Some(kind),
-        Some(other) => return Err(metadata.error("rope.scaling.type", format!("not a string: {}", show(other)))),
+        Some(other) => {
+            return Err(metadata.error("rope.scaling.type", format!("the value is not a string: {}", show(other))));
+        }
     };
     let factor = metadata.positive("rope.scaling.factor")?.or(metadata.positive("rope.scale_linear")?).unwrap_or(1.0);
     let factors = |name| rope_factors(metadata.gguf, name, head_dim);
@@ -339,7 +347,7 @@ fn rotary(
     }
     let factors = factors("rope_freqs.weight")?;
     let scaling = match (kind, factors) {
-        // A factor without a type means linear.
+        // A RoPE scaling factor without `rope.scaling.type` means linear scaling.
         (None | Some("none" | "linear"), Some(factors)) if kind == Some("none") || factor == 1.0 => {
             RopeScaling::Factors(factors)
         }
@@ -368,18 +376,19 @@ fn rotary(
     Ok((theta, scaling))
 }
 
-/// Reads a tensor of per-frequency divisors. GGUF stores Llama 3.1's RoPE scaling this way, as `rope_freqs.weight`.
+/// Reads a tensor of RoPE frequency divisors. GGUF stores Llama 3.1's RoPE scaling this way, as `rope_freqs.weight`.
 fn rope_factors(gguf: &Gguf<'_>, name: &str, head_dim: usize) -> Result<Option<Vec<f32>>> {
     let Some(tensor) = gguf.tensor(name) else { return Ok(None) };
     let error = |problem: String| ModelError::tensor(gguf.file, name, problem);
     if tensor.kind_name() != "F32" || tensor.dims != [head_dim / 2] {
-        let problem = format!("is {} {:?}; expected F32 [{}]", tensor.kind_name(), tensor.dims, head_dim / 2);
+        let problem =
+            format!("the tensor is {} {:?}; expected F32 [{}]", tensor.kind_name(), tensor.dims, head_dim / 2);
         return Err(error(problem));
     }
-    let bytes = gguf.bytes(tensor).ok_or_else(|| error("extends past the end of the file".into()))?;
+    let bytes = gguf.bytes(tensor).ok_or_else(|| error("the data extends past the end of the file".into()))?;
     let factors: Vec<f32> = bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect();
     match factors.iter().find(|f| !f.is_finite() || **f <= 0.0) {
-        Some(bad) => Err(error(format!("contains {bad}; expected finite numbers above 0"))),
+        Some(bad) => Err(error(format!("the tensor contains {bad}; expected finite numbers above 0"))),
         None => Ok(Some(factors)),
     }
 }

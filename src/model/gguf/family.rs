@@ -68,7 +68,9 @@ pub fn moe_config(metadata: &Metadata<'_, '_>, family: Family, dense_ffn: usize)
     let required = |name: &str| metadata.required(name, metadata.count(name, MAX_EXPERTS)?);
     let (experts, top_k) = (required("expert_count")?, required("expert_used_count")?);
     if top_k > experts {
-        return Err(metadata.error("expert_used_count", format!("{top_k}, but there are {experts} experts")));
+        return Err(
+            metadata.error("expert_used_count", format!("the value is {top_k}, but there are {experts} experts"))
+        );
     }
     let ffn = metadata.count("expert_feed_forward_length", MAX_DIM)?.unwrap_or(dense_ffn);
     // All families except GLM-4.5 renormalize the top-k weights, regardless of the metadata.
@@ -91,7 +93,9 @@ pub fn moe_config(metadata: &Metadata<'_, '_>, family: Family, dense_ffn: usize)
     }
     let normalised = match metadata.raw("expert_weights_norm") {
         None => false,
-        Some(value) => value.as_bool().ok_or_else(|| metadata.error("expert_weights_norm", "not true or false"))?,
+        Some(value) => {
+            value.as_bool().ok_or_else(|| metadata.error("expert_weights_norm", "the value is not true or false"))?
+        }
     };
     let scale = metadata.positive("expert_weights_scale")?.unwrap_or(1.0) as f32;
     Ok(Some(Mixture {
@@ -119,14 +123,14 @@ pub fn softmax_scale(
     })
 }
 
-/// Returns the family's [`Extras`], without the RoPE variants, and the RMSNorm epsilon adjusted from `eps`.
+/// Returns the family's [`Extras`] (`local_rope` and `short_rope` unset) and the RMSNorm epsilon derived from `eps`.
 pub fn extras(metadata: &Metadata<'_, '_>, family: Family, hidden: usize, eps: f64) -> Result<(Extras, f32)> {
     let factor = |name: &str| metadata.positive(name).map(|value| value.unwrap_or(1.0));
     match family {
         Family::Granite => {
             Ok(Extras::granite(factor("embedding_scale")?, factor("residual_scale")?, factor("logit_scale")?, eps))
         }
-        // The converter has already added the offset of 1 to the norm weights.
+        // llama.cpp's converter has already added Gemma's offset of 1 to the RMSNorm weights.
         Family::Gemma3 => {
             let embedding_scale = (hidden as f64).sqrt() as f32;
             Ok((Extras { embedding_scale, gelu: true, ..Extras::default() }, eps as f32))
@@ -154,7 +158,7 @@ pub fn windows(metadata: &Metadata<'_, '_>, family: Family, layers: usize) -> Re
     let Some(window) = window.and_then(|window| u32::try_from(window).ok()).filter(|window| *window > 0) else {
         return Ok(Vec::new());
     };
-    // Every `every`-th layer uses full attention.
+    // One layer in `every` uses full attention; the others use the sliding window.
     let every = match family {
         Family::Gemma3 | Family::Gemma4 => 6,
         Family::GptOss => 2,
@@ -163,7 +167,7 @@ pub fn windows(metadata: &Metadata<'_, '_>, family: Family, layers: usize) -> Re
     if let Some(Value::Array(array)) = metadata.raw("attention.sliding_window_pattern") {
         let sliding: Vec<bool> = array.iter().map(|sliding| sliding.as_bool().unwrap_or(false)).collect();
         if sliding.len() != layers {
-            let problem = format!("{} entries for {layers} layers", sliding.len());
+            let problem = format!("the array has {} entries for {layers} layers", sliding.len());
             return Err(metadata.error("attention.sliding_window_pattern", problem));
         }
         return Ok(sliding.into_iter().map(|sliding| sliding.then_some(window)).collect());

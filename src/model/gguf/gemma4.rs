@@ -18,7 +18,7 @@ pub const FIELDS: &[&str] = &[
     "embedding_length_per_layer_input",
 ];
 
-/// A frequency divisor above this value marks a pair that is not rotated.
+/// A RoPE frequency divisor above this value marks a pair of dimensions that is not rotated.
 const UNROTATED: f32 = 1e20;
 
 /// The settings that vary by layer in Gemma 4.
@@ -27,7 +27,7 @@ pub struct Layers {
     pub ffn: usize,
     /// Head shape of the sliding-window layers.
     pub heads: AttentionShape,
-    /// Without the RoPE variants.
+    /// The caller fills in `local_rope` and `short_rope`.
     pub extras: Extras,
 }
 
@@ -35,10 +35,10 @@ pub struct Layers {
 pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u32>], hidden: usize) -> Result<Layers> {
     let layers = windows.len();
     if layers == 0 {
-        return Err(metadata.error("attention.sliding_window", "missing"));
+        return Err(metadata.error("attention.sliding_window", "the key is missing"));
     }
     let required = |name: &str, limit| metadata.required(name, metadata.count(name, limit)?);
-    // A scalar applies to all layers.
+    // A metadata value that is not an array applies to all layers.
     let by_layer = |name: &str, limit: usize| -> Result<Vec<usize>> {
         let Some(Value::Array(array)) = metadata.raw(name) else { return Ok(vec![required(name, limit)?; layers]) };
         let number = |value: Value<'_>| value.as_u64().and_then(|n| usize::try_from(n).ok());
@@ -46,7 +46,7 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
         let all = all.collect::<Option<Vec<usize>>>().filter(|all| all.len() == layers);
         all.ok_or_else(|| metadata.error(name, format!("expected {layers} integers from 1 to {limit}")))
     };
-    let differs = |name: &str| metadata.error(name, "differs between layers of the same type, which is not supported");
+    let differs = |name: &str| metadata.error(name, "the value differs between layers of the same type: not supported");
 
     let shared_kv = metadata.count_or_zero("attention.shared_kv_layers", MAX_LAYERS)?;
     let kv_windows = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();

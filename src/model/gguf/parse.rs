@@ -191,7 +191,7 @@ fn block(kind: u32) -> Option<(usize, usize)> {
 pub struct Gguf<'a> {
     /// File name, for error messages.
     pub file: &'a str,
-    /// 2 or 3.
+    /// GGUF format version: 2 or 3.
     pub version: u32,
     /// Metadata fields in the file's order.
     pub fields: Vec<(&'a str, Value<'a>)>,
@@ -214,7 +214,7 @@ impl<'a> Gguf<'a> {
         let file = self.bytes.len();
         for tensor in part.tensors {
             if self.by_tensor.insert(tensor.name, self.tensors.len()).is_some() {
-                return Err(ModelError::tensor(part.file, tensor.name, "also appears in an earlier file"));
+                return Err(ModelError::tensor(part.file, tensor.name, "the tensor also appears in an earlier file"));
             }
             self.tensors.push(Tensor { file, ..tensor });
         }
@@ -241,7 +241,7 @@ mod kind {
 pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     let mut reader = Reader { file, bytes, at: 0 };
     if reader.take(4, "the magic number")? != b"GGUF" {
-        return Err(reader.error("not a GGUF file"));
+        return Err(reader.error("this is not a GGUF file: the magic number is wrong"));
     }
     let version = reader.u32("the version")?;
     if version.swap_bytes() == 2 || version.swap_bytes() == 3 {
@@ -264,7 +264,7 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
         })?;
         fields.push((name, value));
         if by_field.insert(name, i).is_some() {
-            return Err(ModelError::field(file, name, "appears twice"));
+            return Err(ModelError::field(file, name, "the key appears twice"));
         }
     }
 
@@ -284,7 +284,7 @@ pub fn parse<'a>(file: &'a str, bytes: &'a [u8]) -> Result<Gguf<'a>> {
     for (i, tensor) in tensors.iter_mut().enumerate() {
         resolve_offset(tensor, file, data, alignment, bytes.len())?;
         if by_tensor.insert(tensor.name, i).is_some() {
-            return Err(ModelError::tensor(file, tensor.name, "appears twice"));
+            return Err(ModelError::tensor(file, tensor.name, "the tensor appears twice"));
         }
     }
     Ok(Gguf { file, version, fields, tensors, by_field, by_tensor, bytes: vec![bytes] })
@@ -306,10 +306,11 @@ fn resolve_offset(tensor: &mut Tensor<'_>, file: &str, data: usize, alignment: u
                 return error(format!("row length {} ends in a partial {} block", tensor.dims[0], tensor.kind_name()));
             }
             let Some(len) = (tensor.elements() / elements).checked_mul(bytes) else {
-                return error(format!("{:?} of {} is too large", tensor.dims, tensor.kind_name()));
+                return error(format!("shape {:?} of type {} is too large", tensor.dims, tensor.kind_name()));
             };
             if len > file_len - start {
-                let problem = format!("needs {len} bytes, the file has {} left; is it truncated?", file_len - start);
+                let problem =
+                    format!("the data needs {len} bytes, the file has {} left; is it truncated?", file_len - start);
                 return error(problem);
             }
             Some(len)
@@ -431,7 +432,7 @@ impl<'a> Reader<'a> {
         let error = |problem: String| ModelError::tensor(self.file, name, problem);
         let rank = self.u32("a tensor's rank")? as usize;
         if rank == 0 || rank > MAX_DIMS {
-            return Err(error(format!("has {rank} dimensions; expected 1 to {MAX_DIMS}")));
+            return Err(error(format!("the tensor has {rank} dimensions; expected 1 to {MAX_DIMS}")));
         }
         let mut dims = Vec::with_capacity(rank);
         let mut elements = 1usize;

@@ -27,7 +27,7 @@ pub(crate) struct Located {
     total: u64,
 }
 
-/// Each parameter's file index and extent.
+/// Each parameter's file index, and its dtype, shape and byte range in that file.
 type Extents = HashMap<Param, (usize, Extent)>;
 
 impl GgufWeights {
@@ -78,7 +78,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             Some(_) => usual,
         };
         let Some(tensor) = gguf.tensor(&name) else {
-            return Err(ModelError::tensor(gguf.file, name, "missing"));
+            return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
         };
         let all = check(gguf.file, tensor, (rows, shape.1), param.is_linear())?;
         let row = all.len / rows;
@@ -106,7 +106,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             continue;
         }
         if layer.is_some() || tensor.name.ends_with(".bias") || tensor.name.contains("norm") {
-            let problem = "unexpected: the model described by the metadata has no such tensor";
+            let problem = "the tensor is unexpected: the model described by the metadata has no such tensor";
             return Err(ModelError::tensor(gguf.file, tensor.name, problem));
         }
         tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
@@ -132,7 +132,7 @@ fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linea
     };
     if !fits {
         let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{cols}, {rows}]") };
-        let problem = format!("shape {:?}, but the metadata requires {expected} (innermost first)", tensor.dims);
+        let problem = format!("found shape {:?}, but the metadata requires {expected} (innermost first)", tensor.dims);
         return Err(ModelError::tensor(file, tensor.name, problem));
     }
     Ok(Extent { dtype, rows, cols, start: tensor.start, len })

@@ -74,7 +74,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
     });
     let by_class = by_class.transpose()?;
     let Some(kind) = fields.string("model_type")? else {
-        return by_class.map(|f| f.2).ok_or_else(|| fields.error("model_type", "missing"));
+        return by_class.map(|f| f.2).ok_or_else(|| fields.error("model_type", "the field is missing"));
     };
     let found = FAMILIES.iter().find(|f| f.0 == kind).ok_or_else(|| {
         let supported = names(|f| f.0, MULTIMODAL.map(|f| f.0));
@@ -238,7 +238,7 @@ pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
     })
 }
 
-/// Returns the family's [`Extras`], without the RoPE variants, and the RMSNorm epsilon adjusted from `eps`.
+/// Returns the family's [`Extras`] (`local_rope` and `short_rope` unset) and the RMSNorm epsilon derived from `eps`.
 pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> Result<(Extras, f32)> {
     let factor = |name: &str| fields.positive(name).map(|value| value.unwrap_or(1.0));
     match family {

@@ -20,7 +20,7 @@ pub use quantization::check_modelopt;
 
 /// Sanity limit on the number of layers.
 pub(crate) const MAX_LAYERS: usize = 4096;
-/// Sanity limit on any width, vocabulary size or context length. Two of them times an element size fit in a u64.
+/// Sanity limit on any width, vocabulary size or context length, so that a matrix's size in bytes fits in a u64.
 pub(crate) const MAX_DIM: usize = 1 << 28;
 /// Sanity limit on the head dimension.
 pub(crate) const MAX_HEAD_DIM: usize = 8192;
@@ -278,7 +278,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
     match family {
         Family::Llama | Family::Granite | Family::Glm4 | Family::Glm4Moe => {
             if window.is_some() {
-                return Err(fields.error("sliding_window", "not supported for this model_type"));
+                return Err(fields.error("sliding_window", "sliding windows are not supported for this model_type"));
             }
             if types.is_some_and(|t| t.contains(&true)) {
                 return Err(fields.error("layer_types", "sliding attention is not supported for this model_type"));
@@ -296,7 +296,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
             let pattern = ["sliding_window_pattern", "_sliding_window_pattern"];
             let pattern = pattern.iter().find(|name| fields.has(name)).map(|name| fields.count(name, MAX_LAYERS));
             let every = pattern.transpose()?.flatten().unwrap_or(6).max(1);
-            // By default, every `every`-th layer uses full attention.
+            // By default, one layer in `every` uses full attention and the others use the sliding window.
             let types = types.unwrap_or_else(|| (1..=layers).map(|layer| layer % every != 0).collect());
             Ok(types.into_iter().map(|sliding| window.filter(|_| sliding)).collect())
         }
@@ -326,7 +326,8 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
             }
             match window.filter(|_| on) {
                 None if types.as_ref().is_some_and(|t| t.contains(&true)) => {
-                    Err(fields.error("layer_types", "has sliding_attention, but use_sliding_window is not true"))
+                    Err(fields
+                        .error("layer_types", "the list has sliding_attention, but use_sliding_window is not true"))
                 }
                 None => Ok(Vec::new()),
                 Some(window) => Ok(match types {
@@ -352,7 +353,7 @@ fn layer_types(fields: &Fields<'_>, layers: usize) -> Result<Option<Vec<bool>>> 
         Some(other) => return Err(fields.error("layer_types", format!("expected a list, found {}", show(other)))),
     };
     if list.len() != layers {
-        return Err(fields.error("layer_types", format!("{} entries for {layers} layers", list.len())));
+        return Err(fields.error("layer_types", format!("the list has {} entries for {layers} layers", list.len())));
     }
     let types = list.iter().map(|kind| match kind.as_str() {
         Some("full_attention") => Ok(false),
@@ -412,7 +413,7 @@ fn rotary(
         let Some(given) = rope.number("partial_rotary_factor")?.filter(|_| family != Family::Gemma4) else { continue };
         let dims = given * head_dim as f64;
         if given != 1.0 && !matches!(family, Family::Glm4 | Family::Glm4Moe | Family::Phi3) {
-            let problem = format!("{given}: partial RoPE is not supported for this model_type");
+            let problem = format!("the value is {given}, but partial RoPE is not supported for this model_type");
             return Err(rope.error("partial_rotary_factor", problem));
         }
         if !(2.0..=head_dim as f64).contains(&dims) || !(dims as usize).is_multiple_of(2) {
@@ -433,7 +434,7 @@ fn rotary(
         && [long, short].iter().any(|factors| factors.len() != rotary_dim / 2)
     {
         let problem =
-            format!("{} long and {} short factors; expected {} each", long.len(), short.len(), rotary_dim / 2);
+            format!("found {} long and {} short factors; expected {} each", long.len(), short.len(), rotary_dim / 2);
         return Err(fields.error("rope_scaling", problem));
     }
     Ok((theta, rotary_dim, scaling))
@@ -535,7 +536,7 @@ fn scaling(fields: &Fields<'_>, family: Family, inner: &Fields<'_>, max_position
     })
 }
 
-/// Reads a list of per-frequency divisors.
+/// Reads a list of RoPE frequency divisors.
 fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
     let list = fields.required(name, fields.raw(name))?;
     let factor = |value: &Value| value.as_f64().map(|x| x as f32).filter(|x| x.is_finite() && *x > 0.0);
@@ -543,8 +544,8 @@ fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
     factors.ok_or_else(|| fields.error(name, format!("expected numbers above 0, found {}", show(list))))
 }
 
-/// Collects the EOS tokens of both files, from the text and the top-level configuration. A chat model's end-of-turn
-/// token is often listed in only one of them.
+/// Collects the EOS tokens of `config.json` (top level and `text_config`) and `generation_config.json`. A chat model's
+/// end-of-turn token is often listed in only one of them.
 fn eos(
     configured: [Option<&Fields<'_>>; 2],
     generation: Option<&Value>,

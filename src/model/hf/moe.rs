@@ -40,7 +40,8 @@ pub fn read(fields: &Fields<'_>, family: Family, layers: usize, ffn: usize) -> R
         Family::Glm4Moe => {
             for name in ["n_group", "topk_group"] {
                 if let Some(groups) = fields.count(name, MAX_EXPERTS)?.filter(|n| *n != 1) {
-                    return Err(fields.error(name, format!("{groups}: grouped expert routing is not supported")));
+                    return Err(fields
+                        .error(name, format!("{groups} is not supported: grouped expert routing is not implemented")));
                 }
             }
             let scale = fields.positive("routed_scaling_factor")?.unwrap_or(1.0) as f32;

@@ -14,7 +14,7 @@
 //!
 //! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
 //!
-//! In every FP8 format a weight is `code · scale`, also with `weight_scale_inv`. Unquantized layers are recognized by
+//! In every FP8 format a weight is `fp8 · scale`, also with `weight_scale_inv`. Unquantized layers are recognized by
 //! their dtype, so `ignore` and `modules_to_not_convert` are not read. Settings for quantizing activations
 //! (`activation_scheme`, `input_activations`, `input_scale`) and the KV cache (`kv_cache_scheme`, `k_scale`) are
 //! ignored too: they only round values to FP8, and the result is more accurate without them.
@@ -67,7 +67,7 @@ pub fn check_modelopt(file: &Value) -> Result<()> {
     let fields = Fields::new("hf_quant_config.json", file)?;
     match fields.object("quantization")? {
         Some(inner) => check_quant_algo(&inner),
-        None => Err(fields.error("quantization", "missing")),
+        None => Err(fields.error("quantization", "the field is missing")),
     }
 }
 
@@ -111,7 +111,9 @@ fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
 fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
     reject_transforms(config)?;
     let default_format = compressed_format(config)?;
-    let Some(groups) = config.object("config_groups")? else { return Err(config.error("config_groups", "missing")) };
+    let Some(groups) = config.object("config_groups")? else {
+        return Err(config.error("config_groups", "the field is missing"));
+    };
     let mut packing = Packing::None;
     for (name, _) in groups.iter() {
         let Some(group) = groups.object(name)? else { continue };

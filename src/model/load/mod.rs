@@ -69,9 +69,12 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
     }
     match files.as_slice() {
         [file] => open_gguf(file),
-        [] => Err(ModelError::file(&path.display().to_string(), "has neither a config.json nor a .gguf file")),
+        [] => Err(ModelError::file(
+            &path.display().to_string(),
+            "the directory has neither a config.json nor a .gguf file",
+        )),
         _ => {
-            let problem = format!("has {} .gguf files; give the path of one of them", files.len());
+            let problem = format!("the directory has {} .gguf files; give the path of one of them", files.len());
             Err(ModelError::file(&path.display().to_string(), problem))
         }
     }
@@ -98,7 +101,8 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
     let is_config = path.is_file() && path.extension().is_some_and(|extension| extension == "json");
     if is_config && path.file_name().is_some_and(|name| name != "config.json") {
         // Ignore the other files in the directory: they may belong to another model.
-        let config = read_json(path)?.ok_or_else(|| ModelError::file(&path.display().to_string(), "not found"))?;
+        let config =
+            read_json(path)?.ok_or_else(|| ModelError::file(&path.display().to_string(), "the file was not found"))?;
         let parsed = hf::parse(&config, None)?;
         return Ok(Some(ModelFiles {
             config: parsed.model,
@@ -124,7 +128,7 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
 
 fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     let config = read_json(&dir.join("config.json"))?
-        .ok_or_else(|| ModelError::file(&dir.display().to_string(), "has no config.json"))?;
+        .ok_or_else(|| ModelError::file(&dir.display().to_string(), "the directory has no config.json"))?;
     let generation = read_json(&dir.join("generation_config.json"))?;
     let mut parsed = hf::parse(&config, generation.as_ref())?;
     if let Some(file) = read_json(&dir.join("hf_quant_config.json"))? {
@@ -139,7 +143,8 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     let is_embedding_model = is_embedding_model(dir)?;
     // An embedding model's checkpoint has no LM head, regardless of its configuration.
     parsed.model.tied_embeddings |= is_embedding_model;
-    // In a multimodal model the top-level and text configurations may disagree; the tensors decide.
+    // In a multimodal model, the top-level and text configurations may disagree on tied embeddings, so look for an
+    // `lm_head` tensor.
     if weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
         parsed.model.tied_embeddings = !has_lm_head(dir)?;
     }
@@ -187,7 +192,7 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
     let count = parsed.get("split.count").and_then(|count| count.as_u64()).unwrap_or(1).max(1);
     if count != files.len() as u64 {
         let problem = format!(
-            "{count}, but found {} file(s); the parts of a split model must be named NAME-00001-of-{count:05}.gguf",
+            "expected {count} files, but found {}; a split model's files must be named NAME-00001-of-{count:05}.gguf",
             files.len()
         );
         return Err(ModelError::field(mapping.name(), "split.count", problem));
@@ -222,7 +227,7 @@ pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
         // Some editors write a byte order mark.
         Ok(text) => serde_json::from_slice(&quote_infinity(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text)))
             .map(Some)
-            .map_err(|e| ModelError::file(&path.display().to_string(), format!("not valid JSON: {e}"))),
+            .map_err(|e| ModelError::file(&path.display().to_string(), format!("the file is not valid JSON: {e}"))),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(ModelError::io(path, e)),
     }

@@ -1,6 +1,6 @@
 //! FP4 (E2M1) weights, with two adjacent elements per byte.
 //!
-//! | | codes `[out, in / 2]` | `weight_scale` | per-tensor scale |
+//! | | FP4 values `[out, in / 2]` | `weight_scale` | per-tensor scale |
 //! |---|---|---|---|
 //! | NVFP4, llm-compressor | `weight_packed` | E4M3 per 16 input features | `weight_global_scale`, a divisor |
 //! | NVFP4, Model Optimizer | `weight` | E4M3 per 16 input features | `weight_scale_2`, a multiplier |
@@ -27,7 +27,7 @@ enum ScaleKind {
     Multiplied(f32),
     /// One FP8 scale per 16 elements, divided by this per-tensor scale.
     Divided(f32),
-    /// One exponent per 32 elements.
+    /// One power-of-two scale per 32 elements, stored as its exponent (MXFP4).
     Exponents,
 }
 

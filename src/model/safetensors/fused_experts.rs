@@ -17,14 +17,14 @@ const BLOCK: usize = 32;
 #[derive(Clone, Debug)]
 pub(super) struct ExpertSlice {
     expert: usize,
-    /// Output features per expert in the tensor. The parameter has every `step`-th, starting at `first`.
+    /// Output features per expert in the fused tensor. The parameter consists of features `first`, `first + step`, ...
     outs: usize,
     first: usize,
     step: usize,
     rows: usize,
     ins: usize,
     values: TensorRef,
-    /// Present for MXFP4.
+    /// The exponents of the block scales; present only for MXFP4.
     exponents: Option<TensorRef>,
 }
 
@@ -90,7 +90,8 @@ pub(super) fn find(
     };
     let expert = expert as usize;
     let slice = ExpertSlice { expert, outs, first, step, rows, ins, values, exponents };
-    // The parameter's bytes are interleaved with others, so its extent is an equally large share of the expert's.
+    // Gate and up features are interleaved, so the parameter has no contiguous byte range. Assign it an equal share of
+    // the expert's bytes.
     let (expert_len, len) = (values.len() / experts, values.len() / experts / step);
     let start = expert * expert_len + first * len;
     let shape = if bias { (1, rows) } else { (rows, ins) };

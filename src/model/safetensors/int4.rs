@@ -1,5 +1,5 @@
-//! INT4 weights from GPTQ, AWQ and llm-compressor: 4-bit codes, with a scale and a zero point per group of input
-//! features. A weight is `(code − zero) · scale`.
+//! INT4 weights from GPTQ, AWQ and llm-compressor: 4-bit quantized values ("codes"), with a scale and a zero point per
+//! group of input features. A weight is `(code − zero) · scale`.
 //!
 //! | | codes, eight per i32 | scales | zero points |
 //! |---|---|---|---|
@@ -54,7 +54,7 @@ pub(super) struct Int4Weight {
     codes: TensorRef,
     scales: TensorRef,
     zeros: Option<TensorRef>,
-    /// `g_idx`: the group of each input feature, for activation reordering.
+    /// `g_idx`: the quantization group of each input feature, for GPTQ's activation reordering.
     order: Option<TensorRef>,
 }
 
@@ -85,11 +85,11 @@ pub(super) fn find(
         _ => [ins / 8, outs],
     };
     let code_ref = tensors.required(&codes, &[Dtype::I32], &shape)?;
-    // The number of groups is known only from the shape of the scales.
+    // The number of quantization groups is known only from the shape of the scales.
     let groups = tensors.found.get(&scales).and_then(|t| t.shape.get(usize::from(by_out)).copied()).unwrap_or(1);
     if !(1..=ins / BLOCK).contains(&groups) || !ins.is_multiple_of(groups * BLOCK) {
         return error(format!(
-            "{groups} scales for {ins} input features; the group size must be a multiple of {BLOCK}"
+            "found {groups} scales for {ins} input features; the group size must be a multiple of {BLOCK}"
         ));
     }
     let scale_ref = tensors.required(&scales, &FLOATS, &if by_out { [outs, groups] } else { [groups, outs] })?;
@@ -114,7 +114,7 @@ pub(super) fn find(
     Ok(Some(RepackPlan { repack: Repack::Int4(weight), file, extent, used }))
 }
 
-/// Extracts the 4-bit code `index` (0 to 7) from a word.
+/// Extracts the 4-bit value `index` (0 to 7) from a packed 32-bit word.
 fn nibble(word: u32, index: usize) -> u8 {
     (word >> (4 * index) & 15) as u8
 }
@@ -145,7 +145,8 @@ impl Int4Weight {
         let order = self.order.map(|order| order.data(files));
         let order = order.filter(|order| (0..self.ins).any(|i| order.word(i) as usize != i / size));
         if let Some(order) = order {
-            // Adjacent features belong to different groups, which Q4_1 cannot express: dequantize to f16.
+            // With `g_idx`, adjacent input features have different scales, which Q4_1 cannot express: dequantize to
+            // f16.
             let rows = par_fill_rows(self.rows, 2 * self.ins, &|row, bytes| {
                 let out = self.first + row;
                 for (i, value) in bytes.as_chunks_mut::<2>().0.iter_mut().enumerate() {
@@ -164,7 +165,7 @@ impl Int4Weight {
                 bytes[..2].copy_from_slice(&f16::from_f32(scale).to_le_bytes());
                 bytes[2..4].copy_from_slice(&f16::from_f32(-f32::from(zero) * scale).to_le_bytes());
                 if matches!(self.packing, Packing::Compressed) {
-                    // Fast path: in this layout a block's codes are contiguous.
+                    // Fast path: in this layout the 4-bit values of one Q4_1 block are contiguous.
                     let half = |word: usize| {
                         let at = (out * self.ins + first) / 8 + word;
                         u64::from(codes.word(at)) | u64::from(codes.word(at + 1)) << 32

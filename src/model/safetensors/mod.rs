@@ -36,7 +36,7 @@ pub struct SafetensorsWeights {
     total: u64,
 }
 
-/// Each parameter's file index and extent.
+/// Each parameter's file index, and its dtype, shape and byte range in that file.
 type Extents = HashMap<Param, (usize, Extent)>;
 
 /// A file's name and bytes.
@@ -118,15 +118,15 @@ fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let text = match std::fs::read(&index) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            let problem = "has neither model.safetensors nor model.safetensors.index.json";
+            let problem = "the directory has neither model.safetensors nor model.safetensors.index.json";
             return Err(ModelError::file(&dir.display().to_string(), problem));
         }
         Err(e) => return Err(ModelError::io(&index, e)),
     };
-    let json: serde_json::Value =
-        serde_json::from_slice(&text).map_err(|e| ModelError::file(&name, format!("not valid JSON: {e}")))?;
+    let json: serde_json::Value = serde_json::from_slice(&text)
+        .map_err(|e| ModelError::file(&name, format!("the file is not valid JSON: {e}")))?;
     let map = json.get("weight_map").and_then(|m| m.as_object());
-    let map = map.ok_or_else(|| ModelError::field(&name, "weight_map", "missing or not an object"))?;
+    let map = map.ok_or_else(|| ModelError::field(&name, "weight_map", "the field is missing or not an object"))?;
     let mut shards = BTreeSet::new();
     for (tensor, shard) in map {
         let shard = shard.as_str().filter(|s| !s.is_empty() && !s.contains('/') && !s.contains('\\') && *s != "..");
@@ -136,7 +136,7 @@ fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
         shards.insert(shard);
     }
     if shards.is_empty() {
-        return Err(ModelError::field(&name, "weight_map", "is empty"));
+        return Err(ModelError::field(&name, "weight_map", "the map is empty"));
     }
     Ok(shards.into_iter().map(|shard| dir.join(shard)).collect())
 }
@@ -146,7 +146,7 @@ fn read_header(mapping: &Mapping, file: usize, found: &mut HashMap<String, Tenso
     for (name, tensor) in parse_header(mapping.name(), mapping.bytes())? {
         let duplicate = found.contains_key(&name);
         if duplicate {
-            return Err(ModelError::tensor(mapping.name(), name, "is in more than one shard"));
+            return Err(ModelError::tensor(mapping.name(), name, "the tensor is in more than one shard"));
         }
         found.insert(name, TensorInfo { file, ..tensor });
     }
@@ -155,7 +155,7 @@ fn read_header(mapping: &Mapping, file: usize, found: &mut HashMap<String, Tenso
 
 fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, TensorInfo)>> {
     let parsed = SafeTensors::deserialize(bytes)
-        .map_err(|e| ModelError::file(file, format!("truncated or not a safetensors file: {e}")))?;
+        .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
     let base = bytes.as_ptr() as usize;
     let tensors = parsed.iter().map(|(name, view)| {
         let start = view.data().as_ptr() as usize - base;
@@ -206,7 +206,7 @@ fn assign(
         let Location { tensor: name, first, rows } = location;
         let Some(tensor) = found.get(&name) else {
             let at = files.first().map_or("model.safetensors", |(name, _)| name);
-            return Err(ModelError::tensor(at, name, "missing"));
+            return Err(ModelError::tensor(at, name, "the tensor is missing"));
         };
         let (file, full_shape) = (tensor.file, (rows, shape.1));
         let mut extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?;
@@ -255,7 +255,7 @@ fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usiz
     };
     if !fits {
         let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{rows}, {cols}]") };
-        let problem = format!("shape {:?}, but the configuration requires {expected}", tensor.shape);
+        let problem = format!("found shape {:?}, but the configuration requires {expected}", tensor.shape);
         return Err(ModelError::tensor(file, name, problem));
     }
     if rows.checked_mul(cols).and_then(|n| dtype.bytes(n)) != Some(tensor.len) {
@@ -272,7 +272,11 @@ fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()>
         return Err(ModelError::tensor(file, name, problem));
     }
     if name.ends_with(".bias") || name.contains("norm") {
-        return Err(ModelError::tensor(file, name, "unexpected: the configured model has no such tensor"));
+        return Err(ModelError::tensor(
+            file,
+            name,
+            "the tensor is unexpected: the configured model has no such tensor",
+        ));
     }
     tracing::debug!(file, tensor = name, "ignoring unused tensor");
     Ok(())

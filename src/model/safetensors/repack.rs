@@ -82,7 +82,7 @@ impl Repack {
     }
 }
 
-/// How to repack a parameter, the extent that represents it in its file, and the names of its source tensors.
+/// How to repack a parameter, the file and byte range attributed to it, and the names of its source tensors.
 pub(super) struct RepackPlan {
     pub repack: Repack,
     pub file: usize,
@@ -102,17 +102,18 @@ impl Tensors<'_> {
         let Some(tensor) = self.found.get(name) else { return Ok(None) };
         let error = |problem| Err(ModelError::tensor(self.files[tensor.file].0, name, problem));
         if !dtypes.contains(&tensor.dtype) {
-            return error(format!("dtype {:?}; expected one of {dtypes:?}", tensor.dtype));
+            return error(format!("found dtype {:?}; expected one of {dtypes:?}", tensor.dtype));
         }
         if tensor.shape != shape {
-            return error(format!("shape {:?}, but the configuration requires {shape:?}", tensor.shape));
+            return error(format!("found shape {:?}, but the configuration requires {shape:?}", tensor.shape));
         }
         Ok(Some(TensorRef { file: tensor.file, start: tensor.start, len: tensor.len, dtype: tensor.dtype }))
     }
 
     /// Like [`optional`](Self::optional), but fails if the tensor is missing.
     pub fn required(&self, name: &str, dtypes: &[Dtype], shape: &[usize]) -> Result<TensorRef> {
-        let missing = || ModelError::tensor(self.files.first().map_or("", |(name, _)| name), name, "missing");
+        let missing =
+            || ModelError::tensor(self.files.first().map_or("", |(name, _)| name), name, "the tensor is missing");
         self.optional(name, dtypes, shape)?.ok_or_else(missing)
     }
 
@@ -124,7 +125,7 @@ impl Tensors<'_> {
         let (file, bytes) = self.files[tensor.file];
         let value = bytes.get(tensor.start..).and_then(|bytes| bytes.first_chunk()).map(|b| f32::from_le_bytes(*b));
         let value = value.filter(|value| value.is_finite() && *value > 0.0);
-        value.ok_or_else(|| ModelError::tensor(file, name, "is not a finite number above 0"))
+        value.ok_or_else(|| ModelError::tensor(file, name, "the scale is not a finite number above 0"))
     }
 }
 
@@ -158,7 +159,7 @@ pub(super) fn find(
 }
 
 impl TensorRef {
-    /// Returns the file index and extent that represent a parameter repacked from the bytes `part` of this tensor.
+    /// Returns the file index and [`Extent`] of a parameter that is repacked from the byte range `part` of this tensor.
     pub fn extent(&self, dtype: DType, (rows, cols): (usize, usize), part: Range<usize>) -> (usize, Extent) {
         (self.file, Extent { dtype, rows, cols, start: self.start + part.start, len: part.len() })
     }
@@ -172,8 +173,8 @@ impl TensorRef {
     }
 }
 
-/// Reorders 32 4-bit codes from adjacent pairs per byte to the device layout: codes 0 to 15 in the low nibbles, codes
-/// 16 to 31 in the high nibbles.
+/// Reorders 32 4-bit values from adjacent pairs per byte to the device layout: values 0 to 15 in the low nibbles,
+/// values 16 to 31 in the high nibbles.
 pub(super) fn deinterleave_nibbles(codes: &[u8; 16], out: &mut [u8]) {
     let code = |i: usize| codes[i / 2] >> (4 * (i % 2)) & 15;
     for (i, byte) in out.iter_mut().enumerate() {

@@ -40,7 +40,7 @@ impl OwnedScales {
         Scales { block: self.block, values: &self.values }
     }
 
-    /// Returns the scales of rows `first .. first + rows`, or `None` if `first` is inside a block.
+    /// Returns the scales of rows `first .. first + rows`, or `None` if `first` is not on a scale block boundary.
     pub fn slice_rows(mut self, first: usize, rows: usize) -> Option<Self> {
         let (high, wide) = self.block;
         if self.values.len() == 1 {
@@ -62,7 +62,7 @@ pub(super) fn load(
 ) -> Result<(String, OwnedScales)> {
     for other in OTHER_SUFFIXES {
         if let Some(tensor) = found.get(&format!("{name}{other}")) {
-            let problem = "not supported: an FP8 weight can have only one scale tensor and no zero point";
+            let problem = "the tensor is not supported: an FP8 weight can have only one scale tensor and no zero point";
             return Err(ModelError::tensor(files[tensor.file].0, format!("{name}{other}"), problem));
         }
     }
@@ -73,7 +73,7 @@ pub(super) fn load(
             Ok((scale, scales))
         }
         (Some(_), Some((tensor, scale))) => {
-            Err(ModelError::tensor(files[tensor.file].0, scale, "is a second scale of the same weight"))
+            Err(ModelError::tensor(files[tensor.file].0, scale, "the tensor is a second scale of the same weight"))
         }
         (None, _) => {
             let problem = format!("dtype is F8_E4M3, but neither {name}_scale nor {name}_scale_inv exists");
@@ -95,9 +95,9 @@ pub(super) fn reject_unused(file: &str, name: &str, unused: &HashMap<String, Ten
         .find_map(|end| name.strip_suffix(end))
         .filter(|w| w.ends_with(".weight"));
     match weight {
-        // The weight is unused too.
+        // An unused scale is harmless if its weight tensor is unused too.
         Some(weight) if unused.contains_key(weight) => Ok(()),
-        Some(_) => Err(ModelError::tensor(file, name, "belongs to a weight that is not FP8 (F8_E4M3)")),
+        Some(_) => Err(ModelError::tensor(file, name, "the scale belongs to a weight that is not FP8 (F8_E4M3)")),
         None => Ok(()),
     }
 }
@@ -112,7 +112,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         [r, c] if (r, c) == (rows, cols.div_ceil(MX_GROUP)) => (1, MX_GROUP),
         _ => {
             return Err(error(format!(
-                "shape {:?}; a [{rows}, {cols}] weight needs scales of shape [1], [{rows}, 1] or [{high}, {wide}]",
+                "found shape {:?}; a [{rows}, {cols}] weight needs scales of shape [1], [{rows}, 1] or [{high}, {wide}]",
                 tensor.shape
             )));
         }
@@ -122,7 +122,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         Dtype::F32 => bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect(),
         Dtype::BF16 => bytes.as_chunks::<2>().0.iter().map(|b| bf16::from_le_bytes(*b).to_f32()).collect(),
         Dtype::F16 => bytes.as_chunks::<2>().0.iter().map(|b| f16::from_le_bytes(*b).to_f32()).collect(),
-        // 255 encodes NaN. It becomes infinity here and is rejected below.
+        // The E8M0 exponent 255 encodes NaN. It becomes infinity here and is rejected below.
         Dtype::F8_E8M0 | Dtype::U8 if tensor.dtype == Dtype::F8_E8M0 || block.1 == MX_GROUP => {
             bytes.iter().map(|exponent| 2f64.powi(i32::from(*exponent) - 127) as f32).collect()
         }
@@ -136,7 +136,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         return Err(error(format!("{} values do not match its shape", values.len())));
     }
     match values.iter().find(|s| !s.is_finite() || **s <= 0.0) {
-        Some(scale) => Err(error(format!("{scale} is not a finite number above 0"))),
+        Some(scale) => Err(error(format!("scale {scale} is not a finite number above 0"))),
         None => Ok(OwnedScales { block, width, values }),
     }
 }

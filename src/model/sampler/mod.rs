@@ -19,7 +19,7 @@ pub const MAX_LOGPROBS: u32 = 20;
 /// Temperatures below this are treated as greedy, because dividing by them could overflow.
 const GREEDY_BELOW: f32 = 1e-5;
 
-/// 32-bit words of the random stream consumed per draw.
+/// 32-bit words of ChaCha8 output consumed per sampled token.
 const WORDS_PER_DRAW: u128 = 2;
 
 /// Sampling parameters of a request. The defaults are OpenAI's.
@@ -304,7 +304,7 @@ impl Sampler {
             ops::position(logits, max)
         } else {
             ops::weights(logits, max, params.temperature);
-            // The most likely token has weight 1, so min_p is the threshold itself.
+            // The probabilities are scaled so that the highest is 1, which makes min_p the threshold itself.
             if params.min_p > 0.0 {
                 ops::drop_below(logits, params.min_p);
             }

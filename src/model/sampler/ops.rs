@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 /// Values processed together, so that the compiler can vectorize the loops.
 const LANES: usize = 16;
-/// Values per partial maximum or sum.
+/// Logits or probabilities per chunk; maxima and sums are computed chunk by chunk.
 const CHUNK: usize = 64;
 
 /// Returns the maximum, or `None` if `values` is empty or contains NaN or infinity.
@@ -64,7 +64,7 @@ pub(super) fn exp(x: f32) -> f32 {
     let clamped = if x > -87.0 { x } else { -87.0 };
     let shifted = clamped * std::f32::consts::LOG2_E + SHIFT;
     let n = shifted - SHIFT;
-    // ln 2 in two parts, so that the remainder is exact to f32.
+    // Subtract n·ln 2 with ln 2 split into a high and a low part, so that the remainder is exact to f32.
     let r = clamped - n * 0.693_359_4 - n * -2.121_944_4e-4;
     let poly = 1.987_569_2e-4;
     let poly = poly * r + 1.398_199_9e-3;
@@ -77,7 +77,7 @@ pub(super) fn exp(x: f32) -> f32 {
     if x > -87.0 { e * scale } else { 0.0 }
 }
 
-/// Replaces each logit with exp((logit − max) / temperature).
+/// Replaces each logit with its sampling weight (unnormalized probability), exp((logit − max) / temperature).
 pub(super) fn weights(logits: &mut [f32], max: f32, temperature: f32) {
     let scale = 1.0 / temperature;
     for logit in logits {
@@ -117,7 +117,7 @@ pub(super) fn log_sum_exp(logits: &[f32], max: f32) -> f64 {
     f64::from(max) + total.ln()
 }
 
-/// Zeroes the weights below `floor`.
+/// Zeroes the sampling weights (unnormalized probabilities) below `floor`.
 pub(super) fn drop_below(weights: &mut [f32], floor: f32) {
     for weight in weights {
         *weight = if *weight < floor { 0.0 } else { *weight };
@@ -134,7 +134,8 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
         if mass > 0.0 {
             for (i, &weight) in chunk.iter().enumerate().filter(|(_, w)| **w > 0.0) {
                 last = Some((start + i) as u32);
-                // Subtract single weights only in the chunk that contains the drawn point.
+                // Skip whole chunks by their probability mass; scan token by token only in the chunk where the draw
+                // falls.
                 if left >= mass {
                     continue;
                 }
@@ -146,8 +147,8 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
             if left >= mass {
                 left -= mass;
             } else {
-                // Rounding put the drawn point between the sum of the single weights and the chunk's sum: take the
-                // chunk's last token.
+                // The per-token weights added up to less than the chunk's sum because of rounding, and the draw fell in
+                // the gap: take the chunk's last token.
                 return last;
             }
         }
@@ -156,7 +157,7 @@ pub(super) fn draw(weights: &[f32], unit: f64) -> Option<u32> {
     last
 }
 
-/// A nucleus of up to this many tokens is sorted. A larger one (a very flat distribution) is found by radix select.
+/// A top-p set (nucleus) of up to this many tokens is sorted. A larger one is found by radix select.
 const SORTED_NUCLEUS: usize = 512;
 
 /// Samples after top-k (0 keeps all) and then top-p truncation of the weights.
@@ -186,7 +187,7 @@ fn mass(picked: &[(f32, u32)]) -> f64 {
     picked.iter().map(|&(weight, _)| f64::from(weight)).sum()
 }
 
-/// Samples from the shortest prefix of `picked` whose mass reaches `target`.
+/// Samples from the shortest prefix of `picked` (weight, token) whose probability mass reaches `target`.
 fn draw_sorted(picked: &[(f32, u32)], target: f64, unit: f64) -> Option<u32> {
     let mut kept = 0.0;
     let reached = picked.iter().position(|&(weight, _)| {
@@ -202,7 +203,7 @@ fn draw_sorted(picked: &[(f32, u32)], target: f64, unit: f64) -> Option<u32> {
     drawn.or(picked.last()).map(|&(_, token)| token)
 }
 
-/// Keeps the largest weights whose sum reaches `target` and zeroes the rest; ties keep the lowest indices.
+/// Top-p: keeps the largest weights whose sum reaches `target` and zeroes the rest; ties keep the lowest indices.
 ///
 /// Radix select finds the smallest kept weight (non-negative floats order like their bits), with one pass over the
 /// vocabulary per digit for any distribution.
@@ -218,7 +219,7 @@ fn cut_nucleus(weights: &mut [f32], mut target: f64) {
                 mass[(bits >> shift) as usize & ((1 << width) - 1)] += f64::from(weight);
             }
         }
-        // If rounding makes the target unreachable, all weights are kept.
+        // If rounding keeps the probability mass below `target`, no token is dropped.
         let mut digit = 0;
         for (candidate, &mass) in mass.iter().enumerate().rev().filter(|(_, mass)| **mass > 0.0) {
             digit = candidate as u32;

@@ -44,7 +44,7 @@ impl Scaling {
     }
 }
 
-/// Generates the codes and scales of an FP8 matrix.
+/// Generates the quantized values and scales of an FP8 matrix.
 #[derive(Clone)]
 pub(super) struct Codes {
     generator: Generator,

@@ -6,7 +6,7 @@ use super::Generator;
 
 /// Elements that share a scale.
 const GROUP: usize = 32;
-/// Largest magnitude of a code.
+/// Largest magnitude of a quantized INT4 value.
 const MAX: f32 = 7.0;
 
 /// Returns the `quantization_config` for `config.json`.
@@ -87,7 +87,7 @@ impl Packed {
         }
     }
 
-    /// Returns word `index`, which packs eight codes.
+    /// Returns 32-bit word `index` of the packed weights, which holds eight 4-bit values.
     fn word(&self, index: u64) -> u32 {
         let (words, groups) = ((self.cols / 8) as u64, (self.cols / GROUP) as u64);
         let (row, col) = (index / words, index % words * 8);

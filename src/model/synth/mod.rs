@@ -14,7 +14,7 @@
 //!
 //! In FP8 models the layers' matrices are quantized and everything else is bf16. Scale `j` is `a/448` times 1, 1.25,
 //! 1.5 or 1.75, selected by the top bits of `splitmix64(key ^ j)` and rounded up to bf16, so no value overflows and
-//! adjacent scales can differ. Each code is the nearest to `value / scale`. INT4 models have one scale per 32 elements
+//! adjacent scales can differ. Weights are rounded from `value / scale`. INT4 models have one scale per 32 elements
 //! of a row, based on `a/7`.
 
 mod fp8;
@@ -88,7 +88,7 @@ impl Generator {
         self.base + self.amplitude * u
     }
 
-    /// Returns the quantization scale with index `number`, for codes of magnitude up to `largest`.
+    /// Returns the quantization scale with index `number`, for quantized values of magnitude up to `largest`.
     fn scale(&self, largest: f32, number: u64) -> bf16 {
         let quarters = (splitmix64(self.key ^ number) >> 62) as f32;
         let min_scale = self.amplitude / largest * (1.0 + 0.25 * quarters);
@@ -259,7 +259,7 @@ fn write_model(
     for (param, (rows, cols)) in config.params.all(&config.model) {
         let (name, shape) = match tensor_of_experts(&config.model, param) {
             Some(Some(fused)) => fused,
-            // The fused tensor is written with its first parameter.
+            // A fused expert tensor is planned once, with the first parameter that it holds.
             Some(None) => continue,
             None => {
                 let Location { tensor, first, rows } = locate(&config.params, &config.model, param, rows);
@@ -366,7 +366,10 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
         let others = std::thread::available_parallelism().map_or(1, usize::from) - 1;
         let others: Vec<_> = (0..others).map(|_| scope.spawn(write)).collect();
         let own = write();
-        others.into_iter().map(|thread| thread.join().expect("writer panicked")).fold(own, Result::and)
+        others
+            .into_iter()
+            .map(|thread| thread.join().expect("shard writer threads do not panic"))
+            .fold(own, Result::and)
     })
 }
 

@@ -35,7 +35,7 @@ mod kind {
 struct PreTokenizer {
     /// Regular expressions, each applied to the pieces that the previous one produced.
     splits: &'static [&'static str],
-    /// A piece that is in the vocabulary becomes that token directly, without merges.
+    /// A pre-tokenized piece of text that is in the vocabulary becomes that token directly, without BPE merges.
     ignore_merges: bool,
     /// Default of `tokenizer.ggml.add_bos_token`.
     add_bos: bool,
@@ -75,17 +75,17 @@ fn pre_tokenizer(name: &str) -> Option<PreTokenizer> {
 pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
     let Some(model) = gguf.get("tokenizer.ggml.model") else { return Ok(None) };
     let field = |name: &str, problem: String| ModelError::field(gguf.file, name, problem);
-    let tokens = array(gguf, TOKENS)?.ok_or_else(|| field(TOKENS, "missing".into()))?;
+    let tokens = array(gguf, TOKENS)?.ok_or_else(|| field(TOKENS, "the key is missing".into()))?;
     let tokens: Vec<&str> = match tokens.strings() {
         Some(strings) => strings.collect(),
-        None => return Err(field(TOKENS, "not an array of strings".into())),
+        None => return Err(field(TOKENS, "the value is not an array of strings".into())),
     };
     let kinds: Vec<u64> = match array(gguf, "tokenizer.ggml.token_type")? {
         Some(kinds) => kinds.iter().map(|v| v.as_u64().unwrap_or(0)).collect(),
         None => vec![1; tokens.len()],
     };
     if kinds.len() != tokens.len() {
-        let problem = format!("{} entries for {} tokens", kinds.len(), tokens.len());
+        let problem = format!("the array has {} entries for {} tokens", kinds.len(), tokens.len());
         return Err(field("tokenizer.ggml.token_type", problem));
     }
 
@@ -120,7 +120,9 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
 fn array<'a>(gguf: &Gguf<'a>, name: &str) -> Result<Option<Array<'a>>> {
     match gguf.get(name) {
         None => Ok(None),
-        Some(value) => value.as_array().map(Some).ok_or_else(|| ModelError::field(gguf.file, name, "not an array")),
+        Some(value) => {
+            value.as_array().map(Some).ok_or_else(|| ModelError::field(gguf.file, name, "the value is not an array"))
+        }
     }
 }
 
@@ -141,13 +143,13 @@ fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
     let list = array(gguf, "tokenizer.ggml.merges")?.and_then(|a| a.strings());
     let mut merges = Vec::new();
-    for merge in list.ok_or_else(|| error("missing or not an array of strings".into()))? {
+    for merge in list.ok_or_else(|| error("the key is missing or not an array of strings".into()))? {
         // Tokens encode spaces as Ġ or ▁, so the first space after the first character is the separator.
         let pair = merge.char_indices().nth(1).and_then(|(from, _)| {
             let at = from + merge[from..].find(' ')?;
             Some((merge[..at].to_owned(), merge[at + 1..].to_owned()))
         });
-        merges.push(pair.ok_or_else(|| error(format!("{merge:?} is not a pair")))?);
+        merges.push(pair.ok_or_else(|| error(format!("merge {merge:?} is not a pair of tokens")))?);
     }
     Ok(merges)
 }
@@ -169,7 +171,7 @@ fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
     for pattern in pre.splits {
         let pattern = SplitPattern::Regex((*pattern).to_owned());
         let split = Split::new(pattern, SplitDelimiterBehavior::Isolated, false)
-            .map_err(|e| ModelError::Tokenizer(format!("pre-tokenizer {name}: {e}")))?;
+            .map_err(|e| ModelError::Tokenizer(format!("cannot build pre-tokenizer {name}: {e}")))?;
         steps.push(split.into());
     }
     steps.push(ByteLevel::new(false, false, false).into());
@@ -216,9 +218,13 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
 
 fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.scores", problem);
-    let scores = array(gguf, "tokenizer.ggml.scores")?.ok_or_else(|| error("missing".into()))?;
+    let scores = array(gguf, "tokenizer.ggml.scores")?.ok_or_else(|| error("the key is missing".into()))?;
     let scores: Vec<f64> = scores.iter().map_while(|v| v.as_f64().filter(|x| !x.is_nan())).collect();
-    if scores.len() == tokens { Ok(scores) } else { Err(error(format!("{} scores for {tokens} tokens", scores.len()))) }
+    if scores.len() == tokens {
+        Ok(scores)
+    } else {
+        Err(error(format!("found {} scores for {tokens} tokens", scores.len())))
+    }
 }
 
 /// Derives BPE merges from SentencePiece scores. SentencePiece merges the adjacent pair whose result has the best

@@ -30,9 +30,9 @@ struct Shared {
     /// Built the first time that a message contains a special token string.
     escaping: OnceLock<EscapingTokenizer>,
     mapping: ByteMapping,
-    /// Prepended when encoding with `add_special`, if the inner tokenizer has no post-processor that does so.
+    /// Token prepended when encoding with `add_special`, if the inner tokenizer has no post-processor that does so.
     prefix: Option<u32>,
-    /// Appended under the same conditions as `prefix`.
+    /// Token appended under the same conditions as `prefix`.
     suffix: Option<u32>,
     bos: Option<u32>,
     eos: Option<u32>,
@@ -67,7 +67,8 @@ impl Tokenizer {
     /// Builds a tokenizer from the contents of `tokenizer.json` and `tokenizer_config.json`. `file` is used in error
     /// messages.
     pub fn from_json(file: &str, text: &[u8], config: Option<&Value>) -> Result<Self> {
-        let inner = Inner::from_bytes(text).map_err(|e| ModelError::file(file, format!("not a tokenizer: {e}")))?;
+        let inner =
+            Inner::from_bytes(text).map_err(|e| ModelError::file(file, format!("cannot parse the tokenizer: {e}")))?;
         let id = |name: &str| special_text(config?, name).and_then(|token| inner.token_to_id(token));
         let (bos, eos) = (id("bos_token"), id("eos_token"));
         Self::new(file, inner, None, None, bos, eos)
@@ -127,7 +128,7 @@ impl Tokenizer {
         self.shared.specials.occurs_in(text)
     }
 
-    /// Inserts [`MARK`] before each special token string in `text`.
+    /// Inserts the escape character [`MARK`] before each special token string in `text`.
     pub fn mark_specials(&self, text: &str) -> String {
         self.shared.specials.mark(text)
     }

@@ -13,7 +13,7 @@ use crate::model::error::{ModelError, Result};
 
 /// Escapes the special token string that follows it. A Unicode noncharacter, reserved for internal use.
 pub const MARK: char = '\u{fdd0}';
-/// Encloses the id in the alias of a real special token.
+/// Delimits the token id in an alias: the string that replaces an unescaped special token for [`EscapingTokenizer`].
 const ALIAS_DELIMITER: char = '\u{fdd1}';
 
 /// A vocabulary's special tokens.
@@ -52,7 +52,7 @@ impl SpecialTokens {
         self.finder.as_ref().is_some_and(|finder| finder.is_match(text))
     }
 
-    /// Removes any existing marks from `text`, then inserts [`MARK`] before each special token string.
+    /// Removes any existing escape characters from `text`, then inserts [`MARK`] before each special token string.
     pub(super) fn mark(&self, text: &str) -> String {
         let text = text.replace([MARK, ALIAS_DELIMITER], "");
         let mut out = String::with_capacity(text.len() + 8);
@@ -66,13 +66,13 @@ impl SpecialTokens {
         out
     }
 
-    /// Replaces unmarked special tokens with their aliases for [`EscapingTokenizer`], and removes the marks.
+    /// Replaces unescaped special tokens with their aliases for [`EscapingTokenizer`], and removes every [`MARK`].
     fn replace_with_aliases(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len() + 64);
         let mut rest = 0;
         for found in self.finder.iter().flat_map(|finder| finder.find_iter(text)) {
             let before = &text[rest..found.start()];
-            // Drop stray marks too: a template may have cut a string right after one.
+            // Drop a `MARK` that precedes no special token too: a template may have truncated a string right after it.
             out.extend(before.chars().filter(|c| *c != MARK));
             if before.ends_with(MARK) {
                 out.push_str(&text[found.range()]);
@@ -119,7 +119,7 @@ impl EscapingTokenizer {
         Self { inner: escaping, alias_ids }
     }
 
-    /// Encodes text that may contain marks.
+    /// Encodes `text`, treating special token strings that are preceded by [`MARK`] as plain text.
     pub(super) fn encode(&self, specials: &SpecialTokens, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let text = specials.replace_with_aliases(text);
         let encoding = self.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;

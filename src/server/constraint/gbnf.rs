@@ -29,7 +29,9 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
     for (i, token) in tokens.iter().enumerate() {
         match token {
             Token::Name(name) => {
-                let known = names.get(name.as_str()).ok_or_else(|| format!("undefined rule {name:?}"))?;
+                let known = names
+                    .get(name.as_str())
+                    .ok_or_else(|| format!("the grammar refers to the undefined rule {name:?}"))?;
                 if tokens.get(i + 1) == Some(&Token::Define) {
                     out.push('\n');
                 }
@@ -41,7 +43,7 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
         out.push(' ');
     }
     if !out.contains("\nform :") {
-        return Err("missing rule \"root\"".into());
+        return Err("the grammar has no rule \"root\"".into());
     }
     out.push('\n');
     Ok(out)
@@ -75,7 +77,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
                 after
             }
             '{' => {
-                let end = after.find('}').ok_or("missing closing }")?;
+                let end = after.find('}').ok_or("a repetition count is missing its closing }")?;
                 tokens.push(Token::Part(format!("{{{}}}", &after[..end])));
                 &after[end + 1..]
             }
@@ -89,7 +91,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
                 tokens.push(Token::Name(name.to_owned()));
                 after
             }
-            c => return Err(format!("unexpected character {c:?}")),
+            c => return Err(format!("the grammar has an unexpected character {c:?}")),
         };
     }
     Ok(tokens)
@@ -110,7 +112,7 @@ fn read_until(from: &str, end: char) -> Result<(Characters, &str), String> {
             out.push((c, false));
             continue;
         }
-        let (_, kind) = chars.next().ok_or("incomplete escape at the end of the grammar")?;
+        let (_, kind) = chars.next().ok_or("the grammar ends in an incomplete escape")?;
         let digits = match kind {
             'x' => 2,
             'u' => 4,
@@ -124,13 +126,14 @@ fn read_until(from: &str, end: char) -> Result<(Characters, &str), String> {
             _ if digits > 0 => {
                 let hex: String = chars.by_ref().take(digits).map(|(_, c)| c).collect();
                 let code = u32::from_str_radix(&hex, 16).ok().filter(|_| hex.len() == digits);
-                code.and_then(char::from_u32).ok_or_else(|| format!("invalid escape \\{kind}{hex}"))?
+                code.and_then(char::from_u32)
+                    .ok_or_else(|| format!("the grammar has an invalid escape \\{kind}{hex}"))?
             }
             other => other,
         };
         out.push((c, true));
     }
-    Err(format!("missing closing {end}"))
+    Err(format!("a literal or character class is missing its closing {end}"))
 }
 
 /// Converts a character class to a regular expression.
@@ -142,7 +145,7 @@ fn class(from: &str) -> Result<(String, &str), String> {
         out.push('^');
     }
     if chars.is_empty() {
-        return Err("empty character class".into());
+        return Err("the grammar has an empty character class".into());
     }
     let last = chars.len() - 1;
     for (i, (c, escaped)) in chars.into_iter().enumerate() {
@@ -171,14 +174,14 @@ mod tests {
     #[test]
     fn invalid_grammars_report_the_cause() {
         for (grammar, error) in [
-            ("a ::= \"x\"", "missing rule \"root\""),
-            ("root ::= b", "undefined rule \"b\""),
-            ("root ::= \"x", "missing closing \""),
-            ("root ::= [", "missing closing ]"),
-            ("root ::= []", "empty character class"),
-            ("root ::= \"\\xzz\"", "invalid escape \\xzz"),
+            ("a ::= \"x\"", "the grammar has no rule \"root\""),
+            ("root ::= b", "the grammar refers to the undefined rule \"b\""),
+            ("root ::= \"x", "a literal or character class is missing its closing \""),
+            ("root ::= [", "a literal or character class is missing its closing ]"),
+            ("root ::= []", "the grammar has an empty character class"),
+            ("root ::= \"\\xzz\"", "the grammar has an invalid escape \\xzz"),
             ("root := \"x\"", "expected ::="),
-            ("root ::= \"x\" ;", "unexpected character ';'"),
+            ("root ::= \"x\" ;", "the grammar has an unexpected character ';'"),
         ] {
             assert_eq!(to_lark(grammar).unwrap_err(), error, "{grammar}");
         }

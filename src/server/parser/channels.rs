@@ -16,7 +16,7 @@ pub(super) const MARKERS: [&str; 7] =
     ["<|start|>", "<|channel|>", "<|constrain|>", MESSAGE, "<|end|>", "<|call|>", "<|return|>"];
 const RECIPIENT: &str = "to=functions.";
 
-/// The kind of part that the current message produces.
+/// The kind of output that the current gpt-oss message produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     Reasoning,
@@ -28,7 +28,7 @@ enum Target {
 
 pub(super) struct ChannelParser {
     held: String,
-    /// `None` while inside a header.
+    /// `None` while inside a message header.
     target: Option<Target>,
     /// Number of tool calls still allowed.
     calls_left: usize,
@@ -56,10 +56,10 @@ impl ChannelParser {
         while self.step(parts) {}
     }
 
-    /// Flushes held text at the end of the output.
+    /// At the end of the output, flushes the text that was held back as a possible marker.
     pub(super) fn finish(&mut self, parts: &mut Vec<Part>) {
         let rest = std::mem::take(&mut self.held);
-        // Drop a truncated header.
+        // Drop a message header that the end of the output cut off.
         let is_header = self.target.is_none() && MARKERS.iter().any(|marker| rest.contains(marker));
         if !is_header {
             emit(self.target.unwrap_or(Target::Text), rest, parts);
@@ -137,7 +137,7 @@ pub(super) fn grammar(config: &ParserConfig, output_rules: Option<&str>, text: &
     )
 }
 
-/// Words that can start a header, in addition to the markers.
+/// Words that can start a gpt-oss message header, in addition to [`MARKERS`].
 const HEADER_WORDS: [&str; 5] = ["assistant", "analysis", "commentary", "final", RECIPIENT];
 
 fn emit(target: Target, text: String, parts: &mut Vec<Part>) {

@@ -19,7 +19,7 @@ pub(in crate::server) enum ReasoningMode {
     #[default]
     Never,
     Optional(Markers),
-    /// The prompt has already opened the block.
+    /// The prompt has already opened the reasoning block.
     Open(Markers),
 }
 
@@ -40,7 +40,7 @@ impl ReasoningMode {
         }
     }
 
-    /// A label that follows the start marker and is not part of the reasoning.
+    /// The label that Gemma writes after the reasoning start marker; it is not part of the reasoning.
     pub(super) fn label(self) -> &'static str {
         if self.markers() == GEMMA { "thought" } else { "" }
     }
@@ -94,7 +94,7 @@ impl ToolCallFormat {
         }
     }
 
-    /// The marker before each call, or before the list of calls.
+    /// The marker before each tool call, or before the list of calls, e.g. `<tool_call>`.
     pub(super) fn opening(self) -> &'static str {
         match self {
             Self::Hermes | Self::Tagged => "<tool_call>",
@@ -115,7 +115,7 @@ impl ToolCallFormat {
         }
     }
 
-    /// The marker after each call; empty if none.
+    /// The marker after each tool call, e.g. `</tool_call>`; empty if none.
     pub(super) fn closing(self) -> &'static str {
         match self {
             Self::Hermes | Self::Tagged => "</tool_call>",
@@ -124,7 +124,7 @@ impl ToolCallFormat {
         }
     }
 
-    /// Whether the model always emits the opening marker.
+    /// Whether the model always emits the opening marker before a tool call.
     fn is_marked(self) -> bool {
         !matches!(self, Self::Llama | Self::Python)
     }
@@ -146,7 +146,7 @@ impl ToolCallFormat {
         }
     }
 
-    /// Markers that are control tokens in some models.
+    /// The tool call markers of this format that are control tokens in some models.
     pub(in crate::server) fn markers(self) -> &'static [&'static str] {
         match self {
             Self::Hermes | Self::Tagged => &["<tool_call>", "</tool_call>"],
@@ -220,8 +220,8 @@ impl ToolCallFormat {
     }
 }
 
-/// Returns a grammar fragment for each required argument, in order and formatted by `write`, plus the rules they refer
-/// to. With `tags`, strings are unquoted and each value ends with its closing tag.
+/// Returns a grammar fragment for each required tool argument, in order and formatted by `write`, plus the Lark rules
+/// they refer to. With `tags`, strings are unquoted and each value ends with its closing tag.
 fn argument_rules(
     call: usize,
     schema: &Value,

@@ -45,7 +45,7 @@ pub(super) struct ParserConfig {
 }
 
 impl ParserConfig {
-    /// The markers that must reach the parser even if they are control tokens.
+    /// The reasoning and tool call markers, which must reach the parser even if they are control tokens.
     pub(super) fn markers(&self) -> impl Iterator<Item = &'static str> + use<> {
         let (start_marker, end_marker) = self.reasoning_mode.markers();
         let calls = self.call_format.map(ToolCallFormat::markers).unwrap_or_default();
@@ -59,7 +59,7 @@ pub(super) struct OutputParser {
     reasoning_mode: ReasoningMode,
     calls: Option<ToolCallParser>,
     channels: Option<ChannelParser>,
-    /// Text held back because it may be the start of a marker.
+    /// Text held back because it may be the start of a marker such as `</think>`.
     held: String,
     state: State,
 }
@@ -94,7 +94,7 @@ impl OutputParser {
             || self.channels.as_ref().is_some_and(ChannelParser::has_calls)
     }
 
-    /// Feeds more output and returns the parts that it completes.
+    /// Feeds more model output and returns the reasoning, content and tool call fragments that it completes.
     pub(super) fn push(&mut self, text: &str) -> Vec<Part> {
         let mut parts = Vec::new();
         if let Some(channels) = &mut self.channels {
@@ -106,7 +106,7 @@ impl OutputParser {
         parts
     }
 
-    /// Flushes the remaining parts at the end of the output.
+    /// Flushes the held-back text at the end of the output.
     pub(super) fn finish(&mut self) -> Vec<Part> {
         let mut parts = Vec::new();
         if let Some(channels) = &mut self.channels {

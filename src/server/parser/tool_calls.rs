@@ -18,15 +18,15 @@ pub(super) struct ToolCallParser {
 
 #[derive(Debug)]
 enum State {
-    /// Outside a call. The flag is true while the output has been only whitespace.
+    /// Outside a tool call. The flag is true while the output has been only whitespace.
     Text(bool),
-    /// In a call whose name is not known yet.
+    /// In a tool call whose name is not known yet.
     Head,
     /// Streaming the call's arguments.
     Arguments(scan::JsonScanner),
     /// Skipping the rest of the JSON object that contains the arguments.
     Rest(scan::JsonScanner),
-    /// Skipping to the end of the call.
+    /// Skipping to the end of the tool call.
     Tail,
     /// No further call is allowed; the remaining output is discarded.
     Done,
@@ -46,7 +46,7 @@ impl ToolCallParser {
         while self.step(parts) {}
     }
 
-    /// Flushes held text. A call whose name was never parsed is returned as content.
+    /// Flushes the held-back text. A tool call whose name was never parsed is returned as content.
     pub(super) fn finish(&mut self, parts: &mut Vec<Part>) {
         let rest = std::mem::take(&mut self.held);
         let text = match &self.state {
