@@ -4,7 +4,7 @@ use crate::{Address, PeerId, RegionId};
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A fabric error. Unless a variant says otherwise, nothing was posted and no state changed.
+/// A fabric error. Unless a variant says otherwise, nothing was sent or queued and no state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -19,7 +19,7 @@ pub enum Error {
         /// Size of the region in bytes.
         size: u64,
     },
-    /// The payload of a message or hello exceeds [`MAX_SEND`](crate::MAX_SEND).
+    /// A message or a hello (the payload of `connect`) exceeds [`MAX_SEND`](crate::MAX_SEND).
     #[error("a message of {0} bytes is over the limit of {limit}", limit = crate::MAX_SEND)]
     TooLong(usize),
     /// The peer's send queue is full because the peer reads too slowly. Poll until the queue drains, then post again.
@@ -64,9 +64,9 @@ pub enum Error {
     #[error("the peer was refused: {0}")]
     Refused(crate::secure::Refused),
     /// A local system or library call failed.
-    #[error("{what}: {errno}")]
+    #[error("{what} failed: {errno}")]
     Os {
-        /// The operation that failed.
+        /// The operation that failed, as a gerund phrase such as "creating a socket".
         what: &'static str,
         /// The description of the error code.
         errno: String,

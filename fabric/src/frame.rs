@@ -12,7 +12,7 @@
 //! | 16..20 | region, u32 |
 //! | 20..24 | 0 |
 //! | 24..32 | offset in the region, u64 |
-//! | 32..48 | the region's token |
+//! | 32..48 | the region's access token |
 //!
 //! All fields are little-endian. The zero fields are checked, so a desynchronized stream is detected at the next
 //! header.
@@ -35,7 +35,7 @@ pub enum Frame {
         /// At most [`MAX_SEND`].
         len: usize,
     },
-    /// `len` bytes for a region follow.
+    /// `len` bytes to be written into a registered region follow.
     Write(WriteFrame),
 }
 

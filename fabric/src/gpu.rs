@@ -47,6 +47,6 @@ pub unsafe trait GpuQueue: Send {
     fn bind(&self) -> std::result::Result<(), String>;
     /// Returns true if all submitted work has finished, or an error if the GPU failed.
     fn is_done(&self) -> std::result::Result<bool, String>;
-    /// A small scratch buffer on the GPU, reserved for this stream's user.
+    /// A small scratch buffer on the GPU, for the NCCL warm-up copies on this stream.
     fn spare(&self) -> Arc<dyn GpuRange>;
 }

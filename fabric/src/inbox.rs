@@ -24,7 +24,7 @@ enum Body {
 #[derive(Default)]
 pub(crate) struct Inbox {
     body: Body,
-    /// The hello that the peer connected with, which identifies it to write guards.
+    /// The payload that the peer passed to `connect`, which identifies the peer to a region's `WriteGuard`.
     pub hello: Vec<u8>,
 }
 

@@ -27,7 +27,7 @@ pub(crate) enum Issuer {
     Nccl = 6,
 }
 
-/// An unguessable 128-bit secret; presenting it proves that the holder was given it.
+/// An unguessable 128-bit secret that grants access to a region or a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Token(pub [u8; 16]);
 

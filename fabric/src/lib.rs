@@ -45,7 +45,7 @@ pub use memory::Memory;
 pub use pages::Pages;
 pub use stats::Stats;
 
-/// Maximum payload of [`Transport::send`] and of a connection's hello, in bytes.
+/// Maximum size in bytes of a [`Transport::send`] message and of a hello (the payload of `connect`).
 pub const MAX_SEND: usize = 1 << 20;
 
 /// Maximum bytes queued for one peer. A message counts its header and payload, a write only its header. A post that
@@ -81,8 +81,8 @@ impl std::fmt::Display for Address {
 pub struct RemoteKey(pub Vec<u8>);
 
 /// Authorizes each incoming write to a region. Consulted by transports whose receiver sees a write before it reaches
-/// the region (such as tcp and loopback). shm cannot consult it, and relies on the file permissions of the memory and
-/// the socket instead.
+/// the region (such as tcp and loopback). shm cannot consult a guard, and relies on the file permissions of the memory
+/// and the socket instead.
 pub trait WriteGuard: Send + Sync {
     /// Returns true if the peer that connected with `hello` may write `[offset, offset + len)`. The range is already
     /// known to be inside the region.
@@ -94,9 +94,9 @@ pub trait WriteGuard: Send + Sync {
 pub enum Access {
     /// Usable only as the source of local writes.
     LocalOnly,
-    /// Any connected peer that holds the key may write anywhere in it.
+    /// Any connected peer that holds the remote key may write anywhere in the region.
     RemoteWrite,
-    /// A peer that holds the key may write where the guard allows.
+    /// A peer that holds the remote key may write the ranges that the guard allows.
     Guarded(Arc<dyn WriteGuard>),
 }
 
@@ -111,7 +111,7 @@ pub struct Write<'a> {
     /// The key of the target region, as exported by the peer.
     pub remote: &'a RemoteKey,
     pub remote_offset: u64,
-    /// Delivered to the peer once this write and all earlier posts to that peer have arrived.
+    /// Delivered to the peer once this write and all earlier messages and writes to that peer have arrived.
     pub notify: Option<Notify>,
 }
 
@@ -160,7 +160,7 @@ pub trait Transport: Send {
         let _ = (memory, access);
         Err(Error::Unavailable {
             transport: self.name(),
-            reason: "it supports only host memory, not GPU memory".into(),
+            reason: "the transport supports only host memory, not GPU memory".into(),
         })
     }
 
@@ -175,7 +175,7 @@ pub trait Transport: Send {
     /// attempt ends with `Connected` or `Closed`; posts made until then are queued.
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId>;
 
-    /// Closes a connection and drops its queued posts. The peer gets `Closed`; this side gets no further event.
+    /// Closes a connection and drops its queued messages and writes. The peer gets `Closed`; this side gets no event.
     fn disconnect(&mut self, peer: PeerId);
 
     /// Posts a message of at most [`MAX_SEND`] bytes, which is copied before the call returns. Fails with
@@ -226,7 +226,7 @@ pub trait Transport: Send {
 }
 
 fn no_shared_memory(transport: &'static str) -> Error {
-    Error::Unavailable { transport, reason: "it does not support sharing memory with peers".into() }
+    Error::Unavailable { transport, reason: "the transport cannot share memory with peers".into() }
 }
 
 /// Interrupts a transport's [`wait`](Transport::wait) from any thread.

@@ -13,7 +13,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use crate::secure::{Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
 use crate::{Address, Error, MAX_SEND, Result};
 
-/// Maximum message size: a connection offer with the largest hello.
+/// Maximum size of a control message: an `Offer` that carries the largest `connect` payload.
 const MAX_MESSAGE: usize = MAX_SEND + 256;
 
 /// Bytes read per `recv` call.
@@ -29,7 +29,7 @@ pub trait ControlMessage: Sized {
 
     fn encode(&self) -> Vec<u8>;
 
-    /// The error describes how the message is malformed.
+    /// Parses a control message. The error describes how the message is malformed.
     fn decode(bytes: &[u8]) -> std::result::Result<Self, &'static str>;
 }
 
@@ -167,7 +167,7 @@ impl<W: ControlMessage> Link<W> {
         let mut at = 0;
         while let Some(opened) = self.session.open(&mut self.sealed[at..]).map_err(refused)? {
             if opened.kind != Kind::Data {
-                return Err(Error::Protocol("non-data record on the control channel".into()));
+                return Err(Error::Protocol("a handshake record arrived after the handshake".into()));
             }
             self.plain.extend_from_slice(&self.sealed[at..][opened.content]);
             at += opened.consumed;

@@ -45,15 +45,15 @@ pub(crate) struct Listener {
     half_open: Vec<PeerId>,
     /// The maximum number of pending handshakes, and the timeout of each.
     limits: (usize, Duration),
-    /// The limit is reached and more connections are waiting; epoll ignores the listening socket meanwhile.
+    /// The limit of pending handshakes is reached and more connections wait; epoll ignores the listening socket.
     full: bool,
 }
 
-/// The time at which a connection that is not open is closed.
+/// The deadline of a connection that is handshaking or draining. The connection is closed when it passes.
 pub(crate) enum Deadline<'a> {
-    /// The handshake must be complete. The address is the target of an outgoing connection.
+    /// The deadline of the handshake, and the target address if the connection is outgoing.
     Handshake(Instant, Option<&'a Address>),
-    /// The peer has disconnected, and its last posts must have arrived.
+    /// The deadline for the last messages and writes of a peer that has disconnected.
     Drain(Instant),
 }
 
@@ -73,7 +73,7 @@ pub(crate) trait Acceptor {
     /// Adds a connection for an accepted, non-blocking socket whose handshake times out at `until`.
     fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId>;
 
-    /// Cleans up a connection that has left the peer table, and emits [`Event::Closed`] if the caller knows its id.
+    /// Cleans up a connection removed from the peer table, and emits [`Event::Closed`] if the application knows its id.
     fn end(&mut self, peer: PeerId, connection: &mut Self::Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>));
 
     fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
@@ -83,8 +83,8 @@ pub(crate) trait Acceptor {
     }
 
     /// Accepts a few connections; epoll reports the rest again. At the limit of pending handshakes, new connections
-    /// wait in the kernel's backlog until the oldest has had its [`GRACE`] and is evicted, so slow peers cannot lock
-    /// others out.
+    /// wait in the kernel's backlog until the oldest handshake is past its [`GRACE`] period and is evicted, so slow
+    /// peers cannot lock others out.
     fn accept(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         for _ in 0..ACCEPTS_PER_POLL {
             let accepting = self.is_accepting();
@@ -173,7 +173,7 @@ impl Listener {
     /// Calls `epoll_wait` with `timeout` and stores the events in `ready`.
     pub fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
         self.ready.clear();
-        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("waiting", e))?;
+        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("converting the epoll timeout", e))?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
         let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
             Ok((events, _)) => events,
@@ -209,7 +209,7 @@ impl Listener {
         at.map(|at| self.half_open.remove(at)).is_some()
     }
 
-    /// The longest sleep while a connection has a [`Deadline`].
+    /// The longest that the transport may sleep while a connection has a [`Deadline`] to check.
     pub fn max_sleep(&self) -> Duration {
         self.limits.1.mul_f64(if self.full { GRACE } else { 1.0 })
     }

@@ -1,8 +1,8 @@
 //! The loopback transport: connects threads of one process.
 //!
-//! It mimics a network. Frames use the same [`frame`] codec as tcp, and the receiver checks key, range and guard. A
-//! write's payload is read from its source only when the receiver polls, so a caller that reuses a source too early
-//! sees the same corruption as with a NIC.
+//! It mimics a network. Frames use the same [`frame`] codec as tcp, and the receiver checks the remote key, the range
+//! and the write guard. A write's payload is read from its source only when the receiver polls, so a caller that reuses
+//! a source too early sees the same corruption as with a NIC.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -117,7 +117,7 @@ impl LoopbackTransport {
             sink(Event::Accepted { peer, hello: &hello });
             return Ok(true);
         }
-        // Packets may still arrive for a link that this side has closed.
+        // Packets may still arrive for a connection that this side has closed.
         let Some(&peer) = self.by_link.get(&packet.link) else { return Ok(false) };
         let refused = match packet.body {
             Body::Connect { .. } => return Ok(false),
@@ -234,8 +234,8 @@ impl Transport for LoopbackTransport {
         }
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
         let link = Arc::new(Link { id, queued: Default::default(), pending: Default::default() });
-        // Hold the lock until the request is queued, so that a transport being dropped either rejects the request or is
-        // not found.
+        // Hold the name table's lock until the connection request is queued, so that a target transport that is being
+        // dropped either rejects the request or is not found.
         let names = locked(&NAMES);
         let target = names.get(&address.0).cloned();
         let to = target.clone().unwrap_or_default();
@@ -248,7 +248,7 @@ impl Transport for LoopbackTransport {
             }
             None => {
                 let reason =
-                    Error::Unreachable(address.clone(), "no loopback transport with this name in the process".into());
+                    Error::Unreachable(address.clone(), "no loopback transport in the process has this name".into());
                 self.inbox.push(id, Body::Closed(reason));
             }
         }

@@ -38,7 +38,7 @@ pub struct Memory {
 // SAFETY: the mapping lives as long as the value and is accessed only through raw pointers; callers coordinate their
 // accesses to its bytes.
 unsafe impl Send for Memory {}
-// SAFETY: as above.
+// SAFETY: shared references expose the mapping only through raw pointers and copies.
 unsafe impl Sync for Memory {}
 
 impl Memory {
@@ -137,7 +137,7 @@ impl Memory {
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, ProtFlags::READ | ProtFlags::WRITE, flags, &file, 0) }
                 .map_err(|e| Error::os("mapping shared memory", e))?;
         if pages != Pages::Reserved {
-            // Only a hint, so failure is ignored.
+            // The huge page advice is only a hint, so failure is ignored.
             // SAFETY: the range was mapped just now.
             let _ = unsafe { rustix::mm::madvise(base, len, Advice::LinuxHugepage) };
         }
@@ -225,7 +225,7 @@ fn transparent() -> std::result::Result<(), String> {
         let memory = Memory::on_base_pages(2 * HUGE_PAGE, Pages::Transparent).map_err(|e| e.to_string())?;
         let whole = memory.as_ptr().addr().next_multiple_of(HUGE_PAGE);
         memory.write(whole - memory.as_ptr().addr(), &[1]).map_err(|e| e.to_string())?;
-        let smaps = std::fs::read_to_string("/proc/self/smaps").map_err(|e| format!("reading smaps: {e}"))?;
+        let smaps = std::fs::read_to_string("/proc/self/smaps").map_err(|e| format!("cannot read smaps: {e}"))?;
         let is_huge = pages::has_huge_page(&smaps, whole);
         is_huge.then_some(()).ok_or_else(|| "a test allocation got no transparent huge page".into())
     };

@@ -23,7 +23,7 @@ use library::Lib;
 use transfers::{Copy, Post, Transfers};
 
 const SCHEME: &str = "nccl://";
-/// This bit marks the ids of GPU regions.
+/// The bit that is set in the `RegionId` of GPU memory, and clear for host memory.
 const GPU: u32 = 1 << 31;
 /// The polling interval while GPU copies are in flight, since their completion raises no event.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);

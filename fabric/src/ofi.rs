@@ -53,7 +53,7 @@ const CQ_READS_PER_POLL: usize = 16;
 
 /// The time that a disconnected connection gets to finish sending its last messages.
 const LINGER: Duration = Duration::from_secs(2);
-/// The same limit for all connections together when the transport is dropped.
+/// The time that all connections together get to finish sending when the transport is dropped.
 const DROP_LINGER: Duration = Duration::from_millis(500);
 
 /// If the provider has no wait object, `wait` sleeps for `MIN_SLEEP` and, while idle, backs off to
@@ -74,9 +74,9 @@ pub struct Selection {
 #[derive(Clone, Debug)]
 pub struct Config {
     pub selection: Selection,
-    /// Prefer interfaces that are topologically close to this.
+    /// Prefer network interfaces that are close to this device in the PCI and NUMA topology.
     pub near: Near,
-    /// Selects round-robin among interfaces of equal distance and speed.
+    /// The rank of this process on its host; spreads processes over interfaces of equal distance and speed.
     pub local_rank: u32,
     pub handshake_timeout: Duration,
     /// Maximum pending handshakes of incoming connections. Further connections wait, and evict the oldest once it has
@@ -127,9 +127,9 @@ pub struct OfiTransport {
     draining: Vec<(PeerId, Connection, Instant)>,
     polls: u32,
     last_check: Instant,
-    /// Forces the next poll to check the deadlines.
+    /// Forces the next poll to check the handshake and drain deadlines.
     check_deadlines: bool,
-    /// The number of waits since the last completion; drives the backoff.
+    /// The number of `wait` calls since the last libfabric completion; drives the sleep backoff.
     idle_waits: u32,
     /// Connections with pending work.
     active: Vec<PeerId>,
@@ -222,9 +222,9 @@ impl OfiTransport {
         let header = Header::decode(self.slots.endpoint.bytes(slot, len)).map(|(header, _)| header);
         let connection = header.and_then(|header| {
             let connection =
-                self.peers.get_mut(PeerId(header.name)).map_err(|_| "message for an unknown connection")?;
+                self.peers.get_mut(PeerId(header.name)).map_err(|_| "message names an unknown connection")?;
             let genuine = connection.token.matches(&header.token) && connection.broken.is_none();
-            if genuine { Ok((header, connection)) } else { Err("message with a wrong token") }
+            if genuine { Ok((header, connection)) } else { Err("message has a wrong token") }
         });
         // Drop messages for closed connections and messages from unauthenticated senders.
         let Ok((header, connection)) = connection else { return self.slots.repost(slot) };
@@ -289,7 +289,7 @@ impl OfiTransport {
         });
     }
 
-    /// Sends a newly queued post immediately if credits and the endpoint allow.
+    /// Sends a newly queued message or write at once if flow-control credits and the endpoint's send queue allow.
     fn send_queued(&mut self, peer: PeerId) -> Result<()> {
         let connection = self.peers.get_mut(peer)?;
         if connection.phase == Phase::Open

@@ -42,7 +42,7 @@ pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
     if len < HUGE_PAGE {
         return Err("the allocation is smaller than a huge page".into());
     }
-    let whole = len.checked_next_multiple_of(HUGE_PAGE).ok_or("the size is larger than all memory")?;
+    let whole = len.checked_next_multiple_of(HUGE_PAGE).ok_or("the allocation is larger than all memory")?;
     if whole - len > len / 8 {
         return Err("rounding up to huge pages would waste more than an eighth".into());
     }
@@ -51,8 +51,8 @@ pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
         fs::read_to_string(path).ok()?.trim().parse().ok()
     };
     let Some(free) = count("free_hugepages") else { return Err("this kernel has no 2 MiB huge pages".into()) };
-    // Free pages include those that other mappings have reserved but not touched. Overcommit allows surplus pages
-    // beyond the pool.
+    // The free count includes huge pages that other mappings have reserved but not touched. Overcommit allows surplus
+    // huge pages beyond the reserved pool.
     let committed = count("resv_hugepages").unwrap_or(0);
     let overcommit =
         count("nr_overcommit_hugepages").unwrap_or(0).saturating_sub(count("surplus_hugepages").unwrap_or(0));

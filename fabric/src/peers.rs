@@ -1,8 +1,8 @@
-//! The connection table. A [`PeerId`] contains its slot index, so a post finds its connection without hashing.
+//! The connection table. A [`PeerId`] contains its table index, so finding a connection needs no hashing.
 
 use crate::{Error, PeerId, Result};
 
-/// The low bits of an id are the slot index; the high bits are a serial number.
+/// The low bits of a [`PeerId`] are its index in the connection table; the high bits are a serial number.
 const SLOT_BITS: u32 = 20;
 
 /// The connections of one transport.
@@ -54,23 +54,23 @@ impl<C> Peers<C> {
         Some(connection)
     }
 
-    /// Takes a connection out but keeps its slot reserved until [`put`](Self::put) or [`release`](Self::release).
+    /// Takes a connection out but keeps its table entry reserved until [`put`](Self::put) or `release`.
     pub fn take(&mut self, id: PeerId) -> Option<C> {
         self.get(id)?;
         self.slots[slot(id)].take().map(|(_, connection)| connection)
     }
 
-    /// Returns a connection that was removed with [`take`](Self::take).
+    /// Puts back a connection that was removed with [`take`](Self::take).
     pub fn put(&mut self, id: PeerId, connection: C) {
         self.slots[slot(id)] = Some((id, connection));
     }
 
-    /// Frees the slot of a connection that was removed with [`take`](Self::take).
+    /// Frees the table entry of a connection that was removed with [`take`](Self::take).
     pub fn release(&mut self, id: PeerId) {
         self.free.push(slot(id));
     }
 
-    /// The number of slots, occupied or not: the index bound for [`at`](Self::at).
+    /// The number of table entries, occupied or not: the index bound for [`at`](Self::at).
     pub fn slots(&self) -> usize {
         self.slots.len()
     }

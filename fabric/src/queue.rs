@@ -12,7 +12,7 @@ use crate::Memory;
 use crate::frame::{MESSAGE_HEADER, WRITE_HEADER, message_header};
 
 pub(crate) enum Item {
-    /// An encoded message, or its unsent rest.
+    /// An encoded message, or the part of it that is not sent yet.
     Bytes(Vec<u8>),
     Write(Outgoing),
 }

@@ -39,7 +39,7 @@ impl Region {
     fn memory(&self) -> Result<&Arc<Memory>> {
         match &self.backing {
             Backing::Bytes(Bytes::Host(memory)) => Ok(memory),
-            Backing::Bytes(Bytes::Gpu(_)) | Backing::File(_) => Err(protocol("a region that is not host memory")),
+            Backing::Bytes(Bytes::Gpu(_)) | Backing::File(_) => Err(protocol("region is not host memory")),
         }
     }
 
@@ -114,7 +114,7 @@ impl Regions {
     pub fn file(&self, region: u32) -> Result<(BorrowedFd<'_>, u64)> {
         Ok(match &self.get(RegionId(region))?.backing {
             Backing::Bytes(Bytes::Host(memory)) => (memory.file(), memory.len() as u64),
-            Backing::Bytes(Bytes::Gpu(_)) => return Err(protocol("a region that has no file descriptor")),
+            Backing::Bytes(Bytes::Gpu(_)) => return Err(protocol("cannot share a GPU region as a file")),
             Backing::File(file) => (file.as_fd(), 0),
         })
     }
@@ -129,7 +129,7 @@ impl Regions {
         Ok(memory)
     }
 
-    /// Like [`source`](Self::source), for GPU memory.
+    /// Checks the source range of a local write from GPU memory and returns that memory.
     pub fn gpu_source(&self, id: RegionId, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.get(id)?;
         let Backing::Bytes(Bytes::Gpu(memory)) = &region.backing else { return Err(Error::UnknownRegion(id)) };
@@ -139,14 +139,14 @@ impl Regions {
         }
     }
 
-    /// Like [`target`](Self::target), for GPU memory. Guards are not consulted.
+    /// Checks the token and range of an incoming write to GPU memory. Write guards are not consulted.
     pub fn gpu_target(&self, region: u32, token: &Token, offset: u64, len: u64) -> Result<&Arc<dyn GpuRange>> {
         let region = self.exported_region(region, token)?;
         match &region.backing {
             Backing::Bytes(Bytes::Gpu(memory)) if offset.checked_add(len).is_some_and(|end| end <= region.len()) => {
                 Ok(memory)
             }
-            _ => Err(protocol("a range outside the region")),
+            _ => Err(protocol("write to a range outside the region")),
         }
     }
 
@@ -166,10 +166,10 @@ impl Regions {
 
     fn exported_region(&self, region: u32, token: &Token) -> Result<&Region> {
         match self.get(RegionId(region)) {
-            Ok(r) if matches!(r.access, Access::LocalOnly) => Err(protocol("a region that is not exported")),
-            Ok(r) if !r.token.matches(token) => Err(protocol("a forged key")),
+            Ok(r) if matches!(r.access, Access::LocalOnly) => Err(protocol("write to a local-only region")),
+            Ok(r) if !r.token.matches(token) => Err(protocol("write with a forged key")),
             Ok(r) => Ok(r),
-            Err(_) => Err(protocol("a region that is not, or no longer, registered")),
+            Err(_) => Err(protocol("write to an unknown or deregistered region")),
         }
     }
 
@@ -179,26 +179,26 @@ impl Regions {
         let region = self.exported_region(region, token)?;
         let memory = region.memory()?;
         if offset.checked_add(len).is_none_or(|end| end > memory.len() as u64) {
-            return Err(protocol("a range outside the region"));
+            return Err(protocol("write to a range outside the region"));
         }
         if let Access::Guarded(guard) = &region.access
             && !guard.may_write(hello, offset, len)
         {
-            return Err(protocol("a range that the write guard rejects"));
+            return Err(protocol("write to a range that the write guard rejects"));
         }
         Ok(memory)
     }
 
-    /// The memory of an already validated target, if it is still registered. Called before each piece of a write that
-    /// arrives in several pieces.
+    /// The target memory of an already validated write, if the region is still registered. Called before each chunk of
+    /// a payload that arrives in several chunks.
     pub fn validated_target(&self, region: u32) -> Result<&Arc<Memory>> {
         match self.get(RegionId(region)) {
             Ok(r) => r.memory(),
-            Err(_) => Err(protocol("a region that is no longer registered")),
+            Err(_) => Err(protocol("write to a region that was deregistered during the transfer")),
         }
     }
 }
 
 fn protocol(what: &str) -> Error {
-    Error::Protocol(format!("write to {what}"))
+    Error::Protocol(what.into())
 }

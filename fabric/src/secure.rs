@@ -2,8 +2,8 @@
 //! exchange AEAD-encrypted records.
 //!
 //! This module does no I/O and reads no clock: bytes enter through `feed` and leave through `output`. [`Session`]
-//! implements the handshake and the record layer. [`Bootstrap`] runs on top of it, exchanges each side's incarnation
-//! and hello, and completes when both sides have announced that they are ready.
+//! implements the handshake and the record layer. [`Bootstrap`] runs on top of it, exchanges each side's incarnation (a
+//! random id of one run) and hello (the payload of `connect`), and completes when both sides are ready.
 //!
 //! **The handshake** is Noise `NNpsk0` with X25519, AES-256-GCM and SHA-256 (the `snow` crate). The cluster key is the
 //! pre-shared key (PSK) and is mixed into the *first* message, so a peer without it is rejected after one hash chain
@@ -76,7 +76,7 @@ use zeroize::Zeroize;
 pub(crate) const MAGIC: [u8; 8] = [0xd1, b'k', b'v', b'f', b'a', b'b', b'\r', b'\n'];
 /// The fabric protocol version, for both encrypted and plaintext connections.
 pub(crate) const VERSION: u16 = 1;
-/// The value of byte 10 on an encrypted connection.
+/// The value of byte 10 of the first handshake message on an encrypted connection.
 pub(crate) const SEALED: u8 = 1;
 
 /// The cluster key, shared by all nodes. Zeroized on drop.
@@ -156,10 +156,10 @@ pub enum Refused {
     /// The peer has the cluster key but violated the protocol.
     #[error("{0}")]
     Protocol(&'static str),
-    /// A local failure that cannot occur in practice: all nonces have been used.
+    /// A local failure that cannot occur in practice: all 2^64 AES-GCM nonces have been used.
     #[error("the session has exhausted its nonces")]
     Exhausted,
-    /// A local failure.
+    /// A local failure to generate the handshake's ephemeral key.
     #[error("the system's random number generator failed")]
     Random,
     #[error("the session was closed by an earlier error")]

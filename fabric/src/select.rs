@@ -70,7 +70,7 @@ impl Kind {
         kind.ok_or_else(|| {
             Error::BadAddress(
                 address.clone(),
-                "expected it to start with loopback://, shm://, verbs://, ofi://, tcp:// or nccl://",
+                "expected the scheme loopback://, shm://, verbs://, ofi://, tcp:// or nccl://",
             )
         })
     }
@@ -87,7 +87,7 @@ impl Kind {
             Self::Ofi => {
                 let Options { security, rdma, ofi: choice } = options.clone();
                 if rdma.require_gpu_direct {
-                    let because = "GPUDirect is required, but it copies GPU data through host memory".into();
+                    let because = "GPUDirect is required, but ofi copies GPU data through host memory".into();
                     return Err(Error::Unavailable { transport: "ofi", reason: because });
                 }
                 let config = ofi::Config {

@@ -80,12 +80,12 @@ pub struct ShmTransport {
     config: ShmConfig,
     regions: Regions,
     peers: Peers<Connection>,
-    /// Accepted sockets that have not sent their link memory yet, oldest first.
+    /// Accepted sockets whose peer has not sent the connection's shared memory yet, oldest first.
     handshakes: Vec<PendingHandshake>,
     handshake_serial: u64,
     epoll: OwnedFd,
     wake: Arc<OwnedFd>,
-    /// Tokens that epoll reported and no poll has handled yet.
+    /// The epoll tokens of ready sockets that no poll has handled yet.
     ready: Vec<u64>,
     polls: u32,
     last_check: Instant,
@@ -216,17 +216,17 @@ impl ShmTransport {
         }
     }
 
-    /// Receives the link memory of a pending handshake and turns it into a connection.
+    /// Receives the shared memory (rings) of a pending handshake, and turns the handshake into a connection.
     fn receive_link(&mut self, token: u64) {
         let Some(at) = self.handshakes.iter().position(|s| s.token == token) else { return };
         let received = match socket::receive(&self.handshakes[at].socket) {
             Ok(Received::Nothing) => return,
             Ok(Received::End) => Err(Error::PeerGone),
             Ok(Received::Packet(Packet::Link { size }, Some(file))) => usize::try_from(size)
-                .map_err(|_| Error::Protocol("link size exceeds the address space".into()))
+                .map_err(|_| Error::Protocol("shm link size exceeds the address space".into()))
                 .and_then(|size| Memory::from_peer(file, size))
-                .and_then(|memory| LinkMemory::new(memory).ok_or(Error::Protocol("link memory is too small".into()))),
-            Ok(Received::Packet(..)) => Err(Error::Protocol("first packet is not a link".into())),
+                .and_then(|memory| LinkMemory::new(memory).ok_or(Error::Protocol("shm link is too small".into()))),
+            Ok(Received::Packet(..)) => Err(Error::Protocol("first shm packet has no ring memory".into())),
             Err(e) => Err(e),
         };
         let PendingHandshake { socket, until, .. } = self.handshakes.remove(at);
@@ -255,7 +255,7 @@ impl ShmTransport {
         Ok(peer)
     }
 
-    /// Drops a connection and emits `Closed` if the caller knows about it.
+    /// Drops a connection and emits `Closed` if the application knows the connection's id.
     fn close(&mut self, peer: PeerId, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
         let Some(connection) = self.peers.remove(peer) else { return };
         if let Error::Protocol(cause) = &reason {

@@ -26,10 +26,10 @@ pub struct Stats {
     pub half_open_dropped: u64,
 }
 
-/// Maximum number of distinct causes that are logged.
+/// Maximum number of distinct causes of closed connections that are logged.
 const MAX_LOGGED_CAUSES: usize = 64;
 
-/// The counters, and the causes that have already been logged.
+/// A transport's connection counters, and the failure causes that have already been logged.
 #[derive(Default)]
 pub(crate) struct Incidents {
     pub stats: Stats,

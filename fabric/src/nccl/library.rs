@@ -119,7 +119,7 @@ impl Lib {
             // SAFETY: the non-null result is a static C string.
             unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
         };
-        Err(format!("NCCL: {what}: {text}"))
+        Err(format!("NCCL: {what} failed: {text}"))
     }
 
     /// Creates the unique id of a new communicator. The GPU's context must be current.
@@ -173,7 +173,7 @@ impl Communicator {
         let mut state = SUCCESS;
         // SAFETY: the handle is live and `state` is valid for writing.
         self.lib.check("querying a communicator", unsafe { (self.lib.state)(self.comm, &mut state) })?;
-        self.lib.check("asynchronous operation", state)?;
+        self.lib.check("an asynchronous operation", state)?;
         Ok(state == SUCCESS)
     }
 
@@ -181,8 +181,8 @@ impl Communicator {
     ///
     /// # Safety
     ///
-    /// The parts must stay valid memory of the queue's GPU until the queue is done, and nothing else may access the
-    /// parts being received into.
+    /// The address ranges in `parts` must stay valid memory of the stream's GPU until the stream is done, and nothing
+    /// else may access the ranges being received into.
     pub unsafe fn copy(
         &self,
         queue: &dyn GpuQueue,
@@ -204,7 +204,7 @@ impl Communicator {
             };
             enqueued = enqueued.and_then(|()| lib.check("copying between GPUs", result));
         }
-        // SAFETY: ends the group started above, which is required even after an error.
+        // SAFETY: pairs with `ncclGroupStart` above; `ncclGroupEnd` is required even after an error.
         let ended = lib.check("copying between GPUs", unsafe { (lib.group_end)() });
         enqueued.and(ended)
     }

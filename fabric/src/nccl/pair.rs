@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::library::{Communicator, Id, Lib};
 use crate::{GpuQueue, GpuRange};
 
-/// One rank of the pair.
+/// One rank of a two-rank NCCL benchmark.
 pub struct Pair {
     communicator: Communicator,
     queue: Box<dyn GpuQueue>,

@@ -23,13 +23,13 @@ use crate::{
     Error, Event, GpuQueue, GpuRange, Notify, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result, Transport, Write,
 };
 
-/// Maximum number of copies, and of bytes, in one group.
+/// Maximum number of GPU copies, and of bytes, in one NCCL group (`ncclGroupStart` to `ncclGroupEnd`).
 const MAX_GROUP: (usize, u64) = (256, 64 << 20);
 /// The region id that marks a warm-up copy, which uses the stream's scratch buffer.
 const WARMUP_REGION: u32 = u32::MAX;
-/// Sent by the accepting side before its first message if it has no GPU.
+/// The control message that the accepting side sends before its first message if it has no GPU.
 const NO_GPU: &[u8] = &[0];
-/// Size of one copy's announcement: region, token, offset, length, notification flag, notification.
+/// Wire size of the announcement of one GPU copy: region, token, offset, length, notification flag, notification.
 const ANNOUNCEMENT_BYTES: usize = 4 + 16 + 8 + 8 + 1 + 4;
 
 /// A GPU copy that has not started.
@@ -43,7 +43,7 @@ pub struct Copy {
     pub notify: Option<Notify>,
 }
 
-/// A post in the outbox: a GPU copy, or a post that must wait behind one.
+/// An outbox entry: a GPU copy, or a message or host write that must wait behind a GPU copy.
 pub enum Post {
     Copy(Copy),
     Message(Vec<u8>),
@@ -57,7 +57,7 @@ pub enum Post {
     },
 }
 
-/// An inbox entry: announced copies, or an event that must wait for the copies before it.
+/// An inbox entry: GPU copies that the peer has announced, or an event that must wait for earlier GPU copies.
 enum Incoming {
     Copies(Vec<(Arc<dyn GpuRange>, u64, u64)>),
     Message(Vec<u8>),
@@ -71,10 +71,10 @@ const RECV: usize = 1;
 /// The state of one connection.
 #[derive(Default)]
 struct Peer {
-    /// The prefix that distinguishes control messages from the caller's messages. `None` on an incoming connection
-    /// until its greeting arrives.
+    /// The random prefix that distinguishes control messages from the application's messages. `None` on an incoming
+    /// connection until the peer's greeting (its first message) arrives.
     token: Option<Token>,
-    /// The ids of the communicators that the peer has started opening, in local order (outgoing, incoming).
+    /// The ids of the NCCL communicators that the peer has started opening, in local order (outgoing, incoming).
     offered_ids: Option<[Id; 2]>,
     communicators: Option<[Communicator; 2]>,
     /// This is an outgoing connection.
@@ -86,23 +86,23 @@ struct Peer {
     held: [usize; 2],
 }
 
-/// The progress of a connection's warm-up copies.
+/// The progress of a connection's warm-up: one small copy per direction, which makes NCCL load its kernels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Warmup {
     /// Not started; the connecting side sends first.
     #[default]
     NotStarted,
-    /// The local copy has been sent.
+    /// The local warm-up copy has been sent.
     Sent,
-    /// The peer's copy is in flight.
+    /// The peer's warm-up copy is in flight.
     Receiving,
-    /// The peer's copy has arrived, and the local one is next.
+    /// The peer's warm-up copy has arrived, and the local one must be sent next.
     ReplyDue,
-    /// Both copies are done, or one side has no GPU.
+    /// Both warm-up copies are done, or one side has no GPU.
     Done,
 }
 
-/// A group of copies in flight. Keeps their memory alive.
+/// An NCCL group of GPU copies in flight. Keeps the memory of the copies alive.
 struct Flight {
     peer: PeerId,
     count: usize,
@@ -150,9 +150,9 @@ pub struct Transfers {
     peers: BTreeMap<PeerId, Peer>,
     sending: Option<Flight>,
     receiving: Option<Flight>,
-    /// The peer of the last outgoing group, for round-robin scheduling.
+    /// The destination of the last group of GPU copies sent, for round-robin scheduling.
     last: PeerId,
-    /// Connections to close because of an error detected here.
+    /// Connections that the next `advance` closes, with their errors.
     failed: Vec<(PeerId, Error)>,
 }
 
@@ -218,16 +218,16 @@ impl Transfers {
         self.peers.remove(&peer);
     }
 
-    /// Returns true if a new post must queue behind earlier ones in the outbox.
+    /// Returns true if a new message or write must queue behind earlier ones in the connection's outbox.
     pub fn has_backlog(&self, peer: PeerId) -> bool {
         self.peers.get(&peer).is_some_and(|state| !state.outbox.is_empty())
     }
 
-    /// Appends a post to the connection's outbox.
+    /// Appends a GPU copy, message or write to the connection's outbox.
     pub fn post(&mut self, peer: PeerId, post: Post) -> Result<()> {
         let state = self.peers.get_mut(&peer).ok_or(Error::UnknownPeer(peer))?;
         if matches!(post, Post::Copy(_)) && state.communicators.is_none() && state.offered_ids.is_none() {
-            let because = "one of the two sides has no GPU".into();
+            let because = "a GPU copy needs a GPU at both ends of the connection".into();
             return Err(Error::Unavailable { transport: "nccl", reason: because });
         }
         let bytes = post.bytes();
@@ -239,7 +239,7 @@ impl Transfers {
         Ok(())
     }
 
-    /// The number of writes whose source bytes are still in use here.
+    /// The number of queued or in-flight writes to `peer`, whose source bytes must not change yet.
     pub fn pending(&self, peer: PeerId) -> usize {
         let sending = self.sending.as_ref().filter(|flight| flight.peer == peer).map_or(0, |flight| flight.count);
         let posts = self.peers.get(&peer).map(|state| state.outbox.iter());
@@ -253,7 +253,7 @@ impl Transfers {
         self.sending.is_some() || self.receiving.is_some() || self.peers.values().any(waits)
     }
 
-    /// Advances the copies, and the posts and events that wait behind them.
+    /// Advances the GPU copies, and the messages, writes and events that wait behind them.
     pub fn advance(&mut self, tcp: &mut TcpTransport, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         self.end_flights(sink)?;
         self.join_communicators();
@@ -312,8 +312,8 @@ impl Transfers {
         }
     }
 
-    /// If no outgoing group is in flight, starts one for the next connection with copies, round-robin. Also sends the
-    /// posts that no longer wait behind a copy.
+    /// If no GPU copies are being sent, starts a group for the next connection with queued copies, round-robin. Also
+    /// sends the messages and host writes that no longer wait behind a GPU copy.
     pub fn start_sends(&mut self, tcp: &mut TcpTransport) {
         let Some([queue, _]) = &self.queues else { return };
         let mut peer = self.last;
@@ -349,7 +349,7 @@ impl Transfers {
         }
     }
 
-    /// If no incoming group is in flight, starts receiving one that a peer has announced.
+    /// If no GPU copies are being received, starts receiving a group of copies that a peer has announced.
     fn start_receives(&mut self) {
         let Some([_, queue]) = &self.queues else { return };
         if self.receiving.is_some() {
@@ -375,7 +375,7 @@ impl Transfers {
             };
             let parts = copies.iter().map(|(memory, offset, len)| (memory.device_address() + offset, *len));
             #[allow(unsafe_code)]
-            // SAFETY: the flight keeps the memory alive, and its owner has exported it for peers to write.
+            // SAFETY: the `Flight` keeps the memory alive, and the memory is registered for remote writes.
             let begun = queue.bind().and_then(|()| unsafe { communicator.copy(&**queue, parts, false) });
             if let Err(error) = begun {
                 self.failed.push((peer, Error::Lost(error)));
@@ -420,7 +420,7 @@ impl Transfers {
         }
         state.held[1] += incoming.len();
         if state.held[1] > 2 * QUEUE_LIMIT {
-            self.failed.push((peer, Error::Protocol("too much data queued behind GPU copies".into())));
+            self.failed.push((peer, Error::Protocol("too much data is queued behind GPU copies".into())));
         }
         state.inbox.push_back(match event {
             Event::Notified { notify, .. } => Incoming::Notified(notify),
@@ -433,12 +433,12 @@ impl Transfers {
 const WARMUP_BYTES: u64 = 16;
 
 impl Peer {
-    /// Returns true while an outgoing connection's events are held back for the warm-up.
+    /// Returns true while an outgoing connection's events are held back until the NCCL warm-up copies finish.
     fn is_held(&self) -> bool {
         self.outgoing && self.warmup != Warmup::Done
     }
 
-    /// Handles the greeting of an incoming connection.
+    /// Parses the first message of an incoming connection: the control message token and the communicator ids.
     fn handle_greeting(&mut self, greeting: &[u8]) -> Result<()> {
         let mut fields = Fields(greeting);
         let mut take = || -> std::result::Result<_, &'static str> {
@@ -481,7 +481,7 @@ impl Peer {
                 let due = if self.outgoing { Warmup::Sent } else { Warmup::NotStarted };
                 let is_warmup = self.warmup == due && len == WARMUP_BYTES;
                 self.warmup = Warmup::Receiving;
-                return if is_warmup { Ok(()) } else { Err(protocol("unexpected warm-up copy")) };
+                return if is_warmup { Ok(()) } else { Err(protocol("warm-up copy is out of order or mis-sized")) };
             }
             let memory = regions.gpu_target(region, &token, offset, len)?;
             copies.push((memory.clone(), offset, len));
@@ -492,7 +492,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Sends the posts ahead of the first copy in the outbox over tcp. Returns true if a copy is now at the front.
+    /// Sends the outbox entries before the first GPU copy over tcp. Returns true if a GPU copy is now at the front.
     fn flush_until_copy(&mut self, peer: PeerId, tcp: &mut TcpTransport) -> Result<bool> {
         while let Some(post) = self.outbox.front() {
             let posted = match post {
@@ -506,7 +506,7 @@ impl Peer {
             };
             match posted {
                 Ok(()) => self.held[0] -= post.bytes(),
-                // Retry on a later poll.
+                // The tcp send queue is full: retry on a later poll.
                 Err(Error::Full { .. }) => return Ok(false),
                 Err(error) => return Err(error),
             }
@@ -558,7 +558,7 @@ impl Peer {
         }
         let count = if warmup { 0 } else { parts.len() };
         #[allow(unsafe_code)]
-        // SAFETY: the flight keeps the memory alive, and its owner does not modify it while the write is pending.
+        // SAFETY: the `Flight` keeps the source memory alive, and callers do not modify it while a write is pending.
         let begun = queue.bind().and_then(|()| unsafe { communicator.copy(queue, parts.into_iter(), true) });
         begun.map_err(Error::Lost)?;
         self.held[0] -= self.outbox.drain(..count).map(|post| post.bytes()).sum::<usize>();
@@ -567,7 +567,7 @@ impl Peer {
 }
 
 impl Post {
-    /// The bytes that the post counts toward the queue limit.
+    /// The bytes that this outbox entry counts toward [`QUEUE_LIMIT`].
     fn bytes(&self) -> usize {
         ANNOUNCEMENT_BYTES + if let Self::Message(message) = self { message.len() } else { 0 }
     }

@@ -22,7 +22,7 @@ use crate::{Address, Error, Event, PeerId, Result};
 
 /// The time to wait for a peer's last messages after its `Bye`.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// With this many credits owed, they are returned in a message of their own.
+/// Once this many flow-control credits are owed to the peer, a message is sent just to return them.
 const CREDIT_RETURN_THRESHOLD: u16 = WINDOW / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Phase {
 
 /// The remote end of the connection.
 struct Remote {
-    /// The peer's entry in the address vector.
+    /// The peer's entry in the libfabric address vector.
     address: u64,
     name: u64,
     token: Token,
@@ -48,19 +48,19 @@ pub struct Connection {
     pub phase: Phase,
     /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
-    /// The token that incoming messages must carry.
+    /// The secret token that incoming data messages must carry to be accepted.
     pub token: Token,
     remote: Option<Remote>,
     pub queue: Queue,
     inbox: Inbox,
-    /// The next sequence number, the remaining credits, and a filled slot (index, length) that the endpoint's send
-    /// queue could not take yet.
+    /// The next sequence number, the remaining flow-control credits, and a filled message buffer (slot index, length)
+    /// that the endpoint's send queue could not take yet.
     sent: u64,
     credits: u16,
     unsent: Option<(u32, usize)>,
     /// Sends that have not completed.
     pub in_flight: usize,
-    /// The number of messages consumed, the credits owed to the peer, and messages that arrived out of order.
+    /// The number of messages consumed, the flow-control credits owed to the peer, and out-of-order messages.
     taken: u64,
     credits_owed: u16,
     out_of_order: BTreeMap<u64, (u32, usize)>,
@@ -136,7 +136,7 @@ impl Connection {
         self.has_work() || self.link.has_output()
     }
 
-    /// Handles control messages and sends queued posts. An error is the reason to close the connection.
+    /// Handles control messages and sends queued frames. An error is the reason to close the connection.
     pub fn advance(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if let Some(broken) = self.broken.take() {
             return Err(broken);
@@ -153,7 +153,7 @@ impl Connection {
         self.link.flush()
     }
 
-    /// Sends queued frames as far as the credits and the endpoint's send queue allow.
+    /// Sends queued frames as far as the flow-control credits and the endpoint's send queue allow.
     pub fn post(&mut self, peer: PeerId, slots: &mut Slots) -> Result<()> {
         let Some(Remote { address, name, token }) = self.remote else { return Ok(()) };
         loop {
@@ -182,7 +182,7 @@ impl Connection {
         }
     }
 
-    /// Handles a message whose token has been verified. An error is the reason to close the connection.
+    /// Handles a data message whose connection token has been verified. An error is the reason to close the connection.
     pub fn receive(
         &mut self,
         peer: PeerId,
@@ -202,14 +202,14 @@ impl Connection {
             }
             _ => {
                 slots.repost(slot);
-                return Err(Error::Protocol("invalid sequence number or credit count".into()));
+                return Err(Error::Protocol("message has an invalid sequence number or credit count".into()));
             }
         };
         if matches!(self.phase, Phase::Handshake { .. }) {
-            // Data may overtake `Ready` on an incoming connection; in any other case it is a violation.
+            // Data may overtake `Ready` on an incoming connection; any other early data is a protocol violation.
             if self.target.is_some() || self.remote.is_none() {
                 slots.repost(slot);
-                return Err(Error::Protocol("data message before the end of the handshake".into()));
+                return Err(Error::Protocol("data message arrived before the handshake ended".into()));
             }
             self.start(peer, sink);
         }
@@ -320,14 +320,14 @@ impl Connection {
             Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
             Error::PeerGone => Error::Unreachable(
                 address.clone(),
-                "closed during the handshake: the peer may have a different cluster key".into(),
+                "connection closed during the handshake: the peer may have a different cluster key".into(),
             ),
             Error::Lost(because) => Error::Unreachable(address.clone(), because),
             _ => Error::Unreachable(address.clone(), reason.to_string()),
         }
     }
 
-    /// Drops the queued posts and sends `Bye` with the number of messages sent.
+    /// Drops the queued frames and sends the `Bye` control message with the number of data messages sent.
     pub fn send_bye(&mut self) {
         self.queue = Queue::default();
         // If `Bye` cannot be sent, the peer sees the control channel close instead.
@@ -347,7 +347,7 @@ impl Connection {
         posted && (self.in_flight > 0 || self.unsent.is_some() || self.link.has_output())
     }
 
-    /// Returns the connection's slots to the pool.
+    /// Returns the connection's message buffers to the endpoint's pool.
     pub fn release(&mut self, slots: &mut Slots) {
         std::mem::take(&mut self.out_of_order).into_values().for_each(|(slot, _)| slots.repost(slot));
         if let Some((slot, _)) = self.unsent.take() {
@@ -367,7 +367,7 @@ impl Connection {
         std::mem::replace(&mut self.remote.as_mut().expect("the connection is open").token, token)
     }
 
-    /// Resets the sequence number and the credits.
+    /// Resets the send sequence number and the flow-control credits.
     pub fn reset_sequence(&mut self) {
         (self.sent, self.credits) = (0, WINDOW);
     }

@@ -29,7 +29,7 @@ struct List {
 
 // SAFETY: the list is not modified while shared, and any thread may free it.
 unsafe impl Send for List {}
-// SAFETY: as above.
+// SAFETY: the list is not modified while shared.
 unsafe impl Sync for List {}
 
 impl Drop for List {
@@ -39,7 +39,7 @@ impl Drop for List {
     }
 }
 
-/// One entry of a [`List`], which it keeps alive.
+/// One `fi_info` entry (a provider and domain). Keeps its [`List`] alive.
 #[derive(Clone)]
 pub struct Info {
     _list: Arc<List>,
@@ -68,13 +68,13 @@ impl Info {
 
     /// The domain's name, such as `cxi0`.
     pub fn domain(&self) -> String {
-        // SAFETY: as above.
+        // SAFETY: `fi_getinfo` filled in the domain attributes and the name, which live as long as the list.
         unsafe { text((*self.get().domain_attr).name) }
     }
 
     /// The address format and the wire protocol, which must match at both ends.
     pub fn protocol(&self) -> [u32; 2] {
-        // SAFETY: as above.
+        // SAFETY: `fi_getinfo` filled in the endpoint attributes, which live as long as the list.
         [self.get().addr_format, unsafe { (*self.get().ep_attr).protocol }]
     }
 
@@ -84,16 +84,16 @@ impl Info {
     }
 
     fn modes(&self) -> c_int {
-        // SAFETY: as above.
+        // SAFETY: `fi_getinfo` filled in the domain attributes, which live as long as the list.
         unsafe { (*self.get().domain_attr).mr_mode }
     }
 
-    /// Returns true if message buffers must be registered.
+    /// Returns true if the provider requires message buffers to be registered as memory regions.
     pub fn needs_registration(&self) -> bool {
         self.modes() & FI_MR_LOCAL != 0
     }
 
-    /// Returns true if registrations must also be bound to the endpoint.
+    /// Returns true if the provider requires memory regions to be bound to the endpoint.
     pub fn needs_endpoint_binding(&self) -> bool {
         self.modes() & FI_MR_ENDPOINT != 0
     }
@@ -119,7 +119,7 @@ unsafe fn text(at: *const c_char) -> String {
     if at.is_null() { String::new() } else { unsafe { CStr::from_ptr(at) }.to_string_lossy().into_owned() }
 }
 
-/// A domain on which an endpoint can be opened.
+/// A libfabric domain (network interface) on which an endpoint can be opened.
 pub struct Interface {
     pub(super) info: Info,
     distance: Distance,
@@ -184,7 +184,7 @@ fn no_match_message(config: &Config, mut providers: Vec<String>) -> String {
     }
 }
 
-/// Lists all entries that support reliable, ordered messages.
+/// Lists the `fi_info` entries of all providers that support reliable, ordered messages.
 fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
     let by_address = config.selection.provider.as_deref().is_some_and(|provider| IP_PROVIDERS.contains(&provider));
     let host = CString::new(host.to_string()).map_err(|_| unavailable("the host address has a NUL byte".into()))?;

@@ -18,9 +18,9 @@ use super::wire::MAX_MESSAGE;
 use crate::queue::SendBuffer;
 use crate::{Error, Memory, Result};
 
-/// Slots per allocation.
+/// Message buffers (slots) per memory allocation (slab).
 const SLOTS_PER_SLAB: usize = 16;
-/// Completions read per call.
+/// Maximum completions per `fi_cq_read` call.
 pub const CQ_BATCH: usize = 16;
 /// Maximum length of an endpoint address in bytes.
 const MAX_ADDRESS: usize = 255;
@@ -50,13 +50,13 @@ impl<T> Object<T> {
         unsafe { &*(*self.fid()).ops }
     }
 
-    /// Binds `other` to this object.
+    /// Binds the libfabric object `other` to this one, for example a completion queue to an endpoint.
     fn bind<U>(&self, lib: &Lib, what: &'static str, other: &Object<U>, flags: u64) -> Result<()> {
         // SAFETY: both objects are open and belong to the same domain.
         check(lib, what, unsafe { (self.ops().bind)(self.fid(), other.fid(), flags) })
     }
 
-    /// Enables the object. Call after all binds.
+    /// Enables the endpoint or memory region. Call after the last [`bind`](Self::bind).
     fn enable(&self, lib: &Lib, what: &'static str) -> Result<()> {
         // SAFETY: the object is open.
         check(lib, what, unsafe { (self.ops().control)(self.fid(), FI_ENABLE, null_mut()) })
@@ -116,11 +116,11 @@ struct OpContext {
     slot: u32,
 }
 
-/// The memory of [`SLOTS_PER_SLAB`] slots.
+/// One allocation of [`SLOTS_PER_SLAB`] message buffers.
 struct Slab {
     registered: Option<Object<fid_mr>>,
     memory: Arc<Memory>,
-    /// One context per slot; their addresses must not change.
+    /// One operation context per message buffer. libfabric keeps pointers to the contexts, so they must not move.
     contexts: Box<[UnsafeCell<OpContext>]>,
 }
 
@@ -165,7 +165,7 @@ impl Endpoint {
             unsafe { (lib.fi_fabric)(attr, to, null_mut()) }
         })?;
         let domain = Object::open(lib, "opening a libfabric domain", |to| {
-            // SAFETY: the fabric is open, and the info was made for it.
+            // SAFETY: the fabric is open, and was opened from the same `fi_info`.
             unsafe { ((*(*fabric.raw()).ops).domain)(fabric.raw(), raw, to, null_mut()) }
         })?;
         let av = open_av(lib, &domain, domain_attr.av_type)?;
@@ -174,7 +174,7 @@ impl Endpoint {
             Err(_) => (open_cq(lib, &domain, sizes, FI_WAIT_NONE)?, false),
         };
         let ep = Object::<fid_ep>::open(lib, "opening an endpoint", |to| {
-            // SAFETY: the domain is open, and the info was made for it.
+            // SAFETY: the domain is open, and was opened from the same `fi_info`.
             unsafe { ((*(*domain.raw()).ops).endpoint)(domain.raw(), raw, to, null_mut()) }
         })?;
         ep.bind(lib, "binding a completion queue to an endpoint", &cq, FI_SEND | FI_RECV)?;
@@ -211,7 +211,7 @@ impl Endpoint {
     /// Returns true if it is safe to block on the wait descriptor, that is, no completion is pending (`fi_trywait`).
     pub fn may_sleep(&self) -> bool {
         let mut queue = self.cq.fid();
-        // SAFETY: the list holds one open completion queue.
+        // SAFETY: `queue` is a one-element array that holds an open completion queue.
         self.wait_fd.is_some()
             && unsafe { ((*(*self.fabric.raw()).ops).trywait)(self.fabric.raw(), &mut queue, 1) } == 0
     }
@@ -236,12 +236,12 @@ impl Endpoint {
         Ok(peer)
     }
 
-    /// The number of slots allocated.
+    /// The number of message buffers allocated.
     pub fn slots(&self) -> u32 {
         (self.slabs.len() * SLOTS_PER_SLAB) as u32
     }
 
-    /// Allocates another slab and returns the indices of its slots.
+    /// Allocates [`SLOTS_PER_SLAB`] more message buffers and returns their slot indices.
     pub fn add_slots(&mut self) -> Result<std::ops::Range<u32>> {
         let memory = Memory::new(SLOTS_PER_SLAB * MAX_MESSAGE)?;
         let registered = match self.info.needs_registration() {
@@ -268,7 +268,7 @@ impl Endpoint {
         Ok(registered)
     }
 
-    /// Returns a slot's memory, its offset in that memory, and the registration descriptor.
+    /// Returns the memory that holds a message buffer, the buffer's offset in it, and the registration descriptor.
     fn locate(&self, slot: u32) -> (&Memory, usize, *mut c_void) {
         let slab = &self.slabs[slot as usize / SLOTS_PER_SLAB];
         // SAFETY: the registration is open.
@@ -280,13 +280,14 @@ impl Endpoint {
         self.slabs[slot as usize / SLOTS_PER_SLAB].contexts[slot as usize % SLOTS_PER_SLAB].get().cast()
     }
 
-    /// Posts a send of the first `len` bytes of a slot. Returns false if the send queue is full. libfabric owns the
-    /// slot until its [completion](Self::read_completions).
+    /// Posts a send of the first `len` bytes of message buffer `slot`. Returns false if the send queue is full.
+    /// libfabric owns the buffer until its [completion](Self::read_completions).
     pub fn send(&mut self, slot: u32, len: usize, to: u64) -> Result<bool> {
-        assert!(len <= MAX_MESSAGE, "message is longer than its slot");
+        assert!(len <= MAX_MESSAGE, "message is longer than its send buffer");
         let (memory, at, descriptor) = self.locate(slot);
         let context = self.context(slot);
-        // SAFETY: the range is within the slot. The slot and its context stay valid and untouched until the completion.
+        // SAFETY: the range is within the send buffer, which, like its context, is valid and untouched until
+        // completion.
         let sent = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
             ((*(*self.ep.raw()).msg).send)(self.ep.raw(), bytes, len, descriptor, to, context)
@@ -294,11 +295,11 @@ impl Endpoint {
         self.posted(sent, "sending a message")
     }
 
-    /// Posts a slot as a receive buffer. Returns false if the receive queue is full.
+    /// Posts message buffer `slot` for receiving. Returns false if the receive queue is full.
     pub fn receive(&mut self, slot: u32) -> Result<bool> {
         let (memory, at, descriptor) = self.locate(slot);
         let context = self.context(slot);
-        // SAFETY: the range is within the slot, which is not read until the completion; its context stays valid.
+        // SAFETY: the range is the receive buffer, which is not read until the completion; its context stays valid.
         let given = unsafe {
             let bytes = memory.as_ptr().add(at).cast();
             ((*(*self.ep.raw()).msg).recv)(self.ep.raw(), bytes, MAX_MESSAGE, descriptor, FI_ADDR_UNSPEC, context)
@@ -314,14 +315,14 @@ impl Endpoint {
         }
     }
 
-    /// The message received into a slot.
+    /// The message received into buffer `slot`.
     pub fn bytes(&self, slot: u32, len: usize) -> &[u8] {
         let (memory, at, _) = self.locate(slot);
-        // SAFETY: the range is within the slot. The receive has completed, and reposting the slot needs `&mut self`.
+        // SAFETY: the range is within the receive buffer. The receive has completed, and reposting needs `&mut self`.
         unsafe { std::slice::from_raw_parts(memory.as_ptr().add(at), len.min(MAX_MESSAGE)) }
     }
 
-    /// Returns a writer that appends after the first `filled` bytes of a slot. The slot must not be posted.
+    /// Returns a writer that appends after the first `filled` bytes of message buffer `slot`, which must not be posted.
     pub fn fill(&self, slot: u32, filled: usize) -> SlotWriter<'_> {
         let (memory, at, _) = self.locate(slot);
         SlotWriter { memory, at, filled }
@@ -361,7 +362,7 @@ impl Endpoint {
         Ok(self.slot(error.op_context).map(|slot| CqEntry { slot, outcome: Err(self.lib.strerror(error.err)) }))
     }
 
-    /// The slot that a completion's context belongs to.
+    /// The index of the message buffer that a completion's operation context belongs to.
     fn slot(&self, context: *mut c_void) -> Option<u32> {
         // SAFETY: libfabric returns the context that was posted, which lives as long as the endpoint. Its `slot` field
         // is never modified.
@@ -377,7 +378,7 @@ impl Drop for Endpoint {
     }
 }
 
-/// Writes an outgoing message into a slot.
+/// Writes an outgoing message into one of the endpoint's message buffers.
 pub struct SlotWriter<'a> {
     memory: &'a Memory,
     at: usize,
@@ -392,7 +393,7 @@ impl SendBuffer for SlotWriter<'_> {
 
     fn append(&mut self, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.remaining());
-        self.memory.write(self.at + self.filled, &bytes[..n]).expect("a slot is within its slab");
+        self.memory.write(self.at + self.filled, &bytes[..n]).expect("a send buffer fits in its allocation");
         self.filled += n;
         n
     }

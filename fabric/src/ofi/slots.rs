@@ -17,7 +17,7 @@ enum SlotState {
 
 /// A completed receive or send.
 pub enum Completion {
-    /// The message is in `slot`, which the caller must [repost](Slots::repost).
+    /// A message is in receive buffer `slot`, which the caller must [repost](Slots::repost).
     Received { slot: u32, len: usize },
     /// The outcome of a send to this peer.
     Sent(PeerId, std::result::Result<(), String>),
@@ -29,7 +29,7 @@ pub struct Slots {
     free: Vec<u32>,
     /// The number of connections whose peers may send.
     connections: usize,
-    /// The number of receive slots, and the receive slots that still have to be posted.
+    /// The number of receive buffers, and the indices of the ones that still have to be posted.
     receives: usize,
     waiting: Vec<u32>,
 }
@@ -41,7 +41,7 @@ impl Slots {
         Self { endpoint, states, free, connections: 0, receives: 0, waiting }
     }
 
-    /// Takes a free slot, allocating more if necessary.
+    /// Takes a free message buffer, allocating more if necessary.
     fn take(&mut self) -> Result<u32> {
         if self.free.is_empty() {
             self.free.extend(self.endpoint.add_slots()?.rev());
@@ -50,8 +50,8 @@ impl Slots {
         Ok(self.free.pop().expect("the free list was just refilled"))
     }
 
-    /// Posts receive buffers for one more connection: one per message of its window, plus two for messages that only
-    /// return credits.
+    /// Posts receive buffers for one more connection: one per message of its flow-control window, plus two for messages
+    /// that only return credits.
     pub fn add_connection(&mut self) -> Result<()> {
         self.connections += 1;
         while self.receives < self.connections * usize::from(WINDOW + 2) {
@@ -78,29 +78,29 @@ impl Slots {
         Ok(())
     }
 
-    /// Queues a receive slot for reposting after its message has been consumed.
+    /// Queues a receive buffer for reposting after its message has been consumed.
     pub fn repost(&mut self, slot: u32) {
         self.waiting.push(slot);
     }
 
-    /// Takes a slot for an outgoing message.
+    /// Takes a buffer for an outgoing message and returns its index.
     pub fn begin(&mut self) -> Result<u32> {
         self.take()
     }
 
-    /// Sends a filled slot. Returns false if the endpoint's send queue is full.
+    /// Sends a filled message buffer. Returns false if the endpoint's send queue is full.
     pub fn send(&mut self, slot: u32, len: usize, (peer, to): (PeerId, u64)) -> Result<bool> {
         self.states[slot as usize] = SlotState::Sending(peer);
         self.endpoint.send(slot, len, to)
     }
 
-    /// Frees a send slot.
+    /// Returns a send buffer to the free list.
     pub fn release(&mut self, slot: u32) {
         self.states[slot as usize] = SlotState::Free;
         self.free.push(slot);
     }
 
-    /// Reposts receive slots and appends new completions. Returns true if more may be available.
+    /// Reposts receive buffers and appends new completions. Returns true if more completions may be available.
     pub fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<bool> {
         self.post_waiting()?;
         let mut done = ArrayVec::<CqEntry, CQ_BATCH>::new();
@@ -124,7 +124,7 @@ impl Slots {
         Ok(more)
     }
 
-    /// Returns true if receive slots are waiting to be posted.
+    /// Returns true if receive buffers are waiting to be posted.
     pub fn has_work(&self) -> bool {
         !self.waiting.is_empty()
     }

@@ -214,7 +214,7 @@ impl Lib {
         })
     }
 
-    /// The description of an error code.
+    /// The description of a libfabric error code.
     pub fn strerror(&self, error: c_int) -> String {
         // SAFETY: `fi_strerror` accepts any code.
         let text = unsafe { (self.fi_strerror)(error.abs()) };

@@ -46,7 +46,7 @@ pub const HEADER: usize = 80;
 pub const MAX_MESSAGE: usize = HEADER + WRITE_HEADER + (64 << 10);
 /// Maximum unacknowledged messages per direction.
 pub const WINDOW: u16 = 8;
-/// The sequence number of a message that only returns credits.
+/// The sequence number of a message that carries no data and only returns flow-control credits.
 const CREDITS_ONLY: u64 = u64::MAX;
 
 /// The description of one side of a connection, exchanged in the handshake.
@@ -60,14 +60,14 @@ pub struct EndpointInfo {
     pub address: Vec<u8>,
     /// This side's id for the connection.
     pub name: u64,
-    /// The token that messages to this side must carry.
+    /// The secret token that data messages to this side must carry.
     pub token: Token,
 }
 
 /// A control message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// The connecting side's endpoint and hello.
+    /// The connecting side's endpoint, and the payload that it passed to `connect`.
     Offer { end: EndpointInfo, hello: Vec<u8> },
     /// The accepting side's endpoint.
     Reply(EndpointInfo),
@@ -150,11 +150,11 @@ impl ControlMessage for Control {
 pub struct Header {
     /// The receiver's id for the connection.
     pub name: u64,
-    /// The token that the receiver issued for the connection.
+    /// The secret token that the receiver issued for the connection, which authenticates the sender.
     pub token: Token,
     /// The sequence number; `None` if the message has no frames.
     pub number: Option<u64>,
-    /// Credits returned: the receiver's messages consumed since the previous header.
+    /// Flow-control credits returned: the number of messages that the sender has consumed since its previous header.
     pub returned: u16,
 }
 

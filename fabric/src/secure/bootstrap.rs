@@ -1,4 +1,4 @@
-//! The bootstrap: the exchange of greetings and ready records that precedes data.
+//! The bootstrap: after the Noise handshake and before any data, each side sends a greeting and a ready record.
 
 use super::record::{HEADER, Kind, MAX_PLAIN, Opener, Sealer};
 use super::session::Session;
@@ -13,7 +13,7 @@ const GREETING_HEADER: usize = 12;
 pub struct Greeting {
     /// Identifies one run of the sending transport.
     pub incarnation: u64,
-    /// Delivered to the caller of the peer's transport; at most [`MAX_SEND`] bytes.
+    /// The payload of `connect`, delivered in the peer's `Accepted` event; at most [`MAX_SEND`] bytes.
     pub hello: Vec<u8>,
 }
 
@@ -38,23 +38,23 @@ pub struct Bootstrap {
     sent_greeting: bool,
     received_greeting: bool,
     received_ready: bool,
-    /// The partially received record.
+    /// The partially received encrypted record.
     record: Vec<u8>,
     /// The partially received greeting.
     peer_greeting: Vec<u8>,
-    /// Records to send after the session's handshake output.
+    /// Encrypted records to send after the session's handshake output.
     out: Vec<u8>,
     closed: bool,
 }
 
 impl Bootstrap {
-    /// Starts the initiator. Fails if the hello exceeds [`MAX_SEND`].
+    /// Starts the connecting side (the Noise initiator). Fails if `greeting.hello` exceeds [`MAX_SEND`].
     pub fn connect(secret: &Secret, purpose: Purpose, greeting: Greeting) -> Result<Self, Refused> {
         check(&greeting)?;
         Ok(Self::new(Session::connect(secret, purpose)?, Some(greeting)))
     }
 
-    /// Starts the responder.
+    /// Starts the accepting side (the Noise responder).
     pub fn accept(secret: &Secret, purpose: Purpose) -> Self {
         Self::new(Session::accept(secret, purpose), None)
     }
@@ -127,9 +127,9 @@ impl Bootstrap {
                 self.received_ready = true;
                 return Ok(Some(BootstrapEvent::Ready));
             }
-            Kind::Ready => return Err(Refused::Protocol("ready record before the greeting")),
-            Kind::Greeting => return Err(Refused::Protocol("duplicate greeting")),
-            Kind::Data => return Err(Refused::Protocol("data record before the ready record")),
+            Kind::Ready => return Err(Refused::Protocol("ready record arrived before the greeting")),
+            Kind::Greeting => return Err(Refused::Protocol("the greeting arrived twice")),
+            Kind::Data => return Err(Refused::Protocol("data record arrived before the ready record")),
         }
         let Some((head, hello)) = self.peer_greeting.split_first_chunk::<GREETING_HEADER>() else {
             return Err(Refused::Protocol("greeting header is truncated"));
@@ -156,7 +156,7 @@ impl Bootstrap {
     pub fn reply(&mut self, greeting: Greeting) -> Result<(), Refused> {
         check(&greeting)?;
         if !self.received_greeting || self.sent_greeting {
-            return Err(Refused::Protocol("reply before the peer's greeting, or a second reply"));
+            return Err(Refused::Protocol("cannot reply twice or before the peer's greeting"));
         }
         self.greeting = Some(greeting);
         self.seal_pending()

@@ -26,7 +26,7 @@ const REKEY_NONCE: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// A fragment of a greeting.
+    /// A fragment of the greeting that each side sends after the handshake.
     Greeting = 1,
     /// The sender is ready to receive data.
     Ready = 2,
@@ -94,7 +94,7 @@ fn read_header(bytes: [u8; HEADER]) -> Result<(Kind, usize), Refused> {
         3 => Kind::Data,
         _ => return Err(Refused::Tampered),
     };
-    // `Sealer` never produces such a header, so it was modified.
+    // `Sealer` never produces a header with an invalid length, so the header was modified in transit.
     if len > MAX_PLAIN || (len == 0) != (kind == Kind::Ready) {
         return Err(Refused::Tampered);
     }
@@ -137,7 +137,7 @@ impl Sealer {
     pub fn seal_in_place(&mut self, kind: Kind, len: usize, buffer: &mut [u8]) -> Result<usize, Refused> {
         let head = header(kind, len);
         if read_header(head) != Ok((kind, len)) || buffer.len() < len + OVERHEAD {
-            return Err(Refused::Protocol("invalid record length"));
+            return Err(Refused::Protocol("cannot encrypt a record of this length"));
         }
         let nonce = self.0.next()?;
         buffer[..HEADER].copy_from_slice(&head);

@@ -32,7 +32,7 @@ enum State {
 }
 
 impl Session {
-    /// Starts the initiator.
+    /// Starts the connecting side (the Noise initiator).
     pub fn connect(secret: &Secret, purpose: Purpose) -> Result<Self, Refused> {
         let preface = preface(purpose);
         let mut noise = builder(secret, &preface)?.build_initiator().map_err(local_error)?;
@@ -42,7 +42,7 @@ impl Session {
         Ok(Self { purpose, state: State::Connecting(Box::new(noise)), received: Vec::new(), out })
     }
 
-    /// Starts the responder.
+    /// Starts the accepting side (the Noise responder).
     pub fn accept(secret: &Secret, purpose: Purpose) -> Self {
         Self { purpose, state: State::Accepting(secret.clone()), received: Vec::new(), out: Vec::new() }
     }
@@ -112,7 +112,7 @@ impl Session {
         matches!(self.state, State::Established(_))
     }
 
-    /// Appends a record to `out`: see [`Sealer::seal`].
+    /// Encrypts a record and appends it to `out`: see [`Sealer::seal`].
     pub fn seal(&mut self, kind: Kind, parts: &[&[u8]], out: &mut Vec<u8>) -> Result<(), Refused> {
         match &mut self.state {
             State::Established(keys) => keys.0.seal(kind, parts, out),
@@ -164,7 +164,7 @@ fn preface(purpose: Purpose) -> [u8; PREFACE] {
     bytes
 }
 
-/// Checks a possibly incomplete preface, and fails at the first wrong byte.
+/// Checks the possibly incomplete preface (magic, version, mode, purpose) of a handshake message, byte by byte.
 fn check_preface(got: &[u8], wanted: &[u8; PREFACE]) -> Result<(), Refused> {
     let Some(at) = got.iter().zip(wanted).position(|(got, wanted)| got != wanted) else { return Ok(()) };
     Err(match at {
@@ -181,8 +181,8 @@ fn builder<'a>(secret: &'a Secret, preface: &'a [u8]) -> Result<snow::Builder<'a
     snow::Builder::new(pattern).psk(0, &secret.0).and_then(|b| b.prologue(preface)).map_err(local_error)
 }
 
-/// Maps an error of a local operation. The pattern and all lengths are constants, so only the random number generator
-/// can fail.
+/// Maps an error of a local Noise operation. The handshake pattern and all lengths are constants, so only the random
+/// number generator can fail.
 fn local_error(_: snow::Error) -> Refused {
     Refused::Random
 }

@@ -169,7 +169,7 @@ fn any_flipped_bit_is_rejected() {
     let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
     let (forward, back) = run_bootstrap(&mut a, &mut b, usize::MAX >> 1);
     let (initiator_bytes, replied) = (forward.len(), back.len());
-    // Flip a bit in each byte of the initiator's handshake message and records, then do the same for the responder.
+    // Flip a bit in each byte of the initiator's handshake message and records; the next loop covers the responder.
     for at in 0..initiator_bytes {
         let bit = 1 << (at % 8);
         let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
@@ -270,7 +270,7 @@ fn preface_mismatch_is_detected_early() {
     }
     let verbs = Session::connect(&secret(), Purpose::Verbs).unwrap();
     assert_eq!(refused(&verbs.output()[..12]), Refused::Purpose);
-    // Changing the purpose in transit changes the Noise prologue.
+    // The purpose byte is part of the Noise prologue, so changing it in transit fails authentication.
     let mut tampered = verbs.output().to_vec();
     tampered[11] = Purpose::Tcp as u8;
     assert_eq!(refused(&tampered), Refused::Key);
@@ -344,10 +344,10 @@ fn authenticated_peer_violating_the_protocol_is_rejected() {
     let whole = [head(2), b"hi".to_vec()].concat();
     type Records<'a> = &'a [(Kind, Vec<u8>)];
     let cases: [(Records, &str); 7] = [
-        (&[(Kind::Ready, vec![])], "ready record before the greeting"),
-        (&[(Kind::Data, vec![1])], "data record before the ready record"),
-        (&[(Kind::Greeting, whole.clone()), (Kind::Data, vec![1])], "data record before the ready record"),
-        (&[(Kind::Greeting, whole.clone()), (Kind::Greeting, whole.clone())], "duplicate greeting"),
+        (&[(Kind::Ready, vec![])], "ready record arrived before the greeting"),
+        (&[(Kind::Data, vec![1])], "data record arrived before the ready record"),
+        (&[(Kind::Greeting, whole.clone()), (Kind::Data, vec![1])], "data record arrived before the ready record"),
+        (&[(Kind::Greeting, whole.clone()), (Kind::Greeting, whole.clone())], "the greeting arrived twice"),
         (&[(Kind::Greeting, vec![1; 11])], "greeting header is truncated"),
         (&[(Kind::Greeting, [head(1), b"hi".to_vec()].concat())], "greeting is longer than its declared length"),
         (&[(Kind::Greeting, head(MAX_SEND as u32 + 1))], "hello exceeds the size limit"),

@@ -1,5 +1,5 @@
-//! The two ends of a channel (one direction of a link): the sender fills the rings and the receiver drains them.
-//! Neither makes a system call, takes a lock or allocates.
+//! The two ends of a channel (one direction of an shm connection): the sender fills the entry ring and the payload byte
+//! ring, and the receiver drains them. Neither end makes a system call, takes a lock or allocates.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
@@ -7,16 +7,16 @@ use super::entry::{self, Entry, INLINE, MAX_PART, Part};
 use super::ring::{BYTES, ENTRIES, LinkMemory};
 use crate::{Error, Result};
 
-/// The receiver publishes its head after consuming this many entries.
+/// The receiver publishes its ring head (read position) after consuming this many entries.
 const HEAD_UPDATE_INTERVAL: u32 = ENTRIES / 4;
 
 pub(super) struct Sender {
     link: LinkMemory,
     channel: usize,
-    /// Entries published (`tail`) and entries known to be consumed (`head`).
+    /// Ring entries published (`tail`) and ring entries known to be consumed (`head`).
     tail: u32,
     head: u32,
-    /// Total bytes reserved and freed in the byte ring. Taken modulo the ring size, these are offsets.
+    /// Total bytes reserved and freed in the payload byte ring. Taken modulo the ring size, these are offsets.
     bytes_tail: u64,
     bytes_head: u64,
     /// The value of `bytes_tail` when each entry was published.
@@ -29,7 +29,7 @@ impl Sender {
         Self { link, channel, tail: 0, head: 0, bytes_tail: 0, bytes_head: 0, ends }
     }
 
-    /// Reads the receiver's head and frees the consumed space.
+    /// Reads the receiver's ring head (read position) and frees the ring space that it has consumed.
     fn refresh(&mut self) -> Result<()> {
         let head = self.link.head(self.channel).load(Acquire) as u32;
         let consumed = head.wrapping_sub(self.head);
@@ -38,7 +38,7 @@ impl Sender {
         }
         if consumed > 0 {
             self.head = head;
-            // `max`: an entry published before `reserve` skipped to the ring's start records an older end.
+            // `max`, because an entry published before `reserve` skipped to the byte ring's start has an older end.
             self.bytes_head = self.bytes_head.max(self.ends[(head.wrapping_sub(1) % ENTRIES) as usize]);
         }
         Ok(())
@@ -115,7 +115,7 @@ impl Sender {
         Ok(Some((start % SIZE) as usize))
     }
 
-    /// The caller has checked that the ring has a free entry.
+    /// Writes an entry to the ring and makes it visible. The caller has checked that the ring has a free entry.
     fn publish(&mut self, entry: &Entry, inline: &[u8]) {
         let (control, payload) = entry::encode(entry, inline);
         let used = match entry {
@@ -137,7 +137,7 @@ impl Sender {
 pub(super) struct Receiver {
     link: LinkMemory,
     channel: usize,
-    /// Entries consumed, and the last value of `head` published to the sender.
+    /// Ring entries consumed, and the last value of `head` published to the sender.
     head: u32,
     published_head: u32,
 }
@@ -152,7 +152,7 @@ impl Receiver {
         word as u32 == self.head.wrapping_add(1)
     }
 
-    /// Consumes the next entry. Returns the validated entry and a copy of its payload words.
+    /// Consumes the next ring entry. Returns the validated entry and a copy of its inline payload bytes.
     pub fn next(&mut self) -> Result<Option<(Entry, [u8; INLINE])>> {
         let word = self.link.entry(self.channel, self.head, 0).load(Acquire);
         if word as u32 != self.head.wrapping_add(1) {
@@ -167,12 +167,12 @@ impl Receiver {
         Ok(Some((entry, payload)))
     }
 
-    /// Copies a part's bytes out of the byte ring.
+    /// Copies a payload fragment out of the byte ring.
     pub fn read_bytes(&self, at: usize, into: &mut [u8]) -> Result<()> {
         self.link.read_bytes(self.channel, at, into)
     }
 
-    /// Publishes the head if enough entries were consumed or `now` is set. Returns true if it was published.
+    /// Publishes the ring head if enough entries were consumed or `now` is set. Returns true if it was published.
     pub fn publish_head(&mut self, now: bool) -> bool {
         let unpublished = self.head.wrapping_sub(self.published_head);
         if unpublished == 0 || (!now && unpublished < HEAD_UPDATE_INTERVAL) {
@@ -223,7 +223,7 @@ mod tests {
                 while let Some(at) = done {
                     done = sender.push_payload(false, &payload, at).unwrap();
                     if done.is_some() {
-                        // A full ring implies an entry to read or a head to publish.
+                        // If the ring is full, the receiver must have an entry to read or a head position to publish.
                         let read = receive(&mut receiver, &mut got, &mut partial);
                         prop_assert!(receiver.publish_head(true) || read);
                     }

@@ -14,25 +14,25 @@ use crate::key::{Issuer, Key, Token};
 use crate::regions::Regions;
 use crate::{Address, Error, Event, MAX_SEND, Memory, Notify, PeerId, QUEUE_LIMIT, RegionId, Result};
 
-/// Maximum entries consumed per connection and poll, so that one connection cannot starve the others.
+/// Maximum ring entries consumed per connection and poll, so that one connection cannot starve the others.
 const BATCH: usize = 512;
 
 /// Maximum outstanding requests of a peer for region file descriptors.
 const MAX_GRANTS: usize = 1024;
 
-/// Bytes that a queued entry or write counts toward [`QUEUE_LIMIT`].
+/// Bytes that a queued ring entry or write counts toward [`QUEUE_LIMIT`].
 const ENTRY_COST: usize = super::ring::ENTRY;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The connecting side waits for the welcome and the accepting side for the hello, until the deadline.
+    /// The connecting side waits for the `Welcome` ring entry and the accepting side for `Hello`, until the deadline.
     Handshake {
         until: Instant,
     },
     Open,
 }
 
-/// A post that is queued because the rings are full or its target region is not mapped yet.
+/// A message, ring entry or write that is queued because the rings are full or its target region is not mapped yet.
 enum Post {
     Payload { hello: bool, bytes: Vec<u8>, done: usize },
     Entry(Entry),
@@ -81,7 +81,7 @@ pub(super) struct Connection {
     sender: Sender,
     receiver: Receiver,
     hello: Vec<u8>,
-    /// The parts received so far of a multi-part payload.
+    /// The bytes received so far of a payload that spans several ring entries.
     partial: Vec<u8>,
     scratch: Box<[u8]>,
     queue: VecDeque<Post>,
@@ -94,10 +94,10 @@ pub(super) struct Connection {
     requests: Vec<RegionRequest>,
     /// Received file descriptors that the caller has not taken yet.
     files: Vec<(u32, Token, OwnedFd)>,
-    /// Local regions that the peer has been granted. `unsent_grants` lists the ones whose descriptors are not sent yet.
+    /// Local regions that the peer may map. `unsent_grants` lists the ones whose file descriptors are not sent yet.
     granted: HashSet<u32>,
     unsent_grants: VecDeque<u32>,
-    /// The reason for closing the connection, reported once the remaining entries are consumed.
+    /// The reason for closing the connection, reported once the remaining ring entries are consumed.
     pub close_reason: Option<Error>,
 }
 
@@ -209,7 +209,7 @@ impl Connection {
         if !self.queue.is_empty() {
             self.reserve(peer, ENTRY_COST)?;
         }
-        // A write must not overtake an earlier one that waits for its region.
+        // A write must not overtake an earlier write whose target region is not mapped yet.
         let mapped = if self.writes == 0 { self.find(&copy.key) } else { None };
         let Some(mapped) = mapped else {
             self.enqueue(Post::Copy(copy));
@@ -259,7 +259,7 @@ impl Connection {
         Ok(None)
     }
 
-    /// Notifies the peer that a region was deregistered, if the peer had been granted it.
+    /// Notifies the peer that a region was deregistered, if the peer had been allowed to map the region.
     pub fn revoke(&mut self, region: RegionId) {
         if self.granted.remove(&region.0) {
             self.enqueue(Post::Entry(Entry::Revoke(region.0)));
@@ -275,7 +275,7 @@ impl Connection {
         Some(self.recent)
     }
 
-    /// Publishes as many queued posts as fit in the rings.
+    /// Moves as many queued messages and writes as fit into the shared-memory rings.
     pub fn flush(&mut self) {
         match self.try_flush() {
             Ok(true) => self.ring(doorbell::FOR_ENTRIES),
@@ -284,7 +284,7 @@ impl Connection {
         }
     }
 
-    /// Returns true if anything was published.
+    /// Returns true if any queued item was moved to shared memory.
     fn try_flush(&mut self) -> Result<bool> {
         let mut published = false;
         while let Some(mut front) = self.queue.pop_front() {
@@ -326,7 +326,7 @@ impl Connection {
         Ok(published)
     }
 
-    /// Requests a region's file descriptor unless a request is outstanding. Returns true if an entry was published.
+    /// Requests a region's file descriptor unless a request is outstanding. Returns true if the request was sent.
     fn request_region(&mut self, key: Key, is_file: bool) -> Result<bool> {
         if self.requests.iter().any(|asked| asked.region == key.region && asked.token == key.token) {
             return Ok(false);
@@ -340,18 +340,18 @@ impl Connection {
         Ok(true)
     }
 
-    /// Wakes the peer if its doorbell word is at least `threshold`.
+    /// Wakes the peer if it sleeps with a wake-up condition (see [`doorbell`]) of at least `threshold`.
     fn ring(&self, threshold: u64) {
         if doorbell::must_ring(&self.link.doorbell(1 - self.side), threshold) {
-            // Errors can be ignored: a full socket already holds doorbells that will wake the peer, and a broken socket
-            // is detected on receive.
+            // Errors can be ignored: a full socket already holds wake-up packets for the peer, and a broken socket is
+            // detected on receive.
             let _ = socket::send(&self.socket, &Packet::Doorbell, None);
         }
     }
 
     // ---- sleeping ----
 
-    /// This side's doorbell word, and the wake-up condition to store in it.
+    /// This side's doorbell (its sleep flag in shared memory), and the wake-up condition to store there.
     pub fn doorbell(&self) -> (&std::sync::atomic::AtomicU64, u64) {
         let stuck = !self.queue.is_empty();
         (self.link.doorbell(self.side), if stuck { doorbell::FOR_ENTRIES_OR_SPACE } else { doorbell::FOR_ENTRIES })
@@ -359,7 +359,7 @@ impl Connection {
 
     /// Returns true if there is work that does not depend on a packet from the socket.
     pub fn is_ready(&self) -> bool {
-        // A queued post waits either for ring space or for a region's descriptor, which arrives on the socket.
+        // A queued send waits for ring space, or for a region's file descriptor, which arrives on the socket.
         self.close_reason.is_some()
             || self.receiver.is_ready()
             || (!self.queue.is_empty() && self.sender.has_freed_space())
@@ -376,7 +376,7 @@ impl Connection {
         !self.requests.is_empty() || !self.unsent_grants.is_empty()
     }
 
-    /// Sends the granted file descriptors and processes received packets.
+    /// Sends the region file descriptors that the peer has requested, and processes packets from the Unix socket.
     pub fn service_socket(&mut self, regions: &Regions) -> Result<()> {
         while let Some(&region) = self.unsent_grants.front() {
             // A region that was deregistered in the meantime is skipped; the peer gets a `Revoke` entry.
@@ -412,7 +412,7 @@ impl Connection {
                         self.mapped.push(Mapped { region, token, memory });
                     }
                 }
-                Received::Packet(..) => return Err(Error::Protocol("unexpected shm packet".into())),
+                Received::Packet(..) => return Err(Error::Protocol("unexpected shm packet arrived".into())),
             }
         }
         Ok(())
@@ -427,9 +427,9 @@ impl Connection {
         }
     }
 
-    /// Consumes entries and passes their events to `sink`. An error is the reason to close the connection.
+    /// Consumes ring entries and passes their events to `sink`. An error is the reason to close the connection.
     pub fn receive(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        // Read before the entries, so that everything the peer published before closing is still delivered.
+        // Check for a close before reading the ring, so that everything that the peer sent earlier is delivered.
         let ended = self.close_reason.is_some();
         for _ in 0..BATCH {
             let Some((entry, words)) = self.receiver.next()? else {
@@ -446,7 +446,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Publishes the consumed position, and wakes the peer if it waits for ring space.
+    /// Publishes the ring's read position, and wakes the peer if it waits for ring space.
     fn publish_head(&mut self, now: bool) {
         if self.receiver.publish_head(now) {
             self.ring(doorbell::FOR_ENTRIES_OR_SPACE);
@@ -477,7 +477,7 @@ impl Connection {
                 sink(Event::Connected { peer });
             }
             Entry::Message(part) if !in_handshake => match part {
-                // Fast path: a single-part message needs no reassembly.
+                // Fast path: a message in a single ring entry needs no reassembly.
                 Part { last: true, len, at } if self.partial.is_empty() => {
                     let payload = match at {
                         None => &words[..len],
@@ -508,8 +508,8 @@ impl Connection {
                 self.service_socket(regions)?;
             }
             Entry::Revoke(region) if !in_handshake => {
-                // A descriptor that is still in flight will be dropped. The next write requests the region again and is
-                // rejected.
+                // If the region's file descriptor is still in flight, it will be dropped on arrival. The next write
+                // requests the region again and is rejected.
                 self.requests.retain(|asked| asked.region != region);
                 self.files.retain(|(offered, ..)| *offered != region);
                 self.mapped.retain(|m| m.region != region);
@@ -520,7 +520,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Appends a part to the partial payload. Returns true if the payload is complete.
+    /// Appends one ring entry's fragment to the payload being reassembled. Returns true if the payload is complete.
     fn collect(&mut self, part: Part, words: &[u8; INLINE]) -> Result<bool> {
         if self.partial.len() + part.len > MAX_SEND {
             return Err(Error::Protocol("message exceeds the size limit".into()));

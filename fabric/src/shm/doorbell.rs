@@ -1,7 +1,7 @@
 //! The doorbell protocol: a poster makes a wake-up system call only if the peer is asleep.
 //!
-//! Each side of a link has a doorbell word in shared memory. It is 0 while the side runs, and holds the wake-up
-//! condition while the side sleeps. The protocol follows Dekker's algorithm:
+//! Each side of an shm connection has a doorbell word, an atomic u64 in shared memory. It is 0 while the side runs, and
+//! holds the wake-up condition while the side sleeps. The protocol follows Dekker's algorithm:
 //!
 //! | sleeper | poster |
 //! |---|---|
@@ -12,7 +12,7 @@
 //! One of the two fences comes first. If it is the sleeper's, the poster sees the doorbell word; otherwise the sleeper
 //! sees the entry. So no wake-up is lost. `tests/loom_bell.rs` model-checks every interleaving of this code.
 
-/// The atomic operations that the protocol needs. A trait so that loom can substitute its own atomics.
+/// The atomic operations on a doorbell (sleep flag). A trait so that loom can substitute its own atomics.
 pub trait Word {
     /// Relaxed load.
     fn load(&self) -> u64;
@@ -25,9 +25,9 @@ pub trait Word {
 }
 
 pub const AWAKE: u64 = 0;
-/// Asleep until entries arrive.
+/// Wake-up condition: asleep until ring entries arrive.
 pub const FOR_ENTRIES: u64 = 1;
-/// Asleep until entries arrive or space is freed in the outgoing ring.
+/// Wake-up condition: asleep until ring entries arrive or space is freed in the outgoing ring.
 pub const FOR_ENTRIES_OR_SPACE: u64 = 2;
 
 /// Announces that this side is about to sleep. The caller must then check its wake-up condition once more, and sleep
@@ -39,16 +39,16 @@ pub fn prepare_to_sleep<W: Word>(bells: impl Iterator<Item = (W, u64)>) {
     W::fence();
 }
 
-/// Clears the doorbell word after a sleep.
+/// Clears this side's doorbell (sleep flag) after a sleep, so that the peer sends no more wake-ups.
 pub fn mark_awake<W: Word>(bell: &W) {
     bell.store(AWAKE);
 }
 
-/// Called by the poster after publishing; returns true if the peer must be woken. A `threshold` of [`FOR_ENTRIES`]
-/// wakes any sleeper, [`FOR_ENTRIES_OR_SPACE`] only a sleeper that waits for space.
+/// Called after publishing or freeing a ring entry; returns true if the peer must be woken. A `threshold` of
+/// [`FOR_ENTRIES`] wakes any sleeping peer, [`FOR_ENTRIES_OR_SPACE`] only a peer that waits for ring space.
 pub fn must_ring<W: Word>(bell: &W, threshold: u64) -> bool {
     W::fence();
-    // The poster that rings also clears the word, so that one sleep costs one system call.
+    // The sender that wakes the peer also clears the sleep flag, so that one sleep costs one system call.
     bell.load() >= threshold && bell.swap(AWAKE) >= threshold
 }
 

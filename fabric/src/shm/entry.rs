@@ -14,9 +14,9 @@
 use crate::Notify;
 use crate::key;
 
-/// Maximum inline payload of an entry, in bytes.
+/// Maximum payload stored inline in a ring entry, in bytes.
 pub const INLINE: usize = 56;
-/// Maximum payload of one entry, in bytes. Longer payloads are split into parts.
+/// Maximum payload of one ring entry, in bytes. Longer payloads are split across entries.
 pub const MAX_PART: usize = super::ring::BYTES / 4;
 
 const HELLO: u8 = 1;
@@ -29,14 +29,14 @@ const REVOKE: u8 = 6;
 const LAST: u8 = 1;
 const IN_RING: u8 = 2;
 
-/// A decoded entry, not yet validated against any region.
+/// A decoded ring entry, not yet validated against any region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Part of the hello, which is the connecting side's first payload.
+    /// A fragment of the hello: the payload of `connect`, which the connecting side sends first.
     Hello(Part),
-    /// The accepting side's first entry, in reply to the hello.
+    /// The accepting side's first ring entry, which completes the handshake.
     Welcome,
-    /// Part of a message.
+    /// A fragment of a message.
     Message(Part),
     /// A write notification: all earlier writes are complete.
     Notify(Notify),
@@ -46,17 +46,17 @@ pub enum Entry {
     Revoke(u32),
 }
 
-/// The location of a payload or of one part of it.
+/// The location of a payload, or of one fragment of a payload that spans several ring entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     /// True for the final part of the payload.
     pub last: bool,
     pub len: usize,
-    /// Offset in the byte ring; `None` for an inline payload.
+    /// Offset in the payload byte ring; `None` if the payload is inline in the ring entry.
     pub at: Option<usize>,
 }
 
-/// Encodes an entry as the upper half of word 0 and the payload words. `inline` is the inline payload, if any.
+/// Encodes a ring entry as its control field (kind, flags, length) and its payload bytes. `inline` may be empty.
 pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
     let mut payload = [0; INLINE];
     let control = |kind: u8, flags: u8, len: usize| u32::from_le_bytes([kind, flags, len as u8, 0]);
@@ -93,8 +93,8 @@ pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
     (control, payload)
 }
 
-/// Decodes the upper half of word 0 and the payload words, which the caller has copied out of the ring. The error
-/// describes how the entry is malformed.
+/// Decodes a ring entry's control field (kind, flags, length) and payload bytes, which the caller has copied out of
+/// shared memory. The error describes how the entry is malformed.
 pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static str> {
     let [kind, flags, len, zero] = control.to_le_bytes();
     if zero != 0 {

@@ -1,4 +1,4 @@
-//! The layout of a link's shared memory, and all access to it.
+//! The layout of a link (the shared memory of one shm connection), and all access to it.
 //!
 //! The peer can write any value at any time, so every access is atomic and callers must validate what they read.
 #![allow(unsafe_code)]
@@ -10,13 +10,13 @@ use crate::{Memory, Result};
 
 /// Entries in each direction's ring.
 pub(super) const ENTRIES: u32 = 256;
-/// Size of an entry in bytes: one cache line.
+/// Size of a ring entry in bytes: one cache line.
 pub(super) const ENTRY: usize = 64;
-/// Size of each direction's byte ring in bytes.
+/// Size in bytes of each direction's byte ring, which holds payloads too long for a ring entry.
 pub(super) const BYTES: usize = 256 << 10;
 
-/// Each word that one side writes and the other polls gets its own pair of cache lines, because the CPU fetches lines
-/// in pairs.
+/// Each atomic that one side writes and the other polls gets its own pair of cache lines, because the CPU fetches cache
+/// lines in pairs.
 const LINE: usize = 128;
 const DOORBELLS: usize = 0;
 const HEADS: usize = 2 * LINE;
@@ -24,10 +24,10 @@ const RINGS: usize = 4096;
 const RING: usize = ENTRIES as usize * ENTRY;
 const BYTE_RINGS: usize = RINGS + 2 * RING;
 
-/// Size of a link's memory in bytes.
+/// Size of one connection's shared memory in bytes.
 pub(super) const LINK: usize = BYTE_RINGS + 2 * BYTES;
 
-/// A link's shared memory. Channel 0 runs from the connecting to the accepting side, channel 1 the other way.
+/// A connection's shared memory. Channel 0 runs from the connecting to the accepting side, channel 1 the other way.
 #[derive(Clone)]
 pub(super) struct LinkMemory(Arc<Memory>);
 
@@ -37,17 +37,17 @@ impl LinkMemory {
         (memory.len() >= LINK).then_some(Self(memory))
     }
 
-    /// The doorbell word, which is nonzero while `side` sleeps; see [`doorbell`](super::doorbell).
+    /// The sleep flag of `side`, which is nonzero while that side sleeps; see [`doorbell`](super::doorbell).
     pub fn doorbell(&self, side: usize) -> &AtomicU64 {
         self.word(DOORBELLS + (side & 1) * LINE)
     }
 
-    /// The number of entries that the channel's receiver has consumed.
+    /// The number of ring entries that the channel's receiver has consumed.
     pub fn head(&self, channel: usize) -> &AtomicU64 {
         self.word(HEADS + (channel & 1) * LINE)
     }
 
-    /// Word `word` (0 to 7) of an entry; `index` wraps around the ring.
+    /// The u64 at position `word` (0 to 7) of a ring entry; `index` wraps around the ring.
     pub fn entry(&self, channel: usize, index: u32, word: usize) -> &AtomicU64 {
         let entry = (index % ENTRIES) as usize * ENTRY + (word & 7) * 8;
         self.word(RINGS + (channel & 1) * RING + entry)

@@ -1,5 +1,5 @@
-//! The Unix socket that accompanies a link. It passes shared memory file descriptors, wakes a sleeping peer, and
-//! signals the peer's exit by closing.
+//! The Unix socket of an shm connection. It passes shared memory file descriptors, wakes a sleeping peer, and signals
+//! the peer's exit by closing.
 //!
 //! A packet is 24 bytes, little-endian, with at most one file descriptor attached:
 //!
@@ -30,9 +30,9 @@ const BACKLOG: i32 = 1024;
 /// A decoded packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet {
-    /// The memory of a new link.
+    /// Passes the shared memory (rings) of a new connection, as an attached file descriptor.
     Link { size: u64 },
-    /// The memory of a requested region.
+    /// Passes the memory of a requested region, as an attached file descriptor.
     Region { region: u32, size: u64 },
     /// Wakes the peer.
     Doorbell,
@@ -52,7 +52,7 @@ pub fn encode(packet: &Packet) -> [u8; LEN] {
     bytes
 }
 
-/// The error describes how the packet is malformed.
+/// Parses a Unix socket packet. The error describes how the packet is malformed.
 pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
     let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| "shm packet has the wrong length")?;
     if bytes[..8] != MAGIC {
@@ -68,7 +68,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
     }
 }
 
-/// Listens at `path`. The socket is renamed to `path` only after `listen`, so it never looks stale.
+/// Listens at `path`. The socket file gets that name only after `listen`, so no other process removes it as stale.
 pub(super) fn listen(path: &Path) -> Result<OwnedFd> {
     let os = |e| Error::os("listening for peers on this host", e);
     let hidden = path.with_extension("new");

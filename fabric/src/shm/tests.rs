@@ -55,7 +55,7 @@ impl Host {
     }
 }
 
-/// Connects with a hand-made link, whose memory the test can corrupt.
+/// Connects with hand-made shared memory, which the test can then corrupt.
 fn link(host: &Host) -> (OwnedFd, LinkMemory) {
     let socket = host.connect_raw();
     let memory = Memory::new(LINK).unwrap();
@@ -63,7 +63,7 @@ fn link(host: &Host) -> (OwnedFd, LinkMemory) {
     (socket, LinkMemory::new(memory).unwrap())
 }
 
-/// Publishes an entry with arbitrary content.
+/// Publishes a ring entry with arbitrary content.
 fn publish(link: &LinkMemory, index: u32, control: u32, words: &[u64]) {
     for (i, word) in words.iter().enumerate() {
         link.entry(0, index, i + 1).store(*word, Release);
@@ -79,7 +79,7 @@ fn invalid_first_packets_are_rejected() {
     let good = socket::encode(&Packet::Link { size: LINK as u64 });
     let mut foreign = good;
     foreign[0] ^= 1;
-    // Garbage, an oversized packet, a wrong magic number, a link without a file, a doorbell before the link.
+    // Garbage, an oversized packet, a wrong magic number, a `Link` packet without a file, a `Doorbell` packet first.
     for (i, words) in
         [&b"hello"[..], &[7; 60], &foreign, &good, &socket::encode(&Packet::Doorbell)].into_iter().enumerate()
     {
@@ -87,7 +87,7 @@ fn invalid_first_packets_are_rejected() {
         rustix::net::send(&socket, words, SendFlags::empty()).unwrap();
         host.poll_until(|_, stats| stats.protocol_errors == i as u64 + 1);
     }
-    // A file shorter than its declared size, a file too short for a link, and a file that is not memory.
+    // A file shorter than its declared size, a file too short for the rings, and a file that is not memory.
     for (i, (size, file)) in [(LINK, small.file()), (4096, small.file()), (LINK, pipe.as_fd())].into_iter().enumerate()
     {
         let socket = host.connect_raw();
@@ -117,7 +117,7 @@ fn unsealed_memfd_is_rejected() {
 fn handshakes_time_out() {
     let mut host = Host::new(ShmConfig { handshake_timeout: Duration::from_millis(20), ..ShmConfig::default() });
     let _silent = host.connect_raw();
-    // A link without a hello also counts as a pending handshake.
+    // A peer that has sent its shared memory but no `Hello` entry also counts as a pending handshake.
     let _link = link(&host);
     host.poll_until(|_, stats| stats.half_open_dropped >= 2);
     assert_eq!((host.accepted, host.closed.len()), (0, 0));
@@ -132,7 +132,7 @@ fn handshakes_are_bounded_in_number() {
     assert!(host.transport.stats().half_open_dropped >= 5, "excess handshakes must be evicted");
 }
 
-/// Publishes an empty hello, which must be a peer's first entry.
+/// Publishes an empty `Hello`, which must be a peer's first ring entry.
 fn hello(link: &LinkMemory) {
     let part = entry::Part { last: true, len: 0, at: None };
     publish(link, 0, entry::encode(&entry::Entry::Hello(part), &[]).0, &[]);
@@ -146,7 +146,7 @@ fn head_beyond_the_tail_closes_the_connection() {
     host.poll_until(|host, _| host.accepted == 1);
     link.head(1).store(u64::from(ring::ENTRIES) * 3, Release);
     let peer = host.transport.peers.at(0).unwrap().0;
-    // The sender reads the head only when its ring appears full.
+    // The sender reads the receiver's ring head only when the ring appears full.
     for _ in 0..=ring::ENTRIES {
         host.transport.send(peer, b"x").unwrap();
     }

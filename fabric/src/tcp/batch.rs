@@ -29,7 +29,7 @@ impl Batch {
     }
 
     /// Makes one non-blocking receive per socket and appends the results to `results` in the same order. An error means
-    /// that the ring itself failed and must be dropped, with its unsubmitted entries; the results so far are valid.
+    /// that the io_uring failed and must be dropped, with its unsubmitted entries; the results so far are valid.
     pub fn receive<'a>(
         &mut self,
         mut from: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>,
@@ -57,7 +57,7 @@ impl Batch {
         }
     }
 
-    /// Submits the queued entries and collects `submitted` completions.
+    /// Submits the queued io_uring entries and collects `submitted` completions.
     fn submit(&mut self, submitted: usize, results: &mut [io::Result<usize>]) -> io::Result<()> {
         let mut left = submitted;
         while left > 0 {

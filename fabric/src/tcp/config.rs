@@ -14,7 +14,7 @@ pub struct TcpConfig {
     pub max_half_open: usize,
     /// Use io_uring if the kernel allows it.
     pub io_uring: bool,
-    /// The `host:port` to advertise instead of the bound address, if peers cannot reach that one.
+    /// The `host:port` to advertise if peers cannot reach the bound address.
     pub advertise: Option<String>,
 }
 

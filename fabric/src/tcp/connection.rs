@@ -20,8 +20,8 @@ use crate::{Address, Error, Event, PeerId, QUEUE_LIMIT, Result, Write};
 /// second system call that receives directly into the region.
 const BUFFER: usize = (64 << 10) + 1024;
 
-/// Size of the receive buffer once a record exceeds [`LONG_RECORD`]. It holds several records, because the incomplete
-/// last one has to be moved to the front.
+/// Size of the receive buffer once an encrypted record exceeds [`LONG_RECORD`]. The buffer holds several records, to
+/// amortize moving the incomplete last record to the front.
 const LONG_BUFFER: usize = 256 << 10;
 const LONG_RECORD: usize = 16 << 10;
 
@@ -53,7 +53,8 @@ pub(crate) struct Connection {
     /// `buffer[start..end]` is received but not yet consumed.
     start: usize,
     end: usize,
-    /// The offset that compaction moves unconsumed bytes to, chosen so that write payloads are aligned.
+    /// The buffer offset that `compact` moves unconsumed bytes to, chosen so that write payloads are cache-line
+    /// aligned.
     align_offset: usize,
     /// Decrypts records; `None` on an insecure connection.
     opener: Option<Opener>,

@@ -15,10 +15,10 @@
 use crate::MAX_SEND;
 use crate::secure::{MAGIC, Refused, SEALED, VERSION};
 
-/// Size of the greeting's header in bytes.
+/// Size in bytes of the header of the greeting, the plaintext handshake message.
 pub const HEADER: usize = 16;
 
-/// Encodes a greeting that carries `hello`.
+/// Encodes a plaintext handshake message that carries `hello`, the payload of `connect`.
 pub fn greeting(hello: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER + hello.len());
     bytes.extend(MAGIC);
@@ -29,7 +29,7 @@ pub fn greeting(hello: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Parses the peer's greeting incrementally.
+/// Parses the peer's plaintext handshake message (greeting) incrementally.
 #[derive(Default)]
 pub struct Reader {
     got: Vec<u8>,

@@ -6,9 +6,9 @@ use crate::secure::{Bootstrap, BootstrapEvent, Greeting, Opener, Purpose, Refuse
 
 pub(crate) struct Handshaker {
     state: State,
-    /// The local transport's incarnation.
+    /// A random id that distinguishes the local transport from earlier ones at the same address.
     incarnation: u64,
-    /// True for an outgoing connection, where the peer's reply must not carry a hello.
+    /// True for an outgoing connection, where the peer's handshake reply must not carry a payload (hello).
     connecting: bool,
     hello: Vec<u8>,
 }
@@ -21,9 +21,9 @@ enum State {
 
 /// The result of a completed handshake.
 pub(crate) struct Established {
-    /// The peer's hello; empty for an outgoing connection.
+    /// The payload that the peer passed to `connect`; empty for an outgoing connection.
     pub hello: Vec<u8>,
-    /// The record keys; `None` on an insecure connection.
+    /// The encryption and decryption keys; `None` on an insecure connection.
     pub keys: Option<(Sealer, Opener)>,
 }
 
@@ -38,7 +38,7 @@ impl Handshaker {
             Security::Sealed(secret) => {
                 let greeting = Greeting { incarnation, hello: hello.to_vec() };
                 let mut bootstrap = Bootstrap::connect(secret, Purpose::Tcp, greeting)?;
-                // Ready can be sent right away: early posts stay queued until the peer's ready arrives.
+                // The ready record can be sent at once: data stays queued until the peer's ready record arrives.
                 bootstrap.ready()?;
                 take_output(&mut bootstrap, out);
                 State::Sealed(Box::new(bootstrap))
@@ -59,8 +59,8 @@ impl Handshaker {
     /// The likely cause if the peer closes during the handshake. A peer that rejects a connection sends no reason.
     pub fn early_close_reason(&self) -> &'static str {
         match self.state {
-            State::Sealed(_) => "closed during the handshake: the peer may have a different cluster key",
-            _ => "closed during the handshake: the peer may require encryption, which is off here",
+            State::Sealed(_) => "connection closed during the handshake: the peer may have a different cluster key",
+            _ => "connection closed during the handshake: the peer may require encryption, which is off here",
         }
     }
 

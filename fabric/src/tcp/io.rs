@@ -14,7 +14,7 @@ pub(super) const MAX_PARTS: usize = 64;
 #[derive(Clone, Copy)]
 pub(super) enum Part<'a> {
     Bytes(&'a [u8]),
-    /// (memory, offset, length)
+    /// A range of a registered region: (memory, offset, length).
     Region(&'a Memory, usize, usize),
 }
 
@@ -61,7 +61,7 @@ fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
     }
 }
 
-/// Sends up to [`MAX_PARTS`] parts without blocking. Returns the number of bytes sent.
+/// Sends up to [`MAX_PARTS`] byte ranges in one non-blocking `sendmsg`. Returns the number of bytes sent.
 pub(super) fn send(socket: BorrowedFd<'_>, parts: &[Part<'_>]) -> io::Result<usize> {
     let mut vectors = [EMPTY_IOVEC; MAX_PARTS];
     let count = parts.len().min(MAX_PARTS);
@@ -73,7 +73,7 @@ pub(super) fn send(socket: BorrowedFd<'_>, parts: &[Part<'_>]) -> io::Result<usi
     message.msg_iov = vectors.as_mut_ptr();
     message.msg_iovlen = count as _;
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
-    // SAFETY: the vectors describe live memory, borrowed for this call.
+    // SAFETY: the iovecs describe live memory, borrowed for this call.
     retry(|| unsafe { libc::sendmsg(socket.as_raw_fd(), &message, flags) })
 }
 

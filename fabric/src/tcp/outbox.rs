@@ -33,7 +33,7 @@ pub(crate) struct Outbox {
     queue: Queue,
     /// The last flush stopped at [`FLUSH`] bytes, before the socket was full.
     unfinished: bool,
-    /// The record being sent; `None` on an insecure connection.
+    /// The encrypted record being sent; `None` on an insecure connection.
     sealing: Option<Box<RecordWriter>>,
     /// Staging buffer for a header and a small payload.
     staging: Vec<u8>,

@@ -37,7 +37,7 @@ pub(super) fn align_offset(memory: &[u8], headers: usize) -> usize {
 pub(super) struct RecordWriter {
     sealer: Sealer,
     buffer: Vec<u8>,
-    /// The offset of the record in the buffer.
+    /// The offset of the encrypted record in `buffer`, chosen so that a write's payload is cache-line aligned.
     record_offset: usize,
     /// The plaintext length of the record being built, and its limit.
     filled: usize,
@@ -62,7 +62,7 @@ impl RecordWriter {
         self.end - self.start
     }
 
-    /// Starts a record for `content` bytes of plaintext, capped at the maximum record size.
+    /// Starts an encrypted record for `content` bytes of plaintext, capped at the maximum record size.
     pub fn begin(&mut self, content: usize) {
         self.limit = content.min(MAX_PLAIN);
         let wanted = self.limit + OVERHEAD;
@@ -78,7 +78,7 @@ impl RecordWriter {
     /// Like [`begin`](Self::begin), for a write, which may be split in two (see [`SPLIT_THRESHOLD`]).
     pub fn begin_write(&mut self, content: usize) {
         let cut = content > SPLIT_THRESHOLD && content <= MAX_PLAIN;
-        // Round up so that the second half is aligned like the first.
+        // Round up so that the second half of the write is cache-line aligned like the first.
         self.begin(if cut { (content / 2).next_multiple_of(ALIGN) } else { content });
     }
 
