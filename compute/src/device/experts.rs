@@ -6,7 +6,7 @@
 pub struct Routing {
     /// Experts per token (top-k).
     pub chosen: usize,
-    /// Weights are the sigmoid of each score, rather than a softmax over all.
+    /// Routing weights are the sigmoid of each router score, rather than a softmax over all experts.
     pub logistic: bool,
     /// Renormalize the weights of the selected experts to sum to 1.
     pub normalised: bool,
@@ -33,7 +33,7 @@ pub struct Experts<M, V> {
     pub router_bias: Option<V>,
     /// Score correction bias: affects which experts are selected, but not their weights.
     pub correction: Option<V>,
-    /// Per-expert factor on the output.
+    /// One multiplier per expert, applied to that expert's output.
     pub scales: Option<V>,
     pub experts: Vec<Expert<M, V>>,
     pub gating: Gating,

@@ -1,14 +1,14 @@
 //! Device-independent validation of FP8 weights.
 //!
-//! A weight is `code · scale`: codes are [`e4m3`](crate::e4m3), and [`Scales`](super::tensor::Scales) are per tensor,
-//! per row or per block. A checkpoint's activation quantization scheme (static or dynamic, input scales) is ignored:
+//! A weight is an [`e4m3`](crate::e4m3) value times its scale; [`Scales`](super::tensor::Scales) are per tensor, per
+//! row or per block. A checkpoint's activation quantization scheme (static or dynamic, input scales) is ignored:
 //! activations stay 16 or 32 bits wide, except that CUDA with fast math quantizes them dynamically for large GEMMs. The
 //! CPU device dequantizes the weights to bf16 as it packs them; the CUDA device keeps them in FP8.
 
 use super::tensor::{DType, RawTensor};
 use super::{DeviceError, Result};
 
-/// Rejects FP8 weights with missing or mismatched scales, or with NaN codes.
+/// Rejects FP8 weights with missing or mismatched scales, or with NaN values.
 pub fn check(part: &RawTensor<'_>) -> Result<()> {
     check_scales(part)?;
     // Branch-free within a chunk, so that the scan runs at memory speed.
@@ -19,11 +19,11 @@ pub fn check(part: &RawTensor<'_>) -> Result<()> {
     }
 }
 
-/// Like [`check`], but does not read the codes: for callers that check them on the GPU.
+/// Like [`check`], but does not scan the weights for NaN: for callers that scan them on the GPU.
 pub fn check_scales(part: &RawTensor<'_>) -> Result<()> {
     let Some(scales) = part.scales else {
         return match part.dtype {
-            DType::F8E4m3 => Err(DeviceError::Unsupported("FP8 weights without scales".into())),
+            DType::F8E4m3 => Err(DeviceError::Unsupported("cannot load FP8 weights without scales".into())),
             _ => Ok(()),
         };
     };

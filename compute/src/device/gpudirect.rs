@@ -1,5 +1,5 @@
-//! A lane's GPUDirect RDMA buffer. Between hosts, queries, partials and KV move from GPU memory to GPU memory. Host
-//! threads post the writes and poll the completions, but no payload passes through host memory.
+//! The GPUDirect RDMA buffer of a lane (debtor-creditor connection). Between hosts, queries, partials and KV move from
+//! GPU memory to GPU memory. Host threads post the writes and poll the completions; no payload enters host memory.
 //!
 //! Each side allocates a buffer and sends its remote key to the other. Both use the same layout, so each knows the
 //! other's offsets. Slot headers stay in the host [mailboxes](super::mailbox), because the host reads them.
@@ -17,9 +17,9 @@ use crate::kv::exchange::SLOTS;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuDirectLayout {
     pub geometry: Geometry,
-    /// In bytes.
+    /// Size of the area for incoming KV, in bytes.
     pub incoming_kv: usize,
-    /// In bytes.
+    /// Size of the area for outgoing KV, in bytes.
     pub outgoing_kv: usize,
 }
 

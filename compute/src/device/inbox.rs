@@ -1,5 +1,5 @@
-//! Device-resident inboxes. When the GPUs of one host can map each other's memory, a lane's queries, partials and gates
-//! are written there directly and bypass host memory.
+//! Inboxes (receive buffers) in GPU memory. When the GPUs of one host can map each other's memory, queries, partials
+//! and gates (per-layer ready flags) are written there directly and bypass host memory.
 //!
 //! Setup: each side allocates its inbox, offers the file descriptor to the peer, and publishes the key for it in its
 //! [`LaneWords`], which the peer has mapped anyway. A peer that imports the inbox acknowledges this in the same words.
@@ -16,7 +16,7 @@ use super::Result;
 use super::mailbox::{Geometry, LaneWords};
 use crate::kv::exchange::SLOTS;
 
-/// Device memory that holds a lane's per-layer gates, then its slots, then (on a creditor) the ring for incoming KV.
+/// GPU memory with a lane's per-layer gates (ready flags), message slots and, on a creditor, a ring buffer for KV.
 pub trait DeviceInbox: Send + Sync {
     /// Base address on this process's device.
     fn address(&self) -> u64;
@@ -24,13 +24,13 @@ pub trait DeviceInbox: Send + Sync {
     /// The file descriptor by which another process imports the inbox; `None` if this inbox is itself imported.
     fn file(&self) -> Option<BorrowedFd<'_>>;
 
-    /// Opens all gates, even while the device is waiting at one.
+    /// Opens all gates (sets every layer's ready flag), even while the device is waiting for one.
     fn open_gates(&self);
 }
 
 /// Allocates device memory that other devices or NICs can access.
 pub trait InboxAllocator: Send + Sync {
-    /// Allocates a local inbox for a peer to write to, with all gates closed.
+    /// Allocates a local inbox for a peer to write to, with all gates (ready flags) closed.
     fn allocate(&self, size: InboxSize) -> Result<Arc<dyn DeviceInbox>>;
 
     /// Maps a peer's inbox from its file descriptor.
@@ -39,14 +39,14 @@ pub trait InboxAllocator: Send + Sync {
     /// Allocates the memory of a [`GpuDirectBuffer`](super::gpudirect::GpuDirectBuffer), for registration with a NIC.
     fn allocate_gpudirect(&self, bytes: usize) -> Result<Arc<dyn GpuRange>>;
 
-    /// Makes completed NIC writes to such memory visible to the device.
+    /// Makes completed NIC writes to GPUDirect buffers visible to the device.
     fn flush_nic_writes(&self) -> Result<()>;
 }
 
 /// The layout of a device-resident inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InboxSize {
-    /// Number of gates, one per layer.
+    /// Number of model layers; each has one gate (ready flag).
     pub layers: usize,
     pub geometry: Geometry,
     /// Size of the KV ring in bytes.
@@ -54,7 +54,7 @@ pub struct InboxSize {
 }
 
 impl InboxSize {
-    /// Offset of the slots, page-aligned.
+    /// Offset of the message slots in the inbox, page-aligned.
     pub const fn slots_at(&self) -> usize {
         (self.layers * size_of::<u32>()).next_multiple_of(4096)
     }
@@ -69,19 +69,19 @@ impl InboxSize {
     }
 }
 
-/// The inbox and gates at the other end of a lane.
+/// The peer's receive buffer and its gates (per-layer ready flags).
 #[derive(Clone)]
 pub enum PeerInbox {
     Host {
         slots: Arc<Memory>,
-        /// The peer's [`LaneWords`]; only the gates are used.
+        /// The peer's synchronization flags, of which only the per-layer gates are used.
         words: Arc<Memory>,
     },
     Device(Arc<dyn DeviceInbox>),
 }
 
 impl PeerInbox {
-    /// True if the inbox is large enough for the slots and gates of `size`.
+    /// True if the peer's inbox is at least as large as the layout `size` requires.
     pub fn fits(&self, size: InboxSize) -> bool {
         match self {
             Self::Host { slots, words } => {

@@ -19,10 +19,10 @@ use super::gpudirect::GpuDirectBuffer;
 use super::inbox::DeviceInbox;
 use crate::kv::exchange::{QueryDtype, SLOTS};
 
-/// Size of a slot's header in bytes.
+/// Size of a message slot's header in bytes.
 pub const HEADER: usize = 64;
 
-/// Sizes of a lane's slots.
+/// The dimensions that determine the size of a mailbox's message slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Query heads.
@@ -31,7 +31,7 @@ pub struct Geometry {
     pub head_dim: usize,
     /// Maximum query rows per exchange.
     pub max_rows: usize,
-    /// Element type of queries and of a partial's `o`; its `lse` is f32.
+    /// Element type of queries and of the partial attention output `o`; the log-sum-exp (`lse`) is f32.
     pub dtype: QueryDtype,
 }
 
@@ -41,12 +41,12 @@ impl Geometry {
         RowLayout { heads: self.heads, width: self.heads * head_dim, dtype: self.dtype }
     }
 
-    /// Elements per row of queries, or of `o`.
+    /// Elements per row of queries, or of the attention output.
     pub const fn width(&self) -> usize {
         self.heads * self.head_dim
     }
 
-    /// Bytes of `rows` rows of queries, or of `o`.
+    /// Size in bytes of `rows` rows of queries, or of the attention output.
     pub const fn rows_bytes(&self, rows: usize) -> usize {
         self.row_layout(self.head_dim).bytes(rows)
     }
@@ -56,17 +56,17 @@ impl Geometry {
         self.row_layout(self.head_dim).query_bytes(rows)
     }
 
-    /// Message size for the partials of `rows` queries: header, `o`, `lse`.
+    /// Message size for the partial results of `rows` queries: header, attention output, log-sum-exp.
     pub const fn partial_bytes(&self, rows: usize) -> usize {
         self.row_layout(self.head_dim).partial_bytes(rows)
     }
 
-    /// Distance between slots in bytes; the same for queries and partials.
+    /// Distance between message slots in bytes; the same for queries and partials.
     pub const fn stride(&self) -> usize {
         self.partial_bytes(self.max_rows).next_multiple_of(4096)
     }
 
-    /// Offset of a slot in its mailbox.
+    /// Byte offset of a message slot in its mailbox.
     pub const fn offset(&self, slot: u8) -> usize {
         slot as usize * self.stride()
     }
@@ -77,14 +77,14 @@ impl Geometry {
 pub struct RowLayout {
     /// Query heads.
     pub heads: usize,
-    /// Elements per row of queries, or of `o`.
+    /// Elements per row of queries, or of the attention output.
     pub width: usize,
-    /// Element type of queries and of `o`.
+    /// Element type of queries and of the attention output.
     pub dtype: QueryDtype,
 }
 
 impl RowLayout {
-    /// Bytes of `rows` rows of queries, or of `o`.
+    /// Size in bytes of `rows` rows of queries, or of the attention output.
     pub const fn bytes(&self, rows: usize) -> usize {
         rows * self.width * self.dtype.size()
     }
@@ -94,13 +94,13 @@ impl RowLayout {
         HEADER + self.bytes(rows)
     }
 
-    /// Message size for the partials of `rows` queries: header, `o`, `lse`.
+    /// Message size for the partial results of `rows` queries: header, attention output, log-sum-exp.
     pub const fn partial_bytes(&self, rows: usize) -> usize {
         HEADER + self.bytes(rows) + rows * self.heads * 4
     }
 }
 
-/// An inbox or outbox: the slots for one direction at one end of a lane.
+/// An inbox or outbox: the message slots for one direction at one end of a debtor-creditor connection (lane).
 pub struct Mailbox {
     memory: Arc<Memory>,
     geometry: Geometry,
@@ -136,7 +136,7 @@ impl Mailbox {
         self.memory.write(self.at(slot, 0), header).expect("slots are within the mailbox");
     }
 
-    /// Writes row number `row` of queries, or of `o`. Every row is `bytes.len()` long.
+    /// Writes row number `row` of queries or attention output to a message slot. Every row is `bytes.len()` long.
     pub fn write_row(&self, slot: u8, row: usize, bytes: &[u8]) {
         let at = row * bytes.len();
         let start = self.at(slot, HEADER + at + bytes.len()) + HEADER + at;
@@ -150,7 +150,7 @@ impl Mailbox {
     /// is a valid float.
     pub fn body(&self, slot: u8, len: usize) -> &[u8] {
         let at = self.at(slot, HEADER + len) + HEADER;
-        // SAFETY: in range, as `at` checks; see above for concurrent writes.
+        // SAFETY: `Self::at` checked the range; the doc comment explains why concurrent writes are harmless.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(at), len) }
     }
 
@@ -177,7 +177,7 @@ pub struct LanePort {
     /// Receives partials.
     pub inbox: Arc<Mailbox>,
     pub words: Arc<LaneWords>,
-    /// With GPUDirect RDMA, holds the payloads of both mailboxes instead.
+    /// With GPUDirect RDMA, this GPU buffer holds the message payloads instead of `outbox` and `inbox`.
     pub gpudirect: Option<Arc<GpuDirectBuffer>>,
 }
 
@@ -194,7 +194,7 @@ pub struct LaneWords {
 }
 
 impl LaneWords {
-    /// Byte offsets. Words written by different parties are in different cache lines.
+    /// Byte offsets of the flags. Flags written by different parties are in different cache lines.
     const SENT: usize = 0;
     const PASSED: usize = 128;
     const GATES: usize = 192;
@@ -203,7 +203,7 @@ impl LaneWords {
     /// A length byte (0: no offer), followed by the key of the device inbox.
     const OFFER: usize = Self::PASSED + 4;
 
-    /// All counters start at zero and all gates closed.
+    /// Allocates the flags, with all counters at zero and all per-layer gates closed.
     pub fn new(layers: usize) -> distkv_fabric::Result<Self> {
         let memory = Memory::new(Self::timestamps_at(layers) + layers * 2 * size_of::<u32>())?;
         Ok(Self { memory, layers, device: OnceLock::new() })
@@ -214,12 +214,12 @@ impl LaneWords {
         &self.memory
     }
 
-    /// Number of gates, one per layer.
+    /// Number of model layers; each has one gate (ready flag).
     pub fn layers(&self) -> usize {
         self.layers
     }
 
-    /// True if `memory`, which a peer claims holds its words, is large enough for `layers` gates.
+    /// True if `memory`, which a peer claims holds its `LaneWords`, is large enough for the flags of `layers` layers.
     pub fn has_gates_for(memory: &Memory, layers: usize) -> bool {
         memory.len() >= Self::GATES + layers * 4
     }
@@ -247,7 +247,7 @@ impl LaneWords {
         peer_words.write(Self::ACCEPTED, &1u32.to_ne_bytes()).expect("memory has at least a page");
     }
 
-    /// The local device inbox, if the peer has accepted it. Its gates then replace the gates in these words.
+    /// The inbox in local GPU memory, if the peer has accepted it. Its gates (ready flags) then replace the host's.
     pub fn device_inbox(&self) -> Option<&Arc<dyn DeviceInbox>> {
         self.device.get().filter(|_| self.word(Self::ACCEPTED).load(Ordering::Acquire) != 0)
     }
@@ -262,23 +262,23 @@ impl LaneWords {
         self.word(Self::SENT).fetch_add(1, Ordering::Release);
     }
 
-    /// Resets [`is_passed`](Self::is_passed) before a direct step, whose partials signal only the device.
+    /// Resets [`is_passed`](Self::is_passed) before a step in which the GPUs exchange partials without the hosts.
     pub fn begin_direct(&self) {
         self.word(Self::PASSED).store(0, Ordering::Release);
     }
 
-    /// True once the device has passed the last gate of a direct step.
+    /// True once the GPU has received the last layer's partials, in a step whose exchanges bypass the hosts.
     pub fn is_passed(&self) -> bool {
         self.word(Self::PASSED).load(Ordering::Acquire) != 0
     }
 
-    /// Opens a layer's gate because its partials have arrived. The device closes it again.
+    /// Opens a layer's gate (ready flag) because the layer's partials have arrived. The device closes it again.
     pub fn open(&self, layer: usize) {
         assert!(layer < self.layers, "gate {layer} is out of range for {} layers", self.layers);
         self.word(Self::GATES + layer * 4).store(1, Ordering::Release);
     }
 
-    /// Opens every gate of a lost or closed lane, so that the device continues without its partials.
+    /// Sets every layer's ready flag, so that the device stops waiting for a lost or closed lane's partials.
     pub fn open_all_gates(&self) {
         (0..self.layers).for_each(|layer| self.open(layer));
         if let Some(inbox) = self.device.get() {
@@ -296,7 +296,7 @@ impl LaneWords {
         Self::PASSED
     }
 
-    /// Offset of the timestamps, which follow the gates: two per layer, in device nanoseconds modulo 2³².
+    /// Offset of the timestamps, which follow the ready flags: two per layer, in device nanoseconds modulo 2³².
     const fn timestamps_at(layers: usize) -> usize {
         (Self::GATES + layers * size_of::<u32>()).next_multiple_of(64)
     }
@@ -320,7 +320,7 @@ impl LaneWords {
         (sent_time != 0 && elapsed < 1 << 31).then_some(elapsed.into())
     }
 
-    /// Offset of a layer's gate.
+    /// Byte offset of a layer's gate (ready flag).
     pub const fn gate_at(layer: usize) -> usize {
         Self::GATES + layer * 4
     }

@@ -88,11 +88,11 @@ pub struct Rope {
 #[derive(Clone, Copy, PartialEq)]
 pub struct QueryScaling {
     pub beta: f32,
-    /// Number of consecutive positions that share a factor.
+    /// Number of consecutive positions that share a query scaling factor.
     pub interval: u32,
 }
 
-// The model fingerprint hashes this text, so it must not follow renames.
+// The model fingerprint hashes this `Debug` output, so it must stay the same when the type or fields are renamed.
 impl std::fmt::Debug for QueryScaling {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Growth").field("by", &self.beta).field("every", &self.interval).finish()
@@ -152,8 +152,8 @@ pub trait Device: Send {
     /// A human-readable description, such as `cpu (AVX-512 VNNI, 2 threads)`.
     fn describe(&self) -> String;
 
-    /// Loads weights, stacking `parts` along the output features, so that Q, K and V, or gate and up, take one GEMM.
-    /// Parts may differ in dtype.
+    /// Loads a weight matrix by stacking the tensors `parts` along the output features, so that Q, K and V, or the gate
+    /// and up projections, take one GEMM. The tensors may differ in dtype.
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Matrix>;
 
     /// Announces that the experts of `layer` are loaded next.
@@ -172,7 +172,7 @@ pub trait Device: Send {
     /// Allocates activations for up to `rows` rows.
     fn buffer(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer>;
 
-    /// Like [`buffer`](Self::buffer), but always f32: for the residual stream, logits and lse.
+    /// Like [`buffer`](Self::buffer), but always f32: for the residual stream, logits and attention's log-sum-exp.
     fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer> {
         self.buffer(rows, cols)
     }
@@ -260,7 +260,7 @@ pub trait Device: Send {
         let _ = scaling;
     }
 
-    /// Multiplies each row's query heads by the [factor](QueryScaling::factor) for its position.
+    /// Multiplies each row's query heads by the [query scaling factor](QueryScaling::factor) for the row's position.
     fn scale_queries(&mut self, shape: &AttentionShape, scaling: QueryScaling, qkv: &mut Self::Buffer);
 
     /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to the last `window` positions
@@ -314,13 +314,13 @@ pub trait Device: Send {
         Err(DeviceError::Unsupported(format!("this device cannot exchange directly with the device of {creditor}")))
     }
 
-    /// Forgets a closed lane. Its gates stay open, and no more of its partials are merged.
+    /// Forgets the closed lane to `creditor`: the device no longer waits for or merges that creditor's partials.
     fn close_lane(&mut self, creditor: InstanceId);
 
-    /// Writes the queries (after RoPE) of the rows that have KV on `creditor` to slot `layer % SLOTS` of the outbox.
+    /// Writes the queries (after RoPE) of the rows that have KV on `creditor` to outbox slot `layer % SLOTS`.
     fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Self::Buffer);
 
-    /// Merges the partials in slot `layer % SLOTS` of the inbox into the same rows of `o` and `lse`.
+    /// Merges a creditor's partials from inbox slot `layer % SLOTS` into the local attention output and log-sum-exp.
     fn merge_partials(
         &mut self,
         shape: &AttentionShape,
@@ -423,7 +423,7 @@ pub struct StepTime {
 /// A debtor's step as its creditor sees it: the metadata common to all layers.
 #[derive(Clone, Copy, Debug)]
 pub struct HeldStep<'a> {
-    /// Unique among the steps given to one kernel, which may cache by it.
+    /// Unique among the steps given to one [`HolderKernel`], which may use it as a cache key.
     pub id: u64,
     /// The debtor's sequences, in row order.
     pub seqs: &'a [AttnSeq],
@@ -431,12 +431,12 @@ pub struct HeldStep<'a> {
     pub runs: &'a [KvRun],
 }
 
-/// The payloads of a lane's query slot and partial slot, without their headers.
+/// The payloads of a query message and of its reply (the partial attention results), without their headers.
 pub struct SlotBody<'a> {
     pub dtype: QueryDtype,
     /// `[rows, heads · head_dim]`.
     pub queries: &'a [u8],
-    /// Output: `o`, shaped like `queries`, followed by `lse`, f32 `[rows, heads]`.
+    /// Receives the attention output, shaped like `queries`, followed by the log-sum-exp, f32 `[rows, heads]`.
     pub partials: &'a mut [u8],
 }
 
@@ -448,7 +448,7 @@ pub struct DirectEndpoints {
     /// Receives queries, unless the debtor has accepted the [device inbox](LaneWords::device_inbox). Already
     /// [registered](HolderKernel::register_memory).
     pub inbox: Arc<Memory>,
-    /// Holds the gates that the debtor opens, unless it has accepted the device inbox.
+    /// The per-layer gates (ready flags) that the debtor sets, unless it has accepted the inbox in GPU memory.
     pub words: Arc<LaneWords>,
     /// The debtor's inbox, which receives partials.
     pub peer_inbox: PeerInbox,
@@ -473,7 +473,7 @@ pub trait HolderKernel: Send {
     }
 
     /// Computes one layer's partials and waits for them. The caller has checked that the step's sequences are within
-    /// the query rows and its runs within the pool.
+    /// the query rows and its KV ranges within the pool.
     fn micro_attention(
         &mut self,
         layer: &LayerAttention,
@@ -500,7 +500,7 @@ pub trait HolderKernel: Send {
         Err(DeviceError::System(format!("this backend cannot access device addresses {queries:#x}, {partials:#x}")))
     }
 
-    /// The kinds of steps for which `debtor` may [`join`](Self::join); `None` if it may not.
+    /// The kinds of steps in which `debtor`'s device may [exchange directly](Self::join) with this one, if any.
     fn joins(&self, debtor: InstanceId) -> Option<Joins> {
         let _ = debtor;
         None
@@ -511,7 +511,7 @@ pub trait HolderKernel: Send {
         None
     }
 
-    /// Joins a lane whose two devices can access each other's mailboxes. Later calls identify it by `lane`.
+    /// Joins a lane, i.e. connects its two devices so that they access each other's mailboxes. `lane` is its id.
     fn join(&mut self, lane: u64, endpoints: DirectEndpoints) -> Result<()> {
         let _ = endpoints;
         Err(DeviceError::Unsupported(format!("lane {lane}: this backend cannot reply directly to a device")))
@@ -527,16 +527,16 @@ pub trait HolderKernel: Send {
         step: &HeldStep<'_>,
     ) -> Result<()> {
         let _ = (layer, pool, step);
-        Err(DeviceError::System(format!("lane {lane} was not joined (layer {index})")))
+        Err(DeviceError::System(format!("lane {lane} has no direct device connection (layer {index})")))
     }
 
-    /// Enqueues all layers of a joined lane's step and returns. Each layer runs as soon as its queries arrive.
+    /// Enqueues all layers of a step on a direct GPU-to-GPU lane and returns. Each layer runs when its queries arrive.
     fn enqueue_step(&mut self, lane: u64, pool: &Arc<KvPool>, step: &HeldStep<'_>) -> Result<()> {
         let _ = (pool, step);
-        Err(DeviceError::System(format!("lane {lane} was not joined")))
+        Err(DeviceError::System(format!("lane {lane} has no direct device connection")))
     }
 
-    /// Releases a joined lane. The caller has opened all its gates, so that enqueued work can finish.
+    /// Undoes [`join`](Self::join). The caller has set all of the lane's ready flags, so that enqueued work can finish.
     fn leave(&mut self, lane: u64) {
         let _ = lane;
     }

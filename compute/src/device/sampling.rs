@@ -11,7 +11,7 @@ pub struct SampleRequest<'a> {
     pub temperature: f32,
     /// Keep the smallest set of tokens with at least this probability mass.
     pub top_p: f32,
-    /// Keep the k likeliest; 0 keeps all.
+    /// Keep the k likeliest tokens; 0 keeps all.
     pub top_k: u32,
     /// Keep tokens at least this fraction as likely as the likeliest.
     pub min_p: f32,

@@ -13,7 +13,7 @@ pub enum DType {
     F16,
     /// bfloat16.
     Bf16,
-    /// FP8 E4M3 ([`crate::e4m3`]). A value is code times scale; the [`Scales`] are stored separately.
+    /// FP8 E4M3 ([`crate::e4m3`]). A weight is the FP8 value times a scale; the [`Scales`] are stored separately.
     F8E4m3,
     /// GGUF: 32 signed bytes and one f16 scale.
     Q8_0,
@@ -63,8 +63,8 @@ pub enum DType {
     Mxfp4,
     /// NVFP4 as the loader repacks it: 32 FP4 (E2M1) values and one f32 scale per 16.
     Nvfp4,
-    /// 4-bit codes with separately stored scales and zero points (GPTQ, AWQ and others). No device accepts this type:
-    /// the loader converts it first.
+    /// 4-bit integers with separately stored scales and zero points (GPTQ, AWQ and others). No device accepts this
+    /// type: the loader converts it first.
     Int4,
 }
 

@@ -9,7 +9,7 @@ use super::gemm::quantized::QuantParams;
 use crate::device::Result;
 use crate::device::cpu::affine::CodeFormat;
 
-/// Maximum rows of the GEMV chain kernels, and the number of rows for which a buffer stores sums of squares.
+/// Maximum batch size of the GEMV chain (`gemm/chain.rs`), and the rows for which RMSNorm sums of squares are stored.
 pub const GEMV_MAX_ROWS: usize = 32;
 
 /// Activations `[rows, cols]`, in the compute dtype or f32.
@@ -43,7 +43,7 @@ impl Buffer {
         self.memory.address()
     }
 
-    /// Address of the sums of squares: f32 `[GEMV_MAX_ROWS, ceil(cols / 32)]`.
+    /// Address of the sums of squares for a deferred RMSNorm: f32 `[GEMV_MAX_ROWS, ceil(cols / 32)]`.
     pub(super) fn squares(&self) -> u64 {
         self.squares.address()
     }
@@ -95,7 +95,7 @@ pub(super) struct Fp8Scales {
     pub memory: GpuMemory,
     /// Each scale covers `2^shift` output features.
     pub shift: u32,
-    /// 1, or one per 128 input features, rounded up to a multiple of 4.
+    /// Scales per row: 1, or one per 128 input features, rounded up to a multiple of 4.
     pub cols: u32,
 }
 

@@ -32,9 +32,9 @@ impl Element {
         match dtype {
             KvDtype::Bf16 | KvDtype::Fp8 => Ok(Self::Bf16),
             KvDtype::F16 => Ok(Self::F16),
-            KvDtype::F32 => {
-                Err(DeviceError::Unsupported("CUDA: f32 KV cache; use bf16, f16 or fp8 (--kv-dtype)".into()))
-            }
+            KvDtype::F32 => Err(DeviceError::Unsupported(
+                "CUDA: the KV cache cannot be f32; use bf16, f16 or fp8 (--kv-dtype)".into(),
+            )),
         }
     }
 

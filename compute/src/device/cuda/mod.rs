@@ -91,7 +91,7 @@ pub struct CudaDevice {
     step: StepMemory,
     metadata: Addresses,
     info: StepInfo,
-    /// The rest of the step operates on its logit rows only.
+    /// Set after `gather`: the rest of the step operates only on the rows that produce logits.
     gathered: bool,
     /// Set if all contexts are short: one fused kernel then does RoPE, KV append and attention.
     short: Option<ShortStep>,
@@ -211,12 +211,12 @@ impl CudaDevice {
         CudaHolder::new(&self.context, &self.kernels, self.options.element, self.new_inbox_allocator())
     }
 
-    /// Inboxes leave half of the reserve free for the driver and cuBLASLt.
+    /// Inboxes leave half of the GPU memory reserve free for the driver and cuBLASLt.
     fn new_inbox_allocator(&self) -> Arc<CudaInboxAllocator> {
         Arc::new(CudaInboxAllocator::new(&self.context, self.memory_reserve() / 2))
     }
 
-    /// Merges the partials already in a lane's inbox, without waiting at the gate. For benchmarks.
+    /// Merges the partials already in a lane's inbox, without waiting for the ready flag. For benchmarks.
     pub fn merge_again(&mut self, shape: &AttentionShape, creditor: InstanceId, o: &mut Buffer, lse: &mut Buffer) {
         let rows = self.info.rows;
         self.try_launch(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
@@ -273,7 +273,7 @@ impl CudaDevice {
         let (mut rows, mut logits) = (self.info.rows, self.info.logits);
         let padded = driver::graphs::padded_batch_size(rows);
         let fits = self.attention.is_prepared(pool);
-        // Query scaling rules out the fused kernel, which applies RoPE to queries without storing them.
+        // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
         let scaled =
             self.query_scaling_interval.is_some_and(|every| self.info.max_position + self.info.max_seq_rows > every);
         let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
@@ -427,7 +427,7 @@ impl Device for CudaDevice {
         self.try_launch(|d| {
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
-                d.short = None; // the split was computed for another shape or pool
+                d.short = None; // the KV split was computed for another head shape or pool
             }
             if norms.is_some_and(|norms| norms.v.is_some()) {
                 d.attention.disable_short();
@@ -577,7 +577,7 @@ impl Device for CudaDevice {
     }
 
     fn scale_queries(&mut self, shape: &AttentionShape, scaling: QueryScaling, qkv: &mut Buffer) {
-        // `begin` selects the fused kernel only if every row's factor is 1.
+        // Short-context steps need no scaling: `begin` selects that kernel only if every query scaling factor is 1.
         if self.short.is_none() {
             let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
             self.try_launch(|d| d.rows.scale_queries(&d.stream, &d.metadata, rows, shape.q_width(), scaling, qkv));

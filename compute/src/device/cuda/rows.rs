@@ -32,7 +32,7 @@ pub struct RopeTable {
     pub table: u64,
     /// Number of rotated pairs per head.
     pub pairs: u32,
-    /// Pairs are adjacent elements.
+    /// RoPE rotates pairs of adjacent elements.
     pub interleaved: bool,
 }
 
@@ -174,7 +174,7 @@ impl RowKernels {
     ) -> Result<()> {
         assert!(out.is_f32() && out.cols() == table.ins() && rows <= out.rows(), "embedding: shape or dtype mismatch");
         if table.fp8().is_some() {
-            return Err(DeviceError::Unsupported("CUDA: embedding table in FP8".into()));
+            return Err(DeviceError::Unsupported("CUDA: the embedding table cannot be FP8".into()));
         }
         let arguments = api::Embed {
             table: table.address(),
@@ -336,7 +336,7 @@ impl RowKernels {
         unsafe { self.softcap.launch_pdl(stream, elementwise_grid(rows, x.cols()), &arguments) }
     }
 
-    /// Multiplies the queries, the first `width` elements of each row, by the factor for the row's position.
+    /// Multiplies the queries, the first `width` elements of each row, by the position-dependent query scaling factor.
     pub fn scale_queries(
         &self,
         stream: &Stream,
@@ -409,7 +409,7 @@ impl RowKernels {
         // Above a head dimension of 256, the kernel works on 16 elements at a time.
         if d > 512 || !d.is_multiple_of(2) || d > 256 && !(d.is_multiple_of(16) && rope.pairs.is_multiple_of(8)) {
             let supported = "an even number up to 256, and 512";
-            return Err(DeviceError::Unsupported(format!("CUDA: head dimension {d}; it must be {supported}")));
+            return Err(DeviceError::Unsupported(format!("CUDA: the head dimension is {d}; it must be {supported}")));
         }
         let Some((pool, spread)) = pool.with_heads(shape.kv_heads, d) else { return Err(head_shape_mismatch(shape)) };
         let norm = |weight: Option<&Vector>| {
@@ -440,7 +440,7 @@ impl RowKernels {
         let lanes = d.div_ceil(16).next_power_of_two();
         let splits = if rows >= 1024 { 1 } else { ((shape.heads + 2 * shape.kv_heads) * lanes).div_ceil(128) };
         let grid = Grid { blocks: (rows.clamp(1, 2112) as u32, splits as u32, 1), threads: 128, cluster: 1 };
-        // SAFETY: sizes were checked; the slots were checked against the pool when the step was uploaded.
+        // SAFETY: sizes were checked; the KV slots were checked against the pool when the step was uploaded.
         unsafe { self.rope_append.launch_pdl(stream, grid, &arguments) }
     }
 
@@ -501,5 +501,5 @@ pub fn head_shape_mismatch(shape: &AttentionShape) -> DeviceError {
 }
 
 fn rope_not_reserved() -> DeviceError {
-    DeviceError::System("the step uses a RoPE that was not reserved".into())
+    DeviceError::System("the step uses a RoPE configuration whose tables were not allocated".into())
 }

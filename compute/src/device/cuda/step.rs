@@ -103,7 +103,7 @@ pub struct StepMemory {
     staging: Vec<(Pinned, Event)>,
     next: usize,
     pages: usize,
-    /// Placeholder tokens and slots for [`upload_queries`](Self::upload_queries).
+    /// Placeholder tokens and KV slots for [`upload_queries`](Self::upload_queries).
     dummy_tokens: Vec<u32>,
     dummy_slots: Vec<RowSlot>,
 }
@@ -229,7 +229,7 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
         return bad(format!("{rows} rows, {seqs} sequences, {logits} logit rows exceed {capacity:?}"));
     }
     if step.slots.len() != rows {
-        return bad(format!("{rows} rows with {} slots", step.slots.len()));
+        return bad(format!("{rows} rows have {} KV slots", step.slots.len()));
     }
     let is_slot = |s: &RowSlot| s.block < blocks && s.offset < block_tokens;
     let is_run = |r: &KvRun| r.block < blocks && r.tokens <= block_tokens;
@@ -344,7 +344,7 @@ mod tests {
         let cases: [(&str, Corrupt); 11] = [
             ("sampled-token placeholder", |s| s.tokens[0] = CHOSEN | 4),
             ("9 rows", |s| s.tokens = vec![0; 9]),
-            ("3 rows with 2 slots", |s| s.slots.truncate(2)),
+            ("3 rows have 2 KV slots", |s| s.slots.truncate(2)),
             (OUTSIDE, |s| s.slots[0].block = 3),
             (OUTSIDE, |s| s.slots[2].offset = 16),
             (OUTSIDE, |s| s.runs[2].block = 3),

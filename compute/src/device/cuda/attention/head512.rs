@@ -15,7 +15,7 @@ use crate::kv::rblock::KvShape;
 pub const HEAD_DIM: usize = 512;
 /// Threads per thread block.
 const THREADS: u32 = 256;
-/// Packed query rows per prefill thread block.
+/// Query rows per prefill thread block, counting each head of a GQA group as a row.
 const ROWS: usize = 64;
 /// Size in bytes of one KV split's partial.
 const PARTIAL_BYTES: usize = 4 * 16 * (HEAD_DIM + 2);
@@ -27,7 +27,7 @@ pub struct Head512 {
     decode: Kernel,
     prefill: Kernel,
     merge: Kernel,
-    /// One partial per thread block.
+    /// Split-KV scratch: one partial attention result per thread block.
     parts: GpuMemory,
     /// Maximum thread blocks of a launch that splits the KV.
     blocks: usize,
@@ -75,7 +75,7 @@ impl Head512 {
         let group = (arguments.heads / arguments.kv_heads) as usize;
         let tiles = (rows * group).div_ceil(ROWS) + seqs;
         let grid = Grid { blocks: (tiles as u32, arguments.kv_heads, 1), threads: THREADS, cluster: 1 };
-        // SAFETY: as above.
+        // SAFETY: the caller's buffers hold the step's rows.
         unsafe { self.prefill.launch(stream, grid, &arguments) }
     }
 }

@@ -90,7 +90,7 @@ impl KernelSelector<'_> {
         let blocks = pool.blocks() * spread;
         if Element::for_kv(kv.dtype)? != self.element {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: {:?} KV with compute dtype {:?}",
+                "CUDA: cannot use a {:?} KV cache with compute dtype {:?}",
                 kv.dtype, self.element
             )));
         }
@@ -102,7 +102,7 @@ impl KernelSelector<'_> {
             false if shape.head_dim > 256 => {
                 let supported = "up to 256, and 512";
                 return Err(DeviceError::Unsupported(format!(
-                    "CUDA: head dimension {}; supported: {supported}",
+                    "CUDA: no attention kernel supports head dimension {}; supported: {supported}",
                     shape.head_dim
                 )));
             }
@@ -135,8 +135,8 @@ impl KernelSelector<'_> {
                 "CUDA: head dimension {d} needs more than {shared} bytes of shared memory"
             )));
         };
-        // Request all the rest: with only the minimum, the driver would pick a carveout too small for the merge kernel
-        // to share the SM.
+        // Request all shared memory but the merge kernel's share: with only the minimum, the driver would pick a
+        // carveout too small for the split-KV merge kernel to run on the same SM.
         let decode_shared = unit.shared(slots, d as u32, element as u32).max(shared.saturating_sub(MERGE_SHARED_BYTES));
         let decode = kernels.typed(&format!("attention_decode_d{d}{kv_suffix}"), decode_shared)?;
         let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{kv_suffix}"), decode_shared)?;
@@ -213,7 +213,7 @@ impl KernelSelector<'_> {
         rows: u64,
         unit: DecodeUnit,
     ) -> Result<GpuMemory> {
-        // The map counts in two-byte elements, whatever the KV dtype.
+        // The TMA tensor map counts in two-byte elements, whatever the KV dtype.
         let d = (shape.head_dim * kv.dtype.size() / 2) as u64;
         let (width, swizzle) = match d {
             d if d.is_multiple_of(64) => (64, Swizzle::Bytes128),

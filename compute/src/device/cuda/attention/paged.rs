@@ -54,13 +54,13 @@ impl AttentionIo {
     pub fn from_buffers(shape: &AttentionShape, qkv: &Buffer, o: &Buffer, lse: &Buffer) -> Self {
         assert!(
             qkv.cols() >= shape.q_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads,
-            "attention buffer widths"
+            "attention buffer widths must match the head shape"
         );
         Self { q: qkv.address(), q_stride: qkv.cols(), o: o.address(), lse: lse.address() }
     }
 }
 
-/// The planners' work lists, shared by all layers with the same window and head shape.
+/// The work lists that the planner kernels write, shared by all layers with the same sliding window and head shape.
 struct Plan {
     window: u32,
     kernel_set: usize,
@@ -123,7 +123,7 @@ impl Attention {
         set.short.as_ref()?.plan(rows, info)
     }
 
-    /// Disables [`run_short`](Self::run_short), for models with features that its kernel lacks.
+    /// Disables the fused short-context decode kernel, for models with features that it lacks.
     pub fn disable_short(&mut self) {
         self.kernel_sets.iter_mut().for_each(|set| set.short = None);
     }
@@ -138,7 +138,7 @@ impl Attention {
         Ok(())
     }
 
-    /// Begins a step, which makes all plans stale.
+    /// Begins a step, which invalidates the attention work lists (plans) of the previous one.
     pub fn begin(&mut self) {
         self.plans.iter_mut().for_each(|plan| plan.fresh = false);
     }
@@ -273,7 +273,7 @@ impl Attention {
                 gathered: dequantized.map_or(api::NOT_GATHERED, |_| info.multi_row_pages.0 as u32),
                 block_stride: spread,
             };
-            // SAFETY: as above.
+            // SAFETY: the buffers hold the step's rows; rows and blocks were validated when the step was uploaded.
             unsafe {
                 match (dequantized, tiled.prefill_maps.get(layer)) {
                     (Some(DequantizedKv { prefill, map, .. }), _) => {
@@ -331,7 +331,8 @@ impl Attention {
                 let narrow = max_decode_rows(info, &shape) * (shape.heads / shape.kv_heads) <= NARROW;
                 let kernel = if narrow { tiled.narrow } else { tiled.decode };
                 match planned && !prefills {
-                    // No PDL right after the planner: the kernel reads the plan, and KV, before it waits.
+                    // No programmatic dependent launch (PDL) after the planner: this kernel reads the plan and KV
+                    // early.
                     true => kernel.launch(stream, grid, &arguments)?,
                     false => kernel.launch_pdl(stream, grid, &arguments)?,
                 }
@@ -372,7 +373,7 @@ impl Attention {
         self.context.properties().multiprocessors as usize
     }
 
-    /// Returns the index of the step's plan for `window`, and whether this call launched the planners.
+    /// Returns the index of the work list for sliding window `window`, and whether this call launched the planners.
     fn plan(&mut self, stream: &Stream, at: &Addresses, info: &StepInfo, window: u32) -> Result<(usize, bool)> {
         let Some(KernelSet { shape, kv, kernels: Backend::Tiled(tiled), .. }) = self.kernel_sets.get(self.current)
         else {
@@ -455,7 +456,7 @@ impl Attention {
                 all: (!decodes).into(),
                 reserved: 0,
             };
-            // SAFETY: as above.
+            // SAFETY: the plan's buffers have the sizes that api.h requires.
             unsafe { self.prefill_plan.launch(stream, Grid::new(1, 1024), &arguments)? };
         }
         Ok((index, true))
@@ -495,8 +496,8 @@ fn decode_blocks_alongside_prefill(
         }
     }
     let free_sms = all.saturating_sub(tiles * shape.kv_heads);
-    // The unit is the time a thread block takes to decode one key. Prefill takes three units per key, plus a startup
-    // cost equal to 300 keys.
+    // Costs are in multiples of the time a thread block takes to decode one key. Prefill costs three per key, plus a
+    // startup cost equal to 300 keys.
     let (decode, prefill) = (pages * block_tokens * shape.kv_heads, 3 * (longest * block_tokens + 300));
     if free_sms > 0 && decode / free_sms < prefill + decode / all { free_sms } else { all }
 }

@@ -15,7 +15,7 @@ const RESERVE_DIVISOR: usize = 200;
 const MIN_RESERVE: usize = 256 << 20;
 
 impl CudaDevice {
-    /// Bytes available for a KV pool of this dtype: free memory minus the reserve and attention's scratch space.
+    /// Bytes available for a KV pool of this dtype: free memory minus the driver's reserve and attention scratch space.
     pub fn available_kv_bytes(&self, kv: KvDtype) -> Result<usize> {
         let free = self.context.free_memory()?;
         let scratch = if DequantizedKv::is_needed(self.properties(), kv) { dequantize_kv::SCRATCH_BYTES } else { 0 };

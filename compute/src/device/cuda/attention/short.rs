@@ -25,7 +25,7 @@ const MAX_KEY_ELEMENTS: [usize; 3] = [24 << 10, 16 << 10, 12 << 10];
 const SHARED: usize = 5 << 10;
 /// Tokens times GQA group size that one thread block handles before the KV is split, which costs synchronization.
 const SPLIT_THRESHOLD: usize = 256;
-/// Upper limit on that threshold, in tokens.
+/// Maximum tokens that one thread block handles before the KV is split, whatever the GQA group size.
 const MAX_UNSPLIT_TOKENS: usize = 64;
 /// Maximum thread blocks per row and KV head.
 const MAX_SPLITS: usize = 8;
@@ -34,7 +34,7 @@ const MAX_BLOCKS_PER_SM: usize = 2;
 /// Threads per thread block.
 const THREADS: u32 = 256;
 
-/// The fused kernel for one head shape.
+/// The short-context decode kernel (fused RoPE, KV append and attention) for one head shape.
 pub struct ShortDecode {
     kernel: Kernel,
     kv_heads: usize,
@@ -81,12 +81,12 @@ pub struct KvSplit {
     pub tokens: usize,
 }
 
-/// The state of a step that uses the fused kernel.
+/// The state of a step that uses the fused short-context decode kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct ShortStep {
     /// The result of [`ShortDecode::plan`].
     pub split: KvSplit,
-    /// The current layer's norms.
+    /// The current layer's QK-norm weights.
     pub norms: NormAddresses,
 }
 
@@ -143,7 +143,7 @@ impl ShortDecode {
         assert!(rows <= qkv.rows() && rows <= o.rows() && rows <= lse.rows(), "attention: too many rows");
         assert!(
             qkv.cols() == shape.qkv_width() && o.cols() == shape.q_width() && lse.cols() == shape.heads,
-            "attention buffer widths"
+            "attention buffer widths must match the head shape"
         );
         let arguments = api::DecodeShort {
             qkv: qkv.address(),

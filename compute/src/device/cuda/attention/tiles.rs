@@ -3,18 +3,18 @@
 use crate::device::cuda::api;
 use crate::kv::rblock::KvShape;
 
-/// Maximum KV rows per copy, and maximum pipeline stages (slots) per thread block. Raising either is slower on an H200.
+/// Maximum KV rows per TMA copy, and pipeline stages per thread block. Raising either is slower on an H200.
 const MAX_BOX_ROWS: u32 = 64;
 const MAX_SLOTS: u32 = 5;
 
 /// The decode kernel's unit of work: see `cuda/attention/decode.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DecodeUnit {
-    /// KV rows per unit.
+    /// KV rows per work unit.
     pub rows: u32,
     /// KV rows per copy (TMA box).
     pub box_rows: u32,
-    /// KV heads that one copy spans.
+    /// KV heads that one TMA copy spans.
     pub heads_per_box: u32,
 }
 

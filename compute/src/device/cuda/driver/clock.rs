@@ -11,7 +11,7 @@ pub struct Clock {
     /// Recorded at the end of the forward pass.
     forward_done: [Event; 2],
     ended: [Event; 2],
-    /// The last time that sampling was enqueued on an idle stream, and that step's number.
+    /// An event recorded when sampling was last enqueued on an idle stream, and that step's number.
     late: (Event, usize),
     /// Number of steps begun.
     steps: usize,

@@ -27,7 +27,7 @@ struct State {
     /// Streams with work that may block, and that have not been seen idle since.
     waiting: Vec<Handle>,
     pending: Vec<Free>,
-    /// While set, no blocking work may be enqueued.
+    /// While set, no GPU work that may wait for a peer can be enqueued.
     paused: bool,
 }
 
@@ -54,7 +54,7 @@ struct Shared {
     has_external_kernels: AtomicBool,
 }
 
-/// Shared by all users of one GPU in this process, like the primary context.
+/// The queue of deferred GPU memory frees. All users of one GPU in this process share it, like the primary context.
 #[derive(Clone)]
 pub struct DeferredFree(Arc<Shared>);
 
@@ -73,7 +73,7 @@ impl DeferredFree {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a library (NCCL) now runs copy kernels on this GPU that wait for a peer's and occupy SMs.
+    /// Notes that a library (NCCL) now runs copy kernels on this GPU that occupy SMs while they wait for a peer.
     pub fn expect_external_kernels(&self) {
         self.0.has_external_kernels.store(true, Ordering::Relaxed);
     }
@@ -118,7 +118,7 @@ impl DeferredFree {
         done
     }
 
-    /// Stops querying `stream`.
+    /// Removes `stream` from the streams that are polled before memory is freed.
     pub fn forget(&self, stream: sys::CUstream) {
         self.state().waiting.retain(|known| known.0 != stream);
     }

@@ -17,8 +17,10 @@ fn classify(what: &str, code: Code, text: &str) -> DeviceError {
     if code == Code::CUDA_ERROR_OUT_OF_MEMORY {
         return DeviceError::OutOfMemory(format!("{what}: not enough GPU memory; {STEP_ADVICE}"));
     }
-    let message = format!("{what}: {text} ({code:?})");
-    if is_fatal(code) { DeviceError::Lost(message) } else { DeviceError::System(message) }
+    match is_fatal(code) {
+        true => DeviceError::Lost(format!("{what}: {text} ({code:?})")),
+        false => DeviceError::System(format!("{what} failed: {text} ({code:?})")),
+    }
 }
 
 /// True for sticky errors: every later call in the context fails, and only a new process can use the GPU again.

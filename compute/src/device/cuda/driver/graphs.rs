@@ -9,7 +9,7 @@ use crate::kv::rblock::InstanceId;
 
 /// Largest batch size that is captured as a CUDA graph.
 pub const MAX_GRAPH_ROWS: usize = 512;
-/// Maximum cache entries. As creditors come and go, some keys never recur.
+/// Maximum cached CUDA graphs. The cache key includes the creditors, so some keys never recur.
 const MAX_GRAPHS: usize = 256;
 
 /// Steps with equal keys can share a CUDA graph.
@@ -24,7 +24,7 @@ pub struct GraphKey {
 }
 
 enum Entry {
-    /// One such step has run eagerly, so lazy allocation and autotuning are done.
+    /// A step with this key has run without a CUDA graph, so lazy allocation and autotuning are done.
     Warm,
     Graph(Graph),
 }

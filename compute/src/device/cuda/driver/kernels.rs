@@ -79,7 +79,7 @@ impl Grid {
 impl Kernel {
     /// Sets the dynamic shared memory size, up to the size allowed at lookup.
     pub fn with_shared(self, shared: u32) -> Self {
-        assert!(shared <= self.shared, "more shared memory than the kernel was allowed");
+        assert!(shared <= self.shared, "shared memory size exceeds the kernel's limit");
         Self { shared, ..self }
     }
 

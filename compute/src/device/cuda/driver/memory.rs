@@ -278,8 +278,8 @@ impl KvMemory {
         self.pages.memory.address + offset as u64
     }
 
-    /// Copies `len` bytes for each (pool offset, device address) in `parts`. `direction` maps the two addresses to
-    /// (destination, source).
+    /// Copies `len` bytes for each (pool offset, device address) in `parts`. `direction` maps the pool's address and
+    /// the device address to (destination, source).
     fn copy_on_device(
         &self,
         parts: &[(usize, u64)],

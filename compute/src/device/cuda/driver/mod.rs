@@ -286,7 +286,7 @@ impl Stream {
     ///
     /// # Safety
     ///
-    /// The word must stay accessible to this GPU until the stream has passed the wait, and must eventually reach
+    /// The u32 must stay accessible to this GPU until the stream has passed the wait, and must eventually reach
     /// `value`.
     pub unsafe fn wait_for_word(&self, address: u64, value: u32) -> Result<()> {
         let flags = sys::CUstreamWaitValue_flags::CU_STREAM_WAIT_VALUE_GEQ as u32;
@@ -309,7 +309,7 @@ impl Stream {
     ///
     /// # Safety
     ///
-    /// The word must stay accessible to this GPU until the stream has written it.
+    /// The u32 at `address` must stay accessible to this GPU until the stream has written it.
     pub unsafe fn write_word(&self, address: u64, value: u32) -> Result<()> {
         // SAFETY: guaranteed by the caller.
         unsafe { sys::cuStreamWriteValue32_v2(self.stream, address, value, 0) }
@@ -510,7 +510,7 @@ impl Function {
     /// an SM alongside this kernel. An SM's carveout changes only while the SM is empty.
     pub fn prefer_max_carveout(self) -> Result<()> {
         let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_PREFERRED_SHARED_MEMORY_CARVEOUT;
-        // SAFETY: its module lives as long as the context.
+        // SAFETY: the function's module lives as long as the context.
         unsafe { result::function::set_function_attribute(self.function, attribute, 100) }
             .map_err(|e| failed("setting the shared memory carveout", e))
     }

@@ -2,9 +2,9 @@
 //! engine on the same GPU.
 //!
 //! Queries are read from the pinned receive buffer, and partials are written to pinned memory too. A joined lane, whose
-//! debtor's GPU can access our inbox, bypasses the host: all layers of a step are enqueued at once. Each waits at a
-//! gate that the debtor opens when it has written the layer's queries, and opens the debtor's gate after writing the
-//! partials.
+//! debtor's GPU can access our inbox, bypasses the host: all layers of a step are enqueued at once. Each layer waits at
+//! a gate (ready flag) that the debtor opens when it has written the layer's queries, and opens the debtor's gate after
+//! writing the partials.
 //!
 //! Streams wait at the gates, not kernels, so no SM is ever held while waiting for a peer. A kernel that needs all SMs
 //! at once therefore always gets them eventually.
@@ -34,12 +34,12 @@ use crate::kv::exchange::{Joins, QueryDtype};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId};
 
-/// Polls of the completion word between checks for a stream error.
+/// Polls of the GPU's completion counter between checks for a stream error.
 const POLLS: u32 = 1 << 14;
-/// Maximum joined lanes. The GPU has 32 hardware work queues, and a waiting stream blocks the others in its queue.
+/// Maximum direct GPU-to-GPU lanes. A GPU has 32 hardware work queues; a waiting stream blocks the others in its queue.
 const MAX_JOINED: usize = 16;
-/// Maximum layers for a joined lane. All launches of a step must fit in the driver's launch queue, because a thread
-/// that blocks on a full queue serves no other debtor.
+/// Maximum model layers for a direct GPU-to-GPU lane. All launches of a step must fit in the driver's launch queue,
+/// because a thread that blocks on a full queue serves no other debtor.
 const MAX_LAYERS: usize = 160;
 
 /// The creditor backend for a KV pool in GPU memory.
@@ -97,7 +97,7 @@ impl CudaHolder {
 
     /// Waits for the last launch by polling, because a thread that sleeps on the GPU wakes tens of microseconds late.
     fn wait_for_completion(&self) -> Result<()> {
-        // SAFETY: the word is pinned and aligned, and the GPU also writes it atomically.
+        // SAFETY: the completion counter is pinned and aligned, and the GPU also writes it atomically.
         let word = unsafe { AtomicU32::from_ptr(self.completed.address() as *mut u32) };
         loop {
             for _ in 0..POLLS {
@@ -206,7 +206,7 @@ impl HolderKernel for CudaHolder {
         let lse = o + (rows * width * self.element.size()) as u64;
         self.responder.attend(layer, pool, AttentionIo { q, q_stride: width, o, lse })?;
         self.count = self.count.wrapping_add(1);
-        // SAFETY: the word is pinned and lives as long as `self`, which waits for the stream before it is dropped.
+        // SAFETY: the counter is pinned and lives as long as `self`, which waits for the stream before it is dropped.
         unsafe { self.responder.stream.write_word(self.completed.address(), self.count)? };
         self.wait_for_completion()
     }
@@ -238,7 +238,7 @@ impl HolderKernel for CudaHolder {
             geometry.dtype == self.element.query_dtype() && size.layers <= MAX_LAYERS && size.layers == layers.len();
         if self.joined.len() >= MAX_JOINED || !fits {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: cannot join a lane of {size:?}: too many lanes or layers, or another dtype"
+                "CUDA: cannot connect the GPUs directly: lane limit reached, or unsupported layers or dtype in {size:?}"
             )));
         }
         let responder = Responder::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
@@ -260,7 +260,7 @@ impl HolderKernel for CudaHolder {
             let gate = met.inbox.gate(layer);
             let exchange = geometry.row_layout(attention.heads.head_dim);
             let lse = o + exchange.bytes(rows) as u64;
-            // The debtor reopens our gate in its next step, which after the last layer may be immediately.
+            // After the last layer, the debtor's next step may set our ready flag (gate) again immediately.
             let is_last = layer + 1 == layers.len();
             let arguments = api::OpenGate {
                 gate: met.peer.at.gate(layer),
@@ -281,7 +281,7 @@ impl HolderKernel for CudaHolder {
 
     fn leave(&mut self, lane: u64) {
         let Some(joined) = self.joined.remove(&lane) else { return };
-        // This does not block on the debtor, because the caller has opened the gates.
+        // This does not block on the debtor, because the caller has set all ready flags (gates).
         if let Err(error) = self.context.bind().and_then(|()| joined.responder.stream.synchronize()) {
             tracing::warn!(%error, "the CUDA stream of a closed lane failed");
         }
@@ -337,7 +337,7 @@ impl HolderKernel for CudaHolder {
 }
 
 pub(crate) fn lane_not_joined(lane: u64) -> DeviceError {
-    DeviceError::System(format!("CUDA: lane {lane} was not joined"))
+    DeviceError::System(format!("CUDA: lane {lane} has no direct device connection"))
 }
 
 /// The device address of one layer of an rBlock.

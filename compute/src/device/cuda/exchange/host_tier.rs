@@ -24,11 +24,11 @@ use crate::kv::exchange::{Joins, MANY_QUERIES};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
-/// The GPU buffer for one piece of KV takes the free memory divided by this, up to [`MAX_PIECE_BYTES`].
+/// The GPU staging buffer for host KV takes the free memory divided by this, up to [`MAX_PIECE_BYTES`].
 const FREE_MEMORY_DIVISOR: usize = 4;
 const MAX_PIECE_BYTES: usize = 128 << 20;
 
-/// The creditor backend for a host tier; one per transport.
+/// The creditor backend for a KV pool in host memory next to a GPU; one per transport.
 pub struct TierHolder {
     cpu: Box<dyn HolderKernel>,
     /// The engine in this process that uses the same GPU.
@@ -36,7 +36,7 @@ pub struct TierHolder {
     element: Element,
     /// Created on first use. A failure is remembered and not retried.
     gpu: Option<std::result::Result<Gpu, String>>,
-    /// Registered with the GPU once it is used.
+    /// Lane memory to register with the GPU when the GPU is first used.
     mailboxes: Vec<Arc<Memory>>,
     joined: BTreeMap<u64, JoinedInboxes>,
     context: Arc<Context>,
@@ -52,11 +52,11 @@ struct Gpu {
     registered: Vec<Registered>,
     /// The host pool and its registration, if pinning succeeded.
     source: Option<(Arc<Memory>, Option<Registered>)>,
-    /// The GPU pool for one piece of one layer, and the host pool's shape.
+    /// The GPU staging pool for a piece of one layer's KV, and the host pool's shape.
     piece: Option<(KvPool, KvShape)>,
-    /// The current step's id and pieces.
+    /// The current step's id, and its KV split into pieces that fit the staging pool.
     step: Option<(u64, Vec<Piece>)>,
-    /// Partials of the second and later pieces, before they are merged.
+    /// Partial attention results of the second and later KV pieces, before they are merged.
     piece_partials: Option<GpuMemory>,
     rows: Option<(GpuMemory, Pinned, usize)>,
     last_piece_id: u64,
@@ -138,7 +138,7 @@ impl HolderKernel for TierHolder {
         self.cpu.micro_attention(layer, pool, step, body)
     }
 
-    // Other debtors may run a release without this mode, and each would use GPU memory.
+    // Only the local engine may connect directly: other debtors may run an older release, and each costs GPU memory.
     fn joins(&self, debtor: InstanceId) -> Option<Joins> {
         (debtor == self.engine).then_some(Joins::Prompts)
     }
@@ -150,7 +150,7 @@ impl HolderKernel for TierHolder {
     fn join(&mut self, lane: u64, ends: DirectEndpoints) -> Result<()> {
         if ends.geometry.dtype != self.element.query_dtype() {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: cannot join a lane with {:?} queries",
+                "CUDA: cannot connect the GPUs directly: {:?} queries differ from the compute dtype",
                 ends.geometry.dtype
             )));
         }
@@ -203,7 +203,7 @@ impl Gpu {
         (q, o): (u64, u64),
     ) -> Result<()> {
         let (shape, kv) = (&layer.heads, layer.kv);
-        // A piece has one layer.
+        // The GPU staging pool holds a single layer.
         let layer = LayerAttention { kv: 0, ..*layer };
         self.context.bind()?;
         self.pin_pool(pool.memory());
@@ -237,7 +237,7 @@ impl Gpu {
             let arguments = api::Merge {
                 remote_o: partials,
                 rows: list,
-                // A dummy gate: the word after the row list, which nothing waits on.
+                // The merge kernel needs a ready flag (gate): use the u32 after the row list, which nothing reads.
                 gate: list + (rows as u64 + 1) * 4,
                 start_time: 0,
                 o,
@@ -262,7 +262,7 @@ impl Gpu {
         }
     }
 
-    /// Allocates the GPU pool for one piece of one layer.
+    /// Allocates the GPU staging pool for a piece of one layer's KV.
     fn reserve_piece(&mut self, shape: &KvShape) -> Result<()> {
         if self.piece.as_ref().is_some_and(|(_, of)| of == shape) {
             return Ok(());
@@ -281,10 +281,10 @@ impl Gpu {
     }
 }
 
-/// Splits a step's KV into pieces of at most `blocks` blocks, numbered after `last_id`.
+/// Splits a step's KV into pieces of at most `blocks` rBlocks, with ids that continue after `last_id`.
 fn split_into_pieces(step: &HeldStep<'_>, blocks: u32, last_id: &mut u64) -> Vec<Piece> {
     let mut pieces_out = Vec::new();
-    // A step without KV still needs one piece, to produce its empty partials.
+    // A step without KV still needs one (empty) KV piece, to produce its empty attention results.
     let none = step.runs.is_empty().then_some(step.runs);
     for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
         let (begin, end) = (first as u32 * blocks, first as u32 * blocks + runs.len() as u32);
@@ -318,7 +318,7 @@ fn copy_blocks(responder: &Responder, pool: &KvPool, layer: usize, from: &[Block
     Ok(())
 }
 
-/// The device address of a row list that names all `rows` rows, followed by a zero word.
+/// The device address of a row list that names all `rows` rows, followed by a zero u32.
 fn all_rows(
     context: &Arc<Context>,
     responder: &Responder,

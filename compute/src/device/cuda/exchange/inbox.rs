@@ -112,7 +112,7 @@ impl InboxAllocator for CudaInboxAllocator {
         let file = unsafe { OwnedFd::from_raw_fd(file) };
         let memory = self.map(memory, bytes)?;
         let inbox = LocalInbox { stream: Stream::new(&self.context, true)?, gates: size.slots_at(), file, memory };
-        // Probe that a stream can wait at a gate in this memory, before a lane depends on it.
+        // Probe that a stream can wait on a ready flag (gate) in this memory, before a lane depends on it.
         // SAFETY: the address is the first gate, which is opened before the wait.
         unsafe {
             inbox.stream.write_word(inbox.address(), 1)?;
@@ -132,7 +132,7 @@ impl InboxAllocator for CudaInboxAllocator {
             .result()
             .map_err(|e| failed("importing another GPU's inbox", e))?;
         let memory = self.map(Allocation(handle), self.round_to_granularity(size.bytes())?)?;
-        // Probe write access harmlessly, by closing a gate that is already closed.
+        // Probe write access harmlessly, by clearing a ready flag (gate) that is already clear.
         let stream = Stream::new(&self.context, true)?;
         // SAFETY: the address is the first gate, which is not opened before we accept the peer's offer.
         unsafe { stream.write_word(memory.address, 0)? };
@@ -229,9 +229,9 @@ impl Drop for Mapped {
 
 /// An inbox that this process allocated.
 struct LocalInbox {
-    /// A dedicated stream, because the others may be blocked at the gates.
+    /// A dedicated stream, because the other streams may be blocked waiting for the gates (ready flags).
     stream: Stream,
-    /// Size of the gate area in bytes.
+    /// Total size of the per-layer gates (ready flags) in bytes.
     gates: usize,
     file: OwnedFd,
     memory: Mapped,
@@ -256,9 +256,9 @@ impl DeviceInbox for LocalInbox {
     }
 
     fn open_gates(&self) {
-        // Filling with 0x01 bytes opens every gate, because any positive value does.
+        // Any positive value opens a gate (ready flag), so filling with 0x01 bytes opens them all.
         if let Err(error) = self.fill_gates(1) {
-            tracing::warn!(%error, "cannot open a lane's gates in GPU memory");
+            tracing::warn!(%error, "cannot set a lane's ready flags in GPU memory");
         }
     }
 }
@@ -285,7 +285,7 @@ impl DeviceInbox for ImportedInbox {
     fn open_gates(&self) {}
 }
 
-/// The device addresses of an inbox's slots and gates.
+/// The device addresses of an inbox's message slots and gates (per-layer ready flags).
 #[derive(Clone, Copy, Debug)]
 pub struct InboxAddresses {
     slots: u64,
@@ -293,27 +293,27 @@ pub struct InboxAddresses {
 }
 
 impl InboxAddresses {
-    /// Slots and gates in pinned host memory.
+    /// An inbox whose message slots and ready flags are in pinned host memory.
     pub fn on_host(slots: &Registered, words: &Registered) -> Self {
         Self::at(slots.address(0), words)
     }
 
-    /// Slots at the device address `slots`, gates in pinned host memory.
+    /// An inbox whose message slots are at device address `slots`, with its ready flags in pinned host memory.
     pub fn at(slots: u64, words: &Registered) -> Self {
         Self { slots, gates: words.address(LaneWords::gate_at(0)) }
     }
 
-    /// Slots and gates in a device-resident inbox.
+    /// An inbox whose message slots and ready flags are in GPU memory.
     pub fn on_device(inbox: &dyn DeviceInbox, size: InboxSize) -> Self {
         Self { slots: inbox.address() + size.slots_at() as u64, gates: inbox.address() }
     }
 
-    /// The address of the payload of a layer's slot.
+    /// The payload address of the message slot that `layer` uses.
     pub fn slot(&self, geometry: &Geometry, layer: usize) -> u64 {
         self.slots + (geometry.offset((layer % SLOTS) as u8) + HEADER) as u64
     }
 
-    /// The address of a layer's gate.
+    /// The address of a layer's gate (ready flag).
     pub fn gate(&self, layer: usize) -> u64 {
         self.gates + (layer * size_of::<u32>()) as u64
     }
@@ -350,21 +350,21 @@ impl MappedInbox {
     }
 }
 
-/// Both inboxes of a joined lane, as the creditor's GPU addresses them.
+/// The creditor's and the debtor's inbox of a direct GPU-to-GPU lane, as the creditor's GPU addresses them.
 pub struct JoinedInboxes {
     /// Receives queries; in host or GPU memory.
     pub inbox: InboxAddresses,
     /// The debtor's inbox, which receives partials.
     pub peer: MappedInbox,
     pub geometry: Geometry,
-    /// Our words, which also keep the device-resident inbox alive.
+    /// The creditor's synchronization flags, which also keep its inbox in GPU memory alive.
     pub words: Arc<LaneWords>,
-    /// Keeps the host inbox alive and the words registered.
+    /// Keeps the host inbox alive and the synchronization flags registered with CUDA.
     _host: (Arc<distkv_fabric::Memory>, Registered),
 }
 
 impl JoinedInboxes {
-    /// Maps both inboxes. The holder has already registered our host inbox.
+    /// Maps the creditor's and the debtor's inbox. The creditor's host inbox must already be registered with CUDA.
     pub fn new(context: &Arc<Context>, endpoints: DirectEndpoints) -> Result<Self> {
         let DirectEndpoints { geometry, inbox, words, peer_inbox: peer, .. } = endpoints;
         let size = InboxSize { layers: words.layers(), geometry, ring: 0 };

@@ -1,6 +1,6 @@
 //! The debtor's exchanges with creditors, as kernels of the step: one packs the queries into a mailbox, the stream
-//! waits at the layer's gate, and another merges the partials. A step with remote KV can thus be enqueued whole and
-//! captured as a CUDA graph like any other; meanwhile the host only relays messages.
+//! waits at the layer's gate (ready flag), and another merges the partials. A step with remote KV can thus be enqueued
+//! whole and captured as a CUDA graph like any other; meanwhile the host only relays messages.
 
 #![allow(unsafe_code)]
 
@@ -42,9 +42,9 @@ struct Lane {
     uploaded_rows: Vec<u32>,
     /// Counters of the `send_queries` kernel.
     counts: GpuMemory,
-    /// Set once the lane is joined: the creditor's inbox, and the inbox that receives partials in peer-mapped steps.
+    /// Set once the GPUs are connected directly: the creditor's inbox, and the local inbox that it writes partials to.
     joined: Option<(MappedInbox, InboxAddresses)>,
-    /// The current step uses `joined`.
+    /// The current step exchanges directly with the creditor's GPU, through `joined`.
     is_peer_mapped: bool,
 }
 
@@ -90,8 +90,8 @@ impl Lanes {
         })
     }
 
-    /// True if steps with remote KV can be captured as CUDA graphs. Not all drivers can capture a stream's wait on a
-    /// word, so this is probed once on a separate stream.
+    /// True if steps with remote KV can be captured as CUDA graphs. Not all drivers can capture `cuStreamWaitValue32`,
+    /// so this is probed once on a separate stream.
     pub fn supports_capture(&mut self) -> Result<bool> {
         if let Some(known) = self.can_capture {
             return Ok(known);
@@ -115,7 +115,7 @@ impl Lanes {
         let geometry = *port.outbox.geometry();
         if !geometry.width().is_multiple_of(VECTOR) || !geometry.head_dim.is_multiple_of(4) {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: remote KV with {} heads of dimension {}; the dimension must be a multiple of 4, the total of 8",
+                "CUDA: cannot borrow KV for {} heads of dimension {}: needs multiples of 4 per head and 8 in total",
                 geometry.heads, geometry.head_dim
             )));
         }
@@ -162,12 +162,12 @@ impl Lanes {
         Ok(())
     }
 
-    /// Opens the gates of every lane, which unblocks all waits for creditors.
+    /// Sets the ready flags (gates) of every lane, which unblocks all waits for creditors.
     pub fn open_all_gates(&self) {
         self.open.values().chain(&self.closed).for_each(|lane| lane.port.words.open_all_gates());
     }
 
-    /// Closes a lane that is lost or idle; its gates stay open. [`retire`](Self::retire) frees it.
+    /// Closes a lane that is lost or idle; its ready flags stay set. [`retire`](Self::retire) frees it.
     pub fn close(&mut self, creditor: InstanceId) {
         self.closed.extend(self.open.remove(&creditor));
     }
@@ -183,7 +183,7 @@ impl Lanes {
         Ok(std::mem::take(&mut self.changed))
     }
 
-    /// Uploads each lane's row list, if it has changed.
+    /// Uploads, for each creditor, the list of rows that have KV there, if the list has changed.
     pub fn begin(&mut self, stream: &Stream, lanes: &[LaneRows<'_>]) -> Result<()> {
         for LaneRows { creditor, rows, peer_mapped: near } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else { return Err(no_lane(*creditor)) };
@@ -193,7 +193,10 @@ impl Lanes {
             if lane.uploaded_rows.iter().copied().eq(all()) {
                 continue;
             }
-            assert!(count <= lane.port.outbox.geometry().max_rows, "more rows than the lane's mailbox holds");
+            assert!(
+                count <= lane.port.outbox.geometry().max_rows,
+                "the step has more rows than the lane's mailbox holds"
+            );
             lane.uploaded_rows.clear();
             lane.uploaded_rows.extend(all());
             lane.uploaded.synchronize()?;
@@ -205,8 +208,8 @@ impl Lanes {
         Ok(())
     }
 
-    /// Packs a layer's queries for one creditor. `rows` is an upper bound for every replay of the launch. In a
-    /// peer-mapped step that is being captured, the kernel also opens the creditor's gate.
+    /// Packs a layer's queries for one creditor. `rows` is an upper bound for every CUDA graph replay. In a peer-mapped
+    /// step that is being captured, the kernel also opens the creditor's gate (ready flag).
     pub fn send(
         &self,
         stream: &Stream,
@@ -219,7 +222,7 @@ impl Lanes {
     ) -> Result<()> {
         let lane = self.lane(creditor)?;
         let (geometry, width) = (lane.port.outbox.geometry(), shape.q_width());
-        assert!(width <= geometry.width(), "queries wider than a mailbox");
+        assert!(width <= geometry.width(), "query rows are wider than the mailbox's rows");
         assert!(
             !qkv.is_f32() && qkv.cols() >= width && qkv.cols().is_multiple_of(VECTOR),
             "send_queries: shape or dtype mismatch"
@@ -260,10 +263,10 @@ impl Lanes {
     ) -> Result<()> {
         let lane = self.lane(creditor)?;
         let gate = lane.partials().gate(layer);
-        // SAFETY: the gate is opened when the partials arrive or the lane is lost; the word lives until `retire`.
+        // SAFETY: the ready flag is set when the partials arrive or the lane is lost, and lives until `retire`.
         unsafe {
             if lane.peer_mapped().is_some() {
-                // Holding one warp is safe: the step lock keeps kernels that need all SMs from running meanwhile.
+                // A spinning warp is safe: `StepLock` keeps kernels that need all SMs from running meanwhile.
                 let awaited = api::AwaitGate { gate };
                 stream.enqueue_blocking(|| self.wait.launch_pdl(stream, Grid::new(1, 1), &awaited))?;
             } else {
@@ -272,13 +275,13 @@ impl Lanes {
         }
         self.merge(stream, shape, creditor, layer, rows, o, lse)?;
         if lane.peer_mapped().is_some() && layer + 1 == lane.port.words.layers() {
-            // SAFETY: the address is within the lane's registered words.
+            // SAFETY: the address is within the lane's synchronization flags, which are registered with CUDA.
             return unsafe { stream.write_word(lane.words.address(LaneWords::passed_at()), 1) };
         }
         Ok(())
     }
 
-    /// Merges the partials in the inbox without waiting at the gate.
+    /// Merges the partials in the inbox without waiting for the layer's ready flag.
     pub fn merge(
         &self,
         stream: &Stream,

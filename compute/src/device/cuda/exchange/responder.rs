@@ -16,7 +16,7 @@ use crate::kv::rblock::KvRun;
 const INITIAL_ROWS: usize = 64;
 /// Upper limit on the initial capacity in sequences.
 const MAX_INITIAL_SEQS: usize = 1024;
-/// Initial capacity in pages.
+/// Initial capacity in KV pages.
 const INITIAL_PAGES: usize = 1 << 14;
 
 /// A creditor's stream, with its step metadata and attention state.
@@ -27,7 +27,7 @@ pub struct Responder {
     info: StepInfo,
     /// The id of the step whose metadata is on the GPU.
     step_id: Option<u64>,
-    /// (rows, sequences).
+    /// Capacity of the buffers, as (rows, sequences).
     capacity: (usize, usize),
     kernels: Arc<Kernels>,
     /// Has the highest priority, so that its thread blocks get the first SMs that become free.
@@ -81,7 +81,7 @@ impl Responder {
         }
         self.step.reserve(step.runs.len(), &self.stream)?;
         let (blocks, tokens) = (pool.blocks(), pool.shape().block_tokens);
-        // The kernels need pages in position order, but rBlocks arrive in loan order.
+        // The kernels need KV pages in position order, but the debtor lists rBlocks in the order of their loans.
         let runs = sorted_runs(step);
         self.info = self.step.upload_queries(&self.stream, step.seqs, &runs, blocks, tokens)?;
         self.at = self.step.addresses(self.info.rows, self.info.seqs);
@@ -103,7 +103,7 @@ impl Responder {
     }
 }
 
-/// The step's runs, sorted by position within each sequence.
+/// The step's KV ranges, sorted by position within each sequence.
 fn sorted_runs<'a>(step: &HeldStep<'a>) -> Cow<'a, [KvRun]> {
     let mut runs = Cow::Borrowed(step.runs);
     for seq in step.seqs {

@@ -28,26 +28,26 @@ const THREADS: u32 = 352;
 const CLUSTER: u32 = 2;
 /// Shared memory per thread block: all that an SM has.
 const SHARED: u32 = 232_448;
-/// Shared memory left free, per bucket. With few rows, a thread block of the adjacent attention kernel
-/// (`cuda/attention/decode_short.cu`) shares the SM; with more, the pipeline needs all of it.
+/// Shared memory left free, per batch size bucket. With few rows, a thread block of the adjacent attention kernel
+/// (`cuda/attention/decode_short.cu`) shares the SM; with more, the weight pipeline needs all shared memory.
 const SHARED_LEFT_FREE: [u32; BUCKETS.len()] = [9 << 10, 0, 0];
-/// Clusters left unused while a library's copy kernels (NCCL) may occupy SMs: sends and receives, for this engine's
-/// sequences and for other engines'.
+/// Thread block clusters left unused while a library's copy kernels (NCCL) may occupy SMs: sends and receives, for this
+/// engine's sequences and for other engines'.
 pub(crate) const RESERVED_CLUSTERS: u32 = 4;
-/// Maximum rows for the fence-free handoff between layers. With more, re-reading costs as much as the fence (8 rows on
-/// an H200: 3% of a step).
+/// Maximum rows for which layers pass activations by polling instead of a memory fence. With more rows, polling costs
+/// as much as the fence (8 rows on an H200: 3% of a step).
 const MAX_UNFENCED_ROWS: usize = 2;
-/// Launches with fewer weight bytes than this always use the fence: memory is idle when it executes, and polling the
-/// rows is slower. On an H200, 436 MB is faster without the fence; 218 MB (FP8) and 122 MB are faster with it.
+/// Launches with fewer weight bytes than this always use a memory fence between layers, which then beats polling. On an
+/// H200, 436 MB is faster without the fence; 218 MB (FP8) and 122 MB are faster with it.
 pub const FENCED_BELOW: u64 = 300_000_000;
 /// Maximum pipeline stages.
 const STAGES: u32 = 16;
-/// Maximum bytes per stage, so that there are at least three. With quantized weights, the activations may be the larger
-/// part of a stage.
+/// Maximum bytes per pipeline stage, so that at least three fit. With quantized weights, the activations may be the
+/// larger part of a stage.
 const LARGEST_STAGE: usize = 64 << 10;
 /// Bytes per brick, the unit in which weights are loaded: 128 bytes of each of 32 output features.
 const BRICK: u32 = 4096;
-/// Size of a [`Relay`]'s header in bytes.
+/// Header size in bytes of the buffer that passes activations between layers ([`Relay`]).
 const RELAY_HEAD: usize = 128;
 /// Weight loads are paced at this fraction of the theoretical memory bandwidth: slightly above what the memory delivers
 /// (0.92 to 0.94 on an H200).
@@ -62,7 +62,7 @@ const KINDS: [&str; 8] =
 struct WeightLayout {
     /// Index into [`KINDS`].
     kind: usize,
-    /// Input features per brick.
+    /// Input features per brick (a 4 KiB tile of weights).
     span: usize,
     /// Quantization groups per 128 elements; 0 unless scales and offsets are loaded with the weights.
     groups: usize,
@@ -85,7 +85,7 @@ impl WeightLayout {
         Some(Self { kind, span: 1024 / bits, groups: 128 / by, row: ins.div_ceil(128) * 16 * bits })
     }
 
-    /// Bytes per brick, including its scales and offsets.
+    /// Bytes per brick (weight tile), including its quantization scales and offsets.
     fn brick(&self) -> u32 {
         BRICK + (32 * self.span / 128 * self.groups * 4) as u32
     }
@@ -128,7 +128,7 @@ struct Queued {
     weights: TensorMap,
     /// The scales and offsets of quantized weights.
     scales: TensorMap,
-    /// Address and row stride (in elements) of the input, unless it comes through the relay.
+    /// Address and row stride (in elements) of the input, unless it comes through the inter-layer [`Relay`] buffer.
     x: u64,
     pitch: u64,
     linear: api::Linear,
@@ -138,7 +138,7 @@ struct Queued {
 /// The double buffer through which a launch's layers hand activations to each other: see `cuda/gemm/chain_relay.cuh`.
 struct Relay {
     memory: GpuMemory,
-    /// Bytes per half.
+    /// Size in bytes of each half of the double buffer.
     half: usize,
 }
 
@@ -155,17 +155,17 @@ impl Relay {
 pub struct GemvChain {
     context: Arc<Context>,
     element: Element,
-    /// Indexed by weight layout ([`KINDS`]), then by bucket.
+    /// Indexed by weight layout ([`KINDS`]), then by batch size bucket.
     kernels: Vec<[Kernel; BUCKETS.len()]>,
     /// Maximum resident clusters, indexed like `kernels`. Grids must not exceed it, because the thread blocks wait for
     /// each other.
     clusters: [[u32; BUCKETS.len()]; KINDS.len()],
     /// Rate of weight loads in bytes per second; 0 disables pacing.
     pace: f64,
-    /// Per bucket. The last is in use; earlier ones stay alive because CUDA graphs refer to them.
+    /// Inter-layer buffers per batch size bucket. The last is in use; CUDA graphs may still refer to earlier ones.
     relays: [Vec<Relay>; BUCKETS.len()],
     queue: Vec<Queued>,
-    /// The weight layout, bucket and rows of the queued layers.
+    /// The weight layout, batch size bucket and row count of the queued layers.
     kind: usize,
     bucket: usize,
     rows: usize,
@@ -242,7 +242,7 @@ impl GemvChain {
             self.flush(stream)?;
             tiling = Tiling::new(weight, most, end, clusters, None);
         }
-        let tiling = tiling.expect("one brick per stage is always a valid tiling");
+        let tiling = tiling.expect("the smallest tiling always fits in shared memory");
         let (weights, terms) = maps(self.element, weight, end, &tiling)?;
         let total = (outs as usize * layout.row) as f64 / f64::from(BRICK) * f64::from(layout.brick());
         let pace = if self.pace > 0.0 { total / self.pace / f64::from(tiling.max_block_bytes) * 1024e12 } else { 0.0 };
@@ -296,7 +296,7 @@ impl GemvChain {
         self.flush(stream)
     }
 
-    /// The number of clusters guaranteed to be resident at once for the queued launch.
+    /// The number of thread block clusters guaranteed to be resident at once for the queued launch.
     fn clusters(&self) -> u32 {
         let reserved = if self.context.deferred_free().has_external_kernels() { RESERVED_CLUSTERS } else { 0 };
         self.clusters[self.kind][self.bucket].saturating_sub(reserved).max(1)
@@ -314,7 +314,7 @@ impl GemvChain {
             |q: &Queued| rows as usize * (q.linear.in_features as usize * size + q.linear.in_features as usize / 8);
         let weights = |q: &Queued| q.tiling.layout.row as u64 * u64::from(q.linear.out_features);
         let fenced = self.rows > MAX_UNFENCED_ROWS || self.queue.iter().map(weights).sum::<u64>() < self.fenced_below;
-        // With fences, only the relay's counters are used.
+        // With memory fences, activations use the regular output buffers, and the relay buffer holds only counters.
         let half = if fenced { 0 } else { self.queue.iter().skip(1).map(handoff_bytes).sum::<usize>() };
         let relays = &mut self.relays[self.bucket];
         if relays.last().is_none_or(|relay| half > relay.half) {
@@ -356,9 +356,9 @@ impl GemvChain {
         let clusters = self.clusters();
         let grid = Grid { blocks: (clusters * CLUSTER, 1, 1), threads: THREADS, cluster: CLUSTER };
         let kernel = self.kernels[self.kind][self.bucket].with_shared(1024 + stages * stage + sums);
-        // SAFETY: the queued layers' buffers hold the bucket's rows (`supports`), their matrices have the stated
-        // shapes, and each layer's input is the previous one's output (`feeds`). All thread blocks are resident at
-        // once, because `clusters` is within the occupancy limit. The relay is large enough.
+        // SAFETY: the queued layers' buffers hold the padded batch (`supports`), their matrices have the stated shapes,
+        // and each layer's input is the previous one's output (`feeds`). All thread blocks are resident at once,
+        // because `clusters` is within the occupancy limit. The inter-layer relay buffer is large enough.
         unsafe { kernel.launch_pdl_raw(stream, grid, (&raw const arguments).cast()) }
     }
 }
@@ -369,7 +369,7 @@ fn maps(element: Element, weight: &Matrix, end: Epilogue, tiling: &Tiling) -> Re
     let Tiling { tile_units, depth, layout, .. } = *tiling;
     let (outs, wide, k_steps) = (weight.outs() as u64, layout.row as u64, weight.ins().div_ceil(layout.span) as u64);
     let (dims, strides, piece): (&[u64], &[u64], &[u32]) = match end {
-        // A box holds gate features together with their up features.
+        // One TMA box holds features of the gate projection together with the matching up projection features.
         Epilogue::Swiglu => (
             &[64, 16, 2, outs / 32, k_steps],
             &[wide, outs / 2 * wide, 16 * wide, 128],
@@ -407,7 +407,7 @@ impl Queued {
         }
     }
 
-    /// The TMA tensor map of this layer's input at `address`, with one box per stage.
+    /// The TMA tensor map of this layer's input at `address`, with one box per pipeline stage.
     fn input(&self, element: Element, rows: u32, address: u64, pitch: u64) -> Result<TensorMap> {
         let size = element.size() as u64;
         let tensor = Tensor {
@@ -430,7 +430,7 @@ impl Tiling {
         const RATE: f64 = 34_000.0;
         /// Cost of an activation byte relative to a weight byte: it comes from L2, but takes pipeline space.
         const ROWS: f64 = 0.6;
-        /// Microseconds: the minimum per stage, and a tile's epilogue without and with split-K.
+        /// Microseconds: the minimum per pipeline stage, and a tile's epilogue without and with split-K.
         const STAGE: f64 = 0.2;
         const TILE: [f64; 2] = [1.0, 0.7];
         let units = if end == Epilogue::Swiglu { weight.outs() / 32 } else { weight.outs().div_ceil(32) };
@@ -443,7 +443,7 @@ impl Tiling {
                 if same.is_some_and(|s| (s.tile_units as usize, s.splits as usize) != (tile_units, splits)) {
                     continue;
                 }
-                // Deeper stages read longer contiguous runs (128 bytes times the depth), which is faster.
+                // Deeper pipeline stages read longer contiguous ranges (128 bytes times the depth), which is faster.
                 for (depth, slowdown) in [(1usize, 1.3), (2, 1.17), (4, 1.0), (8, 1.02)] {
                     let stages = k_steps.div_ceil(depth);
                     let stage_bytes = depth * (tile_units * layout.brick() as usize + rows * span * 2);
@@ -466,14 +466,14 @@ impl Tiling {
         best.map(|(_, tiling)| tiling)
     }
 
-    /// Bytes of shared memory per stage.
+    /// Bytes of shared memory per pipeline stage.
     fn stage(&self, rows: u32) -> u32 {
         (self.depth * (self.tile_units * self.layout.brick() + rows * self.layout.span as u32 * 2))
             .next_multiple_of(1024)
     }
 
-    /// Bytes of shared memory for partial sums. At least one brick, because the kernel may read that far past the tile
-    /// in the last stage.
+    /// Bytes of shared memory for partial sums. At least 4 KiB, because the kernel may read that far past the weight
+    /// tile in the last pipeline stage.
     fn sums(&self, rows: u32) -> u32 {
         (self.depth.min(2) * rows * (self.tile_units * 32 + 4) * 4).max(BRICK)
     }

@@ -29,7 +29,7 @@ const BUCKETS_PER_DOUBLING: usize = 8;
 const RUNS: usize = 4;
 
 fn failed(what: &str, error: CublasError) -> DeviceError {
-    DeviceError::System(format!("cuBLASLt: {what}: {:?}", error.0))
+    DeviceError::System(format!("cuBLASLt: {what} failed: {:?}", error.0))
 }
 
 /// FP8 scale layouts: values of `cublasLtMatmulMatrixScale_t`.
@@ -181,7 +181,7 @@ impl CublasLt {
         let plan = &self.plans[&key(gemm)];
         plan.set_scales(gemm).map_err(|e| failed("setting FP8 scales", e))?;
         let algorithm = plan.algorithm.as_ref();
-        self.matmul(stream, gemm, plan, algorithm, gemm.out).map_err(|e| failed(&format!("{gemm:?}"), e))
+        self.matmul(stream, gemm, plan, algorithm, gemm.out).map_err(|e| failed(&format!("running {gemm:?}"), e))
     }
 
     /// Includes this shape in [`autotune`](Self::autotune) without running it.
@@ -194,9 +194,9 @@ impl CublasLt {
         }
     }
 
-    /// Tunes every shape seen so far for the row counts `smaller_sizes(max_rows)`. This reuses and overwrites the
-    /// buffers of the largest GEMMs, so the last of those steps must have been a repeat, in which no buffer was
-    /// reallocated.
+    /// Tunes every shape seen so far for the row counts `smaller_sizes(max_rows)`. Tuning overwrites the buffers of
+    /// each shape's largest GEMM, which must still be allocated: run the largest step twice first, because its first
+    /// run may reallocate buffers.
     pub fn autotune<I: Iterator<Item = usize>>(&mut self, stream: &Stream, smaller_sizes: impl Fn(usize) -> I) {
         for gemm in self.largest.take().into_iter().flat_map(BTreeMap::into_values) {
             for rows in smaller_sizes(gemm.rows) {
@@ -284,7 +284,7 @@ impl CublasLt {
     }
 
     fn proposals(&self, gemm: &Gemm, plan: &Plan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
-        self.candidates(plan).map_err(|e| failed(&format!("no algorithm for {gemm:?}"), e))
+        self.candidates(plan).map_err(|e| failed(&format!("finding an algorithm for {gemm:?}"), e))
     }
 
     fn candidates(&self, plan: &Plan) -> std::result::Result<Vec<sys::cublasLtMatmulAlgo_t>, CublasError> {

@@ -1,7 +1,7 @@
 //! Linear layers whose weights stay FP8 in GPU memory. For few rows, our GEMV kernels dequantize them in registers: the
 //! GEMV chain (`gemm/chain.rs`) on Hopper, otherwise the kernel here. For many rows, the activations are quantized to
 //! FP8 with dynamic scales and cuBLASLt runs an FP8 GEMM; if that is unsupported or disabled, the whole matrix is
-//! dequantized first. Both use one scratch buffer shared by all matrices.
+//! dequantized first. Quantized activations and dequantized weights share one scratch buffer.
 
 #![allow(unsafe_code)]
 
@@ -29,7 +29,7 @@ const RUN: usize = 16;
 
 /// Rows, threads and bytes of shared memory of the GEMV kernel `linear_fp8`.
 const GEMV: (usize, u32, u32) = (8, 256, 114_688);
-/// Maximum bricks per thread block, for each instantiation of the GEMV kernel.
+/// Maximum bricks (16 output features each) per thread block, for each instantiation of the GEMV kernel.
 const GEMV_BRICKS: [usize; 2] = [4, 14];
 /// Maximum GEMV passes per layer. Each reads one byte per weight, whereas dequantizing followed by a GEMM moves five.
 const MAX_PASSES: usize = 4;
@@ -133,7 +133,7 @@ impl Fp8Linear {
         }
     }
 
-    /// Starts loading a matrix whose parts are all FP8.
+    /// Starts loading a matrix that is stacked from FP8 tensors only.
     pub fn load(
         &mut self,
         loader: &mut Loader,
@@ -144,7 +144,7 @@ impl Fp8Linear {
         let ins = parts.first().map_or(0, |p| p.cols);
         let outs = parts.iter().map(|p| p.rows).sum::<usize>();
         if !ins.is_multiple_of(RUN) || ins == 0 {
-            let problem = format!("CUDA: FP8 weights with {ins} input features; must be a multiple of {RUN}");
+            let problem = format!("CUDA: FP8 weights have {ins} input features, which is not a multiple of {RUN}");
             return Err(DeviceError::Unsupported(problem));
         }
         parts.iter().try_for_each(fp8::check_scales)?;
@@ -159,7 +159,7 @@ impl Fp8Linear {
         }
         self.chained &= ins == pitch && outs.is_multiple_of(4);
         let memory = Arc::new(GpuMemory::new(&self.context, outs.next_multiple_of(BRICK) * pitch, "weights")?);
-        // Zero the padding of each row and of the last brick.
+        // Zero the padding at the end of each row and after the last output feature.
         memory.fill(stream, 0)?;
         let kernel = kernels.plain("pack_fp8", 0)?;
         let mut at = 0;
@@ -171,8 +171,8 @@ impl Fp8Linear {
         Ok(Matrix::new(memory, outs, ins, Layout::Fp8(scales)))
     }
 
-    /// Uploads the parts' scales in cuBLASLt's layout: one per output feature, or one per [`BLOCK`] input features and
-    /// [`BLOCK`] output features. Blocks span fewer output features if the parts' boundaries require it.
+    /// Uploads the stacked tensors' scales in cuBLASLt's layout: one per output feature, or one per [`BLOCK`] input and
+    /// [`BLOCK`] output features. A scale spans fewer output features if the tensors' boundaries require it.
     fn load_scales(&self, stream: &Stream, parts: &[RawTensor<'_>], ins: usize, outs: usize) -> Result<Fp8Scales> {
         let mut all = Vec::new();
         let (mut start, mut shift, mut blockwise) = (0usize, BLOCK.trailing_zeros(), false);
@@ -238,7 +238,7 @@ impl Fp8Linear {
         }
     }
 
-    /// The GEMV kernel for a matrix, and its bricks per thread block.
+    /// The GEMV kernel for a matrix, and its bricks (groups of 16 output features) per thread block.
     fn kernel(&self, weight: &Matrix, end: Epilogue) -> Option<(Kernel, usize)> {
         let bricks = self.bricks(weight, end);
         let i = GEMV_BRICKS.iter().position(|most| bricks <= *most)?;
@@ -254,7 +254,7 @@ impl Fp8Linear {
             && self.kernel(weight, end).is_some()
     }
 
-    /// Bricks per thread block of `linear_fp8`, chosen so that the grid fills whole waves of SMs.
+    /// Bricks (16 output features each) per thread block of `linear_fp8`, so that the grid fills whole waves of SMs.
     fn bricks(&self, weight: &Matrix, end: Epilogue) -> usize {
         let together = if end == Epilogue::Swiglu { 2 } else { 1 };
         let all = weight.outs().div_ceil(BRICK * together);
@@ -355,7 +355,7 @@ impl Fp8Linear {
             single: (into != OutputMode::Working).into(),
             adds: (into == OutputMode::AddSingle).into(),
         };
-        // SAFETY: the sums fit their buffer, as checked; all other addresses come from `gemm`.
+        // SAFETY: the unscaled GEMM output fits its buffer, as checked; all other addresses come from `gemm`.
         unsafe { self.scale.launch_pdl(stream, Grid::new((rows * outs).div_ceil(4 * 256), 256), &arguments) }
     }
 
@@ -392,7 +392,7 @@ impl Fp8Linear {
         unsafe { self.dequantize.launch_pdl(stream, grid, &arguments) }
     }
 
-    /// Loads an FP8 part of a mixed-dtype matrix, dequantized, into `out` at element `at`.
+    /// Dequantizes one FP8 tensor of a stacked, mixed-dtype matrix into `out` at element `at`.
     pub fn load_dequantized(
         &mut self,
         loader: &mut Loader,
@@ -407,7 +407,7 @@ impl Fp8Linear {
         if let Some(scales) = matrix.fp8() {
             self.dequantize_into(stream, &matrix, scales, out, at)?;
         }
-        // `matrix` is freed on return.
+        // Wait for the kernel, because the temporary FP8 `matrix` is freed on return.
         stream.synchronize()
     }
 }

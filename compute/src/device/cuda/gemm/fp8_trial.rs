@@ -21,7 +21,7 @@ pub enum Fp8Path {
     Blocks,
 }
 
-/// The validation state of a path.
+/// The validation state of a fast FP8 GEMM path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trial {
     /// Not used yet.
@@ -69,7 +69,7 @@ impl Linears {
         let want = read(self)?;
         let verdict = got.and_then(|got| match relative_error(&got, &want) {
             apart if apart < TOLERANCE => Ok(()),
-            apart => Err(DeviceError::System(format!("the first GEMM has a relative error of {apart:.3}"))),
+            apart => Err(DeviceError::System(format!("the FP8 GEMM's result has a relative error of {apart:.3}"))),
         });
         if let Err(error) = verdict {
             self.fp8().disable_path(path, &error);

@@ -6,18 +6,18 @@ use crate::device::cuda::buffer::{Buffer, Matrix, Vector};
 /// What a kernel does with the GEMM result. The discriminants are passed to the kernels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Epilogue {
-    /// Store it in the compute dtype.
+    /// Store the result in the compute dtype.
     Plain = 0,
     /// Apply SwiGLU: the first half of the features is the gate, the second the up projection.
     Swiglu = 1,
-    /// Add it to the f32 residual stream.
+    /// Add the result to the f32 residual stream.
     Add = 2,
-    /// Store it as f32.
+    /// Store the result as f32.
     Logits = 3,
 }
 
 impl Epilogue {
-    /// The plain store for the dtype of `out`.
+    /// The epilogue that only stores the result, in the dtype of `out`.
     pub fn store_for(out: &Buffer) -> Self {
         if out.is_f32() { Self::Logits } else { Self::Plain }
     }

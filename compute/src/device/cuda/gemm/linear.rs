@@ -27,7 +27,7 @@ use crate::device::{DeviceError, Result};
 pub enum NormFusion {
     #[default]
     Unfused,
-    /// Everything but the division by the root mean square, which the next layer does.
+    /// All of the RMSNorm but the division by the root mean square, which the next linear layer does.
     Deferred,
     Complete,
 }
@@ -39,7 +39,7 @@ pub struct Linears {
     blas: CublasLt,
     chain: Option<GemvChain>,
     sm90: Option<Sm90Gemm>,
-    /// Every layer uses `sm90`.
+    /// Every layer uses our Hopper GEMM (`sm90`), so that results do not depend on the batch.
     batch_invariant: bool,
     fp8: Fp8Linear,
     quantized: QuantizedLinear,
@@ -165,8 +165,8 @@ impl Linears {
             self.flush(stream)?;
             return self.run_sm90(stream, op, next).map(Some);
         }
-        // Defer the norm only in bf16, because an unnormalized row overflows f16, and only if the chain supports every
-        // matrix, because the other dense kernels cannot finish the norm.
+        // Defer the RMSNorm's division only in bf16, because an unnormalized row overflows f16, and only if the GEMV
+        // chain supports every matrix, because the other dense kernels cannot finish the norm.
         let defer_norm = self.element == Element::Bf16
             && (!self.fp8.used() || (self.fp8.is_chained() && self.fp8.has_passed(Fp8Path::Chain)))
             && self.quantized.is_chained()
@@ -263,7 +263,7 @@ impl Linears {
             cols: out.cols() as u32,
             reserved: 0,
         };
-        // SAFETY: both hold `rows` rows of `cols`, as checked.
+        // SAFETY: the scratch buffer and `out` hold `rows` rows of `cols`, as checked.
         unsafe { self.add.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments)? };
         Ok(NormFusion::Unfused)
     }
@@ -311,7 +311,7 @@ impl Linears {
             reserved: 0,
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048).min(8448), 256);
-        // SAFETY: both hold `rows` rows, of 2 · cols and cols.
+        // SAFETY: `gate_up` and `out` hold `rows` rows, of 2 · cols and cols.
         unsafe { self.glu.launch_pdl(stream, grid, &arguments) }
     }
 }

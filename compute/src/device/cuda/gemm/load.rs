@@ -20,8 +20,8 @@ use crate::device::{DeviceError, Result};
 
 /// Size of the pinned staging buffer, and of its counterpart on the GPU.
 const STAGING_BYTES: usize = 128 << 20;
-/// Maximum bytes per piece. A few pieces are being copied or converted while the rest of the staging buffer is being
-/// filled from disk.
+/// Maximum bytes per piece, the slice of a tensor that is uploaded at once. A few pieces are being copied or converted
+/// while the rest of the staging buffer is being filled from disk.
 const PIECE: usize = 16 << 20;
 /// Elements that a thread block of the conversion kernel handles at a time.
 const TILE: usize = 2048;
@@ -33,7 +33,7 @@ struct Staging {
     size: usize,
 }
 
-// SAFETY: it owns its memory.
+// SAFETY: `Staging` owns its pinned memory.
 unsafe impl Send for Staging {}
 
 // SAFETY: the pinned memory never moves, is page-aligned, and is owned exclusively.
@@ -47,16 +47,16 @@ unsafe impl ReadBuffer for Staging {
     }
 }
 
-/// The kernel launch that converts one piece.
+/// The kernel launch that converts one uploaded piece of a tensor to its target dtype.
 struct Conversion {
     kernel: Kernel,
     /// Kept alive until the launch, even if the matrix is dropped.
     out: Arc<GpuMemory>,
-    /// The piece's offset in `out`, in elements of `size` bytes.
+    /// The destination offset in `out`, in elements of `size` bytes.
     at: usize,
     size: usize,
     elements: usize,
-    /// Set if the piece is FP8, which is packed instead of converted.
+    /// Set for FP8 weights, which are packed instead of converted.
     fp8: Option<Fp8Packing>,
 }
 
@@ -64,7 +64,7 @@ struct Conversion {
 struct Fp8Packing {
     /// Input features.
     ins: usize,
-    /// Address of the flag that a NaN code sets.
+    /// Address of the flag that the kernel sets if an FP8 weight is NaN.
     flag: u64,
 }
 
@@ -73,9 +73,9 @@ struct Fp8Packing {
 pub struct Loader {
     reader: Reader<Staging>,
     device: GpuMemory,
-    /// The conversions of the pieces being read, oldest first.
+    /// The dtype conversions of the tensor pieces being read from disk, oldest first.
     waiting: VecDeque<Conversion>,
-    /// One event per launched piece, which completes when the GPU is done with it.
+    /// One event per tensor piece on the stream, which completes when the GPU is done with its staging space.
     busy: VecDeque<Event>,
     spare: Vec<Event>,
     began: Instant,
@@ -91,7 +91,7 @@ impl Loader {
         let pointer = memory.bytes_mut().as_mut_ptr();
         let staging = Staging { _memory: memory, pointer, size: STAGING_BYTES };
         let reader = Reader::new(staging, ReadOptions::default())
-            .map_err(|e| DeviceError::System(format!("starting the weight reader threads: {e}")))?;
+            .map_err(|e| DeviceError::System(format!("cannot start the weight reader threads: {e}")))?;
         Ok(Self {
             reader,
             device: GpuMemory::new(context, STAGING_BYTES, "loading weights")?,
@@ -120,7 +120,7 @@ impl Loader {
         let dtype = tensor.dtype;
         if dtype.bytes(tensor.cols).map(|row| row * tensor.rows) != Some(tensor.bytes.len()) || dtype == DType::Int4 {
             return Err(DeviceError::Unsupported(format!(
-                "{dtype} tensor of shape [{}, {}] in {} bytes",
+                "cannot load a {dtype} tensor of shape [{}, {}] from {} bytes",
                 tensor.rows,
                 tensor.cols,
                 tensor.bytes.len()
@@ -129,7 +129,7 @@ impl Loader {
         assert!((at + elements) * size <= out.len(), "tensor exceeds its matrix");
         self.lossy = self.lossy.or(lossy_conversion(dtype, to));
         let from = kernel_dtype_name(dtype)
-            .ok_or_else(|| DeviceError::Unsupported(format!("CUDA: weights of type {dtype}")))?;
+            .ok_or_else(|| DeviceError::Unsupported(format!("CUDA: cannot load weights of type {dtype}")))?;
         let kernel = kernels.plain(&format!("convert_{from}_{to}"), 0)?;
         self.send(stream, tensor, |first, elements| Conversion {
             kernel,
@@ -141,8 +141,8 @@ impl Loader {
         })
     }
 
-    /// Like [`load`](Self::load), but packs FP8 codes with the kernel `pack_fp8`. `at` counts the elements of the
-    /// earlier parts. A NaN code sets the u32 at `flag`.
+    /// Like [`load`](Self::load), but packs FP8 weights with the kernel `pack_fp8`. `at` counts the elements of the
+    /// tensors stacked before this one. A NaN weight sets the u32 at `flag`.
     pub fn load_fp8(
         &mut self,
         stream: &Stream,
@@ -154,8 +154,12 @@ impl Loader {
     ) -> Result<()> {
         let elements = tensor.rows * tensor.cols;
         if elements != tensor.bytes.len() || tensor.dtype != DType::F8E4m3 {
-            let problem =
-                format!("FP8 tensor of shape [{}, {}] in {} bytes", tensor.rows, tensor.cols, tensor.bytes.len());
+            let problem = format!(
+                "FP8 tensor of shape [{}, {}] cannot have {} bytes",
+                tensor.rows,
+                tensor.cols,
+                tensor.bytes.len()
+            );
             return Err(DeviceError::Unsupported(problem));
         }
         assert!(at + elements <= out.len(), "tensor exceeds its matrix");
@@ -178,7 +182,7 @@ impl Loader {
         conversion: impl Fn(usize, usize) -> Conversion,
     ) -> Result<()> {
         let (elements, dtype) = (tensor.rows * tensor.cols, tensor.dtype);
-        // Whole tiles, so that every piece is as well aligned as the first.
+        // Read whole conversion tiles, so that every piece of the tensor is as well aligned as the first.
         let step = PIECE / dtype.block_bytes() * dtype.block_len() / TILE * TILE;
         for first in (0..elements).step_by(step) {
             let count = step.min(elements - first);
@@ -193,7 +197,7 @@ impl Loader {
         Ok(())
     }
 
-    /// True if some pieces have not been enqueued on the stream yet.
+    /// True if some weight uploads have not been enqueued on the stream yet.
     pub fn is_busy(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -237,8 +241,8 @@ impl Loader {
         }
     }
 
-    /// Enqueues the next piece's copy and conversion. Returns false if there is no piece, or if it has not been read
-    /// yet and `wait` is false.
+    /// Enqueues the copy and conversion of the next tensor piece. Returns false if there is none, or if it has not been
+    /// read from disk yet and `wait` is false.
     fn launch(&mut self, stream: &Stream, wait: bool) -> Result<bool> {
         let waiting = Instant::now();
         let piece = self.reader.next(wait).map_err(DeviceError::System)?;
@@ -247,7 +251,7 @@ impl Loader {
         }
         let Some(piece) = piece else { return Ok(false) };
         let Some(conversion) = self.waiting.pop_front() else { unreachable!("every piece has a conversion") };
-        // Align the device copy for the kernel's word loads; it stays within this piece's part of the buffer.
+        // Align the GPU copy for the kernel's loads; it stays within this tensor piece's range of the staging buffer.
         let (at, bytes) = (piece.start / 256 * 256, self.reader.bytes(&piece));
         let from = self.device.address() + at as u64;
         // SAFETY: both ranges are in bounds, and belong to this piece until its event has completed (`reclaim_staging`,
@@ -273,8 +277,8 @@ impl Loader {
                     in_features: ins as u32,
                     reserved: 0,
                 };
-                // SAFETY: the copy holds `elements` codes, and `out` holds the codes of all parts, as checked in
-                // `load_fp8`.
+                // SAFETY: the copy holds `elements` FP8 weights, and `out` holds the whole stacked matrix, as checked
+                // in `load_fp8`.
                 unsafe { kernel.launch(stream, grid, &arguments)? };
             }
         }
@@ -287,8 +291,8 @@ impl Loader {
         Ok(true)
     }
 
-    /// Waits until the GPU is done with the oldest piece and frees its staging space. If no piece has been launched,
-    /// waits for one to be read and launches it instead.
+    /// Waits until the GPU is done with the oldest tensor piece and frees its staging space. If no piece is on the
+    /// stream, waits for one to be read from disk and enqueues it instead.
     fn reclaim_staging(&mut self, stream: &Stream) -> Result<()> {
         if self.busy.is_empty() {
             return self.launch(stream, true).map(drop);

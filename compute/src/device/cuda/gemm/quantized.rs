@@ -1,4 +1,4 @@
-//! Weights that stay quantized in GPU memory: every format is repacked as 4-bit or 8-bit codes with scales and offsets
+//! Weights that stay quantized in GPU memory: every format is repacked as 4-bit or 8-bit values with scales and offsets
 //! (`cuda/gemm/quantized.cuh`). Small batches use the GEMV chain or the GEMV kernel here. For large batches the whole
 //! matrix is dequantized into a shared scratch buffer, for a regular GEMM.
 
@@ -30,7 +30,7 @@ const STAGING_BYTES: usize = 32 << 20;
 pub struct QuantParams {
     /// Scales and offsets.
     pub scales: GpuMemory,
-    /// Factor on the stored scales and offsets.
+    /// Multiplier that restores the scales and offsets, which were normalized to fit f16.
     pub unit: f32,
     pub form: CodeFormat,
 }
@@ -232,7 +232,7 @@ impl QuantizedLinear {
     }
 }
 
-/// Checks each part's byte length against its shape, and returns the total output features.
+/// Checks each tensor's byte length against its shape, and returns the total output features.
 fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
     for RawTensor { dtype, rows, cols, bytes, .. } in parts {
         if dtype.bytes(*cols).map(|row| row * rows) != Some(bytes.len()) {

@@ -35,7 +35,7 @@ impl Packing {
         Self { form, expert, chunks: cols.div_ceil(CHUNK) }
     }
 
-    /// Words of codes per output feature.
+    /// Number of u32 that hold one output feature's quantized weights.
     fn words(&self) -> usize {
         self.chunks * self.form.bits as usize / 4 * CHUNK / 8
     }
@@ -46,7 +46,7 @@ impl Packing {
     }
 }
 
-/// Packs the parts of an expert's matrix as one; `None` if a scale or offset is not finite in the compute dtype.
+/// Packs an expert's stacked tensors as one matrix; `None` if a scale or offset is not finite in the compute dtype.
 pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, CodeFormat)> {
     let (packing, codes, terms) = pack_parts(parts, true)?;
     let (mut words, mut all_finite) = (Vec::with_capacity(codes.len() + terms.len()), true);
@@ -64,13 +64,13 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
     all_finite.then_some((words, packing.form))
 }
 
-/// The codes, scales and offsets of all parts, concatenated, in a format that can represent every part.
+/// The quantized weights, scales and offsets of all tensors, concatenated, in a format that can represent each.
 fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32>, Vec<Terms>)> {
     let form =
         parts.iter().map(|part| affine::code_format(part.dtype)).reduce(|a, b| Some(common_format(a?, b?)))??;
     let packing = Packing::new(form, expert, parts[0].cols);
     let outs = parts.iter().map(|part| part.rows).sum::<usize>();
-    // TMA loads two chunks of 4-bit codes at once, even at the end of the last row, so add a chunk of padding.
+    // TMA loads 256 4-bit weights at once, even at the end of the last row, so add 128 weights of padding.
     let mut codes = vec![0; outs * packing.words() + CHUNK / 8];
     let mut terms = vec![Terms::default(); outs * packing.groups()];
     let mut first = 0;
@@ -83,7 +83,7 @@ fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32
     Some((packing, codes, terms))
 }
 
-/// Packs the parts of a non-expert matrix as one; `None` if a scale or offset is not finite.
+/// Packs stacked tensors as one non-expert matrix; `None` if a scale or offset is not finite.
 pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
     let (packing, codes, terms) = pack_parts(parts, false)?;
     let (form, outs) = (packing.form, parts.iter().map(|part| part.rows).sum::<usize>());
@@ -99,12 +99,12 @@ pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
     Some(Repacked { codes, scales, unit, form })
 }
 
-/// A format that can represent both `a` and `b`.
+/// A quantization format that can represent both `a` and `b`.
 fn common_format(a: CodeFormat, b: CodeFormat) -> CodeFormat {
     let shared = a.shared.min(b.shared);
     match (a.table, b.table) {
         _ if (a.bits, a.table) == (b.bits, b.table) => CodeFormat { shared, ..a },
-        // Lookup table entries are bytes, so 8-bit codes can hold them directly.
+        // Lookup table entries are bytes, so 8-bit quantized weights can hold them directly.
         _ => CodeFormat { bits: 8, shared, table: None },
     }
 }
@@ -118,7 +118,7 @@ fn unit(terms: &[Terms], form: CodeFormat) -> Option<f32> {
     all_finite.then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
 }
 
-/// A scale and its offset as two f16 in one word.
+/// A quantization scale and its offset as two f16 in one u32.
 fn pack_scale_and_offset(terms: &Terms, unit: f32) -> u32 {
     let half = |x: f32| u32::from(f16::from_f32(x / unit).to_bits());
     half(terms.scale) | half(terms.offset) << 16
@@ -153,7 +153,7 @@ fn pack_row(dtype: DType, bytes: &[u8], packing: &Packing, words: &mut [u32], to
             let (chunk, step) = (run / 4, run % 4);
             for plane in 0..planes {
                 let words = &mut words[(chunk * planes + plane) * (CHUNK / 8)..][..CHUNK / 8];
-                // One word holds four pairs of elements, `stride` apart.
+                // One u32 holds four pairs of 4-bit weights; the pairs are `stride` elements apart.
                 let word = |first: usize, stride: usize| {
                     let code = |i: usize| u32::from(codes[first + i] >> (4 * plane) & 15);
                     (0..4).fold(0, |word, pair| {

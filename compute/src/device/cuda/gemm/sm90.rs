@@ -31,7 +31,7 @@ struct Arguments {
 
 pub struct Sm90Gemm {
     element: Element,
-    /// One per entry of [`WIDTHS`].
+    /// One kernel per tile width in [`WIDTHS`].
     kernels: Vec<Kernel>,
     sum_splits: Kernel,
     /// Thread blocks that can be resident at once.
@@ -81,7 +81,7 @@ impl Sm90Gemm {
         fastest && Self::supports(op) && op.output_width().is_multiple_of(8) && x.deferred_norm.is_none()
     }
 
-    /// Runs `op` with the compute-dtype weights at address `weights`. Returns true if it also computed `next`.
+    /// Runs `op` with the compute-dtype weights at address `weights`. Returns true if it fused the RMSNorm `next`.
     pub fn run(&mut self, stream: &Stream, op: LinearOp<'_>, weights: u64, next: NextNorm<'_>) -> Result<bool> {
         let LinearOp { counts, x, rows, weight, bias, out, epilogue: end } = op;
         assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");

@@ -1,6 +1,6 @@
 //! Tile selection for the Hopper GEMM (`cuda/gemm/gemm_sm90.cu`).
 //!
-//! It uses a cost model rather than autotuning, so that every run has the same summation order.
+//! A cost model selects the tiles rather than autotuning, so that every run has the same summation order.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ const SLICE: usize = 64;
 const LINE: usize = 2 * SLICE;
 /// Maximum pipeline stages.
 const STAGES: usize = 32;
-/// Rows that sweep all the weights together, so that their activations stay in L2.
+/// Activation rows that are multiplied with all the weights before the next rows, so that they stay in L2.
 const BAND: usize = 2048;
 /// More than the number of distinct GEMM shapes in any step.
 const CACHE_SIZE: usize = 32;
@@ -88,7 +88,7 @@ impl Tiling {
             .expect("the narrowest 64-row tiling is always valid")
     }
 
-    /// Both thread blocks of a pair need rows; each split needs at least one stage, and scratch space for its sums.
+    /// Both thread blocks of a cluster need rows; each K split needs a pipeline stage and scratch space for its sums.
     fn is_possible(&self, blocks: usize) -> bool {
         let stages = self.shape.ins.div_ceil(SLICE * self.depth());
         (!self.paired || self.shape.rows > 64)
@@ -102,7 +102,7 @@ impl Tiling {
         let (tiles, passes) = (self.tiles() as f64, self.tiles().div_ceil(blocks) as f64);
         let slices = self.shape.ins.div_ceil(SLICE * self.splits) as f64;
         let tensor_cores = passes * slices * self.rows.div_ceil(64) as f64 * (features + 5.4) / 850.0;
-        // All stages but one are in flight, with a latency of one microsecond.
+        // All pipeline stages but one are in flight, with a latency of one microsecond.
         let ring = passes * slices / self.depth() as f64 / (stages - 1.0);
         let cache = tiles * slices * (features / self.cluster() as f64 + 0.74 * rows) / 79_000.0;
         // Short contiguous reads are slower, and so is leaving SMs idle.
@@ -131,7 +131,7 @@ impl Tiling {
         self.rows * self.cluster()
     }
 
-    /// Number of tiles, counting each split separately.
+    /// Number of output tiles, times the split-K factor.
     fn tiles(&self) -> usize {
         self.shape.rows.div_ceil(self.height())
             * self.shape.features.div_ceil(self.features())
@@ -144,7 +144,7 @@ impl Tiling {
         self.tiles().div_ceil(self.tiles().div_ceil(blocks)).next_multiple_of(self.cluster())
     }
 
-    /// Number of clusters along the rows that sweep all the weights together: see [`BAND`].
+    /// Number of thread block clusters along the rows that cover one L2-resident [`BAND`] of activations.
     pub fn band(&self) -> usize {
         let bands = (self.shape.rows + BAND / 2) / BAND;
         self.shape.rows.div_ceil(self.height() * bands.max(1))

@@ -46,7 +46,7 @@ impl CudaDevice {
     /// See [`Device::load_vector`].
     pub(crate) fn vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
         if parts.iter().any(fp8::is_fp8) {
-            return Err(DeviceError::Unsupported("CUDA: norm weights or bias in FP8".into()));
+            return Err(DeviceError::Unsupported("CUDA: norm weights and biases cannot be FP8".into()));
         }
         let (memory, elements) = self.load_parts(parts, DType::F32.to_string().as_str(), 4, Placement::Gpu)?;
         Ok(Vector::new(memory, elements))
@@ -129,7 +129,7 @@ impl CudaDevice {
     }
 }
 
-/// The number of input features, which must be the same in all parts.
+/// The number of input features, which must be the same in all stacked tensors.
 fn width(parts: &[RawTensor<'_>]) -> Result<usize> {
     let cols = parts.first().map_or(0, |part| part.cols);
     match parts.iter().all(|part| part.cols == cols) {

@@ -77,9 +77,9 @@ struct Scratch {
     expert_out: Buffer,
 }
 
-/// A step's assignments in one layer, sorted by expert.
+/// A step's (row, expert) assignments in one layer, sorted by expert.
 pub struct Assignments {
-    /// Address of each expert's first index among the sorted assignments.
+    /// Address of an array with each expert's first index among the sorted (row, expert) assignments.
     pub first: u64,
     pub experts: usize,
     /// Experts per row.
@@ -129,11 +129,11 @@ impl Moe {
     pub fn reserve(&mut self, stream: &Stream, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         let (experts, top_k) = (layer.experts.len(), layer.routing.chosen);
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
-            return Err(DeviceError::Unsupported("MoE layer without experts".into()));
+            return Err(DeviceError::Unsupported("an MoE layer has no experts".into()));
         };
         if experts > MAX_EXPERTS.0 || top_k > MAX_EXPERTS.1 {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: {experts} experts with {top_k} per token; the limits are {} and {}",
+                "CUDA: the model has {experts} experts with {top_k} per token; the limits are {} and {}",
                 MAX_EXPERTS.0, MAX_EXPERTS.1
             )));
         }
@@ -149,7 +149,7 @@ impl Moe {
         let shape = |e: &Expert<Matrix, Vector>| (e.gate_up.outs(), e.gate_up.ins(), e.down.outs(), e.down.ins());
         for expert in &layer.experts {
             if shape(expert) != shape(&layer.experts[0]) {
-                return Err(DeviceError::Unsupported("experts of different shapes in one layer".into()));
+                return Err(DeviceError::Unsupported("one layer's experts differ in shape".into()));
             }
             if [&expert.gate_up, &expert.down]
                 .iter()
@@ -318,12 +318,12 @@ impl Moe {
         unsafe { self.combine.launch_pdl(stream, grid, &combine) }
     }
 
-    /// Selects each row's experts and sorts the assignments by expert.
+    /// Selects each row's experts and sorts the (row, expert) assignments by expert.
     fn route_and_sort(&self, stream: &Stream, route: &api::Route, rows: usize) -> Result<()> {
         let experts = route.experts as usize;
         if !self.batch_invariant && rows <= FUSED_ROUTE_LIMITS.0 && experts <= FUSED_ROUTE_LIMITS.1 {
-            // SAFETY: the scratch buffers hold `rows` rows and their assignments, as checked; `first` has `experts + 1`
-            // words.
+            // SAFETY: the scratch buffers hold `rows` rows and their expert assignments, as checked; `first` has
+            // `experts + 1` entries.
             return unsafe { self.route_few.launch_pdl(stream, Grid::new(1, PLACE_THREADS), route) };
         }
         let placed = api::MoePermute {

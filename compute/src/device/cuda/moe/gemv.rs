@@ -19,9 +19,9 @@ pub const MAX_WIDTH: usize = 1 << 14;
 /// Consumer warps and total threads per thread block.
 const WARPS: usize = api::MOE_GEMV_WARPS as usize;
 const THREADS: u32 = 32 * (api::MOE_GEMV_WARPS + 1);
-/// Shared memory in bytes that the kernels need in addition to their pipeline slots.
+/// Shared memory in bytes that the kernels need in addition to their weight pipeline.
 const FIXED_SHARED: u32 = 28 << 10;
-/// The same overhead for the fused kernel, and its thread blocks per cluster.
+/// [`FIXED_SHARED`] for the single-launch MoE kernel, and that kernel's thread blocks per cluster.
 const FUSED_FIXED_SHARED: u32 = 30 << 10;
 const CLUSTER: u32 = 2;
 
@@ -48,7 +48,7 @@ impl MoeOp<'_> {
         self.assignments().min(self.route.experts as usize)
     }
 
-    /// Shared memory after the down projection's slots, for the output of each assignment.
+    /// Bytes of shared memory, after the down projection's weight pipeline, for the output of each (row, expert) pair.
     fn output_bytes(&self, tile: usize) -> usize {
         self.assignments() * (4 * tile + 8)
     }
@@ -75,13 +75,13 @@ struct Tiling {
     tile: usize,
     /// Work items in flight per thread block.
     slots: usize,
-    /// Shared memory for all slots.
+    /// Bytes of shared memory for all work items in flight.
     bytes: usize,
 }
 
 impl Tiling {
-    /// The cheapest tile, and among equals the largest, for a thread block with `items` work items and
-    /// `available(tile)` bytes.
+    /// The tiling with the lowest cost, and among equals the largest tile, for a thread block with `items` work items
+    /// and `available(tile)` bytes of shared memory.
     fn new<C: Ord>(
         weights: &ExpertWeights,
         available: impl Fn(usize) -> usize,
@@ -91,14 +91,14 @@ impl Tiling {
         let fit = |tile: usize| (available(tile) / (tile * weights.feature_bytes)).min(WARPS);
         let tile =
             [16, 12, 8, 4].into_iter().filter(|&tile| fit(tile) >= 3).min_by_key(|&tile| cost(tile)).unwrap_or(2);
-        // Either all items at once, or a slot count that divides the warps evenly.
+        // Keep all work items in flight at once, or else a number of them that divides the warp count.
         let slots =
             (1..=fit(tile).min(items)).rfind(|&slots| slots == items || WARPS.is_multiple_of(slots)).unwrap_or(1);
         Self { tile, slots, bytes: slots * tile * weights.feature_bytes }
     }
 }
 
-/// Routing and both projections in one launch, for very few rows.
+/// The kernel that does routing, the gate/up projection and the down projection in one launch, for very few rows.
 struct Fused {
     kernel: KernelPair,
     /// Maximum resident clusters.

@@ -12,12 +12,12 @@ use crate::device::cuda::api::{SampleEntry, SampleRow};
 /// No logprobs for this row.
 const NONE: u32 = u32::MAX;
 
-/// Offset of the logprob counts.
+/// Byte offset of the per-row logprob counts.
 pub const fn counts_at(rows: usize) -> usize {
     rows * size_of::<SampleRow>()
 }
 
-/// Offset of the entries.
+/// Byte offset of the per-token bias and penalty entries.
 pub const fn entries_at(rows: usize) -> usize {
     (counts_at(rows) + rows * 4).next_multiple_of(16)
 }
@@ -46,7 +46,7 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
         masks += u32::from(request.allowed.is_some());
         let count = fold(request.seen, request.bias, &mut entries[used..]);
         params[request.row as usize] = SampleRow {
-            // Exact, because the value is a multiple of 2⁻⁵³.
+            // The conversion is exact, because the random number is a multiple of 2⁻⁵³.
             unit: (request.uniform * (1u64 << 53) as f64) as u64,
             entry: used as u32,
             entries: count as u32,
@@ -65,7 +65,7 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
     bytes(rows, used)
 }
 
-/// Writes one entry per distinct token that was seen or has a bias. Returns the number of entries.
+/// Writes one bias and penalty entry per distinct token in `seen` or `bias`. Returns the number of entries.
 fn fold(seen: &[(u32, u32)], bias: &[(u32, f32)], to: &mut [SampleEntry]) -> usize {
     let (seen_entries, bias_entries) = to[..seen.len() + bias.len()].split_at_mut(seen.len());
     for (entry, &(token, generated)) in seen_entries.iter_mut().zip(seen) {

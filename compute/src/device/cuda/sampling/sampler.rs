@@ -19,8 +19,8 @@ const MAX_VOCAB: usize = 1 << 18;
 /// Thread blocks per row, launched as one cluster.
 const CLUSTER: u32 = 8;
 
-/// Result words per row: token, error flag, the token's logprob, `TOP` tokens and `TOP` logprobs. Each of these five is
-/// stored as an array over all rows.
+/// 32-bit results per row: token, error flag, the token's logprob, `TOP` tokens and `TOP` logprobs. Each of these five
+/// is stored as an array over all rows.
 const WORDS: usize = 3 + 2 * TOP;
 
 /// The sampling kernels and their buffers.
@@ -62,7 +62,7 @@ impl GpuSampler {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, max_rows: usize, vocab: usize) -> Result<Self> {
         if vocab > MAX_VOCAB {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: vocabulary of {vocab} tokens; the sampling kernel supports at most {MAX_VOCAB}"
+                "CUDA: the vocabulary has {vocab} tokens; the sampling kernel supports at most {MAX_VOCAB}"
             )));
         }
         let properties = context.properties();
@@ -99,7 +99,7 @@ impl GpuSampler {
 
     /// Writes `requests` for `rows` logit rows to the staging buffers. Call [`run`](Self::run) next.
     pub fn stage(&mut self, rows: usize, requests: &[SampleRequest<'_>]) -> Result<Staged> {
-        assert!(requests.iter().all(|c| (c.row as usize) < rows), "sampling request for a row without logits");
+        assert!(requests.iter().all(|c| (c.row as usize) < rows), "a sampling request refers to a row without logits");
         let plain = |c: &SampleRequest<'_>| {
             c.temperature == 0.0 && c.bias.is_empty() && c.seen.is_empty() && c.allowed.is_none()
         };
@@ -194,7 +194,7 @@ impl GpuSampler {
             };
             let cluster = if self.clusters { CLUSTER } else { 1 };
             let grid = Grid { blocks: (cluster, rows.max(1) as u32, 1), threads: 1024, cluster };
-            // SAFETY: as above.
+            // SAFETY: the logits and the results hold `rows` rows, as checked.
             unsafe { self.logprobs.launch_pdl(stream, grid, &arguments)? };
         }
         self.done.record(stream)
