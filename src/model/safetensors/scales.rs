@@ -112,7 +112,7 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         [r, c] if (r, c) == (rows, cols.div_ceil(MX_GROUP)) => (1, MX_GROUP),
         _ => {
             return Err(error(format!(
-                "found shape {:?}; a [{rows}, {cols}] weight needs scales of shape [1], [{rows}, 1] or [{high}, {wide}]",
+                "found shape {:?}; a [{rows}, {cols}] weight needs scale shape [1], [{rows}, 1] or [{high}, {wide}]",
                 tensor.shape
             )));
         }
