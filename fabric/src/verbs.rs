@@ -79,12 +79,12 @@ const RAIL_BITS: u64 = (1 << 16) - 1;
 
 /// Completions read per `ibv_poll_cq` call.
 const POLL_BATCH: usize = 16;
-/// Maximum completions processed per rail and poll.
+/// Maximum receive completions processed per rail (RDMA port) in one `poll` call.
 const BUDGET: usize = 256;
 
-/// The time that a disconnected connection gets to complete its last posts.
+/// Time limit for a locally closed connection to complete its in-flight work requests.
 const LINGER: Duration = Duration::from_secs(2);
-/// The same limit for all connections together when the transport is dropped.
+/// Time limit for all connections to complete their in-flight work requests when the transport is dropped.
 const DROP_LINGER: Duration = Duration::from_millis(500);
 
 /// A transport over RDMA devices.
@@ -96,22 +96,22 @@ pub struct VerbsTransport {
     config: Config,
     secret: Secret,
     rails: Vec<Rail>,
-    /// Ports that become rails when they come up, as long as there are fewer than `max_rails`.
+    /// RDMA ports that are not up yet. Each is added to `rails` when it comes up, until `max_rails` is reached.
     standby_ports: Vec<Option<StandbyPort>>,
     regions: Regions,
     peers: Peers<Box<Connection>>,
-    /// Locally disconnected connections whose last posts are still in flight, with their deadlines.
+    /// Locally closed connections whose work requests are still in flight, with their deadlines.
     draining: Vec<(Connection, Instant)>,
-    /// Per address: the peer's incarnation and the number of failed or lost connections, which selects the next rail. A
-    /// new incarnation resets the count.
+    /// Per address: the peer's incarnation id, which changes when it restarts, and the number of failed or lost
+    /// connections, which selects the next RDMA port to try. A new incarnation resets the count.
     attempts: HashMap<Address, (Option<u64>, u32)>,
     polls: u32,
     last_check: Instant,
-    /// Forces the next poll to check the deadlines.
+    /// Forces the next poll to check the handshake and drain deadlines.
     check_deadlines: bool,
     /// Connections with pending work.
     active: Vec<PeerId>,
-    /// Scratch vector, kept to reuse its allocation.
+    /// Scratch copy of `active` for `service_active`, kept to reuse its allocation.
     work: Vec<PeerId>,
     buffer: Box<[u8; BUFFER]>,
     incidents: Incidents,
@@ -243,7 +243,7 @@ impl VerbsTransport {
         objects::drain_async_events(&rail.context, |incident| match incident {
             AsyncEvent::QueuePair { number, by_peer } => {
                 broken.extend(rail.peers.get(&number).map(|peer| match by_peer {
-                    true => (*peer, Error::Protocol("a write that its key does not allow".into())),
+                    true => (*peer, Error::Protocol("peer attempted a write that its key does not allow".into())),
                     false => (*peer, Error::Lost(format!("{name}: the device reported a fatal queue pair error"))),
                 }))
             }
@@ -265,7 +265,7 @@ impl VerbsTransport {
         }
         for (peer, reason) in broken {
             if let Ok(connection) = self.peers.get_mut(peer) {
-                // A failed work request gives a more specific reason than the async event.
+                // A failed work request gives a more specific close reason than the device's async event.
                 let failed = connection.service_send_queue(&self.rails[at]).err();
                 connection.broken.get_or_insert(match reason {
                     Error::Lost(_) => failed.unwrap_or(reason),
@@ -276,7 +276,7 @@ impl VerbsTransport {
         }
     }
 
-    /// Checks whether a standby port has come up, and if so adds it as a rail.
+    /// Starts using the standby RDMA port at index `at` if it has come up.
     fn check_standby_port(&mut self, at: usize) {
         let Some(later) = self.standby_ports.get_mut(at) else { return };
         let Some(port) = later.as_ref().and_then(|later| later.check(&self.config.ports)) else { return };
@@ -291,7 +291,7 @@ impl VerbsTransport {
         }
     }
 
-    /// Registers a region with all live rails. If one fails, deregisters it from all.
+    /// Registers a memory region with every working RDMA port. If one registration fails, undoes all of them.
     fn register_with_rails(&mut self, region: RegionId, bytes: &Bytes, access: &Access) -> Result<RegionId> {
         let mut alive = self.rails.iter_mut().filter(|rail| rail.dead.is_none());
         let registered = alive.try_for_each(|rail| rail.register(region, bytes.clone(), access));
@@ -306,7 +306,7 @@ impl VerbsTransport {
         Ok(())
     }
 
-    /// Handles a receive completion on rail `at`.
+    /// Handles a receive completion on the RDMA port `rails[at]`.
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
         let rail = &mut self.rails[at];
         let peer = rail.peer_of(completion.qp_num);
@@ -342,7 +342,7 @@ impl VerbsTransport {
         }
     }
 
-    /// Processes the receive completions of all rails.
+    /// Processes the receive completions of all RDMA ports.
     fn receive_all(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         for at in 0..self.rails.len() {
             let mut completions = ArrayVec::<ibv_wc, POLL_BATCH>::new();
@@ -363,7 +363,7 @@ impl VerbsTransport {
         Ok(())
     }
 
-    /// Services the active connections.
+    /// Advances each connection that has pending work, and closes the connections that failed.
     fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
         let mut work = std::mem::take(&mut self.work);
         std::mem::swap(&mut work, &mut self.active);
@@ -390,7 +390,7 @@ impl VerbsTransport {
         self.work = work;
     }
 
-    /// Drops disconnected connections that have completed their last posts or timed out.
+    /// Drops locally closed connections whose work requests have completed or timed out.
     fn reap_draining(&mut self, now: Instant) {
         let rails = &mut self.rails;
         self.draining.retain_mut(|(connection, until)| {
@@ -428,7 +428,7 @@ impl Acceptor for VerbsTransport {
 
     fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
         self.incidents.ended("verbs", &reason, self.listener.finish_handshake(peer));
-        // Count the failure, so that the next attempt uses another rail.
+        // Count the failure, so that the next connection attempt uses another RDMA port.
         if let Some(target) = &connection.target
             && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
         {
@@ -526,7 +526,7 @@ impl Transport for VerbsTransport {
         }
         let to = listener::resolve(address, SCHEME, "expected verbs://host:port")?;
         let attempt = self.attempts.get(address).map_or(0, |(_, attempts)| *attempts);
-        // Process pending port events first, so that the offer carries current port attributes.
+        // Process pending port events first, so that the handshake sends the port's current attributes.
         for at in 0..self.rails.len() {
             self.handle_async_events(at);
         }
@@ -534,7 +534,7 @@ impl Transport for VerbsTransport {
         for at in 0..self.standby_ports.len() {
             self.check_standby_port(at);
         }
-        let rail = select_rail(&mut self.rails, attempt).map_err(|why| Error::os("connecting", why))?;
+        let rail = select_rail(&mut self.rails, attempt).map_err(|why| Error::os("connecting to a peer", why))?;
         let socket = listener::dial(address, to)?;
         let until = Instant::now() + self.config.handshake_timeout;
         let link = Link::connect(socket, address.clone(), &self.secret)?;
@@ -606,7 +606,7 @@ impl Transport for VerbsTransport {
         };
         self.polls = self.polls.wrapping_add(1);
         let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
-        // Control messages are only marked ready here, and handled after the receives posted before them.
+        // Control sockets are only marked readable here, and read after `receive_all`, so they do not overtake data.
         if due || self.check_deadlines {
             self.check_deadlines = false;
             self.last_check = Instant::now();
@@ -634,7 +634,7 @@ impl Transport for VerbsTransport {
         for rail in &self.rails {
             rail.arm()?;
         }
-        // Completions that arrived before the queue was armed raise no event.
+        // Completions that arrived before the completion queue was armed raise no event.
         for rail in &mut self.rails {
             if rail.drain_completions()? {
                 return Ok(());

@@ -15,7 +15,7 @@ use crate::engine::Rejected;
 
 /// HTTP route on which a node accepts forwarded requests.
 pub const PATH: &str = "/peer/requests";
-/// The runner sends a frame at least this often.
+/// The runner (the instance that executes a forwarded request) sends a reply frame at least this often.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A runner that sends nothing for this long is presumed dead.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -24,7 +24,7 @@ const MAX_HEAD: usize = 8 << 10;
 /// Minimum assumed link speed in bytes per second, used to extend the timeout for large requests.
 const MIN_BANDWIDTH: f64 = 4e6;
 
-/// Why a runner did not accept a request, or stopped running it.
+/// Why the instance that a request was forwarded to (its runner) did not accept it, or stopped running it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Loss {
     /// The runner's engine rejected the request.
@@ -39,7 +39,7 @@ pub(super) enum Loss {
     Down,
     /// The runner violated the protocol.
     Garbage(&'static str),
-    /// The runner is draining.
+    /// The runner is shutting down and hands the request back.
     Leaving,
     /// The request failed on the runner.
     Failed(String),
@@ -131,7 +131,7 @@ impl Connection {
         }
     }
 
-    /// Whether the heartbeat timeout has expired.
+    /// Returns true if the runner has sent no frame within [`HEARTBEAT_TIMEOUT`].
     pub(super) fn is_silent(&self) -> bool {
         self.last_frame.elapsed() > HEARTBEAT_TIMEOUT
     }

@@ -16,19 +16,19 @@ use crate::engine::{FinishReason, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
 
-/// After this many lost runners a request runs locally, where it can only fail together with the client connection.
+/// After this many failovers a request runs on the local engine, which fails only together with the client connection.
 const MAX_LOSSES: u32 = 8;
 /// How long a request that lost its runner waits for capacity on any instance.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between liveness checks of the runner.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between attempts to place the request again.
+/// Interval between attempts to find another instance for the request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// State of one forwarded request across all its runners.
+/// State of one forwarded request across all the instances (runners) that execute it in turn.
 pub(super) struct Failover {
     shared: Arc<Shared>,
-    /// The remaining work: tokens already relayed are in `resume`.
+    /// The request; the output tokens already relayed to the client are in its `resume` field.
     request: Request,
     outputs: mpsc::UnboundedSender<Output>,
     cancelled: Arc<AtomicBool>,
@@ -98,12 +98,12 @@ impl Failover {
         }
     }
 
-    /// Validates an event and relays it to the client. Returns true if it was the last.
+    /// Validates a runner's event and relays it to the client. Returns true if the event ends the response.
     fn handle_event(&mut self, event: Event) -> Result<bool, Loss> {
         match event {
             Event::Heartbeat => {}
             Event::Started { cached_tokens } => {
-                // The client sees only the first start, not restarts after a failover.
+                // The client sees only the first `Started` event, not the repeats after a failover.
                 if !std::mem::replace(&mut self.started, true) {
                     self.send(Output::Started { cached_tokens });
                 }
@@ -131,7 +131,7 @@ impl Failover {
                 let expected = self.started && !prompt_logprobs && index as usize == resume.len();
                 if !expected || !logprobs_ok || resume.len() >= *max_tokens || id as usize >= self.shared.identity.vocab
                 {
-                    return Err(Loss::Garbage("token is out of sequence or invalid"));
+                    return Err(Loss::Garbage("output token is out of sequence or invalid"));
                 }
                 self.request.resume.push(id);
                 self.send(Output::Token { id, logprobs });
@@ -147,7 +147,7 @@ impl Failover {
             // Another instance may succeed. Only a failure of the local engine is final.
             Event::Failed(message) => return Err(Loss::Failed(message)),
             Event::Leaving => return Err(Loss::Leaving),
-            Event::Accepted | Event::Refused(_) => return Err(Loss::Garbage("duplicate accept or refuse frame")),
+            Event::Accepted | Event::Refused(_) => return Err(Loss::Garbage("request was accepted or refused twice")),
         }
         Ok(false)
     }
@@ -167,8 +167,8 @@ impl Failover {
         !done
     }
 
-    /// Places the request again. Returns the new runner, or `None` if the request ran to its end locally, failed, or
-    /// lost its client.
+    /// Finds another instance for the request after a failure. Returns the new runner, or `None` if the request ran to
+    /// its end locally, failed, or lost its client.
     async fn place_again(&mut self) -> Option<Remote> {
         let start = Instant::now();
         let rejected = loop {

@@ -35,20 +35,20 @@ use connection::{Connection, Loss};
 use failover::Failover;
 use wire::ForwardedRequest;
 
-/// Output tokens that placement counts toward a request's immediate KV demand.
+/// Maximum future output tokens that routing adds to a request's length to estimate the KV cache that it needs.
 const HEADROOM_TOKENS: usize = 128;
-/// Prompt tokens hashed for prefix affinity: a few rBlocks, as a shorter shared prefix is not worth routing for.
+/// Prompt tokens hashed to route equal prefixes to one instance's prefix cache. A shorter prefix is not worth it.
 const PREFIX_TOKENS: usize = 64;
-/// Placement attempts before a request is rejected or runs locally.
+/// Attempts to find an instance for a request before it is rejected or runs locally.
 const MAX_ATTEMPTS: usize = 4;
-/// Creditors are still being discovered for this long after startup, so a prompt that is too long without them is
-/// retried instead of rejected.
+/// Nodes that lend memory are still being discovered for this long after startup, so a prompt that is too long without
+/// them is retried instead of rejected.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(3);
 /// Retry interval during `DISCOVERY_PERIOD`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an instance is skipped after it declined or lost a request.
 const BACKOFF: Duration = Duration::from_secs(5);
-/// Shorter backoff for an instance that was only overloaded; its next ledger row will show the load.
+/// How long an instance is skipped after it declined a request as overloaded; its next status update shows the load.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(500);
 
 /// This instance's id and model parameters, used to address and validate forwarded requests.
@@ -65,7 +65,7 @@ pub struct Identity {
     pub max_model_len: usize,
 }
 
-/// The view of the ledger that routing needs.
+/// The part of the cluster state (the ledger) that request routing needs.
 pub trait Directory: Send + Sync {
     /// The instances that requests can be forwarded to.
     fn candidates(&self) -> Vec<Candidate>;
@@ -96,7 +96,7 @@ struct Shared {
     started: Instant,
 }
 
-/// Local knowledge about other instances that the ledger does not have.
+/// Local knowledge about other instances that the replicated cluster state (the ledger) does not have.
 #[derive(Default)]
 struct Peers {
     /// Number of requests from this node that are running on each instance.
@@ -186,7 +186,7 @@ impl Shared {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
-        // Fix the seed now, so that a failover samples the same tokens.
+        // Fix the sampling seed now, so that a request resumed on another instance samples the same tokens.
         request.sampling.seed.get_or_insert_with(rand::random);
         let demand = demand(&request);
         let mut refused = None;
@@ -219,7 +219,7 @@ impl Shared {
         }
     }
 
-    /// Forwards a request to an instance. If it does not accept, it is skipped for a backoff period.
+    /// Forwards a request to an instance. An instance that does not accept is skipped for a backoff period.
     async fn forward(self: &Arc<Self>, target: &Candidate, request: &Request) -> Result<Remote, Loss> {
         let at = target.instance;
         let forwarded = ForwardedRequest {
@@ -245,8 +245,8 @@ impl Shared {
         }
     }
 
-    /// The instances that a request can be forwarded to. Their load includes this node's requests that their ledger
-    /// rows do not show yet.
+    /// The instances that a request can be forwarded to. Their load includes requests from this node that their
+    /// published status does not show yet.
     fn candidates(&self, request: &Request) -> Vec<Candidate> {
         if !wire::is_sendable(request) {
             return Vec::new();

@@ -16,18 +16,18 @@ use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 
 /// Number of request ids remembered for replay protection.
 const REPLAY_WINDOW: usize = 1 << 14;
-/// Frames buffered for a slow ingress before the relay of its request pauses.
+/// Reply frames buffered per request; when the forwarding node reads too slowly, sending pauses at this limit.
 const BACKLOG: usize = 64;
-/// An ingress that reads nothing for this long is presumed dead.
+/// A forwarding node (ingress) that reads no reply frame for this long is presumed dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Heartbeats for which the ingress may be missing from the ledger before its request is canceled; a partitioned
-/// ingress cannot close the connection. Longer than it takes a node to be wrongly declared dead and rejoin.
+/// Heartbeat intervals for which the forwarding node may be reported down before its request is canceled; a partitioned
+/// node cannot close the connection. Longer than it takes a node to be wrongly declared dead and rejoin.
 const MAX_MISSED: u32 = 20;
 
 /// Why a forwarded request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// Not sealed with this cluster's key, malformed, or replayed.
+    /// The request was not encrypted with this cluster's key, is malformed, or is a replay.
     Unauthenticated,
     /// Addressed to another instance or model.
     Misdirected,
@@ -66,7 +66,7 @@ impl Seen {
 }
 
 impl Runner {
-    /// `engine` must be this node's own engine, not an ingress.
+    /// `engine` must be this node's own engine, so that the request is not forwarded again.
     pub fn new(
         identity: Identity,
         engine: EngineHandle,
@@ -127,7 +127,7 @@ impl Runner {
         tokio::spawn(async move {
             let _guard = guard;
             let sender = ReplySender { codec: runner.keys.reply_codec(&forwarded.id), frames };
-            // `None` means that the ingress is gone, so there is nowhere to report it.
+            // `None` means that the forwarding node disconnected, so there is nowhere to report the failure.
             let _ = runner.serve(forwarded, sender, leaving).await;
         });
         receiver
@@ -166,7 +166,7 @@ impl Runner {
                 _ = heartbeat.tick() => {
                     missed = if self.directory.is_up(from) { 0 } else { missed + 1 };
                     if missed > MAX_MISSED {
-                        tracing::warn!(%from, "canceling a forwarded request: its ingress is down");
+                        tracing::warn!(%from, "canceling a forwarded request: the node that forwarded it is down");
                         return None;
                     }
                     vec![if leaving() { Event::Leaving } else { Event::Heartbeat }]
@@ -176,7 +176,7 @@ impl Runner {
                     let events = match output {
                         // This instance ran out of KV memory; report a failure so that another one can resume.
                         Some(Output::Finished { reason: FinishReason::Length }) if (index as usize) < max_tokens => {
-                            vec![Event::Failed(format!("out of KV memory after {index} tokens"))]
+                            vec![Event::Failed(format!("the instance ran out of KV memory after {index} tokens"))]
                         }
                         Some(output) => Event::from_output(output, index),
                         None => vec![Event::Failed("the engine stopped".into())],
@@ -196,14 +196,14 @@ impl Runner {
     }
 }
 
-/// The sending end of a reply.
+/// Sends the events of one forwarded request back to the forwarding node.
 struct ReplySender {
     codec: ReplyCodec,
     frames: mpsc::Sender<Vec<u8>>,
 }
 
 impl ReplySender {
-    /// Returns `None` if the ingress disconnected or stopped reading.
+    /// Returns `None` if the forwarding node disconnected or stopped reading.
     async fn send(&mut self, event: Event) -> Option<()> {
         let frame = self.codec.encode(event);
         timeout(SEND_TIMEOUT, self.frames.send(frame)).await.ok()?.ok()

@@ -30,12 +30,12 @@ impl Keys {
         self.requests.seal(rand::random(), &plain)
     }
 
-    /// Decrypts and decodes a request. Returns `None` if it was not sealed with this cluster's key.
+    /// Decrypts and decodes a request. Returns `None` if it was not encrypted with this cluster's key.
     pub fn open_request(&self, sealed: &[u8]) -> Option<Result<ForwardedRequest, DecodeError>> {
         self.requests.open(sealed).map(|plain| ForwardedRequest::decode(&plain))
     }
 
-    /// The codec for either end of the reply to request `id`.
+    /// Creates the codec that encrypts or decrypts the reply frames of request `id`.
     pub fn reply_codec(&self, id: &[u8; 16]) -> ReplyCodec {
         let mut hasher = blake3::Hasher::new_derive_key("distkv answer v1");
         hasher.update(&self.key).update(id);
@@ -51,7 +51,7 @@ pub struct ReplyCodec {
 }
 
 impl ReplyCodec {
-    /// Returns the next frame, sealed and length-prefixed.
+    /// Encodes `event` as the next reply frame, encrypted and length-prefixed.
     pub fn encode(&mut self, event: Event) -> Vec<u8> {
         let mut plain = Vec::with_capacity(64);
         Frame { number: self.number, event }.encode(&mut plain);
@@ -71,7 +71,7 @@ impl ReplyCodec {
         }
         let Some(sealed) = received.get(4..4 + len) else { return Ok(None) };
         let plain = self.seal.open(sealed).ok_or("reply frame failed authentication")?;
-        let frame = Frame::decode(&plain).map_err(|_| "malformed reply frame")?;
+        let frame = Frame::decode(&plain).map_err(|_| "reply frame is malformed")?;
         if frame.number != self.number {
             return Err("reply frame is out of order");
         }

@@ -11,9 +11,9 @@ use crate::model::structured_output::{Constraint, MAX_GRAMMAR};
 
 /// Format version; requests with another version are refused.
 pub const VERSION: u8 = 2;
-/// Maximum size of a sealed request in bytes.
+/// Maximum size of an encrypted request in bytes.
 pub const MAX_REQUEST: usize = 24 << 20;
-/// Maximum size of a sealed frame in bytes.
+/// Maximum size of an encrypted reply frame in bytes.
 pub const MAX_FRAME: usize = 512 << 10;
 /// Maximum prompt logprob positions per frame; longer prompts take several frames.
 pub const MAX_POSITIONS: usize = 2048;
@@ -24,29 +24,28 @@ const MAX_STOP_TOKENS: usize = 4096;
 const MAX_BIAS: usize = 1 << 20;
 const MAX_MESSAGE: usize = 4096;
 
-/// A request that an ingress asks a runner to execute.
+/// A request that the node that received it (the ingress) asks another instance (the runner) to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwardedRequest {
     /// Globally unique id, used for replay protection and to derive the reply key.
     pub id: [u8; 16],
-    /// The ingress.
+    /// The instance that received the request from the client.
     pub from: InstanceId,
-    /// The runner.
+    /// The instance that is to run the request.
     pub to: InstanceId,
     /// Fingerprint of the model.
     pub model: [u8; 32],
-    /// Its sampling seed is always set.
+    /// The request itself, whose sampling seed is always set.
     pub request: Request,
 }
 
 /// An event that the runner reports for a forwarded request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Heartbeat.
     Heartbeat,
     /// The request is queued in the runner's engine.
     Accepted,
-    /// The request was rejected. Final.
+    /// The runner's engine rejected the request. Ends the reply.
     Refused(Rejected),
     /// See [`Output::Started`].
     Started {
@@ -68,11 +67,11 @@ pub enum Event {
         /// Present if the request asked for logprobs.
         logprobs: Option<TokenLogprobs>,
     },
-    /// See [`Output::Finished`]. Final.
+    /// See [`Output::Finished`]. Ends the reply.
     Finished(FinishReason),
-    /// See [`Output::Failed`]. Final.
+    /// See [`Output::Failed`]. Ends the reply.
     Failed(String),
-    /// The runner is draining, so the request must resume elsewhere. Final.
+    /// The runner is shutting down, so the request must resume elsewhere. Ends the reply.
     Leaving,
 }
 
@@ -151,12 +150,12 @@ impl ForwardedRequest {
                 grammar => Some(Constraint::from_text(&grammar)),
             },
         };
-        sampling.validate().map_err(|_| DecodeError::Invalid("sampling parameters out of range"))?;
+        sampling.validate().map_err(|_| DecodeError::Invalid("sampling parameters are out of range"))?;
         let stop_tokens = r.list("stop tokens", MAX_STOP_TOKENS, 4, Reader::u32)?;
         let prompt = r.list("prompt", MAX_TOKENS, 4, Reader::u32)?;
         let resume = r.list("tokens generated", MAX_TOKENS, 4, Reader::u32)?;
         if prompt.is_empty() || resume.len() >= max_tokens {
-            return Err(DecodeError::Invalid("empty prompt, or no tokens left to generate"));
+            return Err(DecodeError::Invalid("request has an empty prompt or no tokens left to generate"));
         }
         r.finish()?;
         let request = Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume };
@@ -164,7 +163,7 @@ impl ForwardedRequest {
     }
 }
 
-/// Whether a request fits the limits of the wire format. One that does not always runs on its ingress.
+/// Returns true if a request fits the limits of the wire format. A larger request is never forwarded.
 pub fn is_sendable(request: &Request) -> bool {
     let Request { prompt, sampling, stop_tokens, resume, .. } = request;
     prompt.len().max(resume.len()) <= MAX_TOKENS
@@ -253,7 +252,7 @@ impl Frame {
                 TOO_LONG => Rejected::TooLong { tokens: size(&mut r)?, limit: size(&mut r)? },
                 OVERLOADED => Rejected::Overloaded { waiting: size(&mut r)? },
                 DRAINING => Rejected::Draining,
-                _ => return Err(DecodeError::Invalid("unknown rejection reason")),
+                _ => return Err(DecodeError::Invalid("reply frame has an unknown rejection reason")),
             }),
             STARTED => Event::Started { cached_tokens: size(&mut r)? },
             PROMPT_LOGPROBS => Event::PromptLogprobs {
@@ -268,11 +267,11 @@ impl Frame {
             FINISHED => Event::Finished(match r.u8()? {
                 0 => FinishReason::Stop,
                 1 => FinishReason::Length,
-                _ => return Err(DecodeError::Invalid("unknown finish reason")),
+                _ => return Err(DecodeError::Invalid("reply frame has an unknown finish reason")),
             }),
             FAILED => Event::Failed(r.text("message", MAX_MESSAGE)?),
             LEAVING => Event::Leaving,
-            _ => return Err(DecodeError::Invalid("unknown frame type")),
+            _ => return Err(DecodeError::Invalid("reply frame has an unknown type")),
         };
         r.finish()?;
         Ok(Self { number, event })

@@ -23,7 +23,7 @@ use crate::kv::moves::Held;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::{HeldLoan, SeqId};
 
-/// Delay after a refused loan before the engine is sent the borrowable capacity again.
+/// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
 const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
 
 /// Commands to the control loop from the node's other threads.
@@ -65,7 +65,7 @@ pub(super) enum NodeCommand {
 pub(super) struct NodeLink {
     pub(super) commands: Sender<NodeCommand>,
     pub(super) waker: Waker,
-    /// Shared directly because the engine checks leases in the middle of a step, when it processes no commands.
+    /// Expiry times of borrowed memory. Shared because the engine checks them mid-step, when it reads no commands.
     pub(super) leases: Leases,
 }
 
@@ -108,7 +108,7 @@ impl Treasury for NodeLink {
 #[derive(Clone)]
 pub struct ClusterView(Arc<Mutex<Snapshot>>);
 
-/// Republished every 50 ms or so.
+/// The control plane state that the control loop republishes about every 50 ms.
 struct Snapshot {
     own: InstanceId,
     ledger: Ledger,
@@ -137,7 +137,7 @@ impl ClusterView {
         self.snapshot().view.control
     }
 
-    /// Number of other live members that have published a ledger row.
+    /// Number of other live nodes that have published their status.
     pub fn members(&self) -> usize {
         self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own).count())
     }
@@ -155,7 +155,7 @@ impl ClusterView {
         })
     }
 
-    /// True once the node is draining and has nothing lent or borrowed.
+    /// True once the node is shutting down and has no KV memory lent or borrowed.
     pub fn drained(&self) -> bool {
         self.snapshot().drained
     }
@@ -175,16 +175,16 @@ struct Creditor {
     endpoints: Vec<Address>,
 }
 
-/// The loop's state.
+/// The state of the control plane's I/O loop.
 pub(super) struct ControlLoop {
     pub(super) transport: Box<dyn Transport>,
     pub(super) datagrams: Datagrams,
     pub(super) controller: Controller,
     pub(super) inbox: Receiver<NodeCommand>,
     pub(super) leases: Leases,
-    /// `None` on a lender.
+    /// The engine's command queue; `None` on a node that only lends memory.
     pub(super) engine: Option<SyncSender<Command>>,
-    /// Collects the statistics for this node's ledger row.
+    /// Collects the load statistics that this node publishes to the cluster.
     pub(super) local_stats: Box<dyn FnMut() -> LocalStats + Send>,
     pub(super) shape: Option<KvShape>,
     pub(super) host: u64,
@@ -324,8 +324,8 @@ impl ControlLoop {
                 self.send_to_engine(Command::Granted { seq: request, loans });
             }
             Output::Refused { request, reason } => {
-                // After a refusal the engine waits for a capacity update, so resend one after a delay even if
-                // unchanged.
+                // After a refused loan the engine waits for an update of the borrowable capacity, so resend one after a
+                // delay even if it is unchanged.
                 state.resend_slack_at = Some(now + SLACK_RESEND_DELAY);
                 self.send_to_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
@@ -351,7 +351,7 @@ impl ControlLoop {
             Output::CreditorDown { instance } => {
                 state.creditors.remove(&instance);
                 self.leases.forget(instance);
-                let reason = "it left the cluster or stopped responding".to_string();
+                let reason = "the creditor left the cluster or stopped responding".to_string();
                 self.send_to_engine(Command::CreditorLost { creditor: instance, reason });
             }
             Output::Note(note) => log(&note),
@@ -403,7 +403,7 @@ struct State {
     dialing: BTreeMap<u64, String>,
     events: Vec<OwnedEvent>,
     slack: Slack,
-    /// When to resend `slack` to the engine.
+    /// When to resend `slack`, the borrowable capacity, to the engine.
     resend_slack_at: Option<Duration>,
     lent: u32,
     drained: bool,

@@ -39,7 +39,7 @@ impl FromStr for DeviceName {
 /// GPU ordinal for this process, taking the launcher's local rank into account.
 fn own_gpu(requested: Option<usize>) -> Result<usize, String> {
     let env = |name: &str| std::env::var(name).ok();
-    let rank = rank::discover(env).map_err(|error| format!("rank environment: {error}"))?;
+    let rank = rank::discover(env).map_err(|error| format!("the launcher's rank variables are invalid: {error}"))?;
     gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), requested)
 }
 
@@ -100,7 +100,7 @@ where
     /// True if the first steps are slow because of autotuning and kernel loading; the node then runs warmup steps.
     const NEEDS_WARMUP: bool = false;
 
-    /// Called after the warmup steps to autotune the remaining batch sizes.
+    /// Called after the warmup steps to autotune kernels for the batch sizes that warmup did not cover.
     fn autotune(&mut self) -> Result<(), DeviceError> {
         Ok(())
     }
@@ -187,7 +187,7 @@ impl EngineDevice for CudaDevice {
         let bytes = match bytes {
             Some(bytes) => bytes,
             None => {
-                // The device already keeps its reserve free, so count that toward `spare`.
+                // The device already keeps `memory_reserve()` bytes free, so count them toward `spare`.
                 let spared = spare.saturating_sub(self.memory_reserve());
                 let (left, minimum) = (self.available_kv_bytes(shape.dtype)?, MIN_BLOCKS * shape.block_bytes());
                 if left < minimum {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{ClusterView, Node};
 
-/// A draining node gives up when its lent and borrowed rBlocks have not decreased for this long.
+/// A node that is shutting down stops waiting when its lent and borrowed KV blocks have not decreased for this long.
 const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
@@ -17,7 +17,7 @@ impl Node {
         }
     }
 
-    /// Stops a draining node and its host tier once their loans have migrated, or at `deadline`.
+    /// Stops a draining node and its host memory lender (`host_tier`) once no KV memory is on loan, or at `deadline`.
     pub fn shut_down(self, host_tier: Option<Node>, deadline: Instant) {
         wait_until_drained(self.view(), deadline);
         if let Some(host) = &host_tier {

@@ -31,8 +31,8 @@ pub(super) fn listen(
 }
 
 fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, UdpSocket), String> {
-    let gossip = UdpSocket::bind(address).map_err(|error| format!("udp: {error}"))?;
-    let address = gossip.local_addr().map_err(|error| format!("udp: {error}"))?;
+    let gossip = UdpSocket::bind(address).map_err(|error| format!("cannot bind the UDP socket: {error}"))?;
+    let address = gossip.local_addr().map_err(|error| format!("cannot get the UDP address: {error}"))?;
     let control = TcpTransport::bind(address, TcpConfig::new(security.clone())).map_err(|error| format!("{error}"))?;
     Ok((control, gossip))
 }

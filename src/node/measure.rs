@@ -15,18 +15,18 @@ use crate::attention::probe::measure;
 use crate::control::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
-/// Time limit for measuring one path.
+/// Time limit for measuring latency and bandwidth to one memory lender over one transport.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between checks for new creditors.
+/// Interval between checks for new nodes that lend memory (creditors).
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// State of the measuring thread.
 pub(super) struct PathProber<F> {
-    /// Receives the results.
+    /// Receives the measured latency and bandwidth per creditor and transport.
     pub table: PathTable,
     pub view: ClusterView,
     pub host: u64,
-    /// Reports the best path to each creditor to the control loop.
+    /// Reports the measurements of the fastest transport to each creditor to the control loop.
     pub link: NodeLink,
     /// Opens the transports; called when the first creditor appears.
     pub open: F,
@@ -70,7 +70,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
     }
 }
 
-/// The other instances, each with its creditor addresses that are usable from this host.
+/// The other instances that can lend memory, each with its listen addresses that are reachable from this host.
 fn creditors(view: &ClusterView, host: u64) -> Vec<(InstanceId, Vec<Address>)> {
     view.read(|own, ledger| {
         let others = ledger.rows().filter(|row| row.instance != own && !row.profile.creditor.is_empty());

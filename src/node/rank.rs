@@ -3,7 +3,7 @@
 /// A process's position in a launched job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rank {
-    /// 0 ..< `size`.
+    /// Rank among all processes of the job, in `0..size`.
     pub rank: u32,
     /// Total number of processes.
     pub size: u32,
@@ -34,7 +34,7 @@ struct LauncherVars {
     job: &'static [&'static str],
 }
 
-/// The first match wins. Order matters, because launchers start one another and set each other's variables.
+/// The first launcher whose variables are set wins. Order matters, because launchers start one another.
 const LAUNCHERS: [LauncherVars; 7] = [
     LauncherVars {
         rank: "DISTKV_RANK",
@@ -125,7 +125,7 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
             tasks.and_then(|tasks| nth_of(&tasks, number("SLURM_NODEID").ok()??))
         }
         "FLUX_TASK_RANK" => number("FLUX_JOB_NNODES")?.map(|hosts| size.div_ceil(hosts.max(1))),
-        // Variables set by hand: assume one rank per host if the master is not local.
+        // `RANK` was set by hand, not by torchrun: assume one rank per host if `MASTER_ADDR` is not local.
         "RANK" if env("LOCAL_WORLD_SIZE").is_none() => {
             let here = |master: String| master == "localhost" || master.starts_with("127.") || master == "::1";
             env("MASTER_ADDR").is_some_and(|master| !here(master)).then_some(1)
@@ -266,7 +266,7 @@ mod tests {
             ("SLURM_JOB_NODELIST", "n[1-2]"),
         ];
         assert_eq!(from(&script), Ok(None));
-        // Neither is the step that Slurm creates for the script or a shell.
+        // The job step that Slurm creates for the batch script or a shell has no rank either.
         assert_eq!(from(&[&script[..], &[("SLURM_STEP_ID", "4294967291")]].concat()), Ok(None));
     }
 

@@ -20,7 +20,7 @@ pub(super) struct Sockets {
     pub security: Security,
     pub control: TcpTransport,
     pub gossip: UdpSocket,
-    /// Transports on which debtors connect.
+    /// Transports on which nodes that borrow this node's memory (debtors) connect.
     pub creditors: Transports,
 }
 

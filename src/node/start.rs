@@ -43,19 +43,19 @@ use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::schedule::scheduler::SchedulerConfig;
 
-/// Spin time of threads that a GPU waits on. It covers one layer of a step, since a wakeup would cost as much.
+/// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
 const GPU_SPIN: Duration = Duration::from_millis(1);
 
 /// Timing parameters that rarely need changing.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A loan expires if it is not renewed within this time.
+    /// A loan of KV memory expires if it is not renewed within this time.
     pub lease: Duration,
     /// Time between heartbeats.
     pub heartbeat: Duration,
     /// A connection to a creditor that is silent for this long is closed.
     pub lost_after: Duration,
-    /// A creditor that does not reply to a query within this time counts as lost.
+    /// A node holding borrowed KV blocks counts as lost if it does not reply to an attention query within this time.
     pub deadline: Duration,
     /// How long a thread spins for a reply before it sleeps.
     pub spin: Duration,
@@ -103,7 +103,7 @@ pub struct NodeConfig {
     pub join: Vec<String>,
     /// Set if this node is a rank of a launched job, whose port range other jobs may share.
     pub job: Option<Job>,
-    /// Listen address of the control plane and the TCP lanes.
+    /// Listen address of the control plane and of TCP connections for remote attention.
     pub fabric_listen: SocketAddr,
     /// Port range for listeners without an explicit port; `None` allows any port.
     pub ports: Option<Ports>,
@@ -111,9 +111,9 @@ pub struct NodeConfig {
     pub http: String,
     /// Address at which this node accepts requests forwarded by other nodes, if it does.
     pub peers: Option<SocketAddr>,
-    /// Transports of the lanes.
+    /// Transports that carry remote attention and KV transfers.
     pub fabric: FabricChoice,
-    /// Fraction of the pool that may be lent, from 0 to 1.
+    /// Fraction of the KV cache pool that may be lent to other nodes, from 0 to 1.
     pub lend: f64,
     /// Number of threads that compute attention over lent memory.
     pub creditor_threads: usize,
@@ -164,9 +164,9 @@ pub struct ModelParts {
 pub enum NodeError {
     #[error(transparent)]
     Fabric(#[from] distkv_fabric::Error),
-    #[error("device: {0}")]
+    #[error("cannot initialize the device: {0}")]
     Device(#[from] DeviceError),
-    #[error("model: {0}")]
+    #[error("cannot load the model: {0}")]
     Model(#[from] LoadError),
     /// The control plane could not bind a port.
     #[error(
@@ -181,12 +181,12 @@ pub enum NodeError {
         cause: String,
     },
     /// A malformed join address.
-    #[error("{0}: not an address of the form tcp://ip:port")]
+    #[error("`{0}` is not an address of the form tcp://ip:port")]
     Address(String),
     /// The control plane rejected its configuration.
-    #[error("control: {0}")]
+    #[error("cannot start the control plane: {0}")]
     Control(#[from] ConfigError),
-    #[error("starting a thread: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
     /// The KV cache memory is too small.
     #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {minimum} bytes are required")]
@@ -388,7 +388,7 @@ impl Node {
         self.pool.as_ref()
     }
 
-    /// The pool that loans are allocated from.
+    /// The KV pool from which this node lends blocks to other nodes.
     pub fn lent_pool(&self) -> Option<Arc<KvPool>> {
         self.rmanager_pool.current()
     }
@@ -522,7 +522,7 @@ impl Assembly {
         Ok(Self { control, security, gossip, creditors, rmanager, config, link, inbox })
     }
 
-    /// Opens the debtor side's transports, with the same options as the creditors'.
+    /// Opens the transports over which this node reaches borrowed memory, with the same options as its listeners.
     fn transports(&self, config: &NodeConfig) -> Result<Transports, NodeError> {
         let options = config.fabric_options(self.security.clone());
         Ok(config.fabric.open(config.fabric_listen.ip(), &options, config.require_rdma)?.0)
@@ -589,7 +589,7 @@ impl Assembly {
         if engine.is_some() {
             let (fabric, at, options) =
                 (config.fabric, config.fabric_listen.ip(), config.fabric_options(self.security));
-            // The lanes already opened these transports; if reopening fails, paths just go unmeasured.
+            // These transport kinds were already opened once; if reopening fails, link speeds just go unmeasured.
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
             let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), stop.clone());

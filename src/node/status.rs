@@ -50,7 +50,7 @@ impl Node {
     }
 }
 
-/// The measured paths from this node to each creditor, marking the one that the lane uses.
+/// The measured latency and bandwidth to each memory lender per transport, marking the transport in use.
 fn paths_json(table: &PathTable, me: &str) -> Value {
     let entry = |to: &InstanceId, path: &PathEntry, lane: Option<LaneEntry>| {
         let lane = lane.filter(|lane| lane.transport == path.transport);

@@ -1,4 +1,4 @@
-//! Selects and opens the transports for a node's lanes.
+//! Selects and opens the transports that carry a node's remote attention and KV transfers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -91,7 +91,9 @@ impl FabricChoice {
         }
         if require_rdma && !has_rdma {
             let missing = skipped.into_iter().find(|(kind, _)| is_rdma(kind));
-            return Err(missing.map(|(_, error)| error).expect("verbs was tried"));
+            return Err(missing
+                .map(|(_, error)| error)
+                .expect("an RDMA transport that did not open is listed in `skipped`"));
         }
         Ok((transports, skipped))
     }

@@ -1,4 +1,4 @@
-//! The configuration of the verbs transport, and the opening of its rails.
+//! The configuration of the verbs transport, and the opening of its rails (RDMA ports).
 
 use std::path::Path;
 use std::time::Duration;
@@ -39,8 +39,8 @@ pub fn unavailable(reason: String) -> Error {
     Error::Unavailable { transport: "verbs", reason }
 }
 
-/// Opens the selected ports as rails, best first. If there are fewer than `max_rails`, also returns the standby ports.
-/// Fails if no port is usable, unless standby ports are allowed and exist.
+/// Opens the selected RDMA ports, best first. If there are fewer than `max_rails`, also returns the standby ports,
+/// which may come up later. Fails if no port is usable, unless standby ports are allowed and exist.
 pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Result<(Vec<Rail>, Vec<StandbyPort>)> {
     config.ports.check()?;
     let sysfs = Path::new(device::SYSFS);

@@ -25,13 +25,14 @@ use crate::link::Link;
 use crate::regions::Regions;
 use crate::{Address, Error, Event, PeerId, RegionId, Result};
 
-/// How long to wait for a peer's in-flight posts after its bye.
+/// How long to wait for a peer's in-flight messages and writes after its `Bye` control message.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error text for a peer that closes the control channel during the handshake.
-const CLOSED: &str = "closed during the handshake: the peer may have another cluster key or no active RDMA port";
+const CLOSED: &str =
+    "the peer disconnected during the handshake: it may have another cluster key or no active RDMA port";
 
-/// The error text for a peer's request that moved the local queue pair to the error state.
+/// The error text for a peer's RDMA operation that moved the local queue pair to the error state.
 const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ pub enum Phase {
         until: Instant,
     },
     Open,
-    /// The peer has sent a bye. Waits until `posts` posts have arrived in total, or until the deadline.
+    /// The peer has sent `Bye`. Waits until `posts` SENDs and WRITEs WITH IMMEDIATE have arrived, or until `until`.
     Draining {
         posts: u64,
         until: Instant,
@@ -53,24 +54,24 @@ pub struct Connection {
     pub phase: Phase,
     /// The address of an outgoing connection; `None` for an incoming one.
     pub target: Option<Address>,
-    /// Index of the connection's rail.
+    /// Index of the connection's RDMA port in the transport's `rails`.
     pub rail: usize,
     /// Declared before `sender` so that memory windows are dropped before the queue pair they are bound to. Destroying
     /// a queue pair may wait for its windows (for a minute on rxe).
     pub receiver: Receiver,
     /// `None` until the queue pair is created.
     pub sender: Option<Sender>,
-    /// The initial PSN sent to the peer.
+    /// The initial packet sequence number (PSN) sent to the peer.
     first_psn: u32,
-    /// The rail's change count when its address was sent to the peer.
+    /// `Rail::changes` when the port's address was sent to the peer; detects a port change during the handshake.
     changes: u32,
-    /// The incarnation of the peer's transport, once received.
+    /// The random id of the peer's transport, which changes when the peer restarts; `None` until received.
     pub incarnation: Option<u64>,
-    /// The peer's hello.
+    /// The payload that the peer passed to `connect`, which identifies the peer.
     hello: Vec<u8>,
-    /// The peer's *ready-ack* has been received.
+    /// The peer's `ReadyAck`, the last handshake message, has been received.
     acknowledged: bool,
-    /// The connection is on the transport's active list.
+    /// The connection is on the transport's list of connections with pending work.
     pub active: bool,
     /// The control channel may be readable.
     pub ready: bool,
@@ -114,7 +115,7 @@ impl Connection {
         self.target.is_some() || !matches!(self.phase, Phase::Handshake { .. })
     }
 
-    /// Creates the queue pair and queues the offer.
+    /// Creates the queue pair and queues `Offer`, the first handshake message.
     pub fn offer(&mut self, peer: PeerId, rail: &mut Rail, attempt: u32, hello: &[u8]) -> Result<()> {
         let endpoint = self.create_queue_pair(peer, rail)?;
         self.link.send(&Control::Offer { endpoint, attempt, hello: hello.to_vec() })
@@ -129,7 +130,7 @@ impl Connection {
         Ok(endpoint)
     }
 
-    /// Releases the connection's memory windows, queue pair and receives.
+    /// Releases the connection's memory windows, queue pair and receive buffers.
     pub fn release(&mut self, rail: &mut Rail) {
         self.receiver.close();
         if let Some(sender) = self.sender.take() {
@@ -146,8 +147,8 @@ impl Connection {
         }
     }
 
-    /// Handles the outcome of a post: errors that the caller can fix are returned, and all others break the connection.
-    /// Marks the connection active if the post left work to do; other work does so when it arises.
+    /// Handles the outcome of a send or write: errors that the caller can fix are returned, and all others break the
+    /// connection. Adds the connection to `active_list` if it has work left for the next poll.
     #[inline]
     pub fn after_post(&mut self, peer: PeerId, outcome: Result<()>, active_list: &mut Vec<PeerId>) -> Result<()> {
         match outcome {
@@ -186,7 +187,7 @@ impl Connection {
         }
         sender.queue.arm()?;
         let free_before = sender.queue.free_entries();
-        // The next poll finds the failure again and reports it.
+        // The next poll finds a failed work request again and reports it.
         let failed = sender.reap()?.is_err();
         Ok(failed || sender.queue.free_entries() != free_before)
     }
@@ -223,7 +224,7 @@ impl Connection {
                 let context = (sender, regions, &self.hello[..]);
                 self.receiver.handle_send(peer, kind, payload.ok_or_else(absent)?, context, sink)
             }
-            _ => Err(Error::Protocol("received a post without an immediate".into())),
+            _ => Err(Error::Protocol("received a SEND without immediate data".into())),
         }
     }
 
@@ -244,7 +245,7 @@ impl Connection {
         }
         match self.phase {
             Phase::Draining { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
-            // The peer accepts no more posts.
+            // The peer is closing and accepts no more messages or writes.
             Phase::Draining { .. } => Ok(()),
             Phase::Handshake { .. } | Phase::Open => self.service_send_queue(&rails[self.rail]),
         }
@@ -295,7 +296,7 @@ impl Connection {
                 self.ready = more;
                 Ok(())
             }
-            // The channel is expected to close after a bye; keep waiting for the earlier posts.
+            // The control channel is expected to close after `Bye`; keep waiting for the data sent earlier.
             Err(_) if matches!(self.phase, Phase::Draining { .. }) => Ok(()),
             Err(Error::PeerGone) if self.is_broken_by_peer() => Err(Error::Protocol(DENIED.into())),
             Err(e) => Err(self.close_reason(e)),
@@ -392,15 +393,15 @@ impl Connection {
         }
     }
 
-    /// Opens the connection for posts.
+    /// Ends the handshake and allows messages and writes to be posted.
     fn start(&mut self) -> Result<()> {
         self.phase = Phase::Open;
         self.sender.as_mut().ok_or_else(unexpected_message)?.open = true;
         Ok(())
     }
 
-    /// Opens an outgoing connection if a post overtakes the *ready-ack*, and returns true if it did. This is safe
-    /// because the peer posts only after receiving *ready*.
+    /// Opens an outgoing connection if the peer's first data overtakes its `ReadyAck` handshake message, and returns
+    /// true in that case. This is safe because the peer sends data only after receiving `Ready`.
     #[inline]
     pub fn open_on_early_post(&mut self) -> Result<bool> {
         if !matches!(self.phase, Phase::Handshake { .. }) || self.target.is_none() {
@@ -410,12 +411,12 @@ impl Connection {
         Ok(true)
     }
 
-    /// Drops queued posts and sends a bye with the number of posts made. Posts in flight continue.
+    /// Drops queued messages and writes, and sends `Bye` with the number already posted, which stay in flight.
     pub fn send_bye(&mut self) {
         let Some(sender) = &mut self.sender else { return };
         sender.drop_queued();
         let posts = sender.posts;
-        // Errors can be ignored: a peer that misses the bye sees the channel close.
+        // Errors can be ignored: a peer that misses the `Bye` message sees the control channel close.
         let _ = sender.queue.signal_last();
         let _ = self.link.send(&Control::Bye { posts });
         let _ = self.link.flush();
@@ -438,7 +439,7 @@ fn unexpected_message() -> Error {
     Error::Protocol("control message is invalid in this connection state".into())
 }
 
-/// Selects a usable rail, round-robin by `attempt`. The error explains why no rail is usable.
+/// Selects a usable RDMA port, round-robin by `attempt`. The error explains why no port is usable.
 pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, String> {
     if rails.is_empty() {
         return Err("no RDMA port has come up yet".into());
@@ -455,10 +456,10 @@ pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usiz
 fn failure_reason(failed: Failed, rail: &Rail) -> Error {
     let text = super::objects::status_text(&rail.context, failed.0);
     match failed.0 {
-        IBV_WC_RETRY_EXC_ERR => Error::Lost(format!("{}: {text}", rail.name)),
+        IBV_WC_RETRY_EXC_ERR => Error::Lost(format!("{}: the peer did not acknowledge a packet: {text}", rail.name)),
         IBV_WC_REM_ACCESS_ERR => Error::Lost(format!("{}: the peer's NIC rejected a write: {text}", rail.name)),
         _ if is_flush(failed) => Error::Lost(format!("{}: the queue pair entered the error state", rail.name)),
-        _ => Error::Lost(format!("{}: {text}", rail.name)),
+        _ => Error::Lost(format!("{}: a work request failed: {text}", rail.name)),
     }
 }
 

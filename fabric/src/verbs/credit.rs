@@ -1,4 +1,4 @@
-//! Credit-based flow control: tracks the receives and staging slots that the peer has used and may use again.
+//! Credit-based flow control: tracks the receive buffers and staging buffer slots that the peer has used.
 //!
 //! Receive credits are piggybacked on the next post to the peer, so request-reply traffic needs no extra messages. An
 //! explicit credit message is sent only when traffic is one-way and the peer could run out, or to return staging slots.
@@ -6,22 +6,22 @@
 use super::receives::{CREDITS, MAX_DEFERRED, SPARE};
 use super::staging::{SLOT_RETURN_THRESHOLD, SLOTS};
 
-/// This many returnable receives trigger a credit message.
+/// A credit message is due once this many receive credits can be returned to the peer.
 const RECEIVE_RETURN_THRESHOLD: u16 = CREDITS / 2;
 
-/// The credits that one connection owes its peer.
+/// The flow control credits that one connection owes its peer.
 #[derive(Debug, Default)]
 pub struct Owed {
     receives: u16,
     slots: u16,
-    /// A receive has been delivered since the last call of `message`.
+    /// A receive completion has been handled since the last call of `message`.
     delivered: bool,
     /// A credit message is due but deferred to the next poll.
     deferred: bool,
 }
 
 impl Owed {
-    /// Records that the peer consumed a receive.
+    /// Records that the peer consumed a receive buffer, which costs it one credit.
     #[inline]
     pub fn receive(&mut self) -> Result<(), &'static str> {
         self.receives += 1;
@@ -30,18 +30,19 @@ impl Owed {
         if self.receives > CREDITS { Err("peer exceeded its receive credits") } else { Ok(()) }
     }
 
-    /// Records that a staging slot has been copied out.
+    /// Records that a staging buffer slot has been copied to its destination and can be returned to the peer.
     pub fn slot(&mut self) {
         self.slots += 1;
     }
 
-    /// The owed receives that have certainly been reposted to the SRQ; up to [`MAX_DEFERRED`] may not have been.
+    /// The owed credits whose receive buffers are certainly back in the shared receive queue; up to [`MAX_DEFERRED`]
+    /// buffers may not be reposted yet.
     #[inline]
     fn free(&self) -> u16 {
         self.receives.saturating_sub(MAX_DEFERRED as u16)
     }
 
-    /// Takes the credits to piggyback on a post.
+    /// Takes the receive credits to piggyback on an outgoing SEND or WRITE WITH IMMEDIATE.
     #[inline]
     pub fn piggyback(&mut self) -> u16 {
         let free = self.free();
@@ -49,7 +50,7 @@ impl Owed {
         free
     }
 
-    /// Returns true if enough is owed to justify a credit message.
+    /// Returns true if enough receive credits or staging buffer slots are owed to justify a credit message.
     #[inline]
     pub fn is_due(&self) -> bool {
         self.free() >= RECEIVE_RETURN_THRESHOLD || self.slots >= SLOT_RETURN_THRESHOLD
@@ -60,8 +61,8 @@ impl Owed {
         self.deferred
     }
 
-    /// Returns the receives and slots to send in a credit message now, if any. Right after a delivery the message is
-    /// deferred by one poll, because the caller may post a latency-critical reply that piggybacks the credits.
+    /// Returns the receive credits and staging buffer slots to send in a credit message now, if any. Right after a
+    /// receive the message is deferred by one poll, because a latency-critical reply may piggyback the credits.
     pub fn message(&mut self) -> Option<(u16, u16)> {
         let delivered = std::mem::take(&mut self.delivered);
         let due = self.is_due();
@@ -76,13 +77,13 @@ impl Owed {
     }
 }
 
-const _: () = assert!(SLOT_RETURN_THRESHOLD <= SLOTS / 2, "slots must return before the peer runs out");
+const _: () = assert!(SLOT_RETURN_THRESHOLD <= SLOTS / 2, "staging slots must be returned before the peer runs out");
 const _: () = assert!(
     RECEIVE_RETURN_THRESHOLD + MAX_DEFERRED as u16 <= CREDITS * 3 / 4,
-    "credits must return before they run out"
+    "credits must be returned before the peer runs out"
 );
-// `SPARE` must cover every credit message that can be in flight, plus the receives that are not reposted yet. Each
-// message returns at least a threshold of receives or slots, which the peer cannot reuse before processing it.
+// The `SPARE` receive buffers must cover every credit message in flight, plus the buffers not reposted yet. Each
+// message returns at least a threshold of credits or staging slots, which the peer cannot reuse before processing it.
 const _: () =
     assert!(CREDITS / RECEIVE_RETURN_THRESHOLD + SLOTS / SLOT_RETURN_THRESHOLD + MAX_DEFERRED as u16 <= SPARE);
 

@@ -42,12 +42,12 @@ pub struct VerbsConfig {
     pub retry_count: u8,
     /// The ACK timeout exponent, 1 to 31: the timeout is 4.096 µs × 2^timeout.
     pub timeout: u8,
-    /// Maximum number of ports in use, at least 1.
+    /// Maximum number of RDMA ports (rails) in use, at least 1.
     pub max_rails: usize,
-    /// The PCI device or NUMA node that rails should be close to.
+    /// The PCI device or NUMA node that the selected RDMA ports should be close to.
     pub near: Near,
-    /// The engine's rank on this host. Rotates the order of equally good rails, so that engines start on different
-    /// ones.
+    /// The engine's rank on this host. Rotates the order of equally good RDMA ports, so that the engines of a host
+    /// start on different ports.
     pub local_rank: u32,
     /// Use only devices with GPUDirect RDMA, through dmabuf or nvidia-peermem.
     pub require_gpu_direct: bool,
@@ -91,7 +91,7 @@ impl VerbsConfig {
         } else if let Some(pkey) = self.pkey.filter(|pkey| pkey.partition() == 0) {
             format!("invalid P_Key {pkey}: the partition number must not be 0")
         } else if self.max_rails == 0 {
-            "the number of rails must be at least 1".to_string()
+            "the number of rails (RDMA ports) must be at least 1".to_string()
         } else {
             return Ok(());
         };
@@ -281,7 +281,7 @@ pub struct Rail {
     pub global: bool,
     /// The link speed in Gbit/s, if known.
     pub gigabits: Option<u32>,
-    /// The distance from [`VerbsConfig::near`].
+    /// The PCI or NUMA distance from [`VerbsConfig::near`].
     pub distance: Distance,
 }
 
@@ -319,18 +319,18 @@ impl Rail {
         })
     }
 
-    /// Rails of one class are interchangeable. The link layer is part of the class because it determines the reachable
+    /// Ports with equal keys are interchangeable. The link layer is part of the key because it determines the reachable
     /// peers.
     fn class(&self) -> (Distance, std::cmp::Reverse<Option<u32>>, bool) {
         (self.distance, std::cmp::Reverse(self.gigabits), self.link != Link::InfiniBand)
     }
 }
 
-/// The result of rail selection.
+/// The result of selecting the RDMA ports (rails) to use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rails {
-    /// At most `max_rails`, ordered by distance, speed, link layer (InfiniBand first), port number and name. Rails that
-    /// tie on the first three are rotated by the [local rank](VerbsConfig::local_rank).
+    /// At most `max_rails` ports, ordered by distance, speed, link layer (InfiniBand first), port number and name.
+    /// Ports with equal distance, speed and link layer are rotated by the [local rank](VerbsConfig::local_rank).
     pub selected: Vec<Rail>,
     /// Unused ports (`mlx5_0:1`) and unmatched filter entries, with the reason.
     pub skipped: Vec<(String, String)>,
@@ -343,11 +343,11 @@ pub struct Rails {
 pub struct StandbyPort {
     pub device: String,
     pub port: u8,
-    /// The distance from [`VerbsConfig::near`].
+    /// The PCI or NUMA distance from [`VerbsConfig::near`].
     pub distance: Distance,
 }
 
-/// Selects the rails among `devices`. `near` is the resolved location of [`VerbsConfig::near`].
+/// Selects the RDMA ports to use among `devices`. `near` is the resolved location of [`VerbsConfig::near`].
 pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails {
     let mut rails = Rails::default();
     for device in devices {
@@ -368,7 +368,7 @@ pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails
         }
     }
     rails.standby.sort_by_key(|standby| (standby.distance, standby.port, natural(&standby.device)));
-    // First ports come first, because an adapter's ports share its PCIe link.
+    // Use port 1 of every adapter before any port 2, because an adapter's ports share its PCIe link.
     rails.selected.sort_by_key(|rail| (rail.class(), rail.port, natural(&rail.device), rail.device.clone()));
     for tied in rails.selected.chunk_by_mut(|a, b| a.class() == b.class()) {
         tied.rotate_left(config.local_rank as usize % tied.len());

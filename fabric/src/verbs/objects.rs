@@ -31,7 +31,7 @@ pub struct Channel {
 
 // SAFETY: libibverbs locks its shared state internally, and only the transport's thread uses the channel.
 unsafe impl Send for Channel {}
-// SAFETY: as for `Send`.
+// SAFETY: libibverbs is thread-safe, and only the transport's thread uses the channel.
 unsafe impl Sync for Channel {}
 
 impl Channel {
@@ -48,7 +48,7 @@ impl Channel {
         Ok(channel)
     }
 
-    /// Readable while events are pending.
+    /// The channel's file descriptor, readable while completion events are pending.
     pub fn fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the descriptor stays open as long as the channel.
         unsafe { BorrowedFd::borrow_raw((*self.raw).fd) }
@@ -80,9 +80,9 @@ pub struct Cq {
     channel: Arc<Channel>,
 }
 
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Cq {}
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs is thread-safe, and only the transport's thread uses the completion queue.
 unsafe impl Sync for Cq {}
 
 impl Cq {
@@ -108,7 +108,7 @@ impl Cq {
         // SAFETY: `poll_cq` initialized `got` entries, at most `capacity`. A negative error code is clamped to 0.
         unsafe { into.set_len(got.clamp(0, capacity) as usize) };
         if got < 0 {
-            return Err(Error::os("polling a completion queue", format!("error {got}")));
+            return Err(Error::os("polling a completion queue", format!("ibv_poll_cq returned {got}")));
         }
         Ok(())
     }
@@ -144,9 +144,9 @@ pub struct Srq {
     pd: Arc<Pd>,
 }
 
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Srq {}
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs is thread-safe, and only the transport's thread uses the shared receive queue.
 unsafe impl Sync for Srq {}
 
 /// Maximum work requests chained in one post call (one doorbell).
@@ -165,7 +165,7 @@ impl Srq {
         Ok(Self { raw, pd: Arc::clone(pd) })
     }
 
-    /// Posts receives. Their memory must stay registered as long as the SRQ exists.
+    /// Posts receive work requests. Their buffers must stay registered as long as the shared receive queue exists.
     pub fn post(&self, receives: &[Receive]) -> Result<()> {
         for receives in receives.chunks(CHAIN) {
             let mut sges = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
@@ -204,9 +204,9 @@ pub struct Window {
     rkey: u32,
 }
 
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Window {}
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs is thread-safe, and only the transport's thread uses the memory window.
 unsafe impl Sync for Window {}
 
 impl Window {
@@ -280,9 +280,9 @@ pub struct Qp {
     pub depth: u32,
 }
 
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Qp {}
-// SAFETY: as for `Channel`.
+// SAFETY: libibverbs is thread-safe, and only the transport's thread uses the queue pair.
 unsafe impl Sync for Qp {}
 
 /// Values of `max_inline_data` to try, in order, until the device accepts one.
@@ -364,11 +364,12 @@ impl Qp {
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTR,
             ah_attr,
-            path_mtu: mtu_number(path.mtu.min(peer.mtu.into())).ok_or_else(|| Error::Protocol("invalid MTU".into()))?,
+            path_mtu: mtu_number(path.mtu.min(peer.mtu.into()))
+                .ok_or_else(|| Error::Protocol("path MTU is invalid".into()))?,
             dest_qp_num: peer.queue_pair,
             rq_psn: peer.first_psn,
             max_dest_rd_atomic: 0,
-            // 0.64 ms. Credits prevent RNR NAKs, so this is only a fallback.
+            // 12 encodes 0.64 ms. Flow control prevents receiver-not-ready (RNR) NAKs, so this is only a fallback.
             min_rnr_timer: 12,
             ..Default::default()
         };
@@ -385,8 +386,8 @@ impl Qp {
             sq_psn: first_psn,
             timeout: path.timeout,
             retry_cnt: path.retries,
-            // 7 retries forever: another peer that exceeds its credits can drain the receiver's SRQ, which must not
-            // break this connection. The control channel and gossip detect a dead receiver.
+            // 7 means unlimited retries: another peer that exceeds its credits can empty the shared receive queue,
+            // which must not break this connection. The control channel and gossip detect a dead receiver.
             rnr_retry: 7,
             max_rd_atomic: 0,
             ..Default::default()

@@ -22,11 +22,11 @@ const POLL_BATCH: usize = 16;
 /// The resources that a work request holds until it completes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Holds {
-    /// The last work request of a caller's write, whose source is free after the completion.
+    /// The work request ends a caller's write, whose source memory may be reused after the completion.
     pub write: bool,
-    /// A slot of the send ring.
+    /// The work request occupies a slot of the sender's ring buffer for non-inline SEND payloads.
     pub slot: bool,
-    /// A window bind for this region, which is announced to the peer after the completion.
+    /// The work request binds a memory window for this region id; the peer gets the rkey after the completion.
     pub window: Option<u32>,
 }
 
@@ -87,7 +87,6 @@ impl SendQueue {
         Ok(Self { qp, cq, held, posted: 0, done: 0, unsignaled: 0, failed: None, failed_locally: false })
     }
 
-    /// The queue pair's number.
     pub fn number(&self) -> u32 {
         self.qp.number()
     }

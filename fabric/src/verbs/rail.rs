@@ -65,15 +65,15 @@ pub struct Rail {
     pub peers: ByNumber<PeerId>,
     /// Caches the latest lookup in `peers`, since consecutive completions often share a queue pair.
     last: Option<(u32, PeerId)>,
-    /// The port is down; the rail is unusable until it comes back up.
+    /// The RDMA port is down and takes no connections until it comes back up.
     pub down: bool,
     /// The port's attributes may have changed, and are queried again before the next connection.
     pub stale: bool,
     /// The reason that the port was unusable at the last query.
     fault: Option<String>,
-    /// The number of port changes seen. A change invalidates the endpoints already sent to peers.
+    /// The number of port attribute changes seen. A change invalidates the addresses already sent to peers.
     pub changes: u32,
-    /// The reason that the rail failed permanently. A new transport may be able to use the port again.
+    /// The reason that the RDMA port failed permanently. A new transport may be able to use the port again.
     pub dead: Option<String>,
     /// Receive completions that were polled but are not handled yet.
     backlog: Vec<ibv_wc>,
@@ -122,7 +122,7 @@ impl Rail {
         })
     }
 
-    /// Returns true if a new connection can use this rail. Queries the port again if it may have changed.
+    /// Returns true if a new connection can use this RDMA port. Queries its attributes again if they may have changed.
     pub fn is_usable(&mut self) -> bool {
         if self.down || self.dead.is_some() {
             return false;
@@ -148,7 +148,7 @@ impl Rail {
             (Some(dead), _) => dead,
             _ if self.down => "the port is down",
             (_, Some(fault)) => fault,
-            _ => "memory is being registered",
+            _ => "memory registration is still in progress",
         }
     }
 
@@ -199,13 +199,13 @@ impl Rail {
         self.regions.add(region, bytes, access)
     }
 
-    /// Starts registering all existing regions, for a port that came up late. The rail is unusable until that finishes.
+    /// Starts registering all existing memory regions with a port that came up late, which is unusable until then.
     pub fn catch_up(&mut self, regions: &Regions) -> Result<()> {
         let windows = self.windows;
         self.regions.catch_up(regions.iter().map(|(id, bytes, a)| (id, bytes.clone(), flags(windows, bytes, a))))
     }
 
-    /// Returns true if no background registration is running.
+    /// Returns true if no background memory registration is running.
     pub fn is_complete(&self) -> bool {
         self.regions.are_complete()
     }
@@ -230,7 +230,7 @@ impl Rail {
         Ok(registered)
     }
 
-    /// Creates the queue pair of a new connection and posts its receives. Returns the endpoint to send to the peer.
+    /// Creates a new connection's queue pair and posts its receive buffers. Returns the parameters to send to the peer.
     pub fn create_sender(&mut self, first_psn: u32) -> Result<(Sender, Endpoint)> {
         let queue = SendQueue::new(&self.pd, &self.channel, &self.srq, &self.recv_cq, SEND_DEPTH)?;
         queue.initialize(self.port.port, self.port.pkey_index)?;
@@ -253,7 +253,7 @@ impl Rail {
     /// Connects a queue pair to the peer's.
     pub fn connect(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
         if peer.ethernet != (self.port.link == Link::Ethernet) {
-            return Err(Error::Protocol("link layer mismatch between InfiniBand and Ethernet".into()));
+            return Err(Error::Protocol("an InfiniBand port cannot connect to an Ethernet port".into()));
         }
         sender.queue.connect(&self.path, peer, first_psn)?;
         sender.grant(peer.credits, peer.buffer);
@@ -266,7 +266,7 @@ impl Rail {
         let number = sender.queue.number();
         self.peers.remove(&number);
         self.last = None;
-        // This fails only if the device is broken.
+        // Moving the queue pair to the error state fails only if the device is broken.
         let _ = sender.queue.fail();
         let _ = self.drain_completions();
         drop(sender);
@@ -279,7 +279,7 @@ impl Rail {
             }
             other
         });
-        // A broken SRQ is reported by an async event.
+        // A broken shared receive queue is reported by an async event, so this error can be ignored.
         let _ = self.receives.remove_connection();
     }
 

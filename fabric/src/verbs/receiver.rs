@@ -24,8 +24,8 @@ struct Grant {
     bind_state: BindState,
     /// The `Opened` reply has been sent.
     replied: bool,
-    /// The region was deregistered. The grant is kept until a pending bind completes, because binding a freed window
-    /// breaks the queue pair.
+    /// The region was deregistered. This entry is kept until a pending memory window bind completes, because binding a
+    /// freed window breaks the queue pair.
     revoked: bool,
 }
 
@@ -40,7 +40,7 @@ pub enum BindState {
     Bound,
 }
 
-/// The pseudo region id of the staging buffer's window.
+/// The pseudo region id of the staging buffer's memory window.
 const STAGING_WINDOW: u32 = u32::MAX;
 
 #[derive(Default)]
@@ -75,13 +75,13 @@ impl Receiver {
     #[inline]
     fn notify(&mut self, peer: PeerId, notify: u32, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
         if self.rest > 0 {
-            return Err(violation("notification between the fragments of a message"));
+            return Err(violation("notification arrived between the fragments of a message"));
         }
         sink(Event::Notified { peer, notify: Notify(notify) });
         Ok(())
     }
 
-    /// Handles a SEND. `hello` is the peer's hello, which write guards use to identify it.
+    /// Handles a SEND. `hello` is the peer's handshake payload, by which write guards identify the peer.
     pub fn handle_send(
         &mut self,
         peer: PeerId,
@@ -124,7 +124,7 @@ impl Receiver {
         }
     }
 
-    /// Accounts for one consumed receive and for the credits piggybacked on it.
+    /// Accounts for one consumed receive buffer, and for the credits that the peer piggybacked on its message or write.
     #[inline]
     fn consumed(&mut self, sender: &mut Sender, piggybacked: u16) -> Result<()> {
         self.posts += 1;
@@ -151,7 +151,7 @@ impl Receiver {
         }
         // Empty fragments would let a message continue forever.
         if bytes.is_empty() || (self.rest > 0 && bytes.len() + rest != self.rest) {
-            return Err(violation("inconsistent message fragment lengths"));
+            return Err(violation("message fragment lengths are inconsistent"));
         }
         self.message.extend(bytes);
         self.rest = rest;
@@ -166,16 +166,16 @@ impl Receiver {
 
     fn apply_staged_write(&mut self, write: &StagedWrite, regions: &Regions, hello: &[u8]) -> Result<()> {
         if self.rest > 0 {
-            return Err(violation("write between the fragments of a message"));
+            return Err(violation("write arrived between the fragments of a message"));
         }
         let Some(staging) = &mut self.staging else {
-            return Err(violation("staged write without a staging buffer"));
+            return Err(violation("staged write arrived before a staging buffer was granted"));
         };
         if write.len > super::staging::SLOT {
-            return Err(violation("staged write is longer than a slot"));
+            return Err(violation("staged write is longer than a staging buffer slot"));
         }
         let grant = self.grants.iter().find(|g| g.region == write.region && g.guarded && !g.revoked);
-        let grant = grant.ok_or_else(|| violation("staged write to a region that is not open"))?;
+        let grant = grant.ok_or_else(|| violation("staged write targets a region that is not open to the peer"))?;
         let from = staging.take();
         let into = regions.target(grant.region, &grant.token, write.offset, u64::from(write.len), hello)?;
         staging.memory.copy_to(from, into, write.offset as usize, write.len as usize)?;
@@ -193,7 +193,7 @@ impl Receiver {
     ) -> Result<()> {
         let size = regions.exported_len(region, &token)?;
         if self.grants.iter().any(|g| g.region == region) {
-            return Err(violation("duplicate request to open a region"));
+            return Err(violation("access to a region was requested twice"));
         }
         let guarded = regions.is_guarded(region);
         let (window, target) = if guarded {
@@ -213,13 +213,13 @@ impl Receiver {
         Ok(())
     }
 
-    /// Posts pending window binds, and passes an `Opened` message to `reply` for each grant that is ready.
+    /// Posts pending memory window binds, and passes `reply` an `Opened` message for each region that became writable.
     pub fn advance_grants(&mut self, sender: &mut Sender, mut reply: impl FnMut(Control)) -> Result<()> {
         for region in std::mem::take(&mut sender.bound) {
             let grant = self.grants.iter_mut().find(|g| g.region == region);
             match grant {
                 Some(grant) => grant.bind_state = BindState::Bound,
-                // The staging buffer's window has no grant.
+                // The staging buffer's memory window has no entry in `grants`.
                 None => {
                     if let (STAGING_WINDOW, Some(staging)) = (region, &mut self.staging) {
                         staging.bind_state = BindState::Bound;
@@ -251,7 +251,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Returns true if an `Open` request has not been replied to yet.
+    /// Returns true if the peer still awaits the reply to an `Open` request for write access.
     pub fn is_opening(&self) -> bool {
         self.grants.iter().any(|g| !g.replied)
     }

@@ -12,17 +12,17 @@ use crate::{Error, Memory, Result};
 /// Size of a receive buffer in bytes, and so the maximum size of a message fragment.
 pub const BUFFER: usize = 8 << 10;
 
-/// Receive credits granted to each peer.
+/// Receive credits granted to each peer: the number of receive buffers that it may consume before any is returned.
 pub const CREDITS: u16 = 32;
 
-/// Extra receives per connection for credit messages; `credit.rs` checks that they suffice.
+/// Extra receive buffers per connection for flow control messages; `credit.rs` checks that they suffice.
 pub const SPARE: u16 = 8;
 
-/// Maximum free receives, over all connections, whose reposting is deferred until an idle poll. Deferring lets the
-/// caller post its reply first.
+/// Maximum free receive buffers, over all connections, whose reposting is deferred until an idle poll. Deferring lets
+/// the caller send its reply first.
 pub const MAX_DEFERRED: usize = 2;
 
-/// Receives posted per connection.
+/// Receive buffers posted per connection.
 pub const PER_CONNECTION: usize = (CREDITS + SPARE) as usize;
 
 struct Slab {

@@ -1,4 +1,4 @@
-//! A rail's memory regions, one per region of the transport.
+//! The memory regions registered with one RDMA port, one per region of the transport.
 //!
 //! A port that comes up late must register all existing regions. Pinning a large pool takes seconds, so a background
 //! thread does it while the transport keeps running on its other ports.
@@ -13,7 +13,7 @@ use crate::{Error, RegionId, Result};
 
 /// Regions that still have to be registered.
 type Pending = BTreeMap<RegionId, (Bytes, MrAccess)>;
-/// The result of the background thread.
+/// The memory regions that the background thread registered.
 type Registered = Vec<(RegionId, Mr)>;
 
 /// Memory regions indexed by [`RegionId`].
@@ -21,7 +21,7 @@ pub struct Registrations {
     pd: Arc<Pd>,
     mrs: Vec<Option<Arc<Mr>>>,
     pending: Pending,
-    /// Registers the regions that were pending when it started.
+    /// The background thread, which registers the regions that were pending when it started.
     thread: Option<JoinHandle<Result<Registered>>>,
 }
 
@@ -52,7 +52,7 @@ impl Registrations {
         }
     }
 
-    /// Returns true if no background registration is running.
+    /// Returns true if no background memory registration is running.
     pub fn are_complete(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
@@ -75,7 +75,7 @@ impl Registrations {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
             return Ok(self.thread.is_none());
         };
-        let mrs = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "the thread panicked")));
+        let mrs = thread.join().unwrap_or_else(|_| Err(Error::os("registering memory", "its thread panicked")));
         for (region, registered) in mrs? {
             // Skip regions that were deregistered in the meantime.
             if self.pending.remove(&region).is_some() {

@@ -14,10 +14,10 @@ pub enum Work<'a> {
     Write {
         address: u64,
         rkey: u32,
-        /// If set, the write consumes a receive at the peer and delivers this value.
+        /// If set, the write consumes a receive buffer at the peer and delivers this value in the completion.
         immediate: Option<u32>,
     },
-    /// SEND WITH IMMEDIATE, which consumes a receive at the peer.
+    /// SEND WITH IMMEDIATE, which consumes a receive buffer at the peer.
     Send { immediate: u32 },
     /// Binds a memory window, which lets the peer use its rkey.
     Bind(&'a Window),
@@ -55,10 +55,10 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Writes the `ibv_send_wr` to `to` and its scatter/gather entry to `sg_list`.
+    /// Writes the `ibv_send_wr` to `to` and its scatter/gather entry to `run`.
     ///
     /// # Safety
-    /// `sg_list` and `to` are valid for writes.
+    /// `run` and `to` are valid for writes.
     #[inline(always)]
     pub(super) unsafe fn write_raw(&self, run: *mut ibv_sge, to: *mut ibv_send_wr, next: *mut ibv_send_wr) {
         let mut send_flags = if self.signaled { IBV_SEND_SIGNALED } else { 0 };
@@ -77,7 +77,7 @@ impl Request<'_> {
             }
         };
         let no_target = ibv_wr_target { rdma: ibv_wr_rdma { remote_addr: 0, rkey: 0 } };
-        // Only binds use this union; all zeros is a valid value for the other opcodes.
+        // Only memory window binds use this union; all zeros is a valid value for the other opcodes.
         let mut extra = ibv_wr_extra { tso: ibv_wr_tso { hdr: ptr::null_mut(), hdr_sz: 0, mss: 0 } };
         let (opcode, imm_data, wr) = match self.work {
             Work::Write { address, rkey, immediate } => {

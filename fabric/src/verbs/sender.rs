@@ -24,7 +24,7 @@ const RESERVED_REQUESTS: usize = 8;
 /// Maximum bytes per RDMA WRITE. Longer writes are split, so that other connections get a share of the link.
 const MAX_WRITE: u64 = 1 << 20;
 
-/// Bytes that a queued post counts toward [`QUEUE_LIMIT`] in addition to its payload.
+/// Bytes that a queued message or write counts toward [`QUEUE_LIMIT`] in addition to its payload.
 const POST_COST: usize = 64;
 
 /// A write that has passed the sender's range checks.
@@ -34,7 +34,7 @@ pub struct Outgoing {
     pub len: u64,
     pub region: u32,
     pub token: Token,
-    /// The region size encoded in the key.
+    /// The size in bytes of the peer's region, as encoded in the remote key.
     pub region_size: u64,
     pub remote_offset: u64,
     pub notify: Option<Notify>,
@@ -48,13 +48,13 @@ enum Post {
 /// The result of trying to post a message or write.
 enum Progress<N> {
     Done,
-    /// Blocked; resume at this offset.
+    /// Blocked by flow control or a full send queue; resume at this byte offset.
     At(N),
 }
 
 /// A region of the peer for which access was requested. `target` is set once access is granted.
 struct RemoteRegion {
-    /// The encoded key, as the peer exported it.
+    /// The region's encoded remote key, as the peer exported it.
     key: [u8; key::LEN],
     region: u32,
     token: Token,
@@ -74,34 +74,34 @@ pub struct Sender {
     ring_mr: Mr,
     ring_next: usize,
     ring_used: usize,
-    /// Receive credits available.
+    /// The number of the peer's receive buffers that this side may still consume.
     credits: u32,
     /// The peer's total grant of receive credits.
     max_credits: u32,
     /// Maximum payload per SEND in bytes.
     buffer: usize,
-    /// Credits to return to the peer.
+    /// Flow control credits to return to the peer.
     pub owed: Owed,
     max_write: u64,
     remote_regions: Vec<RemoteRegion>,
     staging: Option<RemoteStaging>,
     outbox: VecDeque<Post>,
-    /// The size of the outbox, counted toward [`QUEUE_LIMIT`].
+    /// Bytes queued in `outbox`, counted toward [`QUEUE_LIMIT`].
     bytes: usize,
     queued_writes: usize,
     writes_in_flight: usize,
-    /// Total receives consumed at the peer.
+    /// Total SENDs and WRITEs WITH IMMEDIATE posted; each consumes a receive buffer at the peer.
     pub posts: u64,
-    /// True once the peer is ready for posts.
+    /// True once the handshake is complete, so that messages and writes may be posted.
     pub open: bool,
-    /// Regions for which an `Open` control message must be sent.
+    /// The peer's regions for which write access must still be requested with an `Open` control message.
     pub open_requests: Vec<(u32, Token)>,
-    /// Regions whose window binds have completed.
+    /// Local regions whose memory window binds have completed.
     pub bound: Vec<u32>,
 }
 
 impl Sender {
-    /// The sender posts nothing until it has been granted credits and opened.
+    /// The sender posts nothing until [`grant`](Self::grant) has given it receive credits and `open` is set.
     pub fn new(queue: SendQueue, pd: &Arc<Pd>, max_message: u64) -> Result<Self> {
         let ring = Memory::new(RING * BUFFER)?;
         let ring_mr = Mr::register(pd, &ring, MrAccess::Local)?;
@@ -141,16 +141,16 @@ impl Sender {
     pub fn add_credits(&mut self, receives: u16, slots: u16) -> std::result::Result<(), &'static str> {
         self.credits += u32::from(receives);
         if self.credits > self.max_credits {
-            return Err("more receive credits returned than were spent");
+            return Err("more receive credits were returned than were spent");
         }
         match &mut self.staging {
             Some(staging) => staging.release(slots),
             None if slots == 0 => Ok(()),
-            None => Err("staging slots returned without a staging buffer"),
+            None => Err("staging slots were returned, but there is no staging buffer"),
         }
     }
 
-    /// Handles the peer's `Opened` reply.
+    /// Handles the peer's `Opened` reply, which grants write access to one of its regions.
     pub fn opened(&mut self, region: u32, target: Target) -> std::result::Result<(), &'static str> {
         let destination = match target {
             Target::Region { address, rkey, size } => Destination::Region { address, rkey, size },
@@ -161,7 +161,7 @@ impl Sender {
         };
         // A reply belongs to the oldest outstanding request for its region.
         let requested = self.remote_regions.iter_mut().find(|o| o.region == region && o.target.is_none());
-        requested.ok_or("region access granted without a request")?.target = Some(destination);
+        requested.ok_or("region access was granted without a request")?.target = Some(destination);
         Ok(())
     }
 
@@ -170,13 +170,13 @@ impl Sender {
         self.queued_writes + self.writes_in_flight
     }
 
-    /// Returns true if posts are waiting in the outbox.
+    /// Returns true if messages or writes are queued and not posted yet.
     #[inline]
     pub fn has_output(&self) -> bool {
         !self.outbox.is_empty()
     }
 
-    /// Drops the outbox after a local disconnect.
+    /// Drops the queued messages and writes after a local disconnect.
     pub fn drop_queued(&mut self) {
         self.outbox.clear();
         (self.bytes, self.queued_writes) = (0, 0);
@@ -438,8 +438,8 @@ impl Sender {
         len <= self.queue.inline() as u64 && !mr.is_on_gpu()
     }
 
-    /// Builds the immediate, source and held resources for one fragment of a write. The last fragment spends a credit
-    /// if it carries the notification.
+    /// Builds the immediate data, source and held resources for one fragment of a write. The last fragment spends a
+    /// receive credit if it carries the write's notification.
     fn write_fragment<'a>(
         &mut self,
         mr: &'a Mr,
@@ -481,13 +481,13 @@ impl Sender {
         Ok(Some(offset as u64))
     }
 
-    /// Encodes the immediate of a notifying write, with piggybacked credits.
+    /// Encodes the immediate data of an RDMA WRITE: its notification value and piggybacked receive credits.
     #[inline]
     fn write_immediate(&mut self, notify: u32) -> u32 {
         WriteImmediate { notify, receives: self.owed.piggyback() }.encode()
     }
 
-    /// Sends a notification as a separate SEND. Returns false if it is blocked.
+    /// Sends a write's notification as a separate SEND. Returns false if credits or send queue space are lacking.
     fn notify(&mut self, notify: u32) -> Result<bool> {
         if self.free_requests() == 0 || self.credits == 0 || self.ring_used == RING {
             return Ok(false);
@@ -502,7 +502,8 @@ impl Sender {
         Ok(true)
     }
 
-    /// Writes through the peer's staging buffer: one RDMA WRITE and one SEND per slot.
+    /// Writes through the peer's staging buffer: per buffer slot, one RDMA WRITE with the data and one SEND to announce
+    /// it.
     fn write_staged(&mut self, mr: &Mr, write: &Outgoing, mut at: u64) -> Result<Progress<u64>> {
         loop {
             if self.free_requests() < 2 || self.credits == 0 || self.ring_used == RING {

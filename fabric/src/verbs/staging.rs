@@ -12,16 +12,16 @@ use super::receiver::BindState;
 use super::wire::Target;
 use crate::{Memory, Result};
 
-/// Size of a slot in bytes.
+/// Size of a staging buffer slot in bytes.
 pub const SLOT: u32 = 256 << 10;
 
 /// Slots per staging buffer.
 pub const SLOTS: u16 = 8;
 
-/// This many consumed slots trigger a credit message.
+/// A credit message is due once this many staging buffer slots can be returned to the writer.
 pub const SLOT_RETURN_THRESHOLD: u16 = 2;
 
-/// The owner's side of a staging buffer.
+/// The receiving side of a staging buffer, which holds a peer's writes until they are validated.
 pub struct StagingBuffer {
     pub memory: Arc<Memory>,
     pub mr: Arc<Mr>,
@@ -46,7 +46,7 @@ impl StagingBuffer {
         Target::Staging { address: self.mr.address(), rkey, slot: SLOT, slots: SLOTS }
     }
 
-    /// Consumes the next slot and returns its offset.
+    /// Consumes the next staging buffer slot and returns its byte offset.
     pub fn take(&mut self) -> usize {
         let at = usize::from(self.next) * SLOT as usize;
         self.next = (self.next + 1) % SLOTS;
@@ -71,12 +71,12 @@ pub struct RemoteStaging {
 }
 
 impl RemoteStaging {
-    /// All slots start out free.
+    /// All slots of the staging buffer start out free.
     pub fn new(address: u64, rkey: u32, slot: u32, slots: u16) -> Self {
         Self { address, rkey, slot, slots, next: 0, free: slots }
     }
 
-    /// Claims the next slot and returns its address, or `None` if no slot is free.
+    /// Claims the next staging buffer slot and returns its remote address, or `None` if no slot is free.
     pub fn take(&mut self) -> Option<u64> {
         self.free = self.free.checked_sub(1)?;
         let address = self.address + u64::from(self.next) * u64::from(self.slot);
@@ -84,13 +84,13 @@ impl RemoteStaging {
         Some(address)
     }
 
-    /// Frees slots that the owner has returned.
+    /// Frees staging buffer slots that the peer has copied out and returned.
     pub fn release(&mut self, slots: u16) -> std::result::Result<(), &'static str> {
         self.free = self
             .free
             .checked_add(slots)
             .filter(|free| *free <= self.slots)
-            .ok_or("more staging slots returned than were in use")?;
+            .ok_or("more staging slots were returned than were in use")?;
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ impl StandbyPort {
         Ok(Self { context: Context::open(lib, &port.device)?, port })
     }
 
-    /// Drains the device's async events and queries the port. Returns its rail parameters if it is now usable.
+    /// Drains the device's async events and queries the port. Returns its addressing parameters if it is now usable.
     pub fn check(&self, config: &VerbsConfig) -> Option<device::Rail> {
         objects::drain_async_events(&self.context, |_| {});
         let port = self.context.port(self.port.port, Path::new(device::SYSFS)).ok()?;

@@ -43,7 +43,7 @@ macro_rules! library {
                         .map_err(|_| missing_symbol(name, stringify!($name)))?;
                 )*
                 $(
-                    // SAFETY: as for the required symbols.
+                    // SAFETY: the ABI of libibverbs.so.1 guarantees that the symbol, if present, has this type.
                     let $oname = unsafe { library.get(stringify!($oname)) }.ok().map(|symbol| *symbol);
                 )*
                 Ok(Self { $($name,)* $($oname,)* _library: library })
@@ -159,7 +159,7 @@ pub unsafe fn query_port(lib: &Lib, context: *mut ibv_context, port: u8, attr: *
     match outer.and_then(|outer| unsafe { (*outer).query_port }) {
         // SAFETY: the arguments are valid, and the size passed is the struct's real size.
         Some(query) => unsafe { query(context, port, attr, size_of::<ibv_port_attr>()) },
-        // SAFETY: the old symbol fills a prefix of the struct.
+        // SAFETY: the exported `ibv_query_port` fills only a prefix of the struct.
         None => unsafe { (lib.ibv_query_port)(context, port, attr) },
     }
 }
@@ -254,7 +254,7 @@ pub unsafe fn alloc_mw(pd: *mut ibv_pd, kind: ibv_enum) -> *mut ibv_mw {
 /// # Safety
 /// `qp`, `mw` and the memory region in `bind` are alive and belong to one protection domain.
 pub unsafe fn bind_mw(qp: *mut ibv_qp, mw: *mut ibv_mw, bind: *mut ibv_mw_bind) -> c_int {
-    // The checks that the header makes before it calls the driver.
+    // The checks that the inline `ibv_bind_mw` of `verbs.h` makes before it calls the driver.
     // SAFETY: the caller guarantees that `mw` and `bind` are valid.
     let (kind, info, pd) = unsafe { ((*mw).r#type, (*bind).bind_info, (*mw).pd) };
     if kind != IBV_MW_TYPE_1 || (info.mr.is_null() && (info.addr != 0 || info.length != 0)) {

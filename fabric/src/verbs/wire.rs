@@ -30,7 +30,7 @@ use crate::fields::Fields;
 use crate::link::ControlMessage;
 use crate::secure::Purpose;
 
-/// The protocol version, sent in every offer and reply.
+/// The protocol version, sent in the `Offer` and `Reply` handshake messages.
 const VERSION: u8 = 2;
 
 const OFFER: u8 = 1;
@@ -60,11 +60,11 @@ pub struct Endpoint {
     pub first_psn: u32,
     /// The port's active MTU in bytes: a power of two from 256 to 4096.
     pub mtu: u16,
-    /// The peer's initial credits: the number of receives posted for it.
+    /// The peer's initial flow control credits: the number of receive buffers posted for it.
     pub credits: u16,
     /// Size of each receive buffer in bytes.
     pub buffer: u32,
-    /// A random id for this run of the sending transport.
+    /// A random id of the sending transport, which changes when its process restarts.
     pub incarnation: u64,
 }
 
@@ -82,7 +82,7 @@ pub enum Target {
     Staging {
         address: u64,
         rkey: u32,
-        /// Size of a slot in bytes.
+        /// Size of a staging buffer slot in bytes.
         slot: u32,
         slots: u16,
     },
@@ -91,12 +91,12 @@ pub enum Target {
 /// A message of the control channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// The connecting side's queue pair and hello.
+    /// Starts the handshake with the connecting side's queue pair parameters.
     Offer {
         endpoint: Endpoint,
-        /// The number of earlier attempts to reach this peer. The accepting side uses it to select a different rail.
+        /// The number of earlier attempts to reach this peer. The accepting side uses it to select another RDMA port.
         attempt: u32,
-        /// Untrusted.
+        /// The payload that the peer passed to `connect`; untrusted.
         hello: Vec<u8>,
     },
     /// The accepting side's queue pair.
@@ -109,7 +109,7 @@ pub enum Control {
     Open { region: u32, token: [u8; 16] },
     /// Grants write access in reply to `Open`.
     Opened { region: u32, target: Target },
-    /// Closes the connection once `posts` posts have arrived.
+    /// Closes the connection once all data sent earlier has arrived.
     Bye {
         /// Total SENDs and WRITEs WITH IMMEDIATE on this connection.
         posts: u64,
@@ -133,7 +133,7 @@ impl Endpoint {
     fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
         let (version, ethernet) = (fields.u8()?, fields.u8()?);
         if version != VERSION {
-            return Err("verbs protocol version mismatch");
+            return Err("verbs protocol versions do not match");
         }
         if ethernet > 1 {
             return Err("endpoint has unknown flags");
@@ -191,7 +191,7 @@ impl Target {
                 let slots = u16::try_from(slots).map_err(|_| "staging buffer has too many slots")?;
                 Self::Staging { address, rkey, slot, slots }
             }
-            _ => return Err("unknown kind of write target"),
+            _ => return Err("write target is of an unknown kind"),
         };
         match target {
             Self::Region { address, size, .. } if address.checked_add(size).is_none() => {
@@ -264,7 +264,7 @@ impl Control {
                 let endpoint = Endpoint::read(&mut fields)?;
                 let attempt = fields.u32()?;
                 if fields.0.len() > crate::MAX_SEND {
-                    return Err("hello exceeds the size limit");
+                    return Err("handshake payload (hello) exceeds the size limit");
                 }
                 Self::Offer { endpoint, attempt, hello: fields.rest().to_vec() }
             }
@@ -274,7 +274,7 @@ impl Control {
             OPEN => Self::Open { region: fields.u32()?, token: fields.take()? },
             OPENED => Self::Opened { region: fields.u32()?, target: Target::read(&mut fields)? },
             BYE => Self::Bye { posts: fields.u64()? },
-            _ => return Err("unknown kind of control message"),
+            _ => return Err("control message is of an unknown kind"),
         };
         if !fields.rest().is_empty() {
             return Err("control message has trailing bytes");
@@ -283,10 +283,10 @@ impl Control {
     }
 }
 
-/// The immediate of an RDMA WRITE WITH IMMEDIATE.
+/// The 32-bit immediate data of an RDMA WRITE WITH IMMEDIATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteImmediate {
-    /// At most [`MAX_IMMEDIATE_NOTIFY`].
+    /// The caller's notification value, at most [`MAX_IMMEDIATE_NOTIFY`].
     pub notify: u32,
     /// Piggybacked receive credits, at most [`MAX_PIGGYBACK`].
     pub receives: u16,
@@ -295,10 +295,10 @@ pub struct WriteImmediate {
 const PIGGYBACK_BITS: u32 = 6;
 const NOTIFY_BITS: u32 = 32 - PIGGYBACK_BITS;
 
-/// Maximum receive credits piggybacked on one post.
+/// Maximum receive credits piggybacked on one SEND or WRITE WITH IMMEDIATE.
 pub const MAX_PIGGYBACK: u16 = (1 << PIGGYBACK_BITS) - 1;
 
-/// The largest notification that fits in an immediate.
+/// The largest notification value that fits in the immediate data of an RDMA WRITE.
 pub const MAX_IMMEDIATE_NOTIFY: u32 = (1 << NOTIFY_BITS) - 1;
 
 impl WriteImmediate {
@@ -308,7 +308,7 @@ impl WriteImmediate {
         u32::from(self.receives) << NOTIFY_BITS | self.notify
     }
 
-    /// Every 32-bit value is valid.
+    /// Cannot fail: every 32-bit value is a valid encoding.
     #[inline]
     pub fn decode(immediate: u32) -> Self {
         Self { notify: immediate & MAX_IMMEDIATE_NOTIFY, receives: (immediate >> NOTIFY_BITS) as u16 }
@@ -341,7 +341,7 @@ const KIND_SHIFT: u32 = 30;
 const VALUE_BITS: u32 = 24;
 const COUNT_BITS: u32 = 12;
 
-/// Maximum receives or slots in one explicit credit return.
+/// Maximum receive credits, or staging buffer slots, that one credit message returns.
 pub const MAX_CREDITS: u16 = (1 << COUNT_BITS) - 1;
 
 impl SendImmediate {
@@ -366,7 +366,7 @@ impl SendImmediate {
             }
             2 if value == 0 => Ok(Self::Landed { receives }),
             3 if value == 0 => Ok(Self::Notified { receives }),
-            _ => Err("invalid SEND immediate"),
+            _ => Err("SEND has invalid immediate data"),
         }
     }
 }
@@ -399,13 +399,13 @@ impl StagedWrite {
         out
     }
 
-    /// The result is not yet validated against any region.
+    /// The decoded region, offset and length are untrusted; the caller must validate them.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut fields = Fields(bytes);
         let (region, len, offset) = (fields.u32()?, fields.u32()?, fields.u64()?);
         let (notifies, notify) = (fields.u32()?, fields.u32()?);
         if !fields.rest().is_empty() || notifies > 1 || (notifies == 0 && notify != 0) {
-            return Err("malformed staged write descriptor");
+            return Err("staged write descriptor is malformed");
         }
         Ok(Self { region, offset, len, notify: (notifies == 1).then_some(notify) })
     }

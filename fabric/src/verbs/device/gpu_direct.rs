@@ -58,7 +58,7 @@ pub fn peermem_loaded(sysfs: &Path) -> bool {
 }
 
 impl GpuDirect {
-    /// Selects the best available method.
+    /// Selects the best way for the NIC to access GPU memory: dmabuf, then nvidia-peermem, then a bounce buffer.
     pub fn select(dmabuf: &DmabufSupport, peermem: bool) -> Self {
         Self::select_with_reason(dmabuf, if peermem { Ok(()) } else { Err("the module nvidia_peermem is not loaded") })
     }

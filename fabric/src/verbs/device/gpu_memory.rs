@@ -49,7 +49,7 @@ pub struct GpuRegistration<R> {
     pub region: R,
     /// The bounce buffer, if the method is `Bounce`.
     pub host: Option<Arc<Memory>>,
-    /// The preferred methods that were tried first, each with its error.
+    /// The GPUDirect methods (dmabuf, nvidia-peermem) that failed, each with its error.
     pub failed: Vec<(&'static str, String)>,
 }
 
@@ -148,7 +148,7 @@ fn by_address<R: Registrar>(
     nic.register_address(gpu, access).map_err(|e| format!("the NIC rejected the GPU address: {e}"))
 }
 
-/// Logs the method once per NIC and reason.
+/// Logs how a NIC accesses GPU memory, once per NIC and reason.
 fn log_method(name: &str, method: GpuDirect) -> GpuDirect {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let line = format!("{name} accesses GPU memory through {method}");

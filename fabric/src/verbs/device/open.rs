@@ -36,7 +36,7 @@ impl List {
                 let error = io::Error::last_os_error();
                 let reason = match error.raw_os_error() {
                     Some(libc::ENOSYS) => "the kernel has no RDMA support: load the ib_uverbs module".to_string(),
-                    _ => format!("listing the RDMA devices: {error}"),
+                    _ => format!("cannot list the RDMA devices: {error}"),
                 };
                 Err(unavailable(reason))
             }
@@ -84,7 +84,7 @@ pub struct Context {
 
 // SAFETY: libibverbs is thread-safe, including for concurrent calls on one object.
 unsafe impl Send for Context {}
-// SAFETY: as for `Send`.
+// SAFETY: libibverbs allows concurrent calls on one context.
 unsafe impl Sync for Context {}
 
 impl Context {
@@ -183,8 +183,8 @@ impl Context {
                 let kind = GidKind::from_raw(entry.gid_type)?;
                 return Some(Gid { index, raw: entry.gid, kind }).filter(in_use);
             }
-            // `ENODATA` means an empty entry. Any other error means that the kernel lacks this call, so fall back to
-            // sysfs.
+            // `ENODATA` means an empty GID table entry. Any other error means that the kernel lacks the extended GID
+            // query, so fall back to sysfs.
             if status == libc::ENODATA {
                 return None;
             }
@@ -219,9 +219,9 @@ pub struct Pd {
     raw: NonNull<ibv_pd>,
 }
 
-// SAFETY: as for `Context`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Pd {}
-// SAFETY: as for `Context`.
+// SAFETY: libibverbs allows concurrent calls on one protection domain.
 unsafe impl Sync for Pd {}
 
 impl Pd {
@@ -314,9 +314,9 @@ pub struct Mr {
     _owner: Arc<dyn Any + Send + Sync>,
 }
 
-// SAFETY: as for `Context`.
+// SAFETY: libibverbs objects may be used from any thread.
 unsafe impl Send for Mr {}
-// SAFETY: as for `Context`.
+// SAFETY: libibverbs allows concurrent calls on one memory region.
 unsafe impl Sync for Mr {}
 
 impl Mr {

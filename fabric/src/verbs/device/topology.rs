@@ -4,7 +4,7 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// The affinity target for rail selection.
+/// The PCI device or NUMA node that the selected RDMA ports should be close to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Near {
     /// A PCI device, such as a GPU, by its address: `0000:17:00.0`.
@@ -62,7 +62,7 @@ impl Location {
     pub fn of_pci(sysfs: &Path, address: &str) -> Self {
         let address = address.to_ascii_lowercase();
         let full = if address.matches(':').count() == 1 { format!("0000:{address}") } else { address };
-        // CUDA tools write domains with eight digits.
+        // CUDA tools write PCI domains with eight digits, sysfs with four.
         let full = match full.split_once(':') {
             Some((domain, rest)) if domain.len() == 8 && domain.starts_with("0000") => {
                 format!("{}:{rest}", &domain[4..])
