@@ -38,7 +38,7 @@ struct Seq {
 struct Page {
     uint32_t block;    // KV block in the pool
     uint32_t position; // of the first token; a sequence's pages are sorted by position and may have gaps
-    uint32_t tokens;   // filled, 1 ..= block_tokens
+    uint32_t tokens;   // tokens stored in the page, 1 ..= block_tokens
 };
 
 // --- Prefill attention ---
@@ -49,13 +49,13 @@ struct PrefillPlan {
     const Seq *seqs;       // [step.seqs]
     const Page *pages;     // all pages of the sequences
     uint32_t *plan;        // [8 + 8 * capacity], 16-byte aligned; see attention/prefill_plan.cuh
-    uint32_t capacity;     // tiles: at least max_rows * group / tile_rows + max_seqs
+    uint32_t capacity;     // most query tiles: at least max_rows * group / tile_rows + max_seqs
     uint32_t group;        // heads / kv_heads
     uint32_t kv_heads;     // key/value heads
     uint32_t head_dim;     // elements per head
     uint32_t block_tokens; // tokens per KV block
     uint32_t window;       // sliding window, including the row's own position; 0: none
-    uint32_t tile_rows;    // packed rows per query tile of the attention kernel
+    uint32_t tile_rows;    // (row, query head) pairs per query tile of the attention kernel
     uint32_t tile_keys;    // keys per key tile of the attention kernel
     uint32_t all;          // 1: include the sequences that would otherwise go to decode attention
     uint32_t reserved;     // 0
@@ -77,10 +77,10 @@ struct Prefill {
     uint32_t block_tokens; // tokens per KV block, a multiple of 16
     uint32_t window;       // sliding window, including the row's own position; 0: none
     float scale;           // softmax scale, > 0
-    uint32_t gathered;     // sm_90: `kv` holds contiguous pages starting with this one; or NOT_GATHERED
+    uint32_t gathered;     // sm_90: first page of a contiguous copy of the pages in `kv`; or NOT_GATHERED
     uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
 };
-constexpr uint32_t NOT_GATHERED = 0xffffffff; // pages are addressed by their KV block
+constexpr uint32_t NOT_GATHERED = 0xffffffff; // `Prefill::kv` is the pool, so pages are addressed by their KV block
 
 // Kernel `widen_pages_<T>`: dequantizes the E4M3 KV of the prefilling sequences into contiguous pages of T.
 struct DequantizeKv {
@@ -96,9 +96,9 @@ struct DequantizeKv {
 
 // Kernel `read_sweep`: the memory bandwidth probe. Writes to `sink` only if a thread's checksum is `impossible`.
 struct ReadSweep {
-    const void *from;    // 16-byte pieces
+    const void *from;    // the buffer to read, 16-byte aligned
     uint32_t *sink;      // [1]
-    uint64_t pieces;     // number of 16-byte pieces
+    uint64_t pieces;     // size of the buffer in 16-byte vectors
     uint32_t impossible; // a checksum that is not expected to occur
     uint32_t reserved;   // 0
 };
@@ -123,7 +123,7 @@ struct AttentionGeneric {
 };
 
 // Kernels `attention_wide_decode_<T>` and `attention_wide_prefill_<T>`: MicroAttention for head_dim 512. If `shares` >
-// 1, `attention_wide_join_<T>` follows the decode kernel and merges the parts.
+// 1, `attention_wide_join_<T>` follows the decode kernel and merges the split-KV partials.
 struct AttentionHead512 {
     const void *qkv;       // T [rows, q_stride]; each row starts with heads * 512 query elements
     const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
@@ -161,22 +161,22 @@ struct Embed {
     uint32_t vocab;
 };
 
-// Quantized weights; gemm/quantized.cuh has the layout of `codes` and `scales`. One launch covers features that share a
-// format.
+// Quantized weights; gemm/quantized.cuh has the layout of `codes` (the quantized values) and `scales`. One launch
+// covers output features that share a format.
 
 constexpr uint32_t QUANT_OUT_STORE = 0;     // epilogue: store as T
 constexpr uint32_t QUANT_OUT_ADD_F32 = 1;   // epilogue: add to the f32 output
 constexpr uint32_t QUANT_OUT_STORE_F32 = 2; // epilogue: store as f32
 
-constexpr uint32_t QUANT_INT4 = 0; // 4-bit codes
-constexpr uint32_t QUANT_INT8 = 1; // 8-bit codes
+constexpr uint32_t QUANT_INT4 = 0; // 4-bit integer weights
+constexpr uint32_t QUANT_INT8 = 1; // 8-bit integer weights
 constexpr uint32_t QUANT_LUT4 = 2; // 4-bit indices into a lookup table
 
 // The format of quantized weights.
 struct QuantFormat {
     uint32_t form;       // QUANT_INT4, QUANT_INT8 or QUANT_LUT4
     uint32_t halves;     // 1: quantization groups of 16 elements; 0: of 32
-    uint32_t floats;     // 1: the table holds 2 * value + 16 for the E2M1 (FP4) values
+    uint32_t floats;     // 1: the lookup table holds 2 * value + 16 for the E2M1 (FP4) values
     uint32_t reserved;   // 0
     uint32_t table[4];   // the lookup table as 16 bytes
     uint32_t numbers[8]; // the lookup table as T: 16 low bytes, then 16 high bytes
@@ -190,7 +190,7 @@ struct QuantizedGemv {
     const float *bias;      // [out_features], or null
     void *out;              // [rows, out_stride]
     const uint32_t *rows;   // active rows
-    float unit;             // factor on scales and offsets
+    float unit;             // per-matrix multiplier of the quantization scales and offsets
     uint32_t in_features;   // a multiple of 4, as is x_stride
     uint32_t out_features;
     uint32_t x_stride;      // row stride in elements
@@ -204,7 +204,7 @@ struct DequantizeWeights {
     const uint32_t *codes;
     const uint32_t *scales;
     void *out;              // T [out_features, in_features]
-    float unit;             // factor on scales and offsets
+    float unit;             // per-matrix multiplier of the quantization scales and offsets
     uint32_t in_features;
     uint32_t out_features;
     QuantFormat coding;
@@ -219,7 +219,7 @@ struct EmbedQuantized {
     const uint32_t *chosen; // as in Embed
     float *out;             // [rows, in_features]
     const uint32_t *rows;   // active rows
-    float unit;             // factor on scales and offsets
+    float unit;             // per-matrix multiplier of the quantization scales and offsets
     uint32_t in_features;
     uint32_t out_features;
     QuantFormat coding;
@@ -251,7 +251,7 @@ struct RmsNorm {
 };
 
 // Kernels `add_normed_<T>` and `add_normed_single` (f32 input): out[r] += x[r] / sqrt(mean(x[r]^2) + eps) * weight.
-// Each part of a row is normalized separately.
+// A row consists of `parts` vectors of `cols` elements, each normalized separately.
 struct AddNormed {
     const void *x;        // T [rows, parts, cols]
     const float *weight;  // [cols]
@@ -259,7 +259,7 @@ struct AddNormed {
     const uint32_t *rows; // active rows
     uint32_t cols;
     float eps;
-    uint32_t parts;       // per row
+    uint32_t parts;       // vectors per row
     uint32_t reserved;    // 0
 };
 
@@ -369,7 +369,7 @@ struct Route {
     const float *scores;     // [rows, experts]
     const float *bias;       // [experts], added to the scores; or null
     const float *correction; // [experts], added for the selection only; or null
-    const float *scales;     // [experts], factors on the routing weights; or null
+    const float *scales;     // [experts], multipliers of the routing weights; or null
     uint32_t *picked;        // [rows, chosen] expert indices, ascending in each row
     uint32_t *first;         // `route_few` only; see MoePermute
     uint32_t *source;        // `route_few` only
@@ -380,11 +380,11 @@ struct Route {
     uint32_t chosen;         // top-k: at most `experts` and at most 32
     uint32_t logistic;       // 1: weights are the sigmoid of the scores; 0: their softmax over all experts
     uint32_t normalised;     // 1: the selected weights are renormalized to sum to 1
-    float scale;             // factor on the routing weights
+    float scale;             // multiplier of all routing weights
     uint32_t reserved;       // 0
 };
 
-// Kernel `place`: sorts the picks by expert.
+// Kernel `place`: sorts the picks, the (row, expert) pairs that routing selected, by expert.
 struct MoePermute {
     const uint32_t *picked; // [rows, chosen]
     uint32_t *first;        // [experts + 1]: each expert's first sorted row, then the total
@@ -395,7 +395,7 @@ struct MoePermute {
     uint32_t chosen;
 };
 
-// Kernel `experts_linear_<T>`: grouped GEMM, which applies each expert's linear layer to its sorted rows.
+// Kernel `experts_linear_<T>`: MoE grouped GEMM, which applies each expert's linear layer to the rows routed to it.
 struct MoeGemm {
     const void *x;           // T [rows, in_features]
     const uint32_t *source;  // sorted row i reads x[source[i] / chosen]; null: x[i]
@@ -431,12 +431,12 @@ struct MoeGemmSm90 {
     QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-constexpr uint32_t MOE_GEMV_MAX_PICKS = 1024;   // most picks per launch of the MoE GEMV
-constexpr uint32_t MOE_GEMV_MAX_ROWS = 128;     // most rows per launch
+constexpr uint32_t MOE_GEMV_MAX_PICKS = 1024;   // most (row, expert) pairs per launch of the MoE GEMV
+constexpr uint32_t MOE_GEMV_MAX_ROWS = 128;     // most rows per launch of the MoE GEMV
 constexpr uint32_t MOE_GEMV_WARPS = 12;         // consumer warps per thread block
-constexpr uint32_t MOE_FUSED_MAX_EXPERTS = 128; // limit of the fused kernel `experts_both`: experts
-constexpr uint32_t MOE_FUSED_MAX_ROWS = 8;      // limit of the fused kernel: rows
-constexpr uint32_t MOE_FUSED_MAX_PICKS = 64;    // limit of the fused kernel: picks
+constexpr uint32_t MOE_FUSED_MAX_EXPERTS = 128; // most experts in the fused MoE kernel `experts_both`
+constexpr uint32_t MOE_FUSED_MAX_ROWS = 8;      // most rows in `experts_both`
+constexpr uint32_t MOE_FUSED_MAX_PICKS = 64;    // most (row, expert) pairs in `experts_both`
 
 // MoE GEMV. Kernel `experts_gate_<T>`: gate/up projection and activation for each sorted row. Kernel
 // `experts_down_<T>`: down projection, out[r] += the weighted sum over the row's experts. `experts_both_<T>` takes one
@@ -460,9 +460,9 @@ struct MoeGemv {
     uint32_t chosen;
     uint32_t experts;
     uint32_t gating;         // GATING_...
-    uint32_t tile;           // features per item, even and at most 16; gate: half of them are gates
-    uint32_t slots;          // items in flight per thread block, at most MOE_GEMV_WARPS
-    uint32_t pace;           // picoseconds per KiB that a thread block loads
+    uint32_t tile;           // output features per work item, even, at most 16; gate: half are gate features
+    uint32_t slots;          // work items in flight per thread block, at most MOE_GEMV_WARPS
+    uint32_t pace;           // load pacing: picoseconds per KiB of weights that a thread block loads
     float eps;               // of the RMS norm
     uint32_t logistic;
     uint32_t normalised;
@@ -490,7 +490,7 @@ struct RopeTable {
     const Slot *slots;     // [rows]
     const uint32_t *rows;  // active rows
     uint32_t pairs;
-    float magnitude;       // factor on cos and sin
+    float magnitude;       // multiplier of cos and sin
 };
 
 // Kernel `rope_append_<T>`: applies the bias, the per-head RMS norm and RoPE to fused QKV rows. Queries are updated in
@@ -541,8 +541,8 @@ struct Argmax {
 
 // --- Dense GEMMs ---
 
-// One GEMM of a chain. The kernels `linear_m<M>_<T>` (M = 8, 16 or 32 rows) and their FP8 and quantized variants run up
-// to four in a launch; see gemm/chain_launch.cuh. Only active rows are written.
+// One GEMM of a chain (consecutive GEMMs in one launch). The kernels `linear_m<M>_<T>` (M = 8, 16 or 32 rows) and their
+// FP8 and quantized variants run up to four; see gemm/chain_launch.cuh. Only active rows are written.
 //   y[r] = scale[r] * (x[r] . W^T) + bias
 // With `x_squares`, x is a row times the RMS norm's weight and scale[r] is 1 / rms of that row; else scale[r] = 1.
 //   epilogue 0: out T [rows, out] = y
@@ -560,27 +560,27 @@ struct Linear {
     uint32_t in_features;   // a multiple of 64; of 128 with FP8 weights
     uint32_t out_features;  // a multiple of 4; of 32 with epilogue 1
     uint32_t epilogue;      // see above
-    uint32_t tile_units;    // units of 32 features per tile, 1 ..= 8
-    uint32_t depth;         // K-tiles per stage: 1, 2, 4 or 8; tile_units * depth <= 8
+    uint32_t tile_units;    // tile width in units of 32 output features, 1 ..= 8
+    uint32_t depth;         // K-tiles per pipeline stage: 1, 2, 4 or 8; tile_units * depth <= 8
     uint32_t splits;        // split-K factor: 1 or the cluster size; at most the number of stages in K
     float eps;              // of the norm, with `x_squares`
     uint32_t pace;          // minimum picoseconds per KiB of weights that a thread block loads
     const float *scales;    // FP8 weights only; see "FP8 weights" below
     uint32_t scale_shift;   // FP8 weights only
     uint32_t scale_cols;    // FP8 weights only
-    float unit;             // quantized weights only: factor on scales and offsets
+    float unit;             // quantized weights only: per-matrix multiplier of the scales and offsets
     uint32_t numbers[8];    // as in QuantFormat
     uint32_t reserved;      // 0
 };
 
 // Launch-wide arguments of a GEMM chain.
 struct LinearChain {
-    uint32_t *relay;   // private to this kernel: a zeroed 128-byte header, two halves of 0xff (gemm/chain_relay.cuh)
+    uint32_t *relay;   // buffer between GEMMs: zeroed 128-byte header, two halves of 0xff (gemm/chain_relay.cuh)
     uint32_t count;    // GEMMs, 1 ..= 4; each but the first reads the previous one's output
     uint32_t stages;   // pipeline depth
-    uint32_t stage;    // bytes per stage: the maximum over the GEMMs
-    uint32_t half;     // bytes per half of the relay
-    uint32_t fenced;   // 1: rows are passed in `out` and `next`, with a fence; 0: through the relay
+    uint32_t stage;    // bytes per pipeline stage: the maximum over the GEMMs
+    uint32_t half;     // bytes per half of the double-buffered `relay`
+    uint32_t fenced;   // 1: GEMMs pass rows in `out` and `next`, with a memory fence; 0: in `relay`
     uint32_t reserved; // 0
 };
 
@@ -649,14 +649,14 @@ struct GemvFp8 {
     uint32_t scale_shift;  // see above
     uint32_t scale_cols;   // 1, or at least ceil(in / 128)
     uint32_t epilogue;     // see above
-    uint32_t bricks;       // groups of 16 features per thread block
+    uint32_t bricks;       // groups of 16 output features per thread block
 };
 
-// Kernel `pack_fp8`: repacks part of a matrix from file order. Does not write the rows' padding.
+// Kernel `pack_fp8`: repacks part of an FP8 matrix from file order to the GPU layout. Row padding is not written.
 struct PackFp8 {
     const void *codes;    // e4m3 [elements], 16-byte aligned
     void *weights;        // [out, in] (gemm/fp8.cuh), 16-byte aligned
-    uint32_t *flag;       // [1] set to 1 if a code is NaN
+    uint32_t *flag;       // [1] set to 1 if a weight is NaN
     uint64_t first;       // row-major index of the first element; a multiple of 16
     uint64_t elements;    // a multiple of 16
     uint32_t in_features; // a multiple of 16
@@ -708,11 +708,11 @@ struct ScaleSums {
 //   cuts     20 * (grid + 1) bytes
 //   parts    4 * 2 * grid * heads_per_box * 16 * (head_dim + 2) bytes
 
-constexpr uint32_t DECODE_SLOTS = 16;        // most slots in a thread block's ring
-constexpr uint32_t DECODE_NONE = 0xffffffff; // ends a list of items
+constexpr uint32_t DECODE_SLOTS = 16;        // most slots in a thread block's shared-memory ring of K and V tiles
+constexpr uint32_t DECODE_NONE = 0xffffffff; // ends a thread block's linked list of `DecodeItem`s
 
-// A work item of one thread block: a range of cells of one sequence and `heads_per_box` KV heads. Cell c is cell c % n
-// of page c / n, with n = block_tokens * heads_per_box / box_rows.
+// A decode attention work item: a range of cells (token ranges within a page) of one sequence and `heads_per_box` KV
+// heads. Cell c is cell c % n of page c / n, with n = block_tokens * heads_per_box / box_rows.
 struct DecodeItem {
     uint32_t row;       // first query row
     uint32_t columns;   // query rows * (heads / kv_heads), at most 16; 0: the thread block has no work
@@ -728,9 +728,9 @@ struct DecodeItem {
     uint32_t reserved1;
 };
 
-// The planner's scratch entry for a sequence: its visible cells.
+// The decode planner's scratch entry for a sequence: the cells (token ranges within a page) that its queries can see.
 struct DecodeSpan {
-    uint32_t before; // units of the preceding sequences, per group of KV heads
+    uint32_t before; // work units of the preceding sequences, per group of KV heads
     uint32_t page;   // first page visible to a query
     uint32_t begin;  // first visible cell, counted from that page
     uint32_t end;    // one past the last visible cell
@@ -758,17 +758,17 @@ struct DecodePlan {
     uint32_t head_dim;
     uint32_t block_tokens;  // a multiple of 16
     uint32_t window;        // 0: none
-    uint32_t box_rows;      // pool rows per box; see attention/decode.cuh
+    uint32_t box_rows;      // KV pool rows per TMA box; see attention/decode.cuh
     uint32_t heads_per_box; // KV heads that a thread block processes at once
     uint32_t grid;          // thread blocks of the attention kernel
-    uint32_t min_units;     // minimum units per thread block
+    uint32_t min_units;     // minimum work units (attention/decode.cuh) per thread block
     uint32_t reserved;
 };
 
-// Kernels `attention_decode_d<head_dim>_<T>` and, if no item has more than 8 columns,
-// `attention_decode_narrow_d<head_dim>_<T>`: one layer's MicroAttention for the planned items. Writes (o, lse), or
-// `parts` for split sequences. Cells that end before an item's position are read while the previous kernel may still
-// run.
+// Kernels `attention_decode_d<head_dim>_<T>` and, if no work item has more than 8 query columns,
+// `attention_decode_narrow_d<head_dim>_<T>`: one layer's MicroAttention for the work items of `decode_plan`. Writes (o,
+// lse), or partials to `parts` for sequences split over thread blocks. KV that precedes an item's first query is read
+// while the previous kernel may still run.
 struct Decode {
     const void *qkv;         // T [rows, q_stride]; each row starts with heads * head_dim query elements
     const void *kv;          // the layer's pool, T [blocks, 2, kv_heads, block_tokens, head_dim] (sm_80)
@@ -776,32 +776,32 @@ struct Decode {
     void *o;                 // T [rows, heads * head_dim]
     float *lse;              // [rows, heads]
     const Page *pages;
-    const DecodeItem *items; // as planned
+    const DecodeItem *items; // written by `decode_plan`
     float *parts;            // [grid, 2, heads_per_box, 16 * (head_dim + 2)]
     uint32_t map_row;        // tensor map row at which the layer starts
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t block_tokens;   // a multiple of 16
-    uint32_t window;         // 0: none; as planned
-    uint32_t box_rows;       // as planned
-    uint32_t heads_per_box;  // as planned
-    uint32_t slots;          // ring size, 2 ..= DECODE_SLOTS
+    uint32_t window;         // 0: none; same as in DecodePlan
+    uint32_t box_rows;       // same as in DecodePlan
+    uint32_t heads_per_box;  // same as in DecodePlan
+    uint32_t slots;          // slots in the shared-memory ring, 2 ..= DECODE_SLOTS
     float scale;
     uint32_t q_stride;       // row stride of qkv in elements
     uint32_t block_stride;   // KV block size of the pool, in blocks of this layer's shape
     uint32_t skip_wait;      // 1: the previous kernel handles other rows and has waited for the inputs
 };
 
-// Kernel `decode_join_<T>`: merges the parts of split sequences into (o, lse).
+// Kernel `decode_join_<T>`: merges the split-KV partials of decode attention into (o, lse).
 struct DecodeMerge {
-    const DecodeSplit *cuts; // as planned
+    const DecodeSplit *cuts; // written by `decode_plan`
     float *parts;            // written by the decode kernel
     void *o;                 // T [rows, heads * head_dim]
     float *lse;              // [rows, heads]
     uint32_t heads;
     uint32_t kv_heads;
     uint32_t head_dim;
-    uint32_t heads_per_box;  // as planned
+    uint32_t heads_per_box;  // same as in DecodePlan
 };
 
 // Kernel `decode_short_d<head_dim>_g<g>_<T>`: fused `rope_append` and attention for one-row sequences with short
@@ -833,9 +833,9 @@ struct DecodeShort {
 
 // --- Exchanges with a creditor ---
 
-// A lane's mailboxes are in host memory or in a peer GPU's. `rows` lists the step's rows that have KV on the creditor:
-// the count, then the indices. Its address is fixed, so every replay of a CUDA graph reads the current list.
-// exchange/gates.cu defines gates.
+// A lane (the connection to a creditor) has mailboxes, message buffers in host memory or in a peer GPU's. `rows` lists
+// the step's rows that have KV on the creditor: the count, then the indices. Its address is fixed, so every replay of a
+// CUDA graph reads the current list. A gate is a flag in memory on which a stream waits (exchange/gates.cu).
 
 // Kernel `send_queries_<T>`: packs the listed rows' queries into a mailbox, then sets `sent` to the number of launches
 // so far, which is kept in `counts[1]`.
@@ -845,14 +845,14 @@ struct SendQueries {
     void *out;            // T [count, width], 16-byte aligned
     uint32_t *sent;       // [1]
     uint32_t *counts;     // [2], private to this lane; [0] is 0 between launches
-    uint32_t *gate;       // [1] a peer's gate, opened together with `sent`; or null
+    uint32_t *gate;       // [1] flag on which a peer's stream waits, set together with `sent`; or null
     uint32_t *left;       // [1] receives the send time in GPU nanoseconds; or null
     uint32_t q_stride;    // row stride of qkv in elements, a multiple of 8
     uint32_t width;       // heads * head_dim, a multiple of 8
 };
 
-// Kernel `merge_<T>`: merges the partials in a mailbox into (o, lse) in place (attention/partial.cuh). The stream must
-// have waited on `gate`, which this kernel closes again.
+// Kernel `merge_<T>`: merges a creditor's attention partials into (o, lse) in place (attention/partial.cuh). The stream
+// must have waited on the flag `gate`, which this kernel resets to 0.
 struct Merge {
     const void *remote_o; // T [count, heads * head_dim], 16-byte aligned
     const uint32_t *rows; // [1 + count] rows of o and lse, each at most once; see above
@@ -873,15 +873,15 @@ struct CopyParts {
     uint64_t bytes;           // per buffer, a multiple of 16
 };
 
-// Kernel `open_gate`: opens `gate` once all earlier work of the stream is complete.
+// Kernel `open_gate`: sets the flag `gate`, on which another stream waits, once this stream's earlier work is complete.
 struct OpenGate {
     uint32_t *gate;        // [1] set to 1
     uint32_t *passed;      // [1] set to 0: the gate on which this stream has waited
-    uint32_t closes_first; // 1: `passed` is closed before `gate` opens; 0: possibly after
+    uint32_t closes_first; // 1: `passed` is cleared before `gate` is set; 0: possibly after
     uint32_t reserved;     // 0
 };
 
-// Kernel `await_gate`: returns when the gate is open.
+// Kernel `await_gate`: blocks the stream until the flag `gate` is nonzero.
 struct AwaitGate {
     const uint32_t *gate; // 0: closed
 };

@@ -45,7 +45,7 @@ __device__ __forceinline__ void gather_vec(const Gather &p) {
 
 } // namespace distkv
 
-// Any grid.
+// Works with any grid size.
 DISTKV_KERNELS(embed, Embed, 256)
 
 extern "C" __global__ void __launch_bounds__(256) gather(const __grid_constant__ distkv::Gather p) {

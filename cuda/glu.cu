@@ -66,6 +66,6 @@ __device__ __forceinline__ void gate_by(const GateBy &p) {
 
 } // namespace distkv
 
-// Any grid.
+// These kernels work with any grid size.
 DISTKV_KERNELS(glu, Glu, 256)
 DISTKV_KERNELS(gate_by, GateBy, 256)

@@ -45,8 +45,8 @@ __device__ __forceinline__ void write_scaled(const RmsNorm &p, uint64_t row, uin
     store(static_cast<T *>(p.out) + row * p.cols + c, x);
 }
 
-// For rows of up to N vectors per thread. With N == 1 the norm weights are loaded before `begin_kernel`, because during
-// decode they miss the cache.
+// RMS norm for rows of up to N vectors per thread. With N == 1 the norm weights are loaded before `begin_kernel`,
+// because during decode they miss the cache.
 template <uint32_t N, class T>
 __device__ __forceinline__ void rms_norm_cached(const RmsNorm &p, bool keep) {
     const uint32_t cols = p.cols, first = threadIdx.x * VEC, stride = blockDim.x * VEC;
@@ -84,7 +84,7 @@ __device__ __forceinline__ void rms_norm_cached(const RmsNorm &p, bool keep) {
     }
 }
 
-// For rows of any size and alignment; reads each row twice.
+// RMS norm for rows of any size and alignment; reads each row twice.
 template <class T>
 __device__ __forceinline__ void rms_norm_any(const RmsNorm &p, bool keep) {
     const uint32_t rows = begin_kernel(p.rows), cols = p.cols;
@@ -294,13 +294,13 @@ __device__ __forceinline__ void sink(const Sink &p) {
 
 } // namespace distkv
 
-// Any grid; one thread block per row at a time.
+// Any grid size; a thread block handles one row at a time.
 DISTKV_KERNELS(rms_norm, RmsNorm, 1024)
 DISTKV_KERNELS(add_normed, AddNormed, 1024)
 extern "C" __global__ void __launch_bounds__(1024) add_normed_single(const __grid_constant__ distkv::AddNormed p) {
     distkv::add_normed<float>(p);
 }
-// Any grid.
+// These kernels work with any grid size.
 DISTKV_KERNELS(add, Add, 256)
 DISTKV_KERNELS(narrow, Downcast, 256)
 DISTKV_KERNELS(add_bias, AddBias, 256)

@@ -26,7 +26,7 @@ constexpr uint32_t COLUMNS = 8; // the N of one MMA
 // then stay below 2^8, well within f16's range.
 constexpr float RESCALE_THRESHOLD = 8.0f;
 
-// Waits until the step's queries, keys and values have been written.
+// Waits until the previous kernel has written the decode step's queries, keys and values.
 __device__ __forceinline__ void wait_for_rows(const Decode &p) {
     if (!p.skip_wait)
         pdl_wait();
@@ -45,7 +45,7 @@ template <class K, uint32_t D> struct Shape {
     static constexpr uint32_t WARPS = decode_rows(D) / 16; // consumer warps
     static constexpr uint32_t THREADS = WARPS * 32 + 32;
     static constexpr uint32_t ROW = D * sizeof(K);
-    static constexpr uint32_t SLOT = decode_rows(D) * ROW; // bytes of a unit's K or V
+    static constexpr uint32_t SLOT = decode_rows(D) * ROW; // bytes per ring slot, which holds a K or V tile
     // Shared-memory layout: groups of 8 rows; within a group, slices of WIDTH bytes of each row. The 16-byte chunks of
     // a slice are swizzled as in the tensor map, so ldmatrix has no bank conflicts (two-way conflicts if a row is an
     // odd multiple of 32 bytes, which is not swizzled). Slices are short so that global memory is read almost
@@ -55,20 +55,20 @@ template <class K, uint32_t D> struct Shape {
     // Floats per column of O in `Shared`, padded so that storing a tile of O^T has no bank conflicts.
     static constexpr uint32_t PITCH = D + 4;
 
-    // Byte offset in a slot of a row's 16-byte chunk.
+    // Byte offset of a row's 16-byte chunk within a shared-memory ring slot.
     static __device__ __forceinline__ uint32_t at(uint32_t row, uint32_t chunk) {
         const uint32_t swizzle = WIDTH == 128 ? row % 8 : WIDTH == 64 ? row / 2 % 4 : 0;
         return row / 8 * (8 * ROW) + chunk / CHUNKS * (8 * WIDTH) + row % 8 * WIDTH + ((chunk % CHUNKS) ^ swizzle) * 16;
     }
 };
 
-// Shared memory that follows the ring.
+// Shared memory that follows the ring of K and V tiles.
 template <class K, uint32_t D> struct Shared {
     float o[Shape<K, D>::WARPS][COLUMNS][Shape<K, D>::PITCH];
-    float2 state[Shape<K, D>::WARPS][COLUMNS]; // maximum, sum
+    float2 state[Shape<K, D>::WARPS][COLUMNS]; // softmax maximum and sum
     uint64_t full[DECODE_SLOTS];
     uint64_t empty[DECODE_SLOTS];
-    uint2 cell[DECODE_SLOTS][Shape<K, D>::WARPS]; // per box of the unit: first position, visible tokens
+    uint2 cell[DECODE_SLOTS][Shape<K, D>::WARPS]; // per TMA box of a ring slot: first position, visible tokens
 };
 
 // A ring slot and the parity of its mbarrier phase.
@@ -92,7 +92,7 @@ __device__ __forceinline__ DecodeItem load_item(const DecodeItem *from) {
 
 // ---- Producer warp ----
 
-// The location of a cell, looked up by one lane.
+// The location in the KV pool of a cell (one head's tokens in a TMA box), looked up by one lane of the producer warp.
 struct Cell {
     uint32_t row;      // first K row in the pool, in rows of head_dim
     uint32_t position; // position of its first token
@@ -118,7 +118,7 @@ __device__ __forceinline__ Cell find_cell(const Decode &p, const DecodeItem &ite
     return info;
 }
 
-// Loads one box, starting at pool row `row`.
+// Loads one box (consecutive K or V rows, starting at pool row `row`) into shared memory.
 template <class K, uint32_t D>
 __device__ __forceinline__ void load_box(const Decode &p, uint32_t to, uint32_t row, uint32_t barrier) {
 #if __CUDA_ARCH__ >= 900
@@ -136,7 +136,7 @@ __device__ __forceinline__ void produce(const Decode &p, const DecodeItem &first
     const uint32_t lane = threadIdx.x % 32, cells = decode_rows(D) / p.box_rows, box_bytes = p.box_rows * Shape<K, D>::ROW;
     const uint32_t full = shared_address(shared.full), empty = shared_address(shared.empty);
     PipelineState at = {0, 0};
-    // The next item and the next cells are looked up while the current ones are being loaded.
+    // The next work item and its page table entries are looked up while the current KV is being loaded.
     DecodeItem item = first, after = first;
     Cell next = find_cell(p, item, item.begin + lane);
     bool waited = false;
@@ -190,9 +190,9 @@ __device__ __forceinline__ void produce(const Decode &p, const DecodeItem &first
 
 // ---- Consumer warps ----
 
-// The 16 rows of each unit that one warp consumes.
+// The 16 rows of each K or V tile that one consumer warp processes.
 template <uint32_t D> struct WarpSlice {
-    uint32_t cell;    // index in the unit
+    uint32_t cell;    // index of the cell within the tile
     uint32_t kv_head; // relative to the item's first KV head
     uint32_t token;   // offset in the cell of the first row
 
@@ -209,7 +209,7 @@ template <uint32_t D> struct WarpSlice {
 template <class T, class K, uint32_t D>
 __device__ __forceinline__ void merge_warps(const Decode &p, const DecodeItem &item, const Shared<K, D> &shared, uint32_t first,
                                             uint32_t kv_head, uint32_t begin, uint32_t step) {
-    // In each cell, `size` consecutive warps have this head. All these counts are powers of two.
+    // In each cell, `size` consecutive warps process `kv_head`. Warp and head counts are powers of two.
     const uint32_t columns = min(item.columns - first, COLUMNS), cell = p.box_rows / 16, shift = __ffs(p.heads_per_box) - 1;
     const uint32_t size = cell >> shift, splits = Shape<K, D>::WARPS >> shift;
     float *part = part_of(p.parts, blockIdx.x, blockIdx.x == item.first, p.heads_per_box, kv_head, D);
@@ -240,8 +240,8 @@ __device__ __forceinline__ void merge_warps(const Decode &p, const DecodeItem &i
     }
 }
 
-// One warp's part of an item: attends with NT * 8 columns over all units, then stores its softmax state in `shared` and
-// merges it with the other warps of its KV head.
+// One consumer warp's share of a work item: attends with NT * 8 query columns over all its K and V tiles, then stores
+// its softmax state in `shared` and merges it with the other warps of its KV head.
 template <class T, class K, uint32_t D, uint32_t NT>
 __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, Shared<K, D> &shared, uint32_t ring, PipelineState &at) {
     constexpr uint32_t STEPS = D / 16, WARPS = Shape<K, D>::WARPS;
@@ -292,9 +292,9 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
         uint32_t weights[NT][2];
         if (tokens) {
             const uint32_t keys = ring + at.slot * Shape<K, D>::SLOT;
-            // Two accumulators halve the MMA dependency chain. The largest head_dim lacks the registers and uses one.
+            // Two accumulators halve the MMA dependency chain. head_dim 256 lacks the registers and uses one.
             float s[NT][2][4] = {};
-            uint32_t two[4]; // E4M3: raw bytes of two steps
+            uint32_t two[4]; // E4M3: raw key bytes of two MMA steps
 #pragma unroll
             for (uint32_t step = 0; step < STEPS; step++) {
                 uint32_t k[4];
@@ -326,8 +326,7 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                                               (p.window == 0 || query_position[n][i % 2] - position < p.window);
                             score = seen ? score : -INFINITY;
                         } else {
-                            // The largest head_dim has no registers for `query_position`; masking is rare, so recompute
-                            // it.
+                            // head_dim 256 has no registers for `query_position`. Masks are rare: recompute it.
                             const uint32_t query =
                                 item.position + min(n * COLUMNS + pair + i % 2, item.columns - 1) / group;
                             const bool seen =
@@ -375,7 +374,7 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
         mbarrier_wait(full + at.slot * 8, at.parity);
         if (tokens) {
             const uint32_t values = ring + at.slot * Shape<K, D>::SLOT;
-            // Rows past the last token may hold NaN, which a weight of 0 would not cancel.
+            // V rows past the last token may hold NaN, which a softmax weight of 0 would not cancel.
             uint32_t keep[2] = {~0u, ~0u};
             if (tokens < 16)
 #pragma unroll
@@ -383,7 +382,7 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
                     const uint32_t token = half * 8 + pair;
                     keep[half] = (token < tokens ? 0xffffu : 0) | (token + 1 < tokens ? 0xffff0000u : 0);
                 }
-            uint32_t two[4]; // E4M3: raw bytes of two steps
+            uint32_t two[4]; // E4M3: raw value bytes of two MMA steps
 #pragma unroll
             for (uint32_t step = 0; step < STEPS; step++) {
                 uint32_t v[4];
@@ -437,13 +436,13 @@ __device__ __forceinline__ void attend(const Decode &p, const DecodeItem &item, 
     }
 }
 
-// An item has at most NT * 8 columns.
+// Kernel body. A work item has at most NT * 8 query columns.
 template <class T, class K, uint32_t D, uint32_t NT> __device__ __forceinline__ void decode(const Decode &p) {
-    // The swizzle requires 1024-byte alignment.
+    // TMA's shared-memory swizzle requires 1024-byte alignment.
     extern __shared__ __align__(1024) uint8_t dynamic[];
     Shared<K, D> &shared = *reinterpret_cast<Shared<K, D> *>(dynamic + p.slots * Shape<K, D>::SLOT);
     const uint32_t ring = shared_address(dynamic), warp = threadIdx.x / 32;
-    // The plan was written before the previous kernel, so it can be read before `pdl_wait`.
+    // `decode_plan` wrote the work items before the previous kernel ran, so they can be read before `pdl_wait`.
     const DecodeItem first = load_item(p.items + blockIdx.x);
 #if __CUDA_ARCH__ >= 900
     if (threadIdx.x == Shape<K, D>::WARPS * 32)

@@ -1,4 +1,4 @@
-// Shared by the decode attention kernels: work decomposition, and the layout of split-KV parts.
+// Shared by the decode attention kernels: work decomposition, and the layout of split-KV partials (*parts*).
 //
 // A *unit* is the K rows and V rows (head_dim elements each) that a thread block processes per iteration. It is loaded
 // in *boxes* of consecutive pool rows, as large as possible. A box spans `heads_per_box` KV heads of a page if pages
@@ -16,12 +16,12 @@
 
 namespace distkv {
 
-// K rows (and V rows) per unit: 16 per consumer warp.
+// K rows (and V rows) that a thread block processes per iteration: 16 per consumer warp.
 __host__ __device__ constexpr uint32_t decode_rows(uint32_t head_dim) { return head_dim <= 128 ? 128 : 64; }
 
-// ---- Parts and results ----
+// ---- Split-KV partials and final results ----
 
-// Normalizes and stores four elements of a column's o. The caller with element 0 also stores the lse.
+// Normalizes and stores four elements of one query head's output. The caller with element 0 also stores the lse.
 template <class T>
 __device__ __forceinline__ void finish(void *o_out, float *lse, uint64_t head, uint32_t d, uint32_t element, float4 o, float max,
                                        float sum) {
@@ -32,7 +32,7 @@ __device__ __forceinline__ void finish(void *o_out, float *lse, uint64_t head, u
         lse[head] = natural_lse(max, sum);
 }
 
-// Online softmax merge of the unnormalized part (other, state) into (o, max, sum).
+// Online softmax merge of the unnormalized partial (other, state) into (o, max, sum).
 __device__ __forceinline__ void add_part(float4 &o, float &max, float &sum, float4 other, float2 state) {
     const float new_max = fmaxf(max, state.x), a = fast_exp2(max - new_max), b = fast_exp2(state.x - new_max);
     max = new_max, sum = sum * a + state.y * b;
@@ -40,15 +40,15 @@ __device__ __forceinline__ void add_part(float4 &o, float &max, float &sum, floa
     o.z = o.z * a + other.z * b, o.w = o.w * a + other.w * b;
 }
 
-// Index of a column in `lse`, and in `o` in units of head_dim.
+// Index of a query column (a query row and a head of the GQA group) in `lse`, and in `o` in units of head_dim.
 __device__ __forceinline__ uint64_t head_of(uint32_t row, uint32_t kv_head, uint32_t column, uint32_t heads, uint32_t kv_heads) {
     const uint32_t group = heads / kv_heads;
     return uint64_t(row + column / group) * heads + kv_head * group + column % group;
 }
 
-// Address in `parts` for one KV head of a thread block. Each thread block has two entries: one for an item that begins
-// a split sequence, and one for an item that continues one. A part stores o for all columns, then their states (max,
-// sum).
+// Address of a thread block's split-KV partial for one KV head. Each thread block has two entries: one for a work item
+// that begins a split sequence, and one for a work item that continues one. A partial stores o for all query columns,
+// then their softmax states (max, sum).
 __device__ __forceinline__ float *part_of(float *parts, uint32_t block, bool begins, uint32_t heads_per_box, uint32_t kv_head,
                                           uint32_t d) {
     return parts + ((uint64_t(block) * 2 + begins) * heads_per_box + kv_head) * (DECODE_TILE * (d + 2));

@@ -1,10 +1,10 @@
-// Split-KV reduction: merges the parts of the sequences that attention/decode.cu split over several thread blocks.
+// Split-KV reduction: merges the partials of the sequences that attention/decode.cu split over several thread blocks.
 //
 // Launch: one thread block of 256 threads per SM, directly after attention_decode. Where registers and shared memory
 // allow, it is already resident while that kernel runs.
 //
 // The merge order is fixed, so results are bit-reproducible. The kernel is latency-bound, so it maximizes the loads in
-// flight: a warp loads all parts of a column if there are few; otherwise lanes share the parts equally.
+// flight: a warp loads all partials of a query column if there are few; otherwise lanes share the partials equally.
 #include "attention/decode.cuh"
 
 namespace distkv {
@@ -12,18 +12,18 @@ namespace {
 
 constexpr uint32_t MERGE_WARPS = 8;
 
-// Four elements of a column, merged over some of its parts.
+// Four output elements of a query column, merged over some of its split-KV partials.
 struct Partial {
     float4 o = {0, 0, 0, 0};
     float max = NO_SCORE, sum = 0;
 };
 
-// Merges parts begin, begin + step, and so on, for the four elements at `element` of N columns. Loads AHEAD parts at a
-// time.
+// Merges the split-KV partials begin, begin + step, and so on, for the four elements at `element` of N query columns.
+// Loads AHEAD partials at a time.
 template <uint32_t N, uint32_t AHEAD>
 __device__ __forceinline__ void merge_parts(const DecodeMerge &p, const DecodeSplit &cut, const uint32_t (&columns)[N],
                                             uint32_t element, uint32_t begin, uint32_t step, Partial (&to)[N]) {
-    // Floats per KV head's part and per entry of a thread block, as in `part_of` and `state_of`.
+    // Floats per KV head's partial, and per thread block entry in `p.parts`; see `part_of` and `state_of`.
     const uint32_t head = DECODE_TILE * (p.head_dim + 2), block = p.heads_per_box * head;
     uint32_t at[N], state_at[N];
 #pragma unroll
@@ -73,7 +73,7 @@ __device__ __forceinline__ void write(const DecodeMerge &p, const DecodeSplit &c
     finish<T>(p.o, p.lse, head, p.head_dim, element, from.o, from.max, from.sum);
 }
 
-// For few parts: each warp merges all parts of N columns at a time.
+// For few split-KV partials: each warp merges all partials of N query columns at a time.
 template <class T, uint32_t N, uint32_t AHEAD>
 __device__ __forceinline__ void merge_columns(const DecodeMerge &p, const DecodeSplit &cut, uint32_t split, uint32_t splits) {
     const uint32_t all = p.heads_per_box * cut.columns, warps = splits * MERGE_WARPS;
@@ -92,15 +92,15 @@ __device__ __forceinline__ void merge_columns(const DecodeMerge &p, const Decode
         }
 }
 
-// Merges with the lane whose index differs in `bit`.
+// Merges `to` with the partial of the warp lane whose index differs in `bit`.
 __device__ __forceinline__ void add_lanes(Partial &to, uint32_t bit) {
     const auto other = [&](float x) { return __shfl_xor_sync(~0u, x, bit); };
     const float4 o = {other(to.o.x), other(to.o.y), other(to.o.z), other(to.o.w)};
     add_part(to.o, to.max, to.sum, o, {other(to.max), other(to.sum)});
 }
 
-// For many parts: a group of WARPS warps (one, or the whole thread block) merges SLICE elements of a column at a time.
-// Each set of 8 lanes takes every (4 * WARPS)th part.
+// For many split-KV partials: a group of WARPS warps (one, or the whole thread block) merges SLICE elements of a query
+// column at a time. Each set of 8 lanes takes every (4 * WARPS)th partial.
 constexpr uint32_t SLICE = 32;
 template <class T, uint32_t WARPS>
 __device__ __forceinline__ void merge_slices(const DecodeMerge &p, const DecodeSplit &cut, uint32_t split, uint32_t splits) {
@@ -134,9 +134,9 @@ __device__ __forceinline__ void merge_slices(const DecodeMerge &p, const DecodeS
 
 template <class T> __device__ __forceinline__ void merge_splits(const DecodeMerge &p) {
     pdl_launch_dependents();
-    // The plan was written before the previous kernel, so it can be read before `pdl_wait`.
+    // `decode_plan` wrote `p.cuts` before the previous kernel ran, so it can be read before `pdl_wait`.
     const uint32_t cuts = p.cuts[0].row;
-    // Thread blocks are divided among the split sequences; those assigned to one sequence divide its columns.
+    // Thread blocks are divided among the split sequences; a sequence's thread blocks divide its query columns.
     const uint32_t splits = max(gridDim.x / max(cuts, 1u), 1u), first = blockIdx.x / splits, split = blockIdx.x % splits;
     DecodeSplit next = {};
     if (first < cuts)

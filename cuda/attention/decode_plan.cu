@@ -1,6 +1,6 @@
-// Load balancing (stream-K style) for attention/decode.cu. The units of all decoding sequences and KV head groups are
-// concatenated and divided into equal ranges, one per thread block. A range becomes a linked list of items, one per
-// (sequence, head group) that it touches. A sequence that crosses a range boundary is merged afterwards.
+// Load balancing (stream-K style) for attention/decode.cu. The work units (KV tiles) of all decoding sequences and KV
+// head groups are concatenated and divided into equal ranges, one per thread block. A range becomes a linked list of
+// work items, one per (sequence, head group) in it. A sequence that crosses a range boundary is merged afterwards.
 //
 // Launch: one thread block of 1024 threads.
 #include "attention/decode.cuh"
@@ -27,7 +27,7 @@ template <class F> __device__ __forceinline__ uint32_t first_page(uint32_t count
     return low;
 }
 
-// Finds the range of cells visible to some query of the sequence. Called by a whole warp.
+// Finds the range of cells (token ranges within a page) visible to some query of the sequence. Called by a whole warp.
 __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &seq) {
     const Page *pages = p.pages + seq.page;
     const uint32_t last_query = seq.position + seq.rows - 1;
@@ -47,7 +47,7 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
         const uint32_t seen = min(pages[end - 1].tokens, last_query - pages[end - 1].position + 1);
         const uint32_t size = p.box_rows / p.heads_per_box; // tokens of a cell
         span.end = (end - begin - 1) * (p.block_tokens / size) + (seen + size - 1) / size;
-        // Skip the cells of the first page that precede the sliding window.
+        // Skip the first page's tokens that precede the sliding window, in whole cells.
         const uint64_t outside = p.window ? uint64_t(seq.position) + 1 : 0;
         const uint64_t from = uint64_t(pages[begin].position) + p.window;
         if (outside > from)
@@ -56,7 +56,7 @@ __device__ __forceinline__ DecodeSpan visible(const DecodePlan &p, const Seq &se
     return span;
 }
 
-// Units in a span. At least 1: a sequence without keys must still write its partial (0, -inf).
+// Work units (KV tiles) in a span. At least 1: a sequence without keys must still write its partial (0, -inf).
 __device__ __forceinline__ uint32_t cost(const DecodeSpan &span, uint32_t cells) {
     return max((span.end - span.begin + cells - 1) / cells, 1u);
 }
@@ -65,16 +65,16 @@ struct Partition {
     const DecodePlan &p;
     const DecodeSpan *spans;
     uint32_t seqs;
-    uint64_t total;       // units of all sequences and head groups
+    uint64_t total;       // work units (KV tiles) of all sequences and head groups
     uint64_t blocks;      // thread blocks that get work
     uint32_t head_groups; // groups of `heads_per_box` KV heads
-    uint32_t cells;       // per unit
-    uint32_t *cuts;       // counts the split sequences
+    uint32_t cells;       // cells per work unit
+    uint32_t *cuts;       // counts the sequences that are split over thread blocks
 
     __device__ __forceinline__ uint32_t begin_of(uint64_t block) const { return uint32_t(block * total / blocks); }
     __device__ __forceinline__ uint32_t block_of(uint64_t unit) const { return uint32_t(((unit + 1) * blocks - 1) / total); }
 
-    // Binary search for the sequence that contains `unit`.
+    // Binary search for the sequence that contains work unit (KV tile) `unit`.
     __device__ __forceinline__ uint32_t seq_of(uint32_t unit) const {
         uint32_t low = 0, high = seqs;
         while (high - low > 1) {
@@ -87,7 +87,7 @@ struct Partition {
         return low;
     }
 
-    // Writes items[at]: the item of thread block `block` that starts at `unit`.
+    // Writes items[at]: the work item of thread block `block` that starts at work unit `unit`.
     __device__ __forceinline__ void write(uint32_t at, uint32_t unit, uint32_t block) const {
         const uint32_t s = seq_of(unit);
         const Seq seq = p.seqs[s];
@@ -188,7 +188,7 @@ extern "C" __global__ void __launch_bounds__(1024, 1) decode_plan(const __grid_c
         else
             items[block] = {}; // columns = 0: no work
     }
-    // The remaining items start where a (sequence, head group) starts inside a thread block's range.
+    // The remaining work items start where a (sequence, head group) starts inside a thread block's range of KV tiles.
     for (uint32_t i = threadIdx.x; i < seqs * head_groups; i += THREADS) {
         const uint32_t s = i / head_groups, length = spans[s + 1].before - spans[s].before;
         const uint32_t unit = spans[s].before * head_groups + i % head_groups * length;

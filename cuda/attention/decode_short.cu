@@ -22,8 +22,8 @@ constexpr uint32_t INVALID = ~0u;
 
 // G: query heads per KV head, rounded up to a power of two.
 template <uint32_t D, uint32_t G> struct Shared {
-    // Queries, prescaled so that a softmax weight is exp2(score). Once the whole cluster has computed its scores, this
-    // is reused for partial outputs: [splits][this thread block's slice].
+    // Queries, prescaled so that a softmax weight is exp2(score). Once the whole cluster has computed its scores, the
+    // array is reused for partial outputs: [splits][this thread block's slice].
     alignas(16) float q[G * D];
     alignas(16) float new_key[D];
     alignas(16) float new_value[D];
@@ -71,7 +71,7 @@ __device__ __forceinline__ void rope_head(const DecodeShort &p, const T *from, c
     }
 }
 
-// Prefetches a row of the pool into L2.
+// Prefetches one key or value of the KV pool into L2.
 template <uint32_t D> __device__ __forceinline__ void prefetch_row(const void *row) {
 #pragma unroll
     for (uint32_t byte = 0; byte < D * 2; byte += 128) {
@@ -117,7 +117,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
     extern __shared__ __align__(16) float dynamic[];
     // Scores, later softmax weights, of the cached tokens followed by the new token.
     float (*const score)[G] = reinterpret_cast<float (*)[G]>(dynamic);
-    uint32_t *const pool_row = reinterpret_cast<uint32_t *>(score + p.tokens + 1); // of each token's key
+    uint32_t *const pool_row = reinterpret_cast<uint32_t *>(score + p.tokens + 1); // pool row of each token's key
     pdl_launch_dependents();
     const uint32_t splits = cluster_blocks(), rank = cluster_rank(), kv_head = blockIdx.x / splits, row = blockIdx.y;
     // No kernel writes the step's metadata, so it can be read before `pdl_wait`.
@@ -204,7 +204,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
     }
     __syncthreads();
 
-    // Scores.
+    // Attention scores of the cached keys.
     {
         float4 q[G];
 #pragma unroll
@@ -271,7 +271,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
     }
     __syncthreads();
 
-    // Values.
+    // Sum of the values, weighted by the softmax.
     float4 o[G] = {};
     const auto add = [&](uint32_t t, float4 v) {
 #pragma unroll
@@ -304,7 +304,7 @@ template <class T, uint32_t D, uint32_t G> __device__ __forceinline__ void decod
         }
     }
 
-    // Send each partial output to the thread block that owns its slice.
+    // Send each partial attention output to the thread block of the cluster that writes that slice of the output.
     cluster_wait();
     float *const sums = shared.q; // the whole cluster is done with the queries
     const uint32_t slice = G * D / splits;

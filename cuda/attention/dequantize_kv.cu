@@ -31,5 +31,5 @@ __device__ __forceinline__ void widen_pages(const DequantizeKv &p) {
 
 } // namespace distkv
 
-// Pages along x, sequences along y.
+// Grid: KV pages along x, sequences along y.
 DISTKV_KERNELS(widen_pages, DequantizeKv, 256)

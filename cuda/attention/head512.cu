@@ -3,8 +3,8 @@
 // 16 keys; for P V each of the eight warps computes 64 output columns. Loading V overlaps Q K^T, and loading the next K
 // overlaps P V.
 //
-// Decode uses split-KV: the keys are divided into `shares`, one thread block each. attention_wide_join merges the parts
-// in a fixed order, so results are bit-reproducible.
+// Decode uses split-KV: the keys are divided into `shares`, one thread block each. attention_wide_join merges the
+// partials in a fixed order, so results are bit-reproducible.
 #include "driver/e4m3.cuh"
 #include "driver/mma.cuh"
 #include "attention/paged_kv.cuh"
@@ -22,19 +22,19 @@ constexpr uint32_t WIDE_UNITS = WIDE_D / 8; // 16-byte units per row
 constexpr uint32_t WIDE_PITCH = (WIDE_UNITS | 1) * 16;
 constexpr uint32_t WEIGHT_PITCH = (WIDE_KEYS / 8 | 1) * 16;
 constexpr uint32_t NO_KEY = 0xffffffff;
-// Floats per split-KV part: o of 16 packed rows, then a maximum and a sum for each.
+// Floats per split-KV partial: o of 16 (row, query head) pairs, then a softmax maximum and sum for each.
 constexpr uint32_t PART_FLOATS = DECODE_TILE * (WIDE_D + 2);
 
 // Static shared memory; the tiles are in dynamic shared memory.
 template <uint32_t ROWS> struct WideState {
     float top[2][ROWS];         // largest score in each half of the key tile
     float sum[2][ROWS];         // softmax sums, written after the last tile
-    float factor[ROWS];         // rescales the accumulators for this tile
+    float factor[ROWS];         // softmax rescale factor of the accumulators for this key tile
     uint32_t row[2][WIDE_KEYS]; // each key's row in the pool, or NO_KEY
     uint32_t position[2][WIDE_KEYS];
 };
 
-// A thread block's work: packed rows of one sequence and KV head, and a range of key tiles.
+// A thread block's work: packed rows ((row, query head) pairs) of one sequence and KV head, and a range of key tiles.
 struct WideWork {
     Seq seq;
     uint32_t packed, packed_rows, kv_head, group;
@@ -79,7 +79,7 @@ __device__ __forceinline__ void attend_wide(const AttentionHead512 &p, const Wid
     };
     // Loads a tile's keys (`row_offset` = 0) or values (`row_offset` = pool rows from a key to its value).
     const auto load = [&](uint32_t t, uint32_t to, uint32_t row_offset) {
-        constexpr uint32_t UNIT_ELEMENTS = sizeof(K) == 1 ? 16 : 8; // elements
+        constexpr uint32_t UNIT_ELEMENTS = sizeof(K) == 1 ? 16 : 8; // elements per 16-byte load
         constexpr uint32_t UNITS = WIDE_D / UNIT_ELEMENTS;
 #pragma unroll 4
         for (uint32_t i = thread; i < WIDE_KEYS * UNITS; i += WIDE_THREADS) {
@@ -216,7 +216,7 @@ __device__ __forceinline__ void attend_wide(const AttentionHead512 &p, const Wid
         sum0 = quad_reduce(sum0, add), sum1 = quad_reduce(sum1, add);
         if (lane % 4 == 0) {
             state.sum[half][m0] = sum0, state.sum[half][m1] = sum1;
-            // Both halves hold the same maximum.
+            // The warps of both halves of the key tile hold the same running maximum.
             state.top[half][m0] = max0, state.top[half][m1] = max1;
         }
     }
@@ -238,7 +238,7 @@ __device__ __forceinline__ void attend_wide(const AttentionHead512 &p, const Wid
     }
 }
 
-// Normalizes and stores two columns of a packed row, and its lse.
+// Normalizes and stores two output elements of (row, query head) pair `m`, and its lse.
 template <class T>
 __device__ __forceinline__ void finish_wide(const AttentionHead512 &p, const WideWork &work, uint32_t m, float max, float sum,
                                             uint32_t column, const float (&pair)[2]) {
@@ -292,7 +292,7 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
         return;
     }
     work.packed = (blockIdx.x - before) * 64;
-    // Pages are sorted, so no more than this many start at or before the last row's position.
+    // Pages are sorted by position, which bounds the number of pages that the tile's last query row can see.
     const uint32_t last = work.seq.position + (min(work.packed + 64, work.packed_rows) - 1) / work.group;
     const uint32_t pages = min(work.seq.pages, last / p.block_tokens + 1);
     work.end = (pages * p.block_tokens + WIDE_KEYS - 1) / WIDE_KEYS;

@@ -15,7 +15,7 @@ constexpr float LN_2 = 0.6931471805599453f;
 // Initial running maximum. Finite, so that subtracting two maxima never gives NaN.
 constexpr float NO_SCORE = -1.0e30f;
 
-// Converts a base-2 maximum and the sum of exp2(score - max) to a natural lse; -inf for a part without keys.
+// Converts a base-2 maximum and the sum of exp2(score - max) to a natural log-sum-exp; -inf if there were no keys.
 __device__ __forceinline__ float natural_lse(float max2, float sum) {
     return sum > 0.0f ? (max2 + log2f(sum)) * LN_2 : -INFINITY;
 }

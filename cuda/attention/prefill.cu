@@ -72,7 +72,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
     const uint32_t items = header->tiles * p.kv_heads;
 
     while (true) {
-        __syncthreads(); // all threads are done with `claimed` and the previous item's shared memory
+        __syncthreads(); // all threads are done with `claimed` and the previous work item's shared memory
         if (thread == 0) {
             claimed = atomicAdd(&header->next, 1);
         }
@@ -161,7 +161,7 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
         load(tile.begin);
         look_up(tile.begin + 1);
 
-        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16.
+        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16 query rows.
         const uint32_t m0 = packed + warp * 16 + lane / 4;
         const uint32_t row0 = seq.position + m0 / group;
         const uint32_t row1 = seq.position + (m0 + 8) / group;

@@ -6,8 +6,8 @@ namespace {
 
 constexpr uint32_t THREADS = 1024;
 constexpr uint32_t BUCKETS = 1024;
-// The KV of a section of heads should stay in L2 while a sequence's tiles pass over it. Supported GPUs have 40 to 60 MB
-// of L2; the remainder is left for queries and outputs.
+// KV heads are processed in groups (*sections*) whose KV should stay in L2 while a sequence's query tiles read it.
+// Supported GPUs have 40 to 60 MB of L2; the remainder is left for queries and outputs.
 constexpr uint64_t SECTION_BYTES = 32u << 20;
 
 // Binary search for the first page that satisfies the monotonic `pred`. `guess` is the result if all pages are full and
@@ -35,7 +35,7 @@ __device__ uint32_t first_page(const Page *pages, uint32_t count, uint32_t guess
     return low;
 }
 
-// Finds the range of key tiles visible to the `tile_rows` packed rows of `tile`.
+// Finds the range of key tiles visible to query tile `tile` of sequence `index`.
 __device__ PrefillTile plan_tile(const PrefillPlan &p, uint32_t index, uint32_t tile) {
     const Seq seq = p.seqs[index];
     const Page *pages = p.pages + seq.page;
@@ -119,7 +119,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
     }
     __syncthreads();
 
-    // THREADS sequences per wave: a scan gives each sequence its first tile, then all threads share the wave's tiles.
+    // THREADS sequences per wave: a prefix sum gives each its first query tile, then all threads share the tiles.
     __shared__ uint32_t starts[THREADS];
     uint32_t tiles = 0;
     uint32_t max_length = 1;
@@ -165,7 +165,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) prefill_plan(const __grid_
     }
     __syncthreads();
 
-    // Counting sort by key range, longest first.
+    // Counting sort of the query tiles by the length of their key range, longest first.
     const auto bucket = [&](const PrefillTile &tile) {
         return (BUCKETS - 1) - uint32_t(uint64_t(tile.end - tile.begin) * (BUCKETS - 1) / longest);
     };

@@ -12,18 +12,18 @@ namespace distkv {
 // A query tile. A work item is a (tile, KV head) pair.
 struct PrefillTile {
     uint32_t seq;   // index in Seq[]
-    uint32_t tile;  // starts at packed row tile * tile_rows
+    uint32_t tile;  // starts at (row, query head) pair tile * tile_rows
     uint32_t begin; // first key tile visible to any of its rows
     uint32_t end;   // one past the last; end <= begin: no key is visible
 };
 
-// Header of the plan in device memory. It is followed by PrefillTile[capacity] in execution order, then by as many
-// again as scratch.
+// Header of the prefill attention plan in device memory. It is followed by PrefillTile[capacity] in execution order,
+// then by a scratch array of the same size.
 struct PrefillHeader {
     uint32_t next;          // next work item to claim; 0 between launches
     uint32_t done;          // thread blocks that ran out of work; 0 between launches
     uint32_t tiles;         // tiles in use
-    uint32_t section_heads; // KV heads per section, chosen so that their KV stays in L2
+    uint32_t section_heads; // KV heads processed together, few enough that their KV stays in L2
     uint32_t reserved[4];
 };
 
@@ -35,7 +35,7 @@ __device__ __forceinline__ PrefillTile *plan_tiles(uint32_t *plan) {
     return reinterpret_cast<PrefillTile *>(plan + sizeof(PrefillHeader) / 4);
 }
 
-// Decodes work item `index`. Items are ordered by section of KV heads, and within a section longest tile first.
+// Maps work item `index` to its query tile and KV head. Order: by group of `section_heads`, then longest tile first.
 __device__ __forceinline__ void
 plan_work_item(const PrefillHeader &header, uint32_t index, uint32_t kv_heads, uint32_t &tile, uint32_t &head) {
     const uint32_t section = index / (header.section_heads * header.tiles);
@@ -46,8 +46,8 @@ plan_work_item(const PrefillHeader &header, uint32_t index, uint32_t kv_heads, u
     head = first + rest % heads;
 }
 
-// Resets the counters for the next launch. One thread per thread block calls this once, after claiming an index past
-// the last item; the last caller knows that no claims remain.
+// Resets the plan's work counters for the next launch. One thread per thread block calls this once, after claiming an
+// index past the last work item, so no claim can follow the last call.
 __device__ __forceinline__ void plan_finish(PrefillHeader *header) {
     if (atomicAdd(&header->done, 1) == gridDim.x - 1) {
         header->done = 0;

@@ -16,11 +16,11 @@ template <uint32_t D> struct Shape {
     static constexpr uint32_t CONSUMERS = D <= 64 ? 3 : 2;
     static constexpr uint32_t THREADS = (CONSUMERS + 1) * 128;
     static constexpr uint32_t REGISTERS = CONSUMERS == 3 ? 152 : 224;    // per consumer thread; producers get 56
-    static constexpr uint32_t ROWS = CONSUMERS * 64;                     // packed rows per tile
+    static constexpr uint32_t ROWS = CONSUMERS * 64;                     // (row, query head) pairs per tile
     static constexpr uint32_t KEYS = D <= 64 ? 96 : D <= 128 ? 128 : 64; // keys per tile
     static constexpr uint32_t STAGES = D <= 64 ? 4 : 2;                  // pipeline depth for keys, and for values
     // Queries are kept in registers where they fit and this was measured to help (3% at head_dim 128): wgmma then reads
-    // a third less shared memory, and the query slot is released at once.
+    // a third less shared memory, and the queries' shared-memory buffer is released at once.
     static constexpr bool Q_IN_REGISTERS = D <= 128;
     static constexpr uint32_t QUERIES = D <= 64 ? 2 : 1; // pipeline depth for queries
     // Shared memory holds columns of 64 elements with 128-byte swizzle; elements past D are never read. For keys and
@@ -38,10 +38,10 @@ template <uint32_t D> struct Shape {
 
 constexpr uint32_t INVALID = 0xffffffff;
 
-// A (query tile, KV head) pair, as warp 0 publishes it to the other warps.
+// A (query tile, KV head) pair, which producer warp 0 publishes to the other warps.
 struct WorkItem {
     Seq seq;         // rows == INVALID: no work is left
-    uint32_t packed; // first packed row of the tile
+    uint32_t packed; // first (row, query head) pair of the query tile
     uint32_t head;   // KV head
     uint32_t begin;  // range of key tiles
     uint32_t end;
@@ -118,7 +118,7 @@ template <uint32_t D> struct Boxes {
         return box;
     }
 
-    // Total bytes of all lanes' boxes.
+    // Total bytes of the TMA boxes that the warp's lanes load for a key tile.
     __device__ __forceinline__ uint32_t bytes(const Box &box) const {
         return (__popc(__ballot_sync(0xffffffff, box.keys > 0)) << shift) * Shape<D>::COLUMNS * 128;
     }
@@ -166,7 +166,7 @@ __device__ __forceinline__ void produce_keys(const Prefill &p, const void *map, 
         }
 
         mbarrier_wait(shared_address(&control.item_empty[item_state.slot]), item_state.parity ^ 1);
-        __syncwarp(); // a lane that missed this phase before the slot was refilled and released would hang
+        __syncwarp(); // a lane that missed this mbarrier phase would hang once the pipeline slot is reused
         if (lane == 0) {
             control.item[item_state.slot] = item;
             mbarrier_arrive(shared_address(&control.item_full[item_state.slot]));
@@ -182,7 +182,7 @@ __device__ __forceinline__ void produce_keys(const Prefill &p, const void *map, 
             const uint32_t before = __shfl_up_sync(0xffffffff, box.keys, 1);
             const uint32_t keys = __reduce_add_sync(0xffffffff, box.keys);
             const uint32_t bytes = boxes.bytes(box);
-            // A RUN has consecutive positions, with keys missing only at the end.
+            // Mask::RUN applies if the tile's keys have consecutive positions, with keys missing only at the end.
             const bool breaks = lane == 0 ? box.keys == 0
                                           : box.keys > 0 && (before != boxes.keys ||
                                                              box.position != position + (lane << boxes.shift));
@@ -261,7 +261,7 @@ produce_values(const Prefill &p, const void *map, Control<D> &control, uint32_t 
             __syncwarp();
             boxes.copy(box, map, box.row + p.kv_heads * p.block_tokens, to, partial ? patch : full);
             if (partial) {
-                // Rows past a page's tokens may hold NaN, which a weight of 0 would not cancel, so zero them.
+                // V rows past a page's tokens may hold NaN, which a softmax weight of 0 would not cancel: zero them.
                 mbarrier_wait(patch, patches++ & 1);
                 for (uint32_t i = lane; i < S::KEYS; i += 32) {
                     const uint32_t count = __shfl_sync(0xffffffff, box.keys, i >> boxes.shift);

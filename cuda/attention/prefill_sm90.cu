@@ -60,7 +60,7 @@ consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
     WorkItem item;
     while (take_item<D>(control, item_state, item)) {
         const uint32_t tiles = item.end - item.begin;
-        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16.
+        // This thread holds rows lane / 4 and lane / 4 + 8 of the warp's 16 query rows.
         const uint32_t m0 = item.packed + (threadIdx.x / 32 - 4) * 16 + lane / 4;
         const uint32_t position0 = item.seq.position + m0 / group;
         const uint32_t position1 = item.seq.position + (m0 + 8) / group;
@@ -135,7 +135,7 @@ consume(const Prefill &p, Control<D> &control, uint32_t queries_at, uint32_t key
                 }
             }
         };
-        // Turns scores into softmax weights, rescaling lazily.
+        // Turns scores into softmax weights. The running maximum moves only by more than RESCALE_THRESHOLD.
         const auto online_softmax = [&] {
             float top0 = s[0], top1 = s[2];
 #pragma unroll
@@ -311,7 +311,7 @@ template <class T, uint32_t D> __device__ __forceinline__ void prefill(const Pre
     using S = Shape<D>;
     extern __shared__ uint8_t memory[];
     __shared__ Control<D> control;
-    // The swizzle requires 1024-byte alignment.
+    // TMA's shared-memory swizzle requires 1024-byte alignment.
     const uint32_t queries_at = (shared_address(memory) + 1023) & ~1023u;
     const uint32_t keys_at = queries_at + S::QUERIES * S::QUERY_BYTES;
     const uint32_t values_at = keys_at + S::STAGES * S::KEY_BYTES;

@@ -87,7 +87,7 @@ struct Pairs {
     }
 };
 
-// Loads both W-element vectors of `at`.
+// Loads the two W-element vectors that form the rotary pairs `at`.
 template <uint32_t W, class T>
 __device__ __forceinline__ void load_pairs(const T *from, const Pairs<W> &at, float (&x)[2 * W]) {
     float a[W], b[W];
@@ -100,8 +100,8 @@ __device__ __forceinline__ void load_pairs(const T *from, const Pairs<W> &at, fl
     }
 }
 
-// `lanes` lanes process a head, each N * W pairs, and reuse their cos and sin for every head. Thread blocks along y
-// share a row's heads.
+// `lanes` warp lanes process a head, each N * W rotary pairs, and reuse their cos and sin for every head. Thread blocks
+// along y share a row's heads.
 template <uint32_t W, uint32_t N, class T>
 __device__ __forceinline__ void rope_append_heads(const RopeAppend &p, uint32_t lanes) {
     // Lets the attention kernel start loading keys of earlier steps. No kernel writes the `Step`, so the row count can
@@ -216,9 +216,9 @@ __device__ __forceinline__ void rope_append(const RopeAppend &p) {
 
 } // namespace distkv
 
-// Any grid.
+// Works with any grid size.
 extern "C" __global__ void __launch_bounds__(256) rope_table(const __grid_constant__ distkv::RopeTable p) {
     distkv::rope_table(p);
 }
-// Rows along x, a row's heads along y.
+// Grid: rows along x, a row's heads along y.
 DISTKV_KERNELS(rope_append, RopeAppend, 256)

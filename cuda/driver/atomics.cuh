@@ -12,14 +12,14 @@ __device__ __forceinline__ uint32_t load_relaxed(const uint32_t *from) {
     return v;
 }
 
-// Acquire load: stores that the writer fenced before writing this word are visible afterwards.
+// Acquire load: stores that the writer fenced before writing `*from` are visible afterwards.
 __device__ __forceinline__ uint32_t load_acquire(const uint32_t *from) {
     uint32_t v;
     asm volatile("ld.acquire.gpu.global.u32 %0, [%1];" : "=r"(v) : "l"(from) : "memory");
     return v;
 }
 
-// The two words are not read atomically as a pair.
+// Loads two floats; the pair is not read atomically.
 __device__ __forceinline__ float2 load_relaxed_2(const float *from) {
     float2 v;
     asm volatile("ld.relaxed.gpu.global.v2.b32 {%0, %1}, [%2];" : "=f"(v.x), "=f"(v.y) : "l"(from) : "memory");

@@ -46,18 +46,18 @@ __device__ __forceinline__ void mbarrier_arrive(uint32_t barrier) {
 }
 
 #if __CUDA_ARCH__ >= 900
-// Arrives, and keeps the phase open until `bytes` more bytes have been copied in.
+// Arrives at the mbarrier, and keeps its phase open until TMA has copied in `bytes` more bytes.
 __device__ __forceinline__ void mbarrier_expect_tx(uint32_t barrier, uint32_t bytes) {
     asm volatile("mbarrier.arrive.expect_tx.shared::cta.b64 _, [%0], %1;" ::"r"(barrier), "r"(bytes) : "memory");
 }
 #endif
 
-// Arrives once all `cp_async_16` copies that this thread has issued are complete.
+// Arrives at the mbarrier once all `cp_async_16` copies that this thread has issued are complete.
 __device__ __forceinline__ void mbarrier_arrive_cp_async(uint32_t barrier) {
     asm volatile("cp.async.mbarrier.arrive.noinc.shared::cta.b64 [%0];" ::"r"(barrier) : "memory");
 }
 
-// Waits until the phase with this parity has completed.
+// Waits until the mbarrier's phase with this parity has completed.
 __device__ __forceinline__ void mbarrier_wait(uint32_t barrier, uint32_t parity) {
 #if __CUDA_ARCH__ >= 900
     asm volatile("{\n\t.reg .pred done;\n\t"
@@ -77,7 +77,7 @@ __device__ __forceinline__ void mbarrier_wait(uint32_t barrier, uint32_t parity)
 }
 
 #if __CUDA_ARCH__ >= 900
-// Returns whether the phase with this parity has completed, after waiting up to about `nanoseconds`.
+// Returns whether the mbarrier's phase with this parity has completed, after waiting up to about `nanoseconds`.
 __device__ __forceinline__ bool mbarrier_try_wait(uint32_t barrier, uint32_t parity, uint32_t nanoseconds) {
     uint32_t done;
     asm volatile("{\n\t.reg .pred done;\n\t"

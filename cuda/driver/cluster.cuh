@@ -1,7 +1,6 @@
 // Thread block clusters and distributed shared memory (DSMEM). Before Hopper a cluster is a single thread block.
 //
-// A thread block must not read a peer's shared memory before a `cluster_sync`, nor exit while a peer may still read its
-// own.
+// A thread block must not read a peer's shared memory before a `cluster_sync`, nor exit while a peer may read from it.
 #pragma once
 #include "driver/shared_memory.cuh"
 
@@ -27,7 +26,7 @@ __device__ __forceinline__ uint32_t cluster_blocks() {
 #endif
 }
 
-// Non-volatile variants, which the compiler may rematerialize instead of keeping the value in a register.
+// `cluster_rank` and `cluster_blocks` without `volatile`: the compiler may reread them instead of using a register.
 __device__ __forceinline__ uint32_t cluster_rank_remat() {
     uint32_t rank;
     asm("mov.u32 %0, %%cluster_ctarank;" : "=r"(rank));

@@ -11,10 +11,10 @@ struct E4m3 {
     uint8_t bits;
 };
 
-// Rounds to nearest even and saturates at 448.
+// Converts to FP8 E4M3, rounding to nearest even and saturating at 448.
 __device__ __forceinline__ E4m3 to_e4m3(float x) { return {__nv_cvt_float_to_fp8(x, __NV_SATFINITE, __NV_E4M3)}; }
 
-// Exact. The NaN encodings become +-480.
+// Exact conversion from FP8 E4M3, except that the NaN encodings become +-480.
 __device__ __forceinline__ float to_float(E4m3 x) {
     return __uint_as_float(uint32_t(x.bits & 0x80) << 24 | uint32_t(x.bits & 0x7f) << 20) * 0x1p120f;
 }

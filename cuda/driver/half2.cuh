@@ -20,7 +20,7 @@ __device__ __forceinline__ uint32_t masked_or(uint32_t word, uint32_t mask, uint
     return result;
 }
 
-// Duplicates one half into both. Free: packed instructions can swizzle their operands.
+// Duplicates one 16-bit half of `word` into both halves. Costs nothing: packed instructions can swizzle their operands.
 template <class T> __device__ __forceinline__ uint32_t broadcast_low(uint32_t word) {
     return as_word(typename Pair16<T>::Type(as_pair<T>(word).x, as_pair<T>(word).x));
 }

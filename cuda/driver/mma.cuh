@@ -6,7 +6,7 @@
 
 namespace distkv {
 
-// Rounded to nearest even, `low` in the lower half.
+// Packs two floats as a pair of T, rounded to nearest even, with `low` in the lower 16 bits.
 template <class T> __device__ __forceinline__ uint32_t pack(float low, float high) {
     if constexpr (__is_same(T, __half)) {
         const __half2 two = __floats2half2_rn(low, high);
@@ -34,7 +34,7 @@ __device__ __forceinline__ void cp_async_16_zfill(bool use, uint32_t to, const v
 
 __device__ __forceinline__ void cp_async_commit() { asm volatile("cp.async.commit_group;" ::: "memory"); }
 
-// Waits until at most `PENDING` committed groups of this thread are in flight.
+// Waits until at most `PENDING` committed cp.async groups of this thread are in flight.
 template <uint32_t PENDING> __device__ __forceinline__ void cp_async_wait() {
     asm volatile("cp.async.wait_group %0;" ::"n"(PENDING) : "memory");
 }

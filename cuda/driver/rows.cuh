@@ -19,8 +19,8 @@ __device__ __forceinline__ void begin_kernel() {
     pdl_launch_dependents();
 }
 
-// Loads a count from the `Step`. No kernel writes a `Step`, so the load may be issued before `pdl_wait`. It goes
-// through the L1 cache, because at L2 all warps of the grid would queue for the same word.
+// Loads a row count from the `Step`. No kernel writes a `Step`, so the load may be issued before `pdl_wait`. It goes
+// through the L1 cache, because at L2 all warps of the grid would queue for the same address.
 __device__ __forceinline__ uint32_t load_count(const uint32_t *rows) {
     uint32_t count;
     asm volatile("ld.global.ca.u32 %0, [%1];" : "=r"(count) : "l"(rows) : "memory");
@@ -38,7 +38,7 @@ __device__ __forceinline__ float to_float(float x) { return x; }
 __device__ __forceinline__ float to_float(__nv_bfloat16 x) { return __bfloat162float(x); }
 __device__ __forceinline__ float to_float(__half x) { return __half2float(x); }
 
-// Rounded to nearest even.
+// Converts to T, rounding to nearest even.
 template <class T>
 __device__ __forceinline__ T from_float(float x);
 template <>
@@ -82,7 +82,7 @@ __device__ __forceinline__ void store(T *to, const float (&from)[N]) {
     *reinterpret_cast<Vec<T, N> *>(to) = vec;
 }
 
-// Prefetches a 128-byte line into the L2 cache.
+// Prefetches a 128-byte cache line into L2.
 __device__ __forceinline__ void prefetch_l2(const void *at) { asm volatile("prefetch.global.L2 [%0];" ::"l"(at) : "memory"); }
 
 // Sums over groups of `lanes` consecutive lanes (a power of two). All 32 lanes must call it.

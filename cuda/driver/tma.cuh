@@ -12,14 +12,14 @@ namespace distkv {
 constexpr uint64_t EVICT_FIRST = 0x12f0000000000000; // the value of createpolicy.fractional.L2::evict_first
 constexpr uint64_t EVICT_NORMAL = 0x1000000000000000;
 
-// Loads the box at (a, b).
+// Loads the tensor map's box at coordinates (a, b) into shared memory.
 __device__ __forceinline__ void tma_load_2d_cached(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes [%0], [%1, {%2, %3}], [%4];" ::"r"(to),
                  "l"(map), "r"(a), "r"(b), "r"(barrier)
                  : "memory");
 }
 
-// Loads the box at (a, b) with the L2 policy `evict`.
+// Loads the tensor map's box at coordinates (a, b) with the L2 policy `evict`.
 __device__ __forceinline__ void tma_load_2d(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t evict) {
     asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes.L2::cache_hint "
                  "[%0], [%1, {%2, %3}], [%4], %5;" ::"r"(to),
@@ -27,7 +27,7 @@ __device__ __forceinline__ void tma_load_2d(uint32_t to, const CUtensorMap *map,
                  : "memory");
 }
 
-// Multicasts the box to the same address and mbarrier in both thread blocks of a cluster.
+// Multicasts a TMA box to the same shared-memory address and mbarrier in both thread blocks of a cluster.
 __device__ __forceinline__ void tma_load_2d_multicast(uint32_t to, const CUtensorMap *map, uint32_t a, uint32_t b, uint32_t barrier, uint64_t evict) {
     asm volatile("cp.async.bulk.tensor.2d.shared::cluster.global.mbarrier::complete_tx::bytes.multicast::cluster.L2::cache_hint "
                  "[%0], [%1, {%2, %3}], [%4], %5, %6;" ::"r"(to),
@@ -35,7 +35,7 @@ __device__ __forceinline__ void tma_load_2d_multicast(uint32_t to, const CUtenso
                  : "memory");
 }
 
-// Loads the box at (0, b, c).
+// Loads the tensor map's box at coordinates (0, b, c).
 __device__ __forceinline__ void tma_load_3d(uint32_t to, const CUtensorMap *map, uint32_t b, uint32_t c, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.3d.shared::cluster.global.mbarrier::complete_tx::bytes.L2::cache_hint "
                  "[%0], [%1, {0, %2, %3}], [%4], %5;" ::"r"(to),
@@ -49,7 +49,7 @@ __device__ __forceinline__ void tma_load_3d_cached(uint32_t to, const CUtensorMa
                  : "memory");
 }
 
-// Loads the box at (0, 0, 0, d).
+// Loads the tensor map's box at coordinates (0, 0, 0, d).
 __device__ __forceinline__ void tma_load_4d(uint32_t to, const void *map, uint32_t d, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.4d.shared::cluster.global.mbarrier::complete_tx::bytes.L2::cache_hint "
                  "[%0], [%1, {%2, %2, %2, %3}], [%4], %5;" ::"r"(to),
@@ -57,7 +57,7 @@ __device__ __forceinline__ void tma_load_4d(uint32_t to, const void *map, uint32
                  : "memory");
 }
 
-// Loads the box at (a, 0, 0, d).
+// Loads the tensor map's box at coordinates (a, 0, 0, d).
 __device__ __forceinline__ void tma_load_4d_cached(uint32_t to, const void *map, uint32_t a, uint32_t d, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.4d.shared::cluster.global.mbarrier::complete_tx::bytes [%0], "
                  "[%1, {%3, %5, %5, %4}], [%2];" ::"r"(to),
@@ -65,7 +65,7 @@ __device__ __forceinline__ void tma_load_4d_cached(uint32_t to, const void *map,
                  : "memory");
 }
 
-// Loads the box at (0, 0, 0, d, e).
+// Loads the tensor map's box at coordinates (0, 0, 0, d, e).
 __device__ __forceinline__ void tma_load_5d(uint32_t to, const CUtensorMap *map, uint32_t d, uint32_t e, uint32_t barrier) {
     asm volatile("cp.async.bulk.tensor.5d.shared::cluster.global.mbarrier::complete_tx::bytes.L2::cache_hint "
                  "[%0], [%1, {0, 0, 0, %2, %3}], [%4], %5;" ::"r"(to),
@@ -80,7 +80,7 @@ __device__ __forceinline__ void tma_load_bulk(uint32_t to, const void *from, uin
                  : "memory");
 }
 
-// Prefetches the box of `tma_load_3d` (below: of `tma_load_5d`) into L2.
+// Prefetches into L2 the data that `tma_load_3d` (below: `tma_load_5d`) would load.
 __device__ __forceinline__ void tma_prefetch_3d(const CUtensorMap *map, uint32_t b, uint32_t c) {
     asm volatile("cp.async.bulk.prefetch.tensor.3d.L2.global.tile [%0, {0, %1, %2}];" ::"l"(map), "r"(b), "r"(c) : "memory");
 }

@@ -1,31 +1,31 @@
-// Gates. A gate is a word in memory on which a stream waits until another stream, a peer GPU or the host sets it.
+// A gate is a 32-bit flag in memory on which a stream waits until another stream, a peer GPU or the host sets it.
 //
-// Stream memory operations can also wait on and write a word, but on an H200 each takes about 2 us longer than a warp
+// Stream memory operations can also wait on and write a flag, but on an H200 each takes about 2 us longer than a warp
 // that polls or stores.
 //
 // Launch: one thread, with programmatic dependent launch.
 #include "driver/rows.cuh"
 
-// Opens the gate once all earlier work of this stream is complete.
+// Sets the flag `p.gate`, on which another stream waits, once all earlier work of this stream is complete.
 extern "C" __global__ void __launch_bounds__(32) open_gate(const __grid_constant__ distkv::OpenGate p) {
     distkv::begin_kernel();
     if (p.closes_first) {
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
-    // Release: a reader that sees the gate open also sees the stores of the preceding kernels.
+    // Release: a reader that sees the flag set also sees the stores of the preceding kernels.
     __nv_atomic_store_n(p.gate, 1u, __NV_ATOMIC_RELEASE, __NV_THREAD_SCOPE_SYSTEM);
     if (!p.closes_first) {
         *static_cast<volatile uint32_t *>(p.passed) = 0;
     }
 }
 
-// Spins until the gate is open. The caller must ensure that it will be opened, by work that does not need this warp's
-// resources. The wait is a kernel of its own because spinning in the merge kernel starved a creditor's attention on the
-// same GPU of SMs: an exchange of 32 rows took 60 us longer on an H200.
+// Spins until the flag `p.gate` is set. The caller must ensure that it will be, by work that does not need this warp's
+// resources. The wait is a kernel of its own because spinning in the merge kernel took SMs from a creditor's attention
+// on the same GPU: an exchange of 32 rows took 60 us longer on an H200.
 extern "C" __global__ void __launch_bounds__(32) await_gate(const __grid_constant__ distkv::AwaitGate p) {
     distkv::pdl_wait();
     distkv::spin_on_gate(p.gate);
     distkv::pdl_launch_dependents();
-    // Acquire: later kernels see the stores made before the gate opened. Cheaper than a fence.
+    // Acquire: later kernels see the stores made before the flag was set. Cheaper than a fence.
     __nv_atomic_load_n(const_cast<uint32_t *>(p.gate), __NV_ATOMIC_ACQUIRE, __NV_THREAD_SCOPE_SYSTEM);
 }

@@ -1,4 +1,4 @@
-// Merges a creditor's partials into the debtor's (o, lse), in place.
+// Merges the attention partials of a creditor (a node that lends memory) into the local (o, lse), in place.
 //
 // Launch: any grid, 256 threads per block; a warp handles one (row, head) at a time. Merging with an empty partial
 // leaves the other one bit-identical.
@@ -24,14 +24,14 @@ __device__ __forceinline__ void merge(const Merge &p) {
     const auto row_of = [&](uint32_t i) { return i < count * p.heads ? p.rows[1 + i / p.heads] : 0; };
     uint32_t row = row_of(first);
     begin_kernel();
-    // Close the gate. The host reopens it only after receiving the next queries, which are sent after this kernel.
+    // Clear the ready flag. The host sets it again only after receiving the next queries, which follow this kernel.
     if (blockIdx.x == 0 && threadIdx.x == 0) {
         *static_cast<volatile uint32_t *>(p.gate) = 0;
         if (p.start_time)
             *static_cast<volatile uint32_t *>(p.start_time) = nanoseconds();
     }
     const T *const remote_o = static_cast<const T *>(p.remote_o);
-    // In the mailbox, lse follows all of o.
+    // In the creditor's reply, the lse values follow all of o.
     const float *const remote_lse = reinterpret_cast<const float *>(remote_o + uint64_t(count) * p.heads * p.head_dim);
     for (uint32_t i = first; i < count * p.heads; i += warps, row = row_of(i)) {
         const uint64_t at = uint64_t(row) * p.heads + i % p.heads;

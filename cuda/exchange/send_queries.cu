@@ -1,4 +1,5 @@
-// Packs the queries of selected rows into the mailbox for a creditor, then signals that they are ready.
+// Packs the queries of selected rows into the message buffer for a creditor (a node that lends memory), then signals
+// that they are ready.
 //
 // Launch: any grid, up to 1024 threads per block. A single thread block has the lowest latency.
 #include "driver/rows.cuh"

@@ -39,15 +39,15 @@ __device__ __forceinline__ uint32_t rows_of(const LinearArgs &a, uint32_t n) {
 
 // ---- Weight producer (one thread) ----
 
-// A stage is one TMA box; out-of-bounds elements are zeros and count toward its bytes. Each thread block paces its
-// loads to its fair share of the memory bandwidth. Without pacing, thread blocks in congested parts of the chip fall
-// behind and the whole grid waits for the slowest, and all other memory traffic queues behind the weights.
+// A pipeline stage is one TMA box; out-of-bounds elements are zeros and count toward its bytes. Each thread block paces
+// its weight loads to its fair share of the memory bandwidth. Without pacing, thread blocks in congested parts of the
+// chip fall behind and the whole grid waits for the slowest, and all other memory traffic queues behind the weights.
 //
 // While the pipeline is full (waiting for sums or for x), one more stage is prefetched into L2, which shortens a step
 // by 1%. Prefetching several stages gains nothing, because DRAM idles while they are read from L2; nor does prefetching
 // small stages.
-constexpr uint32_t PREFETCH_DELAY_NS = 320;     // prefetch once a stage is this overdue
-constexpr uint32_t MIN_PREFETCH_PAUSE_NS = 400; // no prefetch for stages that are due more often
+constexpr uint32_t PREFETCH_DELAY_NS = 320;     // prefetch once a pipeline stage's load is this overdue
+constexpr uint32_t MIN_PREFETCH_PAUSE_NS = 400; // no prefetch if paced loads are closer together than this
 
 template <class W, uint32_t M> __device__ __forceinline__ void produce_weights(const LinearArgs &a, const BlockContext &ctx) {
     const uint32_t stages = a.chain.stages;
@@ -109,13 +109,13 @@ __device__ __forceinline__ void produce_rows(const LinearArgs &a, const BlockCon
     const uint32_t half_index = relay_half_index(a.chain), stages = a.chain.stages;
     const RelayStart start(a.chain);
     __syncwarp();
-    named_arrive(INIT_BARRIER, (CONSUMERS + 2) * 32); // the relay counters have been read; this block may advance them
+    named_arrive(INIT_BARRIER, (CONSUMERS + 2) * 32); // the arrival counters are read; this block may advance them
     PipelineState c{0, 1};
     for (uint32_t n = 0; n < a.chain.count; n++) {
         const Linear &p = a.gemm[n];
         const CUtensorMap *map = n == 0 ? &a.x : &a.relayed[half_index][n - 1];
         const TileSchedule sched(p, ctx);
-        uint32_t until = 0; // K-tiles produced before the last wave; 0: all of x is known to be ready
+        uint32_t until = 0; // K-tiles of x that precede the previous GEMM's last wave; 0: all of x is ready
         if (n > 0 && sched.first < sched.tiles) {
             const TileSchedule before(a.gemm[n - 1], ctx);
             until = before.early(a.gemm[n - 1]) / ctx.span;
@@ -193,7 +193,7 @@ __device__ __forceinline__ void compute_rms_scales(const LinearArgs &a, const Bl
                 }
             }
         }
-        named_sync(SCALES_BARRIER, (CONSUMERS + 1) * 32); // hands the scales to the consumers before the next GEMM
+        named_sync(SCALES_BARRIER, (CONSUMERS + 1) * 32); // hands 1 / rms to the consumers before the next GEMM
     }
 }
 
@@ -209,7 +209,7 @@ __device__ __forceinline__ void store_sums(const float (&sums)[2][M / 2], const 
     const uint32_t source = deep ? rank * 2 + group : rank, first = deep ? 0 : group * 64;
     const uint32_t local = ctx.sums + source * (M / p.splits) * pitch + (shared ? 1 : 2) * (lane % 4) * pitch + (first + feature) * 4;
     const uint32_t remote = peer_address(local, ctx.rank ^ 1), barrier = peer_address(ctx.sums_full, ctx.rank ^ 1);
-    const uint32_t to_next = deep ? 256 : 512; // bytes between this warpgroup's brick pairs
+    const uint32_t to_next = deep ? 256 : 512; // bytes between this warpgroup's groups of 64 features
     // A lane's accumulators cover two consecutive rows in every group of 8.
     const uint32_t even = lane % 4 * 2;
 #pragma unroll
@@ -248,7 +248,7 @@ __device__ __forceinline__ void consume(const LinearArgs &a, const BlockContext 
     RelayCheck check{nullptr, 0, 0, 0};
     uint32_t exchanges = 0, releases = 0, acquires = 0; // split-K handshakes with the peer
     PipelineState c{0, 0};
-    named_sync(INIT_BARRIER, (CONSUMERS + 2) * 32); // the other warps have read the relay counters
+    named_sync(INIT_BARRIER, (CONSUMERS + 2) * 32); // the other warps have read the GEMM chain's arrival counters
     for (uint32_t n = 0; n < a.chain.count; n++) {
         const Linear &p = a.gemm[n];
         const TileSchedule sched(p, ctx);
@@ -274,8 +274,8 @@ __device__ __forceinline__ void consume(const LinearArgs &a, const BlockContext 
             const uint32_t unit = tile * p.tile_units;
             const uint32_t feature = feature_of(p, unit, lanes.quad);
             const EpilogueInputs prefetched(p, lanes.row, feature, lanes.row < rows && is_output(p, sched, lanes.quad, feature));
-            // Announces the bytes that the peer will send. With one row that can be 0, which completes the phase at
-            // once, so all threads must have waited for one tile's sums before the next tile's are announced.
+            // Tells the mbarrier how many bytes of split-K sums the peer will send. With one row that can be 0, which
+            // completes the phase at once, so all threads must have waited for one tile's sums before the next call.
             const auto expect_sums = [&] {
                 if (shared && thread == 0) {
                     mbarrier_expect_tx(ctx.sums_full, (rows + 1 - ctx.rank) / 2 * p.tile_units * UNIT * 4 * (p.depth > 1 ? 2 : 1));

@@ -25,7 +25,7 @@ __device__ __forceinline__ void store_4(void *to, uint64_t at, float4 y) {
     store(static_cast<T *>(to) + at, v);
 }
 
-// The relay buffers from which the next GEMM of the launch reads its input; null if the relay is not used.
+// The buffers from which the next GEMM of the launch reads its input; null if the launch passes rows with a fence.
 struct RelayOutput {
     void *x;        // T [M, in_features]
     float *squares; // [M, in_features / 32]
@@ -48,7 +48,7 @@ __device__ __forceinline__ float silu_times(float gate, float up) { return __fdi
 // Quads (groups of four output features) per row of a tile.
 __device__ __forceinline__ uint32_t quads_of(const Linear &p) { return p.tile_units * (p.epilogue == SWIGLU ? UNIT / 8 : UNIT / 4); }
 
-// First feature of `quad` in the tile that starts at `unit`.
+// First output feature of four-feature group `quad`, in the tile that starts at weight unit `unit`.
 __device__ __forceinline__ uint32_t feature_of(const Linear &p, uint32_t unit, uint32_t quad) {
     return unit * (p.epilogue == SWIGLU ? UNIT / 2 : UNIT) + quad * 4;
 }
@@ -57,13 +57,13 @@ __device__ __forceinline__ bool is_output(const Linear &p, const TileSchedule &s
     return quad < quads_of(p) && feature < (p.epilogue == SWIGLU ? sched.units * (UNIT / 2) : p.out_features);
 }
 
-// Maps a tile's outputs to lanes. With split-K each thread block takes every other row. A warp handles several rows at
-// once, and a lane one quad of one row. The map is known before the mainloop, so the epilogue's inputs can be
-// prefetched: any load issued after the mainloop would delay the whole grid.
+// Maps a tile's outputs to warp lanes. With split-K each thread block takes every other row. A warp handles several
+// rows at once, and a lane one quad (four features) of one row. The map is known before the mainloop, so the epilogue's
+// inputs can be prefetched: any load issued after the mainloop would delay the whole grid.
 struct EpilogueMap {
-    uint32_t row;   // in the first pass
+    uint32_t row;   // this lane's row in the first pass
     uint32_t step;  // rows between passes
-    uint32_t quad;  // index within the tile's row
+    uint32_t quad;  // this lane's group of four features within the tile's row
     uint32_t width; // lanes per row; rows with more quads take several iterations
     uint32_t first; // the warp's first row, which decides when its loop ends
 
@@ -79,7 +79,7 @@ struct EpilogueMap {
     }
 };
 
-// The epilogue's global-memory inputs for one quad.
+// The epilogue's global-memory inputs for four output features.
 struct EpilogueInputs {
     float4 bias, bias_up; // zeros without a bias
     float4 residual;      // ADD: the current value of the residual stream
@@ -105,7 +105,7 @@ struct EpilogueInputs {
     }
 };
 
-// Reduces one quad over the partial sums of all warpgroups and thread blocks, in a fixed order.
+// Reduces four output features over the partial sums of all warpgroups and thread blocks, in a fixed order.
 __device__ __forceinline__ float4 total(uint32_t from, uint32_t sources, uint32_t source) {
     float4 y = load_4(shared_floats(from));
 #pragma unroll 1
@@ -115,7 +115,7 @@ __device__ __forceinline__ float4 total(uint32_t from, uint32_t sources, uint32_
     return y;
 }
 
-// Runs the epilogue for this thread block's rows of a tile. `prefetched` holds the inputs of each lane's first quad.
+// Runs the epilogue for this thread block's rows of a tile. `prefetched`: the inputs of a lane's first four features.
 template <class T, uint32_t M, uint32_t END>
 __device__ __forceinline__ void run_epilogue(const Linear &p, const TileSchedule &sched, const BlockContext &ctx, uint32_t unit, uint32_t rows,
                                              const EpilogueMap &lanes, const EpilogueInputs &prefetched, const RelayOutput &relayed) {

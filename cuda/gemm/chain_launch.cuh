@@ -29,7 +29,7 @@ constexpr uint32_t MAX_GEMMS = 4;
 struct LinearArgs {
     CUtensorMap weights[MAX_GEMMS];
     CUtensorMap x;                         // input of the first GEMM
-    CUtensorMap relayed[2][MAX_GEMMS - 1]; // later inputs, per relay half; both halves are equal if fenced
+    CUtensorMap relayed[2][MAX_GEMMS - 1]; // inputs of later GEMMs, per half of `chain.relay`; equal if fenced
     Linear gemm[MAX_GEMMS];
     LinearChain chain;
     CUtensorMap qparams[MAX_GEMMS]; // scales and offsets of quantized weights

@@ -13,7 +13,7 @@ __device__ __forceinline__ uint32_t rows_at(const Linear &p, const BlockContext 
     return ctx.ring + slot * ctx.stage + p.tile_units * p.depth * BRICK;
 }
 
-// Issues the TMA load of a stage's rows of x, which completes on `barrier`. Called by one thread.
+// Issues the TMA load of the activations x for one pipeline stage, which completes on `barrier`. Called by one thread.
 template <uint32_t M>
 __device__ __forceinline__ void load_rows(const Linear &p, const BlockContext &ctx, const CUtensorMap *map, uint32_t slot,
                                           uint32_t k_tile, uint32_t barrier) {
@@ -27,16 +27,16 @@ __device__ __forceinline__ uint64_t brick_descriptor(uint32_t address) {
     return (address >> 4 & 0x3fff) | smem_descriptor(0, 16, 1024);
 }
 
-// wgmma descriptors for a warpgroup's part of each stage: up to two brick pairs (64 features each) at up to four
-// K-tiles.
+// wgmma descriptors for a warpgroup's share of each pipeline stage: up to two *pairs* (64 output features each) at up
+// to four K-tiles.
 struct Descriptors {
     uint64_t weights, rows;                 // for pipeline slot 0
-    uint32_t pair, weights_step, rows_step; // increments to the next brick pair and the next K-tile
+    uint32_t pair, weights_step, rows_step; // increments to the next 64 features and the next K-tile
 
     __device__ __forceinline__ Descriptors(const Linear &p, const BlockContext &ctx, uint32_t m, uint32_t group) {
         const uint32_t x = ctx.ring + p.tile_units * p.depth * BRICK;
-        if (p.depth == 1) { // the warpgroups take different brick pairs
-            // A pair beyond the tile aliases a valid one: its result is discarded, but its address must be in bounds.
+        if (p.depth == 1) { // the warpgroups take different groups of 64 features
+            // Features beyond the tile alias valid ones: their results are discarded, but addresses must be in bounds.
             weights = brick_descriptor(ctx.ring + (group * 2 < p.tile_units ? group * 2 * BRICK : 0));
             rows = brick_descriptor(x);
             pair = group * 2 + 4 < p.tile_units ? 4 * BRICK >> 4 : 0;
@@ -51,8 +51,8 @@ struct Descriptors {
     }
 };
 
-// Tracks the stages whose rows of x may have been loaded from the relay too early: all stages of a thread block's first
-// tile, and the later ones that were issued before that tile was consumed.
+// Tracks the pipeline stages whose activations may have been loaded before the previous GEMM wrote them: all stages of
+// a thread block's first tile, and the later ones that were issued before that tile was consumed.
 struct RelayCheck {
     const CUtensorMap *map; // tensor map of x
     uint32_t rows;          // active rows
@@ -60,14 +60,14 @@ struct RelayCheck {
     uint32_t reload;        // reloads so far, for the mbarrier's parity
 };
 
-// Reloads a stage's rows until no active row contains ABSENT. All consumer threads share the scan, because one warp
-// would take longer than the stage takes to arrive.
+// Reloads a pipeline stage's activations until no active row contains the not-yet-written sentinel ABSENT. All consumer
+// threads share the scan, because one warp would take longer than the stage takes to arrive.
 template <uint32_t M>
 __device__ __forceinline__ void verify_rows(const Linear &p, const BlockContext &ctx, RelayCheck &check, uint32_t slot, uint32_t k_tile,
                                             uint32_t thread) {
     const uint32_t from = rows_at(p, ctx, slot);
     while (true) {
-        uint32_t largest = 0; // ABSENT is the largest possible word
+        uint32_t largest = 0; // the sentinel ABSENT is the largest uint32_t
         for (uint32_t i = thread; i < p.depth * M * (ctx.span / 8); i += CONSUMERS * 32) {
             if (i / 8 % M < check.rows) {
                 const uint4 v = shared_load_4(from + i * 16);
@@ -127,7 +127,7 @@ __device__ __forceinline__ void mainloop_fp8(float (&sums)[2][M / 2], const Line
                                              const BlockContext &ctx, PipelineState &c, uint32_t stages, RelayCheck &check, uint32_t thread,
                                              uint32_t unit) {
     constexpr uint32_t FRAGMENTS = PAIRS * K_TILES, STEPS = FP8_BLOCK / 32;
-    // A lane reads 32 bytes from each of two 128-byte rows, whose features are 8 apart.
+    // A lane reads 32 bytes from each of two 128-byte weight rows, whose output features are 8 apart.
     const uint32_t lane = thread % 32, feature = thread / 32 % 4 * 16 + lane / 4, group = thread / 128;
     const uint32_t lane_offset = feature * 128 + (lane % 4 * 2 ^ lane / 4) * 16;
     const uint32_t first_k_tile = p.depth == 1 ? 0 : group, last_k_tile = p.scale_cols > 1 ? sched.k_tiles - 1 : 0;
@@ -155,7 +155,7 @@ __device__ __forceinline__ void mainloop_fp8(float (&sums)[2][M / 2], const Line
             verify_rows<M>(p, ctx, check, c.slot, k_tile, thread);
         }
         mbarrier_wait(ctx.full + c.slot * 8, c.parity);
-        // The descriptor holds only the low address bits; the high ones identify this thread block.
+        // The wgmma descriptor holds only the low address bits; the high ones identify this thread block.
         const uint32_t w = (ctx.ring & ~0x3ffffu | uint32_t(desc.weights & 0x3fff) << 4) + c.slot * ctx.stage + lane_offset;
         const uint64_t x = desc.rows + (c.slot * ctx.stage >> 4);
         // Double-buffered A fragments, half a K-tile each.
@@ -202,12 +202,12 @@ __device__ __forceinline__ void mainloop_fp8(float (&sums)[2][M / 2], const Line
 }
 
 // Mainloop for quantized weights (gemm/quantized.cuh): dequantizing 64 elements overlaps the wgmma of the previous 64.
-// Scales and offsets follow x in the stage. The per-matrix factor `unit` is applied at the end.
+// Scales and offsets follow x in the pipeline stage. The per-matrix multiplier `p.unit` is applied at the end.
 template <class T, class W, uint32_t M, uint32_t PAIRS, uint32_t K_TILES>
 __device__ __forceinline__ void mainloop_quantized(float (&sums)[2][M / 2], const Linear &p, const TileSchedule &sched, const Descriptors &desc,
                                                    const BlockContext &ctx, PipelineState &c, uint32_t stages, RelayCheck &check, uint32_t thread) {
     constexpr uint32_t RUNS = WeightLayout<W>::SPAN / 64, FRAGMENTS = PAIRS * K_TILES * RUNS, PLANES = W::PLANES, GROUPS = WeightLayout<W>::GROUPS;
-    // A lane reads 16 bytes of every 64 from two 128-byte rows, whose features are 8 apart.
+    // A lane reads 16 bytes of every 64 from two 128-byte weight rows, whose output features are 8 apart.
     const uint32_t lane = thread % 32, feature = thread / 32 % 4 * 16 + lane / 4, group = thread / 128;
     const uint32_t lane_offset = feature * 128 + (lane % 4 ^ lane / 4) * 16, features = p.tile_units * UNIT;
     const bool deep = p.depth > 1;

@@ -19,24 +19,24 @@
 
 namespace distkv {
 
-// As two bf16 or f16 values, or as one f32, a NaN that no conversion or arithmetic produces.
+// Marks data that is not written yet. As two bf16 or f16 values, or one f32, it is a NaN that no arithmetic produces.
 constexpr uint32_t ABSENT = 0xffffffff;
-// Stored in place of a result that equals ABSENT nevertheless, so that no reader spins forever.
+// Ordinary NaNs, stored in place of a result that happens to equal ABSENT, so that no reader spins forever.
 constexpr uint32_t NAN_16 = 0x7fff7fff, NAN_32 = 0x7fffffff;
-constexpr uint32_t RELAY_HEAD = 128; // bytes before the halves
-// Word indices in the header: the launch counter, the bytes used of each half, and two arrival counters per GEMM n.
-// Counter 2 n advances when all thread blocks have stored all waves of tiles but the last, which lets the next GEMM
-// start early; counter 2 n + 1 when they have stored everything. The counters must be separate: a thread block without
-// tiles never waits, and could arrive twice at a shared counter before another has arrived once.
+constexpr uint32_t RELAY_HEAD = 128; // bytes of counters before the relay buffer's two halves
+// Indices into the relay buffer's header: the launch counter, the bytes used of each half, and two arrival counters per
+// GEMM n. Counter 2 n advances when all thread blocks have stored all waves of tiles but the last, which lets the next
+// GEMM start early; counter 2 n + 1 when they have stored everything. The counters are separate because a thread block
+// without tiles never waits, and could arrive twice at a shared counter before another has arrived once.
 constexpr uint32_t RELAY_LAUNCHES = 0, RELAY_USED = 1, RELAY_STORED = 16;
 
-// ---- Words ----
+// ---- Sentinel checks and stores ----
 
 __device__ __forceinline__ bool is_absent(float2 v) {
     return __float_as_uint(v.x) == ABSENT || __float_as_uint(v.y) == ABSENT;
 }
 
-// Stores four 16-bit elements.
+// Stores four 16-bit elements for the next GEMM, never as the sentinel ABSENT.
 __device__ __forceinline__ void relay_store(void *to, uint2 v) {
     v.x = v.x == ABSENT ? NAN_16 : v.x;
     v.y = v.y == ABSENT ? NAN_16 : v.y;
@@ -47,9 +47,9 @@ __device__ __forceinline__ void relay_store(float *to, float x) {
     store_relaxed(to, __float_as_uint(x) == ABSENT ? NAN_32 : __float_as_uint(x));
 }
 
-// ---- Halves ----
+// ---- Double buffering and arrival counters ----
 
-// Bytes that a GEMM's input occupies in a half.
+// Bytes that a GEMM's input (x and its sums of squares) occupies in one half of the relay buffer.
 template <uint32_t M>
 __device__ __forceinline__ uint32_t relay_bytes(const Linear &p) {
     return M * p.in_features * 2 + M * (p.in_features / UNIT) * 4;
@@ -62,12 +62,12 @@ __device__ __forceinline__ uint32_t relay_count(const LinearChain &c, uint32_t w
     return load_relaxed(c.relay + word) >> 16;
 }
 
-// Called by one thread per thread block.
+// Counts this thread block's arrival at the grid-wide counter `word`. Called by one thread per thread block.
 __device__ __forceinline__ void relay_arrive(const LinearChain &c, uint32_t word) {
     add_relaxed(c.relay + word, blockIdx.x == 0 ? 0x10000u - (gridDim.x - 1) : 1);
 }
 
-// Signals that this thread block has stored the outputs of counter `count`. Called by one thread, after a barrier.
+// Signals on arrival counter `count` that this thread block has stored its outputs. Run by one thread after a barrier.
 __device__ __forceinline__ void relay_stored(const LinearChain &c, uint32_t count) {
     if (c.fenced) {
         fence_gpu();
@@ -75,7 +75,7 @@ __device__ __forceinline__ void relay_stored(const LinearChain &c, uint32_t coun
     relay_arrive(c, RELAY_STORED + count);
 }
 
-// The counters' generations at the start of the launch.
+// The generations (completed rounds) of the grid-wide arrival counters at the start of the launch.
 struct RelayStart {
     uint32_t stored[2 * (MAX_GEMMS - 1)];
 
@@ -106,15 +106,15 @@ __device__ __forceinline__ void relay_wait(const LinearChain &c, const RelayStar
     }
 }
 
-// The half that this launch uses. A thread block advances the launch counter only after all its warps have read it.
+// The buffer half that this launch uses. A thread block advances the launch counter only after all its warps read it.
 __device__ __forceinline__ uint32_t relay_half_index(const LinearChain &c) { return relay_count(c, RELAY_LAUNCHES) & 1; }
 
 __device__ __forceinline__ uint8_t *relay_half(const LinearChain &c, uint32_t half_index) {
     return reinterpret_cast<uint8_t *>(c.relay) + RELAY_HEAD + uint64_t(half_index) * c.half;
 }
 
-// Resets this thread block's share of the previous launch's half, and records how many bytes this launch uses of its
-// own. Called by one warp.
+// Resets to ABSENT this thread block's share of the buffer half that the previous launch used, and records how many
+// bytes this launch uses of the other half. Called by one warp.
 template <uint32_t M>
 __device__ __forceinline__ void relay_clear(const LinearArgs &a, uint32_t half_index, uint32_t lane) {
     const uint32_t used = a.chain.relay[RELAY_USED + (half_index ^ 1)];

@@ -5,9 +5,9 @@
 namespace distkv {
 
 constexpr uint32_t CONSUMERS = 8;            // consumer warps
-constexpr uint32_t UNIT = 32;                // output features per brick
+constexpr uint32_t UNIT = 32;                // output features per 4 KiB block of weights (brick)
 constexpr uint32_t DEPTH = 64;               // elements of x in 128 bytes
-constexpr uint32_t BRICK = UNIT * DEPTH * 2; // bytes
+constexpr uint32_t BRICK = UNIT * DEPTH * 2; // bytes of weights for 32 output features and one K-tile
 constexpr uint32_t MAX_STAGES = 16;
 constexpr uint32_t HEADER_BYTES = 1024; // shared memory before the stages: mbarriers and RMS scales
 
@@ -17,8 +17,8 @@ template <class W> struct WeightLayout {
     static constexpr uint32_t GROUPS = 0;
     static constexpr uint32_t CHUNKS = 0;
 };
-// A quantized format (gemm/quantized.cuh): PLANES_ nibbles per code, one scale and offset per 128 / GROUPS_ elements,
-// and whether codes index a lookup table.
+// A quantized weight format (gemm/quantized.cuh): PLANES_ nibbles per weight, one scale and offset per 128 / GROUPS_
+// elements, and whether the nibbles index a lookup table.
 template <uint32_t PLANES_, uint32_t GROUPS_, bool TABLE_ = false> struct Quantized {
     static constexpr uint32_t PLANES = PLANES_;
     static constexpr bool TABLE = TABLE_;
@@ -42,11 +42,11 @@ struct BlockContext {
     uint32_t full;       // mbarrier per stage: the weights have arrived
     uint32_t x_full;     // mbarrier per stage: the rows of x have arrived
     uint32_t empty;      // mbarrier per stage: the consumers have released it
-    uint32_t reload;     // mbarrier: a reload of incomplete rows has arrived
+    uint32_t reload;     // mbarrier: rows of x that were first loaded too early have been reloaded
     uint32_t sums_full;  // mbarrier: the peer's partial sums have arrived
     uint32_t sums_empty; // two alternating mbarriers: the peer has read this block's partial sums
-    uint32_t scales;     // [M] f32
-    uint32_t ring;       // the first stage
+    uint32_t scales;     // [M] f32: 1 / rms of each row of x
+    uint32_t ring;       // the first pipeline stage
     uint32_t stage;      // bytes per stage
     uint32_t sums;       // f32 [source][rows of this block's epilogue][pitch]; see `store_sums`
     uint32_t rank;       // in the cluster
@@ -56,7 +56,7 @@ struct BlockContext {
 
 // The tiles and the K range of one GEMM that a thread block computes.
 struct TileSchedule {
-    uint32_t units;      // in the whole matrix
+    uint32_t units;      // groups of 32 output features in the whole matrix
     uint32_t tiles;      // in the whole matrix
     uint32_t first;      // this thread block's first tile
     uint32_t step;       // stride between its tiles
@@ -84,7 +84,7 @@ struct TileSchedule {
     }
 };
 
-// Size of a stage's scales and offsets, and (below) their offset in the stage.
+// Bytes of quantization scales and offsets in a pipeline stage, and (below) where they start in the stage.
 template <class W> __device__ __forceinline__ uint32_t qparams_bytes(const Linear &p) {
     return p.tile_units * UNIT * p.depth * WeightLayout<W>::CHUNKS * WeightLayout<W>::GROUPS * 4;
 }
@@ -92,7 +92,7 @@ template <class W, uint32_t M> __device__ __forceinline__ uint32_t qparams_offse
     return p.depth * (p.tile_units * BRICK + M * WeightLayout<W>::SPAN * 2);
 }
 
-// The output feature of weight row `row` in the tile that starts at `unit`.
+// The output feature of weight row `row` in a tile; `unit` is the tile's start in groups of 32 weight rows.
 __device__ __forceinline__ uint32_t row_feature(const Linear &p, uint32_t unit, uint32_t row) {
     unit += row / UNIT, row %= UNIT;
     if (p.epilogue != SWIGLU) {
@@ -112,7 +112,7 @@ struct PipelineState {
     }
 };
 
-// Calls f(k_tile, unit) for each of this thread block's stages of a GEMM, in order.
+// Calls f(k_tile, unit) for each pipeline stage that this thread block loads for a GEMM, in order.
 template <class F>
 __device__ __forceinline__ void for_each_stage(const Linear &p, const TileSchedule &sched, F f) {
     for (uint32_t tile = sched.first; tile < sched.tiles; tile += sched.step) {

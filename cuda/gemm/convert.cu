@@ -15,7 +15,7 @@ constexpr uint32_t CONVERT_THREADS = TILE / VEC;
 struct Bytes {
     const uint32_t *words;
 
-    // Read a word, a byte or an f16 at any byte offset.
+    // Read a uint32_t, a byte or an f16 at any byte offset.
     __device__ __forceinline__ uint32_t four(uint32_t at) const {
         const uint32_t word = at / 4, shift = at % 4 * 8;
         return __funnelshift_r(words[word], words[word + 1], shift);
@@ -26,7 +26,7 @@ struct Bytes {
     }
 };
 
-// Byte i, 0 .. 8, of two words.
+// Byte i (0 to 7) of the 64-bit value high:low.
 __device__ __forceinline__ uint32_t byte_of(uint32_t low, uint32_t high, uint32_t i) {
     return (i < 4 ? low : high) >> (i % 4 * 8) & 255;
 }
@@ -63,8 +63,8 @@ struct Q8_0 {
     }
 };
 
-// Reads eight 4-bit codes of a block of 32. The low nibbles of its 16 bytes are the first half, the high nibbles the
-// second.
+// Reads eight 4-bit weights of a quantization block of 32. The low nibbles of its 16 bytes are the first 16 weights,
+// the high nibbles the rest.
 __device__ __forceinline__ void nibbles(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
     const uint32_t low = b.four(at + first % 16), high = b.four(at + first % 16 + 4), shift = first / 16 * 4;
 #pragma unroll
@@ -123,7 +123,7 @@ struct Q4K {
 struct Q6K {
     static constexpr uint32_t LENGTH = 256, BYTES = 210;
     static __device__ __forceinline__ void read(Bytes b, uint32_t at, uint32_t first, float (&x)[VEC]) {
-        // Halves of 128; in each, four runs of 32 share 64 low and 32 high bytes.
+        // A Q6_K block has two halves of 128 weights. In each, four groups of 32 share 64 low and 32 high bytes.
         const uint32_t half = first / 128, run = first / 32 % 4, l = first % 32;
         const uint32_t lows = at + half * 64 + run % 2 * 32 + l, highs = at + 128 + half * 32 + l;
         const uint32_t a = b.four(lows), c = b.four(lows + 4), e = b.four(highs), f = b.four(highs + 4);
@@ -159,7 +159,7 @@ __device__ __forceinline__ uint32_t stage(const uint8_t *begin, const uint8_t *e
 template <class From, class To>
 __device__ __forceinline__ void convert(const Convert &p) {
     constexpr uint32_t SOURCE = TILE / From::LENGTH * From::BYTES;
-    // Two spare uint4: the tile may start unaligned, and an unaligned read touches the following word.
+    // Two spare uint4: the tile may start unaligned, and an unaligned read touches the following 4 bytes.
     __shared__ uint4 words[SOURCE / 16 + 2];
     begin_kernel();
     const uint8_t *source = static_cast<const uint8_t *>(p.bytes) + p.offset / From::LENGTH * From::BYTES;
@@ -177,7 +177,7 @@ __device__ __forceinline__ void convert(const Convert &p) {
                 load(reinterpret_cast<const typename From::Element *>(begin) + first, x);
             }
         } else {
-            // The previous tile may still be being read.
+            // Other threads may still be reading the previous tile from shared memory.
             __syncthreads();
             const uint32_t skew = stage(begin, begin + count / From::LENGTH * From::BYTES, words);
             __syncthreads();

@@ -5,20 +5,20 @@
 
 namespace distkv {
 
-// Stores the four words of one MMA step (see `fp8_words`) in a repacked row.
+// Stores the 16 FP8 values of one MMA step (see `fp8_words`) in a row of the GPU layout.
 __device__ __forceinline__ void store_step(void *row, uint32_t element, uint4 words) {
     uint32_t *const to = reinterpret_cast<uint32_t *>(static_cast<uint8_t *>(row) + fp8_step(element));
     to[0] = words.x, to[8] = words.y, to[16] = words.z, to[24] = words.w;
 }
 
-// Repacks codes from file order, 16 at a time.
+// Repacks FP8 weights from file order to the GPU layout (gemm/fp8.cuh), 16 at a time.
 __device__ __forceinline__ void pack_fp8(const PackFp8 &p) {
     begin_kernel();
     const uint64_t stride = uint64_t(gridDim.x) * blockDim.x;
     for (uint64_t i = uint64_t(blockIdx.x) * blockDim.x + threadIdx.x; i < p.elements / 16; i += stride) {
         const uint64_t at = p.first + i * 16, feature = at / p.in_features;
         const uint4 codes = static_cast<const uint4 *>(p.codes)[i];
-        // Detects NaN codes: all bits but the sign are set.
+        // Detects FP8 NaNs, in which all bits but the sign are set.
         const auto carry = [](uint32_t word) { return (word & 0x7f7f7f7f) + 0x01010101; };
         if ((carry(codes.x) | carry(codes.y) | carry(codes.z) | carry(codes.w)) & 0x80808080) {
             *p.flag = 1;
@@ -28,7 +28,7 @@ __device__ __forceinline__ void pack_fp8(const PackFp8 &p) {
     }
 }
 
-// Writes a row-major matrix of T. Code times scale is computed in f32, then rounded.
+// Dequantizes FP8 weights to a row-major matrix of T. Weight times scale is computed in f32, then rounded.
 template <class T>
 __device__ __forceinline__ void widen_fp8(const DequantizeFp8 &p) {
     begin_kernel();
@@ -152,7 +152,7 @@ __device__ __forceinline__ void scale_sums(const ScaleSums &p) {
 
 } // namespace distkv
 
-// Any grid.
+// These kernels work with any grid size.
 extern "C" __global__ void __launch_bounds__(256) pack_fp8(const __grid_constant__ distkv::PackFp8 p) {
     distkv::pack_fp8(p);
 }

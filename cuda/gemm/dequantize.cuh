@@ -1,4 +1,4 @@
-// Dequantizes weight codes (gemm/quantized.cuh) to T in registers, two at a time.
+// Dequantizes weights (gemm/quantized.cuh) to T in registers, two at a time.
 #pragma once
 #include "driver/half2.cuh"
 #include "gemm/quantized.cuh"
@@ -8,7 +8,7 @@ namespace distkv {
 // Applies a quantization group's scale and offset, which arrive as a pair of `Stored` and are broadcast to both halves.
 template <class T, class Stored = __half> struct Dequantizer {
     static constexpr bool HALF = __is_same(T, __half);
-    // LARGE has a unit in the last place of 1, so OR-ing in a nibble adds the nibble's value.
+    // LARGE is a pair of floats whose last mantissa bit is worth 1, so OR-ing in a nibble adds the nibble's value.
     static constexpr uint32_t LARGE = HALF ? 0x64006400 : 0x43004300, SIXTEENS = HALF ? 0x4c004c00 : 0x41804180;
     uint32_t scale, offset;
 
@@ -20,7 +20,7 @@ template <class T, class Stored = __half> struct Dequantizer {
         scale = broadcast_low<T>(both), offset = broadcast_high<T>(both);
     }
     __device__ __forceinline__ uint32_t of(uint32_t numbers) const { return fma2<T>(numbers, scale, offset); }
-    // Dequantizes the nibble at bit `shift` of each half. 8-bit codes have their high nibbles in the second word.
+    // Dequantizes the nibble at bit `shift` of each 16-bit half. 8-bit weights have their high nibbles in codes[1].
     __device__ __forceinline__ uint32_t at(const uint32_t (&codes)[1], uint32_t shift) const { return of(number(codes[0] >> shift)); }
     __device__ __forceinline__ uint32_t at(const uint32_t (&codes)[2], uint32_t shift) const {
         // High nibbles first: the rounded intermediate is then no larger than the weight, or than 16 quantization
@@ -31,13 +31,13 @@ template <class T, class Stored = __half> struct Dequantizer {
     static __device__ __forceinline__ uint32_t number(uint32_t code) { return sub2<T>(masked_or(code, 0x000f000f, LARGE), LARGE); }
 };
 
-// Lookup table for 4-bit codes: 16 values of T, split into their low and high bytes.
+// Lookup table for 4-bit weights: 16 values of T, split into their low and high bytes.
 struct Lut {
     uint32_t low[4], high[4];
 
     __device__ __forceinline__ explicit Lut(const uint32_t (&n)[8]) : low{n[0], n[1], n[2], n[3]}, high{n[4], n[5], n[6], n[7]} {}
 
-    // Looks up the two lowest nibbles of each half: x is the pair for bits 0..3, y the pair for bits 4..7.
+    // Looks up the two lowest nibbles of each 16-bit half: the result's x is the pair for bits 0..3, y for bits 4..7.
     __device__ __forceinline__ uint2 at(uint32_t codes) const {
         const uint32_t four = __byte_perm(codes, 0, 0x4420), index = four & 0x7777, upper = (four & 0x8888) >> 1 | 0x3210;
         const uint32_t lows = __byte_perm(__byte_perm(low[0], low[1], index), __byte_perm(low[2], low[3], index), upper);

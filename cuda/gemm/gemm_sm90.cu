@@ -61,7 +61,7 @@ template <uint32_t N, uint32_t DEPTH, class F> __device__ __forceinline__ void f
     }
 }
 
-// A thread's position in the pipeline. Each slice of a stage holds rows of x, then rows of the weights.
+// A thread's position in the pipeline. A stage has slices of 64 elements of K, each with rows of x, then weight rows.
 struct Ring {
     const uint32_t base, stages, slice, bytes; // `slice` and `bytes`: bytes per slice and per stage
     uint32_t stage = 0, parity = 0;
@@ -87,7 +87,7 @@ template <uint32_t N, uint32_t DEPTH, bool WEIGHTS> __device__ __forceinline__ v
     const uint64_t evict = WEIGHTS && p.most_rows <= 2 * p.tile_rows ? EVICT_FIRST : EVICT_NORMAL;
     bool waited = WEIGHTS && !p.wait_for_weights;
     for_each_tile<N, DEPTH>(p, [&](const Tile &tile) {
-        if (!waited) { // after computing the tile, so that this work overlaps the wait
+        if (!waited) { // after computing the tile's coordinates, so that this work overlaps the wait
             pdl_wait(), waited = true;
         }
 #pragma unroll 1
@@ -127,7 +127,7 @@ template <class T, uint32_t N> struct Accumulator {
     }
 
     __device__ __forceinline__ void release(uint32_t empty) const {
-        __syncwarp(); // a late lane would miss the full phase
+        __syncwarp(); // otherwise a late lane could miss the `full` mbarrier's phase
         if (threadIdx.x % 32 <= p.paired) {
             mbarrier_arrive_remote(empty, threadIdx.x % 32);
         }

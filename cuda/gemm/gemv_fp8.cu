@@ -19,7 +19,7 @@ enum Epilogue : uint32_t { PLAIN, SWIGLU, ADD, LOGITS };
 
 constexpr uint32_t WARPS = 8, THREADS = 32 * WARPS, ROWS = 8;
 constexpr uint32_t STAGES = 7;
-constexpr uint32_t STAGE = 16 * FP8_BLOCK; // bytes: 16 features by 128 elements of K
+constexpr uint32_t STAGE = 16 * FP8_BLOCK; // bytes per pipeline stage: 16 features by 128 elements of K
 constexpr uint32_t SHARED = STAGES * WARPS * STAGE;
 
 // Lane l's fragment of 128 elements of row l / 4 of x: two words for each of eight MMA steps (gemm/fp8.cuh).
@@ -30,7 +30,7 @@ struct Row {
         for (uint32_t step = 0; step < 8; step++) {
             const uint32_t element = at + step * 16 + lane % 4 * 2;
             const uint32_t *const from = reinterpret_cast<const uint32_t *>(static_cast<const uint16_t *>(row) + element);
-            const bool in_range = valid && element < in_features; // a step is entirely in or out of range
+            const bool in_range = valid && element < in_features; // an MMA step is entirely in or out of range
             word[step][0] = in_range ? from[0] : 0;
             word[step][1] = in_range ? from[4] : 0;
         }
@@ -54,7 +54,7 @@ __device__ __forceinline__ void finish_sums(const GemvFp8 &p, float (&y)[4], uin
     }
 }
 
-// Stores the features of `y` that are below `width`.
+// Stores four consecutive output features of a row, omitting any past the row's `width`.
 template <class O>
 __device__ __forceinline__ void put(O *out, const float (&y)[4], uint32_t row, uint32_t feature, uint32_t width) {
     O *to = out + uint64_t(row) * width + feature;
@@ -70,7 +70,7 @@ __device__ __forceinline__ void put(O *out, const float (&y)[4], uint32_t row, u
     }
 }
 
-// Every epilogue except SwiGLU.
+// Stores four output features; implements every epilogue except SwiGLU.
 template <class T>
 __device__ __forceinline__ void store_sums(const GemvFp8 &p, float (&y)[4], uint32_t row, uint32_t feature) {
     if (p.epilogue == PLAIN) {
@@ -89,7 +89,7 @@ __device__ __forceinline__ void store_sums(const GemvFp8 &p, float (&y)[4], uint
 
 } // namespace fp8
 
-// BRICKS: most bricks per thread block. BLOCKS: the weights have block scales.
+// BRICKS: most bricks (groups of 16 output features) per thread block. BLOCKS: the weights have block scales.
 template <class T, uint32_t BRICKS, bool BLOCKS>
 __device__ __forceinline__ void linear_fp8(const GemvFp8 &p) {
     using namespace fp8;
@@ -101,17 +101,17 @@ __device__ __forceinline__ void linear_fp8(const GemvFp8 &p) {
     const uint32_t blocks = uint32_t(pitch) / FP8_BLOCK;
     const uint32_t all_bricks = (p.out_features + 15) / 16;
     const uint32_t ring = shared_address(shared), slots = ring + warp * STAGES * STAGE + lane * 16;
-    // Matrix index of the thread block's brick `u`. With SwiGLU, gate bricks alternate with their up bricks. Bricks
-    // beyond the matrix are clamped; their results are not stored.
+    // Index in the matrix of this thread block's brick (16 output features) `u`. With SwiGLU, gate bricks alternate
+    // with their up bricks. Bricks beyond the matrix are clamped; their results are not stored.
     const auto brick = [&](uint32_t u) {
         const uint32_t first = blockIdx.x * bricks;
         return min(p.epilogue == SWIGLU ? (first + u) / 2 + u % 2 * (all_bricks / 2) : first + u, all_bricks - 1);
     };
-    // The next stage to load.
+    // Position of the next pipeline stage to load.
     uint32_t ahead_block = warp, ahead_brick = 0, ahead_slot = 0;
     const auto load_stage = [&] {
         if (ahead_block < blocks) {
-            // Each lane loads its own fragment: 32 codes each of features l / 4 and l / 4 + 8.
+            // Each lane l loads its own MMA fragment: 32 FP8 weights each of features l / 4 and l / 4 + 8.
             const uint8_t *const from = static_cast<const uint8_t *>(p.weights) +
                                         uint64_t(brick(ahead_brick) * 16 + lane / 4) * pitch + ahead_block * FP8_BLOCK +
                                         lane % 4 * 32;
@@ -131,7 +131,7 @@ __device__ __forceinline__ void linear_fp8(const GemvFp8 &p) {
     for (uint32_t i = 0; i + 1 < STAGES; i++) {
         load_stage();
     }
-    // Block scales of features l / 4 and l / 4 + 8 of a brick, loaded one stage ahead.
+    // Lane l's FP8 block scales, for features l / 4 and l / 4 + 8 of 16; loaded one pipeline stage ahead.
     float scale[2] = {1.0f, 1.0f};
     const auto scales = [&](uint32_t block, uint32_t u) {
         const uint32_t feature = brick(u) * 16 + lane / 4;
@@ -248,8 +248,8 @@ __device__ __forceinline__ void linear_fp8(const GemvFp8 &p) {
 
 } // namespace distkv
 
-// Grid: one thread block of THREADS threads per `bricks` bricks. `bricks` is at most the number in the kernel's name,
-// and even with SwiGLU. SHARED bytes of dynamic shared memory.
+// Grid: one thread block of THREADS threads per `bricks` * 16 output features. `bricks` is at most the number in the
+// kernel's name, and must be even with SwiGLU. SHARED bytes of dynamic shared memory.
 #define DISTKV_FP8(B, T, name, blocks, BLOCKS)                                                                         \
     extern "C" __global__ void __launch_bounds__(distkv::fp8::THREADS, 2)                                              \
         linear_fp8##blocks##_b##B##_##name(const __grid_constant__ distkv::GemvFp8 p) {                                \

@@ -1,7 +1,7 @@
 // GEMV, dequantization and embedding lookup for quantized weights (layout: gemm/quantized.cuh).
 //
-// `packed_few` is the GEMV. It turns a nibble into a T by OR-ing it into the mantissa of a constant whose unit in the
-// last place is 1, which adds that constant to every code. The tensor cores multiply x by these values and by ones;
+// `packed_few` is the GEMV. It turns a nibble into a T by OR-ing it into the mantissa of a constant whose last bit is
+// worth 1, which adds that constant to every quantized weight. The tensor cores multiply x by these values and by ones;
 // scale, offset and the constant are then applied to each quantization group's sums. Four warps split K.
 #include "driver/mma.cuh"
 #include "gemm/quantized.cuh"
@@ -18,7 +18,7 @@ template <class T> __device__ __forceinline__ uint2 load_x_fragment(const T *row
     return {two(k + lane * 2), two(k + lane * 2 + 8)};
 }
 
-// A lane's codes and scales for one chunk of two features.
+// A lane's quantized weights and scales for one 128-element chunk of two output features.
 template <uint32_t PLANES, uint32_t GROUPS> struct QuantChunk {
     uint32_t words[2][PLANES][4], scales[2][GROUPS];
 
@@ -64,7 +64,7 @@ template <class T, uint32_t FORM, uint32_t GROUPS>
 __device__ __forceinline__ void gemv_rows(const QuantizedGemv &p, uint32_t rows, SplitSums &sums) {
     constexpr bool HALF = __is_same(T, __half);
     constexpr uint32_t EXPONENT = HALF ? 0x64006400 : 0x43004300, ONES = HALF ? 0x3c003c00 : 0x3f803f80;
-    // NIBBLES: per decoded value. PLANES: nibbles per stored code.
+    // NIBBLES: per decoded weight. PLANES: nibbles per stored weight.
     constexpr uint32_t NIBBLES = FORM == QUANT_INT4 ? 1 : 2, PLANES = FORM == QUANT_INT8 ? 2 : 1;
     constexpr float MAGIC_BIAS = (HALF ? 1024.0f : 128.0f) * (NIBBLES == 2 ? 17.0f : 1.0f);
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, quad = lane % 4, split = warp % GEMV_SPLITS;
@@ -181,7 +181,7 @@ template <class T> __device__ __forceinline__ void packed_few(const QuantizedGem
     }
 }
 
-// Eight consecutive elements of a feature, starting at a multiple of 8. Each of four lane words holds two of them.
+// Eight consecutive quantized weights of an output feature, from a multiple of 8; each of four 32-bit words has two.
 struct QuantVec {
     uint32_t words[2][4], both;
 
@@ -197,13 +197,13 @@ struct QuantVec {
     }
 
     template <class P> __device__ __forceinline__ void dequantize(const P &p, uint32_t element, float (&to)[VEC]) const {
-        // 2^23, whose unit in the last place is 1. Subtracting it is eight times faster than an int-to-float
+        // The float 2^23, whose last mantissa bit is worth 1. Subtracting it is eight times faster than an int-to-float
         // conversion.
         constexpr uint32_t LARGE = 0x4b000000;
         const QuantParams qparams(both);
         const float scale = qparams.scale * p.unit, offset = qparams.offset * p.unit;
         const uint32_t pair = element / 8 % 4;
-        // Extracts the codes of four elements, one per byte.
+        // Extracts the nibbles of four quantized weights, one per byte.
         const auto nibbles = [&](uint32_t plane, uint32_t lane) {
             return __byte_perm(words[plane][lane], words[plane][lane + 1], pair < 2 ? 0x6420 : 0x7531) >> pair % 2 * 4 & 0x0f0f0f0f;
         };
@@ -245,12 +245,12 @@ template <class T> __device__ __forceinline__ void widen_packed(const Dequantize
 
 } // namespace distkv
 
-// One thread block per 32 features.
+// Grid: one thread block per 32 output features.
 DISTKV_KERNELS(packed_few, QuantizedGemv, 32 * distkv::GEMV_FEATURES / 16 * distkv::GEMV_SPLITS, 1)
-// Any grid.
+// Works with any grid size.
 DISTKV_KERNELS(widen_packed, DequantizeWeights, 256)
 
-// `embed` for a quantized table. Any grid.
+// The embedding lookup for a quantized table. Works with any grid size.
 extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedQuantized p) {
     using namespace distkv;
     for_each_vec<VEC>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {

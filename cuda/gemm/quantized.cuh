@@ -1,8 +1,8 @@
 // GPU layout of quantized weights, common to all file formats. MoE experts use moe/quantized.cuh instead.
 //
-// weight = scale * code + offset. A group of 16 or 32 elements of a feature shares a scale and an offset, both f16 and
-// multiplied by the matrix's `unit`. A code is one nibble, two nibbles stored in separate *planes*, or one nibble that
-// indexes a table of bytes.
+// weight = scale * code + offset, where the *code* is the stored integer. A group of 16 or 32 weights of an output
+// feature shares a scale and an offset, both f16 and multiplied by the per-matrix factor `unit`. A code is one nibble,
+// two nibbles stored in separate *planes*, or one nibble that indexes a table of bytes.
 //
 // A feature is a sequence of *chunks* of 128 elements, the last one zero-padded. In each plane of a chunk, word
 // [lane][step] holds the 8 elements that this lane of a quad feeds to the tensor cores in that step, with adjacent
@@ -15,7 +15,7 @@
 namespace distkv {
 
 constexpr uint32_t QUANT_CHUNK = 128;
-constexpr uint32_t PLANE_WORDS = QUANT_CHUNK / 8; // words per plane of a chunk
+constexpr uint32_t PLANE_WORDS = QUANT_CHUNK / 8; // 32-bit words that hold one nibble of each weight of a chunk
 
 struct QuantParams {
     float scale, offset;
@@ -23,7 +23,7 @@ struct QuantParams {
         : scale(__half2float(__ushort_as_half(uint16_t(both)))), offset(__half2float(__ushort_as_half(uint16_t(both >> 16)))) {}
 };
 
-// Stride between the scales of consecutive chunks, in features.
+// Stride between the quantization scales of consecutive 128-element chunks, in output features.
 __device__ __forceinline__ uint32_t qparams_pitch(uint32_t features) { return (features + 15) / 16 * 16; }
 
 } // namespace distkv

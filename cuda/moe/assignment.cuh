@@ -4,7 +4,7 @@
 
 namespace distkv {
 
-// A range of one expert's sorted rows.
+// A range of the rows routed to one expert, as indices into the rows sorted by expert.
 struct Tile {
     uint32_t expert, begin, end;
 };

@@ -1,5 +1,5 @@
-// MoE dispatch and combine: top-k routing, sorting the picks by expert, and the weighted sum of the expert outputs.
-// api.h defines pick and sorted row.
+// MoE dispatch and combine: top-k routing, sorting the picks ((row, expert) pairs) by expert, and the weighted sum of
+// the expert outputs. api.h defines the terms.
 #include "moe/router.cuh"
 #include "driver/rows.cuh"
 
@@ -8,7 +8,7 @@ namespace distkv {
 constexpr uint32_t ROUTE_WARPS = 4;
 constexpr uint32_t PLACE_WARPS = 32;
 
-// One warp per row. The lane that holds the row's nth expert calls `found(row, n, expert)`.
+// Top-k routing, one warp per row. The lane that holds the row's nth expert calls `found(row, n, expert)`.
 template <uint32_t HELD, uint32_t WARPS, class Found>
 __device__ __forceinline__ void route(const Route &p, Found found) {
     const uint32_t rows = begin_kernel(p.rows);
@@ -23,7 +23,7 @@ __device__ __forceinline__ void route(const Route &p, Found found) {
 
 constexpr uint32_t FEW_ROWS = 32, FEW_EXPERTS = 128;
 
-// Routes and sorts up to 32 rows in one thread block, one warp per row. An expert's picks stay in row order.
+// Routes up to 32 rows and sorts them by expert in one thread block, one warp per row. The sort is stable.
 __device__ __forceinline__ void route_few(const Route &p) {
     __shared__ uint32_t row_masks[FEW_EXPERTS], firsts[FEW_EXPERTS + 1];
     const uint32_t thread = threadIdx.x;
@@ -51,15 +51,15 @@ __device__ __forceinline__ void route_few(const Route &p) {
     }
 }
 
-// Counting sort with one thread block per expert. The first pass over the picks finds the expert's offset; the second
-// writes its picks. Each warp scans a contiguous range.
+// Counting sort of the (row, expert) pairs, with one thread block per expert. The first pass finds the expert's offset;
+// the second writes its pairs. Each warp scans a contiguous range.
 __device__ __forceinline__ void place(const MoePermute &p) {
     constexpr uint32_t UNROLL = 4; // loads in flight per lane
     __shared__ uint32_t counts[2][PLACE_WARPS];
     const uint32_t picks = begin_kernel(p.rows) * p.chosen, expert = blockIdx.x, none = ~0u;
     const uint32_t lane = threadIdx.x % 32, warp = threadIdx.x / 32;
     const uint32_t share = (picks + PLACE_WARPS - 1) / PLACE_WARPS, end = min((warp + 1) * share, picks);
-    // Calls f(pick, expert) warp-uniformly; `expert` is `none` past the end.
+    // Calls f(index, expert) for the warp's (row, expert) pairs, warp-uniformly; `expert` is `none` past the end.
     const auto each = [&](auto f) {
         for (uint32_t base = warp * share; base < end; base += 32 * UNROLL) {
             uint32_t picked[UNROLL];
@@ -135,7 +135,7 @@ __device__ __forceinline__ void combine(const Combine &p) {
 
 } // namespace distkv
 
-// Any grid; one warp per row at a time.
+// Any grid size; a warp routes one row at a time.
 extern "C" __global__ void __launch_bounds__(32 * distkv::ROUTE_WARPS) route(const __grid_constant__ distkv::Route p) {
     const auto found = [](uint32_t, uint32_t, uint32_t) {};
     if (p.experts <= 128) {
@@ -144,7 +144,7 @@ extern "C" __global__ void __launch_bounds__(32 * distkv::ROUTE_WARPS) route(con
         distkv::route<512 / 32, distkv::ROUTE_WARPS>(p, found);
     }
 }
-// One thread block; includes the work of `place`.
+// Grid: one thread block. Also sorts the rows by expert, so the kernel `place` is not needed.
 extern "C" __global__ void __launch_bounds__(32 * distkv::FEW_ROWS, 1) route_few(const __grid_constant__ distkv::Route p) {
     distkv::route_few(p);
 }
@@ -152,5 +152,5 @@ extern "C" __global__ void __launch_bounds__(32 * distkv::FEW_ROWS, 1) route_few
 extern "C" __global__ void __launch_bounds__(32 * distkv::PLACE_WARPS) place(const __grid_constant__ distkv::MoePermute p) {
     distkv::place(p);
 }
-// Any grid.
+// Works with any grid size.
 DISTKV_KERNELS(combine, Combine, 256)

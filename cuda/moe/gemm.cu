@@ -24,15 +24,15 @@ constexpr uint32_t STEP = 32;
 constexpr uint32_t STAGES = 4;
 constexpr uint32_t HALF = ROWS * STEP * 2, STAGE = 2 * HALF; // bytes
 constexpr uint32_t PIECES = STEP / 8;                        // 16-byte pieces per row
-constexpr uint32_t THREAD_PIECES = ROWS * PIECES / THREADS;  // per thread and operand
+constexpr uint32_t THREAD_PIECES = ROWS * PIECES / THREADS;  // 16-byte loads per thread and operand
 
 // Swizzled offset of a row's 16-byte piece, which avoids ldmatrix bank conflicts.
 __device__ __forceinline__ uint32_t piece_at(uint32_t row, uint32_t piece) {
     return row * (STEP * 2) + (piece ^ row / 2 % 4) * 16;
 }
 
-// A thread block's accumulators. `add` consumes one stage; `for_each` calls `done(row, feature, a, b)` for each pair of
-// adjacent features.
+// A thread block's accumulators. `add` consumes one pipeline stage; `for_each` calls `done(row, feature, a, b)` for
+// each pair of adjacent output features.
 template <class T> struct Accumulator {
     float c[4][4][4] = {};
 
@@ -73,7 +73,7 @@ template <class T> struct Accumulator {
     }
 };
 
-// S: T, or the `Strip` type of quantized weights, which one thread per feature dequantizes into the stage.
+// S: T, or the `Strip` type of quantized weights, which one thread per output feature dequantizes into shared memory.
 template <class T, class S = T> __device__ __forceinline__ void experts_linear(const MoeGemm &p) {
     constexpr bool QUANTIZED = !__is_same(S, T);
     static_assert(STEP == STRIP, "a stage must hold one strip per feature");
@@ -87,7 +87,7 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
     const uint32_t ring = shared_address(memory), block = blockIdx.x * ROWS;
     const uint32_t row = threadIdx.x / PIECES, piece = threadIdx.x % PIECES;
     const T *weights = reinterpret_cast<const T *>(p.weights[2 * expert]);
-    // Each thread loads one piece of several rows of x and of the weights.
+    // Each thread loads 16 bytes of several rows of x and of the weights.
     const T *from[2][THREAD_PIECES];
 #pragma unroll
     for (uint32_t i = 0; i < THREAD_PIECES; i++) {
@@ -96,7 +96,7 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
         from[1][i] = block + at < p.out_features ? weights + uint64_t(block + at) * in : nullptr;
     }
     const uint32_t steps = (in + STEP - 1) / STEP;
-    [[maybe_unused]] S strip; // prefetched for the next stage
+    [[maybe_unused]] S strip; // quantized weights, prefetched for the next pipeline stage
     const auto read = [&]([[maybe_unused]] uint32_t step) {
         if constexpr (QUANTIZED) {
             const uint32_t feature = min(block + threadIdx.x, p.out_features - 1);
@@ -131,7 +131,7 @@ template <class T, class S = T> __device__ __forceinline__ void experts_linear(c
     Accumulator<T> acc;
     for (uint32_t step = 0; step < steps; step++) {
         cp_async_wait<STAGES - 2>();
-        __syncthreads(); // this stage is visible and the previous one is free
+        __syncthreads(); // this pipeline stage is visible and the previous one is free
         load_stage(step + STAGES - 1);
         const uint32_t x = ring + step % STAGES * STAGE;
         acc.add(x, x + HALF);

@@ -7,7 +7,7 @@ namespace distkv {
 
 namespace moe_gemm {
 
-// One thread issues the weight loads, independently of the row index lookups.
+// Loads expert weights by TMA from one thread, independently of the threads that gather the rows of x.
 struct WeightProducer {
     static constexpr uint32_t THREAD = 64;
     const MoeGemmSm90 &p;

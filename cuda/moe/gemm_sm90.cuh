@@ -38,7 +38,7 @@ constexpr uint32_t ROWS_BYTES = TILE_ROWS * STEP * 2, HALF_BYTES = FEATURES / 2 
 constexpr uint32_t STAGE = ROWS_BYTES + 2 * HALF_BYTES;
 
 struct Work {
-    uint32_t first[EXPERTS + 1];  // each expert's first sorted row
+    uint32_t first[EXPERTS + 1];  // each expert's first row, in the rows sorted by expert
     uint32_t before[EXPERTS + 1]; // each expert's first tile
     uint32_t tile[STAGES];        // the tile that each stage belongs to
     uint32_t next[2];             // this thread block's next tile, double-buffered
@@ -48,7 +48,7 @@ struct Work {
 __device__ __forceinline__ uint32_t tile_results(const MoeGemmSm90 &p) { return p.gated ? FEATURES / 2 : FEATURES; }
 __device__ __forceinline__ uint32_t results(const MoeGemmSm90 &p) { return p.gated ? p.out_features / 2 : p.out_features; }
 
-// Distance in features between a tile's two halves: gate and up if gated.
+// Distance in output features between a tile's two halves, which are the gate and up features if `p.gated`.
 __device__ __forceinline__ uint32_t second_half(const MoeGemmSm90 &p) { return p.gated ? p.out_features / 2 : FEATURES / 2; }
 
 struct Tile {
@@ -121,7 +121,7 @@ __device__ __forceinline__ void produce(const MoeGemmSm90 &p, B &b, Work &work, 
     PipelineState at;
     const auto next_stage = [&](uint32_t index) {
         mbarrier_wait(empty + at.stage * 8, at.parity ^ 1);
-        __syncwarp(); // a late lane would miss the empty phase
+        __syncwarp(); // otherwise a late lane could miss the `empty` mbarrier's phase
         if (threadIdx.x == Roles::SCHEDULER_THREAD) {
             work.tile[at.stage] = index;
         }
@@ -185,12 +185,12 @@ struct Stages {
     }
     __device__ __forceinline__ uint32_t acquire() {
         const uint32_t stage = peek();
-        fence_async_proxy(); // part of the stage was not written by TMA
+        fence_async_proxy(); // part of the pipeline stage was not written by TMA
         place.advance();
         return stage;
     }
     __device__ __forceinline__ void release(uint32_t stage) const {
-        __syncwarp(); // a late lane would miss the full phase
+        __syncwarp(); // otherwise a late lane could miss the `full` mbarrier's phase
         if (threadIdx.x % 32 == 0) {
             mbarrier_arrive(empty + stage * 8);
         }

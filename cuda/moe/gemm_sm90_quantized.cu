@@ -9,13 +9,13 @@ namespace distkv {
 
 namespace moe_gemm {
 
-// Each thread loads rows of x and dequantizes one strip of every 64th feature of the tile. Meanwhile the next stage's
-// strips are loaded into registers, and later ones are prefetched into L2.
+// Each thread loads rows of x and dequantizes one strip (32 weights) of every 64th output feature of the tile.
+// Meanwhile the next pipeline stage's strips are loaded into registers, and later ones are prefetched into L2.
 template <class S> struct DequantProducer {
     static constexpr uint32_t PER_THREAD = FEATURES / 64, AHEAD = 256; // features; prefetch distance in bytes
     const MoeGemmSm90 &p;
     RowProducer<128> rows;
-    const uint8_t *weights, *following; // experts of this tile and of the next
+    const uint8_t *weights, *following; // expert weights of this tile and of the next
     uint32_t first, following_first;
     S strips[PER_THREAD];
 
@@ -62,7 +62,7 @@ template <class S> struct DequantProducer {
                 read(i, in + STEP < p.in_features ? in + STEP : in);
             }
         };
-        if (S::PLANES == 1) { // 8-bit codes lack the registers for two stages
+        if (S::PLANES == 1) { // with 8-bit weights, two pipeline stages do not fit in registers
             read_next();
         }
         const uint32_t row = threadIdx.x / 2;

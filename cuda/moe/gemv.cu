@@ -62,9 +62,9 @@ template <class T> __device__ __forceinline__ void experts_down_packed(const Moe
 } // namespace distkv
 
 // Entry points.
-// Any grid.
+// These kernels work with any grid size.
 DISTKV_KERNELS(experts_gate, MoeGemv, distkv::moe_gemv::THREADS, 1)
 DISTKV_KERNELS(experts_gate_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)
-// One thread block per `tile` features.
+// Grid: one thread block per `tile` output features.
 DISTKV_KERNELS(experts_down, MoeGemv, distkv::moe_gemv::THREADS, 1)
 DISTKV_KERNELS(experts_down_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)

@@ -26,14 +26,14 @@ constexpr uint32_t CHUNK = 32; // elements of K per warp and iteration
 template <bool QUANTIZED> constexpr uint32_t GROUP = QUANTIZED ? 16 : 32; // most rows per pass over the weights
 constexpr uint32_t MAX_PICKS = MOE_GEMV_MAX_PICKS, EXPERTS = 512, ALL = 0xffffffff;
 
-// Up to GROUP rows of one expert.
+// Up to GROUP of the rows routed to one expert.
 struct RowGroup {
     uint64_t weights;
     const float *bias;
-    uint32_t begin, count; // range of sorted rows
+    uint32_t begin, count; // range in the rows sorted by expert
 };
 
-// Upper bound on the row groups of a launch.
+// Upper bound on the `RowGroup`s of a launch.
 constexpr uint32_t PARTS = EXPERTS + (MAX_PICKS - EXPERTS) / GROUP<true>;
 struct WorkList {
     RowGroup parts[PARTS];
@@ -41,11 +41,11 @@ struct WorkList {
     uint16_t rows[MAX_PICKS];       // gate/up pass: the row of x for each sorted row
     float scales[MOE_GEMV_MAX_ROWS]; // gate/up pass: 1 / rms of each row of x
     uint64_t barriers[2][WARPS];
-    float sums[2][WARPS][2][8][8]; // [buffer][warp][half of the item][feature][row]
+    float sums[2][WARPS][2][8][8]; // [buffer][warp][half of the work item][feature][row]
 };
 
-// Builds the list of row groups, with one warp. `first` was written before the previous kernel, but L1 may still hold
-// the previous layer's values, so it is read from L2.
+// Builds the list of `RowGroup`s, with one warp. `p.first` was written before the previous kernel, but L1 may still
+// hold the previous layer's values, so it is read from L2.
 template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const MoeGemv &p, WorkList &list) {
     constexpr uint32_t UNROLL = 4; // loads in flight per lane
     const uint32_t lane = threadIdx.x % 32;
@@ -81,7 +81,7 @@ template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const Moe
     }
 }
 
-// The shared-memory slots of a thread block, one per team.
+// A thread block's shared-memory slots for weights, one per team of consumer warps.
 struct Slots {
     uint32_t full, empty;  // addresses of the mbarriers, one of each per slot
     uint32_t memory, size; // base address; bytes per slot
@@ -104,21 +104,21 @@ struct Slots {
 
 __device__ __forceinline__ uint32_t item_bytes(const MoeGemv &p) { return p.tile * p.feature_bytes; }
 
-// A thread block's items: every `step`th (row group, feature tile) pair, with `tiles` tiles per group.
+// A thread block's work items: every `step`th (row group, feature tile) pair, with `tiles` tiles per group.
 struct Items {
     const RowGroup *parts;
     uint32_t first, end, step, tiles;
 };
 
-// Address of the weights of `item`, starting at feature `first`.
+// Address of the expert weights of work item `item`, starting at output feature `first`.
 __device__ __forceinline__ const uint8_t *item_at(const MoeGemv &p, const Items &items, uint32_t item, uint32_t first) {
     return reinterpret_cast<const uint8_t *>(items.parts[item / items.tiles].weights) + uint64_t(first) * p.feature_bytes;
 }
 
-// The producer warp. Loads an item as `runs` contiguous runs (two for gate and up), which are `features` features
-// apart. Like gemm/chain.cuh it paces its loads to its share of the bandwidth, but it may run one item ahead.
+// The producer warp. Loads a work item's weights as `runs` contiguous ranges (two for gate and up), `features` output
+// features apart. Like gemm/chain.cuh it paces its loads to its share of the bandwidth, but may be one item ahead.
 struct Producer {
-    uint32_t used = 0; // mbarrier parity, one bit per slot
+    uint32_t used = 0; // mbarrier parity, one bit per shared-memory slot
     uint32_t due;
 
     __device__ __forceinline__ explicit Producer(const MoeGemv &p) : due(nanoseconds() - pause(p)) {}
@@ -126,7 +126,7 @@ struct Producer {
     __device__ __forceinline__ void await_empty(const Slots &slots, uint32_t slot) const {
         mbarrier_wait(slots.empty + slot * 8, ~used >> slot & 1);
     }
-    // `wait_slot_free(slot)` must block until the slot's memory is not used for anything else.
+    // `wait_slot_free(slot)` must block until that shared-memory slot is not used for anything else.
     template <class F>
     __device__ __forceinline__ void produce(const MoeGemv &p, const Items &items, const Slots &slots, uint32_t runs, uint32_t features,
                                             F wait_slot_free);
@@ -144,7 +144,7 @@ __device__ __forceinline__ void Producer::produce(const MoeGemv &p, const Items 
         const uint8_t *const from = item_at(p, items, item, first), *const other = from + uint64_t(features) * row;
         wait_slot_free(slot);
         await_empty(slots, slot);
-        __syncwarp(); // a lane that missed this phase before the slot was refilled and released would hang
+        __syncwarp(); // a lane that missed this mbarrier phase would hang once the shared-memory slot is reused
         used ^= 1u << slot;
         uint32_t now = nanoseconds();
         while (int32_t(due - now) > 0) {
@@ -178,25 +178,25 @@ template <uint32_t COUNT> struct Rows {
 };
 
 // A consumer warp and its prefetched x: UNROLL chunks of N * 8 rows, at most X_CHUNKS in all (fewer with 32 rows, for
-// lack of registers). Warps that belong to no team get an out-of-range slot.
+// lack of registers). A team of warps shares a shared-memory slot; leftover warps get an out-of-range slot.
 template <bool QUANTIZED_, uint32_t X_CHUNKS = 16> struct Consumer {
     static constexpr bool QUANTIZED = QUANTIZED_;
     static constexpr uint32_t RUN = QUANTIZED ? STRIP / 8 : 1; // chunks over which a lane's elements are contiguous
     template <uint32_t N> static constexpr uint32_t UNROLL = N == 4 ? X_CHUNKS / 4 - 1 : QUANTIZED ? (N == 1 ? 12 : 4) : X_CHUNKS / N;
-    uint32_t team, rank, slot; // team size, index in the team, the team's slot
-    uint32_t parity = 0;       // of the slot's next full phase
+    uint32_t team, rank, slot; // warps per team, this warp's index in its team, the team's shared-memory slot
+    uint32_t parity = 0;       // of the next phase of the slot's `full` mbarrier
     uint4 x[X_CHUNKS];
 
     __device__ __forceinline__ explicit Consumer(const MoeGemv &p)
         : team(WARPS / p.slots), rank(threadIdx.x / 32 % team), slot(threadIdx.x / 32 / team) {}
 
-    // K offset of this lane's elements in the run that starts at `chunk`.
+    // K offset of this lane's elements in the RUN chunks that start at `chunk`.
     __device__ __forceinline__ uint32_t at(uint32_t chunk) const { return (chunk * team + rank * RUN) * CHUNK + threadIdx.x % 4 * 8 * RUN; }
     // Out-of-range K offsets and rows are clamped and their results discarded: a branch per load would serialize the
     // loads.
     static __device__ __forceinline__ uint32_t inside(const MoeGemv &p, uint32_t at) { return min(at, p.in_features - 8 * RUN); }
 
-    // Loads chunks `begin` to `end` of x, relative to `chunk`. `row_of(place)` returns the address of a sorted row.
+    // Loads chunks `begin` to `end` of x, relative to `chunk`. `row_of(i)` is the address of row i in expert order.
     template <uint32_t N, class RowOf>
     __device__ __forceinline__ void load_x(const MoeGemv &p, const RowGroup &part, uint32_t chunk, RowOf row_of, uint32_t begin = 0,
                                            uint32_t end = UNROLL<N>) {
@@ -221,8 +221,8 @@ template <uint32_t MAX_ROWS, class F> __device__ __forceinline__ void dispatch_r
     f(Rows<MAX_ROWS / 8>());
 }
 
-// Multiplies a team's item by N * 8 rows. c[t][0..2] belong to feature lane / 4 of the item's first half, and
-// c[t][2..4] to the same feature of its second half.
+// Multiplies the weights of one work item by N * 8 rows of x. c[t][0..2] belong to output feature lane / 4 of the
+// item's first half, and c[t][2..4] to the same feature of its second half.
 template <class T, uint32_t N, uint32_t C, class M, class RowOf>
 __device__ __forceinline__ void multiply_item(float (&c)[C][4], const MoeGemv &p, const RowGroup &part, const Slots &slots,
                                               M &consumer, RowOf row_of) {
@@ -287,8 +287,8 @@ __device__ __forceinline__ void multiply_item(float (&c)[C][4], const MoeGemv &p
     }
 }
 
-// Consumer loop: the teams take the thread block's items round-robin. Calls `done(part, tile, place, feature, a, b)`
-// with the results for one feature of each half of an item.
+// Consumer loop: teams of warps take the thread block's work items round-robin. Calls `done(part, tile, place, feature,
+// a, b)` with the results for one output feature of each half of a work item.
 template <class T, uint32_t MAX_ROWS, class M, class RowOf, class Done>
 __device__ __forceinline__ void consume(const MoeGemv &p, WorkList &list, const Items &items, const Slots &slots, M &consumer,
                                         RowOf row_of, Done done) {
@@ -367,7 +367,7 @@ __device__ __forceinline__ void gate_up_pass(const MoeGemv &p, WorkList &list, c
                   });
 }
 
-// Scratch of the down pass, after the slots: the outputs per sorted row, and each pick's sorted row and routing weight.
+// Shared memory of the down projection: expert outputs, and each (row, expert) pair's sorted row and routing weight.
 struct Sums {
     uint32_t picks;
     float *outputs;

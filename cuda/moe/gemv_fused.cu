@@ -1,33 +1,33 @@
 // Fused MoE GEMV (moe/gemv.cuh) for very few rows: routing, gate/up and down in one launch. Every thread block computes
-// the routing itself. The down weights follow the gate/up weights without a gap, and reuse their slots.
+// the routing itself. The down weights follow the gate/up weights without a gap, and reuse their shared memory.
 #include "moe/gemv.cuh"
 #include "moe/router.cuh"
 #include "driver/atomics.cuh"
 
 namespace distkv {
 
-// Arguments of the two passes.
+// Arguments of the gate/up projection and of the down projection.
 struct MoeFused {
     MoeGemv gate, down;
 };
 
 namespace moe_gemv {
 
-// State of the down pass that is not shared with the `WorkList`.
+// State of the down projection that is not shared with the gate/up projection's `WorkList`.
 struct DownList {
     RowGroup parts[MOE_FUSED_MAX_PICKS];
     uint64_t barriers[2][WARPS];
     uint32_t epoch; // the grid barrier's generation at launch
 };
 
-// Per expert: a bitmask of the rows routed to it, and its first sorted row.
+// Per expert: a bitmask of the rows routed to it, and where they start in the rows sorted by expert.
 struct Routing {
     uint32_t row_masks[MOE_FUSED_MAX_EXPERTS], firsts[MOE_FUSED_MAX_EXPERTS];
 };
 static_assert(MOE_FUSED_MAX_ROWS <= WARPS, "routing needs one warp per row");
 static_assert(sizeof(Routing) <= sizeof(WorkList::sums), "Routing aliases WorkList::sums");
 
-// Exclusive scan over the experts, one per thread: picks in the low 16 bits, active experts in the high 16.
+// Exclusive scan over the experts, one per thread: routed rows in the low 16 bits, active experts in the high 16.
 __device__ __forceinline__ uint32_t count_before(const Routing &routing) {
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32;
     const auto count = [&](uint32_t expert) { return __popc(routing.row_masks[expert]) | (routing.row_masks[expert] != 0) << 16; };
@@ -115,7 +115,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     __shared__ WorkList list;
     __shared__ DownList downs;
     const MoeGemv &p = b.gate;
-    // Recomputed at each use, to save registers.
+    // The shared-memory slot addresses are recomputed at each use, to save registers.
     const auto gate_slots = [&] { return Slots(item_bytes(p), memory, list.barriers); };
     const auto down_slots = [&] { return Slots(item_bytes(b.down), memory, downs.barriers); };
     const uint32_t picks = load_count(p.rows) * p.chosen;
@@ -129,7 +129,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
         producer.produce(p, gates, gate_slots(), 2, p.out_features / 2, [](uint32_t) {});
         const Producer gate_producer = producer;
         producer.used = 0;
-        uint32_t left = 0; // gate/up slots that have been released for the last time
+        uint32_t left = 0; // shared-memory slots that the gate/up projection has released for good
         const auto wait_slot_free = [&](uint32_t slot) {
             for (; left < p.slots && left * item_bytes(p) < (slot + 1) * item_bytes(b.down); left++) {
                 gate_producer.await_empty(gate_slots(), left);

@@ -1,7 +1,7 @@
 // Layout and dequantization of quantized MoE expert weights.
 //
-// A feature is a sequence of chunks of 128 elements, the last one zero-padded. Scales are stored inline, so a feature
-// is contiguous and can be addressed and copied like an unquantized one. A chunk is
+// An output feature's weights are a sequence of chunks of 128 elements, the last one zero-padded. Scales are stored
+// inline, so a feature is contiguous and can be addressed and copied like an unquantized one. A chunk is
 //   [plane][4 strips][4 words]  codes as in gemm/quantized.cuh, but a word holds 8 consecutive elements,
 //                               element i at bit 4 * (i / 2) + 16 * (i % 2)
 //   [4 or 8 words]              scale and offset as T, per strip or per half strip
@@ -21,7 +21,7 @@ template <class T, uint32_t FORM> struct Strip {
 
     static __device__ __forceinline__ uint32_t chunk_bytes(const QuantFormat &coding) { return PLANES * 64 + (16 << coding.halves); }
 
-    // Loads one of the four strips of a feature's chunk.
+    // Loads one strip (32 quantized weights) of a 128-element chunk of an output feature.
     __device__ __forceinline__ void read(const QuantFormat &coding, const uint8_t *feature, uint32_t chunk, uint32_t strip) {
         const uint8_t *const from = feature + chunk * chunk_bytes(coding);
 #pragma unroll
@@ -33,7 +33,7 @@ template <class T, uint32_t FORM> struct Strip {
         qparams[0] = src[0], qparams[1] = src[coding.halves];
     }
 
-    // Returns the 8 elements of `word` as T.
+    // Dequantizes to T the 8 weights in 32-bit word `word` of the strip.
     __device__ __forceinline__ uint4 dequantize(const QuantFormat &coding, uint32_t word) const {
         const Dequantizer<T, T> dequant(qparams[word / 2]);
         const uint32_t codes = words[word][0];
@@ -48,8 +48,8 @@ template <class T, uint32_t FORM> struct Strip {
         }
     }
 
-    // Computes the table entry, 2 * value + 16, for the nibble at BIT of both halves. Moving an E2M1 code into T's
-    // lowest exponent bits and highest mantissa bit gives its value times a power of two.
+    // Computes the lookup table entry, 2 * value + 16, for the FP4 (E2M1) nibble at BIT of both 16-bit halves. Moving
+    // the nibble into T's lowest exponent bits and highest mantissa bit gives its value times a power of two.
     template <uint32_t BIT> static __device__ __forceinline__ uint32_t e2m1(uint32_t codes) {
         constexpr uint32_t TO = Dequantizer<T>::HALF ? 9 : 6, LARGEST_POWER = Dequantizer<T>::HALF ? 0x78007800 : 0x7f007f00;
         const uint32_t moved = codes << (TO > BIT ? TO - BIT : 0) >> (BIT > TO ? BIT - TO : 0);
@@ -58,7 +58,7 @@ template <class T, uint32_t FORM> struct Strip {
     }
 };
 
-// Calls f with a `Strip` of the weights' format.
+// Calls f with the `Strip` type that dequantizes weights of format `coding`.
 template <class T, class F> __device__ __forceinline__ void with_strip(const QuantFormat &coding, F f) {
     if (coding.form == QUANT_INT4) {
         f(Strip<T, QUANT_INT4>());

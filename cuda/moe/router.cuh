@@ -96,8 +96,8 @@ __device__ __forceinline__ void select_experts(const P &p, uint32_t row, Found f
     }
 }
 
-// Computes each expert's first sorted row, `firsts` [EXPERTS + 1], from the bitmasks of the up to 32 rows routed to it.
-// Called by one warp.
+// Computes where each expert's rows start once sorted by expert, `firsts` [EXPERTS + 1], from the bitmasks of the up to
+// 32 rows routed to it. Called by one warp.
 template <uint32_t EXPERTS> __device__ __forceinline__ void expert_offsets(const uint32_t *row_masks, uint32_t *firsts) {
     const uint32_t lane = threadIdx.x % 32;
     uint32_t before = 0;

@@ -5,7 +5,7 @@
 
 namespace distkv {
 
-// `begin` and `end` are token indices.
+// Updates `best` with this thread's share of the logits of tokens `begin` to `end`.
 template <uint32_t W>
 __device__ __forceinline__ void scan(const float *logits, uint32_t begin, uint32_t end, Best &best) {
 #pragma unroll 4

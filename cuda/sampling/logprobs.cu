@@ -41,8 +41,8 @@ struct Share {
     }
 };
 
-// Merges the thread blocks' top lists into the row's top `count`; each thread ranks one key. Called by all threads of
-// cluster rank 0.
+// Merges the thread blocks' lists of most likely tokens into the row's top `count`; each thread ranks one token. Called
+// by all threads of cluster rank 0.
 __device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint32_t count, double normalizer,
                                           const uint64_t *local_top, uint32_t blocks) {
     __shared__ uint64_t all[MAX_BLOCKS * MAX_TOP];
@@ -99,7 +99,7 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
     if (threadIdx.x == 0) {
         mass = sum;
     }
-    // Extract this thread block's top keys one at a time. Only the thread that held the last one rescans its tokens.
+    // Extract this thread block's top tokens one at a time. Only the thread that held the last one rescans its logits.
     for (uint32_t i = 0; i < count; i++) {
         const uint64_t next = block_max(candidate);
         if (threadIdx.x == 0) {

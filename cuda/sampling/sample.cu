@@ -14,9 +14,9 @@ namespace distkv {
 
 // Temperatures below this mean greedy sampling.
 constexpr float GREEDY_BELOW = 1e-5f;
-// A nucleus of at most this many tokens is sampled in weight order.
+// A top_p nucleus of at most this many tokens is sampled in order of decreasing probability.
 constexpr uint64_t SORTED_NUCLEUS = 512;
-// Radix digits of a weight key, most significant first: the exponent and two more bits, then 7 bits at a time.
+// Radix select digits of `weight_key`, most significant first: the exponent and two more bits, then 7 bits at a time.
 constexpr uint32_t BINS = 256, FIRST_SHIFT = 21, DIGIT_BITS = 7, DIGITS = 1 << DIGIT_BITS;
 constexpr uint32_t NO_TOKEN = ~0u;
 // Logit of a token that the mask forbids: below any logit that is merely biased down, yet finite after penalties.
@@ -46,13 +46,13 @@ struct Histogram {
     }
 };
 
-// A position in weight order: the `ties` tokens with key >> shift == prefix, which all have the same weight. They are
-// preceded by `count` tokens with a total of `mass`.
+// A position in the tokens ordered by decreasing probability: the `ties` tokens with weight_key >> shift == prefix,
+// which are equally likely. They are preceded by `count` tokens with a total probability mass of `mass`.
 struct Cutoff {
     uint64_t mass, tie_mass;
     uint32_t count, prefix, shift, ties;
 
-    // Number of tied tokens needed for the cumulative mass to reach `need`, which must fall within them.
+    // Number of tied tokens at which the cumulative probability mass reaches `need`, which must fall within them.
     __device__ __forceinline__ uint64_t ties_to(uint64_t need) const {
         return (need - mass + tie_mass - 1) / tie_mass;
     }
@@ -64,7 +64,7 @@ struct Shared {
     Histogram digit[2];
     uint64_t key[2], sum[2];
     uint32_t token[2];
-    // The whole row's histogram of first digits and its totals, replicated in each thread block.
+    // The whole row's histogram of the first radix digit, and its totals, replicated in each thread block.
     Histogram first;
     uint64_t mass;
     uint32_t count;
@@ -74,16 +74,16 @@ struct Shared {
     Cutoff cutoff;
 };
 
-// A thread block's slice of one row. The methods are collective: all threads of the cluster must call them.
+// A thread block's slice of one row of logits. The methods are collective: all threads of the cluster must call them.
 struct Slice {
-    float *item;    // logits, then weights
+    float *item;    // logits, later overwritten by unnormalized probabilities
     uint32_t begin; // its first token
     uint32_t count;
     uint32_t rank, blocks;
     uint32_t phase;
     Shared &shared;
 
-    // Publishes the current buffers to the cluster and switches buffers. Returns the index of the published ones.
+    // Publishes the double-buffered fields of `Shared` to the cluster, then flips them. Returns the published index.
     __device__ __forceinline__ uint32_t exchange() {
         const uint32_t now = phase;
         cluster_sync();
@@ -123,8 +123,8 @@ struct Slice {
         }
     }
 
-    // Copies this slice of the row's logits and applies the mask, biases and penalties. Returns the key of the largest
-    // logit that this thread saw.
+    // Copies this slice of the row's logits and applies the token mask, biases and penalties. Returns the `token_key`
+    // of the largest logit that this thread saw.
     __device__ __forceinline__ uint64_t take(const Sample &p, uint32_t r, const SampleRow &row) {
         const float *logits = p.logits + uint64_t(r) * p.stride;
         const uint32_t *allowed = row.mask != 0 ? p.masks + uint64_t(row.mask - 1) * ((p.vocab + 31) / 32) : nullptr;
@@ -160,7 +160,7 @@ struct Slice {
         return changed.key();
     }
 
-    // Turns logits into weights and applies min_p. With `counted`, also builds the histogram of first digits.
+    // Turns logits into unnormalized probabilities and applies min_p. `counted`: also builds the first radix histogram.
     __device__ __forceinline__ void compute_weights(float max, const SampleRow &row, bool counted) {
         const float scale = __fdiv_rn(1.0f, row.temperature);
         shared.digit[phase].clear();
@@ -199,7 +199,7 @@ struct Slice {
         __syncthreads();
     }
 
-    // Sums this thread's bin over the cluster. Thread 0 has the highest bin.
+    // Sums this thread's histogram bin over the cluster. Thread 0 has the highest bin.
     __device__ __forceinline__ void gather(uint32_t bins, uint32_t now, uint64_t &mass, uint32_t &tokens) const {
         mass = 0;
         tokens = 0;
@@ -212,7 +212,7 @@ struct Slice {
         }
     }
 
-    // Exclusive prefix sum of `mass` and `tokens` over the bins, one per thread.
+    // Exclusive prefix sum of probability `mass` and `tokens` over the histogram bins, one per thread.
     __device__ __forceinline__ void exclusive_scan(uint32_t bins, uint64_t &mass, uint32_t &tokens) {
         const uint32_t warp = threadIdx.x / 32;
         if (threadIdx.x < bins) {
@@ -234,8 +234,8 @@ struct Slice {
         }
     }
 
-    // Refines `cutoff` by one digit, to the bin in which the count or mass reaches `need`. Each thread passes one bin,
-    // highest first.
+    // Refines `cutoff` by one radix digit, to the histogram bin in which the token count or probability mass reaches
+    // `need`. Each thread passes one bin, highest first.
     __device__ __forceinline__ void narrow(uint32_t bins, uint64_t mass, uint32_t tokens, bool by_count, uint64_t need,
                                            uint32_t digit_bits, Cutoff &cutoff) {
         const uint64_t bin_mass = mass;
@@ -253,8 +253,8 @@ struct Slice {
         cutoff = shared.cutoff;
     }
 
-    // Radix select: finds where the cumulative count or mass, in weight order, reaches `need` (from 1 to the row's
-    // total).
+    // Radix select: finds where the cumulative token count or probability mass, most likely token first, reaches `need`
+    // (from 1 to the row's total).
     __device__ __forceinline__ Cutoff seek(bool by_count, uint64_t need) {
         uint64_t mass = 0;
         uint32_t tokens = 0;
@@ -329,7 +329,7 @@ struct Slice {
         }
     }
 
-    // Finds tied token number `tie` (counting from 1) at `cutoff`.
+    // Finds token number `tie` (counting from 1) among the equally likely tokens at `cutoff`.
     template <class F>
     __device__ __forceinline__ void find_tie(const Cutoff &cutoff, uint64_t tie, F found) {
         const auto ties = [&](float x, uint32_t) -> uint64_t {
@@ -338,7 +338,7 @@ struct Slice {
         find(ties, [=](uint64_t) { return tie; }, found);
     }
 
-    // Samples in vocabulary order from the tokens before `cutoff` and its first `taken` ties.
+    // Samples in vocabulary order from the tokens more likely than `cutoff` and the first `taken` tokens tied at it.
     template <class F>
     __device__ __forceinline__ void sample_before(const Cutoff &cutoff, uint64_t taken, uint64_t need, F found) {
         uint32_t last = NO_TOKEN;
@@ -368,7 +368,7 @@ struct Slice {
     __device__ __forceinline__ void sample_truncated(const SampleRow &row, F found) {
         uint64_t kept = shared.mass;
         bool by_weight = row.top_k > 0;
-        // Tokens with zero mass are never sampled, so top_k has no effect unless more than k tokens have mass.
+        // Tokens with zero probability are never sampled, so top_k has no effect unless more than k tokens remain.
         if (by_weight && row.top_k < shared.count) {
             const Cutoff cutoff = seek(true, row.top_k);
             kept = cutoff.mass_with(row.top_k - cutoff.count);
@@ -392,7 +392,7 @@ struct Slice {
     }
 };
 
-// The weights are stored in `buffer` (shared memory) if SHARED, else in the row's part of p.weights.
+// Probabilities are stored in `buffer` (shared memory) if SHARED, else in the row's part of p.weights.
 template <bool SHARED>
 __device__ __forceinline__ void sample(const Sample &p, float *buffer) {
     __shared__ Shared shared;
@@ -403,7 +403,7 @@ __device__ __forceinline__ void sample(const Sample &p, float *buffer) {
     for (uint32_t r = blockIdx.y; r < rows; r += gridDim.y) {
         const SampleRow row = p.params[r];
         slice.item = SHARED ? buffer : p.weights + uint64_t(r) * ((p.vocab + 3) / 4 * 4);
-        // The previous row may still be being read.
+        // Other threads may still be reading the previous row's probabilities.
         __syncthreads();
         const uint64_t key = slice.largest(slice.take(p, r, row));
         if (rank == 0 && threadIdx.x == 0) {
@@ -437,7 +437,7 @@ extern "C" __global__ void __launch_bounds__(1024) sample(const __grid_constant_
     distkv::sample<true>(p, reinterpret_cast<float *>(buffer));
 }
 
-// Fallback with the weights in global memory: one thread block per row, on any GPU.
+// Fallback that keeps the probabilities in global memory: one thread block per row, on any GPU.
 extern "C" __global__ void __launch_bounds__(1024) sample_global(const __grid_constant__ distkv::Sample p) {
     distkv::sample<false>(p, nullptr);
 }

@@ -8,7 +8,7 @@ namespace distkv {
 // Bits of a row's `flags` output.
 constexpr uint32_t FLAG_NOT_FINITE = 1; // a logit is infinite or NaN
 
-// Larger than every key; marks a row with a non-finite logit.
+// Larger than every `token_key`; marks a row with a non-finite logit.
 constexpr uint64_t NOT_FINITE = ~uint64_t(0);
 
 // Maps finite floats to unsigned integers with the same order. -0 and 0 are equal.
@@ -25,7 +25,7 @@ __device__ __forceinline__ uint64_t token_key(float logit, uint32_t token) {
     return uint64_t(ordered(logit)) << 32 | uint32_t(~token);
 }
 
-// `NOT_FINITE` maps to token 0, which is a valid id.
+// The token id in a `token_key`. `NOT_FINITE` maps to token 0, which is a valid id.
 __device__ __forceinline__ uint32_t key_token(uint64_t key) { return ~uint32_t(key); }
 
 __device__ __forceinline__ float key_logit(uint64_t key) { return from_ordered(uint32_t(key >> 32)); }
@@ -44,7 +44,7 @@ struct Best {
         }
     }
 
-    // Returns 0 if the thread saw no logit.
+    // The `token_key` of the largest logit, or 0 if the thread saw no logit.
     __device__ __forceinline__ uint64_t key() const {
         if (poison != poison) {
             return NOT_FINITE;

@@ -27,12 +27,12 @@ __device__ __forceinline__ float weight_exp(float x) {
     return x > -87.0f ? __fmul_rn(e, scale) : 0.0f;
 }
 
-// 2^44. Weights are at most 1 and a row has at most 2^18, so its total mass is at most 2^62, and truncation loses about
-// 1e-8 of it at most.
+// 2^44, the fixed-point value of 1. Sampling weights are at most 1 and a row has at most 2^18 tokens, so their sum is
+// at most 2^62, and truncation loses about 1e-8 of it at most.
 constexpr float MASS_OF_ONE = 17592186044416.0f;
 __device__ __forceinline__ uint64_t mass_of(float weight) { return __float2ull_rz(weight * MASS_OF_ONE); }
 
-// The smallest weight with a nonzero mass. `weight_key` numbers the weights from there in ascending order.
+// The smallest sampling weight that is nonzero in fixed point. `weight_key` numbers the weights upward from there.
 constexpr uint32_t MIN_WEIGHT_BITS = (127 - 44) << 23;
 __device__ __forceinline__ bool has_mass(float weight) { return __float_as_uint(weight) >= MIN_WEIGHT_BITS; }
 __device__ __forceinline__ uint32_t weight_key(float weight) { return __float_as_uint(weight) - MIN_WEIGHT_BITS; }
