@@ -6,9 +6,9 @@ use crate::kv::rblock::{KvDtype, KvShape};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("truncated message")]
+    #[error("the received message is truncated")]
     Truncated,
-    #[error("{0} trailing bytes after the message")]
+    #[error("the received message has {0} trailing bytes")]
     Trailing(usize),
     #[error("{what}: length {count} exceeds the limit of {limit}")]
     TooMany {

@@ -181,7 +181,7 @@ fn layers(text: &str) -> Result<usize, String> {
 }
 
 impl EngineOptions {
-    /// Number of layers whose experts stay in host memory.
+    /// Number of layers whose MoE expert weights stay in host memory.
     fn host_experts(&self, model: &ModelConfig) -> usize {
         let layers = if self.cpu_moe { usize::MAX } else { self.host_experts };
         if layers > 0 && model.mixture.is_none() {
@@ -203,14 +203,15 @@ impl EngineOptions {
     /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
     fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
         let (chunk, sequences, free_rows, longest) = match self.device {
-            // From 32 rows on, the cost per row is nearly flat. A full chunk takes most of a second on two cores, and
-            // shorter chunks lose no throughput.
+            // On the CPU, the cost per token is nearly flat from 32 tokens per step on. A full prefill chunk takes most
+            // of a second on two cores, and shorter chunks lose no throughput.
             DeviceName::Cpu => (256, 64, 32, Some(250)),
-            // An H200 is compute-bound from about 250 FLOPs per weight byte. MoE needs more rows, as each expert sees
-            // few.
+            // An H200 is compute-bound from about 250 FLOPs per weight byte. MoE models need more tokens per step, as
+            // each expert sees few of them.
             DeviceName::Cuda(_) => (4096, 256, if experts { 512 } else { 256 }, None),
         };
-        // On an H200, 128 rows take only 1.4 times as long as one, except for MoE or weights that need dequantizing.
+        // On an H200, a step of 128 tokens takes only 1.4 times as long as one of 1, except for MoE or quantized
+        // weights.
         let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && !experts;
         let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
         let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
@@ -428,7 +429,7 @@ impl Default for RdmaOptions {
 impl RdmaOptions {
     /// The verbs configuration for this process, taking its local rank from the launcher's environment.
     pub fn config(&self) -> anyhow::Result<VerbsConfig> {
-        let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("rank environment: {e}"))?;
+        let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("bad rank environment: {e}"))?;
         self.config_of(rank.as_ref())
     }
 
@@ -459,7 +460,7 @@ fn near(text: &str) -> Result<Near, String> {
     match text.strip_prefix("node:") {
         Some(node) => node.parse().map(Near::Node).map_err(|_| format!("{node} is not a NUMA node number")),
         None if text.contains(':') => Ok(Near::Pci(text.to_string())),
-        None => Err("neither a PCI address (0000:17:00.0) nor node:N".into()),
+        None => Err("the value is neither a PCI address (0000:17:00.0) nor node:N".into()),
     }
 }
 

@@ -13,7 +13,7 @@ pub fn read(path: &Path) -> anyhow::Result<String> {
 
 /// Decodes `bytes`, printing a notice that mentions `name` if they are not UTF-8.
 pub fn decode(name: &str, bytes: &[u8]) -> anyhow::Result<String> {
-    let (text, encoding) = detect_and_decode(bytes).context("not a text file")?;
+    let (text, encoding) = detect_and_decode(bytes).context("the input is not a text file")?;
     if encoding != UTF_8 {
         status_line(format_args!("{name} is not UTF-8: read as {}", encoding.name()));
     }
@@ -28,7 +28,7 @@ fn detect_and_decode(bytes: &[u8]) -> anyhow::Result<(String, &'static Encoding)
     };
     let (text, malformed) = encoding.decode_with_bom_removal(bytes);
     if malformed {
-        bail!("invalid bytes for {}, the encoding of the byte order mark", encoding.name());
+        bail!("the input is not valid {}, the encoding that its byte order mark declares", encoding.name());
     }
     if text.contains('\0') {
         bail!("the input contains NUL bytes; UTF-16 text must begin with a byte order mark");

@@ -188,7 +188,7 @@ fn forward_events(events: impl BufRead, pieces: &Sender<anyhow::Result<Piece>>) 
         if data == "[DONE]" {
             return Ok(());
         }
-        let event: Value = serde_json::from_str(data).with_context(|| format!("invalid event {data:?}"))?;
+        let event: Value = serde_json::from_str(data).with_context(|| format!("server sent invalid JSON {data:?}"))?;
         if let Some(error) = error_of(&event) {
             bail!("the server failed: {error}");
         }

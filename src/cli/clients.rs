@@ -36,7 +36,7 @@ pub struct ClientOptions {
 }
 
 fn object(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))
+    serde_json::from_str(text).map_err(|error| format!("the value is not a JSON object: {error}"))
 }
 
 impl ClientOptions {

@@ -51,7 +51,7 @@ struct Report {
     verbs: rdma::Verbs,
     gpus: gpu::Gpus,
     machine: machine::Machine,
-    /// Measured paths of the node named by `--peers`.
+    /// Measured latency and bandwidth from the node named by `--peers` to its peers.
     #[serde(skip_serializing_if = "Option::is_none")]
     paths: Option<Vec<serde_json::Value>>,
 }
@@ -120,7 +120,7 @@ fn probe(kind: Kind) -> TransportLine {
     TransportLine { name: kind.name(), usable: opened.is_ok(), because, next }
 }
 
-/// verbs is usable if this machine has a suitable RDMA port.
+/// Reports the verbs transport, which is usable if this machine has a suitable RDMA port.
 fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
     let (usable, because) = match verbs.ports() {
         Ok(ports) => (true, format!("RDMA between hosts, over {ports}")),
@@ -129,7 +129,7 @@ fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
     TransportLine { name: rdma::NAME, usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
 }
 
-/// ofi is usable if libfabric offers a suitable provider.
+/// Reports the ofi transport, which is usable if libfabric offers a suitable provider.
 fn ofi_line(config: &ofi::Config) -> TransportLine {
     let (usable, because) = match ofi::interfaces(config, Ipv4Addr::LOCALHOST.into()) {
         Ok(offers) => {

@@ -182,7 +182,7 @@ impl Cluster {
         for _ in 1..args.nodes {
             lenders.push(match args.engine.device {
                 DeviceName::Cpu => Node::lender(&config, kv_bytes)?,
-                // Lending GPU memory takes an engine node, which runs attention on that GPU.
+                // Only a node that runs the model can lend GPU memory, because it must compute attention on that GPU.
                 DeviceName::Cuda(_) => engine(&config)?,
             });
         }
@@ -278,8 +278,8 @@ fn prompt_text(args: &Args) -> anyhow::Result<String> {
         eprintln!("reading the prompt from the terminal; end it with Ctrl-D");
     }
     let mut text = Vec::new();
-    std::io::stdin().read_to_end(&mut text).context("reading the prompt from stdin")?;
-    text_file::decode("stdin", &text).context("reading the prompt from stdin")
+    std::io::stdin().read_to_end(&mut text).context("cannot read the prompt from stdin")?;
+    text_file::decode("stdin", &text).context("cannot read the prompt from stdin")
 }
 
 fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {

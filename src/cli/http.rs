@@ -17,7 +17,7 @@ use crate::server::Listener;
 
 /// Default HTTP port.
 const PORT: u16 = 8000;
-/// Number of jobs on one host that can find free ports automatically.
+/// Number of launched jobs on one host for which free HTTP ports are found automatically.
 const JOBS: u32 = 16;
 
 /// `HOST:PORT`, `PORT` or `unix:PATH`.

@@ -154,13 +154,13 @@ impl JoinOptions {
         let remote = masters.iter().filter(|ip| !ip.is_loopback()).map(|ip| SocketAddr::new(*ip, 9));
         let towards = remote.filter_map(|master| host::address_towards(master).ok()).next();
         let ip = ip.or(towards).or_else(openmpi_address).or_else(host::own_address).ok_or_else(no_address)?;
-        // An unnamed job is distinguished from others only by its rendezvous file.
+        // A launcher job without a name is distinguished from other jobs only by its rendezvous file.
         let job = rank.job.as_deref().or(masters.is_empty().then_some(cluster));
         let mut bootstrap = Bootstrap::of_rank(rank, ip, port, &masters, job);
         if self.master.is_none() {
             bootstrap.file = Some((path.clone(), rank.rank == 0));
         }
-        // Create the file empty; the address is written once the node is listening.
+        // Create the rendezvous file empty; rank 0's address is written once the node is listening.
         if let Some((_, true)) = bootstrap.file
             && let Err(error) = fs::write(&path, "")
         {
@@ -214,15 +214,15 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
 }
 
 impl Bootstrap {
-    /// Rank 0 listens on `ip`; the other ranks contact it at `masters`. They scan a port range if no port was given and
-    /// the job has a name that distinguishes it from other jobs in that range.
+    /// Rank 0 listens on `ip`; the other ranks contact rank 0 at `masters`. The ranks scan a port range if no port was
+    /// given and the job has a name that distinguishes it from other jobs in that range.
     fn of_rank(rank: &Rank, ip: IpAddr, port: Option<u16>, masters: &[IpAddr], job: Option<&str>) -> Self {
         let given = port.filter(|port| *port != 0);
         let ports = if given.is_some() { 1 } else { PORTS };
         let job = job.map(|job| Job { id: job_id(job), ports });
         let first = given.unwrap_or(PORT);
         if rank.rank == 0 {
-            // Any port works if the other ranks learn it from the file or PMI.
+            // Rank 0 can take any port if the other ranks learn its address from the rendezvous file or through PMI.
             let any = port == Some(0) && masters.is_empty();
             return Self {
                 listen: SocketAddr::new(ip, if any { 0 } else { first }),
@@ -251,7 +251,7 @@ impl Bootstrap {
             // Write and rename, so that readers never see a partial address.
             let part = path.with_file_name(format!("{}.part", path.file_name().unwrap_or_default().display()));
             let written = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
-            written.with_context(|| format!("writing this rank's address to {}", path.display()))?;
+            written.with_context(|| format!("cannot write this rank's address to {}", path.display()))?;
         }
         let mut pmi_result = self.pmi.take().map(|(pmi, first)| exchange_via_pmi(pmi, first.then(|| own.to_string())));
         let (begun, mut next_warning, mut discovered) = (Instant::now(), FIRST_WARNING, None);
@@ -312,7 +312,7 @@ impl Bootstrap {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         if let Some((path, true)) = &self.file {
-            // All ranks have joined. Later nodes use another file or --join.
+            // All ranks have joined, so remove the rendezvous file. Later nodes use another file or --join.
             let _ = fs::remove_file(path);
         }
         Ok(())
@@ -328,7 +328,7 @@ fn exchange_via_pmi(pmi: Pmi, own: Option<String>) -> Receiver<anyhow::Result<So
         let address = pmi.exchange_address(own.as_deref().map(|own| own.trim_start_matches("tcp://")));
         let address = address.map_err(anyhow::Error::from).and_then(|address| Ok(address.parse()?));
         if !first || address.is_err() {
-            // The receiver is gone if the process is exiting.
+            // The channel's receiver is gone if the process is exiting.
             let _ = sender.send(address);
         }
     });

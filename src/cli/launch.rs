@@ -56,7 +56,7 @@ pub struct Args {
 /// Time that ranks get to exit after a termination signal before they are killed.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// An event from an agent.
+/// An event from a host's agent (the ssh process that runs the host's ranks).
 enum Event {
     /// An output line; the flag is true for stderr.
     Line(bool, Vec<u8>),
@@ -154,9 +154,9 @@ async fn supervise(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
 }
 
 fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow::Result<Vec<Agent>> {
-    let program = std::env::current_exe().context("locating the distkv executable")?;
+    let program = std::env::current_exe().context("cannot locate the distkv executable")?;
     let program = program.to_str().context("the executable's path is not UTF-8")?.to_string();
-    let folder = std::env::current_dir().context("finding the working directory")?;
+    let folder = std::env::current_dir().context("cannot determine the working directory")?;
     let size: u32 = hosts.iter().map(|host| host.slots).sum();
     let job: u64 = rand::random();
     let mut exports = Vec::new();
@@ -200,7 +200,8 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
         // Use a separate process group so that Ctrl-C reaches only this process, which forwards it.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let name = if host.name.is_empty() { "this host" } else { &host.name };
-        let mut child = command.spawn().with_context(|| format!("starting the agent of {name}: {}", args.agent))?;
+        let mut child =
+            command.spawn().with_context(|| format!("cannot start the agent for {name}: {}", args.agent))?;
         let pid = rustix::process::Pid::from_child(&child);
         agents.push(Agent { host: name.to_string(), child_stdin: child.stdin.take(), pid, ended: false });
         let events = events.clone();
@@ -209,7 +210,7 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     Ok(agents)
 }
 
-/// Forwards an agent's output and finally its exit status.
+/// Forwards the output of a host's agent (ssh or a substitute), and finally its exit status.
 fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
     let (out, err) = (child.stdout.take(), child.stderr.take());
     std::thread::scope(|scope| {
@@ -217,7 +218,7 @@ fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
         lines(err, |line| drop(events.send(Event::Line(true, line))));
     });
     let status = child.wait().unwrap_or(ExitStatus::from_raw(1 << 8));
-    // The receiver is gone if the launcher is exiting.
+    // The channel's receiver is gone if the launcher is exiting.
     let _ = events.send(Event::Exited(at, status));
 }
 
@@ -246,7 +247,7 @@ fn code(status: ExitStatus) -> u8 {
 
 fn forward_signal(agents: &mut [Agent], signal: SignalKind) {
     for agent in agents.iter_mut().filter(|agent| !agent.ended) {
-        // A failed write means that the agent has exited.
+        // A failed write means that the host's agent (ssh or a substitute) has exited.
         let written = agent.child_stdin.as_mut().map(|stdin| writeln!(stdin, "{}", signal.as_raw_value()));
         if matches!(written, Some(Err(_))) {
             agent.child_stdin = None;
@@ -254,7 +255,7 @@ fn forward_signal(agents: &mut [Agent], signal: SignalKind) {
     }
 }
 
-/// Kills the agents; their ranks stop on the resulting EOF on stdin.
+/// Kills each host's agent (ssh or a substitute); the ranks stop on the resulting EOF on stdin.
 fn kill(agents: &mut [Agent]) {
     for agent in agents.iter_mut().filter(|agent| !agent.ended) {
         agent.child_stdin = None;
@@ -274,7 +275,7 @@ struct Output {
 }
 
 impl Output {
-    /// Writes a line from [`host`], such as `[3] text`. The agent's own lines have no rank prefix.
+    /// Writes an output line from [`host`], such as `[3] text` for rank 3. Lines from ssh itself have no rank prefix.
     fn line(&mut self, error: bool, line: &[u8]) -> anyhow::Result<()> {
         let rank = line.strip_prefix(b"[").and_then(|rest| {
             let end = rest.iter().position(|byte| *byte == b']')?;
@@ -302,7 +303,7 @@ impl Output {
 /// Rejects a job with zero ranks.
 fn check(ranks: u32) -> anyhow::Result<()> {
     if ranks == 0 {
-        bail!("no ranks to start; pass -n or a hostfile with slots");
+        bail!("there are no ranks to start; pass -n or a hostfile with slots");
     }
     Ok(())
 }

@@ -92,7 +92,7 @@ pub fn main() -> ExitCode {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "distkv", &mut script);
-            std::io::stdout().write_all(&script).context("writing the completions")
+            std::io::stdout().write_all(&script).context("cannot write the completion script")
         }
         Command::Doctor(args) => doctor::run(args),
     };

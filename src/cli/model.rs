@@ -98,7 +98,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let config = match (config, shape) {
                 (Some(path), _) => read_config(&path)?,
                 (None, Some(name)) => synth::shape(&name).with_context(|| format!("unknown shape {name}"))?,
-                (None, None) => bail!("pass --config FILE or --shape NAME"),
+                (None, None) => bail!("no model shape was given; pass --config FILE or --shape NAME"),
             };
             let written = match dtype {
                 Dtype::F32 => synth::synth_to(&out, &config, seed, DType::F32),
@@ -140,7 +140,7 @@ fn copy_tokenizer(from: &Path, to: &Path) -> anyhow::Result<()> {
     for name in NAMES {
         let (from, to) = (from.join(name), to.join(name));
         if from.exists() {
-            std::fs::copy(&from, &to).with_context(|| format!("copying {} to {}", from.display(), to.display()))?;
+            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
         }
     }
     Ok(())
@@ -153,7 +153,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
     let mut parameters = 0u64;
     for (param, (rows, cols)) in model.params.all(config) {
         if matches!(param, Param::Layer(layer, LayerParam::V) if config.values_are_keys(layer)) {
-            continue; // already counted as K
+            continue; // this layer's V projection shares the K weights, which are already counted
         }
         let tensor = model.weights.get(param);
         if let Some(tensor) = &tensor {

@@ -68,7 +68,7 @@ impl Pmi {
     }
 }
 
-/// One reply line.
+/// One reply line from the PMI server.
 struct Reply(String);
 
 impl Reply {

@@ -66,7 +66,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .thread_name("chat")
         .enable_all()
         .build()
-        .context("starting the async runtime")?;
+        .context("cannot start the async runtime")?;
     if let Some(url) = &args.url {
         let mut request = json!({});
         for (name, value) in [
@@ -103,7 +103,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     };
     sampling.validate()?;
     let max_len = args.engine.max_model_len(&files.config);
-    // A GPU uses all remaining memory. On the CPU, allocate one full context, up to a quarter of free memory.
+    // On a GPU the KV cache takes all free memory. On the CPU it holds one full context, up to 1/4 of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {
         let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         (shape.blocks_for(max_len) * shape.block_bytes()).min(host::free_memory().map_or(usize::MAX, |free| free / 4))
@@ -122,7 +122,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
     let (stop, responding) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
     let mut interrupts = {
         let _context = runtime.enter();
-        signal(SignalKind::interrupt()).context("watching Ctrl-C")?
+        signal(SignalKind::interrupt()).context("cannot install the Ctrl-C handler")?
     };
     let (stopped, busy) = (stop.clone(), responding.clone());
     runtime.spawn(async move {
@@ -138,7 +138,7 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
     loop {
         eprint!("{prompt}");
         let mut line = Vec::new();
-        if std::io::stdin().lock().read_until(b'\n', &mut line).context("reading stdin")? == 0 {
+        if std::io::stdin().lock().read_until(b'\n', &mut line).context("cannot read stdin")? == 0 {
             if terminal {
                 eprintln!();
             }
@@ -196,5 +196,5 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
 
 fn print(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("writing the response")
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("cannot write the response")
 }

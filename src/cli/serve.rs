@@ -103,9 +103,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .thread_name("server")
         .enable_all()
         .build()
-        .context("starting the server's threads")?;
+        .context("cannot start the server's threads")?;
     host::raise_file_limit();
-    let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("rank environment: {e}"))?;
+    let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("bad rank environment: {e}"))?;
     // Bind before loading the model: a port in use fails at once, and requests queue while the weights load.
     let (listener, http) = runtime.block_on(http::listen(args.http.address.as_ref(), rank.as_ref()))?;
     let (listener, http) = args.clients.apply_tls(listener, http)?;

@@ -173,7 +173,7 @@ fn render(cluster: &Value) -> String {
     out
 }
 
-/// Table of the measured paths from the queried node to each creditor; empty if there are none.
+/// Table of the measured latency and bandwidth from the queried node to each creditor; empty if there are none.
 pub(super) fn paths(paths: &[Value]) -> String {
     if paths.is_empty() {
         return String::new();

@@ -83,7 +83,7 @@ fn check(requested: Dtype, files: DType, engine: &EngineOptions) -> anyhow::Resu
         Dtype::Float16 => DType::F16,
         Dtype::Float32 => DType::F32,
     };
-    // On a GPU the compute type follows the KV cache type, not the files.
+    // On a GPU the compute type follows the KV cache type, not the type in the weight files.
     let on_gpu = engine.device != DeviceName::Cpu;
     let loaded = match engine.kv_dtype {
         // The CPU dequantizes FP8 while loading.

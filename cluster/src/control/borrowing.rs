@@ -16,7 +16,8 @@ const SAME_HOST_RTT_US: u32 = 5;
 const REMOTE_RTT_US: u32 = 50;
 
 impl Controller {
-    /// Adjusts the local copy of a creditor's row after a grant, refusal or repayment, until its next row arrives.
+    /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid. The creditor's
+    /// next published row overwrites the adjustment.
     pub(super) fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow)) {
         let row = self.gossip.ledger_mut().get_mut(creditor);
         if let Some(tier) = row.and_then(|row| row.tiers.first_mut()) {
@@ -30,8 +31,9 @@ impl Controller {
         let links: BTreeMap<_, _> = self.links.rows().map(|link| (link.peer, link)).collect();
         let lender = |row: &Row| {
             let same_host = row.profile.host == self.config.profile.host;
-            // Within a host, lanes use a different transport than the control plane. A link without a bandwidth was
-            // measured only by heartbeats, so its round-trip time does not apply.
+            // Within a host, attention traffic uses a different transport than the control plane. A link with no
+            // measured bandwidth was timed only by control heartbeats, so its round-trip time does not apply within a
+            // host.
             let measured = links.get(&row.instance).filter(|link| link.mb_s > 0 || !same_host);
             let rtt_us = measured.map_or(if same_host { SAME_HOST_RTT_US } else { REMOTE_RTT_US }, |link| link.rtt_us);
             let perf = PerfModel::of(row, self.local.perf, self.config.tier);
@@ -71,7 +73,7 @@ impl Controller {
         }
     }
 
-    /// Like [`borrow`](Self::borrow), but only from idle instances.
+    /// Like [`borrow`](Self::borrow), but only from idle instances, which then share a long prompt's attention work.
     pub(super) fn borrow_from_helpers(&mut self, now: Duration, request: u64, blocks: u32) {
         let busy: Vec<_> =
             self.reachable_creditors().filter(|row| !self.can_help(row)).map(|row| row.instance).collect();
@@ -126,13 +128,14 @@ impl Controller {
     /// Tells the creditor how many blocks of a loan are still needed. Every later heartbeat repeats the count.
     pub(super) fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: u32) {
         if self.debts.shrink(creditor, loan, keep) {
-            // Send all of this creditor's loans, because the acknowledgment counts as a renewal of every one.
+            // The heartbeat lists all loans from this creditor, because its acknowledgment counts as renewing all of
+            // them.
             self.send_heartbeat(now, creditor);
         }
     }
 
-    /// Handles lost loans. The engine has not seen the loans of a borrow that is still in progress, so that borrow
-    /// fails instead.
+    /// Reports lost loans to the engine. If a loan belongs to a borrow that is still in progress, the engine has not
+    /// seen the loan yet, so that borrow fails instead.
     pub(super) fn lost(&mut self, now: Duration, loans: Vec<Loan>) {
         self.stats.lost += loans.len() as u64;
         let (unfinished, reported): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));

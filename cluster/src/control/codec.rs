@@ -235,7 +235,7 @@ fn put_profile(out: &mut Vec<u8>, profile: &Profile) {
     out.put_option(&profile.peers, put_text);
 }
 
-/// Encoded size of `row` in bytes.
+/// Encoded size of a ledger row in bytes.
 pub(super) fn row_len(row: &Row) -> usize {
     let mut bytes = Vec::with_capacity(512);
     put_row(&mut bytes, row);

@@ -20,13 +20,14 @@ pub struct Config {
     pub profile: Profile,
     /// KV shape of the model; `None` for an instance that only lends memory.
     pub shape: Option<KvShape>,
-    /// Datagram address that is advertised to other members.
+    /// UDP address for membership and gossip that is advertised to other cluster members.
     pub gossip: SocketAddr,
     /// Seed addresses to contact in order to join the cluster.
     pub join: Vec<SocketAddr>,
-    /// Id of the launcher job that started this instance. If set, only seeds of the same job accept the join.
+    /// Id of the launcher job (e.g. mpirun) that started this instance. If set, only seed nodes of the same job accept
+    /// this instance's join request.
     pub job: Option<u64>,
-    /// Memory tier of this instance's pool.
+    /// Location of this instance's KV pool: GPU or host memory.
     pub tier: Tier,
     /// Interval between heartbeats to creditors.
     pub heartbeat: Duration,
@@ -42,7 +43,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Default timeouts and an all-zero key.
+    /// Creates a configuration with default timeouts and an all-zero cluster key.
     pub fn new(instance: InstanceId, cluster: [u8; 16], profile: Profile, gossip: SocketAddr) -> Self {
         let ms = Duration::from_millis;
         Self {
@@ -81,7 +82,7 @@ impl Config {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("an endpoint has {0} addresses: give at most {MAX_ADDRESSES}")]
+    #[error("this node advertises {0} addresses for one endpoint; give at most {MAX_ADDRESSES}")]
     Addresses(usize),
     #[error("the address {0:?} is longer than {MAX_ADDRESS} bytes")]
     Address(String),

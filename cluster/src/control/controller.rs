@@ -31,15 +31,15 @@ use super::seal::{NONCE_BYTES, Seal};
 use super::swim::{Member, Swim};
 use crate::kv::rblock::InstanceId;
 
-/// Minimum interval between publications of this instance's row after an urgent change (memory lent or repaid).
+/// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
 const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a creditor's memory is ignored after the engine fails to open a lane to it.
+/// How long a creditor's memory is ignored after the engine fails to open a lane (data connection) to it.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Rejected datagrams are logged at most once per host in this interval.
 const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of hosts logged per interval.
+/// Maximum number of hosts whose rejected datagrams are logged per [`REJECT_LOG_INTERVAL`].
 const MAX_REJECT_LOG_HOSTS: usize = 16;
 
 pub struct Controller {
@@ -58,11 +58,11 @@ pub struct Controller {
     pub(super) stats: ControlStats,
     pub(super) local: LocalStats,
     pub(super) stamp: Stamp,
-    /// Time of the last update of each instance's row.
+    /// Time of the last update of each instance's ledger row.
     pub(super) row_updated: BTreeMap<InstanceId, Duration>,
     /// Hosts whose datagrams were rejected, with the time at which that was logged.
     reject_logged: BTreeMap<IpAddr, Duration>,
-    /// Creditors reported to the engine (up, with a known row), mapped to their incarnation.
+    /// Creditors reported to the engine (alive, with a known ledger row), mapped to their SWIM incarnation number.
     pub(super) announced: BTreeMap<InstanceId, u32>,
     /// Announced creditors to which the engine could not open a lane, with the end of their backoff.
     pub(super) out_of_reach: BTreeMap<InstanceId, Duration>,
@@ -192,7 +192,6 @@ impl Controller {
         &self.debts
     }
 
-    /// Id of this instance.
     pub fn own(&self) -> InstanceId {
         self.config.instance
     }
@@ -202,12 +201,12 @@ impl Controller {
         self.swim.up().len()
     }
 
-    /// The newest known rows, including this instance's own.
+    /// The newest known state of every instance, including this one.
     pub fn ledger(&self) -> &Ledger {
         self.gossip.ledger()
     }
 
-    /// Rows of the members whose memory is compatible with this instance's KV shape.
+    /// Ledger rows of the members whose memory is compatible with this instance's KV shape.
     pub fn creditors(&self) -> impl Iterator<Item = &Row> {
         self.announced.keys().filter_map(|instance| self.gossip.ledger().get(*instance))
     }
@@ -224,7 +223,7 @@ impl Controller {
             self.stats.unsealed += 1;
             if self.log_rejected(now, from, "decryption failed: the sender uses a different cluster name or key".into())
             {
-                // The sender cannot decrypt this reply either, so it logs the mismatch too.
+                // The sender cannot decrypt this empty reply either, so the key mismatch is logged on both nodes.
                 self.send_datagram(from, &Packet::Rows(Vec::new()));
             }
             return;
@@ -266,14 +265,14 @@ impl Controller {
 
     fn learn(&mut self, now: Duration, row: Row) {
         let instance = row.instance;
-        // Rows of dead members keep circulating for a short time; ignore them.
+        // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
         if self.swim.up().contains_key(&instance) && self.gossip.learn(row) {
             self.row_updated.insert(instance, now);
             self.announce_creditor(instance);
         }
     }
 
-    /// Reports a compatible creditor to the engine, once per incarnation.
+    /// Reports a creditor with compatible memory to the engine, once each time the creditor joins or rejoins.
     fn announce_creditor(&mut self, instance: InstanceId) {
         let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
         let Some((host, endpoints)) = self.creditor(instance) else { return };
@@ -343,7 +342,7 @@ impl Controller {
 
     fn handle_peer_message(&mut self, now: Duration, conn: u64, from: InstanceId, message: Message) {
         match message {
-            // Handled by the caller.
+            // The caller has already handled the handshake.
             Message::Hello { .. } => {}
             Message::Heartbeat { sent_us, loans } => {
                 let lent = self.rmanager.lent();
@@ -362,7 +361,8 @@ impl Controller {
                 let sent = Duration::from_micros(sent_us);
                 if let Some(rtt) = now.checked_sub(sent) {
                     self.links.measured(from, rtt);
-                    // The creditor renewed after the heartbeat was sent, so the send time is a safe lease start.
+                    // The creditor renewed the leases after the heartbeat was sent, so the send time is a safe lease
+                    // start.
                     self.lease_until(from, sent);
                 }
             }
@@ -388,8 +388,8 @@ impl Controller {
                 self.send(conn, &reply);
             }
             Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
-                // The lease began no earlier than the loan request. If older loans exist, they expire first, so their
-                // deadline stays.
+                // The lease began no earlier than the loan request. Older loans from this creditor expire first, so if
+                // there are any, the lease deadline is left unchanged.
                 if !self.debts.owes(from)
                     && let Some(ask) = self.debts.asked(from, ticket)
                 {
@@ -454,15 +454,15 @@ impl Controller {
     fn creditor(&self, instance: InstanceId) -> Option<(u64, Vec<String>)> {
         let mine = self.config.shape?;
         let row = self.gossip.ledger().get(instance)?;
-        // A memory-only lender can reformat its pool; an engine's shape is fixed by its model.
+        // A memory-only lender can re-divide its KV pool for another KV shape; an engine's shape is fixed by its model.
         let compatible = row.profile.role == Role::Lender || row.shape == Some(mine);
         (compatible && !row.profile.creditor.is_empty()).then(|| (row.profile.host, row.profile.creditor.clone()))
     }
 
     // ---- time -----------------------------------------------------------------
 
-    /// Extends timeouts after this process was stopped, starved or suspended. It could not receive anything in that
-    /// time, so the silence says nothing about its peers.
+    /// Extends timeouts after this process was stopped, starved or suspended. Nothing could be received during the
+    /// pause, so the silence is no evidence that peers have failed.
     fn compensate_for_pause(&mut self, now: Duration) {
         let gap = now.saturating_sub(self.last);
         if gap > self.config.heartbeat * 2 && self.last > Duration::ZERO {
@@ -529,7 +529,7 @@ impl Controller {
         }
     }
 
-    /// Publishes this instance's row if it has changed.
+    /// Publishes this instance's ledger row if it has changed.
     pub(super) fn publish(&mut self) {
         let mut row = self.row();
         let known = self.gossip.ledger().get(row.instance);
@@ -541,7 +541,7 @@ impl Controller {
         self.gossip.learn(row);
     }
 
-    /// Schedules the next row publication as early as the rate limit allows.
+    /// Schedules the next publication of this instance's ledger row as early as the rate limit allows.
     pub(super) fn publish_soon(&mut self) {
         self.row_next =
             self.row_next.min(self.row_last + MIN_PUBLISH_INTERVAL.max(publish_interval(self.swim.up().len()) / 4));

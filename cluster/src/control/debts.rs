@@ -11,19 +11,19 @@ use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loan {
     pub creditor: InstanceId,
-    /// Unique per creditor.
+    /// Loan id, unique per creditor.
     pub loan: LoanId,
-    /// Epoch of the creditor's pool.
+    /// Epoch (generation number) of the creditor's KV pool; the block indices are valid only in this epoch.
     pub epoch: u32,
     pub request: u64,
-    /// Indices in the creditor's pool, ascending.
+    /// Block indices in the creditor's KV pool, ascending.
     pub blocks: Vec<BlockIndex>,
 }
 
 /// A request for a loan from one creditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoanRequest {
-    /// Matches the reply to this request.
+    /// Id that matches the creditor's reply to this loan request.
     pub ticket: u64,
     pub creditor: InstanceId,
     /// The inference request that needs the blocks.
@@ -55,7 +55,7 @@ pub enum BorrowError {
 /// The state of a borrow after a creditor's reply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// More replies are pending.
+    /// More replies from creditors are pending.
     Waiting,
     Done {
         request: u64,
@@ -241,7 +241,7 @@ impl Debts {
         }
     }
 
-    /// Removes a loan that its creditor reported as lapsed, provided that the epoch matches.
+    /// Removes a loan that its creditor reported as ended, provided that the KV pool's epoch matches the loan's.
     pub fn lapsed(&mut self, creditor: InstanceId, loan: LoanId, epoch: u32) -> Option<Loan> {
         let key = (creditor, loan);
         if self.loans.get(&key)?.epoch != epoch {
@@ -250,7 +250,8 @@ impl Debts {
         self.loans.remove(&key)
     }
 
-    /// Removes and returns the loans of a dead creditor, along with the tickets of the requests still pending there.
+    /// Removes and returns the loans from a dead creditor, along with the ids of the loan requests that it never
+    /// replied to.
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
         let lost = self.remove_where(|loan| loan.creditor == creditor);
         (lost, self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.ticket).collect())
@@ -332,8 +333,8 @@ impl Debts {
     }
 }
 
-/// Minimum rBlocks per creditor when a borrow that one creditor could satisfy is split. Every query goes to each
-/// creditor, so a part must hold enough attention work to outweigh sending the query.
+/// Minimum rBlocks per creditor when a borrow that one creditor could satisfy is split among several. Every attention
+/// query goes to each creditor, so each share must hold enough attention work to outweigh sending the query.
 const MIN_PART: u32 = 512;
 
 /// Ratio of estimated step times that separates speed classes of creditors, such as CPUs from GPUs, or a network from
@@ -346,7 +347,7 @@ pub struct Lender {
     /// Lendable rBlocks.
     pub blocks: u32,
     pub same_host: bool,
-    /// Communication time per step for queries and partials, in ns.
+    /// Communication time per engine step for attention queries and partial results, in ns.
     pub step_ns: f64,
     /// Attention time per rBlock, in ns.
     pub block_ns: f64,

@@ -35,7 +35,7 @@ pub enum Input<'a> {
         from: SocketAddr,
         bytes: &'a [u8],
     },
-    /// A connection requested by [`Output::Connect`] is established.
+    /// An outgoing connection requested by [`Output::Connect`] is established.
     PeerConnected {
         conn: u64,
         /// The address given in `Output::Connect`.
@@ -77,9 +77,9 @@ pub enum Input<'a> {
     RepayLoan { creditor: InstanceId, loan: LoanId },
     /// Adds a seed address for joining the cluster.
     Join(SocketAddr),
-    /// Updates the engine's statistics in this instance's row.
+    /// Updates the engine's statistics in this instance's ledger row.
     LocalRow(LocalStats),
-    /// Measured latency and bandwidth of a lane's fastest path.
+    /// Measured latency and bandwidth of the fastest transport to a creditor.
     LaneMeasured(LinkRow),
     /// Runs due timers.
     Tick,
@@ -95,7 +95,7 @@ pub enum Output {
     /// Send a datagram, best effort.
     Datagram {
         to: SocketAddr,
-        /// Already encrypted.
+        /// The datagram, already encrypted.
         bytes: Vec<u8>,
     },
     /// Connect to a peer's control address.
@@ -128,11 +128,11 @@ pub enum Output {
     /// may have been paused.
     LeaseUntil {
         creditor: InstanceId,
-        /// On the clock passed to `handle`.
+        /// Lease deadline, on the same clock as the `now` passed to `Controller::handle`.
         until: std::time::Duration,
     },
-    /// A creditor of this instance is draining, so borrowed blocks that are still unused should be returned. Repeated
-    /// with each plan while this holds.
+    /// A creditor of this instance is shutting down, so borrowed blocks that are still unused should be returned.
+    /// Repeated with each migration plan while the creditor is draining.
     CreditorLeaves {
         creditor: InstanceId,
     },
@@ -140,11 +140,11 @@ pub enum Output {
     LoansLost {
         loans: Vec<Loan>,
     },
-    /// A member with compatible memory is up. Emitted again when it rejoins.
+    /// A member whose memory this instance can borrow is up. Emitted again when the member rejoins.
     CreditorUp {
         instance: InstanceId,
         host: u64,
-        /// Addresses at which to open lanes, in order of preference.
+        /// Addresses at which to open lanes (data connections) to the creditor, in order of preference.
         endpoints: Vec<String>,
     },
     /// A creditor is down. [`Output::LoansLost`] follows for its loans.
@@ -191,11 +191,10 @@ pub enum Note {
 pub struct ControlStats {
     /// Malformed or unexpected messages and datagrams. Such a message closes its connection.
     pub garbage: u64,
-    /// Handshakes from a different cluster.
+    /// Handshakes received from nodes of a different cluster.
     pub foreign: u64,
     /// Datagrams that could not be decrypted with the cluster key.
     pub unsealed: u64,
-    /// Datagrams sent.
     pub datagrams: u64,
     /// Total size of the datagrams sent.
     pub datagram_bytes: u64,

@@ -1,9 +1,9 @@
 //! Ledger replication by push gossip and anti-entropy.
 //!
-//! Each round, *hot* (recently updated) rows are pushed to [`PUSH_PEERS`] random members; a row stays hot for
-//! [`PUSH_ROUNDS`] rounds. One digest page (the stamps of a range of instances) also goes to a random member, which
-//! replies with its newer rows and, if it is missing updates, with its own stamps. Pushes reach most members within
-//! O(log N) rounds; digests reach the rest, including members that were partitioned.
+//! Each round, *hot* (recently updated) ledger rows are pushed to [`PUSH_PEERS`] random members; a row stays hot for
+//! [`PUSH_ROUNDS`] rounds. One digest page (the row version stamps of a range of instances) also goes to a random
+//! member, which replies with its newer rows and, if it is missing updates, with its own stamps. Pushes reach most
+//! members within O(log N) rounds; digests reach the rest, including members that were partitioned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,26 +20,25 @@ use crate::kv::rblock::InstanceId;
 
 /// Interval between gossip rounds.
 pub const ROUND: Duration = Duration::from_millis(100);
-/// Number of members to which hot rows are pushed per round.
+/// Number of members to which recently updated ledger rows are pushed per gossip round.
 const PUSH_PEERS: usize = 2;
-/// Number of rounds for which a row stays hot.
+/// Number of gossip rounds for which an updated ledger row keeps being pushed (stays "hot").
 const PUSH_ROUNDS: u8 = 2;
-/// Maximum stamps per digest page, so that a page fits in one datagram.
+/// Maximum number of row version stamps per page of the ledger digest, so that a page fits in one datagram.
 pub const MAX_STAMPS: usize = 64;
-/// Byte budget for the rows in one datagram.
+/// Byte budget for the ledger rows in one datagram.
 pub const MAX_ROW_BYTES: usize = 1180;
-/// Maximum datagrams of hot rows per round and peer.
+/// Maximum number of datagrams of updated ledger rows per gossip round and peer.
 const MAX_PUSH: usize = 4;
 
-/// The ledger and its replication state.
 #[derive(Default)]
 pub struct Gossip {
     ledger: Ledger,
-    /// For each hot row: the remaining push rounds, and the value of `learned` when it became hot.
+    /// For each recently updated ledger row: the remaining push rounds, and the value of `learned` at its update.
     hot: BTreeMap<InstanceId, (u8, u64)>,
-    /// Number of row updates merged so far.
+    /// Number of ledger row updates merged so far.
     learned: u64,
-    /// Instance id at which the next digest page starts.
+    /// Instance id at which the next page of the anti-entropy digest starts.
     page: u64,
     next: Duration,
 }
@@ -53,12 +52,13 @@ impl Gossip {
         &mut self.ledger
     }
 
-    /// Time of the next round.
+    /// Time of the next gossip round.
     pub fn deadline(&self) -> Duration {
         self.next
     }
 
-    /// Merges a local or received row. Returns true if it was newer, in which case it becomes hot.
+    /// Merges a local or received ledger row. Returns true if the row was newer than the stored copy; the row is then
+    /// pushed to peers in the next gossip rounds.
     pub fn learn(&mut self, row: Row) -> bool {
         let instance = row.instance;
         let updated = self.ledger.merge(row);
@@ -89,8 +89,8 @@ impl Gossip {
         if up.is_empty() {
             return;
         }
-        // Newest first: if not all rows fit in a round, as at cluster startup, older ones have probably already spread
-        // through other members.
+        // Push the newest ledger rows first: if not all fit in a gossip round, as at cluster startup, the older rows
+        // have probably already spread through other members.
         let mut order: Vec<InstanceId> = self.hot.keys().copied().collect();
         order.sort_by_key(|instance| std::cmp::Reverse(self.hot.get(instance).map(|(_, learned)| *learned)));
         let hot: Vec<&Row> = order.iter().filter_map(|instance| self.ledger.get(*instance)).collect();
@@ -102,7 +102,7 @@ impl Gossip {
                 send(peer.address, Packet::Rows(rows.clone()));
             }
         }
-        // Rows that did not fit keep their remaining rounds.
+        // Ledger rows that did not fit in this round's datagrams keep their remaining push rounds.
         for instance in &order[..pushed.min(order.len())] {
             match self.hot.get_mut(instance) {
                 Some((rounds, _)) if *rounds > 1 => *rounds -= 1,
@@ -114,8 +114,8 @@ impl Gossip {
         send(random_member(up, rng).address, Packet::Digest(digest));
     }
 
-    /// Replies to a digest page with the rows that are newer locally. If the peer has newer rows, also replies with the
-    /// local stamps, unless the page is itself a reply.
+    /// Replies to a peer's digest (its ledger row versions) with the rows that are newer locally. If the peer has newer
+    /// rows, also replies with the local digest, unless the peer's digest is itself a reply.
     pub fn compare(&self, digest: &Digest, reply: &mut impl FnMut(Packet)) {
         let peer_stamps: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
         let mine = || self.ledger.range(digest.from, digest.until);
@@ -133,7 +133,7 @@ impl Gossip {
         }
     }
 
-    /// Builds a digest page of the stamps in `from..until`. Also returns the start of the next page, if any.
+    /// Lists the ledger row versions of instance ids `from..until`. Also returns the first id of the next page, if any.
     fn page(&self, from: InstanceId, until: Option<InstanceId>) -> (Digest, Option<InstanceId>) {
         let mut rows = self.ledger.range(from, until);
         let stamps: Vec<_> = rows.by_ref().take(MAX_STAMPS).map(|row| (row.instance, row.stamp)).collect();
@@ -142,7 +142,7 @@ impl Gossip {
     }
 }
 
-/// Packs rows into at most `max_batches` groups that each fit in one datagram.
+/// Packs ledger rows into at most `max_batches` groups that each fit in one datagram.
 fn batches(rows: Vec<&Row>, max_batches: usize) -> Vec<Vec<Row>> {
     let mut groups: Vec<Vec<Row>> = Vec::new();
     let mut remaining = 0;
@@ -168,8 +168,8 @@ fn random_member<'a, R: Rng>(up: &'a BTreeMap<InstanceId, Member>, rng: &mut R) 
     up.values().nth(n).expect("the random index is less than the number of members")
 }
 
-/// Interval between updates of an instance's own row in a cluster of `members`. It grows with the cluster, so that
-/// gossip traffic per node stays at tens of kilobytes per second and within the capacity of the rounds.
+/// Interval between updates of an instance's own ledger row in a cluster of `members`. The interval grows with the
+/// cluster, so that gossip traffic per node stays at tens of kilobytes per second and fits in the gossip rounds.
 pub fn publish_interval(members: usize) -> Duration {
     Duration::from_millis(15 * members as u64).clamp(Duration::from_millis(100), Duration::from_secs(15))
 }

@@ -1,5 +1,5 @@
-//! The ledger: this node's copy of the newest known row of every instance. There is no master copy; rows spread by
-//! gossip and the newest wins. This is a decentralized form of the paper's gManager.
+//! The ledger: this node's copy of the newest known state (one row) of every instance. There is no master copy; rows
+//! spread by gossip and the newest wins. This is a decentralized form of the paper's global manager (gManager).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use super::row::Row;
 use crate::kv::rblock::InstanceId;
 use crate::planted::{Bug, planted};
 
-/// The newest known row of every instance. Cloning is cheap because rows are shared.
+/// The newest known state (one row) of every instance. Cloning is cheap because rows are shared.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     rows: BTreeMap<InstanceId, Arc<Row>>,
@@ -39,8 +39,8 @@ impl Ledger {
         self.rows.get(&instance).map(Arc::as_ref)
     }
 
-    /// Gives access to a row for a local correction after a grant or a refusal. The stamp is unchanged, so the
-    /// instance's next row overwrites the correction.
+    /// Gives access to an instance's ledger row for a local correction after a loan is granted or refused. The row's
+    /// version stamp is unchanged, so the instance's next published row overwrites the correction.
     pub fn get_mut(&mut self, instance: InstanceId) -> Option<&mut Row> {
         self.rows.get_mut(&instance).map(Arc::make_mut)
     }

@@ -21,7 +21,7 @@ pub struct Link {
     pub dialed: Option<String>,
     /// The instance expected at the dialed address.
     wanted: Option<InstanceId>,
-    /// The peer, known after its `Hello`.
+    /// The peer's id, known after its `Hello` handshake message.
     pub instance: Option<InstanceId>,
     pub opened: Duration,
     /// Time of the last received message.
@@ -36,7 +36,6 @@ struct Dial {
     retry_at: Option<Duration>,
 }
 
-/// The connection table.
 #[derive(Default)]
 pub struct Links {
     links: BTreeMap<u64, Link>,
@@ -45,7 +44,7 @@ pub struct Links {
     dials: BTreeMap<String, Dial>,
     queues: BTreeMap<InstanceId, Vec<Vec<u8>>>,
     rtt_us: BTreeMap<InstanceId, u32>,
-    /// Measurements of the lanes to creditors.
+    /// Measured latency and bandwidth of the lanes (data connections) to creditors.
     lanes: BTreeMap<InstanceId, LinkRow>,
 }
 
@@ -62,7 +61,7 @@ pub enum Route {
     Unreachable,
 }
 
-/// The reason for closing a connection after its `Hello`.
+/// The reason for closing a connection after its `Hello` handshake message.
 pub type Rejection = &'static str;
 
 impl Links {
@@ -75,14 +74,15 @@ impl Links {
         self.links.get(&conn)
     }
 
-    /// Link measurements for this instance's row. Lane measurements take precedence over heartbeat round trips.
+    /// Link measurements to publish in this instance's ledger row. Measurements of a lane (data connection) take
+    /// precedence over heartbeat round trips.
     pub fn rows(&self) -> impl Iterator<Item = LinkRow> + '_ {
         let heartbeats = self.rtt_us.iter().filter(|(peer, _)| !self.lanes.contains_key(peer));
         let heartbeats = heartbeats.map(|(peer, rtt_us)| LinkRow { peer: *peer, rtt_us: *rtt_us, mb_s: 0 });
         self.lanes.values().copied().chain(heartbeats)
     }
 
-    /// Records the latency and bandwidth of a lane's fastest path.
+    /// Records the latency and bandwidth of the fastest transport to a creditor.
     pub fn lane_measured(&mut self, row: LinkRow) {
         self.lanes.insert(row.peer, row);
     }
@@ -213,7 +213,7 @@ impl Links {
         self.links.iter().filter(|(_, link)| expired(link)).map(|(conn, _)| *conn).collect()
     }
 
-    /// Time at which the next connection becomes stale.
+    /// Earliest time at which a connection times out; see [`stale`](Self::stale).
     pub fn deadline(
         &self,
         hello_timeout: Duration,

@@ -9,7 +9,7 @@ use super::row::Stamp;
 use super::swim::Change;
 use crate::kv::rblock::InstanceId;
 
-/// Maximum number of members to which a leaving instance sends its final row.
+/// Maximum number of members to which a leaving instance sends its final ledger row.
 const LEAVE_FANOUT: usize = 32;
 
 impl Controller {
@@ -24,7 +24,7 @@ impl Controller {
             match change {
                 Change::Up(member) => {
                     self.outputs.push_back(Output::Note(Note::Up(member.instance)));
-                    // The new member does not have this instance's row yet.
+                    // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
                 }
                 Change::Down(member) => self.down(now, member.instance),
@@ -38,8 +38,8 @@ impl Controller {
         }
     }
 
-    /// Handles a member going down. Loans from it are lost. Loans to it stay reserved until their leases expire,
-    /// because it may only be partitioned and may still be writing to them.
+    /// Handles a member going down. Loans from that member are lost. Loans to that member stay reserved until their
+    /// leases expire, because the member may only be partitioned and may still be writing to the blocks.
     pub(super) fn down(&mut self, now: Duration, instance: InstanceId) {
         for conn in self.links.remove(instance) {
             self.outputs.push_back(Output::Disconnect { conn });
@@ -62,7 +62,7 @@ impl Controller {
     }
 
     /// Handles a new process taking over the address of `instance`. The old process is certainly dead and can no longer
-    /// write, so loans to it end immediately.
+    /// write to borrowed blocks, so its loans end immediately.
     pub(super) fn replaced(&mut self, now: Duration, instance: InstanceId) {
         self.down(now, instance);
         let ended = self.rmanager.debtor_gone(instance);
@@ -94,7 +94,7 @@ impl Controller {
         let (known, unknown): (Vec<_>, Vec<_>) =
             self.config.join.iter().partition(|address| self.swim.up().values().any(|m| m.address == **address));
         if self.config.job.is_some() && !known.is_empty() {
-            // The remaining seed ports are unused or belong to another job.
+            // Keep only the known seed addresses; the other scanned ports are unused or belong to another launcher job.
             self.config.join = known;
             return;
         }

@@ -40,7 +40,7 @@ pub enum Service {
 pub struct Renewal {
     pub loan: LoanId,
     pub epoch: u32,
-    /// Number of leading blocks that are still needed; the creditor frees the rest.
+    /// Number of leading blocks of the loan that are still needed; the creditor frees the rest.
     pub blocks: u32,
 }
 
@@ -100,11 +100,11 @@ pub enum Message {
     Granted {
         ticket: u64,
         loan: LoanId,
-        /// Epoch of the creditor's pool. The block indices are valid only in this epoch.
+        /// Epoch (generation number) of the creditor's KV pool. The block indices are valid only in this epoch.
         epoch: u32,
         /// The loan expires unless a heartbeat renews it within this time.
         lease_ms: u32,
-        /// Ascending and disjoint.
+        /// Block ranges in the creditor's KV pool, ascending and disjoint.
         blocks: Vec<BlockRange>,
     },
     /// Creditor → debtor: the loan is refused and nothing was reserved.
@@ -130,7 +130,7 @@ pub enum Packet {
     Swim(Vec<u8>),
     /// A SWIM join request that only members of the same launcher job accept.
     Join { job: u64, swim: Vec<u8> },
-    /// The stamps of the sender's ledger rows for a range of instances.
+    /// The version stamps of the sender's ledger rows for a range of instances.
     Digest(Digest),
     /// Ledger rows; the receiver keeps each row that is newer than its copy.
     Rows(Vec<Row>),
@@ -143,9 +143,9 @@ pub struct Digest {
     pub from: InstanceId,
     /// Exclusive upper bound; `None` if unbounded.
     pub until: Option<InstanceId>,
-    /// The sender's stamps in this range, ascending by id.
+    /// The version stamps of the sender's ledger rows in this range, ascending by instance id.
     pub stamps: Vec<(InstanceId, Stamp)>,
-    /// True if this digest replies to another digest. The receiver then sends only rows.
+    /// True if this digest replies to another digest. The receiver then sends only ledger rows, and no further digest.
     pub is_reply: bool,
 }
 

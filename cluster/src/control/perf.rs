@@ -11,22 +11,22 @@ use super::row::{Row, Tier};
 /// row adds compute. The last term is Σ S_r / g(S).
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PerfModel {
-    /// Cost per step.
+    /// Fixed cost per engine step.
     pub fixed_ns: f32,
-    /// Cost per batch row.
+    /// Cost per batch row (one token in the step).
     pub row_ns: f32,
-    /// Cost per key that a row attends to, over all layers.
+    /// Cost per key that a batch row attends to, over all layers.
     pub key_ns: f32,
 }
 
-/// Default for an instance that has not published a model.
+/// Default for an instance that has not published a performance model.
 pub const NOMINAL: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
 /// Approximate speedup of attention on a GPU over attention on a CPU.
 const GPU_SPEEDUP: f32 = 50.0;
 
 impl PerfModel {
-    /// The model published in `row`. If there is none, estimates it from the local model `own`, scaled for the
-    /// difference between the local memory `tier` and the row's.
+    /// The performance model published in the ledger row `row`. If there is none, estimates one from the local model
+    /// `own`, scaled if one instance's KV pool is on a GPU and the other's in host memory (`tier` is the local one).
     pub fn of(row: &Row, own: Option<Self>, tier: Tier) -> Self {
         let own = own.unwrap_or(NOMINAL);
         let slower = match (tier, row.tier()) {
@@ -37,7 +37,7 @@ impl PerfModel {
         row.perf.unwrap_or(Self { key_ns: own.key_ns * slower, ..own })
     }
 
-    /// The model of a memory-only lender whose attention takes `key_ns` per key.
+    /// The performance model of a memory-only lender whose attention takes `key_ns` per key.
     pub fn of_memory(key_ns: f32) -> Self {
         // `fixed_ns` must not be 0, because the planner divides by the step time.
         Self { fixed_ns: 1.0, row_ns: 0.0, key_ns }
@@ -52,15 +52,15 @@ impl PerfModel {
         Self { fixed_ns: round(self.fixed_ns), row_ns: round(self.row_ns), key_ns: round(self.key_ns) }
     }
 
-    /// Predicted time in ns of a step with `rows` rows that attend to `keys` keys in total.
+    /// Predicted time in ns of a step with `rows` batch rows that attend to `keys` keys in total.
     pub fn step_ns(&self, rows: f64, keys: f64) -> f64 {
         f64::from(self.fixed_ns) + f64::from(self.row_ns) * rows + f64::from(self.key_ns) * keys
     }
 }
 
-/// Exponential forgetting factor per step; roughly the last 500 steps count.
+/// Exponential forgetting factor of the step-time fit, per step; roughly the last 500 steps count.
 const FORGET: f64 = 1.0 - 1.0 / 512.0;
-/// Minimum number of samples before a model is reported.
+/// Minimum number of timed steps before a performance model is reported.
 const MIN_STEPS: u64 = 32;
 /// Residuals are clipped to this multiple of the typical residual, so that a process pause does not skew the fit.
 const OUTLIER: f64 = 4.0;
@@ -75,11 +75,11 @@ const RIDGE: f64 = 1e-9;
 /// Feed it only decode steps (one row per sequence). Keys are cheaper in prefill, where many rows read them together.
 #[derive(Clone, Debug, Default)]
 pub struct Fit {
-    /// Σ w x xᵀ, x = (1, rows, keys).
+    /// Normal-equation matrix Σ w x xᵀ, where x = (1, batch rows, keys) and w is the sample's weight.
     xx: [[f64; 3]; 3],
-    /// Σ w x y.
+    /// Normal-equation right-hand side Σ w x y, where y is the step time.
     xy: [f64; 3],
-    /// Σ w y².
+    /// Weighted sum of squared step times, Σ w y².
     yy: f64,
     /// Moving average of the absolute relative residual.
     spread: f64,
@@ -94,7 +94,7 @@ impl Fit {
         let mut y = (ns as f64).max(1.0);
         let predicted: f64 = self.theta.iter().zip(x).map(|(t, x)| t * x).sum();
         if self.steps >= MIN_STEPS && predicted > 0.0 {
-            // The bound has a floor and clipped samples widen it, so the fit still follows a lasting change.
+            // The outlier bound has a floor and clipped samples raise it, so the fit still follows a lasting change.
             let bound = OUTLIER * self.spread.max(1e-3);
             let distance = ((y - predicted) / predicted).clamp(-bound, bound);
             y = predicted * (1.0 + distance);
@@ -140,7 +140,7 @@ impl Fit {
                     error += theta[i] * self.xx[i][j] * theta[j];
                 }
             }
-            // On a tie, keep the subset that was tried first; the full set comes first.
+            // On a tie, keep the subset of coefficients that was tried first; the full set comes first.
             if theta.iter().all(|t| *t >= 0.0) && error < best.1 - 1e-12 * self.yy {
                 best = (theta, error);
             }

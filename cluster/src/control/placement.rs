@@ -4,8 +4,8 @@
 //! may hit. Otherwise it goes to an instance with enough free blocks. Among similarly loaded instances the prompt's
 //! prefix hash decides, so that a conversation or a shared prompt returns to its prefix cache.
 //!
-//! Because load figures are slightly stale, a request leaves a queue only for a much shorter one, and leaves an
-//! instance with free capacity only for a much less loaded one.
+//! Because load figures are slightly stale, a request that would wait locally is forwarded only to a much shorter
+//! queue, and a request that could start locally only to a much less loaded instance.
 
 use super::ledger::Ledger;
 use super::message::{Role, Service};
@@ -127,8 +127,8 @@ pub fn with_capacity(demand: Demand, others: &[Candidate]) -> Option<&Candidate>
     let available = || others.iter().filter(|other| other.load.has_capacity(demand.tokens));
     let least = available().map(|other| other.load.requests()).min()?;
     let least_loaded = available().filter(|other| other.load.requests() <= least.saturating_add(LOAD_TOLERANCE));
-    // Rendezvous hashing: every node picks the same instance for a prefix, and when an instance joins or leaves, only
-    // its own prefixes move.
+    // Rendezvous hashing: every node picks the same instance for a prompt prefix, and when an instance joins or leaves,
+    // only the prefixes that map to that instance move.
     least_loaded.max_by_key(|other| (mix(demand.prefix_hash ^ mix(other.instance.0)), other.instance))
 }
 

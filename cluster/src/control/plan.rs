@@ -12,8 +12,8 @@
 //!    moved maximizes the pair's combined throughput.
 //! 4. *Repatriation*: remote blocks move home if they fit and the combined throughput improves.
 //!
-//! To avoid oscillation, blocks move home only if this instance is not short afterwards, a creditor always keeps twice
-//! its low watermark free, and gains below the hysteresis threshold are ignored.
+//! To avoid oscillation, blocks move home only if this instance is not short of memory afterwards, a creditor always
+//! keeps twice its low watermark free, and gains below the hysteresis threshold are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,17 +29,17 @@ use crate::kv::rblock::{InstanceId, KvShape};
 
 /// Maximum number of waiting requests that a plan considers.
 const MAX_QUEUED: usize = 256;
-/// Number of creditors tried for a request before giving up.
+/// Number of creditors tried as the destination of a request's blocks before giving up.
 const TRIES: usize = 4;
 
 /// Tuning parameters of the planner.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Maximum number of moves per plan.
+    /// Maximum number of migrations per plan.
     pub max_moves: usize,
     /// Low watermark: an instance is low on memory if less than this fraction of its blocks is free.
     pub low_water: f64,
-    /// Lookahead in tokens per running request. Capacity for this growth is freed in advance, because moves take time.
+    /// Lookahead in tokens per running request. KV memory for this growth is freed in advance, as migrations take time.
     pub horizon: u32,
     /// Relative throughput gain required to move as many blocks as the whole local pool; smaller moves require
     /// proportionally less.
@@ -59,9 +59,9 @@ impl Default for Limits {
 pub struct LocalState {
     pub instance: InstanceId,
     pub shape: KvShape,
-    /// Pool size.
+    /// KV pool size in rBlocks.
     pub total: u32,
-    /// Unallocated, or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache.
     pub free: u32,
     /// Running requests.
     pub requests: Vec<Held>,
@@ -122,7 +122,7 @@ pub enum Reason {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Move {
     pub request: u64,
-    /// Never 0.
+    /// Number of rBlocks to migrate; never 0.
     pub blocks: u32,
     pub from: Place,
     pub to: Place,
@@ -145,7 +145,7 @@ pub fn plan(ledger: &Ledger, own: &LocalState) -> Vec<Move> {
     let mut planner = Planner::new(ledger, own);
     // An instance without debtors cannot be part of a debt cycle.
     let mut graph = (!own.lent.is_empty()).then(|| DebtGraph::new(ledger, own));
-    // Repeat until no pass adds a move: offloading can free the capacity that lets other blocks move home.
+    // Repeat until no planner pass adds a migration: offloading can free the memory that lets remote blocks return.
     loop {
         let before = planner.moves.len();
         if let Some(graph) = &mut graph {
@@ -160,9 +160,9 @@ pub fn plan(ledger: &Ledger, own: &LocalState) -> Vec<Move> {
     }
 }
 
-/// A creditor's state after the moves planned so far.
+/// A creditor's state after the migrations planned so far.
 struct Creditor {
-    /// rBlocks that it can lend while keeping twice its low watermark free.
+    /// rBlocks that the creditor can lend while keeping twice its low watermark free.
     spare: u32,
     free: u32,
     low_water: u32,
@@ -185,11 +185,11 @@ impl Creditor {
         // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
         let eligible = !own.refused.contains(&row.instance) && !owes && row.waiting == 0;
-        // Blocks already lent to this instance but not filled are still available to it.
+        // Blocks that the creditor has lent to this instance but that are not filled yet can still receive KV.
         let reserved = own.reserved.get(&row.instance).copied().unwrap_or(0);
         let lendable = if eligible { row.lendable(&own.shape).saturating_add(reserved) } else { 0 };
-        // A memory-only lender that is not formatted for this shape reports no usable free blocks, but is not low on
-        // memory.
+        // A memory-only lender whose pool is not divided for this KV shape reports no usable free blocks, but is not
+        // low on memory.
         let same_shape = row.shape.as_ref() == Some(&own.shape);
         let free = if same_shape { row.free().saturating_add(reserved) } else { lendable };
         let owed = row.owed_by(own.instance);
@@ -220,13 +220,13 @@ fn watermark(total: u32, share: f64) -> u32 {
 struct Planner<'a> {
     own: &'a LocalState,
     free: u32,
-    /// Local requests that may be moved: the longest ones, and all that have remote blocks.
+    /// Local requests whose blocks may be migrated: the longest requests, and all that have remote blocks.
     requests: BTreeMap<u64, Held>,
     creditors: BTreeMap<InstanceId, Creditor>,
-    /// Keys of all running requests that are stored locally and on creditors, respectively.
+    /// Total attention keys of the running requests: stored locally (`local_keys`) and on creditors (`remote_keys`).
     local_keys: f64,
     remote_keys: f64,
-    /// rBlocks that the running requests will fill within the horizon.
+    /// rBlocks that the running requests will fill within the next [`Limits::horizon`] tokens.
     growth: u32,
     perf: PerfModel,
     moves: Vec<Move>,
@@ -270,8 +270,8 @@ impl<'a> Planner<'a> {
     // ---- throughput model --------------------------------------------------------
 
     /// Predicts the batch size with `free` free blocks: the running requests, minus those preempted for lack of memory,
-    /// plus the waiting ones that fit. The first request that does not fit counts fractionally, because several moves
-    /// may together admit it. Also returns the blocks that the admitted requests fill.
+    /// plus the waiting ones that fit. The first request that does not fit counts fractionally, because several
+    /// migrations may together admit it. Also returns the blocks that the admitted requests fill.
     fn batch_with(&self, free: u32) -> (f64, f64) {
         let running = self.own.requests.len() as f64;
         if free < self.growth {
@@ -301,7 +301,7 @@ impl<'a> Planner<'a> {
         self.growth.saturating_add(queue)
     }
 
-    /// Number of blocks that can move home without leaving this instance short of memory.
+    /// Number of remote blocks that can move back to this instance without leaving it short of memory.
     fn home_capacity(&self) -> u32 {
         let kept = self.wanted().saturating_add(watermark(self.own.total, self.own.limits.low_water));
         self.free.saturating_sub(kept)
@@ -345,7 +345,7 @@ impl<'a> Planner<'a> {
         while self.moves.len() < self.own.limits.max_moves && self.home_capacity() > 0 {
             let Some((circle, blocks)) = graph.circle(self.own.instance) else { return };
             let creditor = circle[1];
-            // Visit each cycle only once, even if not all of its blocks fit at home.
+            // Visit each debt cycle only once, even if not all of its blocks fit back in the local pool.
             graph.cancel(&circle, blocks);
             let why = Reason::DebtCircle { circle, blocks };
             let capacity = self.home_capacity();
@@ -401,7 +401,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Moves remote blocks home if they fit and the saved round trips raise the combined throughput.
+    /// Moves remote blocks back to this instance if they fit and the saved round trips raise the combined throughput.
     fn repatriate(&mut self) {
         if self.own.perf.is_none() || self.remote_keys <= 0.0 {
             return;
@@ -422,8 +422,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the number of blocks to move that maximizes the pair's combined throughput, and the throughput before
-    /// and after. Returns `None` if the gain is below the hysteresis threshold.
+    /// Returns the number of blocks to migrate that maximizes the combined throughput of this instance and `creditor`,
+    /// and the throughput before and after. Returns `None` if the gain is below the hysteresis threshold.
     fn best_count(&self, creditor: InstanceId, local: u32) -> Option<(u32, f64, f64)> {
         let c = &self.creditors[&creditor];
         let limit = local.min(c.spare);
@@ -432,8 +432,8 @@ impl<'a> Planner<'a> {
             let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
             self.throughput(c, i64::from(blocks), others) + c.throughput(keys)
         };
-        // Candidates: each count at which another request fits in the batch, plus successive halves of the limit, which
-        // approximate the best split of the attention work in between.
+        // Candidate block counts: each count at which another request fits in the batch, plus successive halves of the
+        // limit, which approximate the best split of the attention work in between.
         let mut counts: BTreeSet<u32> = (0..8).map(|half| limit >> half).collect();
         let mut need = self.growth;
         counts.insert(need.saturating_sub(self.free));
@@ -484,7 +484,7 @@ impl<'a> Planner<'a> {
         self.moves.push(Move { request, blocks, from: Place::Home, to: Place::At(creditor), why });
     }
 
-    /// Plans to move up to `limit` blocks home from `creditor`. Returns the number of blocks planned.
+    /// Plans to move up to `limit` blocks from `creditor` back to this instance. Returns the number of blocks planned.
     fn bring_home(&mut self, creditor: InstanceId, limit: u32, why: &Reason) -> u32 {
         let mut moved = 0;
         for (request, blocks) in self.owed(creditor, limit) {
@@ -546,7 +546,8 @@ impl<'a> Planner<'a> {
             }
         }
         if let Some(c) = self.creditors.get_mut(&creditor) {
-            // Do not add to `spare`, so that the same plan does not borrow these blocks again.
+            // Do not add to the creditor's `spare` blocks, so that the same plan does not borrow the freed blocks
+            // again.
             c.free += blocks;
             c.borrowed -= blocks.min(c.borrowed);
             c.keys -= f64::from(blocks) * f64::from(self.own.shape.block_tokens);

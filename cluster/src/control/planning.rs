@@ -10,15 +10,15 @@ use super::plan::{Held, Limits, LocalState, Move, Reason, plan};
 use super::view::DecisionEntry;
 use crate::kv::rblock::InstanceId;
 
-/// How long the planner avoids a creditor after a refusal.
+/// How long the migration planner avoids a creditor that has refused a loan.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
-/// Number of recent decisions kept for `distkv status`.
+/// Number of recently planned migrations kept for `distkv status`.
 const MAX_DECISIONS: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Planning {
     refused: BTreeMap<InstanceId, Duration>,
-    /// The plan being executed.
+    /// The migration plan being executed.
     current: Vec<Move>,
     decisions: VecDeque<(Duration, Move)>,
 }
@@ -28,7 +28,7 @@ impl Planning {
         self.refused.insert(creditor, now + REFUSAL_BACKOFF);
     }
 
-    /// Recent decisions, newest first.
+    /// Recently planned migrations, newest first.
     pub(super) fn view(&self, now: Duration) -> Vec<DecisionEntry> {
         let entry =
             |(at, planned): &(Duration, Move)| DecisionEntry::new(now.saturating_sub(*at).as_millis() as u64, planned);

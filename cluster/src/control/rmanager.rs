@@ -24,11 +24,11 @@ pub enum PoolSource {
         /// The engine's prefix cache. Blocks held only by the cache are evicted to satisfy a loan.
         prefix: Option<Arc<Mutex<PrefixCache>>>,
     },
-    /// Preallocated memory, and its size in bytes, of an instance without a model. It is formatted for the first
-    /// debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads data left by a previous
-    /// one, because a block is read only as far as its current debtor has filled it.
+    /// Preallocated memory, and its size in bytes, of an instance without a model. It is formatted (divided into
+    /// rBlocks) for the first debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads a
+    /// previous debtor's data, because a block is read only as far as its current debtor has filled it.
     Memory(Arc<Memory>, usize),
-    /// Like `Memory`, but allocated when formatted. Only for memory that no transport or kernel accesses.
+    /// Like `Memory`, but allocated once the KV shape is known. Only for memory that no transport or kernel accesses.
     Bytes(usize),
     /// No memory is lent.
     Nothing,
@@ -37,12 +37,12 @@ pub enum PoolSource {
 /// Immutable description of a loan, shared with the creditor's attention threads.
 pub struct LoanRecord {
     pub loan: LoanId,
-    /// Epoch of `pool`.
+    /// Epoch (generation number) of `pool`.
     pub epoch: u32,
     pub debtor: InstanceId,
     /// The debtor's inference request.
     pub request: u64,
-    /// Ascending.
+    /// Indices of the lent blocks in `pool`, ascending.
     pub blocks: Vec<BlockIndex>,
     pub pool: Arc<KvPool>,
 }
@@ -50,7 +50,7 @@ pub struct LoanRecord {
 /// Thread-safe view of the active loans, for the threads that serve attention queries. Query it once per step, not per
 /// layer: it takes locks, whereas [`RBlockTable::visible`] does not.
 ///
-/// A loan may end while a query is being served. Check `visible` before reading the blocks and
+/// A loan may end while a query is being served. Check [`RBlockTable::visible`] before reading the blocks and
 /// [`RBlockTable::was_visible`] afterwards. If both hold, the blocks belonged to the loan throughout, because loan ids
 /// are never reused.
 ///
@@ -65,7 +65,7 @@ pub struct LentPool {
 }
 
 impl LentPool {
-    /// The pool to lend from; `None` until a memory-only lender has been formatted.
+    /// The KV pool to lend from; `None` on a memory-only lender until a debtor's request has set the KV shape.
     pub fn current(&self) -> Option<Arc<KvPool>> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -114,7 +114,7 @@ struct Lent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     pub loan: LoanId,
-    /// Epoch of the creditor's pool.
+    /// Epoch (generation number) of the creditor's KV pool.
     pub epoch: u32,
     pub blocks: Vec<BlockRange>,
 }
@@ -156,7 +156,7 @@ impl RManager {
         &self.shared
     }
 
-    /// The current pool; `None` until a memory-only lender has been formatted.
+    /// The current KV pool; `None` on a memory-only lender until a debtor's request has set the KV shape.
     pub fn pool(&self) -> Option<Arc<KvPool>> {
         self.shared.current()
     }
@@ -192,7 +192,7 @@ impl RManager {
         (pool.table().counts().free + cached).min(pool.blocks())
     }
 
-    /// Lendable bytes that can still be formatted for any KV shape.
+    /// Lendable bytes that can still be divided into rBlocks of any KV shape.
     pub fn shapeable_bytes(&self) -> u64 {
         match self.source {
             PoolSource::Bytes(bytes) | PoolSource::Memory(_, bytes) if self.loans.is_empty() => {
@@ -271,7 +271,7 @@ impl RManager {
 
     /// Renews a loan and frees all but its first `blocks` blocks. Returns false if the debtor holds no such loan.
     ///
-    /// A delayed renewal from before a shrink names more blocks than the loan has left, and frees nothing.
+    /// A delayed renewal, sent before the loan shrank, names more blocks than the loan has left and frees nothing.
     pub fn renew(&mut self, now: Duration, debtor: InstanceId, loan: LoanId, epoch: u32, blocks: u32) -> bool {
         let Some(lent) = self.loans.get_mut(&loan) else { return false };
         if lent.record.debtor != debtor || lent.record.epoch != epoch {
@@ -325,7 +325,7 @@ impl RManager {
         (f64::from(blocks) * self.lend) as u32
     }
 
-    /// Returns a pool of `shape`, formatting the memory first if that is necessary and allowed.
+    /// Returns a KV pool of `shape`, first re-dividing the memory into rBlocks if that is necessary and allowed.
     fn pool_of(&mut self, shape: &KvShape) -> Result<Arc<KvPool>, Refusal> {
         let current = self.pool();
         if let Some(pool) = current.as_ref().filter(|pool| pool.shape() == shape) {

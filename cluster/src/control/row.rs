@@ -11,9 +11,9 @@ use super::perf::PerfModel;
 use crate::kv::rblock::{InstanceId, KvShape};
 
 pub const MAX_TIERS: usize = 4;
-/// Maximum number of debtors listed in a row. Only the largest are listed; [`TierRow::lent`] still counts all.
+/// Maximum number of debtors listed in a ledger row. Only the largest are listed; [`TierRow::lent`] counts all.
 pub const MAX_DEBTORS: usize = 32;
-/// Maximum number of measured links listed in a row.
+/// Maximum number of peer link measurements listed in a ledger row.
 pub const MAX_LINKS: usize = 16;
 /// Maximum number of addresses per endpoint.
 pub const MAX_ADDRESSES: usize = 8;
@@ -30,19 +30,19 @@ pub enum Tier {
     Host,
 }
 
-/// Usage of one memory tier, in rBlocks of the instance's KV shape.
+/// Usage of an instance's GPU or host KV memory, in rBlocks of the instance's KV shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierRow {
     pub tier: Tier,
     pub total: u32,
-    /// Unallocated, or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache.
     pub free: u32,
     pub lent: u32,
-    /// Upper limit of `lent`.
+    /// Maximum number of rBlocks that may be lent.
     pub lend_cap: u32,
 }
 
-/// The memory that one debtor has borrowed from the row's instance.
+/// The memory that one debtor has borrowed from the instance that publishes the ledger row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Debt {
     pub debtor: InstanceId,
@@ -50,18 +50,18 @@ pub struct Debt {
     pub blocks: u32,
 }
 
-/// Measurements of the link from the row's instance to a peer.
+/// Latency and bandwidth from the instance that publishes the ledger row to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRow {
     pub peer: InstanceId,
-    /// Round-trip time in microseconds of one token's queries and partials or, until that has been measured, the
-    /// smoothed round-trip time of a heartbeat.
+    /// Round-trip time in microseconds of one token's attention queries and partial results or, until that has been
+    /// measured, the smoothed round-trip time of a heartbeat.
     pub rtt_us: u32,
     /// Bandwidth of bulk writes in MB/s; 0 if not measured yet.
     pub mb_s: u32,
 }
 
-/// The part of a row that is constant for the lifetime of an instance.
+/// The part of a ledger row that is constant for the lifetime of an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     pub role: Role,
@@ -73,7 +73,7 @@ pub struct Profile {
     pub rank: u32,
     /// Control-plane addresses, in order of preference.
     pub control: Vec<String>,
-    /// Addresses at which debtors open lanes, in order of preference.
+    /// Addresses at which debtors open lanes (data connections), in order of preference.
     pub creditor: Vec<String>,
     /// `host:port` of the HTTP server; empty if there is none.
     pub http: String,
@@ -82,12 +82,12 @@ pub struct Profile {
     pub peers: Option<String>,
 }
 
-/// Logical timestamp of a row, ordered by incarnation and then by version.
+/// Logical timestamp of a ledger row, ordered by incarnation and then by version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
     /// Incremented when a member rejoins after being wrongly declared dead.
     pub incarnation: u32,
-    /// Incremented on every change of the row.
+    /// Incremented on every change of the ledger row.
     pub version: u32,
 }
 
@@ -99,8 +99,8 @@ pub struct Row {
     pub service: Service,
     /// Current KV shape of the pool; `None` if there is no pool yet.
     pub shape: Option<KvShape>,
-    /// Lendable bytes that can still be formatted for any KV shape. Nonzero only for an instance without a model and
-    /// without active loans.
+    /// Lendable bytes that can still be divided into rBlocks of any KV shape. Nonzero only for an instance without a
+    /// model and without active loans.
     pub shapeable_bytes: u64,
     pub tiers: Vec<TierRow>,
     /// Memory lent to each debtor, largest first.
@@ -122,32 +122,32 @@ pub struct Row {
 }
 
 impl Row {
-    /// Size of the row in a datagram, in bytes.
+    /// Size of this ledger row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
         super::codec::row_len(self)
     }
 
-    /// The tier of the instance's pool.
+    /// Location of the instance's KV pool: GPU or host memory.
     pub fn tier(&self) -> Tier {
         self.tiers.first().map_or(Tier::Host, |of| of.tier)
     }
 
-    /// Total rBlocks over all tiers.
+    /// Total rBlocks in GPU and host memory.
     pub fn total(&self) -> u32 {
         self.tiers.iter().map(|t| t.total).sum()
     }
 
-    /// Free rBlocks over all tiers.
+    /// Free rBlocks in GPU and host memory.
     pub fn free(&self) -> u32 {
         self.tiers.iter().map(|t| t.free).sum()
     }
 
-    /// Lent rBlocks over all tiers.
+    /// Lent rBlocks in GPU and host memory.
     pub fn lent(&self) -> u32 {
         self.tiers.iter().map(|t| t.lent).sum()
     }
 
-    /// Maximum number of rBlocks that may be lent, over all tiers.
+    /// Maximum number of rBlocks that may be lent, in GPU and host memory.
     pub fn lend_cap(&self) -> u32 {
         self.tiers.iter().map(|t| t.lend_cap).sum()
     }

@@ -9,9 +9,9 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 
 pub const KEY_BYTES: usize = 32;
 pub const NONCE_BYTES: usize = 24;
-/// Bytes added by sealing: version, nonce and authentication tag.
+/// Bytes that encryption adds to a datagram: version, nonce and authentication tag.
 pub const OVERHEAD: usize = 1 + NONCE_BYTES + 16;
-/// Version of the sealed datagram format.
+/// Version of the encrypted datagram format.
 const VERSION: u8 = 1;
 
 /// Encrypts and decrypts the datagrams of one cluster.

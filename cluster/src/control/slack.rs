@@ -13,7 +13,7 @@ pub struct Slack {
     pub free: usize,
     /// The part of `free` on instances with no waiting requests.
     pub spare: usize,
-    /// Total lending cap of the other instances.
+    /// Total number of blocks that the other instances may lend at most.
     pub cap: usize,
     /// Local blocks to keep free for a remote prompt that is too long for its own instance.
     pub hold: usize,
@@ -22,11 +22,12 @@ pub struct Slack {
 }
 
 impl Controller {
-    /// Returns true if the instance of `row` can help with a long prompt. A debtor cannot, because it must not lend.
+    /// Returns true if the instance of `row` can share a long prompt's attention work. A debtor cannot, because debtors
+    /// must not lend.
     pub(super) fn can_help(&self, row: &Row) -> bool {
         let idle = row.running == 0 && row.waiting == 0 && row.borrowed == 0 && row.service == Service::Serving;
         let same_host_and_tier = row.profile.host == self.config.profile.host && row.tier() == self.config.tier;
-        // Helping would use up the remaining memory of a nearly full instance.
+        // Taking on part of a long prompt would use up the remaining memory of a nearly full instance.
         let has_capacity = || self.config.shape.is_some_and(|shape| row.lendable(&shape) > row.total() / 4);
         idle && same_host_and_tier && has_capacity()
     }
@@ -52,13 +53,13 @@ impl Controller {
                 (Service::Serving, false) => free as usize,
             };
         }
-        // Serve one oversized prompt at a time, so that two do not each gather half of the memory. The instance with
-        // the lowest id goes first.
+        // Reserve memory for one oversized prompt at a time, so that two such prompts do not each gather half of the
+        // cluster's memory. The instance with the lowest id goes first.
         let own = (self.local.wanted > 0).then_some((self.config.instance, 0));
         let others = self.creditors().filter(|row| row.wanted > 0).map(|row| (row.instance, row.wanted));
         if let Some((_, wanted)) = others.chain(own).min() {
-            // Reserve a proportional share. `slack.cap` includes the requester's cap instead of the local one; the two
-            // are assumed to be equal.
+            // Reserve a share of the wanted blocks in proportion to the local lending limit. `slack.cap` includes the
+            // requester's lending limit instead of the local one; the two limits are assumed to be equal.
             let (local_cap, lent) = (u64::from(self.rmanager.lend_cap()), self.rmanager.lent());
             let share = (u64::from(wanted) * local_cap).div_ceil((slack.cap as u64).max(1));
             slack.hold = (share.min(local_cap) as usize).saturating_sub(lent as usize);

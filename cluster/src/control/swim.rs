@@ -26,7 +26,7 @@ use crate::kv::rblock::InstanceId;
 pub const PROBE_PERIOD: Duration = Duration::from_millis(200);
 /// Timeout of a direct probe, after which indirect probes are sent.
 pub const PROBE_RTT: Duration = Duration::from_millis(80);
-/// Minimum time that a suspect has to refute the suspicion.
+/// Minimum time that a member suspected of failure has to prove that it is alive.
 pub const SUSPICION: Duration = Duration::from_millis(1000);
 /// Half of [`SUSPICION`]; the suspicion is rebroadcast after the first half.
 const HALF_SUSPICION: Duration = Duration::from_millis(500);
@@ -43,9 +43,9 @@ const fn nonzero(n: usize) -> NonZeroUsize {
 /// A member's identity in the SWIM protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Datagram address.
+    /// UDP address for membership and gossip.
     pub address: SocketAddr,
-    /// Unique per process.
+    /// Instance id, unique per process.
     pub instance: InstanceId,
     /// Incarnation number. Incremented when the member rejoins after being declared dead, and when a process learns of
     /// a predecessor at its address. The live process therefore wins an address conflict, without relying on clocks.
@@ -68,7 +68,6 @@ impl Identity for Member {
     }
 }
 
-/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Up(Member),
@@ -94,17 +93,17 @@ pub struct Swim {
     refused: u64,
 }
 
-/// A suspect that has not refuted within the first half of the suspicion period.
+/// A member suspected of failure that has not refuted the suspicion within the first half of [`SUSPICION`].
 struct Suspect {
     member: Member,
     token: u8,
     /// True once the suspicion has been broadcast a second time.
     rebroadcast: bool,
-    /// Time of the second broadcast or, before it, the end of the first half.
+    /// Time of the suspicion's second broadcast or, until then, the end of the first half of [`SUSPICION`].
     since: Duration,
 }
 
-/// Buffers foca's datagrams, timers and notifications until they are drained.
+/// Buffers the datagrams, timers and notifications of foca (the SWIM library) until they are drained.
 #[derive(Default)]
 struct Io {
     now: Duration,
@@ -128,7 +127,7 @@ impl Runtime<Member> for &mut Io {
             Notification::MemberDown(member) => MemberEvent::Down(member.clone()),
             Notification::Rename(before, after) => MemberEvent::Rename(before.clone(), after.clone()),
             Notification::Rejoin(me) => MemberEvent::Renewed(me.clone()),
-            // Redundant with the member count and with `Rejoin`.
+            // These notifications add nothing to the member count and the `Rejoin` notification.
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         });
     }
@@ -168,7 +167,7 @@ impl Swim {
         &self.up
     }
 
-    /// Number of messages and operations that foca rejected.
+    /// Number of messages and operations that foca (the SWIM library) rejected.
     pub fn refused(&self) -> u64 {
         self.refused
     }
@@ -176,7 +175,7 @@ impl Swim {
     /// Sends a join request to `address`.
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
         self.io.now = now;
-        // The seed's id is unknown; the receiver accepts an announcement by its address alone.
+        // The seed node's instance id is unknown; the receiver accepts a join request by its address alone.
         let seed = Member { address, instance: InstanceId(0), life: 0 };
         if address != self.me().address {
             let done = self.foca.announce(seed, &mut self.io);
@@ -199,7 +198,7 @@ impl Swim {
         let pending: Vec<_> = self.suspects.values().filter(|a| !a.rebroadcast).map(|a| a.member.clone()).collect();
         for member in pending {
             let Some(incarnation) = self.suspected(&member) else { continue };
-            // foca only disseminates state changes, so increment the incarnation.
+            // foca (the SWIM library) only disseminates state changes, so increment the incarnation number.
             let suspect = foca::Member::new(member.clone(), incarnation.saturating_add(1), State::Suspect);
             let done = self.foca.apply_many(std::iter::once(suspect), true, &mut self.io);
             self.count(done);
@@ -233,8 +232,8 @@ impl Swim {
         self.io.now = now;
         while let Some(entry) = self.io.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
-                // When a refuted suspicion times out, foca 2.0.0 keeps the member up but still tells it that it is
-                // down. So this timer is intercepted.
+                // When a refuted suspicion times out, foca 2.0.0 keeps the member up but still notifies the member that
+                // it is down, so this timer is handled here instead of in foca.
                 Timer::ChangeSuspectToDown { member_id, incarnation, token } => {
                     if self.suspected(&member_id) == Some(incarnation) {
                         let name = member_id.instance;
@@ -258,7 +257,7 @@ impl Swim {
         self.collect(changes);
     }
 
-    /// Handles a suspect whose time to refute has expired.
+    /// Handles a member suspected of failure whose time to refute the suspicion has expired.
     fn expire_suspicion(&mut self, now: Duration, suspect: Suspect) {
         let Suspect { member, token, rebroadcast, .. } = suspect;
         let Some(incarnation) = self.suspected(&member) else { return };
@@ -344,7 +343,7 @@ impl Swim {
         let size = (self.up.len() + 1).next_power_of_two().max(2);
         if size != self.size {
             self.size = size;
-            // foca allows this reconfiguration because the periods do not change.
+            // foca (the SWIM library) allows this reconfiguration because the probe periods do not change.
             let done = self.foca.set_config(config(size));
             self.count(done);
         }
@@ -353,9 +352,10 @@ impl Swim {
 
 /// SWIM configuration for about `size` members, with enough retransmissions for an update to reach all of them.
 fn config(size: usize) -> foca::Config {
-    // Every member retransmits, so each receives an update about this many times, and all `size`² pairs must learn of
-    // each other. A factor of 4 missed 1 in 2000 pairs at 256 members, which took tens of seconds to repair. The
-    // minimum is for small clusters, where a suspicion cannot be refuted if every transmission of it is lost.
+    // Every member retransmits a membership update, so each member receives it about `transmissions` times, and all
+    // `size`² pairs must learn of each other. With 4 instead of 6 times log10, 1 in 2000 pairs was missed at 256
+    // members, which took tens of seconds to repair. The minimum is for small clusters, where a suspicion cannot be
+    // refuted if every transmission of it is lost.
     let transmissions = (6.0 * ((size + 1) as f64).log10()).max(6.0);
     let every =
         |ms, members| Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: nonzero(members) });
@@ -441,7 +441,7 @@ mod tests {
             assert_eq!(
                 changes.iter().filter(|(_, c)| matches!(c, Change::Down(_))).count(),
                 1,
-                "false failure detection"
+                "a live member was declared down"
             );
         }
     }

@@ -80,19 +80,18 @@ pub struct InstanceEntry {
     pub me: bool,
     /// Incarnation: the number of times the member rejoined after being declared dead.
     pub life: u32,
-    /// `None` until the member's first row arrives.
+    /// The member's state; `None` until its first ledger row arrives.
     pub row: Option<RowEntry>,
-    /// Milliseconds since the local copy of the row last changed.
+    /// Milliseconds since the local copy of the member's ledger row last changed.
     pub row_age_ms: u64,
 }
 
-/// An instance's ledger row. Block counts are rBlocks, summed over all tiers.
+/// An instance's ledger row. Block counts are rBlocks, summed over GPU and host memory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowEntry {
     pub role: Role,
     /// Rank assigned by a launcher, or 0.
     pub rank: u32,
-    /// Host id.
     pub host: u64,
     /// Address of the HTTP server; empty if there is none.
     pub http: String,
@@ -103,17 +102,17 @@ pub struct RowEntry {
     pub version: u32,
     pub service: Service,
     pub total: u32,
-    /// Unallocated, or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache.
     pub free: u32,
     pub lent: u32,
-    /// Upper limit of `lent`.
+    /// Maximum number of rBlocks that may be lent.
     pub lend_cap: u32,
     pub borrowed: u32,
     /// Current KV shape of the pool.
     pub shape: Option<KvShape>,
-    /// Lendable bytes that can still be formatted for any KV shape.
+    /// Lendable bytes that can still be divided into rBlocks of any KV shape.
     pub shapeable_bytes: u64,
-    /// Block counts per memory tier.
+    /// Block counts per memory tier (GPU or host memory).
     pub tiers: Vec<TierRow>,
     /// Requests in the running batch.
     pub running: u32,
@@ -230,9 +229,9 @@ impl DebtEntry {
 pub struct LoanEntry {
     pub creditor: String,
     pub debtor: String,
-    /// Unique per creditor.
+    /// Loan id, unique per creditor.
     pub loan: LoanId,
-    /// Epoch of the creditor's pool.
+    /// Epoch (generation number) of the creditor's KV pool.
     pub epoch: u32,
     /// The debtor's inference request.
     pub request: u64,

@@ -69,7 +69,7 @@ pub fn instance(it: &Instance) -> Result<(), String> {
 }
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
-/// carries the stamps from the previous call.
+/// carries the rows' version stamps from the previous call.
 pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), String> {
     let ledger = it.control.controller().ledger();
     let now: BTreeMap<InstanceId, Stamp> = ledger.rows().map(|row| (row.instance, row.stamp)).collect();
@@ -89,7 +89,7 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, 
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
 pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
-    // Ignore the tiers, which a debtor corrects locally after grants and refusals.
+    // Ignore the block counts (`tiers`), which a debtor corrects locally after a loan is granted or refused.
     let plain = |row: &Row| Row { tiers: Vec::new(), ..row.clone() };
     let own = |it: &Instance| it.control.controller().ledger().get(it.id).map(plain);
     let written: Vec<_> = all.iter().map(|it| (it.id, own(it))).collect();

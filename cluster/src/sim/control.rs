@@ -51,7 +51,7 @@ pub enum EngineEvent {
     },
     LoansLost(Vec<(InstanceId, LoanId)>),
     CreditorLost(InstanceId),
-    /// The summary of remote memory has changed.
+    /// The amount of memory that other instances can lend has changed.
     Slack(Slack),
     /// The creditor's loans are valid at least until this time.
     LeaseUntil(InstanceId, Duration),
@@ -68,7 +68,6 @@ pub enum EngineEvent {
 pub struct Identity {
     pub instance: InstanceId,
     pub slot: Slot,
-    /// Host id.
     pub host: u64,
     /// Cluster size, from which the seed addresses are derived.
     pub instances: usize,
@@ -81,7 +80,7 @@ pub struct Control {
     asks: BTreeMap<u64, String>,
     next_ask: u64,
     creditors: BTreeMap<InstanceId, Slot>,
-    /// The last value reported to the engine; `None` forces a new report.
+    /// The last summary of remote memory reported to the engine; `None` forces a new report.
     slack: Option<Slack>,
     lent: u32,
     calls: Vec<Call>,
@@ -89,20 +88,20 @@ pub struct Control {
     notes: Vec<String>,
 }
 
-/// The cluster id. The key is all zeros.
+/// The simulated cluster's id. The cluster key is all zeros.
 const CLUSTER: [u8; 16] = [1; 16];
 
-/// The control address of a slot.
+/// The control address of the simulated node with index `slot`.
 fn address(slot: Slot) -> String {
     format!("node-{slot}")
 }
 
-/// The datagram address of a slot.
+/// The datagram address of the simulated node with index `slot`.
 fn gossip(slot: Slot) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], 1 + slot as u16))
 }
 
-/// Parses the slot from a control or lane address.
+/// Parses the simulated node's index from a control or lane address.
 pub fn slot_of(address: &str) -> Option<Slot> {
     address.rsplit('-').next()?.parse().ok()
 }
@@ -140,7 +139,7 @@ impl Control {
         }
     }
 
-    /// The slot at which a creditor accepts lanes.
+    /// Index of the simulated node at which a creditor accepts lanes (data connections).
     pub fn creditor(&self, instance: InstanceId) -> Option<Slot> {
         self.creditors.get(&instance).copied()
     }
@@ -264,8 +263,8 @@ impl Control {
                 self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {
-                // After a refusal the scheduler stops borrowing until the next `Slack` update, so force one at the next
-                // tick.
+                // After a refused borrow, the scheduler stops borrowing until the next summary of remote memory
+                // (`Slack`), so force a new summary at the next tick.
                 self.slack = None;
                 self.events.push(EngineEvent::Refused { request, reason: reason.to_string() });
             }

@@ -1,5 +1,5 @@
-//! The simulator's timing model: step time from rows and keys, transfer time from bytes. A few devices are built in;
-//! measured ones are read from JSON files with the same fields.
+//! The simulator's timing model: step time from batch rows and attended keys, transfer time from bytes. A few devices
+//! are built in; measured ones are read from JSON files with the same fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,19 +17,19 @@ pub struct CostModel {
     pub blocks: u32,
     /// KV cache bytes per token.
     pub token_bytes: u64,
-    /// Query bytes per row, over all layers. A partial has the same size.
+    /// Attention query bytes per batch row, over all layers. A partial attention result has the same size.
     pub query_bytes: u64,
     /// Minimum step time in ns: the time to read the weights once.
     pub fixed_ns: f64,
-    /// Non-attention compute per row in ns. A step takes the greater of `fixed_ns` and `row_ns` times its rows.
+    /// Non-attention compute per batch row in ns. A step takes the greater of `fixed_ns` and `row_ns` times its rows.
     pub row_ns: f64,
     /// Time in ns to read one key, over all layers.
     pub key_ns: f64,
     /// Compute per query-key pair in ns. It dominates in prefill, where many rows share each key read.
     pub pair_ns: f64,
-    /// Instances per host; consecutive slots share a host.
+    /// Instances per host; instances with consecutive indices share a host.
     pub host_instances: u32,
-    /// Round-trip time in ns between hosts for one layer's query and partial, excluding attention.
+    /// Round-trip time in ns between hosts for one layer's query and partial result, excluding attention compute.
     pub layer_rtt_ns: f64,
     /// Like `layer_rtt_ns`, but within a host.
     pub host_layer_rtt_ns: f64,
@@ -122,7 +122,6 @@ impl CostModel {
         }
     }
 
-    /// Validates the parameters.
     pub fn check(&self) -> Result<(), String> {
         let Self { layer_rtt_ns, host_layer_rtt_ns, .. } = self;
         let times = [self.fixed_ns, self.row_ns, self.key_ns, self.pair_ns, self.control_ns];
@@ -157,12 +156,12 @@ impl CostModel {
         }
     }
 
-    /// Non-attention time in ns of a step with `rows` rows.
+    /// Non-attention time in ns of a step with `rows` batch rows.
     pub fn rows_ns(&self, rows: usize) -> f64 {
         self.fixed_ns.max(self.row_ns * rows as f64)
     }
 
-    /// The host of the instance at `slot`.
+    /// The host of the simulated node with index `slot`.
     pub fn host(&self, slot: usize) -> usize {
         slot / self.host_instances as usize
     }
@@ -177,7 +176,7 @@ impl CostModel {
         bytes as f64 / self.link_bytes_s * 1e9
     }
 
-    /// Attention time in ns for `rows` rows of one sequence over `keys` keys.
+    /// Attention time in ns for `rows` query tokens of one sequence over `keys` keys.
     pub fn attention_ns(&self, rows: usize, keys: u64) -> f64 {
         (self.key_ns * keys as f64).max(self.pair_ns * keys as f64 * rows as f64)
     }

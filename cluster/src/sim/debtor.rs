@@ -19,7 +19,7 @@ use crate::lane::turn::Lanes;
 use crate::lane::wire::{LANDING_SLOTS, LaneHello, SlotHeader, SlotNotify};
 use crate::schedule::errands::Fetch;
 
-/// Bit that distinguishes the ids of lane connection attempts from the controller's.
+/// Bit set in the id of a lane's connection attempt, to distinguish it from a control connection attempt.
 pub const LANE_ASK: u64 = 1 << 63;
 /// Timeout for opening a lane and for fetching an rBlock.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -49,9 +49,9 @@ impl Link {
 
 /// The debtor side of an instance, including its local KV.
 pub struct Debtor {
-    /// The real lane state machine.
+    /// The lane (debtor-to-creditor connection) state machine, the same code as in a real node.
     pub lanes: debtor::Debtor<Link>,
-    /// The instance's toy KV.
+    /// The instance's simulated KV cache, one hash per token.
     pub memory: Memory,
     /// Number of rBlocks written to creditors.
     pub moves: u64,
@@ -99,7 +99,7 @@ impl Debtor {
         }
     }
 
-    /// Starts opening a lane to the creditor at `slot`, unless one exists.
+    /// Starts opening a lane (data connection) to the creditor at node index `slot`, unless one exists.
     pub fn open(&mut self, creditor: InstanceId, slot: Option<Slot>) {
         let address = slot.map(|slot| Address(format!("{TRANSPORT}://node-{slot}")));
         self.lanes.open(self.now, creditor, address.as_slice(), false);
@@ -168,13 +168,13 @@ impl Debtor {
         self.carry_out();
     }
 
-    /// Expires overdue lane handshakes and fetches.
+    /// Expires overdue lane handshakes and overdue fetches of rBlocks from creditors.
     pub fn tick(&mut self) {
         self.lanes.tick(self.now);
         self.carry_out();
     }
 
-    /// Returns true while a partial is outstanding.
+    /// Returns true while a creditor's partial attention result is outstanding.
     pub fn awaits(&self) -> bool {
         self.lanes.awaited().is_some()
     }
@@ -184,13 +184,13 @@ impl Debtor {
         self.remote_time
     }
 
-    /// Times out the partials still outstanding in this step.
+    /// Times out the partial attention results still outstanding in this step.
     pub fn give_up(&mut self) {
         self.lanes.give_up();
         self.carry_out();
     }
 
-    /// The creditors' partials for the sequence that occupies `rows` in this step.
+    /// The creditors' partial attention results for the sequence that occupies the batch rows `rows` in this step.
     pub fn partials(&mut self, rows: &Range<u32>) -> impl Iterator<Item = &Partial> {
         self.lanes.asked().filter_map(move |(_, lane)| {
             let at = lane.rows().iter().position(|of| of == rows)?;
@@ -252,7 +252,7 @@ impl Lanes for Debtor {
             link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
             Ok(())
         });
-        // A single exchange models the exchanges of all layers.
+        // One simulated round trip of query and partial result stands in for the round trips of all layers.
         for (_, lane) in lanes.asked() {
             let post = lane.post(0, self.now.as_nanos() as u64);
             let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;

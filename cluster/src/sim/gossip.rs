@@ -16,7 +16,7 @@ use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
 use crate::kv::rblock::InstanceId;
 
-/// Number of instances whose row propagation is measured.
+/// Number of instances for which the propagation time of ledger rows is measured.
 const FOLLOWED: usize = 8;
 /// Time limit for the cluster to form.
 const JOIN: Duration = Duration::from_secs(120);
@@ -37,15 +37,15 @@ pub struct Setup {
 
 /// Measured results. All times are virtual.
 pub struct Measurements {
-    /// Time until every node knew every other node and its row; `None` if that took more than two minutes.
+    /// Time until every node knew every other node and its ledger row; `None` if that took more than two minutes.
     pub joined: Option<Duration>,
-    /// Time in ns from publishing a row until a peer has it or a newer one; one sample per peer.
+    /// Time in ns from publishing a ledger row until a peer has that row or a newer one; one sample per peer.
     pub per_peer: Histogram<u64>,
-    /// Time in ns from publishing a row until all peers have it or a newer one.
+    /// Time in ns from publishing a ledger row until all peers have that row or a newer one.
     pub all: Histogram<u64>,
     /// Datagram bytes sent per second by each node.
     pub bytes_s: Vec<f64>,
-    /// Rows published per second and measured instance.
+    /// Ledger rows published per second by each measured instance.
     pub rows_s: f64,
     /// Time in ns from a node's death until a peer detects it; one sample per peer.
     pub death: Histogram<u64>,
@@ -60,7 +60,7 @@ struct Node {
     counter: u32,
 }
 
-/// A published row that is still propagating.
+/// A published ledger row that is still propagating.
 struct Published {
     at: Duration,
     version: u32,
@@ -76,7 +76,7 @@ struct World {
     timers: BTreeSet<(Duration, usize)>,
     armed: Vec<Option<Duration>>,
     count: u64,
-    /// For each measured node, the rows that have not reached all peers yet.
+    /// For each measured node, the published ledger rows that have not reached all peers yet.
     published: Vec<Vec<Published>>,
     following: bool,
     dead: Option<(usize, Duration)>,
@@ -178,7 +178,7 @@ impl World {
     }
 
     fn watch(&mut self) {
-        // Let the startup burst pass, during which every row is new to every node.
+        // Let the startup burst of gossip pass, during which every ledger row is new to every node.
         self.run_until(self.now + SETTLE);
         let sent = |w: &Self| w.nodes.iter().map(|n| n.controller.stats().datagram_bytes).collect::<Vec<_>>();
         let before = sent(self);
@@ -227,7 +227,7 @@ impl World {
         match datagram {
             Some((from, bytes)) => node.controller.handle(now, Input::Datagram { from, bytes: &bytes }),
             None => {
-                // Worst case: every row changes at every opportunity.
+                // Worst case for gossip: every node's ledger row changes at every opportunity.
                 node.counter += 1;
                 node.controller
                     .handle(now, Input::LocalRow(LocalStats { waiting: node.counter, ..Default::default() }));
@@ -263,7 +263,7 @@ impl World {
         self.observe(i);
     }
 
-    /// Records which measured rows, or which death, node `i` has learned of by now.
+    /// Records the propagation time of the ledger rows, and of the node failure, that node `i` has learned of by now.
     fn observe(&mut self, i: usize) {
         let ns = |since: Duration| ((self.now - since).as_nanos() as u64).max(1);
         let id = |w: &Self, i: usize| w.nodes[i].controller.own();
@@ -299,7 +299,7 @@ impl World {
                     }
                 }
             }
-            // Keep the newest row, in order to recognize the next version.
+            // Keep the newest published ledger row, in order to recognize the next version.
             let newest = self.published[subject].last().map_or(0, |published| published.version);
             self.published[subject].retain(|published| !published.lacking.is_empty() || published.version == newest);
         }

@@ -1,5 +1,5 @@
-//! One simulated instance: a controller, a pool and the engine's real [`Turn`] logic, on a toy device whose step times
-//! come from the cost model.
+//! One simulated instance: a controller, a KV pool and the engine's real iteration logic ([`Turn`]), on a toy device
+//! whose step times come from the cost model.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,10 +25,10 @@ use crate::schedule::batch::BatchItem;
 use crate::schedule::scheduler::{Ask, Scheduler, SchedulerConfig};
 use crate::schedule::sequence::SeqId;
 
-/// Minimum time to wait for a creditor's partial before the creditor counts as lost.
+/// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Mask of the bits of an instance id that hold its slot.
+/// Mask of the bits of an instance id that hold the simulated node's index.
 const SLOT_BITS: u64 = 0xff;
 
 pub fn slot_of_instance(instance: InstanceId) -> Slot {
@@ -91,16 +91,15 @@ pub enum Effect {
     Log(String),
 }
 
-/// An instance's timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
     /// The step with this number finishes.
     StepEnd(u64),
-    /// The step with this number times out waiting for partials.
+    /// The engine step with this number times out waiting for partial attention results.
     StepDeadline(u64),
     /// Attention for the debtor on this connection finishes.
     Answer(u64),
-    /// A lane's deadline is due.
+    /// The timeout of a lane (connection to a creditor) is due.
     Lanes,
 }
 
@@ -159,9 +158,9 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Creates an instance; the first [`tick`](Self::tick) starts it. `life` counts the starts of this slot.
+    /// Creates an instance; the first [`tick`](Self::tick) starts it. `life` counts the starts of the node at `slot`.
     pub fn new(setup: Setup, slot: Slot, life: u64, instances: usize, seed: u64) -> Self {
-        // The pool's bytes are never read, because toy KV is stored separately, so use the smallest shape.
+        // The KV pool's bytes are never read, because the simulated KV is stored separately, so use the smallest shape.
         let block_tokens = setup.cost.block_tokens;
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 8, block_tokens, dtype: KvDtype::Bf16 };
         let pool = KvPool::new(shape, setup.cost.blocks);
@@ -173,7 +172,7 @@ impl Instance {
         let source = PoolSource::Pool { pool: pool.clone(), prefix: Some(prefix.clone()) };
         let rmanager = RManager::new(source, setup.lend, setup.lease);
         let lent_pool = rmanager.lent_pool().clone();
-        // The low bits hold the slot, which keeps logs readable.
+        // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
         let identity = Identity { instance: id, slot, host, instances, shape };
@@ -428,7 +427,7 @@ impl Instance {
 
     fn finish_step(&mut self, now: Duration) {
         self.step = None;
-        // Also compute rows invalidated by a lost loan, to verify that their garbage output is harmless.
+        // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
         let tokens: BTreeMap<SeqId, u32> = (0..self.turn.batch.items.len()).map(|index| self.compute(index)).collect();
         self.turn.end_layers(now, &mut self.debtor);
         self.turn.complete(&mut self.debtor);
@@ -440,7 +439,7 @@ impl Instance {
         self.asks(now);
     }
 
-    /// Computes one batch item. Returns its sequence id and the next token.
+    /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
     fn compute(&mut self, index: usize) -> (SeqId, u32) {
         let batch = &self.turn.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
@@ -459,7 +458,7 @@ impl Instance {
             let value = toy::kv(batch.tokens[row as usize], slot.position, total);
             self.debtor.memory.set(slot.block, slot.offset, value);
             total = total.wrapping_add(value);
-            // A remote duplicate of this row's position is counted twice, as in real attention.
+            // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
             for (_, value) in merged.within.iter().filter(|(position, _)| *position == slot.position) {
                 total = total.wrapping_add(*value);
             }

@@ -21,13 +21,13 @@ use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
 struct Link {
     debtor: Slot,
     hello: Vec<u8>,
-    /// Authorizes each remote write.
+    /// Checks that each remote write targets a block lent to this debtor.
     guard: LoanGuard,
-    /// The query in progress and its mailbox slot.
+    /// The attention query in progress, and the index of the mailbox buffer that it arrived in.
     query: Option<(SlotHeader, u8)>,
 }
 
-/// The duration of a query. Call [`Lender::finish_query`] after it has elapsed.
+/// The simulated duration of an attention query. Call [`Lender::finish_query`] after it has elapsed.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
     /// Device time.
@@ -46,7 +46,7 @@ pub struct Lender {
     calls: Vec<LaneCall>,
     /// Number of queries served.
     pub served: u64,
-    /// Number of step plans, queries, fetches and writes refused.
+    /// Number of debtor operations refused: step plans (lists of blocks to attend to), queries, fetches and writes.
     pub refused: u64,
 }
 
@@ -91,7 +91,7 @@ impl Lender {
                 Verdict::Planned { .. } => {}
                 Verdict::Give(fetch) => self.give_back(memory, conn, &fetch),
                 Verdict::Refused { step, reason } => self.refuse(conn, step, reason),
-                // The simulator has no staging ring; debtors write directly to the pool.
+                // The simulator has no staging ring buffer; debtors write rBlocks directly into the KV pool.
                 Verdict::Store(_) | Verdict::Reached | Verdict::Expel(_) => self.expel(conn),
             },
             Packet::Block { offset, values } => {
@@ -143,7 +143,7 @@ impl Lender {
         }
     }
 
-    /// Computes and sends the partials of the pending query, unless one of its loans has ended meanwhile.
+    /// Computes and sends the partial attention results of the pending query, unless a loan that it reads has ended.
     pub fn finish_query(&mut self, memory: &Memory, conn: u64) {
         let Some(lane) = self.lanes.lane(conn) else { return };
         let Some((header, slot)) = lane.link.query.take() else { return };
@@ -202,7 +202,7 @@ impl Lender {
     }
 }
 
-/// For each sequence of a step plan: the position of its first row, its row count and the KV runs it attends to.
+/// For each sequence in a debtor's step: its first query position, its query count and the KV ranges it attends to.
 fn entries(plan: &ReadyPlan) -> impl Iterator<Item = (u32, u32, &[KvRun])> {
     plan.seqs.iter().map(|seq| {
         let runs = &plan.runs[seq.run as usize..(seq.run + seq.runs) as usize];

@@ -10,7 +10,6 @@ use rand_chacha::ChaCha8Rng;
 /// Index of a node in the simulation. It determines the node's address and survives restarts.
 pub type Slot = usize;
 
-/// The kind of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Port {
     Control,
@@ -25,11 +24,11 @@ pub struct NetworkConfig {
     pub delay: Duration,
     /// Maximum random addition to `delay`.
     pub jitter: Duration,
-    /// Number of consecutive slots that share a host.
+    /// Number of nodes, with consecutive indices, that share a host.
     pub host_slots: usize,
-    /// One-way lane latency: `[between hosts, within a host]`.
+    /// One-way latency of a lane (debtor-to-creditor connection): `[between hosts, within a host]`.
     pub lane_delay: [Duration; 2],
-    /// Bandwidth per slot and direction in bytes per second: `[between hosts, within a host]`.
+    /// Bandwidth per node and direction in bytes per second: `[between hosts, within a host]`.
     pub bytes_s: [f64; 2],
     /// Fraction of datagrams that are lost.
     pub loss: f64,
@@ -37,7 +36,7 @@ pub struct NetworkConfig {
     pub duplicated: f64,
 }
 
-/// A network event delivered to a slot. `M` is the type of the messages on connections.
+/// A network event delivered to a node. `M` is the type of the messages on connections.
 #[derive(Clone, Debug)]
 pub enum Arrival<M> {
     /// An outgoing connection is established.
@@ -81,7 +80,6 @@ struct End {
     last: Duration,
 }
 
-/// Traffic counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Control-plane messages, including datagrams.
@@ -94,9 +92,9 @@ pub struct Traffic {
 pub struct Network<M> {
     config: NetworkConfig,
     ends: BTreeMap<u64, End>,
-    /// Number of active partitions between each ordered pair of slots.
+    /// Number of active network partitions between each ordered pair of nodes.
     cuts: BTreeMap<(Slot, Slot), u32>,
-    /// Time until which each link is busy, keyed by `(slot, same host, outbound)`.
+    /// Time until which each link is busy, keyed by `(node, same host, outbound)`.
     busy: BTreeMap<(Slot, bool, bool), Duration>,
     names: u64,
     posts: Vec<(Duration, Slot, Arrival<M>)>,
@@ -137,7 +135,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Starts a connection between two slots (`to` is `None` if no instance has the address). Results in `Connected` or
+    /// Starts a connection between two nodes (`to` is `None` if no instance has the address). Results in `Connected` or
     /// `ConnectFailed` with the attempt id `ask`.
     pub fn dial(&mut self, now: Duration, rng: &mut ChaCha8Rng, from: Slot, to: Option<Slot>, port: Port, ask: u64) {
         let delay = self.delay(rng, port, from, to.unwrap_or(from));
@@ -193,7 +191,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Closes this end. The peer sees the close after all messages sent before it.
+    /// Closes this end of a connection. The peer sees the close after all messages sent before it.
     pub fn close(&mut self, now: Duration, rng: &mut ChaCha8Rng, conn: u64) {
         let Some(end) = self.ends.get_mut(&conn) else { return };
         let (slot, peer, port, dead) = (end.slot, end.peer, end.port, end.dead);
@@ -211,7 +209,7 @@ impl<M> Network<M> {
         conns.into_iter().for_each(|conn| self.close(now, rng, conn));
     }
 
-    /// Partitions two slots. Connections between them stop delivering at once and report the close after a random
+    /// Partitions two nodes. Connections between them stop delivering at once and report the close after a random
     /// delay.
     pub fn cut(&mut self, now: Duration, rng: &mut ChaCha8Rng, a: Slot, b: Slot) {
         *self.cuts.entry((a, b)).or_default() += 1;
@@ -231,7 +229,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Ends one partition between two slots.
+    /// Ends one network partition between two nodes.
     pub fn heal(&mut self, a: Slot, b: Slot) {
         for pair in [(a, b), (b, a)] {
             match self.cuts.get_mut(&pair) {
@@ -241,12 +239,12 @@ impl<M> Network<M> {
         }
     }
 
-    /// Returns true if the two slots are partitioned.
+    /// Returns true if the two nodes are partitioned from each other.
     pub fn is_cut(&self, a: Slot, b: Slot) -> bool {
         self.cuts.contains_key(&(a, b))
     }
 
-    /// The slot at the other end of `conn`.
+    /// The node at the other end of `conn`.
     pub fn peer(&self, conn: u64) -> Option<Slot> {
         self.ends.get(&self.ends.get(&conn)?.peer).map(|end| end.slot)
     }

@@ -21,15 +21,15 @@ pub enum Packet {
     Block {
         /// Byte offset in the pool.
         offset: u64,
-        /// Toy KV, one value per token.
+        /// Simulated KV, one hash per token.
         values: Vec<u64>,
     },
-    /// A query or its partials, written into a mailbox slot.
+    /// An attention query or its partial results, written into a mailbox slot (a fixed receive buffer of the peer).
     Slot {
-        /// Identifies the slot and the direction.
+        /// Identifies the mailbox slot and the direction of the write.
         notify: Notify,
         header: [u8; SlotHeader::BYTES],
-        /// One per sequence of the step plan; empty in a query.
+        /// One partial attention result per sequence in the step; empty in a query.
         partials: Vec<Partial>,
     },
     /// A fetched rBlock, written into one of the debtor's receive buffers.
@@ -38,7 +38,7 @@ pub enum Packet {
         notify: Notify,
         /// Id of the fetch.
         ticket: u64,
-        /// Toy KV, one value per token.
+        /// Simulated KV, one hash per token.
         values: Vec<u64>,
     },
 }

@@ -76,7 +76,7 @@ pub struct Report {
     pub moves: u64,
     /// Attention queries served by creditors.
     pub exchanges: u64,
-    /// Step plans and writes refused by creditors, plus partials rejected by debtors.
+    /// Step plans and KV writes refused by creditors, plus partial attention results rejected by debtors.
     pub failed_closed: u64,
     /// Sequences preempted for lack of memory.
     pub preemptions: u64,
@@ -88,7 +88,7 @@ pub struct Report {
     pub retries: u64,
     /// Prompt tokens found in the prefix cache.
     pub cached_tokens: u64,
-    /// Bytes sent over lanes: KV, step plans, queries and partials.
+    /// Bytes sent between debtors and creditors: KV, step plans, attention queries and partial results.
     pub lane_bytes: u64,
     /// Control-plane messages, including datagrams.
     pub control_messages: u64,

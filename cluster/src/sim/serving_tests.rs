@@ -43,7 +43,7 @@ const LLAMA: Model = Model {
     light_rows: Some(128),
 };
 
-/// Qwen3-30B-A3B's shape. A few hundred rows activate all experts, and reading their weights dominates the GEMMs.
+/// Qwen3-30B-A3B's shape. A few hundred batch rows activate all experts, and reading their weights dominates.
 const QWEN: Model = Model {
     steps: [
         (1.0, 3.0),

@@ -43,7 +43,7 @@ fn detects_a_grant_without_a_reservation() {
 
 #[test]
 fn detects_a_loan_used_after_it_ended() {
-    // Few seeds hold a loan for long enough.
+    // Few random seeds hold a loan long enough for its lease to expire, so try many seeds.
     assert_detected(Bug::Lease, 150);
 }
 

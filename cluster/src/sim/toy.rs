@@ -7,10 +7,9 @@
 
 use crate::kv::rblock::KvRun;
 
-/// Vocabulary size.
 pub const VOCAB: u32 = 50_000;
 
-/// Hashes two words with two rounds of the SplitMix64 finalizer.
+/// Hashes two 64-bit values with two rounds of the SplitMix64 finalizer.
 pub fn mix(a: u64, b: u64) -> u64 {
     let step = |mut x: u64| {
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -87,7 +86,7 @@ impl Memory {
         }
     }
 
-    /// Computes the partial over `runs` for query rows at positions `start..end`.
+    /// Computes the partial attention result over the KV ranges `runs` for the queries at positions `start..end`.
     pub fn attend(&self, runs: impl IntoIterator<Item = KvRun>, start: u32, end: u32) -> Partial {
         let mut partial = Partial::default();
         for run in runs {
@@ -112,9 +111,9 @@ impl Memory {
 /// A toy attention result over some blocks, for query rows at consecutive positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partial {
-    /// Sum of the KV at positions before the first row.
+    /// Sum of the KV at positions before the first query token.
     pub before: u64,
-    /// `(position, KV)` at the rows' own positions, which causal masking hides from earlier rows.
+    /// `(position, KV)` at the query tokens' own positions, which causal masking hides from earlier queries.
     pub within: Vec<(u32, u64)>,
     /// Total number of keys.
     pub keys: u64,

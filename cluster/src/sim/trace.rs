@@ -97,7 +97,7 @@ impl<'a> Table<'a> {
                         let name = found.into_iter().find_map(Result::err).unwrap_or_default();
                         let line = row.position().map_or(1, csv::Position::line);
                         missing.get_or_insert_with(|| {
-                            format!("line {line}: no column {name:?} in {:?}", text_line(text, line))
+                            format!("line {line}: column {name:?} is missing from {:?}", text_line(text, line))
                         });
                     }
                 }
@@ -159,7 +159,7 @@ fn tokens(text: &str, points: bool) -> Option<u32> {
 fn seconds(text: &str, semicolons: bool) -> Option<f64> {
     let text = ungrouped(text);
     match (semicolons, text.contains(',')) {
-        // Ambiguous: 1.234 could be a fraction or 1234.
+        // Rejected as ambiguous: the point in `1.234` could be a decimal point or a thousands separator.
         (true, false) if is_grouped(&text, '.') => None,
         (true, true) => text.replace('.', "").replace(',', ".").parse().ok(),
         (false, true) if is_grouped(text.split('.').next()?, ',') => text.replace(',', "").parse().ok(),

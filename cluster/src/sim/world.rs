@@ -25,7 +25,7 @@ use crate::schedule::scheduler::SchedulerConfig;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time allowed for all ledgers to converge after a member was wrongly declared dead.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Number of events between progress callbacks and periodic audits.
+/// Number of events between progress callbacks, and between periodic invariant checks.
 const AUDIT_INTERVAL: u64 = 2000;
 
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ pub struct Config {
     pub jobs: Vec<Job>,
     /// Faults, sorted by time.
     pub faults: Vec<Timed>,
-    /// If true, audit the affected instance after every event; otherwise audit periodically.
+    /// If true, check the affected instance's invariants after every event; otherwise check periodically.
     pub every_event: bool,
     /// If true, keep the log text in addition to its hash.
     pub keep_log: bool,
@@ -101,7 +101,6 @@ impl Config {
     }
 }
 
-/// The result of a simulation run.
 pub struct Outcome {
     pub report: Report,
     /// Empty unless `keep_log` was set.
@@ -143,11 +142,10 @@ struct Node {
     tick: Option<Duration>,
     /// Total tokens of the requests assigned to this node.
     load: u64,
-    /// The stamps in this node's ledger at the last audit.
+    /// The version stamps of this node's ledger rows at the last invariant check.
     seen: BTreeMap<InstanceId, Stamp>,
 }
 
-/// One simulation run.
 pub struct World {
     config: Config,
     now: Duration,
@@ -175,7 +173,7 @@ pub struct World {
 
 fn histogram() -> Histogram<u64> {
     // Microseconds, up to 30 days.
-    Histogram::new_with_bounds(1, 2_600_000_000_000, 3).unwrap_or_else(|e| unreachable!("histogram bounds: {e}"))
+    Histogram::new_with_bounds(1, 2_600_000_000_000, 3).unwrap_or_else(|e| unreachable!("bad histogram bounds: {e}"))
 }
 
 impl World {
@@ -362,7 +360,8 @@ impl World {
         let mut seen = std::mem::take(&mut self.nodes[slot].seen);
         if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
-            // Between periodic audits a row can be removed and learned again, so its stamp may go back.
+            // Between periodic invariant checks a ledger row can be removed and learned again, so its version may
+            // regress.
             if self.config.every_event {
                 let all: Vec<_> = self.nodes.iter().filter_map(|node| node.instance.as_ref()).collect();
                 checker::ledger(it, &all, &mut seen)?;

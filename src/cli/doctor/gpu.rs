@@ -42,7 +42,7 @@ struct Gpu {
     driver: String,
     /// The driver reports support for exporting memory as a dma-buf.
     dma_buf: bool,
-    /// Which devices see a NIC's writes in order without a flush.
+    /// Which GPUs see a NIC's RDMA writes in order without a flush: `all`, `owner` (only this GPU) or `none`.
     nic_writes: &'static str,
     export: Export,
     /// Result of registering the test allocation with each RDMA device.
@@ -66,7 +66,7 @@ struct Nic {
     name: String,
     /// `dmabuf`, `peermem`, `bounce`, or `none` if nothing worked.
     way: &'static str,
-    /// Why a better method did not work.
+    /// Why a better way to reach GPU memory, such as dma-buf, did not work.
     because: Option<String>,
 }
 
@@ -101,7 +101,7 @@ fn probe_gpudirect(context: &Arc<driver::Context>, nics: &[Device]) -> (Export, 
         Err(error) => return (Export { bytes: None, because: Some(error.to_string()) }, Vec::new()),
     };
     let size = memory.export().and_then(|dmabuf| {
-        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("querying the dma-buf size: {e}"))
+        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("cannot get the dma-buf size: {e}"))
     });
     let export = match size {
         Ok(bytes) => Export { bytes: Some(bytes), because: None },

@@ -38,7 +38,7 @@ struct Processor {
 
 #[derive(Serialize)]
 struct Locked {
-    /// In bytes; `None` means unlimited.
+    /// Soft limit on locked memory in bytes; `None` means unlimited.
     soft: Option<u64>,
     hard: Option<u64>,
     /// The process has CAP_IPC_LOCK, which lifts the limit.
@@ -50,7 +50,7 @@ struct Locked {
 struct LargePages {
     /// Transparent huge page mode for private memory: weights and activations.
     private: Option<String>,
-    /// Transparent huge page mode for shared memory: the KV pool and mailboxes.
+    /// Transparent huge page mode for shared memory: the KV pool and the message buffers between nodes.
     shared: Option<String>,
     /// Reserved 2 MiB huge pages.
     reserved: Option<Reserved>,

@@ -20,10 +20,10 @@ pub struct Verbs {
     /// Why RDMA is unavailable; if set, the other fields are empty.
     error: Option<String>,
     devices: Vec<DeviceLine>,
-    /// In order of preference.
+    /// The RDMA ports that a node would use, in order of preference.
     rails: Vec<RailLine>,
     passed_over: Vec<PassedOver>,
-    /// Why registering memory on the first rail failed.
+    /// Why registering memory on the preferred RDMA port failed.
     refused: Option<String>,
     /// The devices that could be queried, for the GPUDirect tests.
     #[serde(skip)]
@@ -243,7 +243,7 @@ impl PortLine {
     fn of(device: &Device, port: &Port, config: &VerbsConfig) -> Self {
         let gid = match device.transport {
             Transport::InfiniBand => gid::select(port.link, &port.gids, config.gid_index),
-            Transport::Iwarp | Transport::Other(_) => Err("neither InfiniBand nor RoCE".to_string()),
+            Transport::Iwarp | Transport::Other(_) => Err("the port is neither InfiniBand nor RoCE".to_string()),
         };
         let (gid, gid_error) = match gid {
             Ok(gid) => (Some(GidLine { index: gid.index, address: gid.to_string(), kind: gid.describe() }), None),

@@ -45,7 +45,7 @@ enum Event {
 
 /// Runs the ranks. The exit code is that of the first rank that fails.
 pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
-    let program = std::env::current_exe().context("locating the distkv executable")?;
+    let program = std::env::current_exe().context("cannot locate the distkv executable")?;
     let (sender, events) = channel();
     let mut ranks = Vec::new();
     for local in 0..args.count {
@@ -57,7 +57,7 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
         let numbers = [("RANK", rank), ("SIZE", args.size), ("LOCAL_RANK", local), ("LOCAL_SIZE", args.count)];
         command.envs(numbers.map(|(name, number)| (format!("DISTKV_{name}"), number.to_string())));
         command.env("DISTKV_JOB", &args.job).envs(args.master.iter().map(|master| ("DISTKV_MASTER", master)));
-        let mut child = command.spawn().with_context(|| format!("starting rank {rank}"))?;
+        let mut child = command.spawn().with_context(|| format!("cannot start rank {rank}"))?;
         ranks.push(Some(Pid::from_child(&child)));
         let sender = sender.clone();
         std::thread::Builder::new().name(format!("rank-{rank}")).spawn(move || {

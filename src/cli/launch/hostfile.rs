@@ -5,7 +5,7 @@ use anyhow::{anyhow, bail};
 /// A host and its number of ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// Name passed to the agent; empty means this host, without an agent.
+    /// Host name passed to the remote shell (`--agent`); empty means this host, without a remote shell.
     pub name: String,
     pub slots: u32,
 }

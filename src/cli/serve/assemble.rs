@@ -59,7 +59,7 @@ fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> Res
         fabric_listen: SocketAddr::new(config.fabric_listen.ip(), 0),
         peers: None,
         lend: 1.0,
-        // The GPU engine leaves the cores idle, and waits for these threads in every layer.
+        // The GPU engine leaves the CPU cores idle and waits for these attention threads in every layer.
         creditor_threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
         ..config.clone()
     };

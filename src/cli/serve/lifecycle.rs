@@ -18,7 +18,7 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
     let Assembled { node, host_tier, files, bootstrap, launcher, min_members } = parts;
     let ready = Arc::new(AtomicBool::new(false));
     // Install the handlers before announcing the node.
-    let signals = runtime.block_on(async { Signals::watch() }).context("watching signals")?;
+    let signals = runtime.block_on(async { Signals::watch() }).context("cannot install signal handlers")?;
     let state = state(args, files, &node, ready.clone())?;
     status_line(format_args!(
         "instance {} on {}; {http} fabric {}",
@@ -56,7 +56,7 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
             drain();
         };
         tokio::select! {
-            result = crate::server::serve(listener, state, terminated) => result.context("serving HTTP"),
+            result = crate::server::serve(listener, state, terminated) => result.context("the HTTP server failed"),
             failed = announce => failed,
         }
     })?;

@@ -36,7 +36,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     Ok(Arc::new(state))
 }
 
-/// Builds the served model and, unless `--place local` is set, the runner for requests from other nodes.
+/// Builds the served model and, unless `--place local` is set, the `Runner` that executes forwarded requests.
 fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> Result<(Model, Option<Arc<Runner>>)> {
     let (chat, variables) = args.clients.template(&files)?;
     let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();

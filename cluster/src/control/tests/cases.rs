@@ -107,7 +107,7 @@ fn node_of_another_cluster_is_rejected() {
     assert!(stats.unsealed > 0 && stats.garbage == 0);
     assert_eq!(world.log.matches(" 0 > Datagram").count(), 1, "one reply, so the sender logs the mismatch too");
     assert!(world.nodes[1].control.stats().unsealed > 0);
-    // A direct connection is rejected too.
+    // A direct control connection from outside the cluster is rejected too.
     let conn = world.raw_connection(0);
     let foreign = bytes(&Message::Hello { cluster: [2; 16], instance: InstanceId(9) });
     world.input(0, Input::PeerMessage { conn, bytes: &foreign });
@@ -261,7 +261,7 @@ fn unreachable_creditor_is_ignored_during_backoff() {
 #[test]
 fn refusal_from_a_stale_ledger_falls_back_to_the_next_creditor() {
     let mut world = cluster(1, &[8, 40, 30]);
-    // Node 1 fills up before it publishes its next row.
+    // Node 1's KV pool fills up before node 1 publishes its next ledger row.
     let pool = world.nodes[1].pool.clone().unwrap();
     let mut local = Vec::new();
     assert!(pool.table().alloc_many(38, Owner::Sequence(1), &mut local));
@@ -343,7 +343,7 @@ fn debtor_plans_migration_off_a_draining_creditor() {
     let decisions = world.nodes[0].control.view(world.now).decisions;
     assert_eq!(decisions[0].why, "creditor_leaves");
     assert_eq!(world.nodes[0].control.stats().planned_leaves, moves.len() as u64);
-    // Repeating the plan does not record a new decision.
+    // Planning the same migration again does not add an entry to the list of recent decisions.
     world.input(0, plan());
     assert_eq!(world.nodes[0].control.view(world.now).decisions.len(), decisions.len());
 }
@@ -485,7 +485,7 @@ fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
 #[test]
 fn lapsed_loans_are_handled_as_debtor_and_as_creditor() {
     let mut peer = MockPeer::new();
-    // As a debtor: `Lapsed` takes effect only if the epoch matches.
+    // As a debtor: a `Lapsed` (loan ended) message takes effect only if the KV pool's epoch matches.
     peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     peer.grant(1, 5, 10);
     let loan = peer.node().loans[&1][0].clone();
@@ -527,7 +527,7 @@ fn newer_row_wins_regardless_of_arrival_order() {
     assert_eq!(free(&mut peer), 70, "rows with older or equal stamps must be ignored");
     peer.row(1, |row| (row.stamp.incarnation, row.tiers[0].free) = (1, 10));
     assert_eq!(free(&mut peer), 10, "a new incarnation restarts the version");
-    // A row of a non-member is discarded.
+    // A ledger row of an instance that is not a member is discarded.
     peer.row(9, |row| row.instance = InstanceId(5));
     assert!(peer.node().control.ledger().get(InstanceId(5)).is_none());
 }
@@ -539,13 +539,13 @@ fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
     let me = (InstanceId(u64::MAX), Stamp { incarnation: 0, version: 99 });
     let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], is_reply: false };
     peer.post(&Packet::Digest(digest.clone()));
-    // Two replies: the controller's row, which the digest lacks, and a digest, because its copy of the peer's row is
-    // stale.
+    // Expect two replies: the controller's ledger row, which the peer's digest lacks, and the controller's own digest,
+    // because its copy of the peer's row is stale.
     assert_eq!(peer.world.log.matches("> Datagram").count() - asked, 2);
     let asked = peer.world.log.matches("> Datagram").count();
     peer.post(&Packet::Digest(Digest { is_reply: true, ..digest.clone() }));
     assert_eq!(peer.world.log.matches("> Datagram").count() - asked, 1, "a reply digest gets only rows");
-    // Reversed bounds from a faulty peer must be treated as an empty range.
+    // A digest whose instance id range is reversed must be treated as an empty range.
     peer.post(&Packet::Digest(Digest { from: InstanceId(9), until: Some(InstanceId(3)), ..digest }));
 }
 

@@ -154,7 +154,7 @@ proptest! {
 fn memory_only_lender_reformats_its_pool_while_nothing_is_lent() {
     let bytes = shape(2).block_bytes() * 10;
     check_reformatting(PoolSource::Bytes(bytes), bytes);
-    // Preallocated memory is reused for each shape.
+    // The same preallocated memory is re-divided into rBlocks for each KV shape.
     let memory = Memory::new(bytes).unwrap();
     let pools = check_reformatting(PoolSource::Memory(memory.clone(), bytes), bytes);
     assert!(pools.iter().all(|pool| pool.memory().as_ptr() == memory.as_ptr()));

@@ -48,7 +48,7 @@ fn isolated_node_does_not_evict_healthy_members() {
 fn restarted_node_joins_regardless_of_id_and_previous_incarnations() {
     for instance in [1, u64::MAX] {
         let mut world = cluster(1, 3);
-        // Raise the predecessor's incarnation by partitioning it several times.
+        // Raise the incarnation number of the process that will be replaced, by partitioning it several times.
         for _ in 0..3 {
             world.cut.push(2);
             world.run_for(ms(3000));
@@ -82,7 +82,7 @@ fn ranks_probing_many_ports_join_only_their_own_job() {
     world.run_for(ms(3000));
     let members: Vec<_> = world.nodes.iter().map(|node| node.control.members()).collect();
     assert_eq!(members, [2, 1, 0, 2, 1, 2]);
-    // A node without a job joins the address that it is given.
+    // A node that belongs to no launcher job joins whichever address it is given.
     world.start(NodeSpec::new("by-hand", &["node-a"], 8));
     world.run_for(ms(3000));
     assert_eq!((world.nodes[0].control.members(), world.nodes[1].control.members()), (3, 1));

@@ -329,7 +329,7 @@ impl World {
         let now = self.now;
         match output {
             Output::Datagram { to, bytes } => {
-                assert!(bytes.len() <= 1400, "a datagram of {} bytes", bytes.len());
+                assert!(bytes.len() <= 1400, "a datagram of {} bytes exceeds the MTU", bytes.len());
                 let from = gossip(&self.nodes[node].plan.address);
                 let mut copies = 1;
                 if self.rng.random_range(0..100) < self.loss {

@@ -83,8 +83,8 @@ fn apply(ledger: &mut Ledger, own: &mut LocalState, moves: &[Move]) {
         if let Reason::DebtCircle { circle, blocks } = &m.why
             && !cancelled.contains(circle)
         {
-            // The other members of the cycle also move their shares home, which reduces the last member's debt to this
-            // instance.
+            // The other members of the debt cycle also take back their remote blocks, which reduces the last member's
+            // debt to this instance.
             cancelled.push(circle.clone());
             let last = own
                 .lent
@@ -153,7 +153,7 @@ fn remote_blocks_move_home_if_they_fit_and_throughput_improves() {
         [(60, Place::At(InstanceId(2)), Place::Home)]
     );
     assert!(matches!(moves[0].why, Reason::Throughput { before, after } if after > before));
-    // No move if the local blocks will be needed soon, or if there is no performance model.
+    // No migration is planned if the free local blocks will be needed soon, or without a performance model.
     assert!(plan(&ledger, &far(own(1000, 130, requests(), &[40]))).is_empty());
     free.perf = None;
     assert!(plan(&ledger, &free).is_empty());
@@ -175,7 +175,7 @@ fn blocks_spread_over_creditors_stay_if_home_would_be_slower() {
         plan(&ledger(lenders(count).chain([row(1, 2000, 1500)])), &own)
     };
     assert_eq!(spread(4, 200), []);
-    // An even split between this instance and a single creditor stays too.
+    // KV that is split evenly between this instance and a single creditor is not migrated either.
     assert_eq!(spread(1, 200), []);
 }
 
@@ -235,7 +235,7 @@ fn paper_v1_debt_circles_are_cancelled_by_bringing_blocks_home() {
         let (from, to) = (Place::At(InstanceId(2)), Place::Home);
         Move { request, blocks, from, to, why: why.clone() }
     };
-    // Only this instance's share moves, starting with the request that has the fewest blocks there.
+    // Only this instance's share of the debt cycle moves, starting with the request that has the fewest remote blocks.
     assert_eq!(moves, [home(2, 5), home(1, 25)]);
     own.free = 10;
     assert_eq!(plan(&ledger(rows), &own), [], "no capacity at home");
@@ -251,7 +251,7 @@ fn largest_debtor_moves_blocks_off_a_creditor_low_on_memory() {
     let why = Reason::CreditorShort { free: 10, low_water: 50 };
     let (from, to) = (Place::At(InstanceId(2)), Place::At(InstanceId(3)));
     assert_eq!(moves, [Move { request: 1, blocks: 60, from, to, why: why.clone() }]);
-    // With no other creditor available, the blocks move home.
+    // With no other creditor available, the blocks move back to the instance that runs the request.
     let mut alone = rows.clone();
     alone[2].borrowed = 50;
     assert_eq!(plan(&ledger(alone), &own)[0].to, Place::Home);
@@ -280,7 +280,7 @@ fn gpu_creditor_is_preferred_to_a_much_larger_cpu_creditor() {
         plan(&ledger, &LocalState { tier, ..own(1000, 0, vec![held(1, 900, &[])], &[50]) })[0].to
     };
     assert_eq!(chosen(&cores, Tier::Device), Place::At(InstanceId(3)));
-    // A CPU debtor loses nothing with a CPU creditor, and a published model overrides the tier estimate.
+    // A CPU debtor loses nothing with a CPU creditor, and a published performance model overrides the CPU/GPU estimate.
     assert_eq!(chosen(&cores, Tier::Host), Place::At(InstanceId(2)));
     cores.perf = Some(PerfModel::of_memory(40.0));
     assert_eq!(chosen(&cores, Tier::Device), Place::At(InstanceId(2)));
@@ -371,10 +371,10 @@ proptest! {
         }
         apply(&mut ledger, &mut own, &moves);
         for r in ledger.rows() {
-            prop_assert!(r.lent() <= r.lend_cap().max(60), "over the cap: {:?}", r);
+            prop_assert!(r.lent() <= r.lend_cap().max(60), "lent above the cap: {:?}", r);
         }
-        // After a cycle is canceled, a former debtor may lend to this instance, so further plans can follow. They must
-        // converge too.
+        // After a debt cycle is canceled, a former debtor may lend to this instance, so further migration plans can
+        // follow. Those plans must converge too.
         let mut rest = plan(&ledger, &own);
         for _ in 0..4 {
             if rest.is_empty() || !moves.iter().any(|m| matches!(m.why, Reason::DebtCircle { .. })) {

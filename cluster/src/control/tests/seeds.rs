@@ -140,7 +140,7 @@ fn invariants_hold_after_every_step_of_every_seed() {
         }
         split += world.split;
     }
-    // The seeds must have exercised every path that this test is meant to cover.
+    // The random runs must have exercised every code path that this test is meant to cover.
     let counts = [seen.garbage, seen.granted, seen.refused, seen.lapsed, seen.lost, split];
     assert!(counts.iter().all(|count| *count > seeds / 5), "{seen:?}, {split} borrows from several creditors");
 }
