@@ -210,11 +210,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
         .ok_or_else(|| ModelError::tensor(gguf.file, "token_embd.weight", "the tensor is missing"))?;
     let vocab = embedding.dims.get(1).copied().unwrap_or(1);
     if vocab > MAX_DIM {
-        return Err(ModelError::tensor(
-            gguf.file,
-            "token_embd.weight",
-            format!("vocabulary size {vocab} is too large"),
-        ));
+        return Err(ModelError::tensor(gguf.file, "token_embd.weight", format!("{vocab} tokens are too many")));
     }
     if let Some(n) = metadata.count("vocab_size", MAX_DIM)?.filter(|n| *n != vocab) {
         return Err(metadata.error("vocab_size", format!("the value is {n}, but token_embd.weight has {vocab} rows")));
