@@ -185,7 +185,7 @@ fn its_latency_is_measured_beside_bare_nccl() {
         assert!(table.contains(line), "{table}{said}");
     }
     let [table, said] = measure("tcp");
-    assert!(table.is_empty() && said.contains("it supports only host memory"), "{table}{said}");
+    assert!(table.is_empty() && said.contains("supports only host memory"), "{table}{said}");
 }
 
 /// A model of one small layer.

@@ -120,7 +120,10 @@ fn failed_registration_reports_errno_and_size() {
     let pd = Pd::new(&Context::open(fake(), "fake_0").unwrap()).unwrap();
     let memory = Memory::new(2 << 20).unwrap();
     let error = Mr::register(&pd, &memory, MrAccess::Local).err().expect("the mock allows only 1 MiB").to_string();
-    assert!(error.starts_with("registering memory: Cannot allocate memory (os error 12) (2097152 bytes"), "{error}");
+    assert!(
+        error.starts_with("registering memory failed: Cannot allocate memory (os error 12) (2097152 bytes"),
+        "{error}"
+    );
 }
 
 #[test]

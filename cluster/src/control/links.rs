@@ -143,7 +143,7 @@ impl Links {
         let Some(link) = self.links.get_mut(&conn) else { return Ok(Vec::new()) };
         if let Some(wanted) = link.wanted.filter(|wanted| *wanted != instance) {
             self.queues.remove(&wanted);
-            return Err("another instance answers at its address");
+            return Err("a different instance is listening at the expected address");
         }
         link.instance = Some(instance);
         link.last_received = now;

@@ -28,7 +28,7 @@ pub enum PoolSource {
     /// rBlocks) for the first debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads a
     /// previous debtor's data, because a block is read only as far as its current debtor has filled it.
     Memory(Arc<Memory>, usize),
-    /// Like `Memory`, but allocated once the KV shape is known. Only for memory that no transport or kernel accesses.
+    /// A size in bytes, allocated once the KV shape is known. For the simulator and tests, which register no memory.
     Bytes(usize),
     /// No memory is lent.
     Nothing,

@@ -454,9 +454,9 @@ impl Peer {
     }
 
     /// Handles a control message: an announcement of copies, or [`NO_GPU`].
-    fn handle_announcement(&mut self, regions: &Regions, handle_announcement: &[u8]) -> Result<()> {
+    fn handle_announcement(&mut self, regions: &Regions, bytes: &[u8]) -> Result<()> {
         let protocol = |what: &str| Error::Protocol(what.into());
-        if self.outgoing && handle_announcement == NO_GPU {
+        if self.outgoing && bytes == NO_GPU {
             // The peer has no GPU, so drop the queued copies.
             self.outbox.retain(|post| !matches!(post, Post::Copy(_)));
             self.held[0] = self.outbox.iter().map(Post::bytes).sum();
@@ -464,13 +464,13 @@ impl Peer {
             return Ok(());
         }
         if (self.communicators.is_none() && self.offered_ids.is_none())
-            || handle_announcement.is_empty()
-            || !handle_announcement.len().is_multiple_of(ANNOUNCEMENT_BYTES)
+            || bytes.is_empty()
+            || !bytes.len().is_multiple_of(ANNOUNCEMENT_BYTES)
         {
             return Err(protocol("malformed or unexpected announcement of GPU copies"));
         }
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
-        for announcement in handle_announcement.chunks_exact(ANNOUNCEMENT_BYTES) {
+        for announcement in bytes.chunks_exact(ANNOUNCEMENT_BYTES) {
             let mut fields = Fields(announcement);
             let mut take = || -> std::result::Result<_, &'static str> {
                 let (region, token) = (fields.u32()?, Token(fields.take()?));

@@ -136,7 +136,7 @@ impl Endpoint {
             return Err("verbs protocol versions do not match");
         }
         if ethernet > 1 {
-            return Err("endpoint has unknown flags");
+            return Err("the peer's queue pair description sets unknown flags");
         }
         let endpoint = Self {
             ethernet: ethernet == 1,

@@ -71,7 +71,7 @@ fn device_without_dmabuf_support_falls_back() {
     let reached = register(&DmabufSupport::Yes, false).unwrap();
     let GpuDirect::Bounce { reason: because } = &reached.method else { panic!("{:?}", reached.method) };
     println!("{name}, assuming dmabuf support: {because}");
-    assert!(because.starts_with("the NIC rejected the dmabuf: registering memory: "), "{because}");
+    assert!(because.starts_with("the NIC rejected the dmabuf: registering memory failed: "), "{because}");
     assert!(because.ends_with(", and the module nvidia_peermem is not loaded"), "{because}");
     assert_eq!(reached.failed.iter().map(|(what, _)| *what).collect::<Vec<_>>(), ["dmabuf"]);
 

@@ -156,7 +156,7 @@ fn exceeding_credits_closes_the_connection() {
 
 #[test]
 fn invalid_credit_return_closes_the_connection() {
-    const NOT_FILLED: &str = "more receive credits returned than were spent";
+    const NOT_FILLED: &str = "more receive credits were returned than were spent";
     check_violations(&[
         (NOT_FILLED, |s| {
             s.raw.send(SendImmediate::Credits { receives: 1, slots: 0 }, b"");
@@ -171,7 +171,7 @@ fn invalid_credit_return_closes_the_connection() {
             let landed = s.landed(0, 1).encode();
             s.raw.send(SendImmediate::Landed { receives: 1 }, &landed);
         }),
-        ("staging slots returned without a staging buffer", |s| {
+        ("staging slots were returned, but there is no staging buffer", |s| {
             s.raw.send(SendImmediate::Credits { receives: 0, slots: 1 }, b"");
         }),
         ("credit message returns no credits", |s| s.raw.send(SendImmediate::Credits { receives: 0, slots: 0 }, b"")),
@@ -181,7 +181,7 @@ fn invalid_credit_return_closes_the_connection() {
 
 #[test]
 fn corrupt_immediate_closes_the_connection() {
-    const UNKNOWN: &str = "invalid SEND immediate";
+    const UNKNOWN: &str = "SEND has invalid immediate data";
     check_violations(&[
         (UNKNOWN, |s| s.raw.send_imm(3 << 30 | 1, &[0; 4])),
         (UNKNOWN, |s| s.raw.send_imm(u32::MAX, b"x")),
@@ -190,13 +190,13 @@ fn corrupt_immediate_closes_the_connection() {
         (UNKNOWN, |s| s.raw.send_imm(2 << 30 | 1, &[0; 24])),
         ("notification payload is not 4 bytes", |s| s.raw.send(SendImmediate::Notified { receives: 0 }, &[0; 3])),
         ("notification payload is not 4 bytes", |s| s.raw.send(SendImmediate::Notified { receives: 0 }, &[0; 5])),
-        ("received a post without an immediate", |s| s.raw.send_without_imm(b"x")),
+        ("received a SEND without immediate data", |s| s.raw.send_without_imm(b"x")),
     ]);
 }
 
 #[test]
 fn inconsistent_fragments_close_the_connection() {
-    const INCONSISTENT: &str = "inconsistent message fragment lengths";
+    const INCONSISTENT: &str = "message fragment lengths are inconsistent";
     check_violations(&[
         (INCONSISTENT, |s| s.raw.send(fragment(10), b"")),
         (INCONSISTENT, |s| {
@@ -212,15 +212,15 @@ fn inconsistent_fragments_close_the_connection() {
             s.raw.send(fragment(10), b"");
         }),
         ("message exceeds the size limit", |s| s.raw.send(fragment(MAX_SEND as u32), b"1")),
-        ("notification between the fragments of a message", |s| {
+        ("notification arrived between the fragments of a message", |s| {
             s.raw.send(fragment(10), b"12345");
             s.raw.notify(1);
         }),
-        ("notification between the fragments of a message", |s| {
+        ("notification arrived between the fragments of a message", |s| {
             s.raw.send(fragment(10), b"12345");
             s.raw.send(SendImmediate::Notified { receives: 0 }, &[1; 4]);
         }),
-        ("write between the fragments of a message", |s| {
+        ("write arrived between the fragments of a message", |s| {
             s.open_guarded();
             s.raw.send(fragment(10), b"12345");
             s.raw.announce(s.landed(0, 1));
@@ -230,17 +230,17 @@ fn inconsistent_fragments_close_the_connection() {
 
 #[test]
 fn invalid_write_announcement_closes_the_connection() {
-    const CLOSED: &str = "staged write to a region that is not open";
-    const MALFORMED: &str = "malformed staged write descriptor";
+    const CLOSED: &str = "staged write targets a region that is not open to the peer";
+    const MALFORMED: &str = "staged write descriptor is malformed";
     const OUTSIDE: &str = "write to a range outside the region";
     check_violations(&[
-        ("staged write without a staging buffer", |s| s.raw.announce(s.landed(0, 1))),
-        ("staged write is longer than a slot", |s| {
+        ("staged write arrived before a staging buffer was granted", |s| s.raw.announce(s.landed(0, 1))),
+        ("staged write is longer than a staging buffer slot", |s| {
             let buffer = s.open_guarded();
             s.raw.write(buffer, b"0123");
             s.raw.announce(s.landed(0, SLOT + 1));
         }),
-        ("staged write is longer than a slot", |s| {
+        ("staged write is longer than a staging buffer slot", |s| {
             s.open_guarded();
             s.raw.announce(s.landed(0, u32::MAX));
         }),
@@ -289,7 +289,7 @@ fn invalid_write_announcement_closes_the_connection() {
 
 #[test]
 fn forged_key_or_out_of_range_write_closes_the_connection() {
-    const NOT_ALLOWED: &str = "a write that its key does not allow";
+    const NOT_ALLOWED: &str = "peer attempted a write that its key does not allow";
     check_violations(&[
         // Writes past the end of the granted range.
         (NOT_ALLOWED, |s| {
@@ -304,7 +304,9 @@ fn forged_key_or_out_of_range_write_closes_the_connection() {
             let (address, rkey) = s.open_unguarded();
             s.raw.write((address, rkey ^ 1), b"0");
         }),
-        ("write to a forged key", |s| s.raw.send_control(&Control::Open { region: region(&s.open.1), token: [9; 16] })),
+        ("write with a forged key", |s| {
+            s.raw.send_control(&Control::Open { region: region(&s.open.1), token: [9; 16] })
+        }),
     ]);
 }
 
@@ -324,7 +326,7 @@ fn rkey_of_another_connection_is_rejected() {
         owner.notify(5);
         drive([&mut fixture.host], |[host]| host.notified() == [5]);
         fixture.host.seen.retain(|seen| !matches!(seen, crate::common::node::Seen::Notified(..)));
-        fixture.assert_disconnected("a write that its key does not allow");
+        fixture.assert_disconnected("peer attempted a write that its key does not allow");
         drop(owner);
     }
 }
@@ -341,11 +343,11 @@ fn unexpected_control_message_closes_the_connection() {
             s.raw.send_control(&Control::Bye { posts: 1000 });
             s.raw.send_control(&Control::Bye { posts: 1000 });
         }),
-        ("region access granted without a request", |s| {
+        ("region access was granted without a request", |s| {
             let target = Target::Region { address: 0, rkey: 0, size: 1 };
             s.raw.send_control(&Control::Opened { region: 1, target });
         }),
-        ("duplicate request to open a region", |s| {
+        ("access to a region was requested twice", |s| {
             s.open_unguarded();
             let token = s.open.1.0[14..].try_into().unwrap();
             s.raw.send_control(&Control::Open { region: region(&s.open.1), token });

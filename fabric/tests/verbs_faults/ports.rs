@@ -181,7 +181,7 @@ fn registration_failure_on_a_late_port_spares_other_rails() {
     check_traffic(&mut a, &mut b, to_b, to_a);
     port(0, false);
     let refused = a.transport.connect(&b.transport.address(), b"").unwrap_err().to_string();
-    assert!(refused.contains("soft0:1: the port is down; soft1:1: registering memory: "), "{refused}");
+    assert!(refused.contains("soft0:1: the port is down; soft1:1: registering memory failed: "), "{refused}");
 }
 
 #[test]

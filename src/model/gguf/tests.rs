@@ -129,7 +129,7 @@ fn experts_are_slices_of_one_tensor() {
         assert!(open_error(&fields, &tensors).contains("shape"));
         fields.retain(|f| !f.0.ends_with("used_count"));
         fields.push((format!("{arch}.expert_used_count"), Field::U32(4)));
-        assert!(open_error(&fields, &tensors).contains("expert_used_count`: 4, but there are 3 experts"));
+        assert!(open_error(&fields, &tensors).contains("expert_used_count`: the value is 4, but there are 3 experts"));
     }
 }
 
@@ -272,7 +272,7 @@ fn invalid_metadata_names_the_key() {
         let error = with(name, value);
         assert!(error.contains(name) && error.contains(expected), "{name}: {error}");
     }
-    assert!(open_error(&fields("gemma4"), &tensors()).contains("gemma4.attention.sliding_window`: missing"));
+    assert!(open_error(&fields("gemma4"), &tensors()).contains("gemma4.attention.sliding_window`: the key is missing"));
     let missing: Vec<_> = fields("llama").into_iter().filter(|f| f.0 != "llama.block_count").collect();
     let error = open_error(&missing, &tensors());
     assert!(error.contains("llama.block_count") && error.contains("missing"), "{error}");

@@ -386,7 +386,7 @@ fn text_config_of_a_multimodal_model_is_read() {
     let error = |multimodal: &Value| parse(multimodal, None).unwrap_err().to_string();
     let mut without = multimodal.clone();
     without.as_object_mut().unwrap().remove("text_config");
-    assert!(error(&without).contains("`text_config`: missing"), "{}", error(&without));
+    assert!(error(&without).contains("`text_config`: the field is missing"), "{}", error(&without));
     let mut other = multimodal;
     other["text_config"]["model_type"] = json!("mistral4");
     assert!(error(&other).contains("`text_config.model_type`: \"mistral4\" is not supported"), "{}", error(&other));
@@ -412,7 +412,7 @@ fn ministral_scales_queries_beyond_its_original_context() {
 
     let error = |kind, rope: Value| parse(&config(kind, rope), None).unwrap_err().to_string();
     let without = error("ministral3", json!({"rope_parameters": {"rope_type": "default"}}));
-    assert!(without.contains("`rope_parameters.llama_4_scaling_beta`: missing"), "{without}");
+    assert!(without.contains("`rope_parameters.llama_4_scaling_beta`: the field is missing"), "{without}");
     let elsewhere = error("llama", json!({"rope_parameters": rope}));
     assert!(elsewhere.contains("`rope_parameters.llama_4_scaling_beta`: 0.1 is not valid"), "{elsewhere}");
 }

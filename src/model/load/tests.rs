@@ -17,7 +17,7 @@ fn a_directory_is_searched_for_one_model() {
     assert!(open_error(path).contains("neither a config.json nor a .gguf file"));
 
     std::fs::write(path.join("config.json"), "{\"model_type\": ").unwrap();
-    assert!(open_error(path).contains("config.json: not valid JSON"));
+    assert!(open_error(path).contains("config.json: the file is not valid JSON"));
 
     let gguf = write(&[("general.architecture", Field::Str("mamba"))], &[]);
     std::fs::write(path.join("a.gguf"), &gguf).unwrap();
@@ -28,7 +28,7 @@ fn a_directory_is_searched_for_one_model() {
     assert!(open_error(path).contains("has 2 .gguf files"));
 
     std::fs::write(path.join("model.safetensors"), "").unwrap();
-    assert!(open_error(path).contains("config.json: not valid JSON"));
+    assert!(open_error(path).contains("config.json: the file is not valid JSON"));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_gguf_is_opened_with_its_weights() {
         assert_eq!(model.weights.get(param).unwrap().bytes.len(), rows * cols * 4);
     }
     std::fs::write(split.path().join("other.gguf"), &first).unwrap();
-    assert!(open_error(&split.path().join("other.gguf")).contains("split.count`: 2, but found 1 file(s)"));
+    assert!(open_error(&split.path().join("other.gguf")).contains("split.count`: expected 2 files, but found 1"));
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("small.model.gguf");

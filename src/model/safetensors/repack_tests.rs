@@ -231,7 +231,7 @@ fn unsupported_bit_widths_and_shapes_are_rejected() {
     });
     let parsed = hf::parse(&config(json!({"quant_method": "gptq", "bits": 4})), None).unwrap();
     let error = SafetensorsWeights::open(dir.path(), &parsed.model, parsed.params).err().unwrap().to_string();
-    assert!(error.contains("q_proj.qweight`: shape [4, 128], but the configuration requires [8, 64]"), "{error}");
+    assert!(error.contains("q_proj.qweight`: found shape [4, 128], but the configuration requires [8, 64]"), "{error}");
 
     packed_model(dir.path(), Packing::Gptq, true, true);
     edit(&dir.path().join("model.safetensors"), |header| {

@@ -80,7 +80,7 @@ fn config_mismatches_name_the_tensor() {
         open_error(dir.path(), &config)
     };
     let error = changed("vocab_size", json!(21));
-    assert!(error.contains("model.safetensors: tensor `model.embed_tokens.weight`: shape [20, 16]"), "{error}");
+    assert!(error.contains("model.safetensors: tensor `model.embed_tokens.weight`: found shape [20, 16]"), "{error}");
     assert!(error.contains("[21, 16]"), "{error}");
     let error = changed("num_hidden_layers", json!(2));
     assert!(error.contains("`model.layers.1.") && error.contains("missing"), "{error}");

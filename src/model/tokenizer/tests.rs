@@ -137,5 +137,5 @@ fn unsupported_decoders_are_rejected() {
     let metaspace = json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": "always"});
     assert_eq!(mapping(metaspace), Some(ByteMapping::SentencePiece { strip: 1 }));
     let error = Tokenizer::from_json("tokenizer.json", b"{}", None).err().unwrap().to_string();
-    assert!(error.starts_with("tokenizer.json: not a tokenizer"), "{error}");
+    assert!(error.starts_with("tokenizer.json: cannot parse the tokenizer"), "{error}");
 }
