@@ -1,5 +1,5 @@
-//! Whole models and nodes on a GPU in software (`scripts/software-gpu`): the checks that
-//! `scripts/gpu-check` runs on a real one, those that are soon done.
+//! Whole models and nodes on the software GPU (`scripts/software-gpu`), which runs the CUDA kernels on a CPU. Most
+//! tests run the checks that `scripts/gpu-check` runs on a real GPU. The exhaustive variants are in [`long`].
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};
@@ -8,97 +8,149 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::server::Server;
-use distkv::device::cuda::images::IMAGES;
+use distkv::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
 use serde_json::{Value, json};
 
-/// Builds the GPU, of any kind that its script knows; the first of the tests does, and the others wait for it.
-fn libraries(kind: &[&str]) -> PathBuf {
+/// Arguments of `scripts/software-gpu` for compute capability 8.0 and 9.0.
+const AMPERE: &[&str] = &[];
+const HOPPER: &[&str] = &["--hopper"];
+
+/// Builds the software GPU and returns the folder of its libraries. Concurrent tests wait for the first one's build.
+fn libraries(gpu: &[&str]) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/software-gpu");
-    let built = Command::new(script).args(kind).output().unwrap();
+    let built = Command::new(script).args(gpu).output().unwrap();
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
     String::from_utf8(built.stdout).unwrap().trim().into()
 }
 
-/// Runs checks of `tests/gpu/check.rs`.
-fn hold(arguments: &[&str]) -> String {
-    hold_on(&[], &[], arguments)
+/// Runs checks of `tests/gpu/check.rs`, which must all pass, and returns their output.
+fn check(gpu: &[&str], arguments: &str) -> String {
+    check_with(gpu, &[], arguments)
 }
 
-/// The same with variables that tell the GPU in software what it is like.
-fn hold_where(is: &[(&str, &str)], arguments: &[&str]) -> String {
-    hold_on(&[], is, arguments)
+/// As [`check`], with environment variables that configure the software GPU.
+fn check_with(gpu: &[&str], env: &[(&str, &str)], arguments: &str) -> String {
+    assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
+    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("gpu_check");
+    assert!(program.exists(), "{} is missing: build the examples with the tests", program.display());
+    let mut command = Command::new(program);
+    command.args(arguments.split(' ')).env("LD_LIBRARY_PATH", libraries(gpu)).envs(env.iter().copied());
+    let output = command.output().unwrap();
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    print!("{stdout}");
+    assert!(output.status.success(), "{stdout}{stderr}");
+    assert!(stdout.contains(" 0 skipped"), "{stdout}");
+    stdout.into_owned() + &stderr
 }
 
-fn hold_on(kind: &[&str], is: &[(&str, &str)], arguments: &[&str]) -> String {
-    assert!(!IMAGES.is_empty(), "this program has no CUDA kernels: scripts/setup --cuda brings a compiler");
-    // Beside this test's own program.
-    let here = std::env::current_exe().unwrap();
-    let check = here.parent().unwrap().with_file_name("examples").join("gpu_check");
-    assert!(check.exists(), "{} is built with the tests", check.display());
-    let mut check = Command::new(check);
-    check.args(arguments).env("LD_LIBRARY_PATH", libraries(kind)).envs(is.iter().copied());
-    let ran = check.output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stdout);
-    print!("{said}");
-    assert!(ran.status.success(), "{said}{}", String::from_utf8_lossy(&ran.stderr));
-    assert!(said.contains(" 0 skipped"), "{said}");
-    said.into_owned() + &String::from_utf8_lossy(&ran.stderr)
+/// Runs checks on the software Hopper, and asserts that they launch a kernel with each of these in its name.
+fn check_hopper_kernels(arguments: &str, kernels: &[&str]) -> String {
+    let trace = check_with(HOPPER, &[("FAKE_CUDA_TRACE", "1")], arguments);
+    for kernel in kernels {
+        assert!(trace.contains(kernel), "no kernel named *{kernel}* was launched");
+    }
+    trace
 }
 
-#[test]
-fn models_compute_what_they_do_on_cpus() {
-    hold(&["goldens", "--models", "gemma3,gemma4,gemma4-e,glm4,granite,llama-biases,ministral3,phi4-mini"]);
-}
-
-#[test]
-fn mixtures_of_experts_do_too() {
-    hold(&["goldens", "--models", "gemma4-moe,gpt-oss,qwen3-moe"]);
-}
-
-#[test]
-fn experts_get_the_rows_that_choose_them() {
-    hold(&["experts", "exchange"]);
+/// `circle` and `home` through the software RDMA adapter.
+fn check_rdma(env: &[(&str, &str)]) {
+    let adapter = crate::common::hca_path::path();
+    check_with(AMPERE, &[env, &[("DISTKV_LIBIBVERBS", &adapter)]].concat(), "rdma --models llama2-mha");
 }
 
 #[test]
-fn tokens_are_chosen_as_on_the_host() {
-    hold(&["choices"]);
+fn every_planted_fault_exceeds_a_limit() {
+    check_hopper_kernels(
+        "faults",
+        &["linear_m8_", "linear_m16_fp8", "attention_prefill_sm90_", "decode_short_", "merge_"],
+    );
 }
 
 #[test]
-fn a_gpu_that_waits_for_a_choice_is_idle() {
-    hold(&["idle"]);
+fn models_match_the_reference() {
+    check(AMPERE, "goldens --models gemma4-e,llama-biases");
 }
 
 #[test]
-fn quantised_weights_stay_so() {
-    hold(&["packed"]);
+fn moe_models_match_the_reference() {
+    check(AMPERE, "goldens --models gpt-oss");
 }
 
-/// Rows become FP8 too: the matrix library in software takes what NVIDIA's manual says.
+#[test]
+fn models_match_the_reference_on_hopper() {
+    check(HOPPER, "goldens --models fused");
+}
+
+#[test]
+fn f16_and_fp8_kv_match_the_reference() {
+    check(AMPERE, "f16 fp8_kv --models llama2-mha");
+}
+
+#[test]
+fn moe_kernels_match_the_cpu() {
+    check(AMPERE, "experts exchange");
+}
+
+#[test]
+fn sampling_matches_the_host() {
+    check(AMPERE, "choices");
+}
+
+#[test]
+fn a_gpu_that_waits_for_sampling_parameters_is_idle() {
+    check(AMPERE, "idle");
+}
+
+#[test]
+fn quantized_gemms_match_the_cpu() {
+    check(AMPERE, "packed");
+}
+
+/// Activations are quantized too. The software cuBLASLt accepts only what NVIDIA's documentation allows.
 #[test]
 fn fp8_weights_are_multiplied_in_fp8() {
-    assert!(hold(&["fp8", "--models", "qwen3"]).contains(r#"fast ways {"Blocks", "Codes"}"#));
-}
-
-const HOPPER: &[&str] = &["--hopper"];
-
-/// Chained products, clusters, and what the copy engine brings.
-#[test]
-fn hoppers_own_kernels_compute_the_same() {
-    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["experts", "goldens", "--models", "gemma4,qwen3-moe"]);
-    let experts = ["both", "gate", "many"].map(|kind| ["bf16", "packed"].map(|of| format!("experts_{kind}_{of}")));
-    for kernel in experts.iter().flatten().map(String::as_str).chain(["linear_m8_", "attention_prefill_sm90_"]) {
-        assert!(said.contains(kernel), "{kernel} was not used");
-    }
+    assert!(check(AMPERE, "fp8 --models qwen3").contains(r#"FP8 paths {"Blocks", "Codes"}"#));
 }
 
 #[test]
-fn hopper_multiplies_many_rows_and_may_do_so_with_any() {
-    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["dense", "invariant", "--models", "qwen3-moe"]);
-    for kernel in ["linear_many_", "sum_splits_"] {
-        assert!(said.contains(kernel), "{kernel} was not used");
-    }
+fn hopper_has_large_batch_gemms_and_is_batch_invariant() {
+    check_hopper_kernels("dense invariant --models qwen3-moe", &["linear_many_", "sum_splits_"]);
+}
+
+#[test]
+fn kv_can_reside_with_creditors() {
+    check(AMPERE, "borrowed lent --models qwen3");
+}
+
+#[test]
+fn kv_can_reside_in_host_memory() {
+    check(AMPERE, "tier --models qwen3");
+}
+
+#[test]
+fn steps_are_launched_ahead_of_their_tokens() {
+    check(AMPERE, "together bereft preempted --models llama2-mha");
+}
+
+#[test]
+fn engines_can_lend_to_each_other() {
+    check(AMPERE, "circle home --models llama2-mha");
+}
+
+#[test]
+fn idle_engines_help_with_prefill() {
+    check(AMPERE, "shared");
+}
+
+/// Queries, partials and KV cross the network from GPU to GPU, bypassing host memory.
+#[test]
+fn rdma_adapters_reach_gpu_memory() {
+    check_rdma(&[]);
+}
+
+#[test]
+fn nccl_reaches_gpu_memory() {
+    check(AMPERE, "nccl --models llama2-mha");
 }
 
 #[test]
@@ -106,89 +158,28 @@ fn older_gpus_refuse_to_be_batch_invariant() {
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     command.args(["generate", "--device", "cuda:0", "--batch-invariant", "--prompt", "hi", "--model"]);
-    let ran = command.arg(model(folder.path())).env("LD_LIBRARY_PATH", libraries(&[])).output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(!ran.status.success() && said.contains("--batch-invariant needs compute capability 9.0"), "{said}");
+    let output = command.arg(model(folder.path())).env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("--batch-invariant needs compute capability 9.0"), "{stderr}");
 }
 
 #[test]
-fn hopper_chains_products_of_quantised_weights() {
-    let said = hold_on(HOPPER, &[("FAKE_CUDA_TRACE", "1")], &["packed", "goldens", "--models", "gpt-oss"]);
-    for kernel in ["_codes4_", "_codes8_", "_places4_"] {
-        assert!(said.contains(kernel), "{kernel} was not used");
-    }
-}
-
-#[test]
-fn hopper_chains_products_of_fp8_weights() {
-    let said = hold_on(HOPPER, &[], &["fp8", "--models", "qwen3"]);
-    assert!(said.contains(r#"fast ways {"Blocks", "Chain", "Codes"}"#), "{said}");
-}
-
-#[test]
-fn keys_may_lie_with_lenders() {
-    hold(&["borrowed", "lent", "--models", "gemma4-e,qwen3"]);
-}
-
-#[test]
-fn keys_may_lie_in_the_hosts_memory() {
-    hold(&["tier", "--models", "qwen3"]);
-}
-
-#[test]
-fn steps_go_ahead_of_their_tokens() {
-    hold(&["together", "bereft", "preempted", "--models", "llama2-mha"]);
-}
-
-#[test]
-fn engines_may_lend_to_each_other() {
-    hold(&["circle", "home", "--models", "llama2-mha"]);
-}
-
-#[test]
-fn engines_without_work_help_with_prompts() {
-    hold(&["shared"]);
-    hold_on(HOPPER, &[], &["shared"]);
-}
-
-#[test]
-fn also_where_gpus_do_not_reach_each_other() {
-    hold_where(&[("FAKE_CUDA_APART", "1")], &["circle", "home", "--models", "llama2-mha"]);
-}
-
-/// Queries, results and KV cross the network from GPU to GPU, past the hosts' memory; where
-/// adapters do not reach it, and where their writes are to be flushed, too.
-#[test]
-fn adapters_reach_the_gpus_memory() {
-    let adapter = crate::common::hca_path::path();
-    for is in [None, Some(("SOFTWARE_HCA_DMABUFS", "0")), Some(("FAKE_CUDA_FLUSHED", "1"))] {
-        let is: Vec<_> = is.into_iter().chain([("DISTKV_LIBIBVERBS", &*adapter)]).collect();
-        hold_where(&is, &["rdma", "--models", "llama2-mha"]);
-    }
-}
-
-#[test]
-fn nccl_reaches_the_gpus_memory() {
-    hold(&["nccl", "--models", "llama2-mha"]);
-}
-
-#[test]
-fn its_latency_is_measured_beside_bare_nccl() {
+fn the_fabric_benchmark_compares_with_bare_nccl() {
     let measure = |transport: &str| {
         let mut bench = Command::new(env!("CARGO_BIN_EXE_distkv"));
         bench.args(["bench", "fabric", "--device", "cuda:0", "--verb", "write", "--size", "4096", "--seconds", "0.01"]);
-        let ran = bench.args(["--transport", transport]).env("LD_LIBRARY_PATH", libraries(&[])).output().unwrap();
-        [ran.stdout, ran.stderr].map(|said| String::from_utf8_lossy(&said).into_owned())
+        let output = bench.args(["--transport", transport]).env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     };
-    let [table, said] = measure("nccl");
+    let [table, stderr] = measure("nccl");
     for line in ["bare NCCL beside nccl write 4 KiB", "nccl write 4 KiB / bare NCCL, p50"] {
-        assert!(table.contains(line), "{table}{said}");
+        assert!(table.contains(line), "{table}{stderr}");
     }
-    let [table, said] = measure("tcp");
-    assert!(table.is_empty() && said.contains("it reaches the host's memory only"), "{table}{said}");
+    let [table, stderr] = measure("tcp");
+    assert!(table.is_empty() && stderr.contains("it reaches the host's memory only"), "{table}{stderr}");
 }
 
-/// A model of one small layer.
+/// Writes a model with one small layer.
 fn model(folder: &Path) -> PathBuf {
     let (config, model) = (folder.join("config.json"), folder.join("model"));
     let fields = json!({
@@ -199,22 +190,22 @@ fn model(folder: &Path) -> PathBuf {
     });
     std::fs::write(&config, fields.to_string()).unwrap();
     let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
-    let made = synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let output = synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     model
 }
 
-/// A node that runs it, with room for so many tokens.
-fn serve(model: &Path, tokens: usize, more: &[&str]) -> Server {
+/// Starts a node with a KV capacity of `tokens`.
+fn serve(model: &Path, tokens: usize, flags: &[&str]) -> Server {
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     command.args(["serve", "--device", "cuda:0", "--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0"]);
     command.args(["--chunk-tokens", "64", "--max-sequences", "4", "--kv-tokens", &tokens.to_string(), "--model"]);
-    command.arg(model).args(more).env("LD_LIBRARY_PATH", libraries(&[]));
+    command.arg(model).args(flags).env("LD_LIBRARY_PATH", libraries(AMPERE));
     Server::start(command)
 }
 
-/// A small model with experts in `folder`, where `sizes` say nothing else.
-fn mixture(folder: &Path, sizes: Value) -> PathBuf {
+/// Writes a small MoE model. `sizes` overrides fields of its configuration.
+fn moe_model(folder: &Path, sizes: Value) -> PathBuf {
     let (config, model) = (folder.join("config.json"), folder.join("model"));
     let mut fields = json!({
         "architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_moe", "hidden_act": "silu", "rms_norm_eps": 1e-6,
@@ -226,53 +217,53 @@ fn mixture(folder: &Path, sizes: Value) -> PathBuf {
     fields.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
     std::fs::write(&config, fields.to_string()).unwrap();
     let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
-    let made = synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let output = synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     model
 }
 
 #[test]
-fn experts_may_lie_in_the_hosts_memory() {
+fn experts_can_reside_in_host_memory() {
     let folder = tempfile::tempdir().unwrap();
     // 24 MiB of experts, and little else.
     let sizes = json!({"hidden_size": 128, "moe_intermediate_size": 512, "num_hidden_layers": 2, "num_experts": 32});
-    let model = mixture(folder.path(), sizes);
-    let generate = |mib: &str, more: &[&str]| {
+    let model = moe_model(folder.path(), sizes);
+    let generate = |mib: &str, flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
         command.args(["generate", "--device", "cuda:0", "--prompt", "a b c", "--max-tokens", "4", "--ignore-eos"]);
         command.args(["--chunk-tokens", "32", "--max-sequences", "2", "--kv-tokens-per-node", "64", "--model"]);
-        command.arg(&model).args(more).env("LD_LIBRARY_PATH", libraries(&[])).env("FAKE_CUDA_MIB", mib);
-        let ran = command.output().unwrap();
-        let [text, said] = [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        if ran.status.success() { Ok(text) } else { Err(said) }
+        command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(AMPERE)).env("FAKE_CUDA_MIB", mib);
+        let output = command.output().unwrap();
+        let [text, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        if output.status.success() { Ok(text) } else { Err(stderr) }
     };
     let enough = generate("1024", &[]).unwrap();
     assert!(!enough.trim().is_empty());
-    // What loading needs, and a little.
-    let room = "168";
-    let refused = generate(room, &[]).unwrap_err();
+    // Slightly more MiB than loading needs.
+    let tight = "168";
+    let refused = generate(tight, &[]).unwrap_err();
     assert!(refused.contains("out of memory"), "{refused}");
-    assert_eq!(generate(room, &["--host-experts", "all"]).as_ref(), Ok(&enough));
+    assert_eq!(generate(tight, &["--host-experts", "all"]).as_ref(), Ok(&enough));
     assert_eq!(generate("1024", &["--host-experts", "1"]), Ok(enough));
 }
 
-/// Hopper's copy engine brings the weights of experts that lie in the GPU's own memory; others are read by threads.
+/// Hopper loads expert weights with TMA from GPU memory, and with ordinary loads from host memory.
 #[test]
-fn hoppers_copy_engine_is_not_sent_to_the_host_for_experts() {
+fn tma_is_not_used_for_experts_in_host_memory() {
     let folder = tempfile::tempdir().unwrap();
-    let model = mixture(folder.path(), json!({"num_hidden_layers": 2}));
-    let generate = |more: &[&str]| {
+    let model = moe_model(folder.path(), json!({"num_hidden_layers": 2}));
+    let generate = |flags: &[&str]| {
         let (mut command, prompt) = (Command::new(env!("CARGO_BIN_EXE_distkv")), "a b ".repeat(45));
         command.args(["generate", "--device", "cuda:0", "--max-tokens", "4", "--ignore-eos", "--chunk-tokens", "256"]);
         command.args(["--max-sequences", "2", "--kv-tokens-per-node", "512", "--prompt", &prompt, "--model"]);
-        command.arg(&model).args(more).env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_TRACE", "1");
-        let ran = command.output().unwrap();
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert!(ran.status.success(), "{said}");
-        (ran.stdout, said.contains("experts_many_"))
+        command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_TRACE", "1");
+        let output = command.output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{stderr}");
+        (output.stdout, stderr.contains("experts_many_"))
     };
-    let (text, by_engine) = generate(&[]);
-    assert!(by_engine);
+    let (text, used_tma) = generate(&[]);
+    assert!(used_tma);
     assert_eq!(generate(&["--host-experts", "all"]), (text, false));
 }
 
@@ -282,21 +273,21 @@ fn complete(server: &Server, body: &Value) -> impl Read {
 }
 
 #[test]
-fn answers_keep_to_their_grammar() {
+fn structured_output_follows_its_grammar() {
     let folder = tempfile::tempdir().unwrap();
     let server = serve(&model(folder.path()), 512, &[]);
     for temperature in [0.0, 1.5] {
         let grammar = json!({"choice": ["strawberries", "cherries"]});
         let body = json!({"prompt": "a", "max_tokens": 20, "temperature": temperature, "structured_outputs": grammar});
-        let answer: Value = serde_json::from_reader(complete(&server, &body)).unwrap();
-        let choice = &answer["choices"][0];
-        assert!(["strawberries", "cherries"].contains(&choice["text"].as_str().unwrap()), "{answer}");
+        let response: Value = serde_json::from_reader(complete(&server, &body)).unwrap();
+        let choice = &response["choices"][0];
+        assert!(["strawberries", "cherries"].contains(&choice["text"].as_str().unwrap()), "{response}");
         assert_eq!(choice["finish_reason"], "stop");
     }
 }
 
-/// Queries and results go from one process's GPU to the other's memory, and an answer goes on
-/// when that process is killed.
+/// Queries and partials go directly between the GPUs of two processes, and a request continues after its creditor's
+/// process is killed.
 #[test]
 fn gpus_of_several_processes_lend_to_each_other() {
     let folder = tempfile::tempdir().unwrap();
@@ -304,14 +295,14 @@ fn gpus_of_several_processes_lend_to_each_other() {
     let first = serve(&model, 240, &[]);
     let fabric = first.said.split("fabric tcp://").nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
     let join = |tokens| serve(&model, tokens, &["--join", &fabric]);
-    // None has room for the request alone, also when one is gone; nor has the node that gets it.
+    // The request fits in no single node, so it has to borrow again after one creditor is killed.
     let mut lenders = vec![join(240), join(240), first];
     let node = join(96);
     let cluster = |server: &Server| -> Value {
-        let answer = ureq::get(format!("{}/cluster", server.url)).call().unwrap();
-        serde_json::from_reader(answer.into_body().into_reader()).unwrap()
+        let response = ureq::get(format!("{}/cluster", server.url)).call().unwrap();
+        serde_json::from_reader(response.into_body().into_reader()).unwrap()
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let is_known = |instance: &&Value| instance["blocks_total"].as_u64().is_some_and(|blocks| blocks > 0);
     while {
         let cluster = cluster(&node);
@@ -319,7 +310,7 @@ fn gpus_of_several_processes_lend_to_each_other() {
             cluster["paths"].as_array().unwrap().iter().map(|path| path["to"].to_string()).collect();
         measured.len() < 3 || cluster["instances"].as_array().unwrap().iter().filter(is_known).count() < 4
     } {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the lenders were never heard of");
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the lenders to join");
     }
     let prompt: Vec<u32> = (0..250).map(|i| 20 + i * 7 % 290).collect();
     let body = json!({"prompt": prompt, "max_tokens": 40, "temperature": 0, "ignore_eos": true, "stream": true,
@@ -342,4 +333,63 @@ fn gpus_of_several_processes_lend_to_each_other() {
     let last = events.last().unwrap();
     assert_eq!(last["usage"]["completion_tokens"], 40, "{last}");
     assert!(events.iter().any(|event| event["choices"][0]["finish_reason"] == "length"), "{events:?}");
+}
+
+/// Exhaustive variants of the tests above, for `scripts/test --long`.
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_planted_fault_exceeds_a_limit_on_ampere() {
+        check(AMPERE, "faults");
+    }
+
+    #[test]
+    fn all_models_match_the_reference() {
+        check(AMPERE, "goldens");
+    }
+
+    #[test]
+    fn hopper_kernels_match_the_reference() {
+        let moe = ["both", "gate", "many"].map(|kind| ["bf16", "packed"].map(|of| format!("experts_{kind}_{of}")));
+        let moe = moe.iter().flatten().map(String::as_str);
+        let kernels: Vec<&str> = moe.chain(["linear_m8_", "attention_prefill_sm90_"]).collect();
+        check_hopper_kernels("experts goldens --models gemma4,qwen3-moe", &kernels);
+    }
+
+    #[test]
+    fn hopper_chains_gemms_with_quantized_weights() {
+        check_hopper_kernels("packed goldens --models gpt-oss", &["_codes4_", "_codes8_", "_places4_"]);
+    }
+
+    #[test]
+    fn hopper_chains_gemms_with_fp8_weights() {
+        let output = check(HOPPER, "fp8 --models fused");
+        assert!(output.contains(r#"FP8 paths {"Blocks", "Chain", "Codes"}"#), "{output}");
+    }
+
+    #[test]
+    fn shared_kv_layers_can_reside_with_creditors() {
+        check(AMPERE, "borrowed lent --models gemma4-e");
+    }
+
+    #[test]
+    fn idle_engines_help_with_prefill_on_hopper() {
+        check(HOPPER, "shared");
+    }
+
+    #[test]
+    fn engines_can_lend_to_each_other_without_peer_access() {
+        check_with(AMPERE, &[("FAKE_CUDA_APART", "1")], "circle home --models llama2-mha");
+    }
+
+    #[test]
+    fn rdma_works_without_gpu_direct() {
+        check_rdma(&[("SOFTWARE_HCA_DMABUFS", "0")]);
+    }
+
+    #[test]
+    fn rdma_works_where_writes_need_a_flush() {
+        check_rdma(&[("FAKE_CUDA_FLUSHED", "1")]);
+    }
 }

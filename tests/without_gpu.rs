@@ -1,19 +1,19 @@
-//! What happens around a GPU, with libraries that only pretend to be NVIDIA's
-//! (`fake_cuda.c`): an old driver, and a GPU that breaks down under a server.
+//! The host side of the CUDA device, tested with stub NVIDIA libraries that run no kernels (`fake_cuda.c`).
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::server::Server;
+use distkv::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
 use distkv::model::load;
 use distkv::model::weights::{LayerParam, Param};
 use serde_json::{Value, json};
 
 /// Long enough that only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Compiles a library out of a source beside this file.
+/// Compiles a shared library from a C file in `tests/`.
 fn compile(source: &str, defined: &[String], library: &Path) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(source);
     let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
@@ -22,7 +22,7 @@ fn compile(source: &str, defined: &[String], library: &Path) {
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
 }
 
-/// A folder with a driver and a matrix library; `without`: functions they lack.
+/// Builds a folder with a stub driver and cuBLASLt that lack the functions in `without`.
 fn libraries(folder: &Path, without: &[&str]) -> PathBuf {
     let to = folder.join(format!("libraries-{}", without.concat()));
     std::fs::create_dir_all(&to).unwrap();
@@ -40,14 +40,14 @@ fn distkv(libraries: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it to its end, which must come.
+/// Runs a command to completion, with a timeout.
 fn run(command: &mut Command) -> Output {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     while child.try_wait().unwrap().is_none() {
-        if begun.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             child.kill().unwrap();
-            panic!("it does not end: {}", text(&child.wait_with_output().unwrap()).1);
+            panic!("the command timed out: {}", text(&child.wait_with_output().unwrap()).1);
         }
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -59,20 +59,13 @@ fn text(output: &Output) -> (String, String) {
     (text(&output.stdout), text(&output.stderr))
 }
 
-/// A small model of 3 layers; as [`model_of`].
-fn model(folder: &Path, libraries: &Path) -> Option<String> {
+fn model(folder: &Path, libraries: &Path) -> String {
     model_of(folder, libraries, 128, 320)
 }
 
-/// A model of 3 layers; `None` where this program has no kernels, and none of its
-/// GPU's steps can be begun.
-fn model_of(folder: &Path, libraries: &Path, hidden: usize, vocab: usize) -> Option<String> {
-    let report = run(&mut distkv(libraries, &["doctor", "--json"]));
-    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
-    if report["gpus"]["kernels"] == 0 {
-        println!("SKIPPED: this program was built without CUDA kernels");
-        return None;
-    }
+/// Writes a model of 3 layers. Fails in a build without CUDA kernels, which cannot load any model onto a GPU.
+fn model_of(folder: &Path, libraries: &Path, hidden: usize, vocab: usize) -> String {
+    assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
     let config = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu", "rms_norm_eps": 1e-5,
         "hidden_size": hidden, "intermediate_size": 2 * hidden, "num_hidden_layers": 3, "num_attention_heads": hidden / 64,
@@ -82,78 +75,78 @@ fn model_of(folder: &Path, libraries: &Path, hidden: usize, vocab: usize) -> Opt
     let (file, out) = (folder.join("config.json"), folder.join("model"));
     std::fs::write(&file, config.to_string()).unwrap();
     let mut synth = distkv(libraries, &["model", "synth", "--config"]);
-    let made = run(synth.arg(&file).arg("--out").arg(&out));
-    assert!(made.status.success(), "{}", text(&made).1);
-    Some(out.to_str().unwrap().to_owned())
+    let output = run(synth.arg(&file).arg("--out").arg(&out));
+    assert!(output.status.success(), "{}", text(&output).1);
+    out.to_str().unwrap().to_owned()
 }
 
 #[test]
-fn a_driver_that_lacks_a_function_is_told_to_be_too_old() {
+fn a_driver_that_lacks_a_function_is_reported_as_too_old() {
     let folder = tempfile::tempdir().unwrap();
-    let whole = libraries(folder.path(), &[]);
-    let shown = text(&run(&mut distkv(&whole, &["doctor"]))).0;
-    assert!(shown.contains("cuda:0    Fake Hopper, 1 GiB, 4 multiprocessors, compute capability 9.0"), "{shown}");
+    let complete = libraries(folder.path(), &[]);
+    let stdout = text(&run(&mut distkv(&complete, &["doctor"]))).0;
+    assert!(stdout.contains("cuda:0    Fake Hopper, 1 GiB, 4 multiprocessors, compute capability 9.0"), "{stdout}");
 
     let old = libraries(folder.path(), &["cuGraphLaunch", "cuLaunchKernelEx"]);
     let output = run(&mut distkv(&old, &["doctor"]));
-    let (shown, stderr) = text(&output);
+    let (stdout, stderr) = text(&output);
     assert!(output.status.success(), "{stderr}");
-    let told = "CUDA: the driver, made for CUDA 13.0, is too old: it lacks cuGraphLaunch and cuLaunchKernelEx";
-    assert!(shown.contains(told), "{shown}");
-    assert!(!shown.contains("cuda:0"), "{shown}");
+    let expected = "CUDA: the driver, made for CUDA 13.0, is too old: it lacks cuGraphLaunch and cuLaunchKernelEx";
+    assert!(stdout.contains(expected), "{stdout}");
+    assert!(!stdout.contains("cuda:0"), "{stdout}");
 
     let old_library = libraries(folder.path(), &["cublasLtMatmul"]);
-    let (shown, _) = text(&run(&mut distkv(&old_library, &["doctor"])));
-    assert!(shown.contains("cuda:0    Fake Hopper"), "{shown}");
-    assert!(shown.contains("libcublasLt is too old: it lacks cublasLtMatmul;"), "{shown}");
+    let (stdout, _) = text(&run(&mut distkv(&old_library, &["doctor"])));
+    assert!(stdout.contains("cuda:0    Fake Hopper"), "{stdout}");
+    assert!(stdout.contains("libcublasLt is too old: it lacks cublasLtMatmul;"), "{stdout}");
 
-    let Some(model) = model(folder.path(), &whole) else { return };
-    for (library, told) in [(&old, told), (&old_library, "libcublasLt is too old: it lacks cublasLtMatmul;")] {
+    let model = model(folder.path(), &complete);
+    for (library, expected) in [(&old, expected), (&old_library, "libcublasLt is too old: it lacks cublasLtMatmul;")] {
         let generate = ["generate", "--model", &model, "--device", "cuda:0", "--prompt", "a", "--max-tokens", "2"];
         let output = run(&mut distkv(library, &generate));
         let (_, stderr) = text(&output);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
-        assert!(stderr.contains(told) && !stderr.contains("panicked"), "{stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("panicked"), "{stderr}");
     }
 }
 
-/// Three engines on one GPU, of which two lend the first their memory: its steps, those
-/// that are recorded too, wait for answers and get them. (What is computed is nothing.)
+/// Of three engines on one GPU, two lend memory to the first. Its steps, CUDA graphs included, wait for the creditors'
+/// partials and receive them.
 #[test]
 fn a_step_waits_for_creditors_on_the_same_gpu() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    let Some(model) = model(folder.path(), &libraries) else { return };
+    let model = model(folder.path(), &libraries);
     let posted = |fabric: &str| {
         let mut generate = distkv(&libraries, &["generate", "--model", &model, "--device", "cuda:0", "--json"]);
         generate.args(["--nodes", "3", "--kv-tokens-per-node", "96", "--chunk-tokens", "64", "--ignore-eos"]);
         let output = run(generate.args(["--fabric", fabric, "--max-tokens", "40", "--prompt", &"long ".repeat(40)]));
         let (stdout, stderr) = text(&output);
         assert!(output.status.success(), "{stderr}");
-        let said: Value = serde_json::from_str(&stdout).unwrap();
-        assert!(said["prompt_tokens"].as_u64().unwrap() > 150, "{said}");
-        assert_eq!(said["tokens"].as_array().unwrap().len(), 40);
-        // Where nothing is posted, nothing is said of it.
-        said["exchange"]["post"]["count"].as_u64().unwrap_or(0)
+        let report: Value = serde_json::from_str(&stdout).unwrap();
+        assert!(report["prompt_tokens"].as_u64().unwrap() > 150, "{report}");
+        assert_eq!(report["tokens"].as_array().unwrap().len(), 40);
+        // The field is absent if nothing was posted.
+        report["exchange"]["post"]["count"].as_u64().unwrap_or(0)
     };
-    // A message a layer, with one creditor at least.
+    // One message per layer, to at least one creditor.
     assert!(posted("tcp") >= 3 * 39);
-    // Where both reach the mailboxes, the device tells the other itself.
+    // With shared mailboxes, the GPUs signal each other without messages.
     assert!(posted("auto") < 39);
 }
 
-/// How products are computed is chosen before a node is ready, for prompts of any length.
+/// cuBLASLt algorithms for prompts of any length are selected before the node is ready.
 #[test]
-fn no_request_waits_for_the_choice_of_an_algorithm() {
+fn no_request_waits_for_gemm_autotuning() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    let Some(model) = model(folder.path(), &libraries) else { return };
-    let numbers = |text: &str, behind: &str| -> Vec<usize> {
+    let model = model(folder.path(), &libraries);
+    let numbers = |text: &str, prefix: &str| -> Vec<usize> {
         let number = |rest: &str| rest.split([' ', ',']).next().unwrap().parse().unwrap();
-        text.split(behind).skip(1).map(number).collect()
+        text.split(prefix).skip(1).map(number).collect()
     };
     let mut reached_its_chunk = false;
-    // Each prompt is the library's to multiply, and the longest step not always.
+    // Each prompt's GEMMs go to cuBLASLt; those of the longest step do not always.
     for (capability, chunk, tokens) in [(80, "64", 76), (90, "256", 150), (90, "384", 300), (90, "1024", 420)] {
         let driver = ["DRIVER".into(), format!("CAPABILITY={capability}")];
         compile("fake_cuda.c", &driver, &libraries.join("libcuda.so.1"));
@@ -163,20 +156,20 @@ fn no_request_waits_for_the_choice_of_an_algorithm() {
         let (_, said) = text(&output);
         assert!(output.status.success(), "{said}");
         let (before, after) = said.split_once("learnt to compute").unwrap_or_else(|| panic!("{said}"));
-        // A device that is very slow, as this one on a busy machine, is spared the longer steps.
+        // A very slow device, such as this one on a busy machine, skips the longer warm-up steps.
         let longest = numbers(before, "the first steps tokens=")[0];
         let [all, late] = [&said, after].map(|text| numbers(text, "algorithm was chosen product=Product { rows: "));
         assert!(!all.is_empty() && late.iter().all(|rows| *rows > longest), "{said}");
         reached_its_chunk |= capability == 90 && longest.to_string() == chunk;
     }
-    assert!(reached_its_chunk, "no first steps were as long as a chunk: this test says nothing");
+    assert!(reached_its_chunk, "no warm-up step was as long as a chunk, so this test proves nothing");
 }
 
 #[test]
-fn what_has_no_room_on_the_gpu_is_refused_with_advice() {
+fn running_out_of_gpu_memory_is_reported_with_advice() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    let Some(model) = model(folder.path(), &libraries) else { return };
+    let model = model(folder.path(), &libraries);
     let serve = |mib: &str, more: &[&str]| {
         let mut command = distkv(&libraries, &["serve", "--model", &model, "--device", "cuda:0"]);
         command.args(["--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0", "--chunk-tokens", "256"]);
@@ -202,12 +195,12 @@ fn what_has_no_room_on_the_gpu_is_refused_with_advice() {
 fn all_weights_reach_the_gpu_in_order_from_the_disk_and_from_the_cache() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    // More than the memory that they go through holds at once.
-    let Some(model) = model_of(folder.path(), &libraries, 1024, 32_000) else { return };
+    // The weights are larger than the staging buffer.
+    let model = model_of(folder.path(), &libraries, 1024, 32_000);
     let path = Path::new(&model).join("model.safetensors");
     let file = std::fs::File::open(&path).unwrap();
     file.sync_all().unwrap();
-    // The first third of the file is in the cache, if the filesystem forgets at all.
+    // The first third of the file is in the page cache, if the filesystem honors `DontNeed`.
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     let mut third = vec![0; file.metadata().unwrap().len() as usize / 3];
     std::os::unix::fs::FileExt::read_exact_at(&file, &mut third, 0).unwrap();
@@ -234,10 +227,10 @@ fn all_weights_reach_the_gpu_in_order_from_the_disk_and_from_the_cache() {
     let loaded = std::fs::read(log).unwrap();
     assert_eq!(loaded.len(), expected.len());
     let wrong = loaded.iter().zip(&expected).position(|(a, b)| a != b);
-    assert_eq!(wrong, None, "the first byte that is not the file's");
+    assert_eq!(wrong, None, "offset of the first byte that differs from the file");
 }
 
-/// What the fake NVTX counted in a run: ranges by name, and `open`.
+/// Runs distkv and returns the stub NVTX library's count of ranges by name; `open` counts the unclosed ones.
 fn ranges(libraries: &Path, arguments: &[&str]) -> std::collections::BTreeMap<String, i64> {
     let log = libraries.join("ranges");
     let output = run(distkv(libraries, arguments).env("FAKE_NVTX", &log));
@@ -248,10 +241,10 @@ fn ranges(libraries: &Path, arguments: &[&str]) -> std::collections::BTreeMap<St
 }
 
 #[test]
-fn ranges_of_time_are_shown_where_there_is_a_library_for_them() {
+fn nvtx_ranges_are_emitted_if_the_library_is_installed() {
     let folder = tempfile::tempdir().unwrap();
     let gpu = libraries(folder.path(), &[]);
-    let Some(model) = model(folder.path(), &gpu) else { return };
+    let model = model(folder.path(), &gpu);
     let generate = ["generate", "--model", &model, "--prompt", "a b c d", "--max-tokens", "8", "--temperature", "0"];
     for (name, device) in [("libnvtx3interop.so", "cuda:0"), ("libnvToolsExt.so.1", "cpu")] {
         let library = gpu.join(name);
@@ -263,13 +256,13 @@ fn ranges_of_time_are_shown_where_there_is_a_library_for_them() {
         assert_eq!((of("load"), of("open")), (1, 0), "{counted:?}");
         assert_eq!(of("step"), of("prefill") + of("decode"), "{counted:?}");
         assert!(of("prefill") > 0 && of("choose") == of("step") && of("exchange") == 0, "{counted:?}");
-        // Three layers a step, but where a recorded one is replayed.
+        // Three layers per step, except in steps that replay a CUDA graph.
         assert!(of("layer") > 0 && of("layer") % 3 == 0 && of("layer") <= 3 * of("step"), "{counted:?}");
         assert_eq!(of("layer"), of("attention"), "{counted:?}");
         assert_eq!(of("metadata"), if device == "cpu" { 0 } else { of("step") }, "{counted:?}");
         std::fs::remove_file(library).unwrap();
     }
-    // Elsewhere: keys with lenders of the same process.
+    // With KV at creditors in the same process.
     compile("fake_nvtx.c", &[], &gpu.join("libnvtx3interop.so"));
     let mut arguments = generate.to_vec();
     let prompt = "a b c d e f g h ".repeat(20);
@@ -280,10 +273,10 @@ fn ranges_of_time_are_shown_where_there_is_a_library_for_them() {
 }
 
 #[test]
-fn a_gpu_that_breaks_down_ends_the_server_with_an_error() {
+fn a_gpu_failure_ends_the_server_with_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    let Some(model) = model(folder.path(), &libraries) else { return };
+    let model = model(folder.path(), &libraries);
     let mut command = distkv(&libraries, &["serve", "--model", &model, "--device", "cuda:0", "--log", "info"]);
     command.args(["--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0", "--kv-tokens", "2048"]);
     command.args(["--chunk-tokens", "256", "--max-sequences", "8"]);
@@ -291,26 +284,26 @@ fn a_gpu_that_breaks_down_ends_the_server_with_an_error() {
         command.env("FAKE_CUDA_BREAKS", "600");
         command
     });
-    // How the weights came.
+    // The log reports how the weights were loaded.
     assert!(
         server.said.contains("weights: 0.00") && server.said.contains(" directly from the disk, "),
         "{}",
         server.said
     );
     let agent: ureq::Agent =
-        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(PATIENCE)).build().into();
+        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(TIMEOUT)).build().into();
     assert_eq!(agent.get(format!("{}/health", server.url)).call().unwrap().status(), 200);
     let ask = |tokens: u32| {
         let body = json!({"prompt": "a b c", "max_tokens": tokens, "temperature": 0, "ignore_eos": true}).to_string();
         let url = format!("{}/v1/completions", server.url);
-        let mut answer = agent.post(&url).header("content-type", "application/json").send(&body).unwrap();
-        (answer.status().as_u16(), answer.body_mut().read_to_string().unwrap())
+        let mut response = agent.post(&url).header("content-type", "application/json").send(&body).unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
     };
-    // A short request is answered; the one in whose steps it breaks down is told so.
-    let (status, answered) = ask(8);
-    assert_eq!(status, 200, "{answered}");
+    // A short request completes. The request that is running when the GPU fails gets the error.
+    let (status, body) = ask(8);
+    assert_eq!(status, 200, "{body}");
     let (status, failed) = ask(1500);
-    assert_ne!(status, 200, "it never breaks down");
+    assert_ne!(status, 200, "the GPU never failed");
     assert!(failed.contains("the device is lost: ") && failed.contains("an illegal memory access"), "{failed}");
     assert_eq!(server.end(), Some(1), "{}", server.said);
     let said = &server.said;

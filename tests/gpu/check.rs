@@ -2,18 +2,18 @@
 //!
 //!     gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [NAME...]
 //!
-//! `--models` are those of `tests/golden/models` that whole models are checked with; else all.
-//! Each check prints what it found; the exit code is 0 only if all held.
+//! `--models` limits the whole-model checks to these models (`tests/golden/models`, or `fused`) and shortens the
+//! other checks. Each check prints what it measured; the exit code is 0 only if none failed.
 #![allow(unsafe_code)]
 
 #[path = "../common/cluster.rs"]
 mod cluster;
 #[path = "../common/crowd.rs"]
 mod crowd;
-#[allow(dead_code)] // each program uses its own part
+#[allow(dead_code)] // the integration tests use the rest
 #[path = "../common/golden.rs"]
 mod golden;
-#[allow(dead_code)] // as above
+#[allow(dead_code)] // the integration tests use the rest
 #[path = "../common/smollm2.rs"]
 mod smollm2;
 
@@ -21,40 +21,48 @@ mod circle;
 mod crossing;
 mod decode;
 mod dense;
+mod dmabuf;
 mod exchange;
 mod experts;
-mod export;
+mod faults;
 mod fp8;
+mod gemm;
 mod goldens;
-mod help;
 mod home;
 mod idle;
 mod invariant;
 mod kernels;
 mod large;
+mod layers;
 mod memory;
-mod packed;
+mod models;
 mod partials;
-mod products;
+mod probe;
+mod quantized;
+mod reference;
+mod shared_prefill;
 mod soak;
+mod step;
 mod together;
 
 use std::time::Instant;
 
 use distkv::node::device::DeviceName;
 
-/// What a check is told.
 pub struct Settings {
-    /// The GPU.
     pub device: DeviceName,
-    /// How long a check that goes on may go on.
+    /// Duration of the soak test.
     pub seconds: u64,
-    /// The golden models that are looked at; all where it is empty.
+    /// Names of the models to check; empty means all.
     pub models: Vec<String>,
 }
 
-/// Before the reason why there was nothing to check.
+/// A check that cannot run on this machine returns this prefix and the reason.
 pub const SKIPPED: &str = "skipped: ";
+
+pub fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
 
 type Check = fn(&Settings) -> Result<String, String>;
 
@@ -63,40 +71,41 @@ const CHECKS: &[(&str, Check)] = &[
     ("rows", kernels::rows),
     ("experts", experts::experts),
     ("partials", partials::partials),
-    ("held", partials::held),
+    ("held", partials::creditor_attention),
     ("exchange", exchange::exchange),
     ("dense", dense::dense),
     ("fp8", fp8::fp8),
-    ("packed", packed::packed),
-    ("handed", decode::handed),
-    ("short", decode::short),
-    ("choices", kernels::choices),
+    ("packed", quantized::quantized),
+    ("handed", decode::chain),
+    ("short", decode::short_context),
+    ("choices", kernels::sampling),
     ("idle", idle::idle),
-    ("goldens", goldens::all_local),
-    ("borrowed", goldens::most_elsewhere),
-    ("lent", goldens::most_at_gpus),
-    ("tier", goldens::most_in_host_tier),
+    ("faults", faults::faults),
+    ("goldens", goldens::bf16),
+    ("borrowed", goldens::cpu_creditors),
+    ("lent", goldens::gpu_creditors),
+    ("tier", goldens::host_tier),
     ("large", large::large),
     ("circle", circle::circle),
     ("home", home::home),
-    ("shared", help::shared),
+    ("shared", shared_prefill::shared),
     ("rdma", home::rdma),
     ("nccl", home::nccl),
     ("together", together::together),
-    ("bereft", together::bereft),
+    ("bereft", together::lost_creditor),
     ("preempted", together::preempted),
-    ("f16", goldens::half_precision),
+    ("f16", goldens::f16),
     ("fp8_kv", goldens::fp8_kv),
-    ("repeat", goldens::repeats),
+    ("repeat", goldens::repeat),
     ("invariant", invariant::invariant),
-    ("smollm2", goldens::smollm2_answers),
-    ("dmabuf", export::memory_for_a_nic),
-    ("memory", memory::is_taken),
+    ("smollm2", goldens::smollm2),
+    ("dmabuf", dmabuf::export),
+    ("memory", memory::pool_fills_the_gpu),
     ("soak", soak::many_requests),
 ];
 
 fn main() {
-    // SAFETY: the process has begun just now.
+    // SAFETY: no other thread exists yet.
     unsafe { distkv::device::cuda::driver::have_queues() };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
     let mut settings = Settings { device: DeviceName::Cuda(0), seconds: 60, models: Vec::new() };
@@ -109,6 +118,11 @@ fn main() {
             "--models" => {
                 let models = arguments.next().expect("--models NAME,NAME");
                 settings.models = models.split(',').map(str::to_owned).collect();
+                let known = models::Model::all();
+                if let Some(name) = settings.models.iter().find(|name| known.iter().all(|model| model.name != **name)) {
+                    eprintln!("gpu_check: unknown model {name:?}");
+                    std::process::exit(2);
+                }
             }
             name if CHECKS.iter().any(|(n, _)| *n == name) => wanted.push(name.to_owned()),
             other => {
@@ -116,7 +130,7 @@ fn main() {
                 println!("gpu_check [--device cuda:0] [--seconds 60] [--models qwen2,qwen3] [NAME...]");
                 println!("checks: {}", names.join(", "));
                 if !matches!(other, "-h" | "--help") {
-                    eprintln!("gpu_check: no check or option is called {other:?}");
+                    eprintln!("gpu_check: unknown check or option {other:?}");
                     std::process::exit(2);
                 }
                 return;
@@ -126,20 +140,21 @@ fn main() {
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     for (name, check) in CHECKS.iter().filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| w == name)) {
         let started = Instant::now();
-        let outcome = std::panic::catch_unwind(|| check(&settings)).unwrap_or_else(|_| Err("it panicked".into()));
+        let outcome =
+            std::panic::catch_unwind(|| check(&settings)).unwrap_or_else(|_| Err("the check panicked".into()));
         let seconds = started.elapsed().as_secs_f64();
         match outcome {
-            Ok(found) if found.starts_with(SKIPPED) => {
+            Ok(summary) if summary.starts_with(SKIPPED) => {
                 skipped += 1;
-                println!("{name}: {found}");
+                println!("{name}: {summary}");
             }
-            Ok(found) => {
+            Ok(summary) => {
                 passed += 1;
-                println!("{name}: holds ({seconds:.1} s): {found}");
+                println!("{name}: ok ({seconds:.1} s): {summary}");
             }
-            Err(found) => {
+            Err(summary) => {
                 failed += 1;
-                println!("{name}: FAILED ({seconds:.1} s): {found}");
+                println!("{name}: FAILED ({seconds:.1} s): {summary}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Copies of two GPUs that cross each other over NCCL.
+//! Simultaneous GPU-to-GPU writes in both directions over NCCL.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use distkv_fabric::{Access, Event, Notify, PeerId, RegionId, RemoteKey, Transpor
 
 use crate::cluster::until;
 
-/// Bytes of a copy: far more than the library holds on the way.
+/// Bytes per write: far more than NCCL buffers.
 const LEN: usize = 4 << 20;
-/// Copies each way.
+/// Writes in each direction.
 const COPIES: u32 = 4;
 
 struct Side {
     transport: NcclTransport,
     region: RegionId,
     peer: Option<PeerId>,
-    come: u32,
+    received: u32,
 }
 
 impl Side {
@@ -29,25 +29,25 @@ impl Side {
         let security = Security::Sealed(Secret::new([1; 32]));
         let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let transport = NcclTransport::over(lib, any, TcpConfig::new(security)).map_err(|e| e.to_string())?;
-        let mut side = Self { transport, region: RegionId(0), peer: None, come: 0 };
+        let mut side = Self { transport, region: RegionId(0), peer: None, received: 0 };
         let memory = Arc::new(WholePages::new(context, LEN, "copies").map_err(|e| e.to_string())?);
         side.region = side.transport.register_gpu(&(memory as _), Access::RemoteWrite).map_err(|e| e.to_string())?;
         Ok(side)
     }
 
     fn key(&self) -> RemoteKey {
-        self.transport.remote_key(self.region).expect("it was registered")
+        self.transport.remote_key(self.region).expect("the region is registered")
     }
 
     fn poll(&mut self) {
-        let Self { transport, peer: known, come, .. } = self;
+        let Self { transport, peer: known, received, .. } = self;
         let polled = transport.poll(&mut |event| match event {
             Event::Connected { peer } | Event::Accepted { peer, .. } => *known = Some(peer),
-            Event::Notified { .. } => *come += 1,
+            Event::Notified { .. } => *received += 1,
             Event::Message { .. } => {}
-            Event::Closed { reason, .. } => panic!("the connection is over: {reason}"),
+            Event::Closed { reason, .. } => panic!("the connection closed: {reason}"),
         });
-        polled.expect("a transport that works");
+        polled.expect("polling succeeds");
     }
 
     fn post(&mut self, remote: &RemoteKey) -> Result<(), String> {
@@ -61,7 +61,7 @@ impl Side {
     }
 }
 
-/// Both sides send at once: neither waits for the other's copies to end.
+/// Both sides write at once, and neither blocks the other.
 pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
     let (mut a, mut b) = (Side::new(context)?, Side::new(context)?);
     a.transport.connect(&b.transport.address(), b"").map_err(|e| e.to_string())?;
@@ -73,10 +73,10 @@ pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
     let (to_a, to_b) = (a.key(), b.key());
     a.post(&to_b)?;
     b.post(&to_a)?;
-    until("copies that cross each other", || {
+    until("the writes of both sides", || {
         a.poll();
         b.poll();
-        (a.come, b.come) == (COPIES, COPIES)
+        (a.received, b.received) == (COPIES, COPIES)
     });
     Ok(format!("{} copies of {} MiB crossed", 2 * COPIES, LEN >> 20))
 }

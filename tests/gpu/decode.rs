@@ -1,5 +1,4 @@
-//! Decode steps have two ways for rows and for contexts that are few: each beside
-//! the way that is for any.
+//! The two fused decode paths against the general ones: the GEMM chain, and attention over short contexts.
 
 use std::sync::Arc;
 
@@ -8,65 +7,62 @@ use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, Norm, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
-use distkv::node::device::DeviceName;
 use half::bf16;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{ROPE, apart, noise};
+use crate::kernels::{ROPE, noise, ordinal, relative_error};
 
 const MAX_ROWS: usize = 32;
 
 fn gpu(settings: &Settings, fenced_below: u64) -> Result<CudaDevice, String> {
-    let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks are for a GPU".into()) };
+    let ordinal = ordinal(settings)?;
     let options =
         CudaOptions { graphs: false, fenced_below, ..CudaOptions::new(ordinal, Element::Bf16, MAX_ROWS, MAX_ROWS) };
-    made(CudaDevice::new(options))
+    checked(CudaDevice::new(options))
 }
 
-fn made<T>(result: distkv::device::Result<T>) -> Result<T, String> {
+fn checked<T>(result: distkv::device::Result<T>) -> Result<T, String> {
     result.map_err(|e| e.to_string())
 }
 
-/// What goes through four products in one launch: output projection, SwiGLU, down
-/// projection and the next layer's QKV.
+/// Weights and inputs of the four GEMMs of one launch: output projection, gate and up, down, and the next QKV.
 struct Layer {
     /// Hidden width, FFN width, width of attention's output and of QKV.
     widths: [usize; 4],
     rows: usize,
     /// Each [outs, ins].
     weights: [Vec<bf16>; 4],
-    /// By turn: attention's output, and the residual stream.
+    /// The attention output and the residual stream, per iteration.
     inputs: Vec<[Vec<f32>; 2]>,
 }
 
 impl Layer {
-    fn new(widths: [usize; 4], rows: usize, turns: usize, seed: u64) -> Self {
+    fn new(widths: [usize; 4], rows: usize, iterations: usize, seed: u64) -> Self {
         let random = &mut ChaCha8Rng::seed_from_u64(seed);
         let [hidden, ffn, width, qkv] = widths;
         let weights = [(hidden, width), (2 * ffn, hidden), (hidden, ffn), (qkv, hidden)].map(|(outs, ins)| {
             let values = noise(random, outs * ins, 1.7 / (ins as f32).sqrt());
             values.into_iter().map(bf16::from_f32).collect()
         });
-        let inputs = (0..turns).map(|turn| {
+        let inputs = (0..iterations).map(|iteration| {
             let mut attended: Vec<f32> =
                 noise(random, rows * width, 1.0).into_iter().map(|x| bf16::from_f32(x).to_f32()).collect();
-            if turn % 5 == 4 {
-                attended[turn] = f32::NAN; // which nobody may take for what is not there yet
+            if iteration % 5 == 4 {
+                attended[iteration] = f32::NAN; // must not be mistaken for the marker of unwritten data
             }
             [attended, noise(random, rows * hidden, 1.0)]
         });
         Self { widths, rows, weights, inputs: inputs.collect() }
     }
 
-    /// What should come of a turn, rounded to bf16 where it goes from one product to
-    /// the next: QKV, and the residual stream.
-    fn expected(&self, turn: usize) -> [Vec<f32>; 2] {
+    /// The expected QKV and residual stream of an iteration, with bf16 rounding between the GEMMs.
+    fn expected(&self, iteration: usize) -> [Vec<f32>; 2] {
         let [hidden, ffn, width, _] = self.widths;
-        let [attended, residual] = &self.inputs[turn];
-        let times = |x: &[f32], ins: usize, weights: &[bf16]| -> Vec<f32> {
+        let [attended, residual] = &self.inputs[iteration];
+        let matmul = |x: &[f32], ins: usize, weights: &[bf16]| -> Vec<f32> {
             x.chunks_exact(ins).flat_map(|x| weights.chunks_exact(ins).map(|w| dot(x, w))).collect()
         };
         let rounded = |x: &[f32]| -> Vec<f32> { x.iter().map(|&x| bf16::from_f32(x).to_f32()).collect() };
@@ -78,21 +74,21 @@ impl Layer {
             rows.collect()
         };
         let plus = |a: &[f32], b: Vec<f32>| -> Vec<f32> { a.iter().zip(b).map(|(a, b)| a + b).collect() };
-        let residual = plus(residual, times(attended, width, &self.weights[0]));
-        let gate_up = times(&normed(&residual), hidden, &self.weights[1]);
+        let residual = plus(residual, matmul(attended, width, &self.weights[0]));
+        let gate_up = matmul(&normed(&residual), hidden, &self.weights[1]);
         let activated: Vec<f32> = gate_up
             .chunks_exact(2 * ffn)
             .flat_map(|row| (0..ffn).map(|i| row[i] / (1.0 + (-row[i]).exp()) * row[ffn + i]))
             .collect();
-        let residual = plus(&residual, times(&rounded(&activated), ffn, &self.weights[2]));
-        [times(&normed(&residual), hidden, &self.weights[3]), residual]
+        let residual = plus(&residual, matmul(&rounded(&activated), ffn, &self.weights[2]));
+        [matmul(&normed(&residual), hidden, &self.weights[3]), residual]
     }
 }
 
 const EPS: f32 = 1e-5;
 
 fn dot(x: &[f32], w: &[bf16]) -> f32 {
-    let mut sums = [0.0; 64]; // widths are multiples of it
+    let mut sums = [0.0; 64]; // all widths are multiples of 64
     for (x, w) in x.chunks_exact(64).zip(w.chunks_exact(64)) {
         for i in 0..64 {
             sums[i] += x[i] * w[i].to_f32();
@@ -101,13 +97,13 @@ fn dot(x: &[f32], w: &[bf16]) -> f32 {
     sums.iter().sum()
 }
 
-/// What a device makes of a layer, by turn: QKV, and the residual stream.
-fn chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Vec<[Vec<f32>; 2]>, String> {
+/// The GPU's QKV and residual stream, per iteration.
+fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Vec<[Vec<f32>; 2]>, String> {
     let ([hidden, ffn, width, qkv_width], rows) = (layer.widths, layer.rows);
     let mut matrix = |values: &[bf16], outs: usize, ins: usize| {
         let bytes: Vec<u8> = values.iter().flat_map(|x| x.to_le_bytes()).collect();
         let raw = RawTensor { dtype: DType::Bf16, rows: outs, cols: ins, bytes: &bytes, stored: None, scales: None };
-        made(device.load_matrix(&[raw]))
+        checked(device.load_matrix(&[raw]))
     };
     let [o, gate_up, down, qkv] = &layer.weights;
     let matrices = [
@@ -118,48 +114,47 @@ fn chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Vec<[V
     ];
     let ones: Vec<u8> = (0..hidden).flat_map(|_| bf16::ONE.to_le_bytes()).collect();
     let raw = RawTensor { dtype: DType::Bf16, rows: 1, cols: hidden, bytes: &ones, stored: None, scales: None };
-    let weight = made(device.load_vector(&[raw]))?;
+    let weight = checked(device.load_vector(&[raw]))?;
     let norm = || Norm { weight: &weight, eps: EPS };
     let tokens = vec![0; rows];
     let slots: Vec<RowSlot> =
         (0..rows as u32).map(|r| RowSlot { position: r, block: r / 16, offset: r % 16 }).collect();
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
     let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-    made(device.begin_step(&ROPE(8), &step, pool, &[]))?;
-    let mut residual = made(device.buffer_f32(rows, hidden))?;
-    let mut normed = made(device.buffer(rows, hidden))?;
-    let mut attended = made(device.buffer(rows, width))?;
-    let mut gate_up = made(device.buffer(rows, 2 * ffn))?;
-    let mut activated = made(device.buffer(rows, ffn))?;
-    let mut qkv = made(device.buffer(rows, qkv_width))?;
-    let mut found = Vec::new();
-    for [some, stream] in &layer.inputs {
-        made(device.upload(&mut attended, some))?;
-        made(device.upload(&mut residual, stream))?;
+    checked(device.begin_step(&ROPE(8), &step, pool, &[]))?;
+    let mut residual = checked(device.buffer_f32(rows, hidden))?;
+    let mut normed = checked(device.buffer(rows, hidden))?;
+    let mut attended = checked(device.buffer(rows, width))?;
+    let mut gate_up = checked(device.buffer(rows, 2 * ffn))?;
+    let mut activated = checked(device.buffer(rows, ffn))?;
+    let mut qkv = checked(device.buffer(rows, qkv_width))?;
+    let mut outputs = Vec::new();
+    for [input, stream] in &layer.inputs {
+        checked(device.upload(&mut attended, input))?;
+        checked(device.upload(&mut residual, stream))?;
         device.linear_add_norm(&attended, rows, &matrices[0], None, &mut residual, norm(), &mut normed);
         device.linear_swiglu(&normed, rows, &matrices[1], None, &mut gate_up, &mut activated);
         device.linear_add_norm(&activated, rows, &matrices[2], None, &mut residual, norm(), &mut normed);
         device.linear(&normed, rows, &matrices[3], None, &mut qkv);
         let mut results = [vec![0.0; rows * qkv_width], vec![0.0; rows * hidden]];
-        made(device.download(&qkv, rows, &mut results[0]))?;
-        made(device.download(&residual, rows, &mut results[1]))?;
-        found.push(results);
+        checked(device.download(&qkv, rows, &mut results[0]))?;
+        checked(device.download(&residual, rows, &mut results[1]))?;
+        outputs.push(results);
     }
-    made(device.end_step())?;
-    Ok(found)
+    checked(device.end_step())?;
+    Ok(outputs)
 }
 
-/// How far a row is from what it should be: not at all where both are NaN.
-fn off(x: &[f32], expected: &[f32]) -> f64 {
-    if expected.iter().chain(x).all(|x| x.is_nan()) { 0.0 } else { apart(x, expected) }
+/// The relative error of a row; 0 if it is all NaN as expected.
+fn row_error(x: &[f32], expected: &[f32]) -> f64 {
+    if expected.iter().chain(x).all(|x| x.is_nan()) { 0.0 } else { relative_error(x, expected) }
 }
 
-/// What goes from product to product comes to what the CPU makes of it, and few rows
-/// without a fence to the same bits as behind one.
-pub fn handed(settings: &Settings) -> Result<String, String> {
-    const TURNS: usize = 40;
+/// The GEMM chain matches the CPU, and gives the same bits with and without fences between its GEMMs.
+pub fn chain(settings: &Settings) -> Result<String, String> {
+    const ITERATIONS: usize = 40;
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
-    let (mut without, mut behind) = (gpu(settings, 0)?, gpu(settings, u64::MAX)?);
+    let (mut unfenced, mut fenced) = (gpu(settings, 0)?, gpu(settings, u64::MAX)?);
     let (mut count, mut worst) = (0, 0f64);
     let shapes = [
         [64, 128, 64, 192],
@@ -167,29 +162,28 @@ pub fn handed(settings: &Settings) -> Result<String, String> {
         [1088, 320, 448, 640],
         [2048, 5632, 2048, 3072],
         [320, 8192, 64, 96],
-        // Blocks that have one tile of the second product's and none of the third's,
-        // while others have two.
+        // Some thread blocks get one tile of the second GEMM and none of the third, while others get two.
         [1024, 16960, 1024, 1536],
     ];
     for (seed, shape) in shapes.into_iter().enumerate() {
-        for (rows, turns) in [(1, TURNS), (2, TURNS), (7, 6), (13, 6), (16, 6)] {
-            let layer = Layer::new(shape, rows, turns, seed as u64);
-            let pools = (made(without.pool(kv, 2))?, made(behind.pool(kv, 2))?);
-            let got = chain(&mut without, &pools.0, &layer)?;
-            let want = chain(&mut behind, &pools.1, &layer)?;
+        for (rows, iterations) in [(1, ITERATIONS), (2, ITERATIONS), (7, 6), (13, 6), (16, 6)] {
+            let layer = Layer::new(shape, rows, iterations, seed as u64);
+            let pools = (checked(unfenced.pool(kv, 2))?, checked(fenced.pool(kv, 2))?);
+            let got = run_chain(&mut unfenced, &pools.0, &layer)?;
+            let want = run_chain(&mut fenced, &pools.1, &layer)?;
             let mut wrong = Vec::new();
-            for (turn, (got, want)) in got.iter().zip(&want).enumerate() {
-                let expected = layer.expected(turn);
+            for (iteration, (got, want)) in got.iter().zip(&want).enumerate() {
+                let expected = layer.expected(iteration);
                 for (i, name) in ["QKV", "the residual stream"].into_iter().enumerate() {
                     let cols = expected[i].len() / rows;
                     for (row, expected) in expected[i].chunks_exact(cols).enumerate() {
                         let [got, want] = [got, want].map(|all| &all[i][row * cols..][..cols]);
                         let differ = got.iter().zip(want).filter(|(a, b)| a.to_bits() != b.to_bits()).count();
-                        let [error, behind] = [got, want].map(|x| off(x, expected));
-                        if differ > 0 || error > 1e-2 || behind > 1e-2 {
+                        let [error, fenced] = [got, want].map(|x| row_error(x, expected));
+                        if differ > 0 || error > 1e-2 || fenced > 1e-2 {
                             wrong.push(format!(
-                                "turn {turn}, row {row}: {name}: {differ} of {cols} values differ, \
-                                 without a fence {error:.1e} off, behind one {behind:.1e}"
+                                "iteration {iteration}, row {row}: {name}: {differ} of {cols} values differ, \
+                                 error {error:.1e} without fences, {fenced:.1e} with them"
                             ));
                         }
                         worst = worst.max(error);
@@ -199,15 +193,15 @@ pub fn handed(settings: &Settings) -> Result<String, String> {
             if !wrong.is_empty() {
                 return Err(format!("{shape:?}, {rows} rows: {}", wrong.join("; ")));
             }
-            count += turns;
+            count += iterations;
         }
     }
     Ok(format!(
-        "{count} launches of four products are the same to the bit without fences and with them, within {worst:.1e} of the CPU's"
+        "{count} launches of four GEMMs are bit-identical with and without fences, within {worst:.1e} of the CPU"
     ))
 }
 
-/// Sequences of a row each with short contexts, some with gaps.
+/// Decoding sequences with short contexts, some with gaps.
 struct Case {
     shape: AttentionShape,
     window: Option<u32>,
@@ -219,9 +213,9 @@ struct Case {
 
 impl Case {
     fn new(random: &mut ChaCha8Rng) -> Self {
-        let head_dim = *[64, 128].choose(random).expect("some");
+        let head_dim = *[64, 128].choose(random).expect("not empty");
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..9));
-        let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("some");
+        let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
         let shape =
             AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 / (head_dim as f32).sqrt() };
         let kv = KvShape {
@@ -233,10 +227,10 @@ impl Case {
         };
         let window = random.random_bool(0.3).then(|| random.random_range(1..200));
         let mut case = Self { shape, window, kv, slots: Vec::new(), seqs: Vec::new(), runs: Vec::new() };
-        let rows = *[1u32, 2, 3, 8, 20].choose(random).expect("some");
+        let rows = *[1u32, 2, 3, 8, 20].choose(random).expect("not empty");
         let mut next = 0;
-        // What the kernel is for: with more rows fewer blocks share one.
-        let most = match (rows, head_dim, group) {
+        // The longest context that the kernel takes: with more rows, fewer thread blocks share each.
+        let max_context = match (rows, head_dim, group) {
             (1, 64, ..=4) => 2000,
             (1, 128, ..=4) => 1500,
             (1, ..) => 1100,
@@ -244,46 +238,45 @@ impl Case {
             (20, ..) => 350,
             _ => 750,
         };
-        let most = if random.random_bool(0.3) { 60 } else { most };
+        let max_context = if random.random_bool(0.3) { 60 } else { max_context };
         for row in 0..rows {
-            let own = random.random_range(0..most);
-            let own = if random.random_bool(0.1) { 0 } else { own };
+            let context = random.random_range(0..max_context);
+            let context = if random.random_bool(0.1) { 0 } else { context };
             let (run, mut position, sparse) = (case.runs.len() as u32, 0, random.random_bool(0.3));
-            while position <= own {
-                let last = position + block_tokens > own;
-                let tokens = (own + 1 - position).min(block_tokens);
+            while position <= context {
+                let last = position + block_tokens > context;
+                let tokens = (context + 1 - position).min(block_tokens);
                 let tokens = if sparse && !last { random.random_range(1..=tokens) } else { tokens };
                 if last || !sparse || random.random_bool(0.7) {
                     case.runs.push(KvRun { block: next, position, tokens });
                 }
                 if last {
-                    case.slots.push(RowSlot { position: own, block: next, offset: own - position });
+                    case.slots.push(RowSlot { position: context, block: next, offset: context - position });
                 }
                 next += 1;
                 position += block_tokens;
             }
-            case.seqs.push(AttnSeq { row, rows: 1, position: own, run, runs: case.runs.len() as u32 - run });
+            case.seqs.push(AttnSeq { row, rows: 1, position: context, run, runs: case.runs.len() as u32 - run });
         }
         case
     }
 }
 
-/// One layer's embedding of positions, appending and attention in one kernel beside
-/// the same in three.
-pub fn short(settings: &Settings) -> Result<String, String> {
+/// RoPE, KV append and attention fused into one kernel, against the three separate kernels.
+pub fn short_context(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(5);
     let mut device = gpu(settings, 0)?;
     let (mut worst, mut worst_lse, mut count) = (0f64, 0f32, 0);
-    // Kept until the next is there, which thereby is another to the device.
+    // Each pool lives until the next is allocated, so that the device sees a new address.
     let mut last = None;
-    for turn in 0..80 {
+    for iteration in 0..80 {
         let case = Case::new(&mut random);
         let (shape, rows) = (case.shape, case.slots.len());
         let blocks = 1 + case.slots.iter().map(|s| s.block).max().expect("a row");
-        let pool = Arc::new(made(device.pool(case.kv, blocks as usize))?);
+        let pool = Arc::new(checked(device.pool(case.kv, blocks as usize))?);
         last = Some(pool.clone()).or(last);
-        // What is not there is NaN.
+        // Slots without a token hold NaN.
         let elements = case.kv.block_bytes() * blocks as usize / 2;
         let mut before: Vec<u8> = vec![0xff; elements * 2];
         let (heads, tokens) = (case.kv.kv_heads as usize, case.kv.block_tokens as usize);
@@ -308,10 +301,10 @@ pub fn short(settings: &Settings) -> Result<String, String> {
             stored: None,
             scales: None,
         };
-        let norm = made(device.load_vector(&[raw]))?;
-        let norms = (turn % 3 == 0).then_some(HeadNorms { q: &norm, k: &norm, v: None, eps: 1e-6 });
-        let mut rope = ROPE(if turn % 4 < 2 { shape.head_dim / 4 } else { shape.head_dim / 2 });
-        rope.interleaved = turn % 2 == 0;
+        let norm = checked(device.load_vector(&[raw]))?;
+        let norms = (iteration % 3 == 0).then_some(HeadNorms { q: &norm, k: &norm, v: None, eps: 1e-6 });
+        let mut rope = ROPE(if iteration % 4 < 2 { shape.head_dim / 4 } else { shape.head_dim / 2 });
+        rope.interleaved = iteration % 2 == 0;
         let ids = vec![0; rows];
         let logit_rows: Vec<u32> = (0..rows as u32).collect();
         let step = StepInput {
@@ -322,35 +315,35 @@ pub fn short(settings: &Settings) -> Result<String, String> {
             decoding: 0,
             logit_rows: &logit_rows,
         };
-        let mut run = |local: bool| -> Result<_, String> {
+        let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;
-            let mut qkv = made(device.buffer(rows, shape.qkv_width()))?;
-            let mut o = made(device.buffer(rows, shape.q_width()))?;
-            let mut lse = made(device.buffer_f32(rows, shape.heads))?;
-            made(device.upload(&mut qkv, &values))?;
-            made(device.begin_step(&rope, &step, &pool, &[]))?;
-            if device.is_short() != local {
+            let mut qkv = checked(device.buffer(rows, shape.qkv_width()))?;
+            let mut o = checked(device.buffer(rows, shape.q_width()))?;
+            let mut lse = checked(device.buffer_f32(rows, shape.heads))?;
+            checked(device.upload(&mut qkv, &values))?;
+            checked(device.begin_step(&rope, &step, &pool, &[]))?;
+            if device.is_short() != fused {
                 return Err(format!("{:?}: is_short is {}", case.seqs, device.is_short()));
             }
             device.rope_append(&shape, norms, LAYER, &pool, &mut qkv);
             device.attention(&shape, case.window, LAYER, &pool, &qkv, &mut o, &mut lse);
-            made(device.end_step())?;
+            checked(device.end_step())?;
             let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);
-            made(device.download(&o, rows, &mut got))?;
-            made(device.download(&lse, rows, &mut got_lse))?;
+            checked(device.download(&o, rows, &mut got))?;
+            checked(device.download(&lse, rows, &mut got_lse))?;
             let mut after = vec![0; before.len()];
             pool.on_accelerator().expect("a GPU's pool").read(0, &mut after)?;
             let kv: Vec<f32> = after.chunks_exact(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect();
             Ok((got, got_lse, kv))
         };
-        // The first makes the pool known, which the second needs.
+        // The device takes the fused path only for a pool that it has seen before.
         let (want, want_lse, want_kv) = run(false)?;
         let (got, got_lse, got_kv) = run(true)?;
         let same = |(a, b): (&f32, &f32)| (a - b).abs() <= 0.01 * b.abs() + 1e-5 || (a.is_nan() && b.is_nan());
         if let Some(at) = got_kv.iter().zip(&want_kv).position(|pair| !same(pair)) {
             return Err(format!("{shape:?}: element {at} of the pool is {}, not {}", got_kv[at], want_kv[at]));
         }
-        let error = apart(&got, &want);
+        let error = relative_error(&got, &want);
         let lse_error = got_lse.iter().zip(&want_lse).map(|(a, b)| (a - b).abs() / (1.0 + b.abs())).fold(0.0, f32::max);
         if !(error < 1e-2 && lse_error < 2e-3) {
             let Case { window, kv, seqs, .. } = &case;
@@ -360,5 +353,5 @@ pub fn short(settings: &Settings) -> Result<String, String> {
         }
         (worst, worst_lse, count) = (worst.max(error), worst_lse.max(lse_error), count + 1);
     }
-    Ok(format!("{count} random layers, o within {worst:.1e} of three kernels' way, lse within {worst_lse:.1e}"))
+    Ok(format!("{count} random layers, o within {worst:.1e} of the separate kernels, lse within {worst_lse:.1e}"))
 }

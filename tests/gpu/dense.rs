@@ -1,4 +1,4 @@
-//! Products of many rows with weights of the working precision.
+//! Large-batch GEMMs with 16-bit weights.
 
 use distkv::device::cpu::Math;
 use distkv::device::cuda::Element;
@@ -7,10 +7,10 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
+use crate::gemm::GemmCheck;
 use crate::kernels::noise;
-use crate::products::Bench;
 
-/// Rows, inputs and outputs; those that keep all of a GPU busy are left out where models are named.
+/// Rows, input features and output features. `--models` leaves out the large shapes, which fill a whole GPU.
 const SMALL: [(usize, usize, usize); 4] = [(33, 72, 48), (40, 1536, 64), (130, 200, 272), (70, 64, 50)];
 const LARGE: [(usize, usize, usize); 9] = [
     (24, 4096, 4096),
@@ -24,21 +24,21 @@ const LARGE: [(usize, usize, usize); 9] = [
     (1000, 320, 9728),
 ];
 
-/// All ends, in tiles of many kinds.
+/// Every epilogue, over many tile shapes.
 pub fn dense(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(41);
     let shapes = [&SMALL[..], if settings.models.is_empty() { &LARGE } else { &[] }].concat();
     let mut worst = 0f64;
     for element in [Element::Bf16, Element::F16] {
-        let mut bench = Bench::new(settings, element, Math::Exact, (32, 1e-5))?;
+        let mut check = GemmCheck::new(settings, element, Math::Exact, (32, 1e-5))?;
         for &(rows, cols, outs) in &shapes {
             let values = noise(&mut random, outs * cols, 2.0 / (cols as f32).sqrt());
             let bytes = bytemuck::cast_slice(&values);
             let raw = RawTensor { dtype: DType::F32, rows: outs, cols, bytes, stored: None, scales: None };
             let w: Vec<f64> = values.iter().copied().map(f64::from).collect();
-            bench.case(&mut random, rows, &[raw], &w, &format!("{outs} out"))?;
+            check.case(&mut random, rows, &[raw], &w, &format!("{outs} out"))?;
         }
-        worst = worst.max(bench.worst.1);
+        worst = worst.max(check.worst.1);
     }
-    Ok(format!("{} products, stored within {worst:.1e}", 2 * shapes.len()))
+    Ok(format!("{} GEMMs, 16-bit output within {worst:.1e}", 2 * shapes.len()))
 }

@@ -1,5 +1,5 @@
-//! What the exchange of a layer's queries and results takes between two GPUs that tell each
-//! other, here two users of one.
+//! The latency of one layer's exchange of queries and partials between two GPUs that signal each other directly.
+//! Both sides run on one GPU here.
 
 use std::sync::Arc;
 
@@ -18,45 +18,44 @@ use distkv_fabric::Memory;
 use crate::Settings;
 use crate::kernels::{ROPE, gpu};
 
-/// As Llama-3-8B has them.
+/// The layers and heads of Llama-3-8B.
 const LAYERS: usize = 32;
 const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 0.088 };
 const ROUNDS: u64 = 9;
 
-fn again(memory: &Memory) -> Result<Arc<Memory>, String> {
+fn map_again(memory: &Memory) -> Result<Arc<Memory>, String> {
     let file = memory.file().try_clone_to_owned().map_err(|e| e.to_string())?;
     Memory::from_peer(file, memory.len()).map_err(|e| e.to_string())
 }
 
-/// One side's memory, and how the other side's device finds it.
+/// One side's mailbox, and the other side's mapping of it.
 struct Side {
     inbox: Arc<Mailbox>,
     words: Arc<LaneWords>,
-    told: PeerInbox,
+    peer_view: PeerInbox,
 }
 
 impl Side {
-    /// With an inbox on the GPU where `inboxes` makes one.
+    /// The inbox is in GPU memory if `inboxes` is given.
     fn new(size: InboxSize, inboxes: Option<&dyn InboxMaker>) -> Result<Self, String> {
         let text = |e: distkv_fabric::Error| e.to_string();
         let inbox = Arc::new(Mailbox::new(size.geometry).map_err(text)?);
         let words = Arc::new(LaneWords::new(size.layers).map_err(text)?);
-        let told = match inboxes {
+        let peer_view = match inboxes {
             Some(inboxes) => {
                 let own = inboxes.make(size).map_err(|e| e.to_string())?;
                 words.offer(own.clone(), b"of this process");
                 LaneWords::take(words.memory());
                 PeerInbox::Device(own)
             }
-            // Mapped once more, as by another process.
-            None => PeerInbox::Host { slots: again(inbox.memory())?, words: again(words.memory())? },
+            // A second mapping, as another process would have.
+            None => PeerInbox::Host { slots: map_again(inbox.memory())?, words: map_again(words.memory())? },
         };
-        Ok(Self { inbox, words, told })
+        Ok(Self { inbox, words, peer_view })
     }
 }
 
-/// Microseconds a layer, the least of some steps: queries out, an attention over no keys, its
-/// result back and merged.
+/// Microseconds per layer in the fastest of several steps: send queries, attend to no keys, return and merge partials.
 fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: bool) -> Result<f32, String> {
     let (failed, text) = (|e: distkv::device::DeviceError| e.to_string(), |e: distkv_fabric::Error| e.to_string());
     let geometry =
@@ -65,45 +64,45 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
     let inboxes = device.inboxes().filter(|_| on_gpu);
     let [debtor, creditor] = [Side::new(size, inboxes.as_deref())?, Side::new(size, inboxes.as_deref())?];
     let mut holder = device.holder().map_err(failed)?;
-    // Until it is opened nothing begins: what is measured is the GPU's time, not that of launches.
-    let brake = LaneWords::new(1).map_err(text)?;
-    holder.reach(brake.memory()).map_err(failed)?;
-    let begin = brake.memory().as_ptr() as u64 + LaneWords::gate_at(0) as u64;
+    // The stream waits at this gate until the step is launched, so that launch overhead is not measured.
+    let start_gate = LaneWords::new(1).map_err(text)?;
+    holder.reach(start_gate.memory()).map_err(failed)?;
+    let begin = start_gate.memory().as_ptr() as u64 + LaneWords::gate_at(0) as u64;
 
     let (id, outbox) = (InstanceId(1), Arc::new(Mailbox::new(geometry).map_err(text)?));
     let port = LanePort { outbox, inbox: debtor.inbox, words: debtor.words.clone(), room: None };
     device.open_lane(id, port).map_err(failed)?;
-    device.join_lane(id, creditor.told).map_err(failed)?;
+    device.join_lane(id, creditor.peer_view).map_err(failed)?;
     holder.reach(creditor.inbox.memory()).map_err(failed)?;
     let layers = [LayerAttention { heads: SHAPE, window: None, kv: 0 }; LAYERS].into();
     let (inbox, words) = (creditor.inbox.memory().clone(), creditor.words.clone());
-    holder.join(1, DirectEnds { layers, geometry, inbox, words, theirs: debtor.told }).map_err(failed)?;
+    holder.join(1, DirectEnds { layers, geometry, inbox, words, theirs: debtor.peer_view }).map_err(failed)?;
 
     let mut qkv = device.buffer(rows, SHAPE.qkv_width()).map_err(failed)?;
     let mut o = device.buffer(rows, SHAPE.q_width()).map_err(failed)?;
     let mut lse = device.buffer_f32(rows, SHAPE.heads).map_err(failed)?;
     let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
     let seqs: Vec<_> = (0..rows as u32).map(|row| AttnSeq { row, rows: 1, position: 0, run: 0, runs: 0 }).collect();
-    let wanted: Vec<_> = (0..rows as u32).collect();
+    let logit_rows: Vec<_> = (0..rows as u32).collect();
     let step = StepInput {
         tokens: &tokens,
         slots: &slots,
         seqs: &seqs,
         runs: &[],
         decoding: rows as u32,
-        logit_rows: &wanted,
+        logit_rows: &logit_rows,
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), near: true }];
     let [first, last] = [(); 2].map(|()| Event::new(stream.context(), true));
     let (first, last) = (first.map_err(failed)?, last.map_err(failed)?);
     let mut steps = || -> Result<f32, String> {
-        let (mut least, mut is_replayed) = (f32::INFINITY, false);
+        let (mut fastest, mut is_replayed) = (f32::INFINITY, false);
         for round in 0..ROUNDS {
             let held = HeldStep { id: round, seqs: &seqs, runs: &[] };
             if is_replayed {
                 holder.answer_ahead(1, pool, &held).map_err(failed)?;
-                // SAFETY: page-locked by `reach`, and opened below.
+                // SAFETY: `reach` has pinned the word, and the gate is opened below.
                 unsafe {
                     stream.wait_for_word(begin, 1).map_err(failed)?;
                     stream.write_word(begin, 0).map_err(failed)?;
@@ -120,41 +119,41 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
                     device.send_queries(&SHAPE, id, layer, &qkv);
                     device.merge_partials(&SHAPE, id, layer, &mut o, &mut lse);
                 }
-                let recorded = device.is_recording();
+                let captured = device.is_recording();
                 device.end_step().map_err(failed)?;
-                is_replayed = recorded;
-                if recorded {
+                is_replayed = captured;
+                if captured {
                     holder.answer_ahead(1, pool, &held).map_err(failed)?;
                 }
                 stream.synchronize().map_err(failed)?;
                 continue;
             }
             last.record(&stream).map_err(failed)?;
-            brake.open(0);
+            start_gate.open(0);
             last.synchronize().map_err(failed)?;
-            least = least.min(last.since(&first).map_err(failed)? * 1e3 / LAYERS as f32);
+            fastest = fastest.min(last.since(&first).map_err(failed)? * 1e3 / LAYERS as f32);
         }
-        Ok(least)
+        Ok(fastest)
     };
-    let least = steps();
-    // Nothing waits any more, also where that went wrong.
-    brake.open(0);
+    let fastest = steps();
+    // Release every waiting stream, also after an error.
+    start_gate.open(0);
     debtor.words.lose();
     device.close_lane(id);
     creditor.words.lose();
     holder.part(1);
-    least
+    fastest
 }
 
-/// By way of the GPU's memory and of the host's.
+/// Measures with mailboxes in GPU memory and in host memory.
 pub fn exchange(settings: &Settings) -> Result<String, String> {
     let mut device = gpu(settings, Element::Bf16)?;
     let kv = KvShape { layers: 1, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = Arc::new(device.pool(kv, 4).map_err(|e| e.to_string())?);
-    let mut found = Vec::new();
+    let mut summary = Vec::new();
     for rows in [1, 32] {
         let [gpu, host] = [true, false].map(|on_gpu| measure(&mut device, &pool, rows, on_gpu));
-        found.push(format!("{rows} rows {:.1} µs through the GPU's memory, {:.1} through the host's", gpu?, host?));
+        summary.push(format!("{rows} rows {:.1} µs through GPU memory, {:.1} through host memory", gpu?, host?));
     }
-    Ok(format!("a layer's exchange: {}", found.join("; ")))
+    Ok(format!("exchange per layer: {}", summary.join("; ")))
 }

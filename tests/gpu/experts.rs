@@ -1,4 +1,4 @@
-//! Mixtures of experts on the GPU beside the CPU device.
+//! Mixture-of-experts layers on the GPU against the CPU device.
 
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::Element;
@@ -13,13 +13,12 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{Host, ROPE, apart, gpu, noise};
-use crate::packed::{TYPES, part};
+use crate::kernels::{ROPE, TestDevice, gpu, noise, relative_error};
+use crate::quantized::{TYPES, random_blocks};
 
-/// Most rows of a case.
 const MAX_ROWS: usize = 400;
 
-/// Quantised layers of every form, one of whose gates differ from what they are for.
+/// Types of the gate, up and down projections that cover every quantized layout. In the last, gate and up differ.
 const MIXES: [[DType; 3]; 4] = [
     [DType::Q4K, DType::Q4K, DType::Q6K],
     [DType::Mxfp4, DType::Mxfp4, DType::Nvfp4],
@@ -27,7 +26,7 @@ const MIXES: [[DType; 3]; 4] = [
     [DType::Q4_0, DType::Q5_0, DType::Iq2S],
 ];
 
-/// A layer of experts and what goes through it.
+/// An MoE layer and the size of its input.
 struct Case {
     rows: usize,
     hidden: usize,
@@ -36,47 +35,47 @@ struct Case {
     biased: bool,
     gating: Gating,
     routing: Routing,
-    /// Types of the gates, of what they are for, and of what follows.
-    quantised: Option<[DType; 3]>,
+    /// Types of the gate, up and down projections.
+    quantized: Option<[DType; 3]>,
     seed: u64,
 }
 
-fn made<T>(result: distkv::device::Result<T>) -> Result<T, String> {
+fn checked<T>(result: distkv::device::Result<T>) -> Result<T, String> {
     result.map_err(|e| e.to_string())
 }
 
 impl Case {
     fn random(random: &mut ChaCha8Rng, seed: u64) -> Self {
-        let experts = *[2usize, 5, 8, 40, 160].choose(random).expect("some");
-        let hidden = *[64usize, 96, 200, 320].choose(random).expect("some");
-        let ffn = *[32usize, 72, 160].choose(random).expect("some");
+        let experts = *[2usize, 5, 8, 40, 160].choose(random).expect("not empty");
+        let hidden = *[64usize, 96, 200, 320].choose(random).expect("not empty");
+        let ffn = *[32usize, 72, 160].choose(random).expect("not empty");
         Self {
-            rows: *[1usize, 2, 7, 33, 130, MAX_ROWS].choose(random).expect("some"),
+            rows: *[1usize, 2, 7, 33, 130, MAX_ROWS].choose(random).expect("not empty"),
             hidden,
             ffn,
             experts,
             biased: random.random(),
-            gating: *[Gating::Silu, Gating::Gelu, Gating::Clamped].choose(random).expect("some"),
+            gating: *[Gating::Silu, Gating::Gelu, Gating::Clamped].choose(random).expect("not empty"),
             routing: Routing {
                 chosen: random.random_range(1..=experts.min(6)),
                 logistic: random.random(),
                 normalised: random.random(),
                 scale: 1.5,
             },
-            quantised: (hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random())
+            quantized: (hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random())
                 .then_some([DType::Mxfp4; 3]),
             seed,
         }
     }
 
-    /// What is added to rows of zeros.
-    fn run<D: Host>(&self, device: &mut D, pool: &KvPool) -> Result<Vec<f32>, String> {
+    /// The layer's output, added to a residual stream of zeros.
+    fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool) -> Result<Vec<f32>, String> {
         let mut random = ChaCha8Rng::seed_from_u64(self.seed);
         let (hidden, ffn, rows) = (self.hidden, self.ffn, self.rows);
         let mut matrix = |device: &mut D, rows: usize, cols: usize| {
             let values = noise(&mut random, rows * cols, 2.0 / (cols as f32).sqrt());
             let bytes: Vec<u8> = values.iter().flat_map(|x| bf16::from_f32(*x).to_le_bytes()).collect();
-            made(device.load_matrix(&[RawTensor {
+            checked(device.load_matrix(&[RawTensor {
                 dtype: DType::Bf16,
                 rows,
                 cols,
@@ -88,13 +87,14 @@ impl Case {
         let (output, router) = (matrix(device, hidden, hidden)?, matrix(device, self.experts, hidden)?);
         let mut pairs = Vec::new();
         for _ in 0..self.experts {
-            if self.quantised.is_none() {
+            if self.quantized.is_none() {
                 pairs.push((matrix(device, 2 * ffn, hidden)?, matrix(device, hidden, ffn)?));
             }
         }
-        let mut quantised = |device: &mut D, rows: usize, cols: usize, types: &[DType]| {
+        let mut quantized = |device: &mut D, rows: usize, cols: usize, types: &[DType]| {
             let types = types.iter().flat_map(|dtype| TYPES.into_iter().find(|(known, _)| known == dtype));
-            let parts: Vec<_> = types.map(|of| (of.0, part(&mut random, of, rows, cols))).collect();
+            let parts: Vec<_> =
+                types.map(|layout| (layout.0, random_blocks(&mut random, layout, rows, cols))).collect();
             let raw = parts.iter().map(|(dtype, bytes)| RawTensor {
                 dtype: *dtype,
                 rows,
@@ -103,19 +103,19 @@ impl Case {
                 stored: None,
                 scales: None,
             });
-            made(device.load_expert(&raw.collect::<Vec<_>>()))
+            checked(device.load_expert(&raw.collect::<Vec<_>>()))
         };
-        for types in self.quantised.iter().cycle().take(self.experts) {
-            pairs.push((quantised(device, ffn, hidden, &types[..2])?, quantised(device, hidden, ffn, &types[2..])?));
+        for types in self.quantized.iter().cycle().take(self.experts) {
+            pairs.push((quantized(device, ffn, hidden, &types[..2])?, quantized(device, hidden, ffn, &types[2..])?));
         }
-        let mut some = |device: &mut D, len: usize| {
+        let mut random_vector = |device: &mut D, len: usize| {
             let values = noise(&mut random, len, 0.5);
             let bytes: &[u8] = bytemuck::cast_slice(&values);
             let part = RawTensor { dtype: DType::F32, rows: 1, cols: len, bytes, stored: None, scales: None };
-            made(device.load_vector(&[part]))
+            checked(device.load_vector(&[part]))
         };
-        let norm = some(device, hidden)?;
-        let mut vector = |device: &mut D, len| self.biased.then(|| some(device, len)).transpose();
+        let norm = random_vector(device, hidden)?;
+        let mut vector = |device: &mut D, len| self.biased.then(|| random_vector(device, len)).transpose();
         let [router_bias, correction, scales] =
             [vector(device, self.experts)?, vector(device, self.experts)?, vector(device, self.experts)?];
         let mut experts = Vec::new();
@@ -125,11 +125,12 @@ impl Case {
         }
         let (gating, routing) = (self.gating, self.routing);
         let layer = Experts { router, router_bias, correction, scales, experts, gating, routing };
-        made(device.reserve_experts(MAX_ROWS, &layer))?;
-        let (mut attended, mut x) = (made(device.buffer(rows, hidden))?, made(device.buffer(rows, hidden))?);
-        let (mut residual, mut out) = (made(device.buffer_f32(rows, hidden))?, made(device.buffer_f32(rows, hidden))?);
+        checked(device.reserve_experts(MAX_ROWS, &layer))?;
+        let (mut attended, mut x) = (checked(device.buffer(rows, hidden))?, checked(device.buffer(rows, hidden))?);
+        let (mut residual, mut out) =
+            (checked(device.buffer_f32(rows, hidden))?, checked(device.buffer_f32(rows, hidden))?);
         device.put(&mut attended, &vec![0.0; rows * hidden]);
-        // Their root mean square is 2: what is made of them is exact, and the same experts are chosen.
+        // The RMS of these rows is 2, so normalizing them is exact and both devices select the same experts.
         let signs: Vec<f32> = (0..rows * hidden).map(|_| if random.random() { 2.0 } else { -2.0 }).collect();
         device.put(&mut residual, &signs);
         device.put(&mut out, &vec![0.0; rows * hidden]);
@@ -138,8 +139,8 @@ impl Case {
             (0..rows as u32).map(|position| distkv::device::RowSlot { position, block: 0, offset: 0 }).collect();
         let seqs = [distkv::device::AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
         let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-        assert!(matches!(made(device.begin_step(&ROPE(8), &step, pool, &[]))?, Pass::Run { .. }));
-        // As a model does: see `FeedForward::begins_linear`.
+        assert!(matches!(checked(device.begin_step(&ROPE(8), &step, pool, &[]))?, Pass::Run { .. }));
+        // Call the kernels as a model does; see `FeedForward::begins_linear`.
         let next = Norm { weight: &norm, eps: 0.0 };
         if self.experts.is_multiple_of(4) {
             device.linear_add_norm(&attended, rows, &output, None, &mut residual, next, &mut x);
@@ -148,43 +149,43 @@ impl Case {
             device.rms_norm(&residual, rows, next, &mut x);
         }
         device.experts(&x, &x, rows, &layer, &mut out);
-        made(device.end_step())?;
+        checked(device.end_step())?;
         Ok(device.get(&out, rows, hidden))
     }
 }
 
-/// Random layers, of few rows an expert and of many.
+/// Random layers, with few and with many rows per expert.
 pub fn experts(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(3);
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
     let host = KvPool::new(kv, 1).map_err(|e| e.to_string())?;
     let mut worst = 0f64;
     let mut cases: Vec<_> = (0..16).map(|seed| (Case::random(&mut random, seed), Element::Bf16)).collect();
-    // Each by the kernels for very few rows, for few, and for many.
+    // Row counts for the fused GEMV, the GEMV and the grouped GEMM kernels.
     for (i, (types, rows)) in MIXES.into_iter().flat_map(|types| [2, 33, 130].map(|rows| (types, rows))).enumerate() {
         let any = Case::random(&mut random, i as u64);
         let routing = Routing { chosen: 2, ..any.routing };
-        let case = Case { quantised: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
+        let case = Case { quantized: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
         cases.push((case, [Element::Bf16, Element::F16][i % 2]));
     }
     let count = cases.len();
     for (case, element) in cases {
         let options = CpuOptions { pin: false, math: Math::Exact, max_rows: MAX_ROWS, ..CpuOptions::default() };
-        let mut cpu = made(CpuDevice::new(options))?;
+        let mut cpu = checked(CpuDevice::new(options))?;
         let want = case.run(&mut cpu, &host)?;
-        // One of its own: what a device does depends on all weights that it has.
+        // Use a fresh device: its choice of kernels depends on all weights that it has loaded.
         let mut device = gpu(settings, element)?;
         let dtype = if element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
-        let there = made(device.pool(KvShape { dtype, ..kv }, 1))?;
-        let error = apart(&case.run(&mut device, &there)?, &want);
+        let gpu_pool = checked(device.pool(KvShape { dtype, ..kv }, 1))?;
+        let error = relative_error(&case.run(&mut device, &gpu_pool)?, &want);
         let close = error < 1.5e-2;
         if !close {
-            let Case { rows, hidden, ffn, experts, biased, gating, routing, quantised, .. } = case;
+            let Case { rows, hidden, ffn, experts, biased, gating, routing, quantized, .. } = case;
             return Err(format!(
-                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, quantised {quantised:?}, {element:?}, {gating:?}, {routing:?}"
+                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, quantized {quantized:?}, {element:?}, {gating:?}, {routing:?}"
             ));
         }
         worst = worst.max(error);
     }
-    Ok(format!("{count} random layers, within {worst:.1e} of the CPU's"))
+    Ok(format!("{count} random layers, within {worst:.1e} of the CPU"))
 }

@@ -1,4 +1,4 @@
-//! What the GPU's clock counts as idle.
+//! The accounting of GPU idle time.
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,18 @@ use crate::kernels::{ROPE, gpu};
 
 const VOCAB: usize = 32000;
 
-/// A GPU that has its logits and waits to be told how to choose from them is idle. The spans that are compared lie
-/// within each other, however slow the machine is.
+/// A GPU that has computed its logits and waits for sampling parameters counts as idle. The compared intervals are
+/// nested, so the check holds on a machine of any speed.
 pub fn idle(settings: &Settings) -> Result<String, String> {
-    let (time, late, whole) = late_choice(&mut gpu(settings, Element::Bf16)?).map_err(|e| e.to_string())?;
-    let said = format!("{time:?} of {whole:?}, with a choice that came {late:?} late");
-    // The two clocks need not tick quite alike.
-    let right = time.idle >= late.mul_f64(0.9) && time.computed + time.idle <= whole.mul_f64(1.1);
-    if right { Ok(said) } else { Err(said) }
+    let (time, late, total) = delayed_sampling(&mut gpu(settings, Element::Bf16)?).map_err(|e| e.to_string())?;
+    let summary = format!("{time:?} of {total:?}, with sampling parameters that came {late:?} late");
+    // Allow for drift between the two clocks.
+    let right = time.idle >= late.mul_f64(0.9) && time.computed + time.idle <= total.mul_f64(1.1);
+    if right { Ok(summary) } else { Err(summary) }
 }
 
-/// A step by the GPU's clock; by the host's, how long its choice was held back and the whole.
-fn late_choice(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, Duration)> {
+/// Returns a step's time by the GPU's clock, then the delay of its sampling and its total time by the host's.
+fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, Duration)> {
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = device.pool(kv, 1)?;
     let mut logits = device.buffer_f32(1, VOCAB)?;
@@ -32,7 +32,7 @@ fn late_choice(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, D
     let seqs = [AttnSeq { row: 0, rows: 1, position: 0, run: 0, runs: 0 }];
     let step = StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[0] };
 
-    let begun = Instant::now();
+    let started = Instant::now();
     device.begin_step(&ROPE(32), &step, &pool, &[])?;
     device.end_step()?;
     device.stream().synchronize()?;
@@ -43,5 +43,5 @@ fn late_choice(device: &mut CudaDevice) -> device::Result<(StepTime, Duration, D
     let late = waiting.elapsed();
     device.choose(&mut logits, &[choice])?;
     device.chosen(&mut Vec::new())?;
-    Ok((device.step_time()?.unwrap_or_default(), late, begun.elapsed()))
+    Ok((device.step_time()?.unwrap_or_default(), late, started.elapsed()))
 }

@@ -1,4 +1,4 @@
-//! Kernels of the GPU beside the plain CPU ones, over random shapes.
+//! GPU kernels against the CPU's reference kernels, over random shapes.
 
 use std::sync::Arc;
 
@@ -20,13 +20,17 @@ use crate::Settings;
 
 const MAX_ROWS: usize = 1024;
 
-pub fn gpu(settings: &Settings, element: Element) -> Result<CudaDevice, String> {
-    gpu_of(settings, element, Math::Exact)
+pub fn ordinal(settings: &Settings) -> Result<usize, String> {
+    let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks need --device cuda:N".into()) };
+    Ok(ordinal)
 }
 
-pub fn gpu_of(settings: &Settings, element: Element, math: Math) -> Result<CudaDevice, String> {
-    let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks are for a GPU".into()) };
-    let options = CudaOptions { math, ..CudaOptions::new(ordinal, element, MAX_ROWS, 256) };
+pub fn gpu(settings: &Settings, element: Element) -> Result<CudaDevice, String> {
+    gpu_with_math(settings, element, Math::Exact)
+}
+
+pub fn gpu_with_math(settings: &Settings, element: Element, math: Math) -> Result<CudaDevice, String> {
+    let options = CudaOptions { math, ..CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256) };
     CudaDevice::new(options).map_err(|e| e.to_string())
 }
 
@@ -34,8 +38,8 @@ pub fn noise(random: &mut ChaCha8Rng, len: usize, size: f32) -> Vec<f32> {
     (0..len).map(|_| bf16::from_f32(random.random_range(-size..size)).to_f32()).collect()
 }
 
-/// ‖a − b‖ / ‖b‖; infinite where a value is no number.
-pub fn apart(a: &[f32], b: &[f32]) -> f64 {
+/// ‖a − b‖ / ‖b‖; infinite if `a` is not finite.
+pub fn relative_error(a: &[f32], b: &[f32]) -> f64 {
     assert_eq!(a.len(), b.len());
     let square = |x: f32| f64::from(x) * f64::from(x);
     let difference: f64 = a.iter().zip(b).map(|(a, b)| square(a - b)).sum();
@@ -49,7 +53,7 @@ pub const ROPE: fn(usize) -> Rope = |pairs| Rope {
     interleaved: false,
 };
 
-/// Random sequences and where their KV lies.
+/// Random sequences and the rBlocks of their KV.
 pub struct Case {
     pub shape: AttentionShape,
     pub window: Option<u32>,
@@ -62,9 +66,9 @@ pub struct Case {
 
 impl Case {
     pub fn new(random: &mut ChaCha8Rng, dtype: KvDtype) -> Self {
-        let head_dim = *[16, 48, 64, 80, 96, 128, 256, 512].choose(random).expect("some");
+        let head_dim = *[16, 48, 64, 80, 96, 128, 256, 512].choose(random).expect("not empty");
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..17));
-        let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("some");
+        let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
         let extreme = if random.random_bool(0.2) { 80.0 } else { 1.0 };
         let shape = AttentionShape {
             heads: kv_heads * group,
@@ -73,8 +77,8 @@ impl Case {
             scale: extreme * 3.0 / (head_dim as f32).sqrt(),
         };
         // Other layers of the model may have wider heads.
-        let room = if random.random_bool(0.3) { 2 } else { 1 };
-        let (wide, head) = (room * kv_heads as u32, head_dim as u32);
+        let widening = if random.random_bool(0.3) { 2 } else { 1 };
+        let (wide, head) = (widening * kv_heads as u32, head_dim as u32);
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: head, block_tokens, dtype };
         let mut case = Self {
             shape,
@@ -88,17 +92,17 @@ impl Case {
         let only_decode = random.random_bool(0.4);
         let mut next = 0;
         for _ in 0..random.random_range(1..6) {
-            let rows = if only_decode { 1 } else { *[1u32, 2, 5, 16, 40, 130].choose(random).expect("some") };
+            let rows = if only_decode { 1 } else { *[1u32, 2, 5, 16, 40, 130].choose(random).expect("not empty") };
             let context = if random.random_bool(0.1) { 0 } else { random.random_range(0..700) };
             let (row, sparse) = (case.slots.len() as u32, random.random_bool(0.3));
             let empty = random.random_bool(0.05);
             let (first, mut position) = (case.runs.len() as u32, 0);
             while position < context + rows {
                 let tokens = (context + rows - position).min(block_tokens);
-                // In a gap, and in the middle, a block may be half full.
+                // An rBlock in the middle of a sequence may be partly filled too.
                 let tokens = if sparse && random.random_bool(0.2) { random.random_range(1..=tokens) } else { tokens };
-                let elsewhere = empty || (sparse && random.random_bool(0.3));
-                if !elsewhere {
+                let remote = empty || (sparse && random.random_bool(0.3));
+                if !remote {
                     case.runs.push(KvRun { block: next, position, tokens });
                 }
                 next += 1;
@@ -119,7 +123,7 @@ impl Case {
         self.slots.len()
     }
 
-    /// A pool on the host with numbers where tokens lie in one layer, and else NaN.
+    /// A host pool with random KV for the case's tokens in `layer`, and NaN everywhere else.
     pub fn host_pool(&self, random: &mut ChaCha8Rng, layer: usize) -> Result<KvPool, String> {
         let host = KvPool::new(self.kv, self.blocks).map_err(|e| e.to_string())?;
         host.memory().write(0, &vec![0xff; host.memory().len()]).map_err(|e| e.to_string())?;
@@ -136,8 +140,8 @@ impl Case {
     }
 }
 
-/// MicroAttention: ragged lengths, gaps, empty parts, windows, extreme scores;
-/// what must not be read is NaN, as are results that were not written.
+/// MicroAttention: ragged lengths, gaps, empty partials, sliding windows and extreme scores. Memory that must not
+/// be read holds NaN, and so does output that was not written.
 pub fn attention(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(1);
@@ -156,10 +160,10 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
             pool.write(0, &bytes).map_err(|e| e.to_string())?;
 
             let q = noise(&mut random, rows * shape.qkv_width(), 1.0);
-            let made = |r: distkv::device::Result<_>| r.map_err(|e| e.to_string());
-            let mut qkv = made(device.buffer(rows, shape.qkv_width()))?;
-            let mut o = made(device.buffer(rows, shape.q_width()))?;
-            let mut lse = made(device.buffer_f32(rows, shape.heads))?;
+            let checked = |r: distkv::device::Result<_>| r.map_err(|e| e.to_string());
+            let mut qkv = checked(device.buffer(rows, shape.qkv_width()))?;
+            let mut o = checked(device.buffer(rows, shape.q_width()))?;
+            let mut lse = checked(device.buffer_f32(rows, shape.heads))?;
             device.upload(&mut qkv, &q).map_err(|e| e.to_string())?;
             let tokens = vec![0; rows];
             let step = StepInput {
@@ -180,7 +184,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
 
             let (mut want, mut want_lse) = (vec![0.0; got.len()], vec![0.0; got_lse.len()]);
             let (stride, seqs, runs) = (shape.qkv_width(), &case.seqs, &case.runs);
-            // A thread a few rows: the plain one takes its time.
+            // The reference kernel is slow, so each thread takes four rows.
             let (width, heads, window) = (shape.q_width(), shape.heads, case.window);
             std::thread::scope(|scope| {
                 let rows = want.chunks_mut(4 * width).zip(want_lse.chunks_mut(4 * heads)).zip(q.chunks(4 * stride));
@@ -188,7 +192,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                     let host = &host;
                     scope.spawn(move || {
                         let first = 4 * part as u32;
-                        let here: Vec<AttnSeq> = seqs
+                        let part_seqs: Vec<AttnSeq> = seqs
                             .iter()
                             .filter_map(|seq| {
                                 let begin = seq.row.max(first);
@@ -202,11 +206,11 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                                 })
                             })
                             .collect();
-                        reference::attention(&shape, window, LAYER, host, q, stride, &here, runs, want, want_lse);
+                        reference::attention(&shape, window, LAYER, host, q, stride, &part_seqs, runs, want, want_lse);
                     });
                 }
             });
-            let error = apart(&got, &want);
+            let error = relative_error(&got, &want);
             let lse_error = got_lse
                 .iter()
                 .zip(&want_lse)
@@ -225,27 +229,36 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
     Ok(format!("{count} random cases, o within {worst:.1e}, lse within {worst_lse:.1e}"))
 }
 
-/// A buffer's rows on either device.
-pub trait Host: Device {
-    /// Rows to it.
+/// Test access to the CPU device or the GPU.
+pub trait TestDevice: Device {
+    /// Uploads rows to the beginning of `x`.
     fn put(&mut self, x: &mut Self::Buffer, values: &[f32]);
-    /// Rows from it.
+
+    /// Whether `rope_append` leaves its work to the attention kernel in the current step.
+    fn fuses_rope_into_attention(&self) -> bool {
+        false
+    }
+
     fn get(&mut self, x: &Self::Buffer, rows: usize, cols: usize) -> Vec<f32> {
         let mut values = vec![0.0; rows * cols];
-        self.download(x, rows, &mut values).expect("rows come down");
+        self.download(x, rows, &mut values).expect("the download succeeds");
         values
     }
 }
 
-impl Host for CpuDevice {
+impl TestDevice for CpuDevice {
     fn put(&mut self, x: &mut Self::Buffer, values: &[f32]) {
         x.as_mut_slice()[..values.len()].copy_from_slice(values);
     }
 }
 
-impl Host for CudaDevice {
+impl TestDevice for CudaDevice {
     fn put(&mut self, x: &mut Self::Buffer, values: &[f32]) {
-        self.upload(x, values).expect("rows go up");
+        self.upload(x, values).expect("the upload succeeds");
+    }
+
+    fn fuses_rope_into_attention(&self) -> bool {
+        self.is_short()
     }
 }
 
@@ -259,8 +272,8 @@ struct RowsCase {
     seed: u64,
 }
 
-/// One layer's kernels but for attention, on random weights; named results.
-fn layer<D: Host>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(&'static str, Vec<f32>)> {
+/// Runs one layer's kernels, except attention, on random weights. Returns each kernel's name and output.
+fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(&'static str, Vec<f32>)> {
     let mut random = ChaCha8Rng::seed_from_u64(case.seed);
     let RowsCase { rows, hidden, ffn, shape, .. } = *case;
     let mut bytes = |count: usize, size: f32| -> Vec<u8> {
@@ -276,38 +289,40 @@ fn layer<D: Host>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(&'stat
     let matrices: Vec<D::Matrix> = weights
         .iter()
         .zip(sizes)
-        .map(|(bytes, (outs, ins))| device.load_matrix(&[raw(bytes, outs, ins)]).expect("weights"))
+        .map(|(bytes, (outs, ins))| device.load_matrix(&[raw(bytes, outs, ins)]).expect("the matrix loads"))
         .collect();
-    let vectors: Vec<D::Vector> =
-        vectors.iter().map(|bytes| device.load_vector(&[raw(bytes, 1, bytes.len() / 2)]).expect("a vector")).collect();
+    let vectors: Vec<D::Vector> = vectors
+        .iter()
+        .map(|bytes| device.load_vector(&[raw(bytes, 1, bytes.len() / 2)]).expect("the vector loads"))
+        .collect();
     let tokens: Vec<u32> = (0..rows).map(|_| random.random_range(0..vocab as u32)).collect();
-    let tokens_a_block = pool.shape().block_tokens;
+    let block_tokens = pool.shape().block_tokens;
     let slots: Vec<RowSlot> = (0..rows as u32)
-        .map(|r| RowSlot { position: 1000 + r, block: r / tokens_a_block, offset: r % tokens_a_block })
+        .map(|r| RowSlot { position: 1000 + r, block: r / block_tokens, offset: r % block_tokens })
         .collect();
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 1000, run: 0, runs: 0 }];
     let logit_rows: Vec<u32> = (0..rows as u32).step_by(3).take(256).collect();
     let step =
         StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &logit_rows };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
-    device.begin_step(&rope, &step, pool, &[]).expect("a step");
+    device.begin_step(&rope, &step, pool, &[]).expect("the step is valid");
 
-    let mut residual = device.buffer_f32(rows, hidden).expect("room");
-    let mut normed = device.buffer(rows, hidden).expect("room");
-    let mut qkv = device.buffer(rows, shape.qkv_width()).expect("room");
-    let mut attended = device.buffer(rows, shape.q_width()).expect("room");
-    let mut gate_up = device.buffer(rows, 2 * ffn).expect("room");
-    let mut activated = device.buffer(rows, ffn).expect("room");
-    let mut selected = device.buffer_f32(logit_rows.len(), hidden).expect("room");
-    let mut logits = device.buffer_f32(logit_rows.len(), vocab).expect("room");
+    let mut residual = device.buffer_f32(rows, hidden).expect("memory for activations");
+    let mut normed = device.buffer(rows, hidden).expect("memory for activations");
+    let mut qkv = device.buffer(rows, shape.qkv_width()).expect("memory for activations");
+    let mut attended = device.buffer(rows, shape.q_width()).expect("memory for activations");
+    let mut gate_up = device.buffer(rows, 2 * ffn).expect("memory for activations");
+    let mut activated = device.buffer(rows, ffn).expect("memory for activations");
+    let mut selected = device.buffer_f32(logit_rows.len(), hidden).expect("memory for activations");
+    let mut logits = device.buffer_f32(logit_rows.len(), vocab).expect("memory for activations");
     let norm = |i: usize| Norm { weight: &vectors[i], eps: 1e-5 };
-    let mut found = Vec::new();
+    let mut outputs = Vec::new();
     device.embed(&matrices[0], &mut residual);
-    found.push(("embed", device.get(&residual, rows, hidden)));
+    outputs.push(("embed", device.get(&residual, rows, hidden)));
     device.rms_norm(&residual, rows, norm(0), &mut normed);
-    found.push(("rms_norm", device.get(&normed, rows, hidden)));
+    outputs.push(("rms_norm", device.get(&normed, rows, hidden)));
     device.linear(&normed, rows, &matrices[1], case.biased.then_some(&vectors[4]), &mut qkv);
-    found.push(("linear", device.get(&qkv, rows, shape.qkv_width())));
+    outputs.push(("linear", device.get(&qkv, rows, shape.qkv_width())));
     let heads = case.normed.then_some(HeadNorms {
         q: &vectors[2],
         k: &vectors[3],
@@ -320,26 +335,26 @@ fn layer<D: Host>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(&'stat
         .chunks_exact(shape.qkv_width())
         .flat_map(|row| row[..shape.q_width()].to_vec())
         .collect();
-    found.push(("queries", queries));
-    let some: Vec<f32> = noise(&mut random, rows * shape.q_width(), 1.0);
-    device.put(&mut attended, &some);
+    outputs.push(("queries", queries));
+    let values: Vec<f32> = noise(&mut random, rows * shape.q_width(), 1.0);
+    device.put(&mut attended, &values);
     let bias = case.biased.then_some(&vectors[5]);
     device.linear_add_norm(&attended, rows, &matrices[2], bias, &mut residual, norm(1), &mut normed);
-    found.push(("linear_add", device.get(&residual, rows, hidden)));
+    outputs.push(("linear_add", device.get(&residual, rows, hidden)));
     device.linear_swiglu(&normed, rows, &matrices[3], None, &mut gate_up, &mut activated);
-    found.push(("linear_swiglu", device.get(&activated, rows, ffn)));
+    outputs.push(("linear_swiglu", device.get(&activated, rows, ffn)));
     device.linear_add(&activated, rows, &matrices[4], None, &mut residual);
-    found.push(("linear_add, second", device.get(&residual, rows, hidden)));
+    outputs.push(("linear_add, second", device.get(&residual, rows, hidden)));
     device.gather(&residual, &logit_rows, &mut selected);
-    found.push(("gather", device.get(&selected, logit_rows.len(), hidden)));
+    outputs.push(("gather", device.get(&selected, logit_rows.len(), hidden)));
     device.rms_norm(&selected, logit_rows.len(), norm(0), &mut normed);
     device.linear(&normed, logit_rows.len(), &matrices[0], None, &mut logits);
-    found.push(("logits", device.get(&logits, logit_rows.len(), vocab)));
-    device.end_step().expect("a step");
-    found
+    outputs.push(("logits", device.get(&logits, logit_rows.len(), vocab)));
+    device.end_step().expect("the step is valid");
+    outputs
 }
 
-/// Embedding, norms, linear layers, rotary embedding, SwiGLU, gathering.
+/// Embedding lookup, RMSNorm, linear layers, RoPE, SwiGLU and gather.
 pub fn rows(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(2);
     let mut device = gpu(settings, Element::Bf16)?;
@@ -347,12 +362,12 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
     let all = [1, 2, 7, 8, 9, 16, 31, 33, 64, 65, 100, 200, 513, 1000];
     for (i, &rows) in all.iter().cycle().take(42).enumerate() {
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..5));
-        let head_dim = *[16, 64, 80, 128].choose(&mut random).expect("some");
+        let head_dim = *[16, 64, 80, 128].choose(&mut random).expect("not empty");
         let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 };
         let case = RowsCase {
             rows,
-            hidden: *[64, 96, 576, 1024].choose(&mut random).expect("some"),
-            ffn: *[64, 160, 1536, 2048].choose(&mut random).expect("some"),
+            hidden: *[64, 96, 576, 1024].choose(&mut random).expect("not empty"),
+            ffn: *[64, 160, 1536, 2048].choose(&mut random).expect("not empty"),
             shape,
             biased: random.random(),
             normed: random.random(),
@@ -369,11 +384,11 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
         let mut cpu = CpuDevice::new(options).map_err(|e| e.to_string())?;
         let blocks = MAX_ROWS.div_ceil(16) as u32;
         let host = Arc::new(KvPool::new(kv, blocks).map_err(|e| e.to_string())?);
-        let there = device.pool(kv, blocks as usize).map_err(|e| e.to_string())?;
+        let gpu_pool = device.pool(kv, blocks as usize).map_err(|e| e.to_string())?;
         let want = layer(&mut cpu, &host, &case);
-        let got = layer(&mut device, &there, &case);
+        let got = layer(&mut device, &gpu_pool, &case);
         for ((name, got), (_, want)) in got.iter().zip(&want) {
-            let error = apart(got, want);
+            let error = relative_error(got, want);
             let close = error < 2e-2;
             if !close {
                 return Err(format!(
@@ -385,38 +400,38 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
                 worst = (error, name);
             }
         }
-        // K and V as they were appended.
-        let landing = distkv_fabric::Memory::new(kv.layer_bytes()).map_err(|e| e.to_string())?;
+        // Compare the appended K and V.
+        let staging = distkv_fabric::Memory::new(kv.layer_bytes()).map_err(|e| e.to_string())?;
         let mut bytes = vec![0; kv.layer_bytes()];
         for block in 0..(rows / 16) as u32 {
-            there.copy_layer_to(0, block, &landing, 0).map_err(|e| e.to_string())?;
-            landing.read(0, &mut bytes).map_err(|e| e.to_string())?;
+            gpu_pool.copy_layer_to(0, block, &staging, 0).map_err(|e| e.to_string())?;
+            staging.read(0, &mut bytes).map_err(|e| e.to_string())?;
             let values = |bytes: &[u8]| -> Vec<f32> {
                 bytes.chunks_exact(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect()
             };
             let got = values(&bytes);
             host.memory().read(host.offset(0, block), &mut bytes).map_err(|e| e.to_string())?;
-            let error = apart(&got, &values(&bytes));
+            let error = relative_error(&got, &values(&bytes));
             let close = error < 2e-2;
             if !close {
                 return Err(format!("K and V of block {block} differ by {error}; {rows} rows, {shape:?}"));
             }
         }
     }
-    Ok(format!("42 random layers, within {:.1e} of the CPU's ({})", worst.0, worst.1))
+    Ok(format!("42 random layers, within {:.1e} of the CPU ({})", worst.0, worst.1))
 }
 
-/// Tokens chosen there and here from the same logits with the same seed.
-pub fn choices(settings: &Settings) -> Result<String, String> {
+/// The GPU and the host sample the same tokens from the same logits and seed.
+pub fn sampling(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(3);
     let mut device = gpu(settings, Element::Bf16)?;
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = device.pool(kv, 16).map_err(|e| e.to_string())?;
     let (mut all, mut same) = (0, 0);
     for round in 0..60 {
-        let vocab = *[33usize, 320, 32000, 128_256].choose(&mut random).expect("some");
+        let vocab = *[33usize, 320, 32000, 128_256].choose(&mut random).expect("not empty");
         let rows = random.random_range(1..20usize);
-        let size = *[0.5f32, 8.0].choose(&mut random).expect("some");
+        let size = *[0.5f32, 8.0].choose(&mut random).expect("not empty");
         let mut logits: Vec<f32> = (0..rows * vocab).map(|_| random.random_range(-size..size)).collect();
         let broken = (round % 10 == 3).then(|| random.random_range(0..rows));
         if let Some(row) = broken {
@@ -424,14 +439,14 @@ pub fn choices(settings: &Settings) -> Result<String, String> {
         }
         let params: Vec<SamplingParams> = (0..rows)
             .map(|_| SamplingParams {
-                temperature: *[0.0, 0.3, 1.0, 1.7].choose(&mut random).expect("some"),
-                top_p: *[1.0, 0.9, 0.3].choose(&mut random).expect("some"),
-                top_k: *[0, 1, 40, 1000].choose(&mut random).expect("some"),
-                min_p: *[0.0, 0.0, 0.05].choose(&mut random).expect("some"),
+                temperature: *[0.0, 0.3, 1.0, 1.7].choose(&mut random).expect("not empty"),
+                top_p: *[1.0, 0.9, 0.3].choose(&mut random).expect("not empty"),
+                top_k: *[0, 1, 40, 1000].choose(&mut random).expect("not empty"),
+                min_p: *[0.0, 0.0, 0.05].choose(&mut random).expect("not empty"),
                 seed: Some(random.random()),
-                repetition_penalty: *[1.0, 1.2].choose(&mut random).expect("some"),
-                presence_penalty: *[0.0, 0.5].choose(&mut random).expect("some"),
-                frequency_penalty: *[0.0, 0.1].choose(&mut random).expect("some"),
+                repetition_penalty: *[1.0, 1.2].choose(&mut random).expect("not empty"),
+                presence_penalty: *[0.0, 0.5].choose(&mut random).expect("not empty"),
+                frequency_penalty: *[0.0, 0.1].choose(&mut random).expect("not empty"),
                 logit_bias: if random.random_bool(0.2) { vec![(3, 5.0), (7, -100.0)] } else { Vec::new() },
                 logprobs: if random.random_bool(0.3) { Some(random.random_range(0..21)) } else { None },
                 ..SamplingParams::default()
@@ -448,41 +463,42 @@ pub fn choices(settings: &Settings) -> Result<String, String> {
         device.end_step().map_err(|e| e.to_string())?;
         let mut buffer = device.buffer_f32(rows, vocab).map_err(|e| e.to_string())?;
         device.upload(&mut buffer, &logits).map_err(|e| e.to_string())?;
-        let mut there: Vec<Sampler> = params.iter().map(|p| Sampler::new(p, &prompt, 0)).collect();
+        let mut gpu_samplers: Vec<Sampler> = params.iter().map(|p| Sampler::new(p, &prompt, 0)).collect();
         let masks: Vec<Option<Vec<u32>>> = (0..rows)
             .map(|_| random.random_bool(0.3).then(|| (0..vocab.div_ceil(32)).map(|_| random.random()).collect()))
             .collect();
-        let asked: Vec<Choice<'_>> = there
+        let requests: Vec<Choice<'_>> = gpu_samplers
             .iter()
             .enumerate()
             .map(|(row, sampler)| Choice { allowed: masks[row].as_deref(), ..sampler.choice(row as u32, vocab) })
             .collect();
         let mut chosen = Vec::new();
-        device.choose(&mut buffer, &asked).and_then(|_| device.chosen(&mut chosen)).map_err(|e| e.to_string())?;
+        device.choose(&mut buffer, &requests).and_then(|_| device.chosen(&mut chosen)).map_err(|e| e.to_string())?;
         for ((row, params), chosen) in params.iter().enumerate().zip(chosen) {
-            let mut here = Sampler::new(params, &prompt, 0);
-            let want = here.sample_allowed(&mut logits[row * vocab..][..vocab], masks[row].as_deref());
-            let got = there[row].accept(chosen);
+            let mut host_sampler = Sampler::new(params, &prompt, 0);
+            let want = host_sampler.sample_allowed(&mut logits[row * vocab..][..vocab], masks[row].as_deref());
+            let got = gpu_samplers[row].accept(chosen);
             match (want, got) {
                 (Err(want), Err(got)) if want == got && broken == Some(row) => {}
-                (Ok((want, theirs)), Ok((got, ours))) => {
+                (Ok((want, want_logprobs)), Ok((got, got_logprobs))) => {
                     all += 1;
                     same += usize::from(want == got);
-                    let Some((theirs, ours)) = theirs.zip(ours) else { continue };
+                    let Some((want_logprobs, got_logprobs)) = want_logprobs.zip(got_logprobs) else { continue };
                     let close = |a: f32, b: f32| (a - b).abs() < 1e-3;
-                    let tops = theirs.top.iter().zip(&ours.top).all(|(a, b)| a.0 == b.0 && close(a.1, b.1));
-                    let right = theirs.top.len() == ours.top.len() && tops;
-                    if !right || (want == got && !close(theirs.chosen, ours.chosen)) {
-                        return Err(format!("logprobs {ours:?}, not {theirs:?}"));
+                    let tops =
+                        want_logprobs.top.iter().zip(&got_logprobs.top).all(|(a, b)| a.0 == b.0 && close(a.1, b.1));
+                    let right = want_logprobs.top.len() == got_logprobs.top.len() && tops;
+                    if !right || (want == got && !close(want_logprobs.chosen, got_logprobs.chosen)) {
+                        return Err(format!("logprobs {got_logprobs:?}, not {want_logprobs:?}"));
                     }
                 }
                 (want, got) => return Err(format!("{got:?}, not {want:?}, of {params:?}")),
             }
         }
     }
-    // The rest are draws at the very edge between two tokens.
+    // A random draw right at the boundary between two tokens may go either way.
     if same * 1000 < all * 995 {
-        return Err(format!("{same} of {all} choices are the CPU's"));
+        return Err(format!("{same} of {all} sampled tokens match the host's"));
     }
-    Ok(format!("{same} of {all} choices are the CPU's"))
+    Ok(format!("{same} of {all} sampled tokens match the host's"))
 }

@@ -1,5 +1,4 @@
-//! Queries to creditors and their partials back, beside the plain CPU ones; and a GPU
-//! as creditor, beside the CPU as one.
+//! Sending queries and merging partials, and a creditor's attention, on the GPU against the CPU.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,10 +18,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{Case, ROPE, apart, gpu, noise};
+use crate::kernels::{Case, ROPE, gpu, noise, relative_error};
 
-/// Some of the rows, with gaps.
-fn some_of(random: &mut ChaCha8Rng, rows: usize) -> Vec<Range<u32>> {
+/// Random ranges of rows, with gaps.
+fn random_rows(random: &mut ChaCha8Rng, rows: usize) -> Vec<Range<u32>> {
     let mut ranges = Vec::new();
     let mut at = 0;
     while at < rows {
@@ -36,16 +35,16 @@ fn some_of(random: &mut ChaCha8Rng, rows: usize) -> Vec<Range<u32>> {
     ranges
 }
 
-/// Natural logarithms, some of them far apart, some of a part without a key.
-fn lse_of(random: &mut ChaCha8Rng, len: usize) -> Vec<f32> {
+/// Random lse values of very different sizes; −∞ marks a partial without keys.
+fn random_lse(random: &mut ChaCha8Rng, len: usize) -> Vec<f32> {
     let mut one = || match random.random_range(0..4) {
         0 => f32::NEG_INFINITY,
-        _ => random.random_range(-1.0..1.0) * *[1.0, 30.0, 2000.0].choose(random).expect("some"),
+        _ => random.random_range(-1.0..1.0) * *[1.0, 30.0, 2000.0].choose(random).expect("not empty"),
     };
     (0..len).map(|_| one()).collect()
 }
 
-/// A lane without anybody at its other end.
+/// A lane whose creditor is played by the test.
 struct Lane {
     creditor: InstanceId,
     port: LanePort,
@@ -53,9 +52,9 @@ struct Lane {
     lost: bool,
 }
 
-/// Queries as they lie in the rows; partials of several creditors merged one behind the
-/// other, no part and any lse among them, and creditors that are lost. What has nothing
-/// to be merged with stays as it is; parts without a key are NaN, and not read.
+/// Queries reach the outbox unchanged. Partials of several creditors are merged in sequence, with empty partials,
+/// extreme lse values and lost creditors among them. Heads without a partial stay bit-identical, and the NaN in an
+/// empty partial is never read.
 pub fn partials(settings: &Settings) -> Result<String, String> {
     const LAYERS: usize = 3;
     let mut random = ChaCha8Rng::seed_from_u64(7);
@@ -66,11 +65,11 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
         let dtype = device.query_dtype();
         for case in 0..60 {
             let (kv_heads, group) = (random.random_range(1..9), random.random_range(1..5));
-            let head_dim = *[64, 80, 96, 128, 192, 256].choose(&mut random).expect("some");
+            let head_dim = *[64, 80, 96, 128, 192, 256].choose(&mut random).expect("not empty");
             let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 };
-            let rows = *[1, 2, 7, 32, 33, 200, 700].choose(&mut random).expect("some");
+            let rows = *[1, 2, 7, 32, 33, 200, 700].choose(&mut random).expect("not empty");
             let (width, heads) = (shape.q_width(), shape.heads);
-            let told = |what: &str| format!("{what}; {}, case {case}: {rows} rows, {shape:?}", element.suffix());
+            let describe = |what: &str| format!("{what}; {}, case {case}: {rows} rows, {shape:?}", element.suffix());
 
             let mut qkv = device.buffer(rows, shape.qkv_width()).map_err(failed)?;
             let mut o = device.buffer(rows, width).map_err(failed)?;
@@ -78,12 +77,12 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             device.upload(&mut qkv, &noise(&mut random, rows * shape.qkv_width(), 1.0)).map_err(failed)?;
             let mut fused = vec![0.0; rows * shape.qkv_width()];
             device.download(&qkv, rows, &mut fused).map_err(failed)?;
-            let mut want_lse = lse_of(&mut random, rows * heads);
-            let mut own = noise(&mut random, rows * width, 1.0);
-            for (head, _) in own.chunks_exact_mut(head_dim).zip(&want_lse).filter(|(_, l)| **l == f32::NEG_INFINITY) {
+            let mut want_lse = random_lse(&mut random, rows * heads);
+            let mut local = noise(&mut random, rows * width, 1.0);
+            for (head, _) in local.chunks_exact_mut(head_dim).zip(&want_lse).filter(|(_, l)| **l == f32::NEG_INFINITY) {
                 head.fill(f32::NAN);
             }
-            device.upload(&mut o, &own).map_err(failed)?;
+            device.upload(&mut o, &local).map_err(failed)?;
             device.upload(&mut lse, &want_lse).map_err(failed)?;
             let mut want = vec![0.0; rows * width];
             device.download(&o, rows, &mut want).map_err(failed)?;
@@ -97,7 +96,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 let port = LanePort { outbox: mailbox()?, inbox: mailbox()?, words, room: None };
                 device.open_lane(creditor, port.clone()).map_err(failed)?;
                 let lost = random.random_bool(0.1);
-                lanes.push(Lane { creditor, port, rows: some_of(&mut random, rows), lost });
+                lanes.push(Lane { creditor, port, rows: random_rows(&mut random, rows), lost });
             }
             let pool = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
             let pool = device.pool(pool, 4).map_err(failed)?;
@@ -105,9 +104,9 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
             let step =
                 StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
-            let asked: Vec<_> =
+            let lane_rows: Vec<_> =
                 lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, near: false }).collect();
-            device.begin_step(&ROPE(8), &step, &pool, &asked).map_err(failed)?;
+            device.begin_step(&ROPE(8), &step, &pool, &lane_rows).map_err(failed)?;
             let mut merged = vec![false; rows * heads];
             for layer in 0..LAYERS {
                 lanes.iter().for_each(|lane| device.send_queries(&shape, lane.creditor, layer, &qkv));
@@ -116,7 +115,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                     let waited = Instant::now();
                     while port.words.sent() as usize != layer + 1 {
                         if waited.elapsed() > Duration::from_secs(10) {
-                            return Err(told("the queries of a layer did not come"));
+                            return Err(describe("timed out waiting for a layer's queries"));
                         }
                         std::hint::spin_loop();
                     }
@@ -125,7 +124,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                     dtype.each(port.outbox.body(slot, geometry.rows_bytes(index.len())), |i, x| queries[i] = x);
                     for (row, got) in index.iter().zip(queries.chunks_exact(width)) {
                         if got != &fused[row * shape.qkv_width()..][..width] {
-                            return Err(told(&format!("the queries of row {row} are not its queries")));
+                            return Err(describe(&format!("the queries of row {row} are wrong")));
                         }
                     }
                     if *lost {
@@ -133,16 +132,16 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                         continue;
                     }
                     let mut remote = noise(&mut random, index.len() * width, 1.0);
-                    let remote_lse = lse_of(&mut random, index.len() * heads);
-                    for (i, theirs) in remote_lse.iter().enumerate() {
+                    let remote_lse = random_lse(&mut random, index.len() * heads);
+                    for (i, remote_head_lse) in remote_lse.iter().enumerate() {
                         let part = &mut remote[i * head_dim..][..head_dim];
                         let at = index[i / heads] * heads + i % heads;
-                        match *theirs == f32::NEG_INFINITY {
+                        match *remote_head_lse == f32::NEG_INFINITY {
                             true => part.fill(f32::NAN),
                             false => {
                                 merged[at] = true;
                                 let want = &mut want[at * head_dim..][..head_dim];
-                                reference::merge(want, &mut want_lse[at], part, *theirs);
+                                reference::merge(want, &mut want_lse[at], part, *remote_head_lse);
                             }
                         }
                     }
@@ -169,33 +168,32 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             lanes.iter().for_each(|lane| device.close_lane(lane.creditor));
             let close = |got: f32, want: f32| got == want || (got - want).abs() <= 1e-5 * (1.0 + want.abs());
             if let Some(i) = (0..want_lse.len()).find(|&i| !close(got_lse[i], want_lse[i])) {
-                return Err(told(&format!("lse {i} is {}, not {}", got_lse[i], want_lse[i])));
+                return Err(describe(&format!("lse {i} is {}, not {}", got_lse[i], want_lse[i])));
             }
             for (i, merged) in merged.into_iter().enumerate() {
                 let head = |all: &[f32]| -> Vec<f32> { all[i * head_dim..][..head_dim].to_vec() };
                 if !merged {
                     let bits = |all: &[f32]| -> Vec<u32> { head(all).iter().map(|x| x.to_bits()).collect() };
                     if bits(&got) != bits(&before) {
-                        return Err(told(&format!("head {i} changed, and nothing was merged with it")));
+                        return Err(describe(&format!("head {i} changed although no partial was merged into it")));
                     }
                     continue;
                 }
-                let error = apart(&head(&got), &head(&want));
+                let error = relative_error(&head(&got), &head(&want));
                 let close = error < 2e-2;
                 if !close {
-                    return Err(told(&format!("head {i} differs by {error}")));
+                    return Err(describe(&format!("head {i} differs by {error}")));
                 }
                 worst = worst.max(error);
             }
         }
     }
-    Ok(format!("120 random cases, {merges} merges, a head within {worst:.1e}"))
+    Ok(format!("120 random cases, {merges} merges, each head within {worst:.1e}"))
 }
 
-/// MicroAttention over lent rBlocks on the GPU beside the same on the CPU, for debtors of
-/// every type of queries, in mailboxes as lanes have them. rBlocks come to the pool and
-/// leave it as a creditor moves them.
-pub fn held(settings: &Settings) -> Result<String, String> {
+/// MicroAttention over lent rBlocks, for every query type, through mailboxes as a lane has them. The rBlocks enter and
+/// leave the pool by the creditor's own copy routines.
+pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(11);
     let text = |e: distkv_fabric::Error| e.to_string();
@@ -210,7 +208,7 @@ pub fn held(settings: &Settings) -> Result<String, String> {
             let (shape, rows) = (case.shape, case.rows());
             let host = Arc::new(case.host_pool(&mut random, LAYER)?);
             let pool = Arc::new(device.pool(case.kv, case.blocks as usize).map_err(failed)?);
-            // By way of a debtor's ring.
+            // Fill the pool through a debtor's ring buffer.
             let ring = distkv_fabric::Memory::new(case.kv.block_bytes() * case.blocks as usize).map_err(text)?;
             holder.reach(&ring).map_err(failed)?;
             let blocks: Vec<u32> = (0..case.blocks).collect();
@@ -221,30 +219,30 @@ pub fn held(settings: &Settings) -> Result<String, String> {
             }
             let last = case.blocks - 1;
             holder.give_back(&pool, last, &ring, 0).map_err(failed)?;
-            let (mut here, mut there) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
+            let (mut returned, mut original) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
             for layer in 0..case.kv.layers as usize {
-                ring.read(layer * here.len(), &mut here).map_err(text)?;
-                host.memory().read(host.offset(layer, last), &mut there).map_err(text)?;
-                if here != there {
-                    return Err(format!("{:?}: an rBlock came back as another", case.kv));
+                ring.read(layer * returned.len(), &mut returned).map_err(text)?;
+                host.memory().read(host.offset(layer, last), &mut original).map_err(text)?;
+                if returned != original {
+                    return Err(format!("{:?}: an rBlock changed on its way through the pool", case.kv));
                 }
             }
             holder.release(&ring);
 
             let dtype =
-                *[QueryDtype::F32, device.query_dtype(), device.query_dtype()].choose(&mut random).expect("some");
+                *[QueryDtype::F32, device.query_dtype(), device.query_dtype()].choose(&mut random).expect("not empty");
             let geometry = Geometry { heads: shape.heads, head_dim: shape.head_dim, max_rows: rows, dtype };
             let mut inbox = Mailbox::new(geometry).map_err(text)?;
             let queries = noise(&mut random, rows * shape.q_width(), 1.0);
             dtype.put(inbox.body_mut(1, geometry.rows_bytes(rows)), queries.iter().copied());
             let (q_bytes, partial_bytes) = (geometry.rows_bytes(rows), geometry.partial_bytes(rows) - HEADER);
-            // rBlocks come by their loans, which need not follow each other.
+            // A creditor lists rBlocks by loan, so they need not be in order of position.
             let mut runs = case.runs.clone();
             for seq in case.seqs.iter().filter(|_| id % 3 == 0) {
                 runs[seq.run as usize..(seq.run + seq.runs) as usize].shuffle(&mut random);
             }
             let step = HeldStep { id, seqs: &case.seqs, runs: &runs };
-            let answer = |kernel: &mut dyn HolderKernel, pool: &Arc<KvPool>| -> Result<_, String> {
+            let attend = |kernel: &mut dyn HolderKernel, pool: &Arc<KvPool>| -> Result<_, String> {
                 let mut outbox = Mailbox::new(geometry).map_err(text)?;
                 kernel.reach(inbox.memory()).map_err(failed)?;
                 kernel.reach(outbox.memory()).map_err(failed)?;
@@ -260,11 +258,11 @@ pub fn held(settings: &Settings) -> Result<String, String> {
                 kernel.release(outbox.memory());
                 Ok((o, lse))
             };
-            let (want, want_lse) = answer(&mut cpu, &host)?;
-            let (got, got_lse) = answer(&mut holder, &pool)?;
-            let error = apart(&got, &want);
-            let off = |(a, b): (&f32, &f32)| if a == b { 0.0 } else { (a - b).abs() / (1.0 + b.abs()) };
-            let lse_error = got_lse.iter().zip(&want_lse).map(off).fold(0.0, f32::max);
+            let (want, want_lse) = attend(&mut cpu, &host)?;
+            let (got, got_lse) = attend(&mut holder, &pool)?;
+            let error = relative_error(&got, &want);
+            let lse_distance = |(a, b): (&f32, &f32)| if a == b { 0.0 } else { (a - b).abs() / (1.0 + b.abs()) };
+            let lse_error = got_lse.iter().zip(&want_lse).map(lse_distance).fold(0.0, f32::max);
             let close = error < 1e-2 && lse_error < 1e-3;
             if !close {
                 return Err(format!(
@@ -275,5 +273,5 @@ pub fn held(settings: &Settings) -> Result<String, String> {
             (worst, worst_lse, count) = (worst.max(error), worst_lse.max(lse_error), count + 1);
         }
     }
-    Ok(format!("{count} random cases, o within {worst:.1e} of the CPU's, lse within {worst_lse:.1e}"))
+    Ok(format!("{count} random cases, o within {worst:.1e} of the CPU, lse within {worst_lse:.1e}"))
 }

@@ -1,4 +1,4 @@
-//! Many requests at once, for a while: nothing leaks, nothing fails.
+//! A soak test with many concurrent requests: nothing may leak or fail.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ struct Tally {
     gaps: Option<Histogram<u64>>,
 }
 
-/// 256 clients with prompts and answers of mixed lengths, some of which leave.
+/// 256 clients send requests of mixed prompt and output lengths, and cancel some of them.
 pub fn many_requests(settings: &Settings) -> Result<String, String> {
     let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
     let config = serde_json::json!({
@@ -41,15 +41,15 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
     (setup.device, setup.chunk, setup.sequences) = (settings.device, 2048, 256);
     setup.taps = false;
     let cluster = setup.start(&files);
-    let until = Instant::now() + Duration::from_secs(settings.seconds);
+    let deadline = Instant::now() + Duration::from_secs(settings.seconds);
     let tallies: Vec<Tally> = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|client| {
-                let handle = cluster.node.handle().expect("an engine");
-                scope.spawn(move || one_client(client, until, handle))
+                let handle = cluster.node.handle().expect("the node runs a model");
+                scope.spawn(move || one_client(client, deadline, handle))
             })
             .collect();
-        clients.into_iter().map(|c| c.join().expect("no panic")).collect()
+        clients.into_iter().map(|c| c.join().expect("no client panicked")).collect()
     });
     cluster.assert_all_returned();
     let (computing, idle) = cluster.node.stats().device_ns;
@@ -74,7 +74,7 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
         println!("    {:>7} {:>9}", format!("{}%", quantile * 100.0), gaps.value_at_quantile(quantile) / 1000);
     }
     Ok(format!(
-        "{} s: {} requests finished, {} left, {} tokens, {:.0} tokens/s, p99 between tokens {:.1} ms; all memory came back",
+        "{} s: {} requests finished, {} cancelled, {} tokens, {:.0} tokens/s, p99 inter-token latency {:.1} ms; nothing leaked",
         settings.seconds,
         all.finished,
         all.cancelled,
@@ -85,21 +85,21 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("bounds")
+    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the bounds are valid")
 }
 
-fn one_client(client: u64, until: Instant, handle: &distkv::engine::EngineHandle) -> Tally {
+fn one_client(client: u64, deadline: Instant, handle: &distkv::engine::EngineHandle) -> Tally {
     let mut random = ChaCha8Rng::seed_from_u64(client);
     let mut tally = Tally::default();
     let mut gaps = histogram();
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         let len = match random.random_range(0..10) {
             0 => random.random_range(2000..4000),
             1..=3 => random.random_range(200..1000),
             _ => random.random_range(1..100),
         };
-        let answer = random.random_range(1..200);
-        let leaves = random.random_bool(0.1).then(|| random.random_range(0..answer));
+        let max_tokens = random.random_range(1..200);
+        let cancel_after = random.random_bool(0.1).then(|| random.random_range(0..max_tokens));
         let sampling = match random.random_range(0..3) {
             0 => SamplingParams { temperature: 0.0, ..SamplingParams::default() },
             1 => SamplingParams { temperature: 0.8, top_p: 0.9, top_k: 40, ..SamplingParams::default() },
@@ -108,7 +108,7 @@ fn one_client(client: u64, until: Instant, handle: &distkv::engine::EngineHandle
         let request = Request {
             prompt: prompt(random.random(), len),
             sampling,
-            max_tokens: answer,
+            max_tokens: max_tokens,
             stop_tokens: Vec::new(),
             prompt_logprobs: false,
             resume: Vec::new(),
@@ -130,15 +130,15 @@ fn one_client(client: u64, until: Instant, handle: &distkv::engine::EngineHandle
                     if let Some(last) = last.replace(now) {
                         gaps.saturating_record((now - last).as_nanos() as u64);
                     }
-                    if leaves.is_some_and(|at| got > at) {
+                    if cancel_after.is_some_and(|at| got > at) {
                         tally.cancelled += 1;
                         break;
                     }
                 }
                 Some(Output::Finished { .. }) => {
                     tally.finished += 1;
-                    if got != answer {
-                        tally.failed.push(format!("{got} tokens of {answer}"));
+                    if got != max_tokens {
+                        tally.failed.push(format!("{got} tokens of {max_tokens}"));
                     }
                     break;
                 }
@@ -148,7 +148,7 @@ fn one_client(client: u64, until: Instant, handle: &distkv::engine::EngineHandle
                 }
                 Some(_) => {}
                 None => {
-                    tally.failed.push("a stream ended without a last word".into());
+                    tally.failed.push("a stream ended without a finish reason".into());
                     break;
                 }
             }

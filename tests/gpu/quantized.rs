@@ -1,4 +1,4 @@
-//! Quantised weights, which stay so on the GPU, beside plain arithmetic.
+//! GEMMs with quantized weights, which stay quantized in GPU memory, against f64 arithmetic.
 
 use distkv::device::cpu::Math;
 use distkv::device::cpu::quant::dequantize_row;
@@ -10,9 +10,9 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::products::Bench;
+use crate::gemm::GemmCheck;
 
-/// The types, each with where the f16 of a block lie.
+/// The quantized types, each with the byte offsets of the f16 scales in a block.
 pub const TYPES: [(DType, &[usize]); 24] = [
     (DType::Q8_0, &[0]),
     (DType::Q4_0, &[0]),
@@ -40,21 +40,21 @@ pub const TYPES: [(DType, &[usize]); 24] = [
     (DType::Iq3S, &[0]),
 ];
 
-/// Random blocks.
-pub fn part(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize]), rows: usize, cols: usize) -> Vec<u8> {
+/// A matrix of random blocks with plausible scales.
+pub fn random_blocks(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize]), rows: usize, cols: usize) -> Vec<u8> {
     let mut bytes: Vec<u8> =
         (0..rows * cols / dtype.block_len() * dtype.block_bytes()).map(|_| random.random()).collect();
-    // Scales of larger blocks are multiplied with others.
-    let most = if dtype.block_len() == 32 { 0.02 } else { 0.0004 };
+    // The scale of a super-block is multiplied by those of its sub-blocks.
+    let max_scale = if dtype.block_len() == 32 { 0.02 } else { 0.0004 };
     for block in bytes.chunks_exact_mut(dtype.block_bytes()) {
         for &at in halves {
-            let half = f16::from_f32(random.random_range(-most..most));
+            let half = f16::from_f32(random.random_range(-max_scale..max_scale));
             block[at..at + 2].copy_from_slice(&half.to_le_bytes());
         }
         match dtype {
-            // A power of two, about 2⁻⁸; and two numbers.
+            // The scale is a power of two, about 2⁻⁸.
             DType::Mxfp4 => block[0] = random.random_range(116..122),
-            // Four bits of the scale lie in each of the last four numbers.
+            // Each of the last four 16-bit words holds four bits of the scale.
             DType::Iq1M => block[55] = block[55] & 0x8f | 0x10,
             DType::Nvfp4 => {
                 let scales: [f32; 2] = random.random();
@@ -66,28 +66,28 @@ pub fn part(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize]), rows: u
     bytes
 }
 
-/// All types, for few rows and for many.
-pub fn packed(settings: &Settings) -> Result<String, String> {
+/// Every type, with small and large batches.
+pub fn quantized(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(31);
     let (mut count, mut worst) = (0, (0f64, 0f64));
     for element in [Element::Bf16, Element::F16] {
-        // The chain's kernels round scales and offsets to the working precision, too.
-        let few = if element == Element::Bf16 { (96, 8e-3) } else { (16, 1e-3) };
-        let mut bench = Bench::new(settings, element, Math::Exact, few)?;
+        // The decode chain also rounds scales and offsets to the activation type.
+        let small_batch = if element == Element::Bf16 { (96, 8e-3) } else { (16, 1e-3) };
+        let mut check = GemmCheck::new(settings, element, Math::Exact, small_batch)?;
         for (i, rows) in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate() {
-            // One type of each, and others beside it, as in files of Q4_K_M.
-            let count_of = random.random_range(1..4);
+            // Each type in turn, stacked with others as in Q4_K_M files.
+            let stacked = random.random_range(1..4);
             let mut types = vec![TYPES[i % TYPES.len()]];
-            types.extend((1..count_of).map(|_| *TYPES.choose(&mut random).expect("some")));
+            types.extend((1..stacked).map(|_| *TYPES.choose(&mut random).expect("not empty")));
             let cols = match types.iter().all(|(dtype, _)| dtype.block_len() == 32) {
-                true => *[32, 96, 160, 576].choose(&mut random).expect("some"),
-                false => *[256, 768].choose(&mut random).expect("some"),
+                true => *[32, 96, 160, 576].choose(&mut random).expect("not empty"),
+                false => *[256, 768].choose(&mut random).expect("not empty"),
             };
             let parts: Vec<(DType, usize, Vec<u8>)> = types
                 .into_iter()
-                .map(|of| {
-                    let outs = *[2, 32, 50, 64, 130].choose(&mut random).expect("some");
-                    (of.0, outs, part(&mut random, of, outs, cols))
+                .map(|layout| {
+                    let outs = *[2, 32, 50, 64, 130].choose(&mut random).expect("not empty");
+                    (layout.0, outs, random_blocks(&mut random, layout, outs, cols))
                 })
                 .collect();
             let raw: Vec<RawTensor<'_>> = parts
@@ -108,11 +108,11 @@ pub fn packed(settings: &Settings) -> Result<String, String> {
             });
             let w: Vec<f64> = w.collect();
             let what = parts.iter().map(|(dtype, rows, _)| format!("{rows} of {dtype}")).collect::<Vec<_>>().join(", ");
-            bench.case(&mut random, rows, &raw, &w, &what)?;
-            bench.table(&mut random, &raw[0], &w)?;
+            check.case(&mut random, rows, &raw, &w, &what)?;
+            check.table(&mut random, &raw[0], &w)?;
             count += 1;
         }
-        worst = (worst.0.max(bench.worst.0), worst.1.max(bench.worst.1));
+        worst = (worst.0.max(check.worst.0), worst.1.max(check.worst.1));
     }
-    Ok(format!("{count} random products, sums within {:.1e}, stored within {:.1e}", worst.0, worst.1))
+    Ok(format!("{count} random GEMMs, f32 output within {:.1e}, 16-bit within {:.1e}", worst.0, worst.1))
 }

@@ -1,4 +1,4 @@
-//! Products of the GPU with weights of any kind, beside plain arithmetic.
+//! GEMMs on the GPU with weights of any type, against f64 arithmetic.
 
 use distkv::device::cpu::Math;
 use distkv::device::cuda::fp8_trial::Trial;
@@ -12,10 +12,10 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{ROPE, apart, gpu_of};
+use crate::kernels::{ROPE, gpu_with_math, relative_error};
 
 /// `x · Wᵀ + bias`, in f64.
-fn product(x: &[f32], w: &[f64], cols: usize, bias: Option<&[f32]>) -> Vec<f32> {
+fn matmul(x: &[f32], w: &[f64], cols: usize, bias: Option<&[f32]>) -> Vec<f32> {
     let row = |x: &[f32]| -> Vec<f32> {
         let sum = |w: &[f64]| x.iter().zip(w).map(|(a, b)| f64::from(*a) * b).sum::<f64>();
         w.chunks_exact(cols).enumerate().map(|(i, w)| (sum(w) + f64::from(bias.map_or(0.0, |b| b[i]))) as f32).collect()
@@ -30,45 +30,43 @@ fn product(x: &[f32], w: &[f64], cols: usize, bias: Option<&[f32]>) -> Vec<f32> 
     out.concat()
 }
 
-/// A device whose products are looked at.
-pub struct Bench {
-    device: CudaDevice,
+/// The FP8 kernel paths that `device` has used. Fails if one did not pass its self-test.
+pub fn fp8_paths(device: &mut CudaDevice) -> Result<Vec<String>, String> {
+    let used = device.trials().into_iter().filter(|(_, trial)| *trial != Trial::Due);
+    used.map(|(path, trial)| match trial {
+        Trial::Held => Ok(format!("{path:?}")),
+        _ => Err(format!("the FP8 path {path:?} failed its self-test")),
+    })
+    .collect()
+}
+
+/// A device whose GEMMs are checked.
+pub struct GemmCheck {
+    pub device: CudaDevice,
     pub element: Element,
     pool: KvPool,
-    /// Rows beyond which the matrix library multiplies, and how far sums may be off before.
-    few: (usize, f64),
-    /// How much further behind that.
-    rounded: f64,
-    /// Largest distance so far, of sums and of what was rounded.
+    /// The most rows that the small-batch kernels take, and the error limit of their f32 output.
+    small_batch: (usize, f64),
+    /// Extra error allowed for larger batches, whose activations may be quantized to FP8.
+    fp8_error: f64,
+    /// The largest error so far of f32 output and of 16-bit output.
     pub worst: (f64, f64),
 }
 
-impl Bench {
-    pub fn new(settings: &Settings, element: Element, math: Math, few: (usize, f64)) -> Result<Self, String> {
+impl GemmCheck {
+    pub fn new(settings: &Settings, element: Element, math: Math, small_batch: (usize, f64)) -> Result<Self, String> {
         let dtype = if element == Element::Bf16 { KvDtype::Bf16 } else { KvDtype::F16 };
         let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype };
-        let device = gpu_of(settings, element, math)?;
-        // Activations in FP8 are a fortieth off.
-        let rounded = if math == Math::Fast { 4e-2 } else { 0.0 };
+        let device = gpu_with_math(settings, element, math)?;
+        // Quantizing activations to FP8 costs about 2.5%.
+        let fp8_error = if math == Math::Fast { 4e-2 } else { 0.0 };
         let pool = device.pool(kv, 4).map_err(|e| e.to_string())?;
-        Ok(Self { device, element, pool, few, rounded, worst: (0.0, 0.0) })
+        Ok(Self { device, element, pool, small_batch, fp8_error, worst: (0.0, 0.0) })
     }
 
-    /// The fast ways to multiply FP8 weights that were taken; an error names one that is off.
-    pub fn ways(&mut self) -> Result<Vec<String>, String> {
-        let taken = self.device.trials().into_iter().filter(|(_, trial)| *trial != Trial::Due);
-        taken
-            .map(
-                |(way, trial)| {
-                    if trial == Trial::Held { Ok(format!("{way:?}")) } else { Err(format!("{way:?} is off")) }
-                },
-            )
-            .collect()
-    }
-
-    fn buffer(&mut self, rows: usize, cols: usize, single: bool, values: Option<&[f32]>) -> Result<Buffer, String> {
-        let made = if single { self.device.buffer_f32(rows, cols) } else { self.device.buffer(rows, cols) };
-        let mut buffer = made.map_err(|e| e.to_string())?;
+    fn buffer(&mut self, rows: usize, cols: usize, is_f32: bool, values: Option<&[f32]>) -> Result<Buffer, String> {
+        let buffer = if is_f32 { self.device.buffer_f32(rows, cols) } else { self.device.buffer(rows, cols) };
+        let mut buffer = buffer.map_err(|e| e.to_string())?;
         if let Some(values) = values {
             self.device.upload(&mut buffer, values).map_err(|e| e.to_string())?;
         }
@@ -81,16 +79,16 @@ impl Bench {
         self.device.load_vector(&[raw]).map_err(|e| e.to_string())
     }
 
-    /// What is in a buffer, beside what should be.
+    /// The relative error of a buffer's rows; fails above `limit`.
     fn compare(&mut self, what: &str, buffer: &Buffer, rows: usize, want: &[f32], limit: f64) -> Result<f64, String> {
         let mut got = vec![0.0; want.len()];
         self.device.download(buffer, rows, &mut got).map_err(|e| e.to_string())?;
-        let error = apart(&got, want);
+        let error = relative_error(&got, want);
         let close = error < limit;
         if close { Ok(error) } else { Err(format!("{what}: differs by {error}")) }
     }
 
-    /// The rows of an embedding table whose weights are `w`.
+    /// Checks lookups in an embedding table whose dequantized weights are `w`.
     pub fn table(&mut self, random: &mut ChaCha8Rng, raw: &RawTensor<'_>, w: &[f64]) -> Result<(), String> {
         let table = self.device.load_matrix(&[*raw]).map_err(|e| e.to_string())?;
         let tokens: Vec<u32> = (0..5).map(|_| random.random_range(0..raw.rows as u32)).collect();
@@ -103,10 +101,10 @@ impl Bench {
         self.device.end_step().map_err(|e| e.to_string())?;
         let row = |token: &u32| &w[*token as usize * raw.cols..][..raw.cols];
         let want: Vec<f32> = tokens.iter().flat_map(row).map(|w| *w as f32).collect();
-        self.compare(&format!("embedding of {}", raw.dtype), &out, 5, &want, self.few.1).map(drop)
+        self.compare(&format!("embedding of {}", raw.dtype), &out, 5, &want, self.small_batch.1).map(drop)
     }
 
-    /// Every end of a product of `rows` rows with a matrix whose weights are `w`.
+    /// Checks every epilogue of a GEMM of `rows` rows with a matrix whose dequantized weights are `w`.
     pub fn case(
         &mut self,
         random: &mut ChaCha8Rng,
@@ -133,35 +131,34 @@ impl Bench {
         let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
         self.device.begin_step(&ROPE(8), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
 
-        // Weights are rounded where a matrix is widened for many rows; what is stored
-        // in 16 bits is rounded anyway.
-        let (most, few) = self.few;
-        let (sums, stored) = match (self.element, rows > most) {
-            (Element::Bf16, true) => (4e-3 + self.rounded, 6e-3 + self.rounded),
-            (Element::Bf16, false) => (few, 4e-3 + few),
-            (Element::F16, true) => (1e-3 + few + self.rounded, 1e-3 + few + self.rounded),
-            (Element::F16, false) => (few, 6e-4 + few),
+        // For large batches the weights are dequantized to 16 bits, which rounds them. 16-bit output is always rounded.
+        let (small_rows, small_batch) = self.small_batch;
+        let (f32_limit, half_limit) = match (self.element, rows > small_rows) {
+            (Element::Bf16, true) => (4e-3 + self.fp8_error, 6e-3 + self.fp8_error),
+            (Element::Bf16, false) => (small_batch, 4e-3 + small_batch),
+            (Element::F16, true) => (1e-3 + small_batch + self.fp8_error, 1e-3 + small_batch + self.fp8_error),
+            (Element::F16, false) => (small_batch, 6e-4 + small_batch),
         };
         let input = self.buffer(rows, cols, false, Some(&x))?;
-        let want = product(&x, w, cols, bias.as_deref());
+        let want = matmul(&x, w, cols, bias.as_deref());
         let mut out = self.buffer(rows, outs, false, None)?;
         self.device.linear(&input, rows, &matrix, vector.as_ref(), &mut out);
-        let error = self.compare(&format!("linear: {what}"), &out, rows, &want, stored)?;
+        let error = self.compare(&format!("linear: {what}"), &out, rows, &want, half_limit)?;
         self.worst.1 = self.worst.1.max(error);
-        let plain = product(&x, w, cols, None);
+        let plain = matmul(&x, w, cols, None);
         let mut logits = self.buffer(rows, outs, true, None)?;
         self.device.linear(&input, rows, &matrix, None, &mut logits);
-        self.compare(&format!("logits: {what}"), &logits, rows, &plain, sums)?;
+        self.compare(&format!("logits: {what}"), &logits, rows, &plain, f32_limit)?;
         let mut residual = self.buffer(rows, outs, true, Some(&before))?;
         self.device.linear_add(&input, rows, &matrix, vector.as_ref(), &mut residual);
         let added: Vec<f32> = want.iter().zip(&before).map(|(a, b)| a + b).collect();
-        // With a bias and many rows the product is rounded before it is added.
-        let limit = if bias.is_some() && rows > most { stored } else { sums };
+        // With a bias and a large batch, the GEMM's output is rounded before it is added.
+        let limit = if bias.is_some() && rows > small_rows { half_limit } else { f32_limit };
         let error = self.compare(&format!("linear_add: {what}"), &residual, rows, &added, limit)?;
-        if rows <= most {
+        if rows <= small_rows {
             self.worst.0 = self.worst.0.max(error);
         }
-        // Of fewer the next layer finishes the norm.
+        // With fewer rows, the next GEMM finishes the norm.
         if rows > 32 {
             let (weights, eps) = (&before[..outs], 0.1);
             let norm = Norm { weight: &self.vector(weights)?, eps };
@@ -171,7 +168,13 @@ impl Bench {
                 let root = (row.iter().map(|x| x * x).sum::<f32>() / outs as f32 + eps).sqrt();
                 row.iter().zip(weights).map(move |(x, weight)| x / root * weight)
             });
-            self.compare(&format!("linear_add_norm: {what}"), &out, rows, &normed.collect::<Vec<_>>(), 2.0 * stored)?;
+            self.compare(
+                &format!("linear_add_norm: {what}"),
+                &out,
+                rows,
+                &normed.collect::<Vec<_>>(),
+                2.0 * half_limit,
+            )?;
         }
         if outs.is_multiple_of(2) {
             let half = outs / 2;
@@ -183,7 +186,7 @@ impl Bench {
                 .chunks_exact(outs)
                 .flat_map(|row| row[..half].iter().zip(&row[half..]).map(|(g, u)| silu(*g) * u).collect::<Vec<_>>())
                 .collect();
-            self.compare(&format!("linear_swiglu: {what}"), &activated, rows, &gated, 4.0 * stored)?;
+            self.compare(&format!("linear_swiglu: {what}"), &activated, rows, &gated, 4.0 * half_limit)?;
         }
         self.device.end_step().map_err(|e| e.to_string())
     }

@@ -1,42 +1,41 @@
-//! The GPU's memory as a dmabuf: what a NIC would be given.
+//! Exporting GPU memory as a dmabuf, for an RDMA adapter.
 
 use std::os::fd::AsRawFd;
 
 use distkv::device::cuda::driver::Context;
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element, WholePages};
 use distkv::kv::rblock::{KvDtype, KvShape};
-use distkv::node::device::DeviceName;
 use rustix::fs::SeekFrom;
 
 use crate::Settings;
+use crate::kernels::ordinal;
 
-/// Bytes of memory that are allocated, exported and freed again and again.
+/// Size of the allocation that is repeatedly exported and freed.
 const PIECE: usize = 256 << 20;
 
-/// A pool's memory is exported, whole; a range that is no whole pages is refused;
-/// nothing of it stays allocated. Where the driver says that it exports nothing,
-/// that is the error.
-pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
-    let DeviceName::Cuda(ordinal) = settings.device else { return Err("this check is for a GPU".into()) };
+/// A whole KV pool can be exported, ranges that are not page-aligned are refused, and nothing leaks. If the driver has
+/// no dmabuf support, the error says so.
+pub fn export(settings: &Settings) -> Result<String, String> {
+    let ordinal = ordinal(settings)?;
     let options = CudaOptions { graphs: false, ..CudaOptions::new(ordinal, Element::Bf16, 16, 16) };
     let device = CudaDevice::new(options).map_err(|e| e.to_string())?;
-    // No whole pages of the host by itself.
+    // This pool's size is not a multiple of the host's page size.
     let shape = KvShape { layers: 3, kv_heads: 1, head_dim: 80, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = device.pool(shape, 33).map_err(|e| e.to_string())?;
-    let memory = pool.on_accelerator().ok_or("a pool on a GPU lies on no accelerator")?;
-    let range = memory.for_nic().ok_or("a GPU's memory is for no NIC")?;
+    let memory = pool.on_accelerator().ok_or("the pool is not in GPU memory")?;
+    let range = memory.for_nic().ok_or("the pool has no range for a NIC")?;
     if range.device_address() != memory.address() || range.bytes() != memory.len() {
-        return Err("a NIC would be given another range than the pool's".into());
+        return Err("the range for the NIC differs from the pool's".into());
     }
-    range.prepare().map_err(|e| format!("before a NIC gets it: {e}"))?;
+    range.prepare().map_err(|e| format!("preparing the range for a NIC: {e}"))?;
     let exported = range.export();
     if !device.properties().dma_buf {
         return match exported {
-            Ok(_) => Err("a dmabuf, though the driver says that it has none".into()),
+            Ok(_) => Err("the export succeeded although the driver reports no dmabuf support".into()),
             Err(why) if why.contains("CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED is 0") => {
                 Ok(format!("this driver exports no dmabufs, and the error says so: {why}"))
             }
-            Err(why) => Err(format!("an error that does not say what is missing: {why}")),
+            Err(why) => Err(format!("the error does not name the missing driver feature: {why}")),
         };
     }
     let dmabuf = exported?;
@@ -48,14 +47,14 @@ pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
     let whole = dmabuf.len >= memory.len() && dmabuf.len.is_multiple_of(page) && dmabuf.offset == 0;
     if !whole || size as usize != dmabuf.len {
         return Err(format!(
-            "{} bytes of pool: a file of {size}, of which {} from {}",
+            "a pool of {} bytes gave a file of {size} bytes, with a range of {} bytes at offset {}",
             memory.len(),
             dmabuf.len,
             dmabuf.offset
         ));
     }
     drop(dmabuf);
-    // The pool is as it was.
+    // The pool is still usable.
     pool.write(100, b"still here").map_err(|e| e.to_string())?;
     let mut read = [0; 10];
     memory.read(100, &mut read)?;
@@ -68,18 +67,18 @@ pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
     let memory = new()?;
     for (at, len) in [(512, page), (0, page + 512), (page / 2, page / 2), (PIECE - page, 2 * page), (0, 0)] {
         match memory.export_part(at, len) {
-            Ok(_) => return Err(format!("{len} bytes from {at} on were exported")),
+            Ok(_) => return Err(format!("{len} bytes at the invalid offset {at} were exported")),
             Err(why) if why.to_string().contains("no dmabuf of the GPU's memory: ") => {}
-            Err(why) => return Err(format!("{len} bytes from {at} on: an error that is not ours: {why}")),
+            Err(why) => return Err(format!("{len} bytes at offset {at} were not refused by our own check: {why}")),
         }
     }
-    let part = memory.export_part(2 << 20, 4 << 20).map_err(|e| format!("a part: {e}"))?;
+    let part = memory.export_part(2 << 20, 4 << 20).map_err(|e| format!("exporting a subrange: {e}"))?;
     let part = rustix::fs::seek(&part, SeekFrom::End(0)).map_err(|e| format!("lseek: {e}"))?;
     if part != 4 << 20 {
-        return Err(format!("a part of 4 MiB is a file of {part} bytes"));
+        return Err(format!("a subrange of 4 MiB gave a file of {part} bytes"));
     }
     drop(memory);
-    // A file keeps its memory; closed before or after, all of it comes back.
+    // The file keeps its memory alive. All of it is freed, whichever is dropped first.
     let before = context.free_memory().map_err(|e| e.to_string())?;
     for first in [true, false].repeat(4) {
         let memory = new()?;
@@ -88,11 +87,11 @@ pub fn memory_for_a_nic(settings: &Settings) -> Result<String, String> {
     }
     let after = context.free_memory().map_err(|e| e.to_string())?;
     if after + PIECE / 2 < before {
-        return Err(format!("{before} bytes were free, now {after}"));
+        return Err(format!("GPU memory leaked: {before} bytes were free, now {after}"));
     }
     let name = name.display();
     Ok(format!(
-        "{} bytes of pool are {name} of {size} bytes (fstat: {}); parts and refusals as they should be",
+        "a pool of {} bytes is exported as {name} of {size} bytes (fstat: {}); subranges work too",
         pool.blocks() as usize * shape.block_bytes(),
         stat.st_size
     ))

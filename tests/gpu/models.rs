@@ -1,0 +1,151 @@
+//! The models that whole-model checks run, and the number formats that they run in.
+
+use std::fmt;
+
+use distkv::device::cpu::Math;
+use distkv::device::tensor::DType;
+use distkv::kv::rblock::KvDtype;
+use distkv::model::config::Family;
+use distkv::model::load::{self, ModelFiles};
+use distkv::model::synth::{self, Scaling};
+use distkv::model::weights::{LayerParam, Param};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::golden::GoldenModel;
+use crate::{Settings, text};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Weights {
+    Plain(DType),
+    /// With `Math::Fast`, large steps also quantize their activations to FP8.
+    Fp8(Scaling, Math),
+}
+
+/// The type of the weight files and of the KV cache. The latter also selects the GPU's activation type.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Format {
+    pub weights: Weights,
+    pub kv: KvDtype,
+}
+
+impl Format {
+    pub const BF16: Self = Self::plain(DType::Bf16, KvDtype::Bf16);
+    pub const F16: Self = Self::plain(DType::F16, KvDtype::F16);
+    pub const FP8_KV: Self = Self::plain(DType::Bf16, KvDtype::Fp8);
+
+    pub const fn plain(weights: DType, kv: KvDtype) -> Self {
+        Self { weights: Weights::Plain(weights), kv }
+    }
+
+    pub const fn fp8_weights(scaling: Scaling, math: Math) -> Self {
+        Self { weights: Weights::Fp8(scaling, math), kv: KvDtype::Bf16 }
+    }
+
+    pub fn activations(self) -> KvDtype {
+        if self.kv == KvDtype::F16 { KvDtype::F16 } else { KvDtype::Bf16 }
+    }
+
+    pub fn math(self) -> Math {
+        if let Weights::Fp8(_, math) = self.weights { math } else { Math::Exact }
+    }
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.weights {
+            Weights::Plain(dtype) => write!(f, "{dtype} weights, {:?} KV", self.kv),
+            Weights::Fp8(scaling, math) => write!(f, "FP8 weights ({scaling:?} scales, {math:?} math)"),
+        }
+    }
+}
+
+/// A model with random weights, by its `config.json`.
+pub struct Model {
+    pub name: String,
+    pub config: Value,
+    pub seed: u64,
+}
+
+/// A model's files, which are deleted on drop.
+pub struct Checkpoint {
+    pub files: ModelFiles,
+    _folder: TempDir,
+}
+
+impl Model {
+    /// The golden models and [`fused`](Self::fused).
+    pub fn all() -> Vec<Self> {
+        let golden = GoldenModel::all().into_iter();
+        let golden = golden.map(|GoldenModel { name, config, seed, .. }| Self { name, config, seed });
+        golden.chain([Self::fused()]).collect()
+    }
+
+    /// The models that `--models` names, or all. Never empty.
+    pub fn selected(settings: &Settings) -> Vec<Self> {
+        let mut models = Self::all();
+        models.retain(|model| settings.models.is_empty() || settings.models.contains(&model.name));
+        models
+    }
+
+    pub fn first(settings: &Settings) -> Self {
+        Self::selected(settings).swap_remove(0)
+    }
+
+    pub fn named(name: &str) -> Self {
+        Self::all().into_iter().find(|model| model.name == name).expect("the name of a golden model")
+    }
+
+    /// The smallest model that takes the same kernels as a real one, which the golden models are too narrow for:
+    /// four GEMMs fused into one decode launch (also in FP8), tensor-core prefill attention and fused short-context
+    /// attention. The first layer is dense, the second has experts.
+    pub fn fused() -> Self {
+        let config = json!({
+            "architectures": ["Glm4MoeForCausalLM"], "model_type": "glm4_moe", "hidden_act": "silu",
+            "rms_norm_eps": 1e-6, "hidden_size": 128, "intermediate_size": 128, "moe_intermediate_size": 64,
+            "num_hidden_layers": 2, "first_k_dense_replace": 1, "n_routed_experts": 8, "num_experts_per_tok": 2,
+            "n_shared_experts": 0, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64,
+            "use_qk_norm": false, "attention_bias": false, "vocab_size": 320, "max_position_embeddings": 16384,
+            "rope_theta": 10000.0, "tie_word_embeddings": false
+        });
+        Self { name: "fused".into(), config, seed: 48 }
+    }
+
+    pub fn write(&self, format: Format) -> Result<Checkpoint, String> {
+        let folder = tempfile::tempdir().map_err(text)?;
+        match format.weights {
+            Weights::Plain(dtype) => synth::synth_to(folder.path(), &self.config, self.seed, dtype),
+            Weights::Fp8(scaling, _) => synth::synth_fp8_to(folder.path(), &self.config, self.seed, scaling),
+        }
+        .map_err(text)?;
+        Ok(Checkpoint { files: load::open(folder.path()).map_err(text)?, _folder: folder })
+    }
+
+    /// As [`write`](Self::write), [conditioned](condition) for an end-to-end check.
+    pub fn write_conditioned(&self, format: Format) -> Result<Checkpoint, String> {
+        let mut checkpoint = self.write(format)?;
+        condition(&mut checkpoint.files);
+        Ok(checkpoint)
+    }
+}
+
+/// Removes the two things that amplify rounding errors in an end-to-end run, where no layer's input can be forced.
+///
+/// Every token is routed to all experts, so that no near-tie of the router can flip. The softmax scale is set so that
+/// attention scores have a standard deviation of about 1; random weights give 4 or more, and each layer then
+/// multiplies the error of the one before. The layer-by-layer checks run the models unchanged.
+pub fn condition(files: &mut ModelFiles) {
+    let config = &mut files.config;
+    if let Some(mixture) = &mut config.mixture {
+        mixture.routing.chosen = mixture.experts;
+    }
+    // The variance of an element of Q or K; see `distkv::model::synth`.
+    let variance = match files.weights.get(Param::Layer(0, LayerParam::QNorm)) {
+        Some(_) => (1.0 + config.extras.norm_offset).powi(2),
+        None if config.family == Family::Phi3 => 1.0,
+        None => 4.0,
+    };
+    for heads in std::iter::once(&mut config.attention).chain(&mut config.extras.full_heads) {
+        heads.scale = 1.0 / (variance * (heads.head_dim as f32).sqrt());
+    }
+}

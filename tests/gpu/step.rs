@@ -1,0 +1,62 @@
+//! Steps for a `Transformer` that is driven without a scheduler.
+
+use std::ops::Range;
+
+use distkv::device::{AttnSeq, RowSlot, StepInput};
+use distkv::kv::rblock::KvRun;
+
+pub const BLOCK_TOKENS: usize = 16;
+
+/// An owned [`StepInput`].
+#[derive(Clone, Default)]
+pub struct Step {
+    pub tokens: Vec<u32>,
+    pub slots: Vec<RowSlot>,
+    pub seqs: Vec<AttnSeq>,
+    pub runs: Vec<KvRun>,
+    pub logit_rows: Vec<u32>,
+}
+
+impl Step {
+    /// A step over the given positions of some of `sequences`, whose rBlocks are interleaved in the pool. It has
+    /// logits for every row, or for the last row of each chunk.
+    pub fn new(sequences: &[Vec<u32>], chunks: &[(usize, Range<usize>)], all_logits: bool) -> Self {
+        let mut step = Self::default();
+        for (sequence, Range { start, end }) in chunks.iter().cloned() {
+            let block = |position: usize| (position / BLOCK_TOKENS * sequences.len() + sequence) as u32;
+            let (row, rows, run) = (step.tokens.len() as u32, (end - start) as u32, step.runs.len() as u32);
+            step.tokens.extend(&sequences[sequence][start..end]);
+            step.slots.extend((start..end).map(|position| RowSlot {
+                position: position as u32,
+                block: block(position),
+                offset: (position % BLOCK_TOKENS) as u32,
+            }));
+            step.runs.extend((0..end).step_by(BLOCK_TOKENS).map(|position| KvRun {
+                block: block(position),
+                position: position as u32,
+                tokens: (end - position).min(BLOCK_TOKENS) as u32,
+            }));
+            step.seqs.push(AttnSeq { row, rows, position: start as u32, run, runs: step.runs.len() as u32 - run });
+            step.logit_rows.extend(if all_logits { row } else { row + rows - 1 }..row + rows);
+        }
+        step
+    }
+
+    /// The same step, attending only to the rBlocks that `keep` accepts.
+    pub fn with_runs(&self, keep: impl Fn(&AttnSeq, &KvRun) -> bool) -> Self {
+        let mut step = Self { runs: Vec::new(), ..self.clone() };
+        for (seq, original) in step.seqs.iter_mut().zip(&self.seqs) {
+            let runs = &self.runs[original.run as usize..][..original.runs as usize];
+            seq.run = step.runs.len() as u32;
+            step.runs.extend(runs.iter().filter(|run| keep(original, run)));
+            seq.runs = step.runs.len() as u32 - seq.run;
+        }
+        step
+    }
+
+    pub fn input(&self) -> StepInput<'_> {
+        let Self { tokens, slots, seqs, runs, logit_rows } = self;
+        let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
+        StepInput { tokens, slots, seqs, runs, decoding, logit_rows }
+    }
+}
