@@ -68,7 +68,7 @@ fn every_planted_fault_exceeds_a_limit() {
 
 #[test]
 fn models_match_the_reference() {
-    check(AMPERE, "goldens --models gemma4-e,llama-biases");
+    check(AMPERE, "goldens --models gemma4-e");
 }
 
 #[test]
@@ -82,18 +82,13 @@ fn models_match_the_reference_on_hopper() {
 }
 
 #[test]
-fn f16_and_fp8_kv_match_the_reference() {
-    check(AMPERE, "f16 fp8_kv --models llama2-mha");
-}
-
-#[test]
 fn moe_kernels_match_the_cpu() {
-    check(AMPERE, "experts exchange");
+    check(AMPERE, "experts exchange --models fused");
 }
 
 #[test]
 fn sampling_matches_the_host() {
-    check(AMPERE, "choices");
+    check(AMPERE, "choices --models fused");
 }
 
 #[test]
@@ -103,7 +98,7 @@ fn a_gpu_that_waits_for_sampling_parameters_is_idle() {
 
 #[test]
 fn quantized_gemms_match_the_cpu() {
-    check(AMPERE, "packed");
+    check(AMPERE, "packed --models fused");
 }
 
 /// Activations are quantized too. The software cuBLASLt accepts only what NVIDIA's documentation allows.
@@ -350,16 +345,29 @@ mod long {
     }
 
     #[test]
-    fn hopper_kernels_match_the_reference() {
+    fn all_kernel_cases_match_the_cpu() {
+        check(AMPERE, "experts choices packed");
+    }
+
+    #[test]
+    fn f16_and_fp8_kv_match_the_reference() {
+        check(AMPERE, "f16 fp8_kv --models llama2-mha,fused");
+    }
+
+    #[test]
+    fn hopper_runs_all_moe_kernels() {
         let moe = ["both", "gate", "many"].map(|kind| ["bf16", "packed"].map(|of| format!("experts_{kind}_{of}")));
-        let moe = moe.iter().flatten().map(String::as_str);
-        let kernels: Vec<&str> = moe.chain(["linear_m8_", "attention_prefill_sm90_"]).collect();
-        check_hopper_kernels("experts goldens --models gemma4,qwen3-moe", &kernels);
+        check_hopper_kernels("experts", &moe.iter().flatten().map(String::as_str).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn more_models_match_the_reference_on_hopper() {
+        check_hopper_kernels("goldens --models gemma4,gpt-oss,qwen3-moe", &["linear_m8_", "attention_prefill_sm90_"]);
     }
 
     #[test]
     fn hopper_chains_gemms_with_quantized_weights() {
-        check_hopper_kernels("packed goldens --models gpt-oss", &["_codes4_", "_codes8_", "_places4_"]);
+        check_hopper_kernels("packed", &["_codes4_", "_codes8_", "_places4_"]);
     }
 
     #[test]

@@ -57,6 +57,13 @@ pub struct Settings {
     pub models: Vec<String>,
 }
 
+impl Settings {
+    /// With `--models`, checks run a sample of their cases, which is quick enough for the software GPU.
+    pub fn is_short(&self) -> bool {
+        !self.models.is_empty()
+    }
+}
+
 /// A check that cannot run on this machine returns this prefix and the reason.
 pub const SKIPPED: &str = "skipped: ";
 

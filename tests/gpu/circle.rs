@@ -16,7 +16,8 @@ use crate::{Settings, text};
 /// KV capacity of one engine.
 pub const POOL_TOKENS: usize = 192;
 pub const PROMPT_TOKENS: usize = 80;
-const OUTPUT_TOKENS: usize = 70;
+/// Output tokens without `--models`, and with it. The requests must overlap in time, which takes more on a real GPU.
+const OUTPUT_TOKENS: [usize; 2] = [70, 20];
 
 /// Whether queries and partials should go from GPU to GPU. The software GPU and the software RDMA adapter can be
 /// configured not to support that.
@@ -68,11 +69,11 @@ impl Drop for FullPool {
 
 /// Gives each engine a request that has to borrow. If all engines were debtors at the same moment, returns how many
 /// rBlocks each had borrowed then.
-fn round(engines: &[&Node], reference: &mut Reference) -> Result<Option<Vec<usize>>, String> {
+fn round(engines: &[&Node], output_tokens: usize, reference: &mut Reference) -> Result<Option<Vec<usize>>, String> {
     let mut running = Vec::new();
     for engine in engines {
         let _full = FullPool::new(engine)?;
-        let mut pending = Pending::submit(engine, greedy(prompt(1, PROMPT_TOKENS), OUTPUT_TOKENS))?;
+        let mut pending = Pending::submit(engine, greedy(prompt(1, PROMPT_TOKENS), output_tokens))?;
         pending.wait_until_started()?;
         running.push(pending);
     }
@@ -104,7 +105,7 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     // The first request may finish before the last one borrows; the round is then repeated.
     let mut borrowed = None;
     until("a cycle of loans", || {
-        borrowed = round(&engines, &mut reference).transpose();
+        borrowed = round(&engines, OUTPUT_TOKENS[usize::from(settings.is_short())], &mut reference).transpose();
         borrowed.is_some()
     });
     let borrowed = borrowed.expect("`until` waited for it")?;

@@ -27,7 +27,7 @@ const LARGE: [(usize, usize, usize); 9] = [
 /// Every epilogue, over many tile shapes.
 pub fn dense(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(41);
-    let shapes = [&SMALL[..], if settings.models.is_empty() { &LARGE } else { &[] }].concat();
+    let shapes = [&SMALL[..], if settings.is_short() { &[] } else { &LARGE }].concat();
     let mut worst = 0f64;
     for element in [Element::Bf16, Element::F16] {
         let mut check = GemmCheck::new(settings, element, Math::Exact, (32, 1e-5))?;

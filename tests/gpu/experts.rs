@@ -168,6 +168,9 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let case = Case { quantized: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
         cases.push((case, [Element::Bf16, Element::F16][i % 2]));
     }
+    if settings.is_short() {
+        cases.retain(|(case, _)| case.rows * case.experts * case.hidden <= 70_000);
+    }
     let count = cases.len();
     for (case, element) in cases {
         let options = CpuOptions { pin: false, math: Math::Exact, max_rows: MAX_ROWS, ..CpuOptions::default() };

@@ -15,9 +15,9 @@ use crate::step::{BLOCK_TOKENS, Step};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// In decode steps, the first row is rotated for the position before its own.
+    /// The step's first row is rotated for the position before its own.
     RopePosition,
-    /// In decode steps, sequences of four or more rBlocks do not attend to their second one.
+    /// Sequences of four or more rBlocks do not attend to their second one.
     SkippedBlock,
     /// In the first layer, the partial of one of two creditors is not merged.
     DroppedPartial,
@@ -49,7 +49,6 @@ impl Fault {
 
     pub fn plant_in_step(self, step: &mut Step) {
         match self {
-            _ if step.seqs.len() < step.slots.len() => {}
             Self::RopePosition => step.slots[0].position -= 1,
             Self::SkippedBlock => {
                 *step = step.with_runs(|seq, run| seq.runs < 4 || run.position != BLOCK_TOKENS as u32)
@@ -125,9 +124,11 @@ pub fn faults(settings: &Settings) -> Result<String, String> {
     for format in [Format::BF16, Format::FP8_KV, Format::fp8_weights(Scaling::Block, Math::Fast)] {
         let checkpoint = model.write(format)?;
         let check = LayerCheck::new(&checkpoint.files, format, SMALL_PREFILL)?;
-        println!("    {}", check.run(settings, None)?.verdict(&model.name)?);
+        println!("    {}", check.run(settings)?.verdict(&model.name)?);
+        // The shortened run must pass without a fault, or it would fail with any.
+        check.run_last_step(settings, None)?.verdict(&model.name)?;
         for fault in FAULTS {
-            let report = check.run(settings, Some(fault))?;
+            let report = check.run_last_step(settings, Some(fault))?;
             let (stage, error, limit) = report.worst();
             println!("        {:<15} {stage:?} {error:.3}, {:.1} times the limit", format!("{fault:?}"), error / limit);
             smallest_margin = smallest_margin.min(error / limit);

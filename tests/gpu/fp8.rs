@@ -70,7 +70,7 @@ impl Part {
 
 fn kernels(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(8);
-    let cases = if settings.models.is_empty() { 48 } else { 8 };
+    let cases = if settings.is_short() { 3 } else { 48 };
     let (mut count, mut worst, mut paths) = (0, (0f64, 0f64), BTreeSet::new());
     let kinds = [Math::Exact, Math::Fast].into_iter().flat_map(|math| [(Element::Bf16, math), (Element::F16, math)]);
     for (element, math) in kinds {
@@ -120,7 +120,8 @@ pub fn fp8(settings: &Settings) -> Result<String, String> {
         _ => Model::selected(settings),
     };
     for scaling in [Scaling::Tensor, Scaling::Channel, Scaling::Block] {
-        for math in [Math::Exact, Math::Fast] {
+        // Fast math takes the kernels of exact math too, in its small steps.
+        for math in [Math::Fast, Math::Exact].into_iter().take(if settings.is_short() { 1 } else { 2 }) {
             layers::check(settings, &models, Format::fp8_weights(scaling, math))?;
         }
     }

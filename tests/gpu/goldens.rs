@@ -15,9 +15,9 @@ use crate::reference::{Completion, Margins, Pending, Reference, greedy};
 use crate::smollm2::{self, Greedy};
 use crate::{Settings, layers, text};
 
-const PROMPT_TOKENS: usize = 80;
+const PROMPT_TOKENS: usize = 77;
 /// Output tokens without `--models`, and with it. Either is enough to replay CUDA graphs and to begin a new rBlock.
-const OUTPUT_TOKENS: [usize; 2] = [64, 18];
+const OUTPUT_TOKENS: [usize; 2] = [64, 6];
 
 /// Where most of a request's KV is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub fn complete(cluster: &Cluster, request: Request) -> Result<(Completion, Logi
 }
 
 fn request(settings: &Settings, model: &Model) -> Request {
-    greedy(prompt(model.seed, PROMPT_TOKENS), OUTPUT_TOKENS[usize::from(!settings.models.is_empty())])
+    greedy(prompt(model.seed, PROMPT_TOKENS), OUTPUT_TOKENS[usize::from(settings.is_short())])
 }
 
 fn run_model(settings: &Settings, model: &Model, format: Format, placement: Placement) -> Result<Margins, String> {

@@ -20,7 +20,7 @@ pub fn invariant(settings: &Settings) -> Result<String, String> {
     if gpu(settings, Element::Bf16)?.properties().capability != (9, 0) {
         return Ok(format!("{SKIPPED}--batch-invariant needs Hopper"));
     }
-    let all = settings.models.is_empty();
+    let all = !settings.is_short();
     let mismatches = |crowd: &Crowd, files: &ModelFiles, kv, batch_invariant| {
         let setup = Setup::new(FabricChoice::Shm, kv, &[]);
         let chunk = 2 * crowd.longest;

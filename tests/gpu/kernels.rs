@@ -428,7 +428,7 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = device.pool(kv, 16).map_err(|e| e.to_string())?;
     let (mut all, mut same) = (0, 0);
-    for round in 0..60 {
+    for round in 0..if settings.is_short() { 6 } else { 60 } {
         let vocab = *[33usize, 320, 32000, 128_256].choose(&mut random).expect("not empty");
         let rows = random.random_range(1..20usize);
         let size = *[0.5f32, 8.0].choose(&mut random).expect("not empty");

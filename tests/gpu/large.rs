@@ -30,7 +30,7 @@ pub fn large(settings: &Settings) -> Result<String, String> {
     let mut checkpoint = model.write(Format::BF16)?;
     let formats = [Format::BF16, Format::FP8_KV];
     for format in formats {
-        let report = LayerCheck::new(&checkpoint.files, format, PREFILL_ROWS)?.run(settings, None)?;
+        let report = LayerCheck::new(&checkpoint.files, format, PREFILL_ROWS)?.run(settings)?;
         println!("    layer by layer, {}", report.verdict(&model.name)?);
     }
     condition(&mut checkpoint.files);

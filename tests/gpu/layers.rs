@@ -21,7 +21,7 @@ use crate::cluster::prompt;
 use crate::faults::{Fault, FaultyWeights};
 use crate::kernels::{TestDevice, ordinal};
 use crate::models::{Format, Model};
-use crate::probe::{Errors, Probe, Shared, Stage, Tape};
+use crate::probe::{Errors, Probe, Shared, Stage, Tape, encode};
 use crate::reference::cpu_device;
 use crate::step::{BLOCK_TOKENS, Step};
 use crate::{Settings, text};
@@ -56,7 +56,7 @@ fn steps(prefill: usize) -> Vec<(Step, bool)> {
         (step(&[long(14..15)]), false),
         (step(&[long(15..16), (1, 18..19), (2, 12..13)]), false),
         (step(&[(1, 19..20), long(16..35)]), true),
-        (step(&[long(35..36), (2, 13..14)]), true),
+        (step(&[long(35..36), (1, 20..21), (2, 13..14)]), true),
     ]
 }
 
@@ -157,68 +157,90 @@ pub struct LayerCheck<'a> {
     format: Format,
     prefill: usize,
     tape: Tape,
+    /// Index of the last step's first entry on the tape.
+    last_step_start: usize,
+    /// The reference's KV cache after all steps.
+    pool: Arc<KvPool>,
 }
 
 impl<'a> LayerCheck<'a> {
     /// Runs the reference. `prefill` is the number of rows of the first and largest step.
     pub fn new(files: &'a ModelFiles, format: Format, prefill: usize) -> Result<Self, String> {
-        let mut check = Self { files, format, prefill, tape: Tape::new() };
         let config = &files.config;
+        let blocks = SEQUENCES * (prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
+        let pool = Arc::new(KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks as u32).map_err(text)?);
         let mut probe = Probe::new(cpu_device(config, prefill)?, format, None);
         let model = Transformer::load(&mut probe, config, &*files.weights, prefill, prefill, |_| {}).map_err(text)?;
-        let pool = KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), check.blocks() as u32).map_err(text)?;
-        check.run_steps(&mut probe, model, &Arc::new(pool), &mut [], None)?;
-        check.tape = probe.finish().0;
-        Ok(check)
+        run_steps(&mut probe, model, steps(prefill), &pool, &mut [], None)?;
+        Ok(Self { files, format, prefill, last_step_start: probe.step_start, tape: probe.finish().0, pool })
     }
 
-    /// Runs the GPU, with a planted fault if one is given.
-    pub fn run(&self, settings: &Settings, fault: Option<Fault>) -> Result<Report, String> {
+    pub fn run(&self, settings: &Settings) -> Result<Report, String> {
+        self.run_on_gpu(settings, false, None)
+    }
+
+    /// Runs only the last step, a decode step with creditors, on the reference's KV cache. That is enough to show a
+    /// fault, and much faster on the software GPU.
+    pub fn run_last_step(&self, settings: &Settings, fault: Option<Fault>) -> Result<Report, String> {
+        self.run_on_gpu(settings, true, fault)
+    }
+
+    fn run_on_gpu(&self, settings: &Settings, last_step_only: bool, fault: Option<Fault>) -> Result<Report, String> {
         let (format, rows) = (self.format, self.prefill);
         let options = CudaOptions::new(ordinal(settings)?, Element::of_kv(format.kv).map_err(text)?, rows, rows);
         let device = CudaDevice::new(CudaOptions { graphs: false, math: format.math(), ..options }).map_err(text)?;
-        let mut probe = Probe::new(device, format, Some(&self.tape));
+        let tape = &self.tape[if last_step_only { self.last_step_start } else { 0 }..];
+        let mut probe = Probe::new(device, format, Some(tape));
         let mut config = self.files.config.clone();
         fault.inspect(|fault| fault.plant_in_config(&mut config));
         let weights = FaultyWeights::new(&*self.files.weights, fault);
         let model = Transformer::load(&mut probe, &config, &weights, rows, rows, |_| {}).map_err(text)?;
         let device = probe.device();
         device.loaded().map_err(text)?;
-        let pool = Arc::new(device.pool(config.kv_shape(BLOCK_TOKENS, format.kv), self.blocks()).map_err(text)?);
+        let pool = device.pool(config.kv_shape(BLOCK_TOKENS, format.kv), self.pool.blocks() as usize);
+        let (pool, mut steps) = (Arc::new(pool.map_err(text)?), steps(rows));
+        if last_step_only {
+            steps.drain(..steps.len() - 1);
+            self.copy_kv_to(&pool)?;
+        }
         let creditors = (0..CREDITORS).map(|index| Creditor::new(device, index, &config, rows));
         let mut creditors = creditors.collect::<Result<Vec<_>, _>>()?;
-        self.run_steps(&mut probe, model, &pool, &mut creditors, fault)?;
+        run_steps(&mut probe, model, steps, &pool, &mut creditors, fault)?;
         // A kernel that fails its self-test is replaced by a slower one, which would hide it from this check.
         crate::gemm::fp8_paths(probe.device())?;
         Ok(Report { format, errors: probe.finish().1 })
     }
 
-    fn blocks(&self) -> usize {
-        SEQUENCES * (self.prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS)
+    fn copy_kv_to(&self, pool: &KvPool) -> Result<(), String> {
+        let mut values = vec![0f32; self.pool.shape().block_bytes() * self.pool.blocks() as usize / size_of::<f32>()];
+        self.pool.memory().read(0, bytemuck::cast_slice_mut(&mut values)).map_err(text)?;
+        let dtype = pool.shape().dtype;
+        let bytes = values.iter().flat_map(|&value| encode(dtype, value).into_iter().take(dtype.size()));
+        pool.write(0, &bytes.collect::<Vec<u8>>()).map_err(text)
     }
+}
 
-    fn run_steps<D: TestDevice>(
-        &self,
-        probe: &mut Probe<D>,
-        mut model: Transformer<Probe<D>>,
-        pool: &Arc<KvPool>,
-        creditors: &mut [Creditor],
-        fault: Option<Fault>,
-    ) -> Result<(), String> {
-        let config = &model.config().clone();
-        for (step_id, (mut step, borrows)) in (1..).zip(steps(self.prefill)) {
-            fault.inspect(|fault| fault.plant_in_step(&mut step));
-            let borrows = borrows && !creditors.is_empty();
-            let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
-            let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);
-            let creditors = creditors.map(|(index, creditor)| (creditor, held_by(Some(index)))).collect();
-            let mut exchange = Exchange { config, pool, step_id, rows: 0..step.slots.len() as u32, creditors, fault };
-            model.forward(probe, pool, &held_by(None).input(), &mut exchange).map_err(text)?;
-            let rows = step.logit_rows.len();
-            model.logits(probe, rows, &mut vec![0.0; rows * config.vocab]).map_err(text)?;
-        }
-        Ok(())
+fn run_steps<D: TestDevice>(
+    probe: &mut Probe<D>,
+    mut model: Transformer<Probe<D>>,
+    steps: Vec<(Step, bool)>,
+    pool: &Arc<KvPool>,
+    creditors: &mut [Creditor],
+    fault: Option<Fault>,
+) -> Result<(), String> {
+    let config = &model.config().clone();
+    for (step_id, (mut step, borrows)) in (1..).zip(steps) {
+        fault.inspect(|fault| fault.plant_in_step(&mut step));
+        let borrows = borrows && !creditors.is_empty();
+        let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
+        let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);
+        let creditors = creditors.map(|(index, creditor)| (creditor, held_by(Some(index)))).collect();
+        let mut exchange = Exchange { config, pool, step_id, rows: 0..step.slots.len() as u32, creditors, fault };
+        model.forward(probe, pool, &held_by(None).input(), &mut exchange).map_err(text)?;
+        let rows = step.logit_rows.len();
+        model.logits(probe, rows, &mut vec![0.0; rows * config.vocab]).map_err(text)?;
     }
+    Ok(())
 }
 
 /// The errors of one or more runs in one format.
@@ -260,7 +282,7 @@ pub fn check(settings: &Settings, models: &[Model], format: Format) -> Result<()
     let mut failures = Vec::new();
     for model in models {
         let checkpoint = model.write(format)?;
-        let report = LayerCheck::new(&checkpoint.files, format, SMALL_PREFILL)?.run(settings, None)?;
+        let report = LayerCheck::new(&checkpoint.files, format, SMALL_PREFILL)?.run(settings)?;
         failures.extend(report.verdict(&model.name).err());
         for (stage, error) in report.errors {
             let worst = all.errors.entry(stage).or_default();

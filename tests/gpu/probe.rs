@@ -92,6 +92,8 @@ pub struct Probe<D: Device> {
     /// The next entry of the tape to compare with; `None` while recording.
     cursor: Option<usize>,
     errors: Errors,
+    /// The length of the tape when the current step began, while recording.
+    pub step_start: usize,
     slots: Vec<RowSlot>,
     /// Rows of the step, or its logit rows once they are gathered.
     rows: usize,
@@ -104,13 +106,14 @@ pub struct Probe<D: Device> {
 
 impl<D: TestDevice> Probe<D> {
     /// Compares with `reference`, or records a tape if there is none.
-    pub fn new(device: D, format: Format, reference: Option<&Tape>) -> Self {
+    pub fn new(device: D, format: Format, reference: Option<&[Arc<Expected>]>) -> Self {
         Self {
             device,
             format,
-            tape: reference.cloned().unwrap_or_default(),
+            tape: reference.unwrap_or_default().to_vec(),
             cursor: reference.map(|_| 0),
             errors: Errors::new(),
+            step_start: 0,
             slots: Vec::new(),
             rows: 0,
             residual: None,
@@ -155,7 +158,7 @@ impl<D: TestDevice> Probe<D> {
             return;
         }
         assert_eq!(got.len(), want.exact.len(), "{stage:?} has the same shape in both runs");
-        let before = (stage == Stage::Residual).then_some(&self.residual_before[..]).unwrap_or_default();
+        let before: &[f32] = if stage == Stage::Residual { &self.residual_before } else { &[] };
         let quantizes = self.format.math() == Math::Fast;
         let is_fp8_gemm = quantizes
             && self.slots.len() > FP8_ACTIVATIONS_ABOVE
@@ -229,7 +232,7 @@ impl<D: TestDevice> Probe<D> {
 }
 
 /// The little-endian bytes of `value` in `dtype`, padded to four.
-fn encode(dtype: KvDtype, value: f32) -> [u8; 4] {
+pub fn encode(dtype: KvDtype, value: f32) -> [u8; 4] {
     let bits = match dtype {
         KvDtype::F32 => value.to_bits(),
         KvDtype::Bf16 => bf16::from_f32(value).to_bits().into(),
@@ -318,6 +321,7 @@ impl<D: TestDevice> Device for Probe<D> {
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
         (self.rows, self.slots, self.residual) = (step.slots.len(), step.slots.to_vec(), None);
         self.residual_before.clear();
+        self.step_start = self.tape.len();
         self.device.begin_step(rope, step, pool, lanes)
     }
 

@@ -70,11 +70,14 @@ pub fn random_blocks(random: &mut ChaCha8Rng, (dtype, halves): (DType, &[usize])
 pub fn quantized(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(31);
     let (mut count, mut worst) = (0, (0f64, 0f64));
+    let stride = if settings.is_short() { 4 } else { 1 };
     for element in [Element::Bf16, Element::F16] {
         // The decode chain also rounds scales and offsets to the activation type.
         let small_batch = if element == Element::Bf16 { (96, 8e-3) } else { (16, 1e-3) };
         let mut check = GemmCheck::new(settings, element, Math::Exact, small_batch)?;
-        for (i, rows) in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate() {
+        for (i, rows) in
+            [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate().step_by(stride)
+        {
             // Each type in turn, stacked with others as in Q4_K_M files.
             let stacked = random.random_range(1..4);
             let mut types = vec![TYPES[i % TYPES.len()]];

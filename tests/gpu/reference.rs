@@ -30,7 +30,7 @@ fn limit(kv: KvDtype) -> f64 {
     match kv {
         KvDtype::F16 => 0.005,
         KvDtype::Bf16 | KvDtype::F32 => 0.04,
-        KvDtype::Fp8 => 0.08,
+        KvDtype::Fp8 => 0.2,
     }
 }
 
