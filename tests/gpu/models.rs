@@ -145,7 +145,9 @@ pub fn condition(files: &mut ModelFiles) {
         None if config.family == Family::Phi3 => 1.0,
         None => 4.0,
     };
+    // A lane carries one scale for all layers, so the widest heads determine it.
+    let head_dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for heads in std::iter::once(&mut config.attention).chain(&mut config.extras.full_heads) {
-        heads.scale = 1.0 / (variance * (heads.head_dim as f32).sqrt());
+        heads.scale = 1.0 / (variance * (head_dim as f32).sqrt());
     }
 }
