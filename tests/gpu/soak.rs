@@ -108,7 +108,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv::engine::EngineHan
         let request = Request {
             prompt: prompt(random.random(), len),
             sampling,
-            max_tokens: max_tokens,
+            max_tokens,
             stop_tokens: Vec::new(),
             prompt_logprobs: false,
             resume: Vec::new(),
