@@ -83,7 +83,7 @@ fn models_match_the_reference_on_hopper() {
 
 #[test]
 fn moe_kernels_match_the_cpu() {
-    check(AMPERE, "experts exchange --models fused");
+    check(AMPERE, "experts --models fused");
 }
 
 #[test]
@@ -346,7 +346,7 @@ mod long {
 
     #[test]
     fn all_kernel_cases_match_the_cpu() {
-        check(AMPERE, "experts choices packed");
+        check(AMPERE, "experts exchange choices packed");
     }
 
     #[test]

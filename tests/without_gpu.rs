@@ -68,7 +68,8 @@ fn model_of(folder: &Path, libraries: &Path, hidden: usize, vocab: usize) -> Str
     assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
     let config = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu", "rms_norm_eps": 1e-5,
-        "hidden_size": hidden, "intermediate_size": 2 * hidden, "num_hidden_layers": 3, "num_attention_heads": hidden / 64,
+        "hidden_size": hidden, "intermediate_size": 2 * hidden, "num_hidden_layers": 3,
+        "num_attention_heads": hidden / 64,
         "num_key_value_heads": 1, "head_dim": 64, "vocab_size": vocab, "max_position_embeddings": 2048,
         "rope_theta": 10000.0, "tie_word_embeddings": false, "attention_bias": false, "mlp_bias": false
     });

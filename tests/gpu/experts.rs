@@ -185,7 +185,8 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         if !close {
             let Case { rows, hidden, ffn, experts, biased, gating, routing, quantized, .. } = case;
             return Err(format!(
-                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, quantized {quantized:?}, {element:?}, {gating:?}, {routing:?}"
+                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, \
+                 quantized {quantized:?}, {element:?}, {gating:?}, {routing:?}"
             ));
         }
         worst = worst.max(error);

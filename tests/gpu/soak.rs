@@ -74,7 +74,8 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
         println!("    {:>7} {:>9}", format!("{}%", quantile * 100.0), gaps.value_at_quantile(quantile) / 1000);
     }
     Ok(format!(
-        "{} s: {} requests finished, {} cancelled, {} tokens, {:.0} tokens/s, p99 inter-token latency {:.1} ms; nothing leaked",
+        "{} s: {} requests finished, {} cancelled, {} tokens, {:.0} tokens/s, \
+         p99 inter-token latency {:.1} ms; nothing leaked",
         settings.seconds,
         all.finished,
         all.cancelled,
