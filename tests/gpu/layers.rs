@@ -27,7 +27,7 @@ use crate::step::{BLOCK_TOKENS, Step};
 use crate::{Settings, text};
 
 /// The largest relative error that a row of a stage may have. Over all models in bf16, the largest measured error is
-/// 0.010; f16 has three more bits. FP8 activations give 0.06. `faults.rs` shows what these limits catch.
+/// 0.010; f16 has three more bits. FP8 activations give 0.084. `faults.rs` shows what these limits catch.
 fn limit(stage: Stage, format: Format) -> f64 {
     match (stage, format.activations()) {
         (Stage::ForcedRouter, _) => 1e-5,

@@ -25,13 +25,14 @@ use crate::step::{BLOCK_TOKENS, Step};
 use crate::text;
 
 /// The largest error that any position may have: the RMS error of its logits or logprobs, relative to the RMS of the
-/// reference's logits. Unrelated logits score 1.4. The limits are about twice the measured errors. That of FP8 is
-/// wide because a small difference in a key or value can round it to the next FP8 number, up to 12% away; the
-/// layer-by-layer check holds FP8 to the limits of bf16.
+/// reference's logits. Unrelated logits score 1.4. The limits are twice the errors measured on the
+/// software GPU: 0.038 in bf16, an eighth of that for f16's three more bits, and 0.10 with FP8 KV. There, a small
+/// difference in a key or value can round it to the next FP8 number, up to 12% away; the layer-by-layer check holds
+/// FP8 KV to the limits of bf16.
 fn limit(kv: KvDtype) -> f64 {
     match kv {
-        KvDtype::F16 => 0.005,
-        KvDtype::Bf16 | KvDtype::F32 => 0.04,
+        KvDtype::F16 => 0.01,
+        KvDtype::Bf16 | KvDtype::F32 => 0.08,
         KvDtype::Fp8 => 0.2,
     }
 }
