@@ -68,7 +68,7 @@ pub fn export(settings: &Settings) -> Result<String, String> {
     for (at, len) in [(512, page), (0, page + 512), (page / 2, page / 2), (PIECE - page, 2 * page), (0, 0)] {
         match memory.export_part(at, len) {
             Ok(_) => return Err(format!("{len} bytes at the invalid offset {at} were exported")),
-            Err(why) if why.to_string().contains("no dmabuf of the GPU's memory: ") => {}
+            Err(why) if why.to_string().contains("cannot export GPU memory as a dmabuf: ") => {}
             Err(why) => return Err(format!("{len} bytes at offset {at} were not refused by our own check: {why}")),
         }
     }
