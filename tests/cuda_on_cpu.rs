@@ -78,10 +78,13 @@ fn compile(name: &str, folder: &Path, options: &[&str]) -> PathBuf {
     program
 }
 
-/// Runs `cases` seeds of the test program `name`. `DISTKV_CASES` overrides the count.
-fn compile_and_run(name: &str, folder: &Path, options: &[&str], cases: &str) {
+/// Runs `cases` seeds of the test program `name` under nextest's `long` profile, and otherwise half as many.
+/// `DISTKV_CASES` overrides the count.
+fn compile_and_run(name: &str, folder: &Path, options: &[&str], cases: u32) {
     let program = compile(name, folder, options);
-    let cases = std::env::var("DISTKV_CASES").unwrap_or_else(|_| cases.into());
+    let long = std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long");
+    let cases = if long { cases } else { cases.div_ceil(2) };
+    let cases = std::env::var("DISTKV_CASES").unwrap_or_else(|_| cases.to_string());
     let ran = Command::new(&program).arg(cases).output().unwrap();
     let stdout = String::from_utf8_lossy(&ran.stdout);
     print!("{stdout}");
@@ -107,7 +110,7 @@ fn short_decode_attention_matches_reference() {
         .concat();
     write(folder.path(), "structs.inc", format!("namespace distkv {{\n{structs}}}\n"));
     write(folder.path(), "kernel.inc", host_decode_short(&read("cuda/attention/decode_short.cu")));
-    compile_and_run("decode_short", folder.path(), &["-fsanitize=address,undefined"], "3");
+    compile_and_run("decode_short", folder.path(), &["-fsanitize=address,undefined"], 3);
 }
 
 /// Copies the kernel sources `files` unchanged, and replaces each header in `stubs` with an include of `emulator`.
@@ -159,7 +162,7 @@ fn gemm_chain_matches_reference_under_any_schedule() {
         "cuda_runtime.h",
     ];
     copy(folder.path(), &files, &stubs, "warp.h");
-    compile_and_run("chain", folder.path(), &emulator_options(&[]), "24");
+    compile_and_run("chain", folder.path(), &emulator_options(&[]), 24);
 }
 
 #[test]
@@ -179,7 +182,7 @@ fn hopper_gemm_is_invariant_to_tiling() {
     let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
     write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define GEMM(", &memory));
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    compile_and_run("gemm_sm90", folder.path(), &emulator_options(&whole), "24");
+    compile_and_run("gemm_sm90", folder.path(), &emulator_options(&whole), 24);
 }
 
 #[test]
@@ -219,7 +222,7 @@ fn moe_grouped_gemm_matches_reference() {
         write(folder.path(), name, kernel);
     }
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    compile_and_run("moe_gemm", folder.path(), &emulator_options(&whole), "20");
+    compile_and_run("moe_gemm", folder.path(), &emulator_options(&whole), 20);
 }
 
 #[test]
@@ -259,12 +262,7 @@ fn moe_gemv_matches_reference() {
             .replace("__shared__ DownList downs;", "DownList &downs = gpu::own<DownList>([] {});");
         write(folder.path(), name, &kernel[..kernel.find(ENTRY_POINTS).expect("the kernel has entry points")]);
     }
-    compile_and_run(
-        "moe_gemv",
-        folder.path(),
-        &emulator_options(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]),
-        "32",
-    );
+    compile_and_run("moe_gemv", folder.path(), &emulator_options(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), 32);
 }
 
 /// A kernel's source up to `until`, with the shared-memory declarations in `memory` replaced.
@@ -300,7 +298,7 @@ fn decode_attention_matches_reference() {
         write(folder.path(), name, text);
     }
     for architecture in ["-D__CUDA_ARCH__=900", "-D__CUDA_ARCH__=800"] {
-        compile_and_run("decode", folder.path(), &emulator_options(&[architecture]), "12");
+        compile_and_run("decode", folder.path(), &emulator_options(&[architecture]), 12);
     }
 }
 
@@ -356,8 +354,8 @@ fn prefill_attention_matches_reference() {
     {
         write(folder.path(), name, text);
     }
-    compile_and_run("prefill", folder.path(), &emulator_options(&["-DHOPPER", "-D__CUDA_ARCH_FEAT_SM90_ALL"]), "20");
-    compile_and_run("prefill", folder.path(), &emulator_options(&[]), "12");
+    compile_and_run("prefill", folder.path(), &emulator_options(&["-DHOPPER", "-D__CUDA_ARCH_FEAT_SM90_ALL"]), 20);
+    compile_and_run("prefill", folder.path(), &emulator_options(&[]), 12);
 }
 
 #[test]
@@ -372,5 +370,5 @@ fn exchange_kernels_pack_queries_and_merge_partials() {
     for name in ["exchange/merge.cu", "exchange/send_queries.cu"] {
         write(folder.path(), name, body(&format!("cuda/{name}"), "DISTKV_KERNELS(", &[]));
     }
-    compile_and_run("merge", folder.path(), &emulator_options(&[]), "200");
+    compile_and_run("merge", folder.path(), &emulator_options(&[]), 200);
 }

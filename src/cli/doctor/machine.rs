@@ -225,7 +225,8 @@ mod tests {
         let advice = pages.advice.unwrap();
         assert!(advice.contains("echo advise > ") && !advice.contains("echo madvise"), "{advice}");
         assert!(pages.reserved.is_none() && !advice.contains("nr_hugepages"), "{advice}");
-        assert!(pages.got.contains("2 MiB"), "expected 2 MiB pages or the reason for their absence: {}", pages.got);
+        let explained = pages.got.starts_with("pages of 4 KiB (") && pages.got.contains("huge pages");
+        assert!(pages.got.contains("2 MiB") || explained, "no 2 MiB pages, and no reason for it: {}", pages.got);
         let folder = sysfs.path().join("kernel/mm/hugepages/hugepages-2048kB");
         fs::create_dir_all(&folder).unwrap();
         for (reserved, free, advised) in [(0, 0, true), (64, 62, false)] {

@@ -197,7 +197,7 @@ fn message_for_a_dead_process_does_not_reach_its_successor() {
     // Node 0 has not noticed the restart and requests a loan from the old process.
     world.input(0, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
     world.run_for(ms(150));
-    assert!(dropped(&world, 0, "another instance"), "{:?}", world.nodes[0].notes);
+    assert!(dropped(&world, 0, "a different instance"), "{:?}", world.nodes[0].notes);
     assert_eq!(world.nodes[2].control.rmanager().lent(), 0);
     world.run_for(ms(2000));
     assert_eq!(world.nodes[0].refused, [1]);
