@@ -257,7 +257,9 @@ fn smollm2_fast_math_matches_float32_except_at_near_ties() {
     let files = distkv::model::load::open(&crate::common::smollm2::path()).unwrap();
     for nodes in [&[512][..], &[64, 64, 64, 64]] {
         let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
-        (setup.threads, setup.math) = (2, Math::Fast);
+        // Planned moves happen at a step that depends on timing, which would change the rounding from run to run.
+        // `dist::moves` tests them in exact arithmetic.
+        (setup.threads, setup.math, setup.move_blocks) = (2, Math::Fast, 0);
         let cluster = setup.start(&files);
         let (mut same, mut all) = (0, 0);
         for greedy in crate::common::smollm2::golden().greedy {

@@ -112,7 +112,7 @@ struct Remote {
     _guard: PlacedGuard,
 }
 
-/// Guard that counts a request in `Peers::placed` until dropped.
+/// Counts a forwarded request as load on its runner until dropped; routing needs that before gossip reports it.
 struct PlacedGuard(Arc<Shared>, InstanceId);
 
 impl Drop for PlacedGuard {
