@@ -35,7 +35,7 @@ impl DequantizedKv {
         gpu.capability == (9, 0) && kv == KvDtype::Fp8
     }
 
-    /// `map(address, blocks)` builds the tensor map of the scratch buffer, whose elements have two bytes.
+    /// The argument `map(address, blocks)` builds the TMA descriptor of the buffer for the dequantized 16-bit KV.
     pub fn new(
         context: &Arc<Context>,
         kernels: &Kernels,

@@ -58,7 +58,7 @@ impl Linears {
         let read = |linears: &mut Self| -> Result<Vec<f32>> {
             linears.flush(stream)?;
             let bytes = count * if out.is_f32() { 4 } else { 2 };
-            // Allocating pinned memory may wait for all streams.
+            // Allocating pinned memory may wait for all streams, so do it while none is blocked on a peer.
             let mut staging = stream.context().deferred_free().exclusive(|| Pinned::new(stream.context(), bytes))?;
             out.memory().download(stream, 0, &mut staging, 0..bytes)?;
             stream.synchronize()?;
