@@ -1,18 +1,21 @@
-//! Where each token's keys and values are: rBlocks, the lock-free rBlock
-//! table, the pool of physical blocks, block tables, and prefix reuse.
+//! Where each token's keys and values are stored: rBlocks and their content names, the lock-free rBlock table, pools
+//! with their prefix caches, and block tables.
 
 pub mod block_table;
+pub mod cache;
+pub mod copy;
 pub mod entry;
 pub mod exchange;
 pub mod heads;
 pub mod leases;
-pub mod moves;
+pub mod migration;
+pub mod name;
 pub mod pool;
-pub mod prefix;
 pub mod rblock;
 pub mod step;
 pub mod sync;
 pub mod table;
+pub mod tiers;
 
 #[cfg(test)]
 mod tests;

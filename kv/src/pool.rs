@@ -1,31 +1,31 @@
-//! The pool: an instance's KV memory, cut into physical rBlocks.
+//! The pool: one tier of an instance's KV memory, divided into physical rBlocks.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use distkv_fabric::GpuRange;
 use distkv_fabric::Memory;
 
+use super::cache::PrefixCache;
+use super::copy::{BlockCopier, MemoryCopier};
 use super::rblock::{BlockIndex, KvShape};
 use super::table::RBlockTable;
 
-/// KV memory of an accelerator, which the host reaches by copies only. A copy
-/// comes after everything that the device was given before it, and is done when
-/// it returns; an error says why the device refused.
+/// KV memory of an accelerator, which the host can only access by copying. These copies are ordered after all work
+/// enqueued on the device so far, and have finished when the call returns.
 pub trait DeviceMemory: Send + Sync {
-    /// Where it begins, in the device's address space.
+    /// Base address on the device.
     fn address(&self) -> u64;
-    /// Bytes.
+    /// Size in bytes.
     fn len(&self) -> usize;
-    /// No bytes at all.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// As what a NIC may be given, which then reaches it without the host; `None`
-    /// where no NIC could.
+    /// The memory as a range that a NIC can register for GPUDirect RDMA, if that is possible.
     fn for_nic(&self) -> Option<Arc<dyn GpuRange>> {
         None
     }
-    /// What was computed into it so far is there, for adapters that read it.
+    /// Waits until all enqueued writes are visible to NICs.
     fn settle(&self) -> Result<(), String> {
         Ok(())
     }
@@ -39,21 +39,25 @@ pub trait DeviceMemory: Send + Sync {
             to.write(*at, &bytes).map_err(|error| error.to_string())
         })
     }
-    /// Copies parts of `len` bytes each, given by their offsets here, to addresses that this
-    /// device reaches in the memory of others.
+    /// Copies parts of `len` bytes each from their offsets here to peer-mapped device addresses.
     fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> Result<(), String> {
         let _ = len;
-        Err(format!("{} copies to the memory of other devices, of which it reaches none", parts.len()))
+        Err(format!("cannot copy {} parts: this device has no peer access", parts.len()))
     }
-    /// The other way.
+    /// The reverse of [`copy_out`](Self::copy_out).
     fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> Result<(), String> {
         let _ = len;
-        Err(format!("{} copies from the memory of other devices, of which it reaches none", parts.len()))
+        Err(format!("cannot copy {} parts: this device has no peer access", parts.len()))
     }
-    /// Memory of the host that will be copied to often, as long as this lives.
+    /// Pins host memory that will often be a copy's destination, until this memory is dropped.
     fn reach(&self, memory: &Arc<Memory>) -> Result<(), String> {
         let _ = memory;
         Ok(())
+    }
+    /// See [`KvPool::copier`]. The memory holds `blocks` rBlocks of `shape`.
+    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> Result<Box<dyn BlockCopier>, String> {
+        let _ = (shape, blocks);
+        Err("this device cannot copy rBlocks in the background".into())
     }
     /// Copies to `offset` from the host.
     fn write(&self, offset: usize, from: &[u8]) -> Result<(), String>;
@@ -64,13 +68,14 @@ enum Store {
     Device(Arc<dyn DeviceMemory>),
 }
 
-/// KV memory of one instance (one tier): the bytes, their shape and the table
-/// that says who holds which block.
+/// A pool's bytes, their shape, the state of each block, and the prefix cache over them.
 pub struct KvPool {
     shape: KvShape,
     blocks: u32,
     store: Store,
-    table: RBlockTable,
+    table: Arc<RBlockTable>,
+    cache: Mutex<PrefixCache>,
+    lent: AtomicU32,
 }
 
 impl KvPool {
@@ -79,33 +84,65 @@ impl KvPool {
         Ok(Self::within(shape, blocks, Memory::new(shape.block_bytes() * blocks as usize)?))
     }
 
-    /// `blocks` rBlocks of `shape` in memory that is there already, all free.
+    /// `blocks` rBlocks of `shape` in existing memory, all free.
     ///
     /// # Panics
     ///
-    /// Where they have no room in it.
+    /// If the memory is too small.
     pub fn within(shape: KvShape, blocks: u32, memory: Arc<Memory>) -> Self {
         assert!(shape.block_bytes() * blocks as usize <= memory.len(), "a pool larger than its memory");
-        Self { shape, blocks, store: Store::Host(memory), table: RBlockTable::new(blocks) }
+        Self::with_store(shape, blocks, Store::Host(memory))
     }
 
     /// As many rBlocks of `shape` as `memory` holds, all free.
     pub fn on_device(shape: KvShape, memory: Arc<dyn DeviceMemory>) -> Self {
         let blocks = u32::try_from(memory.len() / shape.block_bytes()).unwrap_or(u32::MAX);
-        Self { shape, blocks, store: Store::Device(memory), table: RBlockTable::new(blocks) }
+        Self::with_store(shape, blocks, Store::Device(memory))
     }
 
-    /// The model's KV shape.
+    fn with_store(shape: KvShape, blocks: u32, store: Store) -> Self {
+        let table = Arc::new(RBlockTable::new(blocks));
+        let cache = Mutex::new(PrefixCache::new(table.clone()));
+        Self { shape, blocks, store, table, cache, lent: AtomicU32::new(0) }
+    }
+
+    /// Locks the pool's prefix cache, through which blocks are allocated and released. Never hold the locks of two
+    /// pools at once.
+    pub fn cache(&self) -> MutexGuard<'_, PrefixCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks that are free or can be evicted.
+    pub fn obtainable(&self) -> usize {
+        let counts = self.table.counts();
+        (counts.free + counts.cached) as usize
+    }
+
+    /// Blocks that are reserved for or pinned by debtors, as last reported by the rManager.
+    pub fn lent(&self) -> u32 {
+        self.lent.load(Ordering::Relaxed)
+    }
+
+    pub fn set_lent(&self, blocks: u32) {
+        self.lent.store(blocks, Ordering::Relaxed);
+    }
+
+    /// Creates a copier between this pool and host memory, for use by one thread.
+    pub fn copier(&self) -> Result<Box<dyn BlockCopier>, String> {
+        match &self.store {
+            Store::Host(memory) => Ok(Box::new(MemoryCopier::new(memory.clone(), self.shape, self.blocks))),
+            Store::Device(memory) => memory.clone().copier(self.shape, self.blocks),
+        }
+    }
+
     pub fn shape(&self) -> &KvShape {
         &self.shape
     }
 
-    /// Physical blocks.
     pub fn blocks(&self) -> u32 {
         self.blocks
     }
 
-    /// Who holds which block.
     pub fn table(&self) -> &RBlockTable {
         &self.table
     }
@@ -115,12 +152,12 @@ impl KvPool {
     ///
     /// # Panics
     ///
-    /// Where the pool lies on a device: see [`on_host`](Self::on_host).
+    /// If the pool is on a device; see [`on_host`](Self::on_host).
     pub fn memory(&self) -> &Arc<Memory> {
-        self.on_host().expect("only the host's kernels and lanes of a pool on the host ask for its bytes")
+        self.on_host().expect("the pool is in host memory")
     }
 
-    /// The memory, where it is the host's.
+    /// The memory, if the pool is in host memory.
     pub fn on_host(&self) -> Option<&Arc<Memory>> {
         match &self.store {
             Store::Host(memory) => Some(memory),
@@ -128,13 +165,12 @@ impl KvPool {
         }
     }
 
-    /// Where the pool begins in its device's memory, of the same layout, where it
-    /// lies on one.
+    /// The pool's base address, if it is on a device. The layout is the same as on the host.
     pub fn device_address(&self) -> Option<u64> {
         self.on_accelerator().map(|memory| memory.address())
     }
 
-    /// The memory, where it is a device's.
+    /// The memory, if the pool is on a device.
     pub fn on_accelerator(&self) -> Option<&Arc<dyn DeviceMemory>> {
         match &self.store {
             Store::Host(_) => None,
@@ -142,7 +178,7 @@ impl KvPool {
         }
     }
 
-    /// What was computed into a pool on a device so far is there, for adapters that read it.
+    /// See [`DeviceMemory::settle`].
     pub fn settle(&self) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(_) => Ok(()),
@@ -150,7 +186,7 @@ impl KvPool {
         }
     }
 
-    /// Writes `bytes` at `offset` of the pool, wherever it lies.
+    /// Writes `bytes` at `offset` of the pool, on the host or a device.
     pub fn write(&self, offset: usize, bytes: &[u8]) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(memory) => memory.write(offset, bytes),
@@ -167,25 +203,24 @@ impl KvPool {
         }
     }
 
-    /// Copies parts of `len` bytes of a pool on a device to other devices, given by their offsets
-    /// here and addresses that this device reaches.
+    /// See [`DeviceMemory::copy_out`].
     pub fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> distkv_fabric::Result<()> {
         match &self.store {
             _ if parts.is_empty() => Ok(()),
-            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool on no device copies to none".into())),
+            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool in host memory cannot copy to a device address".into())),
             Store::Device(memory) => memory.copy_out(parts, len).map_err(distkv_fabric::Error::Device),
         }
     }
 
-    /// The other way.
+    /// The reverse of [`copy_out`](Self::copy_out).
     pub fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> distkv_fabric::Result<()> {
         match &self.store {
-            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool on no device is copied to by none".into())),
+            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool in host memory cannot copy from a device address".into())),
             Store::Device(memory) => memory.copy_in(parts, len).map_err(distkv_fabric::Error::Device),
         }
     }
 
-    /// Tells a pool on a device of memory that will be copied to often.
+    /// See [`DeviceMemory::reach`].
     pub fn reach(&self, memory: &Arc<Memory>) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(_) => Ok(()),

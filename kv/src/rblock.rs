@@ -13,6 +13,31 @@ pub const DEFAULT_BLOCK_TOKENS: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InstanceId(pub u64);
 
+impl InstanceId {
+    /// Set in the id of a host tier, clear in the id of an instance.
+    const HOST_TIER: u64 = 1 << 63;
+
+    /// An instance id made from arbitrary bits.
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits & !Self::HOST_TIER)
+    }
+
+    /// The id under which the host memory behind this instance's GPU is a creditor. Loans and lanes refer to a pool, so
+    /// the second pool needs its own id; it is not a member of the cluster.
+    pub const fn host_tier(self) -> Self {
+        Self(self.0 | Self::HOST_TIER)
+    }
+
+    pub const fn is_host_tier(self) -> bool {
+        self.0 & Self::HOST_TIER != 0
+    }
+
+    /// The instance that owns the pool with this id.
+    pub const fn owner(self) -> Self {
+        Self::from_bits(self.0)
+    }
+}
+
 impl fmt::Debug for InstanceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "i{:016x}", self.0)
@@ -64,20 +89,19 @@ impl KvDtype {
 ///
 /// Physical layout: per layer one pool `[blocks, 2 (k, v), kv_heads,
 /// block_tokens, head_dim]`, so that one layer of an rBlock is one contiguous
-/// run of [`layer_bytes`](Self::layer_bytes) bytes. Where a model's layers have
-/// heads of two kinds, this is the kind that takes more, and the other is laid out
-/// alike at the beginning of each rBlock: see [`with_heads`](Self::with_heads).
+/// run of [`layer_bytes`](Self::layer_bytes) bytes. If a model's layers have
+/// two kinds of heads, this describes the wider kind, and the other uses the start
+/// of each rBlock; see [`with_heads`](Self::with_heads).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KvShape {
     /// Transformer layers.
     pub layers: u32,
-    /// KV heads a layer.
+    /// KV heads per layer.
     pub kv_heads: u32,
-    /// Elements a head.
+    /// Elements per head.
     pub head_dim: u32,
-    /// Tokens an rBlock.
+    /// Tokens per rBlock.
     pub block_tokens: u32,
-    /// Element type.
     pub dtype: KvDtype,
 }
 
@@ -102,9 +126,8 @@ impl KvShape {
         self.block_bytes() / self.block_tokens as usize
     }
 
-    /// The same of layers with these heads, whose rBlocks take the beginning of each of
-    /// ours; and how many of them would have room in one. `None` where that is no whole
-    /// number. Layers that have no keys take nothing.
+    /// The shape of a layer with these heads, which uses the start of each rBlock, and how many such layers would fit in
+    /// one. `None` if that is not a whole number.
     pub fn with_heads(&self, kv_heads: usize, head_dim: usize) -> Option<(Self, u32)> {
         let shape = Self { kv_heads: kv_heads as u32, head_dim: head_dim as u32, ..*self };
         let ours = self.kv_heads as usize * self.head_dim as usize;
@@ -120,8 +143,7 @@ impl KvShape {
     }
 }
 
-/// A run of consecutive tokens of one sequence in one physical block of the
-/// pool at hand, as an attention kernel wants it.
+/// Consecutive tokens of one sequence in one physical block, as attention kernels take them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvRun {
     /// Physical block.

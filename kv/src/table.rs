@@ -1,71 +1,69 @@
-//! The lock-free rBlock table: who has which physical block.
+//! The lock-free rBlock table: the state of every physical block of a pool.
 //!
-//! One 64-bit entry a block ([`Entry`]), changed by compare-and-swap:
+//! Each block has one 64-bit [`Entry`], changed by compare-and-swap:
 //!
 //! ```text
-//! Free ─ alloc ──→ Held ⇄ Moving ────────────→ Free      local sequences, prefix cache
-//! Free ─ reserve → Reserved → Filling → Live → Free      a debtor's loan
+//! Free ─ alloc ────────────────────→ Held ─ last release ─→ Free, or Cached if the block is named
+//! Free ─ reserve → Reserved ─ publish ↗  ↖─ retain ─ Cached ─ evict → Free
 //! ```
 //!
-//! Free blocks are stacks threaded through `links`, each head tagged so that a
-//! head seen before a pause is never mistaken for the same head after. There
-//! are several, and a thread begins at its own: with one for all, its cache
-//! line was most of an allocation's cost (`benches/table.rs`). No lock, no
-//! hash, no allocation; a block's bytes are touched only by whoever the entry
-//! names, so nothing needs to be reclaimed later.
+//! Free blocks form stacks threaded through `links`. Each head is tagged against the ABA problem. There are several
+//! stacks, and a thread starts at its own: with a single one, its cache line was most of an allocation's cost
+//! (`benches/table.rs`). A free block's link also holds its depth, so a stack needs no counter and an allocation is one
+//! compare-and-swap.
 //!
-//! A free block's link also says how many blocks lie from it downwards, so a
-//! stack needs no counter beside its head, and an allocation is one
-//! compare-and-swap. The order that carries the proof: *freeing* turns the
-//! entry Free (one caller wins), then pushes; *allocating* pops, then gives the
-//! entry its new state. Between the two the block is that one caller's.
+//! The order that carries the proof: *freeing* sets the entry to Free (one caller wins), then pushes; *allocating*
+//! pops, then gives the entry its new state. In between, the block belongs to that one caller.
+//!
+//! Freeing increments the generation. A thread without a reference may therefore read a complete block, and ask
+//! [`is_unchanged`](RBlockTable::is_unchanged) afterwards, as the reader of a seqlock does.
 
-pub use super::entry::{BlockRef, Owner, State, TableError};
-use super::entry::{Entry, GENERATION_MASK, MAX_REFS};
+pub use super::entry::{BlockRef, State, TableError};
+use super::entry::{Entry, GENERATION_MASK};
 use super::rblock::{BlockIndex, LoanId};
 use super::sync::{AtomicU32, AtomicU64, Ordering, SHARDS, fence, home, spin_loop};
 
-/// End of the free list.
+/// End of a free list.
 const NIL: u32 = u32::MAX;
-/// Blocks taken from the free list at once: bounds what a lost race repeats.
+/// Maximum blocks popped at once, which bounds the work that a lost race repeats.
 const POP_AT_ONCE: u32 = 64;
-/// How often an allocation of several blocks tries to put them together while
-/// others, which may also be short, hold what it lacks.
+/// Attempts of a multi-block allocation while concurrent ones hold the blocks that it lacks.
 const TAKE_TRIES: u32 = 16;
 
-/// A cache line of its own (two: the prefetcher pulls them in pairs).
+/// Padded to two cache lines, because the prefetcher loads them in pairs.
 #[repr(align(128))]
 struct Line<T>(T);
 
-/// Blocks by what they do. Exact once no call is in progress.
+/// Blocks by state. Exact when no call is in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All.
     pub total: u32,
-    /// Nobody's.
     pub free: u32,
-    /// Held by local sequences or the prefix cache.
-    pub held: u32,
-    /// Granted to debtors, nothing in them yet.
-    pub reserved: u32,
-    /// Debtors' blocks with something in them.
-    pub lent: u32,
+    pub cached: u32,
+    /// Held or reserved.
+    pub used: u32,
 }
 
-/// Who has which block. Shared by every thread of a node.
+/// The effect of [`RBlockTable::release`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Released {
+    /// Other references remain.
+    Shared,
+    Cached,
+    Freed,
+}
+
+/// Shared by all threads of a node.
 pub struct RBlockTable {
     entries: Box<[AtomicU64]>,
-    /// Of a free block: the blocks from it to the bottom of its stack (high
-    /// half) and the block below.
+    /// Per free block: its depth in its stack (high half) and the block below.
     links: Box<[AtomicU64]>,
-    /// Of each stack: a tag (high half) that counts every change, and the block
-    /// on top.
+    /// Per stack: a tag that counts changes (high half) and the top block.
     heads: Box<[Line<AtomicU64>]>,
-    reserved: Line<AtomicU32>,
-    lent: AtomicU32,
+    cached: Line<AtomicU32>,
 }
 
-/// Free blocks off their stacks, linked in order, on their way to an owner.
+/// Linked free blocks that have been taken off their stacks.
 #[derive(Clone, Copy)]
 struct Chain {
     first: BlockIndex,
@@ -77,8 +75,7 @@ impl RBlockTable {
     /// A table of `blocks` free blocks. Allocated in ascending order at first.
     pub fn new(blocks: u32) -> Self {
         assert!(blocks < NIL, "a pool has at most {} blocks", NIL - 1);
-        // Each stack begins with a run of its own, so that threads do not meet
-        // in the cache lines of the entries either.
+        // Each stack starts with a contiguous range, so that threads do not share cache lines of entries.
         let run = blocks.div_ceil(SHARDS as u32).max(1);
         let link = |block: u32| {
             let depth = (run - block % run).min(blocks - block);
@@ -89,226 +86,149 @@ impl RBlockTable {
             entries: (0..blocks).map(|_| AtomicU64::new(Entry::free(0).pack())).collect(),
             links: (0..blocks).map(|block| AtomicU64::new(link(block))).collect(),
             heads: (0..SHARDS as u32).map(|shard| Line(AtomicU64::new(pair(0, top(shard))))).collect(),
-            reserved: Line(AtomicU32::new(0)),
-            lent: AtomicU32::new(0),
+            cached: Line(AtomicU32::new(0)),
         }
     }
 
-    /// Blocks in all.
     pub fn len(&self) -> u32 {
         self.entries.len() as u32
     }
 
-    /// A table of no blocks.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Blocks by what they do.
     pub fn counts(&self) -> Counts {
         let total = self.len();
-        let free = self.free();
-        let reserved = self.reserved.0.load(Ordering::Relaxed);
-        let lent = self.lent.load(Ordering::Relaxed);
-        let held = total.saturating_sub(free.wrapping_add(reserved).wrapping_add(lent));
-        Counts { total, free, held, reserved, lent }
+        let free = self.free().min(total);
+        // The counter can be briefly negative, because it is updated after the entry.
+        let cached = (self.cached.0.load(Ordering::Relaxed).cast_signed().max(0) as u32).min(total - free);
+        Counts { total, free, cached, used: total - free - cached }
     }
 
-    /// One block's entry as it is now; `None` outside the pool.
+    /// `None` outside the pool.
     #[inline]
     pub fn entry(&self, block: BlockIndex) -> Option<Entry> {
         Some(Entry::unpack(self.entries.get(block as usize)?.load(Ordering::Acquire)))
     }
 
-    // ---- local sequences and the prefix cache -----------------------------
-
-    /// Takes one block. A loan's block starts Reserved, any other Held with one
-    /// ref. `None`: nothing is free (or was while others took and gave).
-    pub fn alloc(&self, owner: Owner) -> Option<BlockRef> {
+    /// Allocates a block with one reference. May fail spuriously while other threads allocate and free.
+    pub fn alloc(&self) -> Option<BlockRef> {
         let chain = stacks().find_map(|stack| self.pop(stack, 1))?;
         let mut taken = None;
-        self.give(chain, owner, |block| taken = Some(block));
+        self.give(chain, State::Held { refs: 1, named: false }, |block| taken = Some(block));
         taken
     }
 
-    /// Takes `n` blocks or none; appends them to `out`. False: not that many
-    /// are free (or were while others took and gave), and `out` is as it was.
-    #[must_use]
-    pub fn alloc_many(&self, n: u32, owner: Owner, out: &mut Vec<BlockRef>) -> bool {
-        let chain = self.take(n);
-        chain.inspect(|chain| self.give(*chain, owner, |block| out.push(block))).is_some() || n == 0
-    }
-
-    /// Adds a holder, who must release in turn.
-    pub fn retain(&self, block: BlockRef) -> Result<(), TableError> {
-        self.change(block, |entry| match entry.state {
-            State::Held if entry.refs == MAX_REFS => Err(TableError::TooManyRefs { index: block.index }),
-            State::Held => Ok(Entry { refs: entry.refs + 1, ..entry }),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        Ok(())
-    }
-
-    /// Gives up one hold; the last one frees the block, which is then told by
-    /// `true`.
-    pub fn release(&self, block: BlockRef) -> Result<bool, TableError> {
-        let before = self.change(block, |entry| match entry.state {
-            State::Held if entry.refs > 1 => Ok(Entry { refs: entry.refs - 1, ..entry }),
-            State::Held => Ok(Entry::free(entry.generation + 1)),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        Ok(self.freed_if(before.refs == 1, block.index))
-    }
-
-    /// Frees the block if the caller's hold is the only one; `false` and no
-    /// change otherwise. (Eviction: nobody can begin to share it meanwhile.)
-    pub fn release_if_sole(&self, block: BlockRef) -> Result<bool, TableError> {
-        let shared = self.change(block, |entry| match entry.state {
-            State::Held if entry.refs > 1 => Ok(entry),
-            State::Held => Ok(Entry::free(entry.generation + 1)),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        Ok(self.freed_if(shared.refs == 1, block.index))
-    }
-
-    /// Held by the caller alone → Moving: the bytes are being written to a
-    /// creditor, so nobody may begin to share the block.
-    pub fn begin_move(&self, block: BlockRef) -> Result<(), TableError> {
-        self.change(block, |entry| match entry.state {
-            State::Held if entry.refs == 1 => Ok(Entry { state: State::Moving, ..entry }),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        Ok(())
-    }
-
-    /// The bytes have arrived: Moving → Free.
-    pub fn end_move(&self, block: BlockRef) -> Result<(), TableError> {
-        self.change(block, |entry| match entry.state {
-            State::Moving => Ok(Entry::free(entry.generation + 1)),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        self.freed_if(true, block.index);
-        Ok(())
-    }
-
-    /// The move came to nothing: Moving → Held.
-    pub fn abort_move(&self, block: BlockRef) -> Result<(), TableError> {
-        self.change(block, |entry| match entry.state {
-            State::Moving => Ok(Entry { state: State::Held, ..entry }),
-            state => Err(TableError::WrongState { index: block.index, state }),
-        })?;
-        Ok(())
-    }
-
-    // ---- loans --------------------------------------------------------------
-
-    /// Reserves `n` blocks for `loan` or none; ascending. `None`: not that many
-    /// are free (or were while others took and gave). The list is the only record of the loan's blocks: keep it.
-    pub fn reserve(&self, n: u32, loan: LoanId) -> Option<Vec<BlockIndex>> {
+    /// Reserves `n` blocks for `loan`, or none. The result is ascending; the loan holds one reference to each block.
+    pub fn reserve(&self, n: u32, loan: LoanId) -> Option<Vec<BlockRef>> {
         let mut blocks = Vec::new();
         if n > 0 {
             let chain = self.take(n)?;
             blocks.reserve_exact(n as usize);
-            self.give(chain, Owner::Loan(loan), |block| blocks.push(block.index));
+            self.give(chain, State::Reserved(loan), |block| blocks.push(block));
         }
         blocks.sort_unstable();
         Some(blocks)
     }
 
-    /// Reserved → Filling: the debtor may have written some of it.
-    pub fn begin_fill(&self, block: BlockIndex, loan: LoanId) -> Result<(), TableError> {
-        self.change_lent(block, loan, |entry| match entry.state {
-            State::Reserved => Ok(Entry { state: State::Filling, ..entry }),
-            state => Err(TableError::WrongState { index: block, state }),
-        })?;
-        self.lent.fetch_add(1, Ordering::Relaxed);
-        self.reserved.0.fetch_sub(1, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Filling → Live: complete, no more writes. Whoever sees it Live sees
-    /// every byte written before.
-    pub fn publish(&self, block: BlockIndex, loan: LoanId) -> Result<(), TableError> {
-        self.change_lent(block, loan, |entry| match entry.state {
-            State::Filling => Ok(Entry { state: State::Live, ..entry }),
-            state => Err(TableError::WrongState { index: block, state }),
-        })?;
-        Ok(())
-    }
-
-    /// Frees the loan's `blocks`, whatever state they are in; returns how many.
-    /// Blocks that are not the loan's (any more) are left alone and the first
-    /// of them is the error, after all others have been freed.
-    pub fn free_loan(&self, loan: LoanId, blocks: &[BlockIndex]) -> Result<u32, TableError> {
-        let mut freed = 0;
-        let mut first_error = None;
-        for &block in blocks {
-            match self.change_lent(block, loan, |entry| Ok(Entry::free(entry.generation + 1))) {
-                Ok(before) => {
-                    let count = if before.state == State::Reserved { &self.reserved.0 } else { &self.lent };
-                    count.fetch_sub(1, Ordering::Relaxed);
-                    self.freed_if(true, block);
-                    freed += 1;
-                }
-                Err(error) => first_error = first_error.or(Some(error)),
-            }
+    /// The loan whose debtor may write the block.
+    #[inline]
+    pub fn writer(&self, block: BlockIndex) -> Option<LoanId> {
+        match self.entry(block)?.state {
+            State::Reserved(loan) => Some(loan),
+            _ => None,
         }
-        first_error.map_or(Ok(freed), Err)
     }
 
-    /// May the debtor behind `loan` write this block? One load.
-    #[inline]
-    pub fn may_write(&self, block: BlockIndex, loan: LoanId) -> bool {
-        let entry = self.entry(block);
-        entry.is_some_and(|e| e.loan() == Some(loan) && matches!(e.state, State::Reserved | State::Filling))
+    /// Reserved → Held: the debtor has written the block. A thread that sees the new state sees all its bytes.
+    pub fn publish(&self, block: BlockIndex, loan: LoanId) -> Result<BlockRef, TableError> {
+        let before = self.swap(block, |entry| match entry.state {
+            State::Reserved(owner) if owner == loan => Ok(Entry { state: State::Held { refs: 1, named: false }, ..entry }),
+            state => Err(TableError::WrongState { index: block, state }),
+        })?;
+        Ok(BlockRef { index: block, generation: before.generation })
     }
 
-    /// May queries under `loan` attend to this block? One load.
-    #[inline]
-    pub fn visible(&self, block: BlockIndex, loan: LoanId) -> bool {
-        let entry = self.entry(block);
-        entry.is_some_and(|e| e.loan() == Some(loan) && matches!(e.state, State::Filling | State::Live))
+    /// Adds a reference. Returns true if the block was [`State::Cached`].
+    pub fn retain(&self, block: BlockRef) -> Result<bool, TableError> {
+        let (before, _) = self.change(block, |state| match state {
+            State::Held { refs, named } => Some(State::Held { refs: refs.checked_add(1)?, named }),
+            State::Cached => Some(State::Held { refs: 1, named: true }),
+            State::Free | State::Reserved(_) => None,
+        })?;
+        Ok(before == State::Cached)
     }
 
-    /// As [`visible`](Self::visible), asked after the block was read: if it
-    /// holds, every byte read was the loan's.
+    /// Drops a reference, which may be a loan's reservation.
+    pub fn release(&self, block: BlockRef) -> Result<Released, TableError> {
+        let (_, after) = self.change(block, |state| match state {
+            State::Held { refs: 1, named: true } => Some(State::Cached),
+            State::Held { refs: 1, named: false } | State::Reserved(_) => Some(State::Free),
+            State::Held { refs, named } => Some(State::Held { refs: refs - 1, named }),
+            State::Free | State::Cached => None,
+        })?;
+        Ok(match after {
+            State::Free => Released::Freed,
+            State::Cached => Released::Cached,
+            _ => Released::Shared,
+        })
+    }
+
+    /// Marks a held block as part of the prefix cache.
+    pub fn name(&self, block: BlockRef) -> Result<(), TableError> {
+        self.change(block, |state| match state {
+            State::Held { refs, .. } => Some(State::Held { refs, named: true }),
+            _ => None,
+        })?;
+        Ok(())
+    }
+
+    /// Removes a block from the prefix cache, and frees it unless it is referenced.
+    pub fn unname(&self, block: BlockRef) -> Result<(), TableError> {
+        self.change(block, |state| match state {
+            State::Held { refs, .. } => Some(State::Held { refs, named: false }),
+            State::Cached => Some(State::Free),
+            State::Free | State::Reserved(_) => None,
+        })?;
+        Ok(())
+    }
+
+    /// Cached → Free. Fails if the block has been retained meanwhile.
+    pub fn evict(&self, block: BlockRef) -> Result<(), TableError> {
+        self.change(block, |state| (state == State::Cached).then_some(State::Free))?;
+        Ok(())
+    }
+
+    /// Call after reading a complete block: if true, the block was not freed meanwhile, so the bytes are valid.
     #[inline]
-    pub fn was_visible(&self, block: BlockIndex, loan: LoanId) -> bool {
-        // Pairs with the fence in `give`: who read a byte of the next owner
-        // sees the next owner's entry here.
+    pub fn is_unchanged(&self, block: BlockRef) -> bool {
+        // Pairs with the fence in `give`: a thread that read a byte of the next owner sees that owner's entry here.
         fence(Ordering::Acquire);
-        self.visible(block, loan)
+        self.entry(block.index).is_some_and(|entry| entry.generation == block.generation && entry.state != State::Free)
     }
 
     // ---- entries --------------------------------------------------------------
 
-    /// Changes a local block's entry; returns what it was.
-    fn change(
-        &self,
-        block: BlockRef,
-        mut to: impl FnMut(Entry) -> Result<Entry, TableError>,
-    ) -> Result<Entry, TableError> {
-        self.swap(block.index, |entry| {
+    /// Applies a transition, where `None` refuses it. Returns the states before and after.
+    fn change(&self, block: BlockRef, to: impl Fn(State) -> Option<State>) -> Result<(State, State), TableError> {
+        let (index, mut after) = (block.index, State::Free);
+        let before = self.swap(index, |entry| {
             if entry.generation != block.generation & GENERATION_MASK {
-                return Err(TableError::Stale { index: block.index, now: entry.generation });
+                return Err(TableError::Stale { index, now: entry.generation });
             }
-            to(entry)
-        })
-    }
-
-    /// Changes a lent block's entry; returns what it was.
-    fn change_lent(
-        &self,
-        block: BlockIndex,
-        loan: LoanId,
-        mut to: impl FnMut(Entry) -> Result<Entry, TableError>,
-    ) -> Result<Entry, TableError> {
-        self.swap(block, |entry| {
-            if entry.loan() != Some(loan) {
-                return Err(TableError::WrongOwner { index: block, loan });
-            }
-            to(entry)
-        })
+            after = to(entry.state).ok_or(TableError::WrongState { index, state: entry.state })?;
+            Ok(if after == State::Free { Entry::free(entry.generation + 1) } else { Entry { state: after, ..entry } })
+        })?;
+        if before.state == State::Cached {
+            self.cached.0.fetch_sub(1, Ordering::Relaxed);
+        }
+        match after {
+            State::Cached => drop(self.cached.0.fetch_add(1, Ordering::Relaxed)),
+            State::Free => self.push(Chain { first: index, last: index, len: 1 }),
+            State::Held { .. } | State::Reserved(_) => {}
+        }
+        Ok((before.state, after))
     }
 
     #[inline]
@@ -366,32 +286,26 @@ impl RBlockTable {
             if self.free() < n {
                 return None;
             }
-            // Enough in all, but in the hands of others who were short as well:
-            // one of us has to be first.
+            // Enough blocks are free, but concurrent allocations held some of them. Retry.
             spin_loop();
         }
         None
     }
 
-    /// Gives the blocks of a chain their owner, in order.
-    fn give(&self, chain: Chain, owner: Owner, mut sink: impl FnMut(BlockRef)) {
-        let state = if matches!(owner, Owner::Loan(_)) { State::Reserved } else { State::Held };
-        if state == State::Reserved {
-            self.reserved.0.fetch_add(chain.len, Ordering::Relaxed);
-        }
+    /// Puts the blocks of a chain in `state`, in order.
+    fn give(&self, chain: Chain, state: State, mut sink: impl FnMut(BlockRef)) {
         let mut block = chain.first;
         for _ in 0..chain.len {
             let word = &self.entries[block as usize];
             let before = Entry::unpack(word.load(Ordering::Relaxed));
             debug_assert!(before.state == State::Free);
             let following = low(self.links[block as usize].load(Ordering::Relaxed));
-            // A plain store: a free entry off the stacks is nobody else's to
-            // change.
-            word.store(Entry { state, owner: Some(owner), refs: 1, ..before }.pack(), Ordering::Release);
+            // A plain store suffices: no other thread changes a free entry that is off the stacks.
+            word.store(Entry { state, ..before }.pack(), Ordering::Release);
             sink(BlockRef { index: block, generation: before.generation });
             block = following;
         }
-        // The new entries are seen by whoever sees a byte written under them.
+        // A thread that sees a byte written by the new owner also sees the new entries.
         fence(Ordering::Release);
     }
 
@@ -404,8 +318,7 @@ impl RBlockTable {
             if first == NIL {
                 return None;
             }
-            // Others may change these links while we walk; then the tag has
-            // changed too and the exchange fails.
+            // If another thread changes these links meanwhile, the tag changes too and the exchange fails.
             let mut chain = Chain { first, last: first, len: 1 };
             let mut rest = low(self.links[first as usize].load(Ordering::Relaxed));
             while chain.len < most && rest != NIL {
@@ -441,17 +354,7 @@ impl RBlockTable {
         }
     }
 
-    /// Puts a block that just became Free on a stack; passes `freed` on.
-    fn freed_if(&self, freed: bool, block: BlockIndex) -> bool {
-        if freed {
-            self.push(Chain { first: block, last: block, len: 1 });
-        }
-        freed
-    }
-
-    /// A full scan; call it only while no other call is in progress. Says what
-    /// is wrong: a block on the free list twice, in no list, or with an entry
-    /// that contradicts the counts.
+    /// Checks the free lists and the counts against the entries. No other call may be in progress.
     pub fn check_invariants(&self) -> Result<Counts, String> {
         let mut on_list = vec![false; self.entries.len()];
         let mut listed = 0;
@@ -465,14 +368,14 @@ impl RBlockTable {
                 }
                 let link = self.links[block as usize].load(Ordering::Acquire);
                 if high(link) != depth {
-                    return Err(format!("block {block} is {depth} above the bottom and says {}", high(link)));
+                    return Err(format!("block {block} has depth {depth}, but its link records {}", high(link)));
                 }
                 listed += 1;
                 depth = depth.wrapping_sub(1);
                 block = low(link);
             }
             if depth != 0 {
-                return Err(format!("a free list is {depth} shorter than it says"));
+                return Err(format!("a free list is {depth} blocks shorter than its recorded depth"));
             }
         }
         let mut found = Counts { total: self.len(), ..Counts::default() };
@@ -480,14 +383,13 @@ impl RBlockTable {
             let entry = Entry::unpack(self.entries[index].load(Ordering::Acquire));
             match entry.state {
                 State::Free => found.free += 1,
-                State::Held | State::Moving => found.held += 1,
-                State::Reserved => found.reserved += 1,
-                State::Filling | State::Live => found.lent += 1,
+                State::Cached => found.cached += 1,
+                State::Held { .. } | State::Reserved(_) => found.used += 1,
             }
             if (entry.state == State::Free) != *listed {
                 return Err(format!("block {index} is {:?} and on the free list: {listed}", entry.state));
             }
-            if entry.state != State::Free && entry.refs == 0 {
+            if matches!(entry.state, State::Held { refs: 0, .. }) {
                 return Err(format!("block {index} is {:?} without a holder", entry.state));
             }
         }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{Output, Request};
 use crate::control::slack::Slack;
-use crate::kv::moves::{Errand, Held};
+use crate::kv::migration::{Migration, Held};
 use crate::kv::rblock::{InstanceId, LoanId};
 pub use crate::lane::turn::Failure;
 use crate::schedule::sequence::{HeldLoan, SeqId};
@@ -99,7 +99,7 @@ pub enum Command {
     /// A creditor is draining.
     CreditorLeaves(InstanceId),
     /// What should lie elsewhere, in place of what was said before.
-    Moves(Vec<Errand>),
+    Moves(Vec<Migration>),
     /// Memory that had been lent from this instance's pool came back.
     MemoryReturned,
     /// Finish nothing more; end.

@@ -19,7 +19,7 @@ use crate::control::slack::Slack;
 use crate::control::view::LedgerView;
 use crate::engine::{Command, Failure, GrantedLoan, Treasury};
 use crate::kv::leases::Leases;
-use crate::kv::moves::Held;
+use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::{HeldLoan, SeqId};
 

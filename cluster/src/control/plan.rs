@@ -23,8 +23,8 @@ use super::ledger::Ledger;
 use super::message::Service;
 use super::perf::{NOMINAL, PerfModel};
 use super::row::{Debt, LinkRow, Row, Tier};
-use crate::kv::moves::Errand;
-pub use crate::kv::moves::Held;
+use crate::kv::migration::Migration;
+pub use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, KvShape};
 
 /// Maximum number of waiting requests that a plan considers.
@@ -129,7 +129,7 @@ pub struct Move {
     pub why: Reason,
 }
 
-impl From<&Move> for Errand {
+impl From<&Move> for Migration {
     fn from(planned: &Move) -> Self {
         let place = |place: Place| match place {
             Place::Home => None,

@@ -4,7 +4,7 @@
 use super::controller::Controller;
 use super::message::Service;
 use super::row::Row;
-use crate::kv::moves::Helpers;
+use crate::kv::migration::Helpers;
 
 /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

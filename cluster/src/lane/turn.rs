@@ -15,7 +15,7 @@ use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
 use super::doubts::Doubts;
 use super::fetches::Landed;
 use super::wire::{LoanView, Placement, PlanEntry};
-use crate::kv::moves::Held;
+use crate::kv::migration::Held;
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, Spill};

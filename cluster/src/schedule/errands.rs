@@ -15,7 +15,7 @@ use super::scheduler::{Ask, Scheduler};
 use super::sequence::{Asked, Phase, SeqId, Sequence};
 use crate::kv::block_table::Placement;
 use crate::kv::entry::{BlockRef, Owner};
-use crate::kv::moves::{Errand, Held};
+use crate::kv::migration::{Migration, Held};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 
 /// rBlocks that may leave for one creditor before as many have come from another.
@@ -44,7 +44,7 @@ pub struct Fetch {
 
 /// An errand, and how far it is.
 struct Progress {
-    errand: Errand,
+    errand: Migration,
     asked_for: usize,
     came: usize,
     left: usize,
@@ -98,9 +98,9 @@ impl Scheduler {
     }
 
     /// The plan is now this one; what is on its way already arrives.
-    pub fn direct(&mut self, errands: impl IntoIterator<Item = Errand>) {
+    pub fn direct(&mut self, errands: impl IntoIterator<Item = Migration>) {
         let fetches = &self.errands.fetches;
-        let progress = |errand: Errand| {
+        let progress = |errand: Migration| {
             let coming = |f: &&Fetch| f.seq == errand.request && Some(f.creditor) == errand.from;
             Progress { errand, asked_for: fetches.iter().filter(coming).count(), came: 0, left: 0 }
         };
@@ -147,7 +147,7 @@ impl Scheduler {
         let mut budget = self.errands.pace.begin_step();
         let mut asks = Vec::new();
         for at in &mut self.errands.under_way {
-            let Errand { request: seq, blocks, from, to: Some(to) } = at.errand else { continue };
+            let Migration { request: seq, blocks, from, to: Some(to) } = at.errand else { continue };
             let blocks = blocks as usize;
             let Some(s) = self.admitted.iter_mut().find(|s| s.id == seq) else { continue };
             let rest = blocks.saturating_sub(at.left);
@@ -211,7 +211,7 @@ impl Scheduler {
         let mut room = self.obtainable_up_to(kept + budget).saturating_sub(kept);
         let mut under_way = std::mem::take(&mut self.errands.under_way);
         for at in &mut under_way {
-            let Errand { request: seq, blocks, from: Some(creditor), .. } = at.errand else { continue };
+            let Migration { request: seq, blocks, from: Some(creditor), .. } = at.errand else { continue };
             let mut free = slots(creditor).saturating_sub(out.iter().filter(|f| f.creditor == creditor).count());
             while at.asked_for < blocks as usize && budget > 0 && room > 0 && free > 0 {
                 let Some(fetch) = self.begin_fetch(seq, creditor) else { break };

@@ -12,7 +12,7 @@ use super::batch::Spill;
 use super::scheduler::{Ask, Scheduler};
 use super::sequence::{Asked, HeldLoan, Sequence, least_full, stays};
 use crate::kv::block_table::Placement;
-use crate::kv::moves::Helpers;
+use crate::kv::migration::Helpers;
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// So many at most share the shortest prompt that is shared: the way of the queries to each must

@@ -2,7 +2,7 @@
 
 use super::scheduler::SchedulerConfig;
 use super::tests::{LENDER, World};
-use crate::kv::moves::Helpers;
+use crate::kv::migration::Helpers;
 
 const LONG: usize = 1024;
 

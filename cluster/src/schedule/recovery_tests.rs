@@ -12,7 +12,7 @@ use super::batch::{Batch, Spill};
 use super::errands::Fetch;
 use super::scheduler::{Ask, Scheduler, SchedulerConfig};
 use super::sequence::{HeldLoan, SeqId};
-use crate::kv::moves::{Errand, Helpers};
+use crate::kv::migration::{Migration, Helpers};
 use crate::kv::pool::KvPool;
 use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
@@ -245,7 +245,7 @@ impl World {
             let from: Vec<_> = held.remote.keys().copied().map(Some).chain([None]).collect();
             let from = from[self.rng.random_range(0..from.len())];
             let to = places[self.rng.random_range(0..places.len())];
-            errands.push(Errand { request: held.request, blocks: self.rng.random_range(1..8), from, to });
+            errands.push(Migration { request: held.request, blocks: self.rng.random_range(1..8), from, to });
         }
         self.scheduler.direct(errands);
         if self.rng.random_bool(0.2)

@@ -31,7 +31,7 @@ use super::gaps::Gaps;
 use super::help::Help;
 use super::sequence::{HeldLoan, Phase, SeqId, Sequence};
 use crate::kv::block_table::{BlockTable, Placement};
-use crate::kv::moves::Helpers;
+use crate::kv::migration::Helpers;
 use crate::kv::pool::KvPool;
 use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{InstanceId, KvRun, LoanId};

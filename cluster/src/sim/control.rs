@@ -10,7 +10,7 @@ use crate::control::message::Role;
 use crate::control::rmanager::RManager;
 use crate::control::row::Profile;
 use crate::control::slack::Slack;
-use crate::kv::moves::{Errand, Held};
+use crate::kv::migration::{Migration, Held};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::HeldLoan;
 
@@ -58,7 +58,7 @@ pub enum EngineEvent {
     /// A creditor is draining.
     CreditorLeaves(InstanceId),
     /// A new migration plan.
-    Moves(Vec<Errand>),
+    Moves(Vec<Migration>),
     /// Lent blocks were freed.
     MemoryReturned,
 }

@@ -1,0 +1,117 @@
+//! Copies of whole rBlocks between a pool and host memory, which may overlap with the device's steps.
+
+use std::sync::Arc;
+
+use distkv_fabric::Memory;
+
+use super::pool::KvPool;
+use super::rblock::{BlockIndex, KvShape};
+
+/// The host side of a copy: layer `l` of block `b` starts at `l · layer_stride + b · block_stride`.
+#[derive(Clone)]
+pub struct HostBlocks {
+    pub memory: Arc<Memory>,
+    pub layer_stride: usize,
+    pub block_stride: usize,
+}
+
+impl HostBlocks {
+    /// The blocks of a pool in host memory.
+    pub fn of_pool(pool: &KvPool) -> Self {
+        Self { memory: pool.memory().clone(), layer_stride: pool.layer_stride(), block_stride: pool.shape().layer_bytes() }
+    }
+
+    /// A staging buffer in which each block is contiguous and starts at a multiple of `block_stride`.
+    pub fn contiguous(memory: Arc<Memory>, shape: &KvShape, block_stride: usize) -> Self {
+        assert!(block_stride >= shape.block_bytes());
+        Self { memory, layer_stride: shape.layer_bytes(), block_stride }
+    }
+
+    pub fn offset(&self, layer: usize, block: BlockIndex) -> usize {
+        layer * self.layer_stride + block as usize * self.block_stride
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    IntoPool,
+    OutOfPool,
+}
+
+/// Copies between one pool and host memory. Copies are numbered from 1 and finish in order. They are not ordered after
+/// the device's steps: a source block must be named, and no step in flight may use a destination block. Dropping the
+/// copier waits for its copies.
+pub trait BlockCopier: Send {
+    /// Prepares host memory for fast copies (a GPU pins it) until the copier is dropped. May take seconds.
+    fn register(&mut self, memory: &Arc<Memory>) -> Result<(), String> {
+        let _ = memory;
+        Ok(())
+    }
+
+    /// Starts copying `(pool block, host block)` pairs, and returns the copy's number.
+    fn start(
+        &mut self,
+        direction: Direction,
+        host: &HostBlocks,
+        pairs: &[(BlockIndex, BlockIndex)],
+    ) -> Result<u64, String>;
+
+    fn is_finished(&mut self, copy: u64) -> Result<bool, String>;
+
+    fn wait(&mut self, copy: u64) -> Result<(), String>;
+
+    /// Makes each layer of the device's next step wait for that layer of `copy`, so that the step may use the blocks
+    /// before the copy has finished. Returns false if the device cannot. Only the engine thread may call this.
+    fn overlap_with_next_step(&mut self, copy: u64) -> Result<bool, String> {
+        let _ = copy;
+        Ok(false)
+    }
+}
+
+/// The copier of a pool in host memory. Each copy has finished when `start` returns.
+pub(super) struct MemoryCopier {
+    pool: HostBlocks,
+    shape: KvShape,
+    blocks: u32,
+    started: u64,
+}
+
+impl MemoryCopier {
+    pub(super) fn new(memory: Arc<Memory>, shape: KvShape, blocks: u32) -> Self {
+        let block_stride = shape.layer_bytes();
+        let pool = HostBlocks { memory, layer_stride: block_stride * blocks as usize, block_stride };
+        Self { pool, shape, blocks, started: 0 }
+    }
+}
+
+impl BlockCopier for MemoryCopier {
+    fn start(
+        &mut self,
+        direction: Direction,
+        host: &HostBlocks,
+        pairs: &[(BlockIndex, BlockIndex)],
+    ) -> Result<u64, String> {
+        let (pool, len) = (&self.pool, self.shape.layer_bytes());
+        for &(block, other) in pairs {
+            assert!(block < self.blocks, "block {block} is outside the pool");
+            for layer in 0..self.shape.layers as usize {
+                let (in_pool, in_host) = (pool.offset(layer, block), host.offset(layer, other));
+                let copied = match direction {
+                    Direction::IntoPool => host.memory.copy_to(in_host, &pool.memory, in_pool, len),
+                    Direction::OutOfPool => pool.memory.copy_to(in_pool, &host.memory, in_host, len),
+                };
+                copied.map_err(|error| error.to_string())?;
+            }
+        }
+        self.started += 1;
+        Ok(self.started)
+    }
+
+    fn is_finished(&mut self, _: u64) -> Result<bool, String> {
+        Ok(true)
+    }
+
+    fn wait(&mut self, _: u64) -> Result<(), String> {
+        Ok(())
+    }
+}

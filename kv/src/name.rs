@@ -1,0 +1,211 @@
+//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt and all tokens up to the
+//! block's end, so it means the same in every process and on every disk.
+//!
+//! The disk tier stores these names: changing a hash input or the segment boundaries changes its format.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// Separates tenants: requests with different salts share no cached blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Salt(pub [u8; 16]);
+
+impl Salt {
+    /// The salt of requests that set none.
+    pub const NONE: Self = Self([0; 16]);
+
+    /// Derives a salt that differs from this one, and for each `secret`.
+    pub fn with(self, secret: &[u8]) -> Self {
+        Self(finish(blake3::Hasher::new_derive_key("distkv cache salt v1").update(&self.0).update(secret)))
+    }
+}
+
+/// Hash of a full block and of everything before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct BlockHash(pub [u8; 16]);
+
+impl BlockHash {
+    /// The hash that precedes a sequence's first block. `fingerprint` covers everything that changes the KV of given
+    /// tokens.
+    pub fn root(fingerprint: &[u8], salt: Salt) -> Self {
+        Self(finish(blake3::Hasher::new_derive_key("distkv prefix root v2").update(&salt.0).update(fingerprint)))
+    }
+
+    /// The hash of the block of `tokens` that follows this one.
+    pub fn then(self, tokens: &[u32]) -> Self {
+        let mut key = *b"................distkv block v2.";
+        key[..16].copy_from_slice(&self.0);
+        let mut hasher = blake3::Hasher::new_keyed(&key);
+        let mut bytes = [0; 1024];
+        for part in tokens.chunks(bytes.len() / 4) {
+            for (slot, token) in bytes.chunks_exact_mut(4).zip(part) {
+                slot.copy_from_slice(&token.to_le_bytes());
+            }
+            hasher.update(&bytes[..part.len() * 4]);
+        }
+        Self(finish(&hasher))
+    }
+}
+
+fn finish(hasher: &blake3::Hasher) -> [u8; 16] {
+    let hash = hasher.finalize();
+    std::array::from_fn(|i| hash.as_bytes()[i])
+}
+
+/// A run of consecutive blocks, the unit in which nodes advertise what they have cached.
+///
+/// Segments grow with their position, four per doubling, so a context of n blocks has O(log n) of them. A segment is
+/// identified by the hash of its first block (upper 56 bits) and its ordinal (lower 8). Contexts that diverge inside a
+/// segment therefore share it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Segment(pub u64);
+
+impl Segment {
+    /// The block indices of the segment that contains block `index`.
+    pub fn range_of(index: usize) -> Range<usize> {
+        let len = 1 << Self::log_len(index);
+        let start = index / len * len;
+        start..start + len
+    }
+
+    /// The number of blocks in this segment. Any value is safe, including one received from a peer.
+    pub fn blocks(self) -> u64 {
+        1 << ((self.0 as u8 / 4).max(1) + 1).min(40)
+    }
+
+    fn log_len(index: usize) -> u32 {
+        index.max(16).ilog2() - 2
+    }
+
+    fn starting_at(index: usize, first: BlockHash) -> Self {
+        let log_len = Self::log_len(index);
+        let ordinal = (log_len as usize - 2) * 4 + (index >> log_len);
+        Self(u64::from_le_bytes(std::array::from_fn(|i| first.0[i])) << 8 | ordinal as u64)
+    }
+}
+
+/// The name under which a full block is cached. `hash` alone identifies the content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct BlockName {
+    pub hash: BlockHash,
+    pub segment: Segment,
+}
+
+impl BlockName {
+    /// Size of the encoding.
+    pub const BYTES: usize = 24;
+
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..16].copy_from_slice(&self.hash.0);
+        bytes[16..].copy_from_slice(&self.segment.0.to_le_bytes());
+        bytes
+    }
+
+    pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
+        let segment = Segment(u64::from_le_bytes(std::array::from_fn(|i| bytes[16 + i])));
+        Self { hash: BlockHash(std::array::from_fn(|i| bytes[i])), segment }
+    }
+}
+
+/// The names of a sequence's full blocks, in token order.
+#[derive(Clone, Debug)]
+pub struct Chain {
+    root: BlockHash,
+    block_tokens: usize,
+    names: Vec<BlockName>,
+}
+
+impl Chain {
+    pub fn new(root: BlockHash, block_tokens: usize) -> Self {
+        assert!(block_tokens > 0);
+        Self { root, block_tokens, names: Vec::new() }
+    }
+
+    /// Names the full blocks of `tokens`, which must begin with the tokens of all earlier calls.
+    pub fn extend(&mut self, tokens: &[u32]) {
+        for block in tokens.chunks_exact(self.block_tokens).skip(self.names.len()) {
+            let (index, last) = (self.names.len(), self.names.last());
+            let hash = last.map_or(self.root, |last| last.hash).then(block);
+            let segment = match last {
+                Some(last) if Segment::range_of(index).start != index => last.segment,
+                _ => Segment::starting_at(index, hash),
+            };
+            self.names.push(BlockName { hash, segment });
+        }
+    }
+
+    pub fn names(&self) -> &[BlockName] {
+        &self.names
+    }
+}
+
+/// Counts a tier's blocks per segment, and tracks which counts have changed.
+#[derive(Debug, Default)]
+pub struct SegmentCounts {
+    counts: BTreeMap<Segment, u32>,
+    changed: BTreeSet<Segment>,
+}
+
+impl SegmentCounts {
+    pub fn add(&mut self, segment: Segment) {
+        *self.counts.entry(segment).or_default() += 1;
+        self.changed.insert(segment);
+    }
+
+    pub fn remove(&mut self, segment: Segment) {
+        match self.counts.get_mut(&segment) {
+            Some(count) if *count > 1 => *count -= 1,
+            Some(_) => drop(self.counts.remove(&segment)),
+            None => debug_assert!(false, "{segment:?} has no blocks"),
+        }
+        self.changed.insert(segment);
+    }
+
+    /// The current count of every segment that has changed since the last call; 0 if the segment is gone.
+    pub fn take_changed(&mut self) -> Vec<(Segment, u32)> {
+        let count = |segment| (segment, self.counts.get(&segment).copied().unwrap_or(0));
+        std::mem::take(&mut self.changed).into_iter().map(count).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chain(fingerprint: &[u8], salt: Salt, tokens: &[u32]) -> Vec<BlockName> {
+        let mut chain = Chain::new(BlockHash::root(fingerprint, salt), 2);
+        chain.extend(&tokens[..tokens.len() / 2]);
+        chain.extend(tokens);
+        chain.names().to_vec()
+    }
+
+    #[test]
+    fn a_name_depends_on_model_salt_and_all_earlier_tokens() {
+        let names = chain(b"model", Salt::NONE, &[1, 2, 3, 4, 5]);
+        assert_eq!(names.len(), 2);
+        assert_eq!(chain(b"model", Salt::NONE, &[1, 2, 3, 4, 9, 9])[..2], names);
+        for other in [
+            chain(b"other", Salt::NONE, &[1, 2, 3, 4]),
+            chain(b"model", Salt::NONE.with(b""), &[1, 2, 3, 4]),
+            chain(b"model", Salt::NONE, &[0, 2, 3, 4]),
+        ] {
+            assert_ne!(other[1].hash, names[1].hash);
+        }
+        assert_ne!(Salt::NONE.with(b"a").with(b"b"), Salt::NONE.with(b"ab"));
+        assert_eq!(BlockName::from_bytes(names[1].to_bytes()), names[1]);
+    }
+
+    #[test]
+    fn segments_tile_the_context_and_know_their_length() {
+        let names = chain(b"model", Salt::NONE, &(0..20_000).collect::<Vec<_>>());
+        let mut start = 0;
+        for run in names.chunk_by(|a, b| a.segment == b.segment) {
+            let range = Segment::range_of(start + run.len() - 1);
+            assert_eq!((range.start, range.len() as u64), (start, run[0].segment.blocks()));
+            assert!(range.len() <= 4.max(start / 4));
+            start += run.len();
+            assert!(start == range.end || start == names.len());
+        }
+    }
+}
