@@ -30,6 +30,7 @@ fn main() {
             .collect();
         debts.sort_by_key(|d| std::cmp::Reverse(d.blocks));
         let profile = Profile {
+            cache: Vec::new(),
             role: Role::Engine,
             model: None,
             host: i / 8,
@@ -40,13 +41,16 @@ fn main() {
             peers: None,
         };
         ledger.merge(Row {
+            host_tier: None,
+            backlog: Default::default(),
+            cleared_at: 0,
             instance: InstanceId(i),
             stamp: Stamp { incarnation: 0, version: 1 },
             profile,
             service: Service::Serving,
             shape: Some(shape),
             shapeable_bytes: 0,
-            tiers: vec![TierRow { tier: Tier::Device, total: BLOCKS, free, lent: 1000, lend_cap: BLOCKS }],
+            tiers: vec![TierRow { cached: 0, tier: Tier::Device, total: BLOCKS, free, lent: 1000, lend_cap: BLOCKS }],
             debts,
             borrowed: if rng.random_bool(0.3) { 100 } else { 0 },
             // Half the instances are idle; a busy creditor's own decode slows down when it attends for a debtor.

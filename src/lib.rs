@@ -5,6 +5,7 @@
 pub mod args;
 pub mod attention;
 pub mod bench;
+pub mod cache;
 pub mod cli;
 pub mod engine;
 pub mod ingress;
@@ -13,5 +14,5 @@ pub mod model;
 pub mod node;
 pub mod server;
 
-pub use distkv_cluster::{codec, control, lane, schedule, sim};
+pub use distkv_cluster::{codec, control, lane, prefix, schedule, sim};
 pub use distkv_compute::{device, e4m3, kv};

@@ -216,10 +216,11 @@ fn requests_fail_and_loans_are_repaid() {
         stop_tokens: Vec::new(),
         prompt_logprobs: false,
         resume: Vec::new(),
+        salt: Default::default(),
     };
     assert_eq!(cluster.node.handle().unwrap().submit(request).err(), Some(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();
-    until("the loan to be repaid", || lender.table().counts().free == lender.blocks());
+    until("the loan to be repaid", || lender.table().counts().used == 0);
     cluster.stop();
 }
 

@@ -108,18 +108,20 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("log", &[]),
     ("planted", &[]),
     ("control", &["codec", "kv", "planted"]),
-    ("schedule", &["kv"]),
+    ("schedule", &["kv", "planted"]),
     ("lane", &["codec", "kv", "planted", "control", "schedule"]),
-    ("sim", &["kv", "planted", "control", "schedule", "lane"]),
+    ("prefix", &["kv", "planted", "control", "schedule"]),
+    ("sim", &["kv", "planted", "control", "schedule", "lane", "prefix"]),
+    ("cache", &["codec", "kv", "control", "prefix", "device", "attention"]),
     ("device", &["e4m3", "kv"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "device"]),
     ("model", &["e4m3", "kv", "device", "attention"]),
     ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model"]),
-    ("node", &["kv", "control", "schedule", "device", "attention", "model", "engine"]),
-    ("ingress", &["codec", "kv", "control", "model", "engine", "node"]),
+    ("node", &["kv", "control", "prefix", "cache", "schedule", "device", "attention", "model", "engine"]),
+    ("ingress", &["codec", "kv", "control", "prefix", "model", "engine", "node"]),
     ("server", &["kv", "control", "schedule", "device", "attention", "model", "engine", "node", "ingress"]),
     ("args", &["log", "kv", "control", "schedule", "sim", "device", "attention", "model", "engine", "node"]),
-    ("bench", &["e4m3", "kv", "control", "schedule", "sim", "device", "model", "engine", "node", "args"]),
+    ("bench", &["e4m3", "kv", "control", "cache", "schedule", "sim", "device", "model", "engine", "node", "args"]),
     (
         "cli",
         &[
@@ -129,6 +131,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "control",
             "schedule",
             "sim",
+            "cache",
             "device",
             "attention",
             "model",
@@ -143,7 +146,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Modules that may import the fabric.
-const FABRIC_USERS: &[&str] = &["attention", "engine", "node", "server", "args", "bench", "cli"];
+const FABRIC_USERS: &[&str] = &["attention", "cache", "engine", "node", "server", "args", "bench", "cli"];
 /// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory and errors.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",

@@ -5,6 +5,7 @@ pub mod codec;
 pub mod control;
 pub mod lane;
 mod planted;
+pub mod prefix;
 pub mod schedule;
 pub mod sim;
 

@@ -17,6 +17,12 @@ pub(crate) enum Bug {
     Merge,
     /// After a timeout, the debtor merges the stale partial that an earlier step left in its mailbox.
     LatePartial,
+    /// The creditor takes no reference to the blocks that it pins, so they can be evicted.
+    EvictPinned,
+    /// The scheduler assumes that a peer had every block that a hint promised.
+    StaleHint,
+    /// Block names ignore the request's salt.
+    IgnoreSalt,
 }
 
 #[cfg(not(test))]

@@ -626,7 +626,7 @@ mod tests {
     fn memory_out_of_the_hosts_reach_is_no_lane() {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
         let pool = Arc::new(KvPool::on_device(shape, Arc::new(Elsewhere(4 * shape.block_bytes()))));
-        let manager = RManager::new(PoolSource::Pool { pool, prefix: None }, 1.0, Duration::from_secs(1));
+        let manager = RManager::new(PoolSource::Pool(pool), 1.0, Duration::from_secs(1));
         let kernel = CpuHolder::new(CpuOptions { threads: 1, pin: false, ..CpuOptions::default() }).unwrap();
         let transport = Box::new(LoopbackTransport::bind());
         let mut creditor = Creditor::new(transport, manager.lent_pool().clone(), Box::new(kernel), Arc::default());

@@ -55,6 +55,7 @@ impl ChatBackend for LocalModel {
             stop_tokens: self.eos.clone(),
             prompt_logprobs: false,
             resume: Vec::new(),
+            salt: Default::default(),
         };
         let mut tokens =
             self.engine.submit(request).map_err(|error| anyhow!("{error}; use /clear to start a new chat"))?;

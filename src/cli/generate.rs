@@ -96,6 +96,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         stop_tokens: if args.ignore_eos { Vec::new() } else { files.config.eos.clone() },
         prompt_logprobs: false,
         resume: Vec::new(),
+        salt: Default::default(),
     };
     let completion = complete(&args, &cluster.node, tokenizer, request)?;
     let (stats, exchange) = (cluster.node.stats(), cluster.node.exchange().histograms());

@@ -7,6 +7,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::control::perf::PerfModel;
+use crate::control::row::Backlog;
+use crate::kv::name::Salt;
+use crate::kv::tiers::CacheStats;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 
 /// A request as the engine takes it: tokens in, tokens out. Text, stop strings
@@ -27,6 +30,8 @@ pub struct Request {
     /// Tokens generated already, where this goes on with a request that was
     /// broken off: they count towards `max_tokens`, and are not emitted again.
     pub resume: Vec<u32>,
+    /// Only requests with the same salt share cached blocks.
+    pub salt: Salt,
 }
 
 /// Why a generation ended.
@@ -197,6 +202,9 @@ pub struct EngineStats {
     pub device_ns: (u64, u64),
     /// How long a decode step takes, as fitted to those of late.
     pub perf: Option<PerfModel>,
+    pub backlog: Backlog,
+    /// `cached_tokens` by where they were found.
+    pub cache: CacheStats,
     /// Why the device was lost, and with it the engine.
     pub lost: Option<Arc<str>>,
 }

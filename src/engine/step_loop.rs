@@ -20,7 +20,6 @@ use crate::control::slack::Slack;
 use crate::device::nvtx::range;
 use crate::device::{Device, DeviceError, SampledToken};
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::lane::turn::{Failure, Turn};
 use crate::model::transformer::Transformer;
 use crate::schedule::batch::BatchItem;
@@ -92,7 +91,8 @@ impl Submit for Shared {
         stats.queued = self.queued.load(Ordering::Relaxed);
         stats.blocks_total = counts.total as usize;
         stats.blocks_free = counts.free as usize;
-        stats.blocks_lent = (counts.lent + counts.reserved) as usize;
+        stats.blocks_cached = counts.cached as usize;
+        stats.blocks_lent = self.pool.lent() as usize;
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
         stats.reach_tokens = self.reach.load(Ordering::Relaxed) * self.block_tokens;
@@ -105,7 +105,6 @@ pub struct Engine<D: Device> {
     device: D,
     model: Transformer<D>,
     pool: Arc<KvPool>,
-    prefix: Arc<Mutex<PrefixCache>>,
     /// All of a turn that is not the device's.
     turn: Turn,
     /// The time of `turn` began then.
@@ -183,8 +182,6 @@ pub struct Parts<D: Device> {
     pub model: Transformer<D>,
     /// Local KV.
     pub pool: Arc<KvPool>,
-    /// Prefix reuse over it.
-    pub prefix: Arc<Mutex<PrefixCache>>,
     /// The lanes to creditors.
     pub debtor: Debtor,
     /// The debtor's figures.
@@ -225,14 +222,13 @@ where
         });
         let lost = shared.lost.clone();
         let vocab = parts.model.config().vocab;
-        let scheduler = Scheduler::new(config.schedule, parts.pool.clone(), parts.prefix.clone());
+        let scheduler = Scheduler::new(config.schedule, parts.pool.clone());
         let engine = Self {
             device: parts.device,
             model: parts.model,
             turn: Turn::new(scheduler, config.schedule.move_blocks > 0),
             start: Instant::now(),
             pool: parts.pool,
-            prefix: parts.prefix,
             debtor: parts.debtor,
             treasury: parts.treasury,
             inbox,
@@ -275,7 +271,6 @@ where
         }
         self.clients.fail_all("the node was stopped");
         self.free_left();
-        self.prefix.lock().unwrap_or_else(PoisonError::into_inner).clear(self.pool.table());
     }
 
     fn take_commands(&mut self) {
@@ -635,6 +630,5 @@ where
         stats.unreplicated_blocks = scheduler.unreplicated();
         stats.perf = self.fit.model();
         stats.device_ns = self.device_ns;
-        stats.blocks_cached = self.prefix.lock().unwrap_or_else(PoisonError::into_inner).len();
     }
 }

@@ -86,7 +86,7 @@ pub struct Frame {
 impl ForwardedRequest {
     /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume } = &self.request;
+        let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, .. } = &self.request;
         out.put_u8(VERSION);
         out.put(&self.id);
         out.put_u64(self.from.0);
@@ -158,7 +158,8 @@ impl ForwardedRequest {
             return Err(DecodeError::Invalid("request has an empty prompt or no tokens left to generate"));
         }
         r.finish()?;
-        let request = Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume };
+        let request =
+            Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, salt: Default::default() };
         Ok(Self { id, from, to, model, request })
     }
 }

@@ -37,6 +37,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
             to: InstanceId(to),
             model,
             request: Request {
+                salt: Default::default(),
                 prompt,
                 sampling,
                 max_tokens: resume.len() + more,

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,6 @@ use crate::engine::by_hand::first_steps;
 use crate::engine::{Command, Engine, EngineConfig, EngineHandle, EngineStats, LogitTap, Lost, Parts, Running};
 use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::model::config::ModelConfig;
 use crate::model::transformer::{LoadError, Transformer};
@@ -256,8 +255,7 @@ impl Node {
             device.autotune()?;
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
-        let prefix = Arc::new(Mutex::new(PrefixCache::new(&fingerprint, model.block_tokens)));
-        let source = PoolSource::Pool { pool: pool.clone(), prefix: Some(prefix.clone()) };
+        let source = PoolSource::Pool(pool.clone());
         let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
         assembly.config.profile.model = Some(fingerprint);
         assembly.config.shape = Some(shape);
@@ -296,7 +294,6 @@ impl Node {
             device,
             model: transformer,
             pool: pool.clone(),
-            prefix,
             debtor,
             exchange: exchange.clone(),
             treasury: Box::new(assembly.link.clone()),
@@ -373,7 +370,8 @@ impl Node {
             EngineStats {
                 blocks_total: counts.total as usize,
                 blocks_free: counts.free as usize,
-                blocks_lent: (counts.lent + counts.reserved) as usize,
+                blocks_cached: counts.cached as usize,
+                blocks_lent: lent.current().map_or(0, |pool| pool.lent() as usize),
                 ..EngineStats::default()
             }
         })
@@ -497,6 +495,7 @@ impl Assembly {
         let Sockets { cluster, key, security, control, gossip, creditors } = sockets;
         let (commands, inbox) = mpsc::channel();
         let profile = Profile {
+            cache: Vec::new(),
             role,
             model: None,
             host: host_id(),
@@ -514,7 +513,7 @@ impl Assembly {
             join,
             heartbeat: config.tuning.heartbeat,
             lost_after: config.tuning.lost_after,
-            ..Config::new(InstanceId(rand::random()), cluster, profile, address)
+            ..Config::new(InstanceId::from_bits(rand::random()), cluster, profile, address)
         };
         let link = NodeLink { commands, waker: control.waker(), leases: Leases::default() };
         let rmanager = RManager::new(source, config.lend, config.tuning.lease);
@@ -571,6 +570,7 @@ impl Assembly {
                 wanted: stats.wanted as u32,
                 tokens_s: rate.update(Instant::now(), stats.generated_tokens),
                 perf: stats.perf.or_else(memory).map(PerfModel::rounded),
+                backlog: stats.backlog,
             }
         });
         let control = ControlLoop {

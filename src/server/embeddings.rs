@@ -92,7 +92,15 @@ fn tokens(sources: Vec<Input>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, Ap
 
 fn request(prompt: Vec<u32>) -> Request {
     let sampling = SamplingParams::default();
-    Request { prompt, sampling, max_tokens: 0, stop_tokens: Vec::new(), prompt_logprobs: false, resume: Vec::new() }
+    Request {
+        prompt,
+        sampling,
+        max_tokens: 0,
+        stop_tokens: Vec::new(),
+        prompt_logprobs: false,
+        resume: Vec::new(),
+        salt: Default::default(),
+    }
 }
 
 async fn embedding(mut stream: Stream) -> Result<Vec<f32>, ApiError> {

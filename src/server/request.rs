@@ -232,6 +232,7 @@ impl Options {
                     stop_tokens: self.stop_tokens.clone(),
                     prompt_logprobs,
                     resume: Vec::new(),
+                    salt: Default::default(),
                 },
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,

@@ -211,8 +211,15 @@ impl Setup {
 impl Cluster {
     pub fn submit(&self, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
         let sampling = SamplingParams { temperature: 0.0, ..SamplingParams::default() };
-        let request =
-            Request { prompt, sampling, max_tokens, stop_tokens: Vec::new(), prompt_logprobs, resume: Vec::new() };
+        let request = Request {
+            prompt,
+            sampling,
+            max_tokens,
+            stop_tokens: Vec::new(),
+            prompt_logprobs,
+            resume: Vec::new(),
+            salt: Default::default(),
+        };
         self.node.handle().unwrap().submit(request).unwrap()
     }
 
@@ -220,7 +227,7 @@ impl Cluster {
     pub fn assert_all_returned(&self) {
         until("all memory to be returned", || {
             let stats = self.node.stats();
-            let lent = self.lenders.iter().filter_map(Node::lent_pool).all(|p| p.table().counts().free == p.blocks());
+            let lent = self.lenders.iter().filter_map(Node::lent_pool).all(|p| p.table().counts().used == 0);
             lent && stats.running == 0 && stats.blocks_free + stats.blocks_cached == stats.blocks_total
         });
         for pool in self.lenders.iter().filter_map(Node::lent_pool).chain(self.node.pool().cloned()) {

@@ -36,6 +36,7 @@ impl Crowd {
             stop_tokens: Vec::new(),
             prompt_logprobs: false,
             resume: Vec::new(),
+            salt: Default::default(),
         };
         cluster.node.handle().expect("node 0 runs a model").submit(request).expect("the queue is not full")
     }

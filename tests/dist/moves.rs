@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
 const PROMPT: usize = 2_700;
 
 fn has_lent_blocks(lender: &Node) -> bool {
-    lender.lent_pool().is_some_and(|pool| pool.table().counts().free < pool.blocks())
+    lender.lent_pool().is_some_and(|pool| pool.lent() > 0)
 }
 
 /// Asserts that rBlocks were moved for one of the `reasons`, and that nothing was recomputed.

@@ -34,10 +34,10 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
     }
 }
 
-/// Number of tokens in the lender's published (`Live`) rBlocks.
+/// Number of tokens in the lender's published rBlocks.
 pub fn held(lender: &Node) -> usize {
     let Some(pool) = lender.lent_pool() else { return 0 };
-    let live = |&block: &u32| pool.table().entry(block).is_some_and(|e| e.state == State::Live);
+    let live = |&block: &u32| pool.table().entry(block).is_some_and(|e| matches!(e.state, State::Held { .. }));
     (0..pool.blocks()).filter(live).count() * 16
 }
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
-use distkv::kv::table::{BlockRef, Owner};
+use distkv::kv::table::BlockRef;
 use distkv::node::Node;
 use distkv::node::transports::FabricChoice;
 
+use crate::Settings;
 use crate::cluster::{Setup, prompt, until};
 use crate::models::{Format, Model};
 use crate::reference::{Pending, Reference, greedy};
-use crate::{Settings, text};
 
 /// KV capacity of one engine.
 pub const POOL_TOKENS: usize = 192;
@@ -51,9 +51,9 @@ pub struct FullPool(Arc<KvPool>, Vec<BlockRef>);
 impl FullPool {
     pub fn new(engine: &Node) -> Result<Self, String> {
         let pool = engine.pool().ok_or("the node runs no model")?.clone();
-        let mut taken: Vec<_> = std::iter::from_fn(|| pool.table().alloc(Owner::Sequence(u32::MAX))).collect();
+        let mut taken: Vec<_> = std::iter::from_fn(|| pool.cache().allocate()).collect();
         for block in taken.drain(..FREE_BLOCKS.min(taken.len())) {
-            pool.table().release(block).map_err(text)?;
+            pool.cache().release(block);
         }
         Ok(Self(pool, taken))
     }
@@ -62,7 +62,7 @@ impl FullPool {
 impl Drop for FullPool {
     fn drop(&mut self) {
         for block in self.1.drain(..) {
-            self.0.table().release(block).expect("the rBlock is still held");
+            self.0.cache().release(block);
         }
     }
 }
@@ -109,7 +109,6 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
         borrowed.is_some()
     });
     let borrowed = borrowed.expect("`until` waited for it")?;
-    // Only prefix caches keep rBlocks now, and those are local.
     until("all loans to be repaid", || {
         engines.iter().map(|engine| engine.stats()).all(|stats| (stats.blocks_lent, stats.blocks_borrowed) == (0, 0))
     });

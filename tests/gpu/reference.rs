@@ -53,7 +53,15 @@ pub fn cpu_device(config: &ModelConfig, max_rows: usize) -> Result<CpuDevice, St
 /// A greedy request with the logprobs that [`Reference::compare`] needs.
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     let sampling = SamplingParams { temperature: 0.0, logprobs: Some(TOP_LOGPROBS as u32), ..Default::default() };
-    Request { prompt, sampling, max_tokens, stop_tokens: Vec::new(), prompt_logprobs: false, resume: Vec::new() }
+    Request {
+        prompt,
+        sampling,
+        max_tokens,
+        stop_tokens: Vec::new(),
+        prompt_logprobs: false,
+        resume: Vec::new(),
+        salt: Default::default(),
+    }
 }
 
 /// A request that an engine is working on.

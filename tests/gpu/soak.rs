@@ -113,6 +113,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv::engine::EngineHan
             stop_tokens: Vec::new(),
             prompt_logprobs: false,
             resume: Vec::new(),
+            salt: Default::default(),
         };
         let mut stream = match handle.submit(request) {
             Ok(stream) => stream,

@@ -66,7 +66,7 @@ pub fn lost_creditor(settings: &Settings) -> Result<String, String> {
     let checkpoint = Model::first(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
     let mut cluster = Setup { chunk: 48, move_blocks: 0, ..setup(settings, &[160, 240, 240]) }.start(&checkpoint.files);
-    let lends = |node: &Node| node.lent_pool().is_some_and(|pool| pool.table().counts().free < pool.blocks());
+    let lends = |node: &Node| node.lent_pool().is_some_and(|pool| pool.lent() > 0);
     let completion = Pending::submit(&cluster.node, request(1, 230))?.finish_with(|count| {
         if count == 3
             && let Some(index) = cluster.lenders.iter().position(lends)

@@ -39,6 +39,7 @@ pub fn request(prompt: &[u32]) -> Request {
         stop_tokens: Vec::new(),
         prompt_logprobs: true,
         resume: Vec::new(),
+        salt: Default::default(),
     }
 }
 

@@ -50,33 +50,61 @@ impl Reader<'_> {
             },
             shape: self.option(Self::shape)?,
             shapeable_bytes: self.u64()?,
-            tiers: self.list("tiers", MAX_TIERS, 17, |r| {
-                let tier = match r.u8()? {
-                    0 => Tier::Device,
-                    1 => Tier::Host,
-                    _ => return Err(DecodeError::Invalid("unknown memory tier in a ledger row")),
-                };
-                let (total, free) = (r.u32()?, r.u32()?);
-                Ok(TierRow { tier, total, free, lent: r.u32()?, lend_cap: r.u32()? })
-            })?,
-            debts: self.list("debts", MAX_DEBTORS, 12, |r| Ok(Debt { debtor: r.instance()?, blocks: r.u32()? }))?,
+            tiers: self.list("tiers", MAX_TIERS, 21, Self::tier)?,
+            debts: self.debts()?,
             borrowed: self.u32()?,
             running: self.u32()?,
             waiting: self.u32()?,
             wanted: self.u32()?,
             tokens_s: self.u32()?,
-            perf: self.option(|r| {
-                let mut ns = || Some(f32::from_bits(r.u32().ok()?)).filter(|ns| *ns >= 0.0);
-                let model = (|| Some(PerfModel { fixed_ns: ns()?, row_ns: ns()?, key_ns: ns()? }))();
-                let finite = |m: &PerfModel| (m.fixed_ns + m.row_ns + m.key_ns).is_finite();
-                model
-                    .filter(finite)
-                    .ok_or(DecodeError::Invalid("performance model is truncated, negative or not finite"))
-            })?,
+            perf: self.option(Self::perf)?,
             links: self.list("links", MAX_LINKS, 16, |r| {
                 Ok(LinkRow { peer: r.instance()?, rtt_us: r.u32()?, mb_s: r.u32()? })
             })?,
+            host_tier: self.option(|r| {
+                Ok(HostTier {
+                    usage: r.tier()?,
+                    creditor: r.addresses()?,
+                    debts: r.debts()?,
+                    key_ns: r.option(Self::ns)?,
+                })
+            })?,
+            backlog: Backlog {
+                prefill_rows: self.u64()?,
+                prefill_pairs: self.u64()?,
+                keys: self.u64()?,
+                prefill: self.option(Self::perf)?,
+            },
+            cleared_at: self.u64()?,
         })
+    }
+
+    fn tier(&mut self) -> Result<TierRow> {
+        let tier = match self.u8()? {
+            0 => Tier::Device,
+            1 => Tier::Host,
+            _ => return Err(DecodeError::Invalid("unknown memory tier in a ledger row")),
+        };
+        let (total, free, cached) = (self.u32()?, self.u32()?, self.u32()?);
+        Ok(TierRow { tier, total, free, cached, lent: self.u32()?, lend_cap: self.u32()? })
+    }
+
+    fn debts(&mut self) -> Result<Vec<Debt>> {
+        self.list("debts", MAX_DEBTORS, 12, |r| Ok(Debt { debtor: r.instance()?, blocks: r.u32()? }))
+    }
+
+    fn addresses(&mut self) -> Result<Vec<String>> {
+        self.list("addresses", MAX_ADDRESSES, 4, |r| r.text("address", MAX_ADDRESS))
+    }
+
+    /// Reads a time in ns, bounded so that sums of such times stay finite.
+    fn ns(&mut self) -> Result<f32> {
+        let ns = Some(f32::from_bits(self.u32()?)).filter(|ns| (0.0..=f32::MAX / 4.0).contains(ns));
+        ns.ok_or(DecodeError::Invalid("a time in a performance model is negative or not finite"))
+    }
+
+    fn perf(&mut self) -> Result<PerfModel> {
+        Ok(PerfModel { fixed_ns: self.ns()?, row_ns: self.ns()?, key_ns: self.ns()? })
     }
 
     fn profile(&mut self) -> Result<Profile> {
@@ -91,6 +119,7 @@ impl Reader<'_> {
             rank: self.u32()?,
             control: self.list("control addresses", MAX_ADDRESSES, 4, |r| r.text("control address", MAX_ADDRESS))?,
             creditor: self.list("creditor addresses", MAX_ADDRESSES, 4, |r| r.text("creditor address", MAX_ADDRESS))?,
+            cache: self.addresses()?,
             http: self.text("http address", MAX_ADDRESS)?,
             peers: self.option(|r| r.text("peer address", MAX_ADDRESS))?,
         })
@@ -199,26 +228,42 @@ fn put_row(out: &mut Vec<u8>, row: &Row) {
     });
     out.put_option(&row.shape, |out, shape| out.put_shape(shape));
     out.put_u64(row.shapeable_bytes);
-    out.put_list(&row.tiers, |out, tier| {
-        out.put_u8(match tier.tier {
-            Tier::Device => 0,
-            Tier::Host => 1,
-        });
-        [tier.total, tier.free, tier.lent, tier.lend_cap].into_iter().for_each(|count| out.put_u32(count));
-    });
-    out.put_list(&row.debts, |out, debt| {
-        out.put_u64(debt.debtor.0);
-        out.put_u32(debt.blocks);
-    });
+    out.put_list(&row.tiers, put_tier);
+    out.put_list(&row.debts, put_debt);
     [row.borrowed, row.running, row.waiting, row.wanted, row.tokens_s].into_iter().for_each(|count| out.put_u32(count));
-    out.put_option(&row.perf, |out, perf| {
-        [perf.fixed_ns, perf.row_ns, perf.key_ns].into_iter().for_each(|ns| out.put_f32(ns));
-    });
+    out.put_option(&row.perf, put_perf);
     out.put_list(&row.links, |out, link| {
         out.put_u64(link.peer.0);
         out.put_u32(link.rtt_us);
         out.put_u32(link.mb_s);
     });
+    out.put_option(&row.host_tier, |out, host| {
+        put_tier(out, &host.usage);
+        out.put_list(&host.creditor, put_text);
+        out.put_list(&host.debts, put_debt);
+        out.put_option(&host.key_ns, |out, ns| out.put_f32(*ns));
+    });
+    let Backlog { prefill_rows, prefill_pairs, keys, prefill } = row.backlog;
+    [prefill_rows, prefill_pairs, keys].into_iter().for_each(|count| out.put_u64(count));
+    out.put_option(&prefill, put_perf);
+    out.put_u64(row.cleared_at);
+}
+
+fn put_tier(out: &mut Vec<u8>, tier: &TierRow) {
+    out.put_u8(match tier.tier {
+        Tier::Device => 0,
+        Tier::Host => 1,
+    });
+    [tier.total, tier.free, tier.cached, tier.lent, tier.lend_cap].into_iter().for_each(|count| out.put_u32(count));
+}
+
+fn put_debt(out: &mut Vec<u8>, debt: &Debt) {
+    out.put_u64(debt.debtor.0);
+    out.put_u32(debt.blocks);
+}
+
+fn put_perf(out: &mut Vec<u8>, perf: &PerfModel) {
+    [perf.fixed_ns, perf.row_ns, perf.key_ns].into_iter().for_each(|ns| out.put_f32(ns));
 }
 
 fn put_profile(out: &mut Vec<u8>, profile: &Profile) {
@@ -231,6 +276,7 @@ fn put_profile(out: &mut Vec<u8>, profile: &Profile) {
     out.put_u32(profile.rank);
     out.put_list(&profile.control, put_text);
     out.put_list(&profile.creditor, put_text);
+    out.put_list(&profile.cache, put_text);
     put_text(out, &profile.http);
     out.put_option(&profile.peers, put_text);
 }

@@ -17,6 +17,7 @@ fn shape() -> impl Strategy<Value = KvShape> {
 fn row() -> impl Strategy<Value = Row> {
     let address = || "[a-z:/.0-9é]{0,40}";
     let tier = (any::<bool>(), any::<[u32; 4]>()).prop_map(|(device, n)| TierRow {
+        cached: 0,
         tier: if device { Tier::Device } else { Tier::Host },
         total: n[0],
         free: n[1],
@@ -33,6 +34,7 @@ fn row() -> impl Strategy<Value = Row> {
         (vec(address(), 0..=MAX_ADDRESSES), vec(address(), 0..=MAX_ADDRESSES), prop::option::of(address())),
     )
         .prop_map(|((engine, model, host, rank, http), (control, creditor, peers))| Profile {
+            cache: Vec::new(),
             role: if engine { Role::Engine } else { Role::Lender },
             model,
             host,
@@ -47,6 +49,9 @@ fn row() -> impl Strategy<Value = Row> {
     let options = (prop::option::of(shape()), any::<[u64; 2]>(), any::<bool>(), profile);
     (any::<[u32; 6]>(), options, lists).prop_map(
         |(n, (shape, [instance, shapeable_bytes], serving, profile), (tiers, debts, links, perf))| Row {
+            host_tier: None,
+            backlog: Default::default(),
+            cleared_at: 0,
             instance: InstanceId(instance),
             stamp: Stamp { incarnation: n[0], version: n[1] },
             profile,

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use core::net::SocketAddr;
 
+use super::directory::Directory;
 use super::row::{MAX_ADDRESS, MAX_ADDRESSES, Profile, Tier};
 use super::seal::KEY_BYTES;
 use crate::kv::rblock::{InstanceId, KvShape};
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Config {
     /// Id of this instance; a restarted process gets a new one.
     pub instance: InstanceId,
@@ -40,6 +41,8 @@ pub struct Config {
     /// Intervals between announcements to the `join` addresses: a short one while this instance has no peers, and a
     /// long one afterwards, to heal network partitions.
     pub announce: (Duration, Duration),
+    /// Where the controller publishes the ledger and the prefix hints.
+    pub directory: Directory,
 }
 
 impl Config {
@@ -61,6 +64,7 @@ impl Config {
             hello_timeout: ms(2000),
             ask_timeout: ms(1000),
             announce: (ms(200), ms(5000)),
+            directory: Directory::new(instance),
         }
     }
 

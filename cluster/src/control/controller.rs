@@ -19,6 +19,7 @@ use rand_chacha::ChaCha8Rng;
 pub use super::config::{Config, ConfigError};
 use super::debts::Debts;
 pub use super::debts::{BorrowError, Loan};
+use super::directory::Directory;
 pub use super::event::{ControlStats, Input, LocalStats, Note, Output};
 use super::gossip::{Gossip, publish_interval};
 use super::ledger::Ledger;
@@ -182,6 +183,10 @@ impl Controller {
 
     pub fn stats(&self) -> ControlStats {
         ControlStats { garbage: self.stats.garbage + self.swim.refused(), ..self.stats }
+    }
+
+    pub fn directory(&self) -> &Directory {
+        &self.config.directory
     }
 
     pub fn rmanager(&self) -> &RManager {
@@ -574,6 +579,7 @@ impl Controller {
                 tier: self.config.tier,
                 total,
                 free: self.rmanager.free(),
+                cached: pool.as_ref().map_or(0, |pool| pool.table().counts().cached),
                 lent: self.rmanager.lent(),
                 lend_cap: self.rmanager.lend_cap(),
             }],
@@ -585,6 +591,9 @@ impl Controller {
             tokens_s: self.local.tokens_s,
             perf: self.local.perf,
             links,
+            host_tier: None,
+            backlog: self.local.backlog,
+            cleared_at: 0,
         }
     }
 

@@ -8,7 +8,7 @@ use super::debts::{BorrowError, Loan};
 use super::message::Refusal;
 use super::perf::PerfModel;
 use super::plan::{Held, Move};
-use super::row::LinkRow;
+use super::row::{Backlog, LinkRow};
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// The part of the instance's ledger row that the engine supplies.
@@ -24,6 +24,7 @@ pub struct LocalStats {
     pub tokens_s: u32,
     /// Fitted step-time model; `None` until enough steps have run.
     pub perf: Option<PerfModel>,
+    pub backlog: Backlog,
 }
 
 /// An event for the controller. The driver assigns connection ids (`conn`) and never reuses one.

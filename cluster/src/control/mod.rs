@@ -15,6 +15,7 @@ mod codec;
 mod config;
 pub mod controller;
 pub mod debts;
+pub mod directory;
 mod event;
 pub mod gossip;
 pub mod ledger;

@@ -3,27 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use distkv_fabric::Memory;
 
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::Debt;
+use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
+use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
 
 /// The memory to lend from.
 pub enum PoolSource {
     /// The pool of an instance that runs a model.
-    Pool {
-        /// Shared with the engine.
-        pool: Arc<KvPool>,
-        /// The engine's prefix cache. Blocks held only by the cache are evicted to satisfy a loan.
-        prefix: Option<Arc<Mutex<PrefixCache>>>,
-    },
+    Pool(Arc<KvPool>),
     /// Preallocated memory, and its size in bytes, of an instance without a model. It is formatted (divided into
     /// rBlocks) for the first debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads a
     /// previous debtor's data, because a block is read only as far as its current debtor has filled it.
@@ -42,20 +38,23 @@ pub struct LoanRecord {
     pub debtor: InstanceId,
     /// The debtor's inference request.
     pub request: u64,
-    /// Indices of the lent blocks in `pool`, ascending.
-    pub blocks: Vec<BlockIndex>,
+    /// The loan holds one reference to each block. Reserved blocks are ascending, and are filled in this order.
+    pub blocks: Vec<BlockRef>,
+    /// For a loan of pinned cached blocks, each block's index in the debtor's sequence. Empty for reserved blocks.
+    pub pinned_at: Vec<u32>,
     pub pool: Arc<KvPool>,
 }
 
-/// Thread-safe view of the active loans, for the threads that serve attention queries. Query it once per step, not per
-/// layer: it takes locks, whereas [`RBlockTable::visible`] does not.
+impl LoanRecord {
+    pub fn indices(&self) -> Vec<BlockIndex> {
+        self.blocks.iter().map(|block| block.index).collect()
+    }
+}
+
+/// Thread-safe view of the active loans, for the threads that serve attention queries.
 ///
-/// A loan may end while a query is being served. Check [`RBlockTable::visible`] before reading the blocks and
-/// [`RBlockTable::was_visible`] afterwards. If both hold, the blocks belonged to the loan throughout, because loan ids
-/// are never reused.
-///
-/// [`RBlockTable::visible`]: crate::kv::table::RBlockTable::visible
-/// [`RBlockTable::was_visible`]: crate::kv::table::RBlockTable::was_visible
+/// A loan may end or shrink while a query is being served. Its record changes before its blocks are released, and loan
+/// ids are never reused, so blocks that the record still lists after they were read belonged to the loan throughout.
 #[derive(Default)]
 pub struct LentPool {
     current: RwLock<Option<Arc<KvPool>>>,
@@ -119,6 +118,15 @@ pub struct Grant {
     pub blocks: Vec<BlockRange>,
 }
 
+/// A loan of cached blocks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pinned {
+    pub loan: LoanId,
+    pub epoch: u32,
+    /// `(index in the sequence, block in the pool)`, in the order of the request; never empty.
+    pub blocks: Vec<(u32, BlockIndex)>,
+}
+
 /// Grants, renews and ends the loans of one instance's memory.
 pub struct RManager {
     source: PoolSource,
@@ -126,6 +134,8 @@ pub struct RManager {
     lease: Duration,
     shared: Arc<LentPool>,
     loans: BTreeMap<LoanId, Lent>,
+    /// For each block of the pool, the number of loans that reference it.
+    loans_of: Vec<u32>,
     lent: u32,
     next_loan: u32,
     epoch: u32,
@@ -136,7 +146,9 @@ impl RManager {
     /// Lends at most the fraction `lend` (0 to 1) of `source`. A loan expires unless it is renewed within `lease`.
     pub fn new(source: PoolSource, lend: f64, lease: Duration) -> Self {
         let shared = Arc::new(LentPool::default());
-        if let PoolSource::Pool { pool, .. } = &source {
+        let mut loans_of = Vec::new();
+        if let PoolSource::Pool(pool) = &source {
+            loans_of.resize(pool.blocks() as usize, 0);
             shared.set_current(Some(pool.clone()));
         }
         Self {
@@ -145,6 +157,7 @@ impl RManager {
             lease,
             shared,
             loans: BTreeMap::new(),
+            loans_of,
             lent: 0,
             next_loan: 1,
             epoch: 1,
@@ -170,7 +183,7 @@ impl RManager {
         self.draining = true;
     }
 
-    /// Number of blocks currently lent.
+    /// Number of blocks currently lent. A block that several loans pin counts once.
     pub fn lent(&self) -> u32 {
         self.lent
     }
@@ -182,14 +195,7 @@ impl RManager {
 
     /// Number of blocks that are unallocated or held only by the prefix cache.
     pub fn free(&self) -> u32 {
-        let Some(pool) = self.pool() else { return 0 };
-        let cached = match &self.source {
-            PoolSource::Pool { prefix: Some(prefix), .. } => {
-                prefix.lock().unwrap_or_else(PoisonError::into_inner).evictable(pool.table()) as u32
-            }
-            _ => 0,
-        };
-        (pool.table().counts().free + cached).min(pool.blocks())
+        self.pool().map_or(0, |pool| pool.obtainable() as u32)
     }
 
     /// Lendable bytes that can still be divided into rBlocks of any KV shape.
@@ -234,42 +240,95 @@ impl RManager {
         if self.lent.checked_add(blocks).is_none_or(|lent| lent > self.share(pool.blocks())) {
             return Err(Refusal::LendCap);
         }
-        let loan = LoanId(self.next_loan);
-        self.next_loan = self.next_loan.checked_add(1).ok_or(Refusal::NotLending)?;
-        let reserved = pool.table().reserve(blocks, loan).or_else(|| {
-            let PoolSource::Pool { prefix: Some(prefix), .. } = &self.source else { return None };
-            let mut prefix = prefix.lock().unwrap_or_else(PoisonError::into_inner);
-            let missing = blocks.saturating_sub(pool.table().counts().free) as usize;
-            // Do not evict cached prefixes if the loan would be refused anyway.
-            if prefix.evictable(pool.table()) < missing {
-                return None;
-            }
-            prefix.evict(pool.table(), missing);
-            pool.table().reserve(blocks, loan)
-        });
-        let reserved = reserved.ok_or(Refusal::NoRoom)?;
-        let ranges = ranges(&reserved);
+        let loan = self.next_loan_id()?;
+        let reserved = pool.cache().reserve(blocks, loan).ok_or(Refusal::NoRoom)?;
+        let record =
+            LoanRecord { loan, epoch: self.epoch, debtor, request, blocks: reserved, pinned_at: Vec::new(), pool };
+        let ranges = ranges(&record.indices());
         if ranges.len() > MAX_RANGES {
-            let freed = pool.table().free_loan(loan, &reserved);
-            debug_assert_eq!(freed, Ok(blocks));
+            release(&record.pool, &record.blocks);
             return Err(Refusal::NoRoom);
         }
-        for block in &reserved {
-            let filling = pool.table().begin_fill(*block, loan);
-            debug_assert_eq!(filling, Ok(()));
-        }
         if planted(Bug::Reservation) {
-            let _ = pool.table().free_loan(loan, &reserved);
+            release(&record.pool, &record.blocks);
         }
-        let record = LoanRecord { loan, epoch: self.epoch, debtor, request, blocks: reserved, pool };
-        let record = Arc::new(record);
-        self.lent += blocks;
-        self.shared.insert(record.clone());
-        self.loans.insert(loan, Lent { record, until: now + self.lease });
+        self.begin(now, record);
         Ok(Grant { loan, epoch: self.epoch, blocks: ranges })
     }
 
-    /// Renews a loan and frees all but its first `blocks` blocks. Returns false if the debtor holds no such loan.
+    /// Pins those of the `wanted` blocks, given as `(index in the sequence, hash)`, that are cached here, up to the
+    /// lending limit. The debtor may then attend to them. Returns `None` if nothing was pinned.
+    pub fn pin(
+        &mut self,
+        now: Duration,
+        debtor: InstanceId,
+        request: u64,
+        wanted: &[(u32, BlockHash)],
+        shape: &KvShape,
+    ) -> Option<Pinned> {
+        let pool = self.pool().filter(|pool| pool.shape() == shape && !self.draining)?;
+        let loan = self.next_loan_id().ok()?;
+        let mut allowed = self.share(pool.blocks()).saturating_sub(self.lent);
+        let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());
+        let mut cache = pool.cache();
+        for (index, hash) in wanted.iter().filter(|(index, _)| *index < u32::MAX / shape.block_tokens) {
+            let Some(block) = cache.get(hash) else { continue };
+            let cost = u32::from(self.loans_of[block.index as usize] == 0);
+            if cost <= allowed && (planted(Bug::EvictPinned) || cache.retain(block)) {
+                allowed -= cost;
+                blocks.push(block);
+                pinned_at.push(*index);
+            }
+        }
+        drop(cache);
+        if blocks.is_empty() {
+            return None;
+        }
+        let granted = pinned_at.iter().zip(&blocks).map(|(index, block)| (*index, block.index)).collect();
+        self.begin(now, LoanRecord { loan, epoch: self.epoch, debtor, request, blocks, pinned_at, pool });
+        Some(Pinned { loan, epoch: self.epoch, blocks: granted })
+    }
+
+    /// Divides the memory of a node without a model into rBlocks of `shape`, unless it has a shape already.
+    pub fn adopt_shape(&mut self, shape: &KvShape) {
+        if self.pool().is_none() {
+            // On failure there is still no pool, which the ledger row shows.
+            let _ = self.pool_of(shape);
+        }
+    }
+
+    fn next_loan_id(&mut self) -> Result<LoanId, Refusal> {
+        let loan = LoanId(self.next_loan);
+        self.next_loan = self.next_loan.checked_add(1).ok_or(Refusal::NotLending)?;
+        Ok(loan)
+    }
+
+    fn begin(&mut self, now: Duration, record: LoanRecord) {
+        for block in &record.blocks {
+            let loans = &mut self.loans_of[block.index as usize];
+            self.lent += u32::from(*loans == 0);
+            *loans += 1;
+        }
+        record.pool.set_lent(self.lent);
+        let record = Arc::new(record);
+        self.shared.insert(record.clone());
+        self.loans.insert(record.loan, Lent { record, until: now + self.lease });
+    }
+
+    /// Drops a loan's references to its blocks from `first` on. Named blocks stay as cache.
+    fn take_back(&mut self, record: &LoanRecord, first: usize) {
+        for block in &record.blocks[first..] {
+            let loans = &mut self.loans_of[block.index as usize];
+            *loans -= 1;
+            self.lent -= u32::from(*loans == 0);
+        }
+        if !(planted(Bug::Reservation) || planted(Bug::EvictPinned) && !record.pinned_at.is_empty()) {
+            release(&record.pool, &record.blocks[first..]);
+        }
+        record.pool.set_lent(self.lent);
+    }
+
+    /// Renews a loan and releases all but its first `blocks` blocks. Returns false if the debtor holds no such loan.
     ///
     /// A delayed renewal, sent before the loan shrank, names more blocks than the loan has left and frees nothing.
     pub fn renew(&mut self, now: Duration, debtor: InstanceId, loan: LoanId, epoch: u32, blocks: u32) -> bool {
@@ -281,13 +340,12 @@ impl RManager {
         let keep = blocks as usize;
         if (1..lent.record.blocks.len()).contains(&keep) {
             let before = lent.record.clone();
-            let kept = before.blocks[..keep].to_vec();
-            lent.record = Arc::new(LoanRecord { blocks: kept, pool: before.pool.clone(), ..*before });
-            // Attention threads must see the shorter loan before the freed blocks can be reused.
+            let (blocks, pinned_at) =
+                (before.blocks[..keep].to_vec(), before.pinned_at.iter().copied().take(keep).collect());
+            lent.record = Arc::new(LoanRecord { blocks, pinned_at, pool: before.pool.clone(), ..*before });
+            // Attention threads must see the shorter loan before the released blocks can be reused.
             self.shared.replace(lent.record.clone());
-            let freed = before.pool.table().free_loan(loan, &before.blocks[keep..]);
-            debug_assert_eq!(freed, Ok((before.blocks.len() - keep) as u32));
-            self.lent -= (before.blocks.len() - keep) as u32;
+            self.take_back(&before, keep);
         }
         true
     }
@@ -332,7 +390,7 @@ impl RManager {
             return Ok(pool.clone());
         }
         let (memory, bytes) = match &self.source {
-            PoolSource::Pool { .. } => return Err(Refusal::Shape),
+            PoolSource::Pool(_) => return Err(Refusal::Shape),
             PoolSource::Nothing => return Err(Refusal::NotLending),
             _ if !self.loans.is_empty() => return Err(Refusal::Shape),
             PoolSource::Memory(memory, bytes) => (Some(memory.clone()), *bytes),
@@ -341,6 +399,10 @@ impl RManager {
         let block = shape.block_bytes();
         if block == 0 || bytes / block == 0 {
             return Err(Refusal::NoRoom);
+        }
+        // The cache service may be writing to the old pool, which has the same memory.
+        if current.as_ref().is_some_and(|pool| !pool.cache().retire()) {
+            return Err(Refusal::Shape);
         }
         // Release the old pool before allocating the new one.
         self.shared.set_current(None);
@@ -351,6 +413,7 @@ impl RManager {
             None => Arc::new(KvPool::new(*shape, blocks).map_err(|_| Refusal::NoRoom)?),
         };
         self.epoch = self.epoch.wrapping_add(1);
+        self.loans_of = vec![0; blocks as usize];
         self.shared.set_current(Some(pool.clone()));
         Ok(pool)
     }
@@ -364,11 +427,14 @@ impl RManager {
     fn end(&mut self, loan: LoanId) {
         let Some(lent) = self.loans.remove(&loan) else { return };
         self.shared.remove(loan);
-        let blocks = &lent.record.blocks;
-        let freed = lent.record.pool.table().free_loan(loan, blocks);
-        debug_assert_eq!(freed, Ok(blocks.len() as u32));
-        self.lent -= blocks.len() as u32;
+        self.take_back(&lent.record, 0);
     }
+}
+
+/// Releases blocks from the last to the first, so that the end of a context is evicted before its start.
+fn release(pool: &KvPool, blocks: &[BlockRef]) {
+    let mut cache = pool.cache();
+    blocks.iter().rev().for_each(|block| cache.release(*block));
 }
 
 /// Coalesces ascending block indices into ranges.

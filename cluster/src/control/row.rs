@@ -37,6 +37,9 @@ pub struct TierRow {
     pub total: u32,
     /// rBlocks that are unallocated or held only by the prefix cache.
     pub free: u32,
+    /// The part of `free` that holds cached KV.
+    #[serde(default)]
+    pub cached: u32,
     pub lent: u32,
     /// Maximum number of rBlocks that may be lent.
     pub lend_cap: u32,
@@ -75,11 +78,37 @@ pub struct Profile {
     pub control: Vec<String>,
     /// Addresses at which debtors open lanes (data connections), in order of preference.
     pub creditor: Vec<String>,
+    /// Addresses of the cache service, in order of preference; empty if the instance shares no cached blocks.
+    pub cache: Vec<String>,
     /// `host:port` of the HTTP server; empty if there is none.
     pub http: String,
     /// `ip:port` to which other instances forward requests; `None` if this instance accepts no forwarded requests or
     /// its HTTP server is unreachable from other nodes.
     pub peers: Option<String>,
+}
+
+/// The host memory behind an instance's GPU.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HostTier {
+    pub usage: TierRow,
+    /// Addresses at which debtors open lanes to this pool.
+    pub creditor: Vec<String>,
+    pub debts: Vec<Debt>,
+    /// Measured attention time per key in ns, over all layers.
+    pub key_ns: Option<f32>,
+}
+
+/// The work that an engine has accepted, for routing.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Backlog {
+    /// Prompt tokens still to be computed, of running and waiting requests.
+    pub prefill_rows: u64,
+    /// Query-key pairs of those tokens.
+    pub prefill_pairs: u64,
+    /// Total context length of the running requests.
+    pub keys: u64,
+    /// Fitted time of a prefill step, where `key_ns` is the time per query-key pair; `None` until measured.
+    pub prefill: Option<PerfModel>,
 }
 
 /// Logical timestamp of a ledger row, ordered by incarnation and then by version.
@@ -119,6 +148,10 @@ pub struct Row {
     pub perf: Option<PerfModel>,
     /// Measured links to peers, at most [`MAX_LINKS`].
     pub links: Vec<LinkRow>,
+    pub host_tier: Option<HostTier>,
+    pub backlog: Backlog,
+    /// The latest request to clear the cache that this instance has carried out, in ms since the Unix epoch; 0 if none.
+    pub cleared_at: u64,
 }
 
 impl Row {

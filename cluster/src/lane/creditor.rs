@@ -24,7 +24,6 @@ use crate::control::rmanager::{LentPool, LoanRecord};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvRun, LoanId};
 use crate::kv::step::AttnSeq;
-use crate::kv::table::{RBlockTable, State};
 use crate::planted::{Bug, planted};
 
 /// Lets a debtor write only into blocks that are lent to it and not yet complete.
@@ -50,16 +49,11 @@ impl LoanGuard {
             return false;
         }
         (first..=last).all(|block| {
-            let loan = fillable_loan(self.pool.table(), block as u32);
+            let loan = self.pool.table().writer(block as u32);
             loan.and_then(|loan| self.book.loan(loan)).is_some_and(|terms| terms.debtor == hello.debtor)
                 || planted(Bug::Lease)
         })
     }
-}
-
-/// The loan whose debtor may still write the block.
-fn fillable_loan(table: &RBlockTable, block: BlockIndex) -> Option<LoanId> {
-    table.entry(block).filter(|e| matches!(e.state, State::Reserved | State::Filling))?.loan()
 }
 
 /// A plan with its blocks looked up and checked.
@@ -229,13 +223,7 @@ impl<L> Lane<L> {
         }
         let revision = self.book.ended();
         if revision != self.plan.revision && !planted(Bug::Lease) {
-            let table = self.pool.table();
-            self.placed.retain(|loan, runs| {
-                // A part that was given back is at the end.
-                let kept = runs.iter().take_while(|run| table.visible(run.block, *loan)).count();
-                runs.truncate(kept);
-                self.book.loan(*loan).is_some()
-            });
+            self.placed.retain(|loan, runs| self.book.loan(*loan).inspect(|l| runs.truncate(l.blocks.len())).is_some());
         }
         let mut taken = 0;
         for p in &plan.placements {
@@ -328,8 +316,7 @@ impl<L> Lane<L> {
             return Ok(());
         }
         // Of a loan a part may have been given back that nobody attended to.
-        let table = self.pool.table();
-        let kept = |loan: LoanId, runs: &[KvRun]| runs.iter().all(|run| table.was_visible(run.block, loan));
+        let kept = |loan, runs: &[KvRun]| self.book.loan(loan).is_some_and(|l| l.blocks.len() >= runs.len());
         let over = |(loan, epoch, runs): &&(LoanId, u32, Range<usize>)| {
             self.check_loan(*loan, Some(*epoch)).is_err()
                 || !(kept(*loan, &self.plan.runs[runs.clone()]) || skips_loan_checks())
@@ -343,7 +330,7 @@ impl<L> Lane<L> {
     /// Are these rBlocks lent to this debtor, and none of them complete?
     fn may_store(&self, store: &Store) -> bool {
         let its = |block: &BlockIndex| {
-            let loan = fillable_loan(self.pool.table(), *block);
+            let loan = self.pool.table().writer(*block);
             loan.and_then(|loan| self.book.loan(loan)).is_some_and(|terms| terms.debtor == self.hello.debtor)
         };
         store.layer < self.hello.shape.layers && store.blocks.iter().all(its)
@@ -367,7 +354,7 @@ impl<L> Lane<L> {
     /// May this rBlock go home? Out of which pool.
     pub fn may_give(&self, fetch: &Fetch) -> Result<Arc<KvPool>, String> {
         self.check_loan(fetch.loan, Some(fetch.epoch))?;
-        if !self.pool.table().visible(fetch.block, fetch.loan) {
+        if !self.lists(fetch) {
             return Err(format!("rBlock {} was not placed under loan {}", fetch.block, fetch.loan.0));
         }
         Ok(self.pool.clone())
@@ -375,10 +362,14 @@ impl<L> Lane<L> {
 
     /// It was copied: may the copy leave?
     pub fn gave(&self, fetch: &Fetch) -> Result<(), String> {
-        match self.pool.table().was_visible(fetch.block, fetch.loan) {
+        match self.lists(fetch) {
             true => Ok(()),
             false => Err(format!("loan {} ended meanwhile", fetch.loan.0)),
         }
+    }
+
+    fn lists(&self, fetch: &Fetch) -> bool {
+        self.book.loan(fetch.loan).is_some_and(|loan| loan.blocks.iter().rev().any(|block| block.index == fetch.block))
     }
 
     /// Holds if a loan is this debtor's, of this pool, in that epoch, and not over.

@@ -74,7 +74,7 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let pool = Arc::new(KvPool::new(SHAPE, 16).unwrap());
-        let manager = RManager::new(PoolSource::Pool { pool, prefix: None }, 1.0, DEADLINE);
+        let manager = RManager::new(PoolSource::Pool(pool.clone()), 1.0, DEADLINE);
         let mut creditor = Creditor::new(manager.lent_pool().clone());
         let mut debtor = debtor(&["tcp"]);
         debtor.open(at(0), CREDITOR, &[Address("tcp://a".into())], false);

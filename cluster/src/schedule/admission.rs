@@ -19,9 +19,10 @@ impl Scheduler {
                     let most = (self.pool.blocks() as usize).saturating_sub(MIN_LOCAL_BLOCKS);
                     reusable = reusable.min(most * s.table.block_tokens() as usize);
                 }
-                let (cached, hash) = self.prefix().lookup(self.pool.table(), &s.tokens[..reusable]);
+                s.chain.extend(&s.tokens[..reusable]);
+                let names = s.chain.names().iter().take(reusable / s.table.block_tokens() as usize);
+                let cached: Vec<_> = names.map_while(|name| self.pool.cache().pin(&name.hash)).collect();
                 s.hashed = cached.len();
-                s.hash = hash;
                 cached.into_iter().for_each(|block| s.table.push(Placement::Local(block)));
                 s.computed = s.table.capacity();
                 if s.tokens.len() == s.prompt_len {

@@ -14,8 +14,8 @@ use super::pace::Pace;
 use super::scheduler::{Ask, Scheduler};
 use super::sequence::{Asked, Phase, SeqId, Sequence};
 use crate::kv::block_table::Placement;
-use crate::kv::entry::{BlockRef, Owner};
-use crate::kv::migration::{Migration, Held};
+use crate::kv::entry::BlockRef;
+use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 
 /// rBlocks that may leave for one creditor before as many have come from another.
@@ -238,11 +238,7 @@ impl Scheduler {
         }
         let at = Placement::Remote { creditor, loan, block };
         let index = s.table.blocks().iter().position(|placement| *placement == at)?;
-        let table = self.pool.table();
-        if table.counts().free == 0 {
-            self.prefix.lock().unwrap_or_else(std::sync::PoisonError::into_inner).evict(table, 1);
-        }
-        let local = table.alloc(Owner::Sequence(seq as u32))?;
+        let local = self.pool.cache().allocate()?;
         let ticket = self.errands.next_ticket;
         self.errands.next_ticket += 1;
         let fetch = Fetch { ticket, seq, creditor, loan, epoch, block, local, index };
@@ -310,8 +306,7 @@ impl Scheduler {
     }
 
     fn release(&self, block: BlockRef) {
-        let released = self.pool.table().release(block);
-        debug_assert!(released.is_ok(), "a block that waits for KV is held: {released:?}");
+        self.pool.cache().release(block);
     }
 }
 

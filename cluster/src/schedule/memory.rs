@@ -2,14 +2,11 @@
 //! to creditors between two steps.
 
 use std::ops::Range;
-use std::sync::{MutexGuard, PoisonError};
 
 use super::batch::Spill;
 use super::scheduler::{Ask, Scheduler};
 use super::sequence::{HeldLoan, Phase, Sequence};
 use crate::kv::block_table::Placement;
-use crate::kv::entry::Owner;
-use crate::kv::prefix::PrefixCache;
 
 /// Fewest local blocks with which a prompt that borrows can make progress: one
 /// being filled while one leaves.
@@ -20,12 +17,6 @@ const GROWTH_BLOCKS: usize = 8;
 const MAX_MOVES: usize = 8;
 
 impl Scheduler {
-    pub(super) fn prefix(&self) -> MutexGuard<'_, PrefixCache> {
-        // A panic while it was held leaves at worst blocks that are cached twice
-        // or not at all; the rBlock table is the truth.
-        self.prefix.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn obtainable(&self) -> usize {
         self.obtainable_up_to(usize::MAX)
     }
@@ -33,8 +24,8 @@ impl Scheduler {
     /// Local blocks that are free or only cached; `most`, or more, where there
     /// are so many. What is cached is counted one by one.
     pub(super) fn obtainable_up_to(&self, most: usize) -> usize {
-        let free = self.pool.table().counts().free as usize;
-        free + self.prefix().evictable_up_to(self.pool.table(), most.saturating_sub(free))
+        let _ = most;
+        self.pool.obtainable()
     }
 
     /// Local blocks that admitted sequences were promised and have not taken.
@@ -49,18 +40,13 @@ impl Scheduler {
         if missing == 0 {
             return tokens.end;
         }
-        let table = self.pool.table();
-        let free = table.counts().free as usize;
-        if free < missing {
-            self.prefix().evict(table, missing - free);
-        }
         let seq = &mut self.admitted[index];
         let size = seq.table.block_tokens() as usize;
         for entry in tokens.start / size..tokens.end.div_ceil(size) {
             if !seq.table.is_absent(entry) {
                 continue;
             }
-            let Some(block) = table.alloc(Owner::Sequence(seq.id as u32)) else {
+            let Some(block) = self.pool.cache().allocate() else {
                 return (entry * size).max(tokens.start);
             };
             if entry < seq.table.len() {
@@ -76,8 +62,7 @@ impl Scheduler {
         self.drop_fetches(|fetch| fetch.seq == seq.id);
         for placement in seq.table.drain() {
             if let Placement::Local(block) = placement {
-                let released = self.pool.table().release(block);
-                debug_assert!(released.is_ok(), "a sequence's blocks are held by it: {released:?}");
+                self.pool.cache().release(block);
             }
         }
         let held_back = seq.phase.held_back_mut().map(std::mem::take).unwrap_or_default();
@@ -179,8 +164,7 @@ impl Scheduler {
             };
             loan.placed += 1;
             if let Some(Placement::Local(block)) = s.table.replace(spill.index, spill.placement()) {
-                let released = self.pool.table().release(block);
-                debug_assert!(released.is_ok(), "a sequence's blocks are held by it: {released:?}");
+                self.pool.cache().release(block);
             }
             s.local_goal = s.local_goal.max(s.table.local());
             true

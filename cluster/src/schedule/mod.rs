@@ -4,8 +4,6 @@
 //! thread.
 
 mod admission;
-#[cfg(test)]
-mod ahead_tests;
 pub mod batch;
 mod borrowing;
 mod chunk;
@@ -14,11 +12,10 @@ pub mod gaps;
 mod help;
 #[cfg(test)]
 mod help_tests;
+pub mod locate;
 mod memory;
 pub mod pace;
 mod recovery;
-#[cfg(test)]
-mod recovery_tests;
 pub mod scheduler;
 pub mod sequence;
 #[cfg(test)]

@@ -127,7 +127,6 @@ impl Scheduler {
         s.step = 0..0;
         s.local_goal = 0;
         s.hashed = 0;
-        s.hash = self.prefix().root();
     }
 }
 

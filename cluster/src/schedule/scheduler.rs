@@ -21,7 +21,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::batch::{Batch, BatchItem};
@@ -32,8 +32,8 @@ use super::help::Help;
 use super::sequence::{HeldLoan, Phase, SeqId, Sequence};
 use crate::kv::block_table::{BlockTable, Placement};
 use crate::kv::migration::Helpers;
+use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{InstanceId, KvRun, LoanId};
 use crate::kv::step::{AttnSeq, CHOSEN, RowSlot};
 
@@ -115,7 +115,6 @@ pub enum Ask {
 pub struct Scheduler {
     pub(super) config: SchedulerConfig,
     pub(super) pool: Arc<KvPool>,
-    pub(super) prefix: Arc<Mutex<PrefixCache>>,
     pub(super) waiting: VecDeque<Sequence>,
     /// Admitted, in order of admission: all that are not `Waiting`.
     pub(super) admitted: Vec<Sequence>,
@@ -158,12 +157,11 @@ impl std::fmt::Debug for Scheduler {
 
 impl Scheduler {
     /// An idle scheduler over `pool`.
-    pub fn new(config: SchedulerConfig, pool: Arc<KvPool>, prefix: Arc<Mutex<PrefixCache>>) -> Self {
+    pub fn new(config: SchedulerConfig, pool: Arc<KvPool>) -> Self {
         assert!(config.max_sequences <= config.max_logits && config.chunk_rows <= config.max_rows);
         Self {
             config,
             pool,
-            prefix,
             waiting: VecDeque::new(),
             admitted: Vec::new(),
             asks: Vec::new(),
@@ -204,7 +202,7 @@ impl Scheduler {
             cached_tokens: 0,
             step: 0..0,
             redo: 0,
-            hash: self.prefix().root(),
+            chain: Chain::new(BlockHash::root(b"", Salt::NONE), block_tokens as usize),
             hashed: 0,
         }
     }
@@ -560,13 +558,11 @@ impl Scheduler {
         if s.hashed >= s.computed / block_tokens {
             return;
         }
-        let mut prefix = self.prefix.lock().unwrap_or_else(PoisonError::into_inner);
+        s.chain.extend(&s.tokens[..s.computed]);
         for i in s.hashed..s.computed / block_tokens {
-            let tokens = &s.tokens[i * block_tokens..(i + 1) * block_tokens];
-            s.hash = match s.table.blocks()[i] {
-                Placement::Local(block) => prefix.insert(self.pool.table(), s.hash, tokens, block).0,
-                Placement::Remote { .. } | Placement::Missing => s.hash.then(tokens),
-            };
+            if let Placement::Local(block) = s.table.blocks()[i] {
+                self.pool.cache().insert(s.chain.names()[i], block);
+            }
             s.hashed = i + 1;
         }
     }

@@ -8,7 +8,7 @@ use super::help::Help;
 use super::scheduler::Ask;
 use crate::kv::block_table::{BlockTable, Placement};
 use crate::kv::entry::BlockRef;
-use crate::kv::prefix::BlockHash;
+use crate::kv::name::Chain;
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::CHOSEN;
 
@@ -252,7 +252,7 @@ pub struct Sequence {
     /// Tokens below this were computed before a loss made it begin anew.
     pub(super) redo: usize,
     /// Name of the last block hashed, and how many blocks were.
-    pub(super) hash: BlockHash,
+    pub(super) chain: Chain,
     pub(super) hashed: usize,
 }
 

@@ -1,13 +1,12 @@
 //! The scheduler driven without a device: steps are taken as computed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::batch::Batch;
 use super::scheduler::{Ask, Scheduler, SchedulerConfig};
 use super::sequence::{HeldLoan, SeqId};
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 
 const CHUNK: usize = 64;
@@ -16,7 +15,6 @@ pub(super) const LENDER: InstanceId = InstanceId(9);
 pub(crate) struct World {
     pub(super) scheduler: Scheduler,
     pool: Arc<KvPool>,
-    prefix: Arc<Mutex<PrefixCache>>,
     pub(crate) batch: Batch,
     /// Blocks a creditor has free, and which loans it gave.
     pub(super) lendable: usize,
@@ -49,14 +47,12 @@ impl World {
     pub(crate) fn with(config: SchedulerConfig, blocks: u32, lendable: usize) -> Self {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
-        let prefix = Arc::new(Mutex::new(PrefixCache::new(b"test", 16)));
-        let mut scheduler = Scheduler::new(config, pool.clone(), prefix.clone());
+        let mut scheduler = Scheduler::new(config, pool.clone());
         scheduler.set_lendable(lendable, lendable);
         let batch = Batch::default();
         Self {
             scheduler,
             pool,
-            prefix,
             batch,
             lendable,
             loans: BTreeMap::new(),
@@ -141,7 +137,7 @@ impl World {
             }
         }
         assert_eq!(done + self.failed.len(), count, "not all sequences came to an end");
-        self.prefix.lock().unwrap().clear(self.pool.table());
+        self.pool.cache().clear();
         assert_eq!(self.pool.table().counts().free, self.pool.blocks(), "blocks were lost");
         assert!(self.loans.values().all(|&held| held == 0), "a loan was not repaid");
     }

@@ -1,12 +1,12 @@
 //! Invariants of a simulation: per instance after every event, and cluster-wide once it is quiescent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 use super::instance::Instance;
 use crate::control::row::{Row, Stamp};
 use crate::kv::block_table::Placement;
 use crate::kv::rblock::{InstanceId, LoanId};
+use crate::kv::table::{BlockRef, RBlockTable, State};
 
 /// Checks one instance's memory. Every block is in exactly one state (free, reserved, filling, live or held), the lent
 /// blocks are exactly those of the loans, and only sequences, fetches and the prefix cache hold blocks.
@@ -14,36 +14,28 @@ pub fn instance(it: &Instance) -> Result<(), String> {
     let table = it.pool.table();
     let counts = table.check_invariants()?;
     let manager = it.control.controller().rmanager();
-    let mut lent = 0;
+    it.pool.cache().check_invariants()?;
+    let mut held = BTreeSet::new();
     for record in manager.loans() {
-        lent += record.blocks.len() as u32;
-        for block in &record.blocks {
-            let owner = table.entry(*block).and_then(|entry| entry.loan());
-            if owner != Some(record.loan) {
-                return Err(format!(
-                    "loan {} lists block {block}, whose loan in the rBlock table is {owner:?}",
-                    record.loan.0
-                ));
-            }
+        held.extend(record.indices());
+        if let Some(block) = record.blocks.iter().find(|block| !is_referenced(table, **block)) {
+            return Err(format!("loan {} lists block {}, which is free or evictable", record.loan.0, block.index));
         }
     }
-    if lent != manager.lent() || lent != counts.reserved + counts.lent {
-        return Err(format!(
-            "loans total {lent} blocks, but the rManager counts {} and the table has {counts:?}",
-            manager.lent()
-        ));
+    let lent = held.len() as u32;
+    if lent != manager.lent() {
+        return Err(format!("loans reference {lent} blocks, but the rManager counts {}", manager.lent()));
     }
     if lent > manager.lend_cap() {
         return Err(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap()));
     }
-    let mut held = BTreeSet::new();
     for sequence in it.sequences().filter_map(|seq| it.turn.scheduler.get(seq)) {
         for placement in sequence.table.blocks() {
             if let Placement::Local(block) = placement {
                 held.insert(block.index);
-                if table.entry(block.index).is_none_or(|entry| entry.refs == 0 || entry.loan().is_some()) {
+                if !is_referenced(table, *block) {
                     return Err(format!(
-                        "sequence {} stores KV in block {}, which is free or lent",
+                        "sequence {} stores KV in block {}, which is free or evictable",
                         sequence.id, block.index
                     ));
                 }
@@ -56,16 +48,14 @@ pub fn instance(it: &Instance) -> Result<(), String> {
         }
     }
     held.extend(it.turn.scheduler.fetches().iter().map(|fetch| fetch.local.index));
-    let cached = it.prefix.lock().unwrap_or_else(PoisonError::into_inner).len();
-    let most = held.len() + cached;
-    if (counts.held as usize) < held.len().max(cached) || counts.held as usize > most {
-        return Err(format!(
-            "{} blocks are held, but sequences hold {} and the prefix cache {cached}",
-            counts.held,
-            held.len()
-        ));
+    if counts.used as usize != held.len() {
+        return Err(format!("{} blocks are in use, but sequences and loans reference {}", counts.used, held.len()));
     }
     Ok(())
+}
+
+fn is_referenced(table: &RBlockTable, block: BlockRef) -> bool {
+    table.is_unchanged(block) && table.entry(block.index).is_some_and(|entry| entry.state != State::Cached)
 }
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
@@ -116,7 +106,7 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     for it in all {
         let controller = it.control.controller();
         let loans = controller.rmanager().loans();
-        given.extend(loans.map(|l| (it.id, l.debtor, l.loan, l.epoch, l.blocks.clone())));
+        given.extend(loans.map(|l| (it.id, l.debtor, l.loan, l.epoch, l.indices())));
         let debts = controller.debts().loans();
         taken.extend(debts.map(|l| (l.creditor, it.id, l.loan, l.epoch, l.blocks.clone())));
     }

@@ -10,7 +10,7 @@ use crate::control::message::Role;
 use crate::control::rmanager::RManager;
 use crate::control::row::Profile;
 use crate::control::slack::Slack;
-use crate::kv::migration::{Migration, Held};
+use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::HeldLoan;
 
@@ -109,6 +109,7 @@ pub fn slot_of(address: &str) -> Option<Slot> {
 impl Control {
     pub fn new(identity: &Identity, rmanager: RManager, seed: u64) -> Self {
         let profile = Profile {
+            cache: Vec::new(),
             role: Role::Engine,
             model: Some([7; 32]),
             host: identity.host,

@@ -116,6 +116,7 @@ impl World {
         let n = setup.instances;
         let nodes = (0..n).map(|i| {
             let profile = Profile {
+                cache: Vec::new(),
                 role: Role::Lender,
                 model: None,
                 host: i as u64,

@@ -2,7 +2,7 @@
 //! whose step times come from the cost model.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::control::{Call, Control, EngineEvent, Identity, slot_of};
@@ -17,7 +17,6 @@ use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::slack::Slack;
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape};
 use crate::kv::step::AttnSeq;
 use crate::lane::turn::{Failure, Turn};
@@ -137,7 +136,6 @@ pub struct Instance {
     pub id: InstanceId,
     pub control: Control,
     pub pool: Arc<KvPool>,
-    pub prefix: Arc<Mutex<PrefixCache>>,
     /// The engine's iteration logic, which owns the scheduler.
     pub turn: Turn,
     /// Number of steps started.
@@ -168,15 +166,14 @@ impl Instance {
             Arc::new(pool.unwrap_or_else(|error| {
                 unreachable!("cannot allocate a pool of {} blocks: {error}", setup.cost.blocks)
             }));
-        let prefix = Arc::new(Mutex::new(PrefixCache::new(b"toy", block_tokens as usize)));
-        let source = PoolSource::Pool { pool: pool.clone(), prefix: Some(prefix.clone()) };
+        let source = PoolSource::Pool(pool.clone());
         let rmanager = RManager::new(source, setup.lend, setup.lease);
         let lent_pool = rmanager.lent_pool().clone();
         // The id's low bits hold the node's index, which keeps logs readable.
-        let id = InstanceId(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
+        let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
         let identity = Identity { instance: id, slot, host, instances, shape };
-        let scheduler = Scheduler::new(setup.schedule, pool.clone(), prefix.clone());
+        let scheduler = Scheduler::new(setup.schedule, pool.clone());
         Self {
             id,
             control: Control::new(&identity, rmanager, seed),
@@ -185,7 +182,6 @@ impl Instance {
             debtor: Debtor::new(id, life, shape, &setup.cost),
             lender: Lender::new(slot, lent_pool, &setup.cost),
             pool,
-            prefix,
             setup,
             running: BTreeMap::new(),
             next_seq: 1,
@@ -499,6 +495,6 @@ impl Instance {
 
     /// Clears the prefix cache, as a node does at shutdown.
     pub fn clear_prefix_cache(&mut self) {
-        self.prefix.lock().unwrap_or_else(PoisonError::into_inner).clear(self.pool.table());
+        self.pool.cache().clear();
     }
 }

@@ -19,7 +19,7 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
         Bug::Epoch => often(1500, |node| Fault::Crash { node, back_ms: 40 }),
         // A creditor replies just after the debtor's timeout.
         Bug::LatePartial => often(1700, |node| Fault::Pause { node, ms: 1100 }),
-        Bug::Reservation | Bug::Merge => {}
+        _ => {}
     }
     let run = || World::new(config).run();
     if planted { with_bug(bug, run) } else { run() }

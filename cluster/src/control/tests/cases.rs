@@ -12,7 +12,6 @@ use crate::control::row::{MAX_ADDRESS, Profile, Row, Stamp, Tier, TierRow};
 use crate::control::seal::Seal;
 use crate::control::swim::{Change, Member, Swim};
 use crate::kv::rblock::{InstanceId, LoanId};
-use crate::kv::table::Owner;
 
 /// A converged cluster in which node `i` has `blocks[i]` blocks.
 fn cluster(seed: u64, blocks: &[u32]) -> World {
@@ -36,6 +35,7 @@ fn hello(instance: u64) -> Message {
 
 fn profile(address: &str) -> Profile {
     Profile {
+        cache: Vec::new(),
         role: Role::Engine,
         model: None,
         host: 1,
@@ -263,8 +263,7 @@ fn refusal_from_a_stale_ledger_falls_back_to_the_next_creditor() {
     let mut world = cluster(1, &[8, 40, 30]);
     // Node 1's KV pool fills up before node 1 publishes its next ledger row.
     let pool = world.nodes[1].pool.clone().unwrap();
-    let mut local = Vec::new();
-    assert!(pool.table().alloc_many(38, Owner::Sequence(1), &mut local));
+    let local = (0..38).map(|_| pool.table().alloc().unwrap()).collect();
     world.nodes[1].local = local;
     world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
     world.run_for(ms(400));
@@ -313,7 +312,7 @@ fn shrinking_a_loan_frees_blocks_for_other_debtors() {
     world.run_for(ms(300));
     assert_eq!(world.nodes[1].control.rmanager().lent(), 5);
     let record = world.nodes[1].control.rmanager().loans().next().unwrap().clone();
-    assert_eq!(record.blocks, loan.blocks[..5]);
+    assert_eq!(record.indices(), loan.blocks[..5]);
     world.input(2, Input::Borrow { request: 9, blocks: 15, avoid: &[], only: Some(creditor) });
     world.run_for(ms(300));
     assert_eq!(world.nodes[2].loans[&9][0].blocks.len(), 15);
@@ -404,13 +403,16 @@ impl MockPeer {
 
     fn row(&mut self, version: u32, change: impl FnOnce(&mut Row)) {
         let mut row = Row {
+            host_tier: None,
+            backlog: Default::default(),
+            cleared_at: 0,
             instance: InstanceId(u64::MAX),
             stamp: Stamp { incarnation: 0, version },
             profile: profile(PEER),
             service: Service::Serving,
             shape: Some(shape(2)),
             shapeable_bytes: 0,
-            tiers: vec![TierRow { tier: Tier::Host, total: 100, free: 100, lent: 0, lend_cap: 100 }],
+            tiers: vec![TierRow { cached: 0, tier: Tier::Host, total: 100, free: 100, lent: 0, lend_cap: 100 }],
             debts: Vec::new(),
             borrowed: 0,
             running: 0,

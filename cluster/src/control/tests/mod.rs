@@ -1,7 +1,6 @@
 //! Control-plane tests, mostly of several controllers on a simulated network.
 
 mod cases;
-mod lending;
 mod membership;
 mod network;
 mod plan;

@@ -144,10 +144,11 @@ impl World {
         let shape = shape(2);
         let pool = (!plan.lender).then(|| Arc::new(KvPool::new(shape, plan.blocks).unwrap()));
         let source = match &pool {
-            Some(pool) => PoolSource::Pool { pool: pool.clone(), prefix: None },
+            Some(pool) => PoolSource::Pool(pool.clone()),
             None => PoolSource::Bytes(shape.block_bytes() * plan.blocks as usize),
         };
         let profile = Profile {
+            cache: Vec::new(),
             role: if plan.lender { Role::Lender } else { Role::Engine },
             model: (!plan.lender).then_some([7; 32]),
             host: 1,
@@ -459,8 +460,7 @@ impl World {
         assert!(lent <= manager.lend_cap());
         if let Some(pool) = manager.pool() {
             let counts = pool.table().check_invariants().unwrap();
-            assert_eq!(lent + counts.free + counts.held, counts.total, "a block was leaked or lent twice");
-            assert_eq!(counts.held as usize, node.local.len());
+            assert_eq!(counts.used as usize, lent as usize + node.local.len(), "a block was leaked or lent twice");
         }
         // The loans reported to the engine must match the controller's.
         let mut reported: Vec<_> = node.loans.values().flatten().map(|l| (l.creditor, l.loan)).collect();
@@ -490,9 +490,8 @@ impl World {
         for node in &alive {
             assert!(node.borrowing.is_empty(), "a borrow never completed");
             assert_eq!(node.control.members(), alive.len() - 1, "{:?} does not see all live members", node.instance);
-            let record = |l: &Arc<crate::control::rmanager::LoanRecord>| {
-                (node.instance, l.debtor, l.loan, l.epoch, l.blocks.clone())
-            };
+            let record =
+                |l: &Arc<crate::control::rmanager::LoanRecord>| (node.instance, l.debtor, l.loan, l.epoch, l.indices());
             given.extend(node.control.rmanager().loans().map(record));
             let loan = |l: &Loan| (l.creditor, node.instance, l.loan, l.epoch, l.blocks.clone());
             taken.extend(node.loans.values().flatten().map(loan));

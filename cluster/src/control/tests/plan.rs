@@ -16,6 +16,7 @@ const ME: InstanceId = InstanceId(1);
 
 fn row(instance: u64, total: u32, free: u32) -> Row {
     let profile = Profile {
+        cache: Vec::new(),
         role: Role::Engine,
         model: None,
         host: 1,
@@ -26,13 +27,16 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         peers: None,
     };
     Row {
+        host_tier: None,
+        backlog: Default::default(),
+        cleared_at: 0,
         instance: InstanceId(instance),
         stamp: Stamp::default(),
         profile,
         service: Service::Serving,
         shape: Some(shape(2)),
         shapeable_bytes: 0,
-        tiers: vec![TierRow { tier: Tier::Device, total, free, lent: 0, lend_cap: total / 2 }],
+        tiers: vec![TierRow { cached: 0, tier: Tier::Device, total, free, lent: 0, lend_cap: total / 2 }],
         debts: Vec::new(),
         borrowed: 0,
         running: 4,

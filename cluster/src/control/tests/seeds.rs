@@ -4,7 +4,7 @@ use rand::Rng;
 
 use super::network::{LEASE, NodeSpec, World, ms};
 use crate::control::controller::{ControlStats, Input, LocalStats};
-use crate::kv::table::Owner;
+use crate::kv::table::Released;
 
 /// The kinds of fault that a run injects.
 #[derive(Clone, Copy, PartialEq)]
@@ -58,10 +58,10 @@ fn act(world: &mut World, faults: Faults) {
             let node = &mut world.nodes[node];
             let Some(pool) = &node.pool else { return };
             if what < 70 {
-                let _ = pool.table().alloc_many(n, Owner::Sequence(1), &mut node.local);
+                node.local.extend((0..n).map_while(|_| pool.table().alloc()));
             } else {
                 for block in node.local.drain(..(n as usize).min(node.local.len())) {
-                    assert_eq!(pool.table().release(block), Ok(true));
+                    assert_eq!(pool.table().release(block), Ok(Released::Freed));
                 }
             }
         }

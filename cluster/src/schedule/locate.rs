@@ -1,0 +1,67 @@
+//! The scheduler's question to the cost model: how should it get the blocks of a prompt that are not in its pool?
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::kv::name::BlockName;
+use crate::kv::rblock::InstanceId;
+use crate::kv::tiers::{CacheTier, Source};
+
+/// A prompt whose reusable blocks are not all in the main pool.
+#[derive(Clone, Copy, Debug)]
+pub struct Query<'a> {
+    /// The reusable blocks, from the start of the prompt.
+    pub names: &'a [BlockName],
+    /// For each name, the fastest tier of this node that has the block.
+    pub tiers: &'a [Option<CacheTier>],
+    pub prompt_tokens: usize,
+    /// The most tokens that the request may generate.
+    pub max_output_tokens: usize,
+    /// The whole context fits in the main pool now. If not, only part of what is loaded finds a place.
+    pub fits: bool,
+    /// False if blocks must not be attended to remotely, because that changes the order of sums.
+    pub may_pin: bool,
+}
+
+/// What to try, in order. Blocks that none of it yields are recomputed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Locations {
+    /// Creditors (pool ids, possibly of host tiers) at which to pin whatever they have of the missing blocks.
+    pub pin: Vec<InstanceId>,
+    /// Sources to load from afterwards, each with the block indices to ask it for. A block that is listed for several
+    /// sources is requested from a later one only if the earlier ones lack it.
+    pub load: Vec<(Source, Vec<Range<usize>>)>,
+}
+
+pub trait Locator: Send {
+    fn locate(&mut self, query: &Query<'_>) -> Locations;
+
+    /// Reports that loading `bytes` from `source` took `time`.
+    fn observe(&mut self, source: Source, bytes: u64, time: Duration) {
+        let _ = (source, bytes, time);
+    }
+}
+
+/// Loads whatever this node's own tiers have, and looks no further.
+pub struct OwnTiers;
+
+impl Locator for OwnTiers {
+    fn locate(&mut self, query: &Query<'_>) -> Locations {
+        let stored_in = |tier| ranges((0..query.tiers.len()).filter(|&index| query.tiers[index] == Some(tier)));
+        let mut load = vec![(Source::Host, stored_in(CacheTier::Host)), (Source::Disk, stored_in(CacheTier::Disk))];
+        load.retain(|(_, ranges)| !ranges.is_empty());
+        Locations { pin: Vec::new(), load }
+    }
+}
+
+/// Coalesces ascending indices.
+pub fn ranges(indices: impl IntoIterator<Item = usize>) -> Vec<Range<usize>> {
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    for index in indices {
+        match ranges.last_mut() {
+            Some(last) if last.end == index => last.end += 1,
+            _ => ranges.push(index..index + 1),
+        }
+    }
+    ranges
+}
