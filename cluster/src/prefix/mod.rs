@@ -1,4 +1,7 @@
-//! Decisions about the cluster-wide prefix cache: the cost model, and write-back to slower tiers and peers.
+//! Decisions about the cluster-wide prefix cache: the cost model, request routing, and write-back to slower tiers and peers.
 
 pub mod cost;
+pub mod routing;
+#[cfg(test)]
+mod tests;
 pub mod write_back;

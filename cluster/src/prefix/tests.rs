@@ -1,0 +1,330 @@
+//! Tests of the cost model and of routing, on H200s with an 8B model.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::cost::{ClusterLocator, Sizes};
+use super::routing::{Candidate, Demand, Load, Route, Router, candidates};
+use crate::control::directory::{Directory, Hint};
+use crate::control::ledger::Ledger;
+use crate::control::message::{Role, Service};
+use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
+use crate::kv::name::{BlockHash, BlockName, Chain, Salt, Segment};
+use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
+use crate::kv::tiers::{CacheTier, Source};
+use crate::schedule::locate::{Locations, Locator, Query};
+
+const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
+const POOL: u32 = 50_000;
+/// 98,304 tokens, which end with a segment.
+const LONG: usize = 6144;
+const OWN: InstanceId = InstanceId(0);
+
+/// The names of `blocks` blocks, of which the first `common` are the same for every `variant`.
+fn prompt(blocks: usize, common: usize, variant: u32) -> Vec<BlockName> {
+    let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 1);
+    chain.extend(&(0..blocks).map(|i| if i < common { 0 } else { 1 + variant }).collect::<Vec<_>>());
+    chain.names().to_vec()
+}
+
+fn row(instance: u64) -> Row {
+    let address = || vec![format!("10.0.0.{instance}:1")];
+    Row {
+        instance: InstanceId(instance),
+        stamp: Stamp::default(),
+        profile: Profile {
+            role: Role::Engine,
+            model: Some([1; 32]),
+            host: 0,
+            rank: 0,
+            control: address(),
+            creditor: address(),
+            cache: address(),
+            http: String::new(),
+            peers: address().pop(),
+        },
+        service: Service::Serving,
+        shape: Some(SHAPE),
+        shapeable_bytes: 0,
+        tiers: vec![TierRow { tier: Tier::Device, total: POOL, free: POOL, cached: 0, lent: 0, lend_cap: POOL }],
+        debts: Vec::new(),
+        borrowed: 0,
+        running: 0,
+        waiting: 0,
+        wanted: 0,
+        tokens_s: 0,
+        perf: None,
+        links: Vec::new(),
+        host_tier: None,
+        backlog: Backlog::default(),
+        cleared_at: 0,
+    }
+}
+
+/// A cluster as instance 0 sees it.
+struct Cluster {
+    ledger: Ledger,
+    hints: Vec<(Segment, Hint)>,
+    locator: ClusterLocator,
+    router: Router,
+    now: Duration,
+}
+
+impl Cluster {
+    fn new(instances: u64) -> Self {
+        let mut ledger = Ledger::default();
+        (0..instances).for_each(|instance| assert!(ledger.merge(row(instance))));
+        let sizes = Sizes::of(&SHAPE, 32);
+        let locator = ClusterLocator::new(Directory::new(OWN), sizes, None);
+        Self {
+            ledger,
+            hints: Vec::new(),
+            locator,
+            router: Router::new(Directory::new(OWN), sizes),
+            now: Duration::ZERO,
+        }
+    }
+
+    fn row(&mut self, instance: u64) -> &mut Row {
+        self.ledger.get_mut(InstanceId(instance)).unwrap()
+    }
+
+    fn cache(&mut self, instance: u64, tier: CacheTier, names: &[BlockName]) {
+        for run in names.chunk_by(|a, b| a.segment == b.segment) {
+            self.hints.push((run[0].segment, Hint { instance: InstanceId(instance), tier, blocks: run.len() as u32 }));
+        }
+        if tier == CacheTier::Main {
+            self.row(instance).tiers[0].cached += names.len() as u32;
+        }
+    }
+
+    /// Gives an instance `running` requests of `blocks` blocks each, and `waiting` more.
+    fn load(&mut self, instance: u64, running: u32, blocks: u32, waiting: u32) {
+        let row = self.row(instance);
+        (row.running, row.waiting, row.backlog.keys) = (running, waiting, u64::from(running * blocks) * 16);
+        row.tiers[0].free = POOL.saturating_sub(running * blocks);
+    }
+
+    fn locate(&mut self, names: &[BlockName], tiers: &[(Range<usize>, CacheTier)], fits: bool) -> Locations {
+        let tier = |index| tiers.iter().find(|(range, _)| range.contains(&index)).map(|(_, tier)| *tier);
+        let tiers: Vec<_> = (0..names.len()).map(tier).collect();
+        let prompt_tokens = names.len() * 16 + 10;
+        let query = Query { names, tiers: &tiers, prompt_tokens, max_output_tokens: 1000, fits, may_pin: true };
+        self.locator.locate_in(&self.ledger, holders(&self.hints), &query)
+    }
+
+    fn route_among<'a>(&mut self, names: &[BlockName], others: &'a [Candidate]) -> Route<'a> {
+        let demand = Demand { names, prompt_tokens: names.len() * 16 + 10, max_output_tokens: 1000 };
+        let here = Load::of(self.ledger.get(OWN).unwrap());
+        self.router.route_in(&self.ledger, holders(&self.hints), self.now, &demand, &here, others)
+    }
+
+    /// Routes a request, which stays in the router's memory.
+    fn place(&mut self, names: &[BlockName]) -> u64 {
+        let others = candidates(OWN, &self.ledger);
+        self.route_among(names, &others).target.map_or(0, |target| target.instance.0)
+    }
+
+    /// Where a request would run.
+    fn ask(&mut self, names: &[BlockName]) -> u64 {
+        let others = candidates(OWN, &self.ledger);
+        let route = self.route_among(names, &others);
+        self.router.refused(route.ticket);
+        route.target.map_or(0, |target| target.instance.0)
+    }
+}
+
+fn holders(hints: &[(Segment, Hint)]) -> impl Fn(Segment) -> Vec<Hint> {
+    move |wanted| hints.iter().filter(|(segment, _)| *segment == wanted).map(|(_, hint)| *hint).collect()
+}
+
+fn peer(instance: u64) -> Source {
+    Source::Peer(InstanceId(instance))
+}
+
+fn from(source: Source, blocks: Range<usize>) -> (Source, Vec<Range<usize>>) {
+    (source, vec![blocks])
+}
+
+#[test]
+fn a_context_that_fits_is_copied_from_the_nearest_tier() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(LONG, 0, 0));
+    cluster.cache(1, CacheTier::Main, &names[..5120]);
+    let found = cluster.locate(&names, &[(0..100, CacheTier::Main), (100..1000, CacheTier::Host)], true);
+    assert_eq!(
+        found,
+        Locations { pin: Vec::new(), load: vec![from(Source::Host, 100..1000), from(peer(1), 1000..5120)] }
+    );
+}
+
+#[test]
+fn a_context_that_does_not_fit_is_pinned_at_all_stripes_and_at_the_own_host_tier_last() {
+    let (mut cluster, names) = (Cluster::new(4), prompt(LONG, 0, 0));
+    (0..4).for_each(|instance| cluster.row(instance).tiers[0].lend_cap = 0);
+    cluster.row(0).tiers[0].total = 1000;
+    cluster.cache(1, CacheTier::Host, &names[..4200]);
+    cluster.cache(2, CacheTier::Main, &names[4200..4300]);
+    cluster.cache(3, CacheTier::Disk, &names);
+    let own = [(4300..LONG, CacheTier::Host)];
+    assert_eq!(cluster.locate(&names, &own, false).pin, [InstanceId(2), InstanceId(1).host_tier(), OWN.host_tier()]);
+    // Attention on CPUs is slower than starting over if a GPU has capacity.
+    cluster.row(3).tiers[0].lend_cap = POOL;
+    assert_eq!(cluster.locate(&names, &own, false).pin, [InstanceId(2)]);
+}
+
+#[test]
+fn a_gpu_waits_for_memory_rather_than_attending_on_cpus() {
+    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    let found = cluster.locate(&names, &[(0..LONG, CacheTier::Host)], false);
+    assert_eq!(found, Locations { pin: Vec::new(), load: vec![from(Source::Host, 0..LONG)] });
+}
+
+#[test]
+fn over_a_slow_link_queries_are_sent_unless_recomputing_is_faster() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(LONG, 0, 0));
+    cluster.cache(1, CacheTier::Main, &names);
+    let own = [(0..512, CacheTier::Main)];
+    cluster.row(0).links = vec![LinkRow { peer: InstanceId(1), rtt_us: 100, mb_s: 100 }];
+    assert_eq!(cluster.locate(&names, &own, true), Locations { pin: vec![InstanceId(1)], load: Vec::new() });
+    cluster.row(0).links[0].rtt_us = 5000;
+    assert_eq!(cluster.locate(&names, &own, true), Locations::default());
+}
+
+#[test]
+fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
+    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    let loads = |cluster: &mut Cluster| {
+        cluster.locate(&names, &[(0..4096, CacheTier::Main), (4096..LONG, CacheTier::Disk)], true).load.len()
+    };
+    cluster.locator.observe(Source::Disk, 2 << 20, Duration::from_millis(20));
+    assert_eq!(loads(&mut cluster), 1, "a small load measures latency, not bandwidth");
+    cluster.locator.observe(Source::Disk, 1 << 30, Duration::from_secs(20));
+    assert_eq!(loads(&mut cluster), 0);
+    assert!((0..50).any(|_| loads(&mut cluster) == 1));
+}
+
+#[test]
+fn holders_of_a_system_prompt_neither_crowd_out_nor_precede_the_holder_of_the_conversation() {
+    let mut cluster = Cluster::new(40);
+    (1..40).for_each(|instance| cluster.cache(instance, CacheTier::Main, &prompt(1024, 300, instance as u32)));
+    let load = cluster.locate(&prompt(1024, 300, 17), &[], true).load;
+    assert_eq!((load.len(), &load[0]), (2, &from(peer(17), 0..1024)));
+    // A new conversation diverges in a segment that everybody advertises.
+    let load = cluster.locate(&prompt(1024, 300, 99), &[(0..300, CacheTier::Main)], true).load;
+    assert!(load.len() == 2 && load.iter().all(|(source, blocks)| from(*source, 300..320).1 == *blocks), "{load:?}");
+}
+
+#[test]
+fn fetches_of_a_hot_prefix_spread_over_its_holders() {
+    let mut cluster = Cluster::new(4);
+    (1..4).for_each(|instance| cluster.cache(instance, CacheTier::Main, &prompt(64, 64, 0)));
+    let first: Vec<_> = (0..90).map(|variant| cluster.locate(&prompt(70, 64, variant), &[], true).load[0].0).collect();
+    assert!((1..4).all(|instance| first.iter().filter(|source| **source == peer(instance)).count() >= 15), "{first:?}");
+}
+
+#[test]
+fn a_request_that_fits_leaves_only_for_a_clear_gain() {
+    let (mut cluster, short) = (Cluster::new(2), prompt(10, 0, 0));
+    for (here, there, expected) in [(0, 0, 0), (8, 0, 0), (9, 0, 1), (20, 7, 0)] {
+        cluster.load(0, here, 10, 0);
+        cluster.load(1, there, 10, 0);
+        assert_eq!(cluster.ask(&short), expected, "{here} against {there}");
+    }
+    // A few requests are a heavy load if they are long, or have much left to prefill.
+    cluster.load(0, 4, LONG as u32, 0);
+    assert_eq!(cluster.ask(&short), 1);
+    cluster.load(0, 1, 10, 0);
+    cluster.row(0).backlog.prefill_rows = 100_000;
+    assert_eq!(cluster.ask(&short), 1);
+}
+
+#[test]
+fn a_request_that_would_wait_or_borrow_is_forwarded() {
+    let (mut cluster, names) = (Cluster::new(3), prompt(100, 0, 0));
+    cluster.load(0, 1, POOL - 100, 0);
+    cluster.load(1, 1, POOL - 100, 0);
+    cluster.load(2, 30, 1000, 0);
+    assert_eq!(cluster.ask(&names), 2);
+    cluster.load(0, 1, 10, 1);
+    assert_eq!(cluster.ask(&names), 2);
+    // A request that is too long for every pool stays here, where it can borrow.
+    assert_eq!(cluster.ask(&prompt(POOL as usize, 0, 0)), 0);
+}
+
+#[test]
+fn a_full_cluster_forwards_only_to_a_much_shorter_queue() {
+    let (mut cluster, names) = (Cluster::new(3), prompt(10, 0, 0));
+    [3, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));
+    assert_eq!(cluster.ask(&names), 0);
+    cluster.row(0).waiting = 4;
+    assert_eq!(cluster.ask(&names), 2);
+}
+
+#[test]
+fn a_conversation_returns_to_its_cache_unless_that_instance_is_overloaded() {
+    let (mut cluster, names) = (Cluster::new(4), prompt(LONG + 60, 300, 2));
+    for instance in 0..4 {
+        cluster.cache(instance, CacheTier::Main, &prompt(LONG, 300, instance as u32));
+        cluster.load(instance, 2, LONG as u32, 0);
+    }
+    cluster.load(2, 3, LONG as u32, 0);
+    assert_eq!(cluster.ask(&names), 2);
+    cluster.row(2).backlog.prefill_rows = 500_000;
+    assert_ne!(cluster.ask(&names), 2);
+}
+
+#[test]
+fn a_burst_of_unrelated_requests_spreads_out() {
+    let (mut cluster, mut counts) = (Cluster::new(5), [0; 5]);
+    cluster.load(0, 1, POOL, 1);
+    (0..40).for_each(|variant| counts[cluster.place(&prompt(200, 8, variant)) as usize] += 1);
+    assert_eq!(counts, [0, 10, 10, 10, 10]);
+}
+
+#[test]
+fn simultaneous_requests_with_a_long_common_prefix_run_together() {
+    let mut cluster = Cluster::new(5);
+    cluster.load(0, 1, POOL, 1);
+    let placed: Vec<_> = (0..16).map(|variant| cluster.place(&prompt(LONG + 4, LONG, variant))).collect();
+    assert_eq!(placed, [placed[0]; 16]);
+    assert_ne!(cluster.ask(&prompt(LONG + 4, LONG, 16)), placed[0], "a group is bounded");
+}
+
+#[test]
+fn finished_requests_are_no_load() {
+    let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize * 2 / 3, 0, 0));
+    cluster.load(0, 1, POOL, 1);
+    cluster.load(2, 10, 10, 0);
+    let others = candidates(OWN, &cluster.ledger);
+    let route = cluster.route_among(&names, &others);
+    assert_eq!(route.target, Some(&others[0]));
+    let next = prompt(names.len(), 0, 1);
+    assert_eq!(cluster.ask(&next), 2);
+    cluster.router.finished(route.ticket);
+    assert_eq!(cluster.ask(&next), 1);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    /// An instance that receives a request would not send it back, given the same rows and hints.
+    #[test]
+    fn forwarding_does_not_bounce(
+        blocks in 1usize..2000,
+        states in vec((0u32..40, 0u32..2000, 0u32..3, 0usize..2000), 2),
+    ) {
+        let names = prompt(blocks, 0, 0);
+        let forwards = |order: [usize; 2]| {
+            let mut cluster = Cluster::new(2);
+            for ((running, each, waiting, cached), instance) in order.map(|i| states[i]).into_iter().zip(0..) {
+                cluster.load(instance, running, each, waiting);
+                cluster.cache(instance, CacheTier::Main, &names[..cached.min(blocks)]);
+            }
+            cluster.ask(&names) == 1
+        };
+        prop_assert!(!(forwards([0, 1]) && forwards([1, 0])));
+    }
+}
