@@ -91,6 +91,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/disk/uring.rs",                   // io_uring reads into raw buffers
     "compute/src/device/mailbox.rs",                      // slots and flag words shared with a peer
     "compute/src/device/nvtx.rs",                         // NVTX, loaded at run time
+    "src/cache/disk/staging.rs",                          // io_uring transfers to and from a staging buffer
     "src/cli/pmi.rs",                                     // adopts the launcher's socket by file descriptor
     "src/main.rs",                                        // sets a CUDA environment variable before threads start
     "src/model/mapping.rs",                               // memory-maps weight files

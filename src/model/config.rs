@@ -1,8 +1,5 @@
 //! A model's configuration, independent of the file format and resolved to the values that the transformer needs. The
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
-//!
-//! The `Debug` output of [`ModelConfig`] is hashed into the model fingerprint (`node/identity.rs`), so renaming a type,
-//! field or variant that it contains changes the fingerprint.
 
 use crate::device::experts::{Gating, Routing};
 use crate::device::{AttentionShape, LayerAttention, QueryScaling, Rope};

@@ -5,6 +5,7 @@ pub mod config;
 pub mod error;
 mod feed_forward;
 mod fields;
+pub mod fingerprint;
 pub mod gguf;
 pub mod hf;
 mod layer;

@@ -77,6 +77,19 @@ fn expert_params(expert: u32) -> [LayerParam; 6] {
         .map(|param| param(expert))
 }
 
+/// Every parameter that a model with this configuration may have. The order is part of the model fingerprint.
+pub(crate) fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_ {
+    let experts = |layer| {
+        let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
+        (0..count).flat_map(expert_params)
+    };
+    let layer_params = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
+    let layers = (0..config.layers).flat_map(move |layer| layer_params(layer).map(move |p| Param::Layer(layer, p)));
+    [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
+        .into_iter()
+        .chain(layers)
+}
+
 impl OptionalParams {
     /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
     pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
@@ -140,16 +153,7 @@ impl OptionalParams {
     /// Lists the model's parameters with their shapes, in load order. The largest come first, while little else is
     /// loaded, because a tensor is in memory twice during loading: in the file mapping and in the device's layout.
     pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
-        let experts = |layer| {
-            let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
-            (0..count).flat_map(expert_params)
-        };
-        let layer_params = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
-        let layers = (0..config.layers).flat_map(move |layer| layer_params(layer).map(move |p| Param::Layer(layer, p)));
-        [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
-            .into_iter()
-            .chain(layers)
-            .filter_map(|param| Some((param, self.shape(config, param)?)))
+        possible_params(config).filter_map(|param| Some((param, self.shape(config, param)?)))
     }
 }
 

@@ -2,9 +2,10 @@
 
 use rayon::prelude::*;
 
+use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor};
 
-/// A parameter of the transformer. The `Debug` output is hashed into the model fingerprint (`node/identity.rs`).
+/// A parameter of the transformer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Param {
     /// Token embedding `[vocab, hidden]`.
@@ -102,6 +103,14 @@ impl Param {
     }
 }
 
+/// A stored tensor from which a parameter is repacked.
+pub struct RepackInput<'a> {
+    pub stored: Stored<'a>,
+    pub len: usize,
+    /// Everything besides the bytes that determines their meaning. Part of the model fingerprint.
+    pub encoding: String,
+}
+
 /// A set of weights on disk, mapped or streamed.
 pub trait WeightSource: Send + Sync {
     /// Returns the parameter as stored, or `None` if the model lacks it (a bias, a tied LM head). Shapes were checked
@@ -113,6 +122,13 @@ pub trait WeightSource: Send + Sync {
     fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
         let _ = param;
         None
+    }
+
+    /// Everything that [`repacked`](Self::repacked) reads, such as separately stored scales and zero points. Empty if
+    /// the parameter is not repacked.
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let _ = param;
+        Vec::new()
     }
 
     /// Allows the pages of a loaded parameter to be dropped, so that the weights are never resident twice.

@@ -1,10 +1,13 @@
 //! Identifiers of a node's host, cluster and model.
 
+use std::time::Instant;
+
 use super::device::DeviceName;
 use super::start::ModelParts;
 use crate::device::DeviceError;
-use crate::device::disk::Stored;
-use crate::model::weights::{LayerParam, Param};
+use crate::device::cpu::Math;
+use crate::kv::rblock::KvDtype;
+use crate::model::fingerprint::{hash_config, hash_weights};
 
 /// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
 pub(super) fn host_id() -> u64 {
@@ -21,49 +24,70 @@ pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     bytes
 }
 
-/// Hashes everything that affects the KV cache of given tokens: configuration, data types, math mode and a sample of
-/// the weights. Deterministic across processes.
+/// Hashes everything that affects the KV of given tokens: configuration, weights, KV dtype and arithmetic. The disk tier
+/// relies on it to reject other models' blocks, so it must be the same in every process.
 pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
-    const SAMPLE: usize = 4096;
-    let (config, weights, dtype) = (&model.config, model.weights.as_ref(), model.kv_dtype);
-    let math = match model.device {
-        DeviceName::Cpu => format!("{:?}", model.math),
-        DeviceName::Cuda(_) => "cuda".into(),
+    let started = Instant::now();
+    let weights = hash_weights(&model.config, model.weights.as_ref()).map_err(DeviceError::System)?;
+    tracing::debug!(bytes = model.weights.total_bytes(), elapsed = ?started.elapsed(), "hashed the weights");
+    // Releases may round differently, so another release's KV would break the promise of bitwise equal output.
+    let invariant_release = model.batch_invariant.then_some(env!("CARGO_PKG_VERSION"));
+    Ok(combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release))
+}
+
+fn combine(
+    config: [u8; 32],
+    weights: [u8; 32],
+    kv_dtype: KvDtype,
+    device: DeviceName,
+    math: Math,
+    invariant_release: Option<&str>,
+) -> [u8; 32] {
+    let kv_dtype = match kv_dtype {
+        KvDtype::Bf16 => 0,
+        KvDtype::F16 => 1,
+        KvDtype::F32 => 2,
+        KvDtype::Fp8 => 3,
     };
-    let invariant = if model.batch_invariant { " batch-invariant" } else { "" };
-    let mut hasher = blake3::Hasher::new_derive_key("distkv model fingerprint v1");
-    hasher.update(format!("{config:?} {dtype:?} {math}{invariant}").as_bytes());
-    let mut add = |param: Param| {
-        let Some(tensor) = weights.get(param) else { return Ok(()) };
-        hasher.update(format!("{param:?} {} {}x{}", tensor.dtype, tensor.rows, tensor.cols).as_bytes());
-        let len = tensor.bytes.len().min(SAMPLE);
-        match tensor.stored {
-            // Read instead of using the mmap, which would trigger readahead and raise SIGBUS on a truncated file.
-            Some(Stored { file, offset }) => {
-                let mut sample = [0; SAMPLE];
-                file.read(&mut sample[..len], offset).map_err(DeviceError::System)?;
-                hasher.update(&sample[..len]);
-            }
-            None => drop(hasher.update(&tensor.bytes[..len])),
-        }
-        if let Some(scales) = tensor.scales {
-            hasher.update(format!("{:?}", scales.block).as_bytes());
-            for scale in scales.values.iter().take(SAMPLE) {
-                hasher.update(&scale.to_le_bytes());
-            }
-        }
-        Ok(())
+    let device = match device {
+        DeviceName::Cpu => 0,
+        DeviceName::Cuda(_) => 1,
     };
-    add(Param::Embedding)?;
-    for layer in 0..config.layers {
-        use LayerParam as P;
-        for param in
-            [P::AttentionNorm, P::Q, P::K, P::V, P::O, P::MlpNorm, P::Gate, P::Up, P::Down, P::Router, P::ExpertUp(0)]
-        {
-            add(Param::Layer(layer, param))?;
-        }
+    let math = match math {
+        Math::Exact => 0,
+        Math::Fast => 1,
+    };
+    // Raise the version when a kernel changes the layout or the meaning of stored KV.
+    let mut hasher = blake3::Hasher::new_derive_key("distkv model fingerprint v2");
+    hasher.update(&config).update(&weights).update(&[kv_dtype, device, math, invariant_release.is_some().into()]);
+    hasher.update(invariant_release.unwrap_or_default().as_bytes());
+    *hasher.finalize().as_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fingerprint_covers_dtype_device_and_arithmetic() {
+        let (config, weights, cpu) = ([1; 32], [2; 32], DeviceName::Cpu);
+        let on_gpu = |ordinal| combine(config, weights, KvDtype::Bf16, DeviceName::Cuda(ordinal), Math::Exact, None);
+        let all = [
+            combine(config, weights, KvDtype::Bf16, cpu, Math::Exact, None),
+            combine(weights, weights, KvDtype::Bf16, cpu, Math::Exact, None),
+            combine(config, config, KvDtype::Bf16, cpu, Math::Exact, None),
+            combine(config, weights, KvDtype::F16, cpu, Math::Exact, None),
+            combine(config, weights, KvDtype::F32, cpu, Math::Exact, None),
+            combine(config, weights, KvDtype::Fp8, cpu, Math::Exact, None),
+            combine(config, weights, KvDtype::Bf16, cpu, Math::Fast, None),
+            combine(config, weights, KvDtype::Bf16, cpu, Math::Exact, Some("1.0.0")),
+            combine(config, weights, KvDtype::Bf16, cpu, Math::Exact, Some("1.0.1")),
+            combine(config, weights, KvDtype::Bf16, DeviceName::Cuda(0), Math::Fast, None),
+            on_gpu(0),
+        ];
+        assert_eq!(std::collections::HashSet::from(all).len(), all.len());
+        assert_eq!(on_gpu(0), on_gpu(1));
+        // A change of this value makes every disk cache cold.
+        assert_eq!(blake3::hash(all.as_flattened()).to_hex()[..16], *"9e991eca22686985");
     }
-    add(Param::FinalNorm)?;
-    add(Param::LmHead)?;
-    Ok(*hasher.finalize().as_bytes())
 }

@@ -11,7 +11,7 @@ use crate::model::gguf::nvfp4;
 use crate::model::gguf::parse::{Gguf, Tensor};
 use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
-use crate::model::weights::{Param, WeightSource};
+use crate::model::weights::{Param, RepackInput, WeightSource};
 
 /// A model's weights in one or more memory-mapped GGUF files.
 pub struct GgufWeights {
@@ -51,6 +51,15 @@ impl WeightSource for GgufWeights {
     fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
         let rows = self.located.nvfp4.get(&param)?;
         Some(nvfp4::repack(*rows, self.get(param)?.bytes))
+    }
+
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let input = |matrix: &nvfp4::Matrix| {
+            let tensor = self.get(param)?;
+            let encoding = format!("gguf nvfp4 {:08x}", matrix.global_scale.to_bits());
+            Some(RepackInput { stored: tensor.stored?, len: tensor.bytes.len(), encoding })
+        };
+        self.located.nvfp4.get(&param).and_then(input).into_iter().collect()
     }
 
     fn release(&self, param: Param) {

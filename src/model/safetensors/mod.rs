@@ -13,12 +13,13 @@ use std::path::{Path, PathBuf};
 
 use safetensors::{Dtype, SafeTensors};
 
+use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor};
 use crate::model::config::ModelConfig;
 use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
-use crate::model::weights::{Param, WeightSource};
+use crate::model::weights::{Param, RepackInput, WeightSource};
 pub use fused_experts::fused_tensor as tensor_of_experts;
 pub use int4::Packing;
 pub use names::{Location, Naming, locate, tensor_name};
@@ -32,7 +33,7 @@ pub struct SafetensorsWeights {
     /// Scales of the FP8 parameters.
     scales: HashMap<Param, OwnedScales>,
     /// Parameters that must be repacked when they are loaded.
-    repacks: HashMap<Param, Repack>,
+    repacks: HashMap<Param, (Repack, Vec<Source>)>,
     total: u64,
 }
 
@@ -46,7 +47,7 @@ type File<'a> = (&'a str, &'a [u8]);
 struct Assigned {
     tensors: Extents,
     scales: HashMap<Param, OwnedScales>,
-    repacks: HashMap<Param, Repack>,
+    repacks: HashMap<Param, (Repack, Vec<Source>)>,
     total: u64,
 }
 
@@ -57,6 +58,28 @@ struct TensorInfo {
     shape: Vec<usize>,
     start: usize,
     len: usize,
+}
+
+/// The owned form of a [`RepackInput`].
+struct Source {
+    file: usize,
+    start: usize,
+    len: usize,
+    encoding: String,
+}
+
+impl Source {
+    fn new(name: &str, tensor: &TensorInfo, packing: Packing) -> Self {
+        let packing = match packing {
+            Packing::None => "none",
+            Packing::Gptq => "gptq",
+            Packing::GptqV2 => "gptq_v2",
+            Packing::Awq => "awq",
+            Packing::Compressed => "compressed-tensors",
+        };
+        let encoding = serde_json::json!([name, tensor.dtype, tensor.shape, packing]).to_string();
+        Self { file: tensor.file, start: tensor.start, len: tensor.len, encoding }
+    }
 }
 
 impl SafetensorsWeights {
@@ -84,7 +107,15 @@ impl WeightSource for SafetensorsWeights {
     }
 
     fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        self.repacks.get(&param).map(|repack| repack.repack(&self.files))
+        self.repacks.get(&param).map(|(repack, _)| repack.repack(&self.files))
+    }
+
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let input = |source: &Source| {
+            let stored = Stored { file: self.files[source.file].file(), offset: source.start as u64 };
+            RepackInput { stored, len: source.len, encoding: source.encoding.clone() }
+        };
+        self.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
     }
 
     fn release(&self, param: Param) {
@@ -197,10 +228,11 @@ fn assign(
         if let Some(RepackPlan { repack, file, extent, used: sources }) =
             repack::find(&tensors, &params, config, param, &location, shape)?
         {
+            let source = |name: &String| Some(Source::new(name, found.get(name)?, params.packing));
+            assigned.repacks.insert(param, (repack, sources.iter().filter_map(source).collect()));
             used.extend(sources);
             assigned.total += extent.len as u64;
             assigned.tensors.insert(param, (file, extent));
-            assigned.repacks.insert(param, repack);
             continue;
         }
         let Location { tensor: name, first, rows } = location;

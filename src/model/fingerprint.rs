@@ -1,0 +1,374 @@
+//! Hashes of a model's configuration and weights, for the model fingerprint. Disk caches depend on their values, so
+//! they are computed from explicit encodings and never from Rust names.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rayon::prelude::*;
+
+use crate::device::disk::Stored;
+use crate::device::experts::{Gating, Routing};
+use crate::device::tensor::{RawTensor, Scales};
+use crate::device::{AttentionShape, QueryScaling, Rope};
+use crate::model::config::{Extras, Family, Mixture, ModelConfig, TokenInputs};
+use crate::model::params::possible_params;
+use crate::model::weights::{RepackInput, WeightSource};
+
+/// Bytes of weights that one thread reads at a time.
+const READ_BYTES: usize = 1 << 20;
+/// Bytes of weights per CRC.
+const CRC_BYTES: usize = 64 << 10;
+
+pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_derive_key("distkv model config v1");
+    config.feed(&mut hasher);
+    *hasher.finalize().as_bytes()
+}
+
+/// Hashes every byte of every parameter, on all cores.
+///
+/// To keep up with memory and disks, the bytes are first reduced to one CRC-32 per 64 KiB. That always detects a change
+/// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
+/// was crafted to collide.
+pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
+    let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
+    let mut ranges = Ranges::default();
+    for (position, param) in possible_params(config).enumerate() {
+        let Some(RawTensor { dtype, rows, cols, bytes, stored, scales }) = weights.get(param) else { continue };
+        let inputs = weights.repack_inputs(param);
+        [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
+        dtype.to_string().feed(&mut hasher);
+        scales.feed(&mut hasher);
+        if inputs.is_empty() {
+            ranges.push(stored.map_or(Bytes::Memory(bytes), Bytes::File), bytes.len());
+        }
+        for RepackInput { stored, len, encoding } in inputs {
+            encoding.feed(&mut hasher);
+            ranges.push(Bytes::File(stored), len);
+        }
+    }
+    let checksums = ranges.pieces.par_iter().map_init(Vec::new, checksums).collect::<Result<Vec<_>, _>>()?;
+    let digest = |pieces: &std::ops::Range<usize>| blake3::hash(&checksums[pieces.clone()].concat());
+    let digests: Vec<_> = ranges.distinct.iter().map(digest).collect();
+    for range in ranges.order {
+        hasher.update(digests[range].as_bytes());
+    }
+    Ok(*hasher.finalize().as_bytes())
+}
+
+#[derive(Clone, Copy)]
+enum Bytes<'a> {
+    File(Stored<'a>),
+    Memory(&'a [u8]),
+}
+
+struct Piece<'a> {
+    of: Bytes<'a>,
+    start: usize,
+    len: usize,
+}
+
+/// The byte ranges to hash. A file range that several parameters share, such as a tensor of all experts, is read once.
+#[derive(Default)]
+struct Ranges<'a> {
+    pieces: Vec<Piece<'a>>,
+    /// Each distinct range, as indices into `pieces`.
+    distinct: Vec<std::ops::Range<usize>>,
+    /// Each pushed range, as an index into `distinct`.
+    order: Vec<usize>,
+    /// Indices into `distinct` by file, offset and length.
+    known: HashMap<(usize, u64, usize), usize>,
+}
+
+impl<'a> Ranges<'a> {
+    fn push(&mut self, of: Bytes<'a>, len: usize) {
+        let next = self.distinct.len();
+        let index = match of {
+            Bytes::File(Stored { file, offset }) => {
+                *self.known.entry((Arc::as_ptr(file).addr(), offset, len)).or_insert(next)
+            }
+            Bytes::Memory(_) => next,
+        };
+        if index == next {
+            let first = self.pieces.len();
+            self.pieces.extend((0..len).step_by(READ_BYTES).map(|start| Piece {
+                of,
+                start,
+                len: READ_BYTES.min(len - start),
+            }));
+            self.distinct.push(first..self.pieces.len());
+        }
+        self.order.push(index);
+    }
+}
+
+fn checksums(buffer: &mut Vec<u8>, &Piece { of, start, len }: &Piece<'_>) -> Result<Vec<u8>, String> {
+    let bytes = match of {
+        Bytes::Memory(bytes) => &bytes[start..][..len],
+        // Reading through the mapping would make the weights resident, and raise SIGBUS on a truncated file.
+        Bytes::File(Stored { file, offset }) => {
+            if buffer.len() < len {
+                *buffer = vec![0; READ_BYTES];
+            }
+            file.read(&mut buffer[..len], offset + start as u64)?;
+            &buffer[..len]
+        }
+    };
+    Ok(bytes.chunks(CRC_BYTES).flat_map(|piece| crc32fast::hash(piece).to_le_bytes()).collect())
+}
+
+/// An unambiguous encoding into a hash.
+trait Feed {
+    fn feed(&self, hasher: &mut blake3::Hasher);
+}
+
+/// Implements [`Feed`] for types that convert to a `u64`.
+macro_rules! feed_numbers {
+    ($($type:ty: |$value:ident| $number:expr;)*) => {$(
+        impl Feed for $type {
+            fn feed(&self, hasher: &mut blake3::Hasher) {
+                let $value = *self;
+                hasher.update(&u64::to_le_bytes($number));
+            }
+        }
+    )*};
+}
+
+/// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error.
+macro_rules! feed_structs {
+    ($($type:ty { $($field:ident),* })*) => {$(
+        impl Feed for $type {
+            fn feed(&self, hasher: &mut blake3::Hasher) {
+                let Self { $($field),* } = self;
+                $($field.feed(hasher);)*
+            }
+        }
+    )*};
+}
+
+feed_numbers! {
+    bool: |value| value.into();
+    u32: |value| value.into();
+    usize: |value| value as u64;
+    f32: |value| value.to_bits().into();
+    Gating: |gating| match gating {
+        Gating::Silu => 0,
+        Gating::Gelu => 1,
+        Gating::Clamped => 2,
+    };
+    Family: |family| match family {
+        Family::Llama => 0,
+        Family::Mistral => 1,
+        Family::Ministral3 => 2,
+        Family::Qwen2 => 3,
+        Family::Qwen3 => 4,
+        Family::Phi3 => 5,
+        Family::Granite => 6,
+        Family::Gemma3 => 7,
+        Family::Gemma4 => 8,
+        Family::Glm4 => 9,
+        Family::Mixtral => 10,
+        Family::Qwen3Moe => 11,
+        Family::Glm4Moe => 12,
+        Family::GptOss => 13,
+    };
+}
+
+feed_structs! {
+    ModelConfig {
+        family, layers, hidden, attention, ffn, mixture, vocab, norm_eps, rope, max_positions, tied_embeddings, windows,
+        eos, bos, extras
+    }
+    Extras {
+        embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, growth, full_heads, shared_kv,
+        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs
+    }
+    AttentionShape { heads, kv_heads, head_dim, scale }
+    Mixture { experts, ffn, routing, gating, plain_layers, shared, apart }
+    Routing { chosen, logistic, normalised, scale }
+    Rope { inv_freq, magnitude, interleaved }
+    QueryScaling { beta, interval }
+    TokenInputs { width, vocab }
+}
+
+impl Feed for Scales<'_> {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        let Self { block, values } = self;
+        (*block, values.len()).feed(hasher);
+        hasher.update(bytemuck::cast_slice(values));
+    }
+}
+
+impl Feed for str {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        self.len().feed(hasher);
+        hasher.update(self.as_bytes());
+    }
+}
+
+impl<T: Feed> Feed for [T] {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        self.len().feed(hasher);
+        self.iter().for_each(|item| item.feed(hasher));
+    }
+}
+
+impl<T: Feed> Feed for Option<T> {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        self.as_slice().feed(hasher);
+    }
+}
+
+impl<A: Feed, B: Feed> Feed for (A, B) {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        self.0.feed(hasher);
+        self.1.feed(hasher);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::os::unix::fs::FileExt;
+    use std::path::Path;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::device::tensor::DType;
+    use crate::model::load;
+    use crate::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
+    use crate::model::weights::{LayerParam, Param};
+
+    fn config() -> ModelConfig {
+        ModelConfig {
+            family: Family::Llama,
+            layers: 1,
+            hidden: 8,
+            attention: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4, scale: 0.5 },
+            ffn: 16,
+            mixture: Some(Mixture {
+                experts: 4,
+                ffn: 32,
+                routing: Routing { chosen: 2, logistic: false, normalised: true, scale: 1.5 },
+                gating: Gating::Clamped,
+                plain_layers: 0,
+                shared: 3,
+                apart: false,
+            }),
+            vocab: 100,
+            norm_eps: 1e-5,
+            rope: Rope { inv_freq: vec![1.0, 0.01], magnitude: 1.0, interleaved: false },
+            max_positions: 64,
+            tied_embeddings: true,
+            windows: vec![Some(8)],
+            eos: vec![2],
+            bos: None,
+            extras: Extras {
+                growth: Some(QueryScaling { beta: 0.1, interval: 16 }),
+                token_inputs: Some(TokenInputs { width: 5, vocab: 6 }),
+                ..Extras::default()
+            },
+        }
+    }
+
+    struct OneTensor(Param, Vec<u8>);
+
+    impl WeightSource for OneTensor {
+        fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+            let (bytes, cols) = (&self.1[..], self.1.len() / 2);
+            (param == self.0).then_some(RawTensor {
+                dtype: DType::Bf16,
+                rows: 1,
+                cols,
+                bytes,
+                stored: None,
+                scales: None,
+            })
+        }
+
+        fn release(&self, _: Param) {}
+
+        fn total_bytes(&self) -> u64 {
+            self.1.len() as u64
+        }
+    }
+
+    /// A change of these values makes every disk cache cold.
+    #[test]
+    fn the_hashes_have_known_values() {
+        let hex = |hash| blake3::Hash::from_bytes(hash).to_hex()[..16].to_owned();
+        let weights = OneTensor(Param::Layer(0, LayerParam::ExpertUp(1)), (0..=255).collect::<Vec<u8>>().repeat(300));
+        let hashes = [hash_config(&config()), hash_weights(&config(), &weights).unwrap()];
+        assert_eq!(hashes.map(hex), ["d86a19aef7f625b0", "526f511ec8d96d2c"]);
+    }
+
+    #[test]
+    fn configurations_have_different_hashes() {
+        let edits: [fn(&mut ModelConfig); 7] = [
+            |_| {},
+            |config| config.rope.inv_freq[1] = 0.01f32.next_up(),
+            |config| config.rope.interleaved = true,
+            |config| config.windows = vec![None],
+            |config| config.extras.local_rope = Some(config.rope.clone()),
+            |config| config.extras.growth = Some(QueryScaling { beta: 0.1, interval: 17 }),
+            |config| config.bos = config.eos.pop(),
+        ];
+        let hashes = edits.map(|edit| {
+            let mut config = config();
+            edit(&mut config);
+            hash_config(&config)
+        });
+        assert_eq!(HashSet::from(hashes).len(), hashes.len());
+    }
+
+    #[test]
+    fn every_piece_of_a_large_tensor_and_its_role_are_hashed() {
+        let (len, k) = (2 * READ_BYTES + 2, Param::Layer(0, LayerParam::K));
+        let hash = |param, changed: Option<usize>| {
+            let mut bytes = vec![0; len];
+            changed.into_iter().for_each(|at| bytes[at] = 1);
+            hash_weights(&config(), &OneTensor(param, bytes)).unwrap()
+        };
+        let mut hashes = vec![hash(k, None), hash(Param::Layer(0, LayerParam::V), None)];
+        hashes.extend([0, CRC_BYTES, READ_BYTES - 1, READ_BYTES, len - 1].map(|at| hash(k, Some(at))));
+        assert_eq!(hashes.iter().collect::<HashSet<_>>().len(), hashes.len());
+    }
+
+    /// Flips the lowest bit of the last element of each tensor in turn.
+    fn assert_every_tensor_is_hashed(dir: &Path) {
+        let (path, files) = (dir.join("model.safetensors"), load::open(dir).unwrap());
+        let hash = || {
+            let weights =
+                crate::model::safetensors::SafetensorsWeights::open(dir, &files.config, files.params).unwrap();
+            hash_weights(&files.config, &weights).unwrap()
+        };
+        let (original, bytes) = (hash(), std::fs::read(&path).unwrap());
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        // These are validated against the configuration, or not used.
+        let ignored = ["weight_shape", "g_idx", "input_scale"];
+        let tensors = safetensors::SafeTensors::deserialize(&bytes).unwrap().tensors();
+        for (name, tensor) in tensors.iter().filter(|(name, _)| !ignored.iter().any(|end| name.ends_with(end))) {
+            let at = tensor.data().as_ptr_range().end.addr() - bytes.as_ptr().addr() - tensor.dtype().bitsize() / 8;
+            file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+            assert_ne!(hash(), original, "{name}");
+            file.write_all_at(&[bytes[at]], at as u64).unwrap();
+        }
+        assert_eq!(hash(), original);
+    }
+
+    #[test]
+    fn one_bit_of_any_weight_bias_scale_or_zero_point_changes_the_hash() {
+        let dense = json!({
+            "model_type": "qwen2", "hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 1,
+            "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 512, "max_position_embeddings": 64
+        });
+        let golden: Value = serde_json::from_str(include_str!("../../tests/golden/models/gpt-oss.json")).unwrap();
+        let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
+        synth_to(dirs[0].path(), &dense, 1, DType::Bf16).unwrap();
+        synth_fp8_to(dirs[1].path(), &dense, 1, Scaling::Tensor).unwrap();
+        synth_int4_to(dirs[2].path(), &dense, 1).unwrap();
+        synth_to(dirs[3].path(), &golden["config"], 1, DType::Bf16).unwrap();
+        dirs.iter().for_each(|dir| assert_every_tensor_is_hashed(dir.path()));
+    }
+}
