@@ -91,7 +91,7 @@ use loom::cell::Cell;
 use loom::sync::Arc;
 use loom::thread;
 use rblock::LoanId;
-use table::{BlockRef, Owner, RBlockTable, State};
+use table::{BlockRef, RBlockTable, Released, State};
 
 /// A table and the contents of its blocks.
 struct Pool {
@@ -104,11 +104,36 @@ impl Pool {
         Arc::new(Self { table: RBlockTable::new(blocks), bytes: (0..blocks).map(|_| Cell::new(0)).collect() })
     }
 
+    /// A pool of one block that is named, contains 5, and has one reference.
+    fn with_named_block() -> (Arc<Self>, BlockRef) {
+        let pool = Self::new(1);
+        let block = pool.table.alloc().unwrap();
+        pool.touch(block.index, 5);
+        pool.table.name(block).unwrap();
+        (pool, block)
+    }
+
+    /// Allocates and overwrites a block if one is free.
+    fn reuse(&self) -> bool {
+        self.table.alloc().inspect(|block| self.touch(block.index, 6)).is_some()
+    }
+
+    /// `(free, cached, used)`, after checking the counters against the entries.
+    fn counts(&self) -> (u32, u32, u32) {
+        let counts = self.table.check_invariants().unwrap();
+        (counts.free, counts.cached, counts.used)
+    }
+
     /// Writes and reads a block to which the caller must have exclusive access.
     fn touch(&self, block: u32, value: u32) {
         self.bytes[block as usize].set(value);
         assert_eq!(self.bytes[block as usize].get(), value);
     }
+}
+
+fn spawn<T: 'static>(pool: &Arc<Pool>, work: impl FnOnce(&Pool) -> T + 'static) -> thread::JoinHandle<T> {
+    let pool = pool.clone();
+    thread::spawn(move || work(&pool))
 }
 
 /// Runs `model` in every interleaving with at most `preemptions` preemptions, with weak and then strong accesses, and
@@ -140,9 +165,9 @@ fn release_happens_before_the_next_alloc() {
                 let pool = pool.clone();
                 thread::spawn(move || {
                     for _ in 0..2 {
-                        if let Some(block) = pool.table.alloc(Owner::Sequence(me)) {
+                        if let Some(block) = pool.table.alloc() {
                             pool.touch(block.index, me);
-                            assert_eq!(pool.table.release(block), Ok(true));
+                            assert_eq!(pool.table.release(block), Ok(Released::Freed));
                             assert!(pool.table.release(block).is_err(), "freed twice");
                         }
                     }
@@ -159,9 +184,9 @@ fn three_threads_get_exclusive_access_to_one_block() {
     explore("one block", Some(3), || {
         let pool = Pool::new(1);
         let work = |me: u32, pool: Arc<Pool>| {
-            if let Some(block) = pool.table.alloc(Owner::Sequence(me)) {
+            if let Some(block) = pool.table.alloc() {
                 pool.touch(block.index, me);
-                assert_eq!(pool.table.release(block), Ok(true));
+                assert_eq!(pool.table.release(block), Ok(Released::Freed));
             }
         };
         let (a, b) = (pool.clone(), pool.clone());
@@ -179,16 +204,16 @@ fn the_free_list_is_aba_safe() {
         let other = pool.clone();
         // While this thread is about to pop block 0, the other thread pops 0 and 1 and pushes 0 back on top of 2.
         let thread = thread::spawn(move || {
-            let first = other.table.alloc(Owner::Sequence(1)).unwrap();
-            let second = other.table.alloc(Owner::Sequence(1)).unwrap();
+            let first = other.table.alloc().unwrap();
+            let second = other.table.alloc().unwrap();
             other.touch(second.index, 1);
-            assert_eq!(other.table.release(first), Ok(true));
+            assert_eq!(other.table.release(first), Ok(Released::Freed));
         });
-        let mine = pool.table.alloc(Owner::Sequence(2)).unwrap();
+        let mine = pool.table.alloc().unwrap();
         pool.touch(mine.index, 2);
         thread.join().unwrap();
         let counts = pool.table.check_invariants().unwrap();
-        assert_eq!((counts.free, counts.held), (1, 2));
+        assert_eq!((counts.free, counts.used), (1, 2));
     });
 }
 
@@ -199,7 +224,7 @@ fn a_reservation_is_all_or_nothing() {
         let other = pool.clone();
         let reserve = |pool: &Pool, loan: u32| {
             let blocks = pool.table.reserve(2, LoanId(loan))?;
-            blocks.iter().for_each(|b| pool.touch(*b, loan));
+            blocks.iter().for_each(|b| pool.touch(b.index, loan));
             Some(blocks)
         };
         let thread = thread::spawn(move || reserve(&other, 1));
@@ -207,7 +232,7 @@ fn a_reservation_is_all_or_nothing() {
         let other_blocks = thread.join().unwrap();
         assert!(mine.is_some() != other_blocks.is_some(), "exactly one of the two reservations must succeed");
         let counts = pool.table.check_invariants().unwrap();
-        assert_eq!((counts.free, counts.reserved), (1, 2));
+        assert_eq!((counts.free, counts.used), (1, 2));
     });
 }
 
@@ -216,22 +241,14 @@ fn a_loan_that_expires_during_repayment_is_freed_once() {
     explore("free loan", None, || {
         let pool = Pool::new(2);
         let loan = LoanId(9);
-        let blocks = pool.table.reserve(2, loan).unwrap();
-        pool.table.begin_fill(blocks[0], loan).unwrap();
-        let (other, same_blocks) = (pool.clone(), blocks.clone());
-        let thread = thread::spawn(move || other.table.free_loan(loan, &same_blocks[..1]).is_ok());
-        // Meanwhile a third thread tries to allocate the block.
-        let (third, taken) = (pool.clone(), 7);
-        let waiting = thread::spawn(move || {
-            let block = third.table.alloc(Owner::Sequence(taken));
-            block.inspect(|block| third.touch(block.index, taken))
-        });
-        let first = pool.table.free_loan(loan, &blocks[..1]).is_ok();
-        assert!(first != thread.join().unwrap(), "exactly one thread must free the block");
-        let taken = waiting.join().unwrap();
-        assert!(!pool.table.may_write(blocks[0], loan) && pool.table.may_write(blocks[1], loan));
-        let counts = pool.table.check_invariants().unwrap();
-        assert_eq!((counts.free, counts.held), (u32::from(taken.is_none()), u32::from(taken.is_some())));
+        let [first, second] = pool.table.reserve(2, loan).unwrap()[..] else { panic!("two blocks are free") };
+        let expiry = spawn(&pool, move |pool| pool.table.release(first).is_ok());
+        let reuse = spawn(&pool, Pool::reuse);
+        let repaid = pool.table.release(first).is_ok();
+        assert!(repaid != expiry.join().unwrap(), "exactly one thread must free the block");
+        let reused = u32::from(reuse.join().unwrap());
+        assert_eq!((pool.table.writer(first.index), pool.table.writer(second.index)), (None, Some(loan)));
+        assert_eq!(pool.counts(), (1 - reused, 0, 1 + reused));
     });
 }
 
@@ -241,45 +258,135 @@ fn a_published_block_is_fully_written() {
         let pool = Pool::new(1);
         let loan = LoanId(1);
         let block = pool.table.reserve(1, loan).unwrap()[0];
-        pool.table.begin_fill(block, loan).unwrap();
-        let writer = pool.clone();
-        let thread = thread::spawn(move || {
-            writer.bytes[block as usize].set(42);
-            writer.table.publish(block, loan).unwrap();
+        let writer = spawn(&pool, move |pool| {
+            pool.bytes[0].set(42);
+            assert!(pool.table.publish(block.index, LoanId(2)).is_err());
+            assert_eq!(pool.table.publish(block.index, loan), Ok(block));
         });
-        let seen = pool.table.entry(block).unwrap();
-        if seen.state == State::Live {
-            assert_eq!(pool.bytes[block as usize].get(), 42);
-            assert!(pool.table.visible(block, loan) && !pool.table.may_write(block, loan));
+        if pool.table.retain(block).is_ok() {
+            assert_eq!(pool.bytes[0].get(), 42);
+            assert_eq!(pool.table.writer(block.index), None);
         }
-        assert!(!pool.table.visible(block, LoanId(2)));
-        thread.join().unwrap();
+        writer.join().unwrap();
     });
 }
 
 #[test]
-fn eviction_and_reuse_never_both_get_the_block() {
-    explore("evict/retain", None, || {
+fn a_block_published_while_its_loan_ends_is_cached_or_freed() {
+    explore("publish/release", None, || {
         let pool = Pool::new(1);
-        // The prefix cache's own reference.
-        let block = pool.table.alloc(Owner::PrefixCache).unwrap();
-        pool.touch(block.index, 5);
-        let other = pool.clone();
-        let evict = thread::spawn(move || {
-            let evicted = other.table.release_if_sole(block).unwrap();
-            if evicted && let Some(next) = other.table.alloc(Owner::Sequence(1)) {
-                other.touch(next.index, 6);
-            }
-            evicted
+        let loan = LoanId(1);
+        let block = pool.table.reserve(1, loan).unwrap()[0];
+        let lane = spawn(&pool, move |pool| {
+            pool.table.publish(block.index, loan).and_then(|published| pool.table.name(published)).is_ok()
         });
-        let reused = pool.table.retain(block).is_ok();
-        if reused {
+        let released = pool.table.release(block).unwrap();
+        let next = pool.table.reserve(1, LoanId(2));
+        let named = lane.join().unwrap();
+        assert_eq!(released, if named { Released::Cached } else { Released::Freed });
+        assert_eq!(next.is_some(), !named);
+        assert_eq!(pool.table.writer(0), next.map(|_| LoanId(2)), "published a block of the next loan");
+        assert_eq!(pool.counts(), if named { (0, 1, 0) } else { (0, 0, 1) });
+    });
+}
+
+#[test]
+fn eviction_and_a_cache_hit_never_both_get_the_block() {
+    explore("evict/retain", None, || {
+        let (pool, block) = Pool::with_named_block();
+        assert_eq!(pool.table.release(block), Ok(Released::Cached));
+        let evict = spawn(&pool, move |pool| pool.table.evict(block).is_ok() && pool.reuse());
+        let hit = pool.table.retain(block).is_ok();
+        if hit {
             assert_eq!(pool.bytes[0].get(), 5, "a retained block must keep its contents");
-            assert_eq!(pool.table.release(block), Ok(false), "the cache must still hold its reference");
         }
+        assert!(hit != evict.join().unwrap(), "exactly one of them must succeed");
+        assert_eq!(pool.counts(), (0, 0, 1));
+    });
+}
+
+#[test]
+fn reads_under_a_reference_happen_before_eviction() {
+    explore("release/evict", None, || {
+        let (pool, block) = Pool::with_named_block();
+        let evict = spawn(&pool, move |pool| pool.table.evict(block).is_ok() && pool.reuse());
+        assert_eq!(pool.bytes[0].get(), 5);
+        assert_eq!(pool.table.release(block), Ok(Released::Cached));
         let evicted = evict.join().unwrap();
-        assert!(!(reused && evicted) || pool.table.entry(0).unwrap().generation > 0);
-        assert!(pool.table.check_invariants().is_ok());
+        assert_eq!(pool.counts(), if evicted { (0, 0, 1) } else { (0, 1, 0) });
+    });
+}
+
+#[test]
+fn a_named_block_survives_its_last_release_for_a_concurrent_retain() {
+    explore("release/retain, named", None, || {
+        let (pool, block) = Pool::with_named_block();
+        let release = spawn(&pool, move |pool| pool.table.release(block).unwrap());
+        let was_cached = pool.table.retain(block).unwrap();
+        assert_eq!(release.join().unwrap(), if was_cached { Released::Cached } else { Released::Shared });
+        assert_eq!(pool.table.entry(0).unwrap().state, State::Held { refs: 1, named: true });
+        assert_eq!(pool.counts(), (0, 0, 1));
+    });
+}
+
+#[test]
+fn a_retain_never_revives_a_freed_block() {
+    explore("release/retain, unnamed", None, || {
+        let pool = Pool::new(1);
+        let block = pool.table.alloc().unwrap();
+        let release = spawn(&pool, move |pool| pool.table.release(block) == Ok(Released::Freed) && pool.reuse());
+        let retained = pool.table.retain(block).is_ok();
+        if retained {
+            assert_eq!(pool.bytes[0].get(), 0);
+        }
+        assert!(retained != release.join().unwrap());
+        assert_eq!(pool.table.entry(0).unwrap().state, State::Held { refs: 1, named: false });
+    });
+}
+
+#[test]
+fn a_block_named_during_its_last_release_is_cached_or_freed() {
+    explore("name/release", None, || {
+        let pool = Pool::new(1);
+        let block = pool.table.alloc().unwrap();
+        let name = spawn(&pool, move |pool| pool.table.name(block).is_ok());
+        let released = pool.table.release(block).unwrap();
+        let named = name.join().unwrap();
+        let expected = if named { (Released::Cached, (0, 1, 0)) } else { (Released::Freed, (1, 0, 0)) };
+        assert_eq!((released, pool.counts()), expected);
+    });
+}
+
+#[test]
+fn a_block_unnamed_during_its_last_release_is_freed_once() {
+    explore("unname/release", None, || {
+        let (pool, block) = Pool::with_named_block();
+        let clear = spawn(&pool, move |pool| {
+            pool.table.unname(block).unwrap();
+            pool.reuse()
+        });
+        assert_eq!(pool.bytes[0].get(), 5);
+        pool.table.release(block).unwrap();
+        let reused = u32::from(clear.join().unwrap());
+        assert_eq!(pool.counts(), (1 - reused, 0, reused));
+        assert_eq!(pool.table.entry(0).unwrap().generation, 1);
+    });
+}
+
+/// The counter follows the entry, so a decrement can overtake the increment that it undoes.
+#[test]
+fn the_cached_counter_never_underflows() {
+    explore("cached counter", Some(3), || {
+        let pool = Pool::new(3);
+        let [block, ..] = [(); 3].map(|()| pool.table.alloc().unwrap());
+        pool.table.name(block).unwrap();
+        let release = spawn(&pool, move |pool| pool.table.release(block).unwrap());
+        pool.table.retain(block).unwrap();
+        let seen = pool.table.counts();
+        assert!(seen.cached <= 1 && seen.used >= 2 && seen.free == 0, "{seen:?}");
+        pool.table.release(block).unwrap();
+        release.join().unwrap();
+        assert_eq!(pool.counts(), (0, 1, 2));
     });
 }
 
@@ -287,45 +394,47 @@ fn eviction_and_reuse_never_both_get_the_block() {
 fn the_last_of_two_holders_frees() {
     explore("release/release", None, || {
         let pool = Pool::new(1);
-        let block = pool.table.alloc(Owner::Sequence(1)).unwrap();
+        let block = pool.table.alloc().unwrap();
         pool.table.retain(block).unwrap();
-        let other = pool.clone();
-        let thread = thread::spawn(move || {
-            let _ = other.bytes[0].get();
-            other.table.release(block).unwrap()
-        });
-        let _ = pool.bytes[0].get();
-        let mine = pool.table.release(block).unwrap();
-        assert!(mine != thread.join().unwrap(), "exactly one release must free the block");
-        let next = pool.table.alloc(Owner::Sequence(2)).unwrap();
-        pool.touch(next.index, 2);
-        let stale = BlockRef { generation: 0, ..next };
-        assert!(pool.table.release(stale).is_err() && pool.table.retain(stale).is_err());
+        let read_and_release = move |pool: &Pool| {
+            let _ = pool.bytes[0].get();
+            pool.table.release(block).unwrap() == Released::Freed
+        };
+        let thread = spawn(&pool, read_and_release);
+        assert!(read_and_release(&pool) != thread.join().unwrap(), "exactly one release must free the block");
+        assert!(pool.reuse());
+        assert!(pool.table.release(block).is_err() && pool.table.retain(block).is_err());
     });
 }
 
-#[test]
-fn was_visible_validates_a_preceding_read() {
+/// Reads a block without a reference, while `free` frees it and the next owner overwrites it.
+fn read_then_validate(pool: &Arc<Pool>, block: BlockRef, free: fn(&RBlockTable, BlockRef)) {
     use loom::sync::atomic::{AtomicU32, Ordering};
 
-    explore("read, then check", None, || {
-        let table = Arc::new(RBlockTable::new(1));
-        let bytes = Arc::new(AtomicU32::new(0));
-        let loan = LoanId(1);
-        let block = table.reserve(1, loan).unwrap()[0];
-        table.begin_fill(block, loan).unwrap();
-        bytes.store(1, Ordering::Relaxed);
-        let (other, other_bytes) = (table.clone(), bytes.clone());
-        // The loan expires and a local sequence reuses the block.
-        let thread = thread::spawn(move || {
-            other.free_loan(loan, &[block]).unwrap();
-            other.alloc(Owner::Sequence(1)).unwrap();
-            other_bytes.store(2, Ordering::Relaxed);
-        });
-        let seen = bytes.load(Ordering::Relaxed);
-        if table.was_visible(block, loan) {
-            assert_eq!(seen, 1, "read data of the block's next owner");
-        }
-        thread.join().unwrap();
+    let bytes = Arc::new(AtomicU32::new(1));
+    let next_bytes = bytes.clone();
+    let thread = spawn(pool, move |pool| {
+        free(&pool.table, block);
+        pool.table.alloc().unwrap();
+        next_bytes.store(2, Ordering::Relaxed);
+    });
+    let seen = bytes.load(Ordering::Relaxed);
+    if pool.table.is_unchanged(block) {
+        assert_eq!(seen, 1, "read data of the block's next owner");
+    }
+    thread.join().unwrap();
+}
+
+#[test]
+fn is_unchanged_validates_a_preceding_read() {
+    explore("read, then check, with eviction", None, || {
+        let (pool, block) = Pool::with_named_block();
+        pool.table.release(block).unwrap();
+        read_then_validate(&pool, block, |table, block| table.evict(block).unwrap());
+    });
+    explore("read, then check, with the end of a loan", None, || {
+        let pool = Pool::new(1);
+        let block = pool.table.reserve(1, LoanId(1)).unwrap()[0];
+        read_then_validate(&pool, block, |table, block| assert_eq!(table.release(block), Ok(Released::Freed)));
     });
 }

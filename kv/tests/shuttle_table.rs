@@ -32,7 +32,7 @@ use rblock::LoanId;
 use shuttle::rand::{Rng, thread_rng};
 use shuttle::sync::Arc;
 use shuttle::thread;
-use table::{BlockRef, Owner, RBlockTable};
+use table::{BlockRef, RBlockTable, Released};
 
 const BLOCKS: u32 = 7;
 const THREADS: u32 = 4;
@@ -56,71 +56,63 @@ impl Pool {
 fn random_operations(pool: &Pool, me: u32) {
     let table = &pool.table;
     let mut held: Vec<BlockRef> = Vec::new();
-    let mut loans: Vec<(LoanId, Vec<u32>)> = Vec::new();
+    let mut cached: Vec<BlockRef> = Vec::new();
+    let mut loans: Vec<Vec<BlockRef>> = Vec::new();
     let mut stale: Vec<BlockRef> = Vec::new();
+    let free = |block: BlockRef| {
+        pool.give(block.index, me);
+        assert_eq!(table.release(block), Ok(Released::Freed));
+        assert!(table.release(block).is_err(), "freed twice");
+        block
+    };
     for step in 0..12 {
-        match thread_rng().gen_range(0..8) {
-            0 => {
-                if let Some(block) = table.alloc(Owner::Sequence(me)) {
-                    pool.take(block.index, me);
-                    held.push(block);
-                }
-            }
-            1 => {
-                let (n, before) = (thread_rng().gen_range(1..4), held.len());
-                if table.alloc_many(n, Owner::Sequence(me), &mut held) {
-                    held[before..].iter().for_each(|b| pool.take(b.index, me));
-                }
-                assert!(held.len() == before || held.len() == before + n as usize);
-            }
-            2 | 3 => {
-                if let Some(block) = held.pop() {
-                    pool.give(block.index, me);
-                    let freed = if step % 2 == 0 { table.release(block) } else { table.release_if_sole(block) };
-                    assert_eq!(freed, Ok(true));
-                    stale.push(block);
-                }
+        match thread_rng().gen_range(0..10) {
+            0 | 1 => held.extend(table.alloc().inspect(|block| pool.take(block.index, me))),
+            2 => stale.extend(held.pop().map(free)),
+            3 => {
+                let Some(block) = held.pop() else { continue };
+                table.name(block).unwrap();
+                assert_eq!(table.release(block), Ok(Released::Cached));
+                cached.push(block);
             }
             4 => {
-                let loan = LoanId(me * 1000 + step);
-                if let Some(blocks) = table.reserve(thread_rng().gen_range(1..4), loan) {
-                    blocks.iter().for_each(|b| pool.take(*b, me));
-                    blocks.iter().for_each(|b| table.begin_fill(*b, loan).unwrap());
-                    table.publish(blocks[0], loan).unwrap();
-                    assert!(table.visible(blocks[0], loan) && !table.may_write(blocks[0], loan));
-                    loans.push((loan, blocks));
-                }
+                let Some(block) = cached.pop() else { continue };
+                pool.give(block.index, me);
+                assert_eq!(if step % 2 == 0 { table.evict(block) } else { table.unname(block) }, Ok(()));
+                stale.push(block);
             }
-            5 => {
-                if let Some((loan, blocks)) = loans.pop() {
-                    blocks.iter().for_each(|b| pool.give(*b, me));
-                    assert_eq!(table.free_loan(loan, &blocks), Ok(blocks.len() as u32));
-                    assert!(table.free_loan(loan, &blocks).is_err(), "freed twice");
-                }
+            5 | 6 => {
+                let (loan, n) = (LoanId(me * 1000 + step), thread_rng().gen_range(1..4));
+                let Some(blocks) = table.reserve(n, loan) else { continue };
+                blocks.iter().for_each(|block| pool.take(block.index, me));
+                assert!(blocks.len() == n as usize && blocks.iter().all(|b| table.writer(b.index) == Some(loan)));
+                assert_eq!(table.publish(blocks[0].index, loan), Ok(blocks[0]));
+                assert_eq!(table.writer(blocks[0].index), None);
+                loans.push(blocks);
             }
-            6 => {
-                if let Some(block) = held.last() {
-                    table.retain(*block).unwrap();
-                    assert_eq!(table.release(*block), Ok(false));
-                    assert!(table.begin_move(*block).is_ok() && table.retain(*block).is_err());
-                    table.abort_move(*block).unwrap();
-                }
+            7 => stale.extend(loans.pop().into_iter().flatten().map(free)),
+            8 => {
+                let Some(&block) = held.last() else { continue };
+                assert_eq!(table.retain(block), Ok(false));
+                assert!(table.evict(block).is_err() && table.is_unchanged(block));
+                assert_eq!(table.release(block), Ok(Released::Shared));
             }
             _ => {
-                for block in &stale {
-                    assert!(table.retain(*block).is_err() && table.release(*block).is_err());
+                for &block in &stale {
+                    assert!(table.retain(block).is_err() && table.release(block).is_err());
+                    assert!(table.name(block).is_err() && table.unname(block).is_err());
+                    assert!(table.evict(block).is_err() && !table.is_unchanged(block));
                 }
             }
         }
     }
-    for block in held {
-        pool.give(block.index, me);
-        table.begin_move(block).unwrap();
-        table.end_move(block).unwrap();
+    for block in cached {
+        assert_eq!(table.retain(block), Ok(true));
+        table.unname(block).unwrap();
+        free(block);
     }
-    for (loan, blocks) in loans {
-        blocks.iter().for_each(|b| pool.give(*b, me));
-        assert_eq!(table.free_loan(loan, &blocks), Ok(blocks.len() as u32));
+    for block in held.into_iter().chain(loans.into_iter().flatten()) {
+        free(block);
     }
 }
 
@@ -138,21 +130,27 @@ fn concurrent_operations() {
     assert_eq!(counts.free, BLOCKS, "all blocks must be free again");
 }
 
-/// All threads share one block: thread 0 tries to evict it, and the others retain and release it.
+/// All threads share one cached block: thread 0 tries to evict it or clears the cache, and the others retain and
+/// release it.
 fn sharing() {
     let table = Arc::new(RBlockTable::new(2));
-    let block = table.alloc(Owner::PrefixCache).unwrap();
+    let block = table.alloc().unwrap();
+    table.name(block).unwrap();
+    assert_eq!(table.release(block), Ok(Released::Cached));
+    let clears = thread_rng().gen_bool(0.3);
     let frees = Arc::new(AtomicU32::new(0));
     let threads: Vec<_> = (0..THREADS)
         .map(|me| {
             let (table, frees) = (table.clone(), frees.clone());
             thread::spawn(move || {
-                for _ in 0..6 {
-                    if me == 0 {
-                        frees.fetch_add(u32::from(table.release_if_sole(block) == Ok(true)), Ordering::SeqCst);
+                for step in 0..6 {
+                    if me == 0 && clears && step == 5 {
+                        let _ = table.unname(block);
+                    } else if me == 0 {
+                        frees.fetch_add(u32::from(table.evict(block).is_ok()), Ordering::SeqCst);
                     } else if table.retain(block).is_ok() {
                         assert_eq!(table.entry(block.index).unwrap().generation, block.generation);
-                        frees.fetch_add(u32::from(table.release(block) == Ok(true)), Ordering::SeqCst);
+                        frees.fetch_add(u32::from(table.release(block).unwrap() == Released::Freed), Ordering::SeqCst);
                     }
                 }
             })
@@ -161,7 +159,8 @@ fn sharing() {
     threads.into_iter().for_each(|t| t.join().unwrap());
     let freed = frees.load(Ordering::SeqCst);
     assert!(freed <= 1);
-    assert_eq!(table.check_invariants().map(|c| c.free), Ok(1 + freed));
+    let gone = freed.max(u32::from(clears));
+    assert_eq!(table.check_invariants().map(|c| (c.free, c.cached)), Ok((1 + gone, 1 - gone)));
 }
 
 #[test]
