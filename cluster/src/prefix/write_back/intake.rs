@@ -1,0 +1,116 @@
+//! The receiver's side of an offer: which blocks to take, and into which pool.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::is_named;
+use crate::control::message::{Role, Service};
+use crate::control::row::{Row, Tier};
+use crate::kv::name::BlockName;
+use crate::kv::pool::KvPool;
+use crate::kv::table::BlockRef;
+
+/// The blocks of an offer that the receiver will fetch. It must be passed to [`Intake::finish`].
+pub struct Accepted {
+    pub pool: Arc<KvPool>,
+    /// Each name with its allocated destination in `pool`.
+    pub blocks: Vec<(BlockName, BlockRef)>,
+    /// For each of `blocks`, its index in the offer.
+    positions: Vec<usize>,
+    /// For each name of the offer, whether this node has the block.
+    stored: Vec<bool>,
+    /// The blocks become clean, so that they are evicted before the node's own and never offered on.
+    as_clean: bool,
+    /// The index of `pool` among the node's pools, if its blocks count against the lending limit.
+    limited: Option<usize>,
+}
+
+/// Decides on offers. A lender takes everything and evicts in LRU order. An engine fills only unallocated blocks, and
+/// counts them against its lending limit until they are evicted.
+pub struct Intake {
+    lend: f64,
+    /// Per pool of an engine: the blocks that were stored for peers. Some may have been evicted since.
+    guests: [Vec<BlockRef>; 2],
+    /// Per pool of an engine: the number of blocks that are being fetched.
+    fetching: [usize; 2],
+}
+
+impl Intake {
+    /// `lend` is the fraction of each pool that may be lent.
+    pub fn new(lend: f64) -> Self {
+        Self { lend, guests: Default::default(), fetching: [0; 2] }
+    }
+
+    /// Allocates blocks for as many of the missing `names` as allowed, in order. `own` is this node's row, `pools` are
+    /// its main pool and host tier, and `draining` comes from the offer. Returns `None` to refuse the offer.
+    pub fn accept(
+        &mut self,
+        own: &Row,
+        pools: &[Arc<KvPool>],
+        names: &[BlockName],
+        draining: bool,
+    ) -> Option<Accepted> {
+        if own.service == Service::Draining || self.lend <= 0.0 {
+            return None;
+        }
+        let is_lender = own.profile.role == Role::Lender;
+        let mut stored = vec![false; names.len()];
+        for pool in pools {
+            let mut cache = pool.cache();
+            for (name, stored) in names.iter().zip(&mut stored) {
+                // Touching makes a block dirty, and an engine would then offer it back.
+                *stored |= if is_lender { cache.touch(&name.hash) } else { cache.get(&name.hash).is_some() };
+            }
+        }
+        let present = stored.iter().filter(|&&stored| stored).count();
+        // GPU memory is used only for a draining peer, whose blocks would otherwise be lost.
+        let first = usize::from(!draining && own.tier() == Tier::Device);
+        let limits = pools.iter().enumerate().take(2).skip(first).map(|(index, pool)| match is_lender {
+            true => (index, self.lendable(pool).min(pool.obtainable()).saturating_sub(present)),
+            false => (index, self.engine_limit(index, pool, names.len() - present)),
+        });
+        let (index, limit) = limits.max_by_key(|&(_, limit)| limit.min(names.len() - present))?;
+
+        let (mut cache, mut distinct) = (pools[index].cache(), HashSet::new());
+        let missing = (0..names.len()).filter(|&at| !stored[at] && distinct.insert(names[at].hash)).take(limit);
+        let (positions, blocks): (Vec<_>, Vec<_>) =
+            missing.map_while(|at| Some((at, (names[at], cache.allocate()?)))).unzip();
+        let limited = (!is_lender).then_some(index);
+        limited.into_iter().for_each(|index| self.fetching[index] += blocks.len());
+        let as_clean = !is_lender && !draining;
+        Some(Accepted { pool: pools[index].clone(), blocks, positions, stored, as_clean, limited })
+    }
+
+    /// Names those of the accepted blocks that were `found`, and frees the others. Returns the reply to the offer: for
+    /// each name, whether this node has the block now.
+    pub fn finish(&mut self, accepted: Accepted, found: &[bool]) -> Vec<bool> {
+        let Accepted { pool, blocks, positions, mut stored, as_clean, limited } = accepted;
+        limited.into_iter().for_each(|index| self.fetching[index] -= blocks.len());
+        let mut cache = pool.cache();
+        for (at, (name, block)) in blocks.into_iter().enumerate() {
+            let inserted = found.get(at) == Some(&true) && cache.insert(name, block);
+            cache.release(block);
+            stored[positions[at]] = cache.get(&name.hash).is_some();
+            if inserted && as_clean {
+                cache.mark_clean(block);
+            }
+            if let Some(index) = limited.filter(|_| inserted) {
+                self.guests[index].push(block);
+            }
+        }
+        stored
+    }
+
+    fn lendable(&self, pool: &KvPool) -> usize {
+        ((f64::from(pool.blocks()) * self.lend) as usize).saturating_sub(pool.lent() as usize)
+    }
+
+    fn engine_limit(&mut self, index: usize, pool: &KvPool, wanted: usize) -> usize {
+        let allowed = self.lendable(pool).saturating_sub(self.fetching[index]);
+        let guests = &mut self.guests[index];
+        if guests.len() + wanted > allowed {
+            guests.retain(|&block| is_named(pool, block));
+        }
+        allowed.saturating_sub(guests.len()).min(pool.table().counts().free as usize)
+    }
+}
