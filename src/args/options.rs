@@ -250,6 +250,7 @@ impl EngineOptions {
         let total = files.weights.total_bytes();
         Ok(ModelParts {
             config: files.config.with_max_len(max_model_len),
+            host_kv_bytes: 0,
             weights: Arc::clone(&files.weights),
             kv_dtype: self.kv_dtype.into(),
             block_tokens: self.block_tokens,
@@ -363,6 +364,7 @@ impl FabricOptions {
             fabric: self.fabric,
             lend,
             creditor_threads,
+            host_tier: Default::default(),
             pin,
             tuning: Tuning {
                 deadline: Duration::from_millis(self.exchange_deadline_ms),

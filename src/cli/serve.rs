@@ -42,8 +42,8 @@ pub struct Args {
     /// free host memory, divided among the host's ranks].
     #[arg(long, env = "DISTKV_KV_MEMORY", display_order = 9)]
     kv_memory: Option<Bytes>,
-    /// Additional KV cache in host memory for a GPU model, e.g. 64GiB. Blocks that do not fit on the GPU are stored
-    /// there, and the CPU computes their attention (--creditor-threads). Other nodes may borrow it too.
+    /// Size of the host tier of a GPU model, e.g. 64GiB; 0 turns it off. It caches blocks that the GPU evicts, and holds
+    /// the part of a request that does not fit on the GPU (--creditor-threads). Other nodes may borrow it too.
     #[arg(long, env = "DISTKV_HOST_KV_MEMORY", help_heading = "Memory")]
     host_kv_memory: Option<Bytes>,
     /// KV cache size in tokens, instead of --kv-memory.
@@ -94,7 +94,8 @@ fn fraction(text: &str) -> Result<f64, String> {
 
 /// Serves until SIGTERM or SIGINT. Returns an error if the device is lost.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    if args.host_kv_memory.is_some() && (args.no_model || args.engine.device == DeviceName::Cpu) {
+    if args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) && (args.no_model || args.engine.device == DeviceName::Cpu)
+    {
         bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
     }
     let spare_bytes = args.vllm.spare(args.engine.device)?;

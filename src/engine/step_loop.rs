@@ -332,7 +332,8 @@ where
                 self.turn.creditor_lost(&mut self.debtor, creditor);
             }
             Command::LoansLost { loans } => self.turn.loans_lost(loans),
-            Command::Slack(Slack { free, spare, cap, hold, help }) => {
+            Command::Slack(Slack { free, spare, host_free, cap, hold, help }) => {
+                let (free, spare) = (free + host_free, spare + host_free);
                 self.turn.scheduler.set_helpers(help);
                 self.shared.reach.store(self.pool.blocks() as usize + cap, Ordering::Relaxed);
                 self.turn.scheduler.set_lendable(free, cap);

@@ -13,18 +13,21 @@ use super::datagrams::Datagrams;
 use crate::attention::event::OwnedEvent;
 use crate::control::controller::{ControlStats, Controller, Input, Loan, LocalStats, Note, Output};
 use crate::control::ledger::Ledger;
-use crate::control::message::Service;
 use crate::control::row::LinkRow;
 use crate::control::slack::Slack;
 use crate::control::view::LedgerView;
 use crate::engine::{Command, Failure, GrantedLoan, Treasury};
 use crate::kv::leases::Leases;
 use crate::kv::migration::Held;
+use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::schedule::sequence::{HeldLoan, SeqId};
 
 /// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
 const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
+
+/// Interval between checks for newly cached blocks. A conversation's next turn may arrive at another node at once.
+const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
@@ -33,6 +36,13 @@ pub(super) enum NodeCommand {
         blocks: usize,
         avoid: Vec<InstanceId>,
         only: Option<InstanceId>,
+        host_tiers: bool,
+    },
+    /// See [`Input::Pin`].
+    Pin {
+        seq: SeqId,
+        wanted: Vec<(u32, BlockHash)>,
+        creditors: Vec<InstanceId>,
     },
     Help {
         seq: SeqId,
@@ -54,6 +64,15 @@ pub(super) enum NodeCommand {
     CreditorFailed(Failure),
     LaneMeasured(LinkRow),
     Join(SocketAddr),
+    /// Clears the cluster's cache. `reply` gets the time that identifies the request: `now_ms`, or later if another
+    /// node's clock is ahead.
+    ClearCache {
+        now_ms: u64,
+        reply: Sender<u64>,
+    },
+    DiskCleared {
+        at_ms: u64,
+    },
     Drain,
     Leave,
     /// Stop without notifying peers.
@@ -80,7 +99,7 @@ impl NodeLink {
 
 impl Treasury for NodeLink {
     fn borrow_blocks(&mut self, seq: SeqId, blocks: usize, avoid: &[InstanceId], only: Option<InstanceId>) {
-        self.send(NodeCommand::Borrow { seq, blocks, avoid: avoid.to_vec(), only });
+        self.send(NodeCommand::Borrow { seq, blocks, avoid: avoid.to_vec(), only, host_tiers: true });
     }
 
     fn ask_for_help(&mut self, seq: SeqId, blocks: usize) {
@@ -147,10 +166,7 @@ impl ClusterView {
     pub fn covers_lendable_memory(&self, tokens: usize) -> bool {
         self.read(|own, ledger| {
             let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
-            let lent = ledger.rows().filter(|row| row.instance != own && row.service == Service::Serving).map(|row| {
-                let cap = if row.shape == Some(shape) { row.lend_cap() } else { row.lendable(&shape) };
-                cap as usize
-            });
+            let lent = ledger.pools_for(own).map(|pool| pool.capacity(&shape) as usize);
             tokens >= (own_row.total() as usize + lent.sum::<usize>()) * shape.block_tokens as usize
         })
     }
@@ -184,6 +200,8 @@ pub(super) struct ControlLoop {
     pub(super) leases: Leases,
     /// The engine's command queue; `None` on a node that only lends memory.
     pub(super) engine: Option<SyncSender<Command>>,
+    /// Queue of the thread that clears the disk tier, if there is one.
+    pub(super) clear_disk: Option<Sender<u64>>,
     /// Collects the load statistics that this node publishes to the cluster.
     pub(super) local_stats: Box<dyn FnMut() -> LocalStats + Send>,
     pub(super) shape: Option<KvShape>,
@@ -196,7 +214,7 @@ impl ControlLoop {
     pub(super) fn run(mut self) {
         let start = Instant::now();
         let mut state = State::new(start);
-        let mut published = Duration::ZERO;
+        let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
         self.feed(start.elapsed(), &mut state, Input::Tick);
         while !state.left {
             self.take_commands(start, &mut state);
@@ -210,13 +228,18 @@ impl ControlLoop {
                 self.feed(now, &mut state, Input::LocalRow(local_stats));
                 self.feed(now, &mut state, Input::Tick);
             }
+            if now >= advertise_at {
+                self.feed(now, &mut state, Input::Advertise);
+                advertise_at = now + ADVERTISE_INTERVAL;
+            }
             self.report_memory(now, &mut state);
             if now >= published {
                 self.view.publish(now, &self.controller, state.drained);
                 published = now + Duration::from_millis(50);
             }
             let until = self.controller.deadline().unwrap_or(now).max(now) - now;
-            if let Err(error) = self.transport.wait(until.min(Duration::from_millis(100))) {
+            let longest = if self.controller.members() > 0 { advertise_at - now } else { Duration::from_millis(100) };
+            if let Err(error) = self.transport.wait(until.min(longest)) {
                 tracing::error!(%error, "the control transport failed; this node is disconnected from the cluster");
                 break;
             }
@@ -228,9 +251,12 @@ impl ControlLoop {
         while let Ok(command) = self.inbox.try_recv() {
             let now = start.elapsed();
             match command {
-                NodeCommand::Borrow { seq, blocks, avoid, only } => {
+                NodeCommand::Borrow { seq, blocks, avoid, only, host_tiers } => {
                     let (request, blocks) = (seq, blocks as u32);
-                    self.feed(now, state, Input::Borrow { request, blocks, avoid: &avoid, only });
+                    self.feed(now, state, Input::Borrow { request, blocks, avoid: &avoid, only, host_tiers });
+                }
+                NodeCommand::Pin { seq, wanted, creditors } => {
+                    self.feed(now, state, Input::Pin { request: seq, wanted, creditors });
                 }
                 NodeCommand::Help { seq, blocks } => {
                     self.feed(now, state, Input::Help { request: seq, blocks: blocks as u32 });
@@ -247,6 +273,17 @@ impl ControlLoop {
                 NodeCommand::CreditorFailed(_) => {}
                 NodeCommand::LaneMeasured(row) => self.feed(now, state, Input::LaneMeasured(row)),
                 NodeCommand::Join(address) => self.feed(now, state, Input::Join(address)),
+                NodeCommand::ClearCache { now_ms, reply } => {
+                    let at_ms = now_ms.max(self.controller.latest_clear().saturating_add(1));
+                    self.feed(now, state, Input::ClearCache { at_ms });
+                    // Sending fails if the caller has stopped waiting.
+                    let _ = reply.send(at_ms);
+                }
+                NodeCommand::DiskCleared { at_ms } => {
+                    // Blocks may have been loaded from the disk while it was being cleared.
+                    self.clear_pools();
+                    self.feed(now, state, Input::CacheCleared { at_ms });
+                }
                 NodeCommand::Drain => self.feed(now, state, Input::Drain),
                 NodeCommand::Leave => {
                     self.feed(now, state, Input::Leave);
@@ -354,9 +391,22 @@ impl ControlLoop {
                 let reason = "the creditor left the cluster or stopped responding".to_string();
                 self.send_to_engine(Command::CreditorLost { creditor: instance, reason });
             }
+            Output::ClearCache { at_ms } => {
+                tracing::info!("clearing the prefix cache");
+                self.clear_pools();
+                match &self.clear_disk {
+                    None => self.controller.handle(now, Input::CacheCleared { at_ms }),
+                    Some(disk) if disk.send(at_ms).is_ok() => {}
+                    Some(_) => tracing::error!("cannot clear the disk tier: the thread for that has panicked"),
+                }
+            }
             Output::Note(note) => log(&note),
             Output::Drained => state.drained = true,
         }
+    }
+
+    fn clear_pools(&self) {
+        self.controller.pools().for_each(|pool| pool.cache().clear());
     }
 
     fn locate(&self, state: &State, loan: Loan) -> GrantedLoan {

@@ -5,10 +5,10 @@ use std::str::FromStr;
 use distkv_fabric::verbs::device::{Near, SYSFS};
 
 use crate::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
-use crate::device::cuda::{CudaDevice, CudaOptions, Element, driver};
+use crate::device::cuda::{CudaDevice, CudaOptions, Element, TierHolder, driver};
 use crate::device::{Device, DeviceError, HolderKernel};
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::KvShape;
+use crate::kv::rblock::{InstanceId, KvShape};
 
 use super::rank::{self, Rank};
 use super::start::{ModelParts, NodeConfig, NodeError};
@@ -113,6 +113,11 @@ where
         cpu_holder(config)
     }
 
+    /// Like [`holder`](Self::holder), for the host tier of the engine with the given id.
+    fn host_holder(config: &NodeConfig, _: &ModelParts, _: InstanceId) -> Result<Box<dyn HolderKernel>, NodeError> {
+        cpu_holder(config)
+    }
+
     /// Allocates the KV pool after the weights are loaded: `bytes`, or else all free memory except `spare` bytes.
     fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> Result<KvPool, NodeError>;
 }
@@ -126,7 +131,7 @@ pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeErro
 /// Minimum KV pool size, in blocks.
 const MIN_BLOCKS: usize = 4;
 
-fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
+pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
     let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());
     match u32::try_from(bytes / block) {
         Ok(blocks) if blocks as usize >= MIN_BLOCKS => Ok(blocks),
@@ -180,6 +185,16 @@ impl EngineDevice for CudaDevice {
 
     fn holder(&self, _: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeError> {
         Ok(Box::new(CudaDevice::holder(self)?))
+    }
+
+    /// The GPU itself computes attention over the host tier when many query rows share the same keys.
+    fn host_holder(
+        config: &NodeConfig,
+        model: &ModelParts,
+        engine: InstanceId,
+    ) -> Result<Box<dyn HolderKernel>, NodeError> {
+        let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
+        Ok(Box::new(TierHolder::new(ordinal, engine, Element::for_kv(model.kv_dtype)?, cpu_holder(config)?)?))
     }
 
     fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> Result<KvPool, NodeError> {

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{ClusterView, Node};
+use crate::control::row::Row;
 
 /// A node that is shutting down stops waiting when its lent and borrowed KV blocks have not decreased for this long.
 const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,15 +18,10 @@ impl Node {
         }
     }
 
-    /// Stops a draining node and its host memory lender (`host_tier`) once no KV memory is on loan, or at `deadline`.
-    pub fn shut_down(self, host_tier: Option<Node>, deadline: Instant) {
+    /// Stops a draining node once no KV memory is on loan, or at `deadline`.
+    pub fn shut_down(self, deadline: Instant) {
         wait_until_drained(self.view(), deadline);
-        if let Some(host) = &host_tier {
-            host.drain();
-            wait_until_drained(host.view(), deadline);
-        }
         self.stop();
-        host_tier.into_iter().for_each(Node::stop);
     }
 }
 
@@ -33,7 +29,8 @@ impl Node {
 fn wait_until_drained(view: &ClusterView, deadline: Instant) {
     let (mut least, mut since) = (u32::MAX, Instant::now());
     while !view.drained() {
-        let left = view.read(|own, ledger| ledger.get(own).map_or(0, |row| row.lent() + row.borrowed));
+        let on_loan = |row: &Row| row.lent() + row.host_pool().map_or(0, |host| host.usage.lent) + row.borrowed;
+        let left = view.read(|own, ledger| ledger.get(own).map_or(0, on_loan));
         if left < least {
             (least, since) = (left, Instant::now());
         }

@@ -12,7 +12,7 @@ use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use super::transports::Transports;
 use crate::attention::paths::{PathEntry, PathTable};
 use crate::attention::probe::measure;
-use crate::control::row::LinkRow;
+use crate::control::row::{LinkRow, PoolRow};
 use crate::kv::rblock::InstanceId;
 
 /// Time limit for measuring latency and bandwidth to one memory lender over one transport.
@@ -70,15 +70,14 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
     }
 }
 
-/// The other instances that can lend memory, each with its listen addresses that are reachable from this host.
+/// The pools that this instance can borrow from, each with its listen addresses that are reachable from this host.
 fn creditors(view: &ClusterView, host: u64) -> Vec<(InstanceId, Vec<Address>)> {
+    let addresses = |pool: &PoolRow<'_>| {
+        let here = pool.owner.profile.host == host;
+        pool.addresses.iter().filter(|address| here || !address.starts_with("shm://")).cloned().map(Address).collect()
+    };
     view.read(|own, ledger| {
-        let others = ledger.rows().filter(|row| row.instance != own && !row.profile.creditor.is_empty());
-        let address = |row: &crate::control::row::Row| {
-            let here = row.profile.host == host;
-            let reached = row.profile.creditor.iter().filter(|address| here || !address.starts_with("shm://"));
-            reached.cloned().map(Address).collect()
-        };
-        others.map(|row| (row.instance, address(row))).collect()
+        let pools = ledger.pools_for(own).filter(|pool| !pool.addresses.is_empty());
+        pools.map(|pool| (pool.id, addresses(&pool))).collect()
     })
 }

@@ -22,10 +22,12 @@ pub(super) struct Sockets {
     pub gossip: UdpSocket,
     /// Transports on which nodes that borrow this node's memory (debtors) connect.
     pub creditors: Transports,
+    /// The same for the host tier, if the node has one.
+    pub host_creditors: Option<Transports>,
 }
 
 impl Sockets {
-    pub fn open(config: &NodeConfig) -> Result<Self, NodeError> {
+    pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
         let cluster = derive("distkv cluster id v1", &config.cluster);
         let key = config.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &config.cluster));
         let security = security(&key, &cluster, config.insecure_fabric);
@@ -36,8 +38,9 @@ impl Sockets {
             _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
         };
         let options = config.fabric_options(security.clone());
-        let (creditors, skipped) =
-            config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;
+        let open = || config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma);
+        let (creditors, skipped) = open()?;
+        let host_creditors = host_tier.then(open).transpose()?.map(|(transports, _)| transports);
         for (transport, error) in skipped {
             match error {
                 Error::Unavailable { .. } => {
@@ -46,6 +49,6 @@ impl Sockets {
                 error => tracing::warn!(%error, "{transport} is present but failed to start; continuing without it"),
             }
         }
-        Ok(Self { cluster, key, security, control, gossip, creditors })
+        Ok(Self { cluster, key, security, control, gossip, creditors, host_creditors })
     }
 }

@@ -88,7 +88,7 @@ pub struct Setup {
     pub whole_device: bool,
     /// The lenders run the model too, and lend device memory.
     pub device_lends: bool,
-    /// KV capacity in tokens of a host-memory tier for node 0's GPU, which becomes the last lender.
+    /// KV capacity in tokens of node 0's host tier.
     pub host_tier: usize,
 }
 
@@ -145,6 +145,7 @@ impl Setup {
             fabric: self.fabric,
             lend: 1.0,
             creditor_threads: 1,
+            host_tier: Default::default(),
             pin: false,
             tuning: self.tuning,
         };
@@ -159,6 +160,7 @@ impl Setup {
             device: self.device,
             host_experts: 0,
             kv_bytes,
+            host_kv_bytes: 0,
             spare_bytes: 0,
             threads: self.threads,
             math: self.math,
@@ -184,18 +186,17 @@ impl Setup {
             true => Node::engine(&config, parts(Some(bytes(tokens)), None)),
             false => Node::lender(&config, bytes(tokens)),
         };
-        let mut lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
+        let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
         let join = lenders.iter().map(|l| l.control_address().to_string()).collect();
         let tap = self.taps.then(|| -> LogitTap {
             Box::new(move |_, position, row| seen.lock().unwrap().push((position, row.to_vec())))
         });
         let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0])), tap);
         let name = config.cluster.clone();
-        let node = engine(&NodeConfig { join, ..config.clone() }, parts)?;
-        if let (DeviceName::Cuda(gpu), 1..) = (self.device, self.host_tier) {
-            let config = NodeConfig { join: vec![node.control_address().to_owned()], ..config };
-            lenders.push(Node::host_tier(&config, bytes(self.host_tier), gpu, node.instance(), self.kv_dtype)?);
-        }
+        let node = engine(
+            &NodeConfig { join, ..config.clone() },
+            ModelParts { host_kv_bytes: bytes(self.host_tier), ..parts },
+        )?;
         let cluster = Cluster { name, node, lenders, logits };
         let members = cluster.lenders.len();
         until("all members to appear in the ledger", || {
@@ -225,12 +226,13 @@ impl Cluster {
 
     /// Waits until every block on every node is free again, then checks the tables' invariants.
     pub fn assert_all_returned(&self) {
+        let lending = || self.lenders.iter().filter_map(Node::lent_pool).chain(self.node.host_pool().cloned());
         until("all memory to be returned", || {
             let stats = self.node.stats();
-            let lent = self.lenders.iter().filter_map(Node::lent_pool).all(|p| p.table().counts().used == 0);
+            let lent = lending().all(|p| p.table().counts().used == 0);
             lent && stats.running == 0 && stats.blocks_free + stats.blocks_cached == stats.blocks_total
         });
-        for pool in self.lenders.iter().filter_map(Node::lent_pool).chain(self.node.pool().cloned()) {
+        for pool in lending().chain(self.node.pool().cloned()) {
             pool.table().check_invariants().unwrap();
         }
     }

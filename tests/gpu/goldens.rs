@@ -58,9 +58,11 @@ pub fn complete(cluster: &Cluster, request: Request) -> Result<(Completion, Logi
     let completion = Pending::submit(&cluster.node, Request { prompt_logprobs: true, ..request })?.finish()?;
     let logits = std::mem::take(&mut *cluster.logits.lock().expect("no thread panicked"));
     cluster.assert_all_returned();
-    let rows: u64 = cluster.lenders.iter().map(|lender| lender.creditor_stats().rows.load(Ordering::Relaxed)).sum();
+    let host_tier = cluster.node.host_pool().map(|_| cluster.node.host_creditor_stats());
+    let creditors: Vec<_> = cluster.lenders.iter().map(|lender| lender.creditor_stats()).chain(host_tier).collect();
+    let rows: u64 = creditors.iter().map(|stats| stats.rows.load(Ordering::Relaxed)).sum();
     let recoveries = cluster.node.stats().recoveries;
-    if recoveries > 0 || (rows == 0 && !cluster.lenders.is_empty()) {
+    if recoveries > 0 || (rows == 0 && !creditors.is_empty()) {
         return Err(format!("creditors attended to {rows} rows, with {recoveries} recoveries"));
     }
     Ok((completion, logits))

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::controller::Controller;
 use super::debts::{BorrowError, Lender, Lenders, Loan, LoanRequest, Progress};
-use super::event::Output;
-use super::message::Message;
+use super::event::{Note, Output};
+use super::message::{MAX_RENEWALS, Message};
 use super::perf::PerfModel;
-use super::row::{Row, TierRow};
+use super::row::{PoolRow, TierRow};
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// Assumed round-trip times in µs to an unmeasured creditor on this host and on another host.
@@ -16,36 +16,123 @@ const SAME_HOST_RTT_US: u32 = 5;
 const REMOTE_RTT_US: u32 = 50;
 
 impl Controller {
+    /// Handles a message from a creditor.
+    pub(super) fn creditor_replied(&mut self, now: Duration, from: InstanceId, message: Message) {
+        match message {
+            Message::HeartbeatAck { sent_us } => {
+                let sent = Duration::from_micros(sent_us);
+                if let Some(rtt) = now.checked_sub(sent) {
+                    if from.owner() != self.config.instance {
+                        self.links.measured(from.owner(), rtt);
+                    }
+                    // The creditor renewed the leases after the heartbeat was sent, so the send time is a safe lease
+                    // start.
+                    self.lease_until(from, sent);
+                }
+            }
+            Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
+                if let Some(ask) = self.debts.asked(from, ticket) {
+                    self.begin_lease(from, lease_ms, ask.until);
+                }
+                let held = self.debts.holds(from, loan);
+                let progress = self.debts.granted(from, ticket, loan, epoch, &blocks);
+                match self.debts.get(from, loan) {
+                    _ if held => {}
+                    Some(loan) => self.note_borrowed(from, loan.blocks.len() as u32),
+                    None => self.send_to_creditor(now, from, Message::Repay { loan, epoch }),
+                }
+                self.progress(now, progress);
+            }
+            Message::Refused { ticket, reason, free } => {
+                self.correct(from, |tier| tier.free = tier.free.min(free));
+                self.planning.refused(now, from);
+                self.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
+                self.refused(now, from, ticket);
+            }
+            Message::Pinned { ticket, lease_ms, grant } => self.pin_replied(now, from, ticket, lease_ms, grant),
+            Message::Repaid { .. } => {}
+            Message::Lapsed { loan, epoch } => {
+                let lost: Vec<_> = self.debts.lapsed(from, loan, epoch).into_iter().collect();
+                self.lost(now, lost);
+            }
+            _ => debug_assert!(false, "{message:?} is not for a debtor"),
+        }
+    }
+
+    /// Call before recording a loan whose request had the reply deadline `due`. The lease began no earlier than that
+    /// request. Older loans from this creditor expire first, so if there are any, the lease deadline is left unchanged.
+    pub(super) fn begin_lease(&mut self, creditor: InstanceId, lease_ms: u32, due: Duration) {
+        if !self.debts.owes(creditor) {
+            self.leases.insert(creditor, Duration::from_millis(u64::from(lease_ms)));
+            self.lease_until(creditor, due.saturating_sub(self.config.ask_timeout));
+        }
+    }
+
+    /// Tells the engine that the loans from `creditor` are valid for one lease duration from `since`.
+    fn lease_until(&mut self, creditor: InstanceId, since: Duration) {
+        if let Some(lease) = self.leases.get(&creditor) {
+            self.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
+        }
+    }
+
+    pub(super) fn send_heartbeat(&mut self, now: Duration, to: InstanceId) {
+        let renewals = self.debts.renewals(to);
+        let sent_us = now.as_micros() as u64;
+        for part in renewals.chunks(MAX_RENEWALS) {
+            self.send_to_creditor(now, to, Message::Heartbeat { sent_us, loans: part.to_vec() });
+        }
+    }
+
+    pub(super) fn send_to_creditor(&mut self, now: Duration, creditor: InstanceId, message: Message) {
+        self.send_to(now, creditor.owner(), message.for_pool(creditor.is_host_tier()));
+    }
+
     /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid. The creditor's
     /// next published row overwrites the adjustment.
-    pub(super) fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow)) {
-        let row = self.gossip.ledger_mut().get_mut(creditor);
-        if let Some(tier) = row.and_then(|row| row.tiers.first_mut()) {
-            change(tier);
+    fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow)) {
+        let owner = creditor.owner();
+        if owner == self.config.instance {
+            return;
         }
+        let Some(row) = self.gossip.ledger_mut().get_mut(owner) else { return };
+        let tier = match creditor.is_host_tier() {
+            true => row.host_tier.as_mut().map(|host| &mut host.usage),
+            false => row.tiers.first_mut(),
+        };
+        if let Some(tier) = tier {
+            change(tier);
+            self.share_row(owner);
+        }
+    }
+
+    pub(super) fn note_borrowed(&mut self, creditor: InstanceId, blocks: u32) {
+        self.correct(creditor, |tier| {
+            tier.free = tier.free.saturating_sub(blocks);
+            tier.lent = tier.lent.saturating_add(blocks);
+        });
     }
 
     /// Estimates each reachable creditor's lendable blocks and speed from the ledger.
     fn lendable(&self) -> Lenders {
         let Some(shape) = self.config.shape else { return Lenders::new() };
         let links: BTreeMap<_, _> = self.links.rows().map(|link| (link.peer, link)).collect();
-        let lender = |row: &Row| {
-            let same_host = row.profile.host == self.config.profile.host;
+        let lender = |pool: &PoolRow<'_>| {
+            let same_host = pool.owner.profile.host == self.config.profile.host;
             // Within a host, attention traffic uses a different transport than the control plane. A link with no
             // measured bandwidth was timed only by control heartbeats, so its round-trip time does not apply within a
             // host.
-            let measured = links.get(&row.instance).filter(|link| link.mb_s > 0 || !same_host);
+            let measured = links.get(&pool.id).filter(|link| link.mb_s > 0 || !same_host);
             let rtt_us = measured.map_or(if same_host { SAME_HOST_RTT_US } else { REMOTE_RTT_US }, |link| link.rtt_us);
-            let perf = PerfModel::of(row, self.local.perf, self.config.tier);
-            let asked = self.debts.outstanding(row.instance);
+            let perf = PerfModel::of_pool(pool, self.local.perf, self.config.tier);
+            let asked = self.debts.outstanding(pool.id);
             Lender {
-                blocks: row.lendable(&shape).saturating_sub(asked),
+                blocks: pool.lendable(&shape).saturating_sub(asked),
                 same_host,
                 step_ns: f64::from(shape.layers) * f64::from(rtt_us) * 1e3,
                 block_ns: f64::from(shape.block_tokens) * f64::from(perf.key_ns),
             }
         };
-        self.reachable_creditors().map(|row| (row.instance, lender(row))).collect()
+        self.reachable_creditors().map(|pool| (pool.id, lender(&pool))).collect()
     }
 
     pub(super) fn borrow(
@@ -55,6 +142,7 @@ impl Controller {
         blocks: u32,
         avoid: &[InstanceId],
         only: Option<InstanceId>,
+        host_tiers: bool,
     ) {
         if blocks == 0 {
             return self.outputs.push_back(Output::Granted { request, loans: Vec::new() });
@@ -64,7 +152,8 @@ impl Controller {
             Some(_) => {
                 let others = self.announced.keys().filter(|creditor| only.is_some_and(|only| only != **creditor));
                 let avoid: Vec<_> = avoid.iter().chain(others).copied().collect();
-                self.debts.borrow(now + self.config.ask_timeout, request, blocks, &self.lendable(), &avoid)
+                let host_tiers = host_tiers || only.is_some_and(InstanceId::is_host_tier);
+                self.debts.borrow(now + self.config.ask_timeout, request, blocks, &self.lendable(), &avoid, host_tiers)
             }
         };
         match asks {
@@ -76,15 +165,15 @@ impl Controller {
     /// Like [`borrow`](Self::borrow), but only from idle instances, which then share a long prompt's attention work.
     pub(super) fn borrow_from_helpers(&mut self, now: Duration, request: u64, blocks: u32) {
         let busy: Vec<_> =
-            self.reachable_creditors().filter(|row| !self.can_help(row)).map(|row| row.instance).collect();
-        self.borrow(now, request, blocks, &busy, None);
+            self.reachable_creditors().filter(|pool| !self.can_help(pool.owner)).map(|pool| pool.id).collect();
+        self.borrow(now, request, blocks, &busy, None, false);
     }
 
     fn send_loan_requests(&mut self, now: Duration, asks: &[LoanRequest]) {
         let Some(shape) = self.config.shape else { return };
         for ask in asks {
             let (ticket, request, blocks) = (ask.ticket, ask.request, ask.blocks);
-            self.send_to(now, ask.creditor, &Message::TryMoveKvCache { ticket, request, blocks, shape });
+            self.send_to_creditor(now, ask.creditor, Message::TryMoveKvCache { ticket, request, blocks, shape });
         }
     }
 
@@ -111,6 +200,7 @@ impl Controller {
             loans.into_iter().for_each(|loan| self.repay(now, loan));
             self.outputs.push_back(Output::Refused { request, reason: BorrowError::Cancelled });
         }
+        self.cancel_pins(request);
         let loans = self.debts.repay_request(request);
         loans.into_iter().for_each(|loan| self.repay(now, loan));
     }
@@ -122,7 +212,7 @@ impl Controller {
             tier.free = tier.free.saturating_add(blocks).min(tier.total);
             tier.lent = tier.lent.saturating_sub(blocks);
         });
-        self.send_to(now, loan.creditor, &Message::Repay { loan: loan.loan, epoch: loan.epoch });
+        self.send_to_creditor(now, loan.creditor, Message::Repay { loan: loan.loan, epoch: loan.epoch });
     }
 
     /// Tells the creditor how many blocks of a loan are still needed. Every later heartbeat repeats the count.
@@ -135,9 +225,10 @@ impl Controller {
     }
 
     /// Reports lost loans to the engine. If a loan belongs to a borrow that is still in progress, the engine has not
-    /// seen the loan yet, so that borrow fails instead.
-    pub(super) fn lost(&mut self, now: Duration, loans: Vec<Loan>) {
+    /// seen the loan yet, so that borrow fails instead; a pin in progress continues without the loan.
+    pub(super) fn lost(&mut self, now: Duration, mut loans: Vec<Loan>) {
         self.stats.lost += loans.len() as u64;
+        loans.retain(|loan| !self.pins.forget_loan(loan));
         let (unfinished, reported): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));
         for loan in unfinished {
             let request = loan.request;

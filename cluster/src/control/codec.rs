@@ -1,10 +1,13 @@
 //! Wire format of control messages and datagrams: a version byte, a type byte, then the fields in order.
 
 use super::gossip::MAX_STAMPS;
+use super::hints::SLOTS;
 use super::message::*;
 use super::perf::PerfModel;
+use super::rmanager::Pinned;
 use super::row::*;
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
+use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// Protocol name used in version-mismatch errors.
@@ -19,11 +22,17 @@ const REFUSED: u8 = 6;
 const REPAY: u8 = 7;
 const REPAID: u8 = 8;
 const LAPSED: u8 = 9;
+const PIN: u8 = 10;
+const PINNED: u8 = 11;
+/// Precedes the type byte of another message.
+const HOST_TIER: u8 = 12;
 
 const SWIM: u8 = 1;
 const DIGEST: u8 = 2;
 const ROWS: u8 = 3;
 const JOIN: u8 = 4;
+const HINTS: u8 = 5;
+const HINTS_MISSING: u8 = 6;
 
 impl Reader<'_> {
     fn loan(&mut self) -> Result<(LoanId, u32)> {
@@ -137,6 +146,20 @@ impl Reader<'_> {
         })
     }
 
+    fn pinned(&mut self) -> Result<Pinned> {
+        let (loan, epoch) = self.loan()?;
+        Ok(Pinned { loan, epoch, blocks: self.list("pinned blocks", MAX_PINS, 8, |r| Ok((r.u32()?, r.u32()?)))? })
+    }
+
+    fn hints(&mut self) -> Result<HintDelta> {
+        let (instance, after, version) = (self.instance()?, self.u64()?, self.u64()?);
+        let slots = self.list("hints", MAX_HINT_SLOTS, 6, |r| Ok((r.u16()?, r.u32()?)))?;
+        if after > version || slots.iter().any(|(slot, _)| usize::from(*slot) >= SLOTS) {
+            return Err(DecodeError::Invalid("hints have a reversed version range or a slot outside the table"));
+        }
+        Ok(HintDelta { instance, after, version, slots })
+    }
+
     /// Reads block ranges, which must be non-empty, ascending and disjoint.
     fn ranges(&mut self) -> Result<Vec<BlockRange>> {
         let mut end = 0;
@@ -159,6 +182,15 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message> {
     r.version(PROTOCOL, VERSION)?;
     let message = match r.u8()? {
         HELLO => Message::Hello { cluster: r.array()?, instance: r.instance()? },
+        HOST_TIER => decode_loan_message(r.u8()?, &mut r)?.for_pool(true),
+        kind => decode_loan_message(kind, &mut r)?,
+    };
+    r.finish()?;
+    Ok(message)
+}
+
+fn decode_loan_message(kind: u8, r: &mut Reader<'_>) -> Result<Message> {
+    Ok(match kind {
         HEARTBEAT => Message::Heartbeat {
             sent_us: r.u64()?,
             loans: r.list("loans", MAX_RENEWALS, 12, |r| {
@@ -179,10 +211,15 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message> {
         REPAY => r.loan().map(|(loan, epoch)| Message::Repay { loan, epoch })?,
         REPAID => r.loan().map(|(loan, epoch)| Message::Repaid { loan, epoch })?,
         LAPSED => r.loan().map(|(loan, epoch)| Message::Lapsed { loan, epoch })?,
+        PIN => Message::Pin {
+            ticket: r.u64()?,
+            request: r.u64()?,
+            shape: r.shape()?,
+            wanted: r.list("blocks to pin", MAX_PINS, 20, |r| Ok((r.u32()?, BlockHash(r.array()?))))?,
+        },
+        PINNED => Message::Pinned { ticket: r.u64()?, lease_ms: r.u32()?, grant: r.option(Reader::pinned)? },
         _ => return Err(DecodeError::Invalid("unknown control message type")),
-    };
-    r.finish()?;
-    Ok(message)
+    })
 }
 
 pub(super) fn decode_packet(bytes: &[u8]) -> Result<Packet> {
@@ -198,6 +235,8 @@ pub(super) fn decode_packet(bytes: &[u8]) -> Result<Packet> {
             is_reply: r.bool()?,
         }),
         ROWS => Packet::Rows(r.list("rows", MAX_ROWS, 8, Reader::row)?),
+        HINTS => Packet::Hints(r.hints()?),
+        HINTS_MISSING => Packet::HintsMissing { instance: r.instance()?, version: r.u64()? },
         _ => return Err(DecodeError::Invalid("unknown control datagram type")),
     };
     r.finish()?;
@@ -314,11 +353,36 @@ pub(super) fn encode_packet(packet: &Packet, out: &mut Vec<u8>) {
             out.put_u8(ROWS);
             out.put_list(rows, put_row);
         }
+        Packet::Hints(delta) => {
+            out.put_u8(HINTS);
+            [delta.instance.0, delta.after, delta.version].into_iter().for_each(|field| out.put_u64(field));
+            out.put_list(&delta.slots, |out, (slot, value)| {
+                out.put(&slot.to_le_bytes());
+                out.put_u32(*value);
+            });
+        }
+        Packet::HintsMissing { instance, version } => {
+            out.put_u8(HINTS_MISSING);
+            out.put_u64(instance.0);
+            out.put_u64(*version);
+        }
     }
 }
 
 pub(super) fn encode(message: &Message, out: &mut Vec<u8>) {
     out.put_u8(VERSION);
+    put_message(out, message);
+}
+
+fn put_pinned(out: &mut Vec<u8>, grant: &Pinned) {
+    put_loan(out, grant.loan, grant.epoch);
+    out.put_list(&grant.blocks, |out, (index, block)| {
+        out.put_u32(*index);
+        out.put_u32(*block);
+    });
+}
+
+fn put_message(out: &mut Vec<u8>, message: &Message) {
     match message {
         Message::Hello { cluster, instance } => {
             out.put_u8(HELLO);
@@ -378,6 +442,26 @@ pub(super) fn encode(message: &Message, out: &mut Vec<u8>) {
         Message::Lapsed { loan, epoch } => {
             out.put_u8(LAPSED);
             put_loan(out, *loan, *epoch);
+        }
+        Message::Pin { ticket, request, shape, wanted } => {
+            out.put_u8(PIN);
+            out.put_u64(*ticket);
+            out.put_u64(*request);
+            out.put_shape(shape);
+            out.put_list(wanted, |out, (index, hash)| {
+                out.put_u32(*index);
+                out.put(&hash.0);
+            });
+        }
+        Message::Pinned { ticket, lease_ms, grant } => {
+            out.put_u8(PINNED);
+            out.put_u64(*ticket);
+            out.put_u32(*lease_ms);
+            out.put_option(grant, put_pinned);
+        }
+        Message::HostTier(message) => {
+            out.put_u8(HOST_TIER);
+            put_message(out, message);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Controller configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use core::net::SocketAddr;
@@ -8,6 +9,7 @@ use super::directory::Directory;
 use super::row::{MAX_ADDRESS, MAX_ADDRESSES, Profile, Tier};
 use super::seal::KEY_BYTES;
 use crate::kv::rblock::{InstanceId, KvShape};
+use crate::kv::tiers::DiskIndex;
 
 #[derive(Clone)]
 pub struct Config {
@@ -43,6 +45,10 @@ pub struct Config {
     pub announce: (Duration, Duration),
     /// Where the controller publishes the ledger and the prefix hints.
     pub directory: Directory,
+    /// The disk tier, whose contents are advertised too.
+    pub disk: Option<Arc<dyn DiskIndex>>,
+    /// Initial value of [`Row::cleared_at`](super::row::Row::cleared_at), which the disk tier remembers.
+    pub cleared_at: u64,
 }
 
 impl Config {
@@ -65,22 +71,27 @@ impl Config {
             ask_timeout: ms(1000),
             announce: (ms(200), ms(5000)),
             directory: Directory::new(instance),
+            disk: None,
+            cleared_at: 0,
         }
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let profile = &self.profile;
-        for list in [&profile.control, &profile.creditor] {
-            if list.len() > MAX_ADDRESSES {
-                return Err(ConfigError::Addresses(list.len()));
-            }
-        }
-        let addresses = profile.control.iter().chain(&profile.creditor).chain([&profile.http]).chain(&profile.peers);
-        match addresses.into_iter().find(|address| address.len() > MAX_ADDRESS) {
-            Some(address) => Err(ConfigError::Address(address.clone())),
-            None if self.heartbeat.is_zero() || self.lost_after <= self.heartbeat => Err(ConfigError::Times),
-            None => Ok(()),
-        }
+        debug_assert!(!self.instance.is_host_tier(), "instance ids are made with `InstanceId::from_bits`");
+        let single = [Some(&profile.http), profile.peers.as_ref()].into_iter().flatten().map(std::slice::from_ref);
+        let lists = [&profile.control, &profile.creditor, &profile.cache].map(Vec::as_slice);
+        lists.into_iter().chain(single).try_for_each(check_addresses)?;
+        if self.heartbeat.is_zero() || self.lost_after <= self.heartbeat { Err(ConfigError::Times) } else { Ok(()) }
+    }
+}
+
+/// Checks that the addresses of one endpoint fit in a ledger row.
+pub(super) fn check_addresses(addresses: &[String]) -> Result<(), ConfigError> {
+    match addresses.iter().find(|address| address.len() > MAX_ADDRESS) {
+        _ if addresses.len() > MAX_ADDRESSES => Err(ConfigError::Addresses(addresses.len())),
+        Some(address) => Err(ConfigError::Address(address.clone())),
+        None => Ok(()),
     }
 }
 

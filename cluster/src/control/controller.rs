@@ -16,18 +16,22 @@ use core::net::{IpAddr, SocketAddr};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use super::config::check_addresses;
 pub use super::config::{Config, ConfigError};
 use super::debts::Debts;
 pub use super::debts::{BorrowError, Loan};
 use super::directory::Directory;
 pub use super::event::{ControlStats, Input, LocalStats, Note, Output};
 use super::gossip::{Gossip, publish_interval};
+use super::hints::Advertiser;
 use super::ledger::Ledger;
+use super::lending::HostPool;
 use super::links::{Links, Route};
-use super::message::{MAX_RENEWALS, Message, Packet, Role, Service};
+use super::message::{Message, Packet, Role, Service};
+use super::pinning::Pins;
 use super::planning::Planning;
 use super::rmanager::RManager;
-use super::row::{MAX_DEBTORS, MAX_LINKS, Row, Stamp, TierRow};
+use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, PoolRow, Row, Stamp, Tier};
 use super::seal::{NONCE_BYTES, Seal};
 use super::swim::{Member, Swim};
 use crate::kv::rblock::InstanceId;
@@ -47,7 +51,17 @@ pub struct Controller {
     pub(super) config: Config,
     pub(super) seal: Seal,
     pub(super) rmanager: RManager,
+    pub(super) host: Option<HostPool>,
     pub(super) debts: Debts,
+    pub(super) pins: Pins,
+    /// Messages between this instance as a debtor and its own host tier. Empty between calls to `handle`.
+    loopback: VecDeque<Message>,
+    pub(super) advertiser: Advertiser,
+    /// The [version](super::rmanager::LentPool::version) of the main pool that the hints describe.
+    pub(super) advertised_pool: u64,
+    /// The latest known request to clear the cache, and the latest that has been carried out.
+    pub(super) clear_requested: u64,
+    pub(super) cleared_at: u64,
     pub(super) swim: Swim,
     pub(super) gossip: Gossip,
     pub(super) links: Links,
@@ -86,9 +100,16 @@ impl Controller {
         let me = Member { address: config.gossip, instance: config.instance, life: 0 };
         Ok(Self {
             seal: Seal::new(&config.key, config.cluster),
+            clear_requested: config.cleared_at,
+            cleared_at: config.cleared_at,
             config,
+            advertised_pool: rmanager.lent_pool().version(),
             rmanager,
+            host: None,
             debts: Debts::default(),
+            pins: Pins::default(),
+            loopback: VecDeque::new(),
+            advertiser: Advertiser::default(),
             swim: Swim::new(me, rng.random()),
             gossip: Gossip::default(),
             links: Links::default(),
@@ -114,6 +135,16 @@ impl Controller {
         })
     }
 
+    /// Adds the host memory behind the GPU as a second pool, to which debtors open lanes at `addresses`. Call before the
+    /// first input.
+    pub fn with_host_tier(mut self, rmanager: RManager, addresses: Vec<String>) -> Result<Self, ConfigError> {
+        check_addresses(&addresses)?;
+        self.host = Some(HostPool { rmanager, addresses });
+        self.publish();
+        self.announce_creditor(self.config.instance.host_tier(), 0);
+        Ok(self)
+    }
+
     /// Processes one input. `now` is monotonic time since an arbitrary origin.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
         self.compensate_for_pause(now);
@@ -128,10 +159,13 @@ impl Controller {
             Input::PeerAccepted { conn } => self.links.accepted(now, conn),
             Input::PeerMessage { conn, bytes } => self.message(now, conn, bytes),
             Input::PeerClosed { conn } => self.links.closed(conn),
-            Input::LaneMeasured(row) if self.gossip.ledger().get(row.peer).is_none() => {}
+            Input::LaneMeasured(row) if self.gossip.ledger().pool(row.peer).is_none() => {}
             Input::LaneMeasured(row) => self.links.lane_measured(row),
             Input::Help { request, blocks } => self.borrow_from_helpers(now, request, blocks),
-            Input::Borrow { request, blocks, avoid, only } => self.borrow(now, request, blocks, avoid, only),
+            Input::Borrow { request, blocks, avoid, only, host_tiers } => {
+                self.borrow(now, request, blocks, avoid, only, host_tiers)
+            }
+            Input::Pin { request, wanted, creditors } => self.pin(now, request, wanted, creditors),
             Input::Plan { requests, queue } => self.plan(now, requests, queue),
             Input::ShrinkLoan { creditor, loan, keep } => self.shrink(now, creditor, loan, keep),
             Input::RepayRequest { request } => self.repay_request(now, request),
@@ -152,6 +186,9 @@ impl Controller {
                 }
             }
             Input::LocalRow(stats) => self.local = stats,
+            Input::Advertise => self.advertise_early(now),
+            Input::ClearCache { at_ms } => self.request_clear(at_ms),
+            Input::CacheCleared { at_ms } => self.cache_cleared(now, at_ms),
             Input::Tick => {}
             Input::Drain => {
                 self.draining = true;
@@ -160,7 +197,9 @@ impl Controller {
             }
             Input::Leave => self.leave(now),
         }
+        self.deliver_loopback(now);
         self.maintain(now);
+        self.deliver_loopback(now);
     }
 
     /// Returns the next action for the driver, or `None` if there is none pending.
@@ -175,9 +214,11 @@ impl Controller {
         }
         let fixed = [self.row_next, self.announce_next, self.gossip.deadline()];
         let beat = self.debts.creditors().next().map(|_| self.next_heartbeat);
-        let links =
-            self.links.deadline(self.config.hello_timeout, self.config.lost_after, |peer| self.debts.owes(peer));
-        let rest = [beat, links, self.swim.deadline(), self.rmanager.next_expiry(), self.debts.next_overdue()];
+        let links = self
+            .links
+            .deadline(self.config.hello_timeout, self.config.lost_after, |peer| self.debts.owes_instance(peer));
+        let expiry = self.rmanagers().filter_map(|(_, rmanager)| rmanager.next_expiry()).min();
+        let rest = [beat, links, self.swim.deadline(), expiry, self.debts.next_overdue(), self.pins.deadline()];
         fixed.into_iter().chain(rest.into_iter().flatten()).min()
     }
 
@@ -211,14 +252,19 @@ impl Controller {
         self.gossip.ledger()
     }
 
-    /// Ledger rows of the members whose memory is compatible with this instance's KV shape.
-    pub fn creditors(&self) -> impl Iterator<Item = &Row> {
-        self.announced.keys().filter_map(|instance| self.gossip.ledger().get(*instance))
+    /// What is known of a creditor's pool. For this instance's host tier, that is its current state.
+    pub(super) fn pool_row(&self, creditor: InstanceId) -> Option<PoolRow<'_>> {
+        let pool = self.gossip.ledger().pool(creditor)?;
+        Some(match self.host_rmanager().filter(|_| creditor == self.config.instance.host_tier()) {
+            Some(host) => PoolRow { usage: host.usage(Tier::Host), draining: false, ..pool },
+            None => pool,
+        })
     }
 
-    /// The [`creditors`](Self::creditors) that are not in backoff after a failed lane connection.
-    pub(super) fn reachable_creditors(&self) -> impl Iterator<Item = &Row> {
-        self.creditors().filter(|row| !self.out_of_reach.contains_key(&row.instance))
+    /// The pools that are compatible with this instance's KV shape and not in backoff after a failed lane connection.
+    pub(super) fn reachable_creditors(&self) -> impl Iterator<Item = PoolRow<'_>> {
+        let reachable = self.announced.keys().filter(|creditor| !self.out_of_reach.contains_key(creditor));
+        reachable.filter_map(|creditor| self.pool_row(*creditor))
     }
 
     // ---- datagrams --------------------------------------------------------------
@@ -250,6 +296,8 @@ impl Controller {
                 replies.iter().for_each(|packet| self.send_datagram(from, packet));
             }
             Ok(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
+            Ok(Packet::Hints(delta)) => self.receive_hints(from, &delta),
+            Ok(Packet::HintsMissing { instance, version }) => self.advertiser.rewind(instance, version),
             Err(error) => {
                 self.stats.garbage += 1;
                 self.log_rejected(now, from, error.to_string());
@@ -269,19 +317,34 @@ impl Controller {
     }
 
     fn learn(&mut self, now: Duration, row: Row) {
-        let instance = row.instance;
+        let (instance, cleared_at) = (row.instance, row.cleared_at);
+        let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
-        if self.swim.up().contains_key(&instance) && self.gossip.learn(row) {
-            self.row_updated.insert(instance, now);
-            self.announce_creditor(instance);
+        let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
+        if instance.is_host_tier() || !self.gossip.learn(row) {
+            return;
+        }
+        self.row_updated.insert(instance, now);
+        self.share_row(instance);
+        self.announce_creditor(instance, life);
+        self.announce_creditor(instance.host_tier(), life);
+        self.request_clear(cleared_at);
+        // A node without a model needs a pool before peers can offer it cached blocks.
+        if let Some(shape) = engine_shape.filter(|_| self.config.shape.is_none()) {
+            self.rmanager.adopt_shape(&shape);
         }
     }
 
-    /// Reports a creditor with compatible memory to the engine, once each time the creditor joins or rejoins.
-    fn announce_creditor(&mut self, instance: InstanceId) {
-        let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
-        let Some((host, endpoints)) = self.creditor(instance) else { return };
-        if self.announced.get(&instance) != Some(&life) {
+    /// Copies a ledger row to the directory.
+    pub(super) fn share_row(&self, instance: InstanceId) {
+        self.config.directory.write().ledger.copy_row(self.gossip.ledger(), instance);
+    }
+
+    /// Reports a creditor with compatible memory to the engine, once for each incarnation (`life`) of its instance.
+    fn announce_creditor(&mut self, instance: InstanceId, life: u32) {
+        if self.announced.get(&instance) != Some(&life)
+            && let Some((host, endpoints)) = self.creditor(instance)
+        {
             self.announced.insert(instance, life);
             self.out_of_reach.remove(&instance);
             self.outputs.push_back(Output::CreditorUp { instance, host, endpoints });
@@ -320,7 +383,9 @@ impl Controller {
             }
             (Some(from), message) => {
                 self.links.mark_received(now, conn);
-                self.handle_peer_message(now, conn, from, message);
+                for reply in self.dispatch(now, from, message) {
+                    self.send(conn, &reply);
+                }
             }
         }
     }
@@ -334,6 +399,9 @@ impl Controller {
         if instance == self.config.instance {
             return self.drop_link(conn, "the peer is this instance itself".into());
         }
+        if instance.is_host_tier() {
+            return self.reject_malformed(conn, "the peer's id is that of a host tier".into());
+        }
         if accepted {
             self.send_hello(conn);
         }
@@ -345,102 +413,30 @@ impl Controller {
         }
     }
 
-    fn handle_peer_message(&mut self, now: Duration, conn: u64, from: InstanceId, message: Message) {
+    /// Handles a message about loans from the instance `from`, which may be this one. Returns the replies.
+    fn dispatch(&mut self, now: Duration, from: InstanceId, message: Message) -> Vec<Message> {
+        let (host_tier, message) = match message {
+            Message::HostTier(message) => (true, *message),
+            message => (false, message),
+        };
         match message {
-            // The caller has already handled the handshake.
-            Message::Hello { .. } => {}
-            Message::Heartbeat { sent_us, loans } => {
-                let lent = self.rmanager.lent();
-                for renewal in loans {
-                    let (loan, epoch) = (renewal.loan, renewal.epoch);
-                    if !self.rmanager.renew(now, from, loan, epoch, renewal.blocks) {
-                        self.send(conn, &Message::Lapsed { loan, epoch });
-                    }
-                }
-                if self.rmanager.lent() != lent {
-                    self.publish_soon();
-                }
-                self.send(conn, &Message::HeartbeatAck { sent_us });
+            Message::Heartbeat { .. }
+            | Message::TryMoveKvCache { .. }
+            | Message::Pin { .. }
+            | Message::Repay { .. } => {
+                self.serve(now, from, host_tier, message).into_iter().map(|reply| reply.for_pool(host_tier)).collect()
             }
-            Message::HeartbeatAck { sent_us } => {
-                let sent = Duration::from_micros(sent_us);
-                if let Some(rtt) = now.checked_sub(sent) {
-                    self.links.measured(from, rtt);
-                    // The creditor renewed the leases after the heartbeat was sent, so the send time is a safe lease
-                    // start.
-                    self.lease_until(from, sent);
-                }
-            }
-            Message::TryMoveKvCache { ticket, request, blocks, shape } => {
-                let reply = match self.rmanager.reserve(now, from, request, blocks, &shape) {
-                    Ok(grant) => {
-                        self.stats.granted += 1;
-                        self.publish_soon();
-                        let lease_ms = u32::try_from(self.rmanager.lease().as_millis()).unwrap_or(u32::MAX);
-                        Message::Granted {
-                            ticket,
-                            loan: grant.loan,
-                            epoch: grant.epoch,
-                            lease_ms,
-                            blocks: grant.blocks,
-                        }
-                    }
-                    Err(reason) => {
-                        self.stats.refused += 1;
-                        Message::Refused { ticket, reason, free: self.row().lendable(&shape) }
-                    }
-                };
-                self.send(conn, &reply);
-            }
-            Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
-                // The lease began no earlier than the loan request. Older loans from this creditor expire first, so if
-                // there are any, the lease deadline is left unchanged.
-                if !self.debts.owes(from)
-                    && let Some(ask) = self.debts.asked(from, ticket)
-                {
-                    self.leases.insert(from, Duration::from_millis(u64::from(lease_ms)));
-                    self.lease_until(from, ask.until.saturating_sub(self.config.ask_timeout));
-                }
-                let count: u64 = blocks.iter().map(|range| u64::from(range.count)).sum();
-                let held = self.debts.holds(from, loan);
-                let progress = self.debts.granted(from, ticket, loan, epoch, &blocks);
-                if !held && !self.debts.holds(from, loan) {
-                    self.send(conn, &Message::Repay { loan, epoch });
-                } else {
-                    self.correct(from, |tier| {
-                        let count = u32::try_from(count).unwrap_or(u32::MAX);
-                        tier.free = tier.free.saturating_sub(count);
-                        tier.lent = tier.lent.saturating_add(count);
-                    });
-                }
-                self.progress(now, progress);
-            }
-            Message::Refused { ticket, reason, free } => {
-                self.correct(from, |tier| tier.free = tier.free.min(free));
-                self.planning.refused(now, from);
-                self.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
-                self.refused(now, from, ticket);
-            }
-            Message::Repay { loan, epoch } => {
-                let reply = match self.rmanager.repay(from, loan, epoch) {
-                    true => Message::Repaid { loan, epoch },
-                    false => Message::Lapsed { loan, epoch },
-                };
-                self.publish_soon();
-                self.send(conn, &reply);
-            }
-            Message::Repaid { .. } => {}
-            Message::Lapsed { loan, epoch } => {
-                let lost: Vec<_> = self.debts.lapsed(from, loan, epoch).into_iter().collect();
-                self.lost(now, lost);
+            _ => {
+                self.creditor_replied(now, if host_tier { from.host_tier() } else { from }, message);
+                Vec::new()
             }
         }
     }
 
-    /// Tells the engine that the loans from `creditor` are valid for one lease duration from `since`.
-    fn lease_until(&mut self, creditor: InstanceId, since: Duration) {
-        if let Some(lease) = self.leases.get(&creditor) {
-            self.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
+    fn deliver_loopback(&mut self, now: Duration) {
+        while let Some(message) = self.loopback.pop_front() {
+            let replies = self.dispatch(now, self.config.instance, message);
+            self.loopback.extend(replies);
         }
     }
 
@@ -458,10 +454,10 @@ impl Controller {
     /// Returns the host id and lane endpoints of `instance` if its memory is compatible with this instance.
     fn creditor(&self, instance: InstanceId) -> Option<(u64, Vec<String>)> {
         let mine = self.config.shape?;
-        let row = self.gossip.ledger().get(instance)?;
+        let PoolRow { owner: row, addresses, .. } = self.gossip.ledger().pool(instance)?;
         // A memory-only lender can re-divide its KV pool for another KV shape; an engine's shape is fixed by its model.
         let compatible = row.profile.role == Role::Lender || row.shape == Some(mine);
-        (compatible && !row.profile.creditor.is_empty()).then(|| (row.profile.host, row.profile.creditor.clone()))
+        (compatible && !addresses.is_empty()).then(|| (row.profile.host, addresses.to_vec()))
     }
 
     // ---- time -----------------------------------------------------------------
@@ -472,7 +468,7 @@ impl Controller {
         let gap = now.saturating_sub(self.last);
         if gap > self.config.heartbeat * 2 && self.last > Duration::ZERO {
             self.links.prolong(gap);
-            self.rmanager.prolong(gap);
+            self.rmanagers_mut().for_each(|rmanager| rmanager.prolong(gap));
             self.swim.prolong(gap);
         }
         self.last = now;
@@ -486,21 +482,12 @@ impl Controller {
         self.swim.tick(now, &mut changes);
         self.apply_membership_changes(now, changes);
         let (hello, lost) = (self.config.hello_timeout, self.config.lost_after);
-        for conn in self.links.stale(now, hello, lost, |peer| self.debts.owes(peer)) {
+        for conn in self.links.stale(now, hello, lost, |peer| self.debts.owes_instance(peer)) {
             self.outputs.push_back(Output::Disconnect { conn });
             self.links.closed(conn);
         }
-        let ended = self.rmanager.expire(now);
-        if !ended.is_empty() {
-            self.note_lapsed(&ended);
-            for record in &ended {
-                let (loan, epoch) = (record.loan, record.epoch);
-                if self.swim.up().contains_key(&record.debtor) {
-                    self.send_to(now, record.debtor, &Message::Lapsed { loan, epoch });
-                }
-            }
-            self.publish_soon();
-        }
+        self.expire_loans(now);
+        self.expire_pins(now);
         for ask in self.debts.overdue(now) {
             self.refused(now, ask.creditor, ask.ticket);
         }
@@ -518,10 +505,16 @@ impl Controller {
             self.announce(now);
         }
         self.flush_swim();
+        if self.gossip.deadline() <= now {
+            self.advertise(now);
+            let row = self.row();
+            self.config.directory.write().ledger.replace(row);
+        }
         let mut packets = Vec::new();
         self.gossip.round(now, self.swim.up(), &mut self.rng, &mut |to, packet| packets.push((to, packet)));
         packets.iter().for_each(|(to, packet)| self.send_datagram(*to, packet));
-        let settled = self.draining && self.rmanager.lent() == 0 && self.debts.is_empty();
+        let lends = self.rmanagers().any(|(_, rmanager)| rmanager.lent() > 0);
+        let settled = self.draining && !lends && self.debts.is_empty() && self.pins.is_empty();
         if settled && !self.drained {
             self.drained = true;
             self.outputs.push_back(Output::Drained);
@@ -544,6 +537,7 @@ impl Controller {
         self.stamp.version = self.stamp.version.saturating_add(1);
         row.stamp = self.stamp;
         self.gossip.learn(row);
+        self.share_row(self.config.instance);
     }
 
     /// Schedules the next publication of this instance's ledger row as early as the rate limit allows.
@@ -552,20 +546,13 @@ impl Controller {
             self.row_next.min(self.row_last + MIN_PUBLISH_INTERVAL.max(publish_interval(self.swim.up().len()) / 4));
     }
 
-    pub(super) fn send_heartbeat(&mut self, now: Duration, to: InstanceId) {
-        let renewals = self.debts.renewals(to);
-        let sent_us = now.as_micros() as u64;
-        for part in renewals.chunks(MAX_RENEWALS) {
-            self.send_to(now, to, &Message::Heartbeat { sent_us, loans: part.to_vec() });
-        }
-    }
-
     pub(super) fn row(&self) -> Row {
-        let pool = self.rmanager.pool();
-        let total = pool.as_ref().map_or(0, |pool| pool.blocks());
-        let mut debts = self.rmanager.debts();
-        debts.sort_by_key(|debt| (std::cmp::Reverse(debt.blocks), debt.debtor));
-        debts.truncate(MAX_DEBTORS);
+        let largest_debts = |rmanager: &RManager, limit| {
+            let mut debts = rmanager.debts();
+            debts.sort_by_key(|debt| (std::cmp::Reverse(debt.blocks), debt.debtor));
+            debts.truncate(limit);
+            debts
+        };
         let mut links: Vec<_> = self.links.rows().collect();
         links.truncate(MAX_LINKS);
         Row {
@@ -573,17 +560,10 @@ impl Controller {
             stamp: self.stamp,
             profile: self.config.profile.clone(),
             service: if self.draining { Service::Draining } else { Service::Serving },
-            shape: pool.as_ref().map(|pool| *pool.shape()),
+            shape: self.rmanager.pool().map(|pool| *pool.shape()),
             shapeable_bytes: self.rmanager.shapeable_bytes(),
-            tiers: vec![TierRow {
-                tier: self.config.tier,
-                total,
-                free: self.rmanager.free(),
-                cached: pool.as_ref().map_or(0, |pool| pool.table().counts().cached),
-                lent: self.rmanager.lent(),
-                lend_cap: self.rmanager.lend_cap(),
-            }],
-            debts,
+            tiers: vec![self.rmanager.usage(self.config.tier)],
+            debts: largest_debts(&self.rmanager, MAX_DEBTORS),
             borrowed: self.debts.borrowed(),
             running: self.local.running,
             waiting: self.local.waiting,
@@ -591,23 +571,23 @@ impl Controller {
             tokens_s: self.local.tokens_s,
             perf: self.local.perf,
             links,
-            host_tier: None,
+            host_tier: self.host.as_ref().map(|host| HostTier {
+                usage: host.rmanager.usage(Tier::Host),
+                creditor: host.addresses.clone(),
+                debts: largest_debts(&host.rmanager, MAX_HOST_DEBTORS),
+                key_ns: self.local.host_key_ns,
+            }),
             backlog: self.local.backlog,
-            cleared_at: 0,
-        }
-    }
-
-    pub(super) fn note_lapsed(&mut self, ended: &[std::sync::Arc<super::rmanager::LoanRecord>]) {
-        self.stats.lapsed += ended.len() as u64;
-        for record in ended {
-            let (debtor, loan, blocks) = (record.debtor, record.loan, record.blocks.len() as u32);
-            self.outputs.push_back(Output::Note(Note::Lapsed { debtor, loan, blocks }));
+            cleared_at: self.cleared_at,
         }
     }
 
     /// Sends a message to `instance`, connecting first if necessary. Undeliverable messages are dropped, which is safe:
     /// loan requests time out, leases expire and heartbeats repeat.
-    pub(super) fn send_to(&mut self, now: Duration, instance: InstanceId, message: &Message) {
+    pub(super) fn send_to(&mut self, now: Duration, instance: InstanceId, message: Message) {
+        if instance == self.config.instance {
+            return self.loopback.push_back(message);
+        }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         let row = self.gossip.ledger().get(instance);

@@ -16,8 +16,10 @@ pub struct Loan {
     /// Epoch (generation number) of the creditor's KV pool; the block indices are valid only in this epoch.
     pub epoch: u32,
     pub request: u64,
-    /// Block indices in the creditor's KV pool, ascending.
+    /// Block indices in the creditor's KV pool; ascending unless they are pinned.
     pub blocks: Vec<BlockIndex>,
+    /// For a loan of pinned cached blocks, each block's index in the sequence, ascending. Empty for reserved blocks.
+    pub pinned_at: Vec<u32>,
 }
 
 /// A request for a loan from one creditor.
@@ -78,12 +80,14 @@ struct Borrowing {
     granted: Vec<(InstanceId, LoanId)>,
     outstanding: BTreeSet<u64>,
     refused: BTreeSet<InstanceId>,
+    host_tiers: bool,
 }
 
 impl Borrowing {
-    /// Returns `lendable` without the creditors that have refused.
+    /// Returns `lendable` without the creditors that have refused or are not allowed.
     fn others(&self, lendable: &Lenders) -> Lenders {
-        lendable.iter().filter(|(i, _)| !self.refused.contains(i)).map(|(i, n)| (*i, *n)).collect()
+        let allowed = |id: &InstanceId| !self.refused.contains(id) && (self.host_tiers || !id.is_host_tier());
+        lendable.iter().filter(|(i, _)| allowed(i)).map(|(i, n)| (*i, *n)).collect()
     }
 }
 
@@ -125,6 +129,11 @@ impl Debts {
         self.loans.range((creditor, LoanId(0))..).next().is_some_and(|((c, _), _)| *c == creditor)
     }
 
+    /// Returns true if any loan from either pool of `instance` is held.
+    pub fn owes_instance(&self, instance: InstanceId) -> bool {
+        self.owes(instance) || self.owes(instance.host_tier())
+    }
+
     pub fn renewals(&self, creditor: InstanceId) -> Vec<Renewal> {
         let range = (creditor, LoanId(0))..=(creditor, LoanId(u32::MAX));
         let renewal = |loan: &Loan| Renewal { loan: loan.loan, epoch: loan.epoch, blocks: loan.blocks.len() as u32 };
@@ -155,12 +164,14 @@ impl Debts {
         wanted: u32,
         lendable: &Lenders,
         avoid: &[InstanceId],
+        host_tiers: bool,
     ) -> Result<Vec<LoanRequest>, BorrowError> {
         if self.borrowings.contains_key(&request) {
             return Err(BorrowError::Busy);
         }
         // Treat the creditors to avoid as if they had already refused.
-        let borrowing = Borrowing { wanted, refused: avoid.iter().copied().collect(), ..Borrowing::default() };
+        let borrowing =
+            Borrowing { wanted, host_tiers, refused: avoid.iter().copied().collect(), ..Borrowing::default() };
         let others = borrowing.others(lendable);
         let shares = select_creditors(wanted, &others).map_err(|lendable| BorrowError::Short { wanted, lendable })?;
         self.borrowings.insert(request, borrowing);
@@ -185,7 +196,7 @@ impl Debts {
             return self.refuse(ask.until, ask, &BTreeMap::new()).0;
         }
         ranges.iter().for_each(|r| blocks.extend(r.start..r.start + r.count));
-        self.loans.insert(key, Loan { creditor, loan, epoch, request: ask.request, blocks });
+        self.loans.insert(key, Loan { creditor, loan, epoch, request: ask.request, blocks, pinned_at: Vec::new() });
         let Some(borrowing) = self.borrowings.get_mut(&ask.request) else { return Progress::Unknown };
         borrowing.granted.push(key);
         if !borrowing.outstanding.is_empty() {
@@ -235,6 +246,7 @@ impl Debts {
         match self.loans.get_mut(&(creditor, loan)) {
             Some(held) if (1..held.blocks.len()).contains(&(keep as usize)) => {
                 held.blocks.truncate(keep as usize);
+                held.pinned_at.truncate(keep as usize);
                 true
             }
             _ => false,
@@ -255,6 +267,15 @@ impl Debts {
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
         let lost = self.remove_where(|loan| loan.creditor == creditor);
         (lost, self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.ticket).collect())
+    }
+
+    /// Records a loan of pinned blocks.
+    pub(super) fn insert(&mut self, loan: Loan) {
+        self.loans.insert((loan.creditor, loan.loan), loan);
+    }
+
+    pub fn get(&self, creditor: InstanceId, loan: LoanId) -> Option<&Loan> {
+        self.loans.get(&(creditor, loan))
     }
 
     pub fn holds(&self, creditor: InstanceId, loan: LoanId) -> bool {
@@ -403,17 +424,17 @@ mod tests {
     fn avoided_creditor_is_not_used_even_after_a_refusal() {
         let lendable = [(1, 50), (2, 20), (3, 10)].map(|(i, n)| (InstanceId(i), lender(n, false))).into();
         let (until, mut debts) = (Duration::from_secs(1), Debts::default());
-        let asks = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)]).unwrap();
+        let asks = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)], false).unwrap();
         assert_eq!(asks.iter().map(|a| (a.creditor.0, a.blocks)).collect::<Vec<_>>(), [(2, 15)]);
         let (progress, asks) = debts.refused(until, InstanceId(2), asks[0].ticket, &lendable);
         let error = BorrowError::Short { wanted: 15, lendable: 10 };
         assert_eq!(progress, Progress::Failed { request: 7, error, repay: Vec::new() });
         assert!(asks.is_empty());
         // The failed borrow leaves no state behind, so the next one may use any creditor.
-        let asks = debts.borrow(until, 7, 15, &lendable, &[]).unwrap();
+        let asks = debts.borrow(until, 7, 15, &lendable, &[], false).unwrap();
         assert_eq!(asks[0].creditor, InstanceId(1));
         let short = BorrowError::Short { wanted: 31, lendable: 30 };
-        assert_eq!(debts.borrow(until, 8, 31, &lendable, &[InstanceId(1)]), Err(short));
+        assert_eq!(debts.borrow(until, 8, 31, &lendable, &[InstanceId(1)], false), Err(short));
     }
 
     #[test]

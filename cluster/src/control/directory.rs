@@ -1,8 +1,11 @@
 //! The gManager's knowledge of who has cached what, shared with the threads that route and schedule requests.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use super::hints::{Advertiser, HintTable};
 use super::ledger::Ledger;
+use super::message::HintDelta;
 use crate::kv::name::Segment;
 use crate::kv::rblock::InstanceId;
 use crate::kv::tiers::CacheTier;
@@ -12,7 +15,7 @@ use crate::kv::tiers::CacheTier;
 pub struct Hint {
     pub instance: InstanceId,
     pub tier: CacheTier,
-    /// Approximate number of blocks, from 1 to the segment's length.
+    /// Number of blocks, from 1 to the segment's length, rounded up to a sixteenth of that length.
     pub blocks: u32,
 }
 
@@ -22,13 +25,21 @@ pub struct Directory(Arc<RwLock<Contents>>);
 
 pub struct Contents {
     pub own: InstanceId,
-    /// A recent copy of the ledger, including this instance's row.
+    /// A copy of the controller's ledger. This instance's row is at most one gossip round old.
     pub ledger: Ledger,
+    hints: BTreeMap<InstanceId, Replica>,
+}
+
+#[derive(Default)]
+struct Replica {
+    table: HintTable,
+    /// The table includes all changes up to this version.
+    version: u64,
 }
 
 impl Directory {
     pub fn new(own: InstanceId) -> Self {
-        Self(Arc::new(RwLock::new(Contents { own, ledger: Ledger::default() })))
+        Self(Arc::new(RwLock::new(Contents { own, ledger: Ledger::default(), hints: BTreeMap::new() })))
     }
 
     /// The guard blocks the controller; drop it soon.
@@ -36,15 +47,59 @@ impl Directory {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn write(&self) -> RwLockWriteGuard<'_, Contents> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the ledger of a directory that has no controller.
     pub fn set_ledger(&self, ledger: Ledger) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).ledger = ledger;
+        self.write().ledger = ledger;
+    }
+
+    /// Replaces an instance's hints, given as `(tier, segment, blocks)`, in a directory that has no controller.
+    pub fn set_hints(&self, instance: InstanceId, hints: impl IntoIterator<Item = (CacheTier, Segment, u32)>) {
+        let mut original = Advertiser::default();
+        let slots = hints.into_iter().filter_map(|(tier, segment, blocks)| original.record(tier, segment, blocks));
+        let slots: Vec<_> = slots.collect();
+        let mut contents = self.write();
+        contents.hints.remove(&instance);
+        contents.set_slots(instance, &slots);
     }
 }
 
 impl Contents {
     /// The live instances, including this one, that advertise `segment`, once per tier.
     pub fn holders(&self, segment: Segment) -> Vec<Hint> {
-        let _ = segment;
-        Vec::new()
+        let mut holders = Vec::new();
+        for (&instance, replica) in &self.hints {
+            holders.extend(replica.table.get(segment).map(|(tier, blocks)| Hint { instance, tier, blocks }));
+        }
+        holders
+    }
+
+    pub(super) fn set_slots(&mut self, instance: InstanceId, slots: &[(u16, u32)]) {
+        let table = &mut self.hints.entry(instance).or_default().table;
+        slots.iter().for_each(|(slot, entry)| table.set(*slot, *entry));
+    }
+
+    /// Applies a peer's changes. If earlier ones are missing, returns the version after which the peer must resend.
+    ///
+    /// Changes that follow a gap are applied too. If a delayed datagram overwrites them, the resent ones repair that.
+    pub(super) fn apply(&mut self, delta: &HintDelta) -> Option<u64> {
+        let replica = self.hints.entry(delta.instance).or_default();
+        if delta.version <= replica.version {
+            return None;
+        }
+        delta.slots.iter().for_each(|(slot, entry)| replica.table.set(*slot, *entry));
+        if delta.after > replica.version {
+            return Some(replica.version);
+        }
+        replica.version = delta.version;
+        None
+    }
+
+    pub(super) fn forget(&mut self, instance: InstanceId) {
+        self.ledger.remove(instance);
+        self.hints.remove(&instance);
     }
 }

@@ -9,6 +9,7 @@ use super::message::Refusal;
 use super::perf::PerfModel;
 use super::plan::{Held, Move};
 use super::row::{Backlog, LinkRow};
+use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// The part of the instance's ledger row that the engine supplies.
@@ -25,6 +26,8 @@ pub struct LocalStats {
     /// Fitted step-time model; `None` until enough steps have run.
     pub perf: Option<PerfModel>,
     pub backlog: Backlog,
+    /// Measured attention time per key in the host tier, in ns over all layers.
+    pub host_key_ns: Option<f32>,
 }
 
 /// An event for the controller. The driver assigns connection ids (`conn`) and never reuses one.
@@ -58,6 +61,16 @@ pub enum Input<'a> {
         avoid: &'a [InstanceId],
         /// If set, the only creditor that may be used.
         only: Option<InstanceId>,
+        /// Allows host tiers, where attention is slow, as creditors. One that `only` names is always allowed.
+        host_tiers: bool,
+    },
+    /// Pins cached blocks at creditors. Results in exactly one [`Output::Granted`], which may have no loans.
+    Pin {
+        request: u64,
+        /// `(index in the sequence, hash)`, ascending.
+        wanted: Vec<(u32, BlockHash)>,
+        /// Asked in this order, each for the blocks that are still missing.
+        creditors: Vec<InstanceId>,
     },
     /// Like `Borrow`, but only from idle instances, which then share the attention work of a long prompt.
     Help { request: u64, blocks: u32 },
@@ -70,7 +83,7 @@ pub enum Input<'a> {
     },
     /// Only the first `keep` blocks of a loan (at least 1) are still needed.
     ShrinkLoan { creditor: InstanceId, loan: LoanId, keep: u32 },
-    /// Repays all loans of a request and cancels its pending borrow, if any.
+    /// Repays all loans of a request and cancels its pending borrow or pin, if any.
     RepayRequest { request: u64 },
     /// The engine failed to open a lane to a creditor. The creditor's memory is ignored for a backoff period.
     OutOfReach { creditor: InstanceId },
@@ -82,6 +95,12 @@ pub enum Input<'a> {
     LocalRow(LocalStats),
     /// Measured latency and bandwidth of the fastest transport to a creditor.
     LaneMeasured(LinkRow),
+    /// Sends new prefix hints before the next gossip round, if the traffic budget is mostly unused.
+    Advertise,
+    /// Clears the cache of the whole cluster. `at_ms` must exceed `Controller::latest_clear`, or nothing happens.
+    ClearCache { at_ms: u64 },
+    /// An [`Output::ClearCache`] has been carried out.
+    CacheCleared { at_ms: u64 },
     /// Runs due timers.
     Tick,
     /// Stops granting loans; see [`Output::Drained`].
@@ -111,10 +130,10 @@ pub enum Output {
     Disconnect {
         conn: u64,
     },
-    /// A borrow succeeded.
+    /// A borrow succeeded, or a pin has ended.
     Granted {
         request: u64,
-        /// Loans that add up to the requested number of blocks.
+        /// For a borrow, they add up to the requested number of blocks. For a pin, no block is in two of them.
         loans: Vec<Loan>,
     },
     /// A borrow failed; none of its blocks are held.
@@ -141,7 +160,7 @@ pub enum Output {
     LoansLost {
         loans: Vec<Loan>,
     },
-    /// A member whose memory this instance can borrow is up. Emitted again when the member rejoins.
+    /// A member or host tier whose memory this instance can borrow is up. Emitted again when the member rejoins.
     CreditorUp {
         instance: InstanceId,
         host: u64,
@@ -151,6 +170,10 @@ pub enum Output {
     /// A creditor is down. [`Output::LoansLost`] follows for its loans.
     CreditorDown {
         instance: InstanceId,
+    },
+    /// Clear all tiers of the prefix cache, then send [`Input::CacheCleared`].
+    ClearCache {
+        at_ms: u64,
     },
     Note(Note),
     /// Draining is complete: nothing is lent or borrowed.

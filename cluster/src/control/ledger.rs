@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::row::Row;
+use super::row::{PoolRow, Row};
 use crate::kv::rblock::InstanceId;
 use crate::planted::{Bug, planted};
 
@@ -29,6 +29,32 @@ impl Ledger {
                 true
             }
         }
+    }
+
+    /// Stores `row` whatever its stamp.
+    pub(super) fn replace(&mut self, row: Row) {
+        self.rows.insert(row.instance, Arc::new(row));
+    }
+
+    /// Shares the row that `other` has for `instance`, if any.
+    pub(super) fn copy_row(&mut self, other: &Self, instance: InstanceId) {
+        self.rows.extend(other.rows.get(&instance).map(|row| (instance, row.clone())));
+    }
+
+    /// The pool of a creditor, which may be a host tier.
+    pub fn pool(&self, creditor: InstanceId) -> Option<PoolRow<'_>> {
+        let row = self.get(creditor.owner())?;
+        if creditor.is_host_tier() { row.host_pool() } else { Some(row.main_pool()) }
+    }
+
+    /// All pools that `debtor` could borrow from: every host tier, and the main pools of the other instances.
+    pub fn pools_for(&self, debtor: InstanceId) -> impl Iterator<Item = PoolRow<'_>> {
+        let pools = self.rows().flat_map(|row| [Some(row.main_pool()), row.host_pool()]).flatten();
+        // An instance's own host tier serves it until its last request has ended.
+        let own = move |pool: PoolRow<'_>| pool.id.owner() == debtor;
+        pools
+            .filter(move |pool| pool.id != debtor)
+            .map(move |pool| PoolRow { draining: pool.draining && !own(pool), ..pool })
     }
 
     pub fn remove(&mut self, instance: InstanceId) {

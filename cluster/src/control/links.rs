@@ -192,7 +192,7 @@ impl Links {
     pub fn remove(&mut self, instance: InstanceId) -> Vec<u64> {
         self.queues.remove(&instance);
         self.rtt_us.remove(&instance);
-        self.lanes.remove(&instance);
+        self.lanes.retain(|creditor, _| creditor.owner() != instance);
         self.dials.retain(|_, dial| dial.instance != instance);
         let belongs = |l: &Link| l.instance == Some(instance) || l.wanted == Some(instance);
         let conns: Vec<_> = self.links.iter().filter(|(_, l)| belongs(l)).map(|(conn, _)| *conn).collect();

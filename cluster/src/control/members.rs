@@ -24,6 +24,7 @@ impl Controller {
             match change {
                 Change::Up(member) => {
                     self.outputs.push_back(Output::Note(Note::Up(member.instance)));
+                    self.advertiser.reset(member.instance);
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
                 }
@@ -49,15 +50,22 @@ impl Controller {
         self.outputs.push_back(Output::Note(if left { Note::Left(instance) } else { Note::Down(instance) }));
         self.gossip.forget(instance);
         self.row_updated.remove(&instance);
-        self.leases.remove(&instance);
-        self.out_of_reach.remove(&instance);
-        if self.announced.remove(&instance).is_some() {
-            self.outputs.push_back(Output::CreditorDown { instance });
+        self.config.directory.write().forget(instance);
+        self.advertiser.reset(instance);
+        let creditors = [instance, instance.host_tier()];
+        for creditor in creditors {
+            self.leases.remove(&creditor);
+            self.out_of_reach.remove(&creditor);
+            if self.announced.remove(&creditor).is_some() {
+                self.outputs.push_back(Output::CreditorDown { instance: creditor });
+            }
         }
-        let (lost, tickets) = self.debts.creditor_lost(instance);
-        self.lost(now, lost);
-        for ticket in tickets {
-            self.refused(now, instance, ticket);
+        for creditor in creditors {
+            let (lost, tickets) = self.debts.creditor_lost(creditor);
+            self.lost(now, lost);
+            for ticket in tickets {
+                self.refused(now, creditor, ticket);
+            }
         }
     }
 
@@ -65,7 +73,7 @@ impl Controller {
     /// write to borrowed blocks, so its loans end immediately.
     pub(super) fn replaced(&mut self, now: Duration, instance: InstanceId) {
         self.down(now, instance);
-        let ended = self.rmanager.debtor_gone(instance);
+        let ended: Vec<_> = self.rmanagers_mut().flat_map(|rmanager| rmanager.debtor_gone(instance)).collect();
         self.note_lapsed(&ended);
         self.publish_soon();
     }

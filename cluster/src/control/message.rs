@@ -3,7 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::rmanager::Pinned;
 use super::row::{Row, Stamp};
+use crate::kv::name::BlockHash;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 
 pub use crate::codec::DecodeError;
@@ -14,6 +16,10 @@ pub const VERSION: u8 = 5;
 pub const MAX_RENEWALS: usize = 1024;
 /// Maximum number of block ranges per grant; a more fragmented reservation is refused.
 pub const MAX_RANGES: usize = 32 * 1024;
+/// Maximum number of blocks per pin request (640 KiB); additional blocks go into further requests.
+pub const MAX_PINS: usize = 32 * 1024;
+/// Maximum number of hint table slots per datagram.
+pub const MAX_HINT_SLOTS: usize = 192;
 /// Maximum number of ledger rows per datagram.
 pub const MAX_ROWS: usize = 64;
 
@@ -121,6 +127,20 @@ pub enum Message {
     /// Creditor → debtor: the loan is unknown or has ended, because its lease expired or the debtor was considered
     /// dead.
     Lapsed { loan: LoanId, epoch: u32 },
+    /// Debtor → creditor: requests a loan of those of the `wanted` blocks that the creditor has cached.
+    Pin {
+        /// Id chosen by the debtor; echoed in the reply.
+        ticket: u64,
+        request: u64,
+        shape: KvShape,
+        /// `(index in the sequence, hash)`, ascending.
+        wanted: Vec<(u32, BlockHash)>,
+    },
+    /// Creditor → debtor: the reply to [`Pin`](Self::Pin); `grant` is `None` if nothing was pinned.
+    Pinned { ticket: u64, lease_ms: u32, grant: Option<Pinned> },
+    /// A message about loans from the creditor's host tier instead of its main pool. It contains neither a `Hello` nor
+    /// another `HostTier`.
+    HostTier(Box<Message>),
 }
 
 /// The plaintext of a datagram.
@@ -129,11 +149,30 @@ pub enum Packet {
     /// A SWIM membership message.
     Swim(Vec<u8>),
     /// A SWIM join request that only members of the same launcher job accept.
-    Join { job: u64, swim: Vec<u8> },
+    Join {
+        job: u64,
+        swim: Vec<u8>,
+    },
     /// The version stamps of the sender's ledger rows for a range of instances.
     Digest(Digest),
     /// Ledger rows; the receiver keeps each row that is newer than its copy.
     Rows(Vec<Row>),
+    Hints(HintDelta),
+    /// `instance` has the receiver's hints only up to `version`, and needs all later changes again.
+    HintsMissing {
+        instance: InstanceId,
+        version: u64,
+    },
+}
+
+/// The slots of an instance's hint table whose last change has a version in `after + 1..=version`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HintDelta {
+    pub instance: InstanceId,
+    pub after: u64,
+    pub version: u64,
+    /// `(slot, value)`.
+    pub slots: Vec<(u16, u32)>,
 }
 
 /// One page of the ledger digest, used for anti-entropy.
@@ -162,6 +201,11 @@ impl Packet {
 }
 
 impl Message {
+    /// Addresses a message about loans to the creditor's host tier or to its main pool.
+    pub fn for_pool(self, host_tier: bool) -> Self {
+        if host_tier { Self::HostTier(Box::new(self)) } else { self }
+    }
+
     /// Decodes a message. Never panics, whatever the input.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         super::codec::decode(bytes)

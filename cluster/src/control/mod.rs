@@ -4,6 +4,7 @@
 //! - [`controller`]: the state machine that ties the other modules together
 //! - [`swim`]: membership and failure detection
 //! - [`ledger`], [`row`], [`gossip`]: the state of every instance, and how it is replicated
+//! - [`hints`], [`directory`]: who has cached which prefix
 //! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
 //! - [`message`], [`seal`]: the protocol, and datagram encryption
 //! - [`plan`], [`perf`]: KV migration planning and its performance model
@@ -11,6 +12,7 @@
 //! - [`slack`], [`view`]: summaries of the ledger for the scheduler and for users
 
 mod borrowing;
+mod caching;
 mod codec;
 mod config;
 pub mod controller;
@@ -18,11 +20,14 @@ pub mod debts;
 pub mod directory;
 mod event;
 pub mod gossip;
+pub mod hints;
 pub mod ledger;
+mod lending;
 mod links;
 mod members;
 pub mod message;
 pub mod perf;
+mod pinning;
 pub mod placement;
 pub mod plan;
 mod planning;

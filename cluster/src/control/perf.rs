@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::row::{Row, Tier};
+use super::row::{PoolRow, Row, Tier};
 
 /// Step time in nanoseconds for β batch rows that attend to S keys in total: `T(β, S) = (fixed + row · β) + key · S`.
 ///
@@ -35,6 +35,15 @@ impl PerfModel {
             _ => 1.0,
         };
         row.perf.unwrap_or(Self { key_ns: own.key_ns * slower, ..own })
+    }
+
+    /// Like [`of`](Self::of), for a creditor that may be a host tier.
+    pub fn of_pool(pool: &PoolRow<'_>, own: Option<Self>, tier: Tier) -> Self {
+        let Some(host) = pool.owner.host_tier.as_ref().filter(|_| pool.id.is_host_tier()) else {
+            return Self::of(pool.owner, own, tier);
+        };
+        let slower = if tier == Tier::Device { GPU_SPEEDUP } else { 1.0 };
+        Self::of_memory(host.key_ns.unwrap_or(own.unwrap_or(NOMINAL).key_ns * slower))
     }
 
     /// The performance model of a memory-only lender whose attention takes `key_ns` per key.

@@ -6,7 +6,7 @@
 //!
 //! 1. *Debt cycles* (A owes B, B owes … owes A; paper v1): each member moves its share home if it has capacity.
 //! 2. *Recall*: blocks move off a draining creditor, and the largest debtor moves blocks off a creditor that is low on
-//!    memory. They go to another creditor, or else home.
+//!    memory. They go to another creditor, or else home; a host tier is the last resort when a creditor drains.
 //! 3. *Greedy offload* (paper v2): while this instance is short of memory (requests are waiting, or running ones will
 //!    outgrow the pool within the horizon), its longest request is paired with the best creditor. The number of rBlocks
 //!    moved maximizes the pair's combined throughput.
@@ -20,11 +20,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::ledger::Ledger;
-use super::message::Service;
 use super::perf::{NOMINAL, PerfModel};
-use super::row::{Debt, LinkRow, Row, Tier};
-use crate::kv::migration::Migration;
+use super::row::{Debt, LinkRow, PoolRow, Tier};
 pub use crate::kv::migration::Held;
+use crate::kv::migration::Migration;
 use crate::kv::rblock::{InstanceId, KvShape};
 
 /// Maximum number of waiting requests that a plan considers.
@@ -178,31 +177,31 @@ struct Creditor {
 }
 
 impl Creditor {
-    fn new(row: &Row, own: &LocalState, borrowed: u32) -> Self {
-        let low_water = watermark(row.total(), own.limits.low_water);
+    fn new(pool: &PoolRow<'_>, own: &LocalState, borrowed: u32) -> Self {
+        let (row, usage, is_host_tier) = (pool.owner, pool.usage, pool.id.is_host_tier());
+        let low_water = watermark(usage.total, own.limits.low_water);
         let block = f64::from(own.shape.block_tokens);
-        let rtt = own.links.iter().find(|link| link.peer == row.instance).map_or(own.limits.rtt_us, |l| l.rtt_us);
+        let rtt = own.links.iter().find(|link| link.peer == pool.id).map_or(own.limits.rtt_us, |l| l.rtt_us);
         // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
-        let eligible = !own.refused.contains(&row.instance) && !owes && row.waiting == 0;
+        let eligible = !own.refused.contains(&pool.id) && (is_host_tier || !owes && row.waiting == 0);
         // Blocks that the creditor has lent to this instance but that are not filled yet can still receive KV.
-        let reserved = own.reserved.get(&row.instance).copied().unwrap_or(0);
-        let lendable = if eligible { row.lendable(&own.shape).saturating_add(reserved) } else { 0 };
+        let reserved = own.reserved.get(&pool.id).copied().unwrap_or(0);
+        let lendable = if eligible { pool.lendable(&own.shape).saturating_add(reserved) } else { 0 };
         // A memory-only lender whose pool is not divided for this KV shape reports no usable free blocks, but is not
         // low on memory.
         let same_shape = row.shape.as_ref() == Some(&own.shape);
-        let free = if same_shape { row.free().saturating_add(reserved) } else { lendable };
-        let owed = row.owed_by(own.instance);
+        let free = if same_shape { usage.free.saturating_add(reserved) } else { lendable };
         Self {
             spare: lendable.min(free.saturating_sub(low_water * 2)),
             free,
             low_water: if same_shape { low_water } else { 0 },
             borrowed,
-            largest: row.debts.iter().map(|d| (d.blocks, d.debtor)).max() == Some((owed, own.instance)),
-            leaves: row.service == Service::Draining,
-            batch: f64::from(row.running),
-            keys: f64::from(row.total().saturating_sub(row.free())) * block,
-            perf: PerfModel::of(row, own.perf, own.tier),
+            largest: pool.debts.iter().map(|d| (d.blocks, d.debtor)).max().is_some_and(|(_, d)| d == own.instance),
+            leaves: pool.draining,
+            batch: if is_host_tier { 0.0 } else { f64::from(row.running) },
+            keys: f64::from(usage.total.saturating_sub(usage.free)) * block,
+            perf: PerfModel::of_pool(pool, own.perf, own.tier),
             rtt_ns: f64::from(rtt) * 1e3,
         }
     }
@@ -252,13 +251,12 @@ impl<'a> Planner<'a> {
         for (creditor, blocks) in own.requests.iter().flat_map(|r| &r.remote) {
             *borrowed.entry(*creditor).or_default() += blocks;
         }
-        let creditors = ledger.rows().filter(|row| row.instance != own.instance);
-        let creditor = |row: &Row| Creditor::new(row, own, borrowed.get(&row.instance).copied().unwrap_or(0));
+        let creditor = |pool: &PoolRow<'_>| Creditor::new(pool, own, borrowed.get(&pool.id).copied().unwrap_or(0));
         Self {
             own,
             free: own.free,
             requests: longest.into_iter().chain(owing).map(|r| (r.request, r.clone())).collect(),
-            creditors: creditors.map(|row| (row.instance, creditor(row))).collect(),
+            creditors: ledger.pools_for(own.instance).map(|pool| (pool.id, creditor(&pool))).collect(),
             local_keys: (tokens as f64 - remote_keys).max(0.0),
             remote_keys,
             growth: u32::try_from(growth).unwrap_or(u32::MAX),
@@ -366,7 +364,9 @@ impl<'a> Planner<'a> {
                 continue;
             };
             while blocks > 0 && self.moves.len() < self.own.limits.max_moves {
-                let third = self.best(|id, c| id != instance && c.spare > 0).first().copied();
+                let best = |host| self.best(|id, c| id != instance && id.is_host_tier() == host && c.spare > 0);
+                let stranded = why == Reason::CreditorLeaves && self.home_capacity() == 0;
+                let third = best(false).first().copied().or_else(|| best(true).first().copied().filter(|_| stranded));
                 let moved = match third {
                     Some(third) => {
                         let limit = blocks.min(self.creditors[&third].spare);
@@ -392,7 +392,7 @@ impl<'a> Planner<'a> {
             else {
                 return;
             };
-            let creditors = self.best(|_, c| c.spare > 0 && !c.leaves);
+            let creditors = self.best(|id, c| c.spare > 0 && !c.leaves && !id.is_host_tier());
             let pairs = creditors.into_iter().take(TRIES);
             let found = pairs.filter_map(|creditor| Some((creditor, self.best_count(creditor, local)?))).next();
             let Some((creditor, (blocks, before, after))) = found else { return };

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::controller::Controller;
 use super::event::Output;
-use super::message::Service;
 use super::plan::{Held, Limits, LocalState, Move, Reason, plan};
 use super::view::DecisionEntry;
 use crate::kv::rblock::InstanceId;
@@ -80,9 +79,7 @@ impl Controller {
                 self.planning.decisions.pop_front();
             }
         }
-        let leaves = |creditor: &InstanceId| {
-            self.gossip.ledger().get(*creditor).is_some_and(|row| row.service == Service::Draining)
-        };
+        let leaves = |creditor: &InstanceId| self.pool_row(*creditor).is_some_and(|pool| pool.draining);
         let leaving: Vec<_> = self.debts.creditors().filter(leaves).collect();
         self.outputs.extend(leaving.into_iter().map(|creditor| Output::CreditorLeaves { creditor }));
         // Repeat an unfinished plan, because the engine may have abandoned a migration.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 
 use super::message::{BlockRange, MAX_RANGES, Refusal};
-use super::row::Debt;
+use super::row::{Debt, Tier, TierRow};
 use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
@@ -196,6 +196,21 @@ impl RManager {
     /// Number of blocks that are unallocated or held only by the prefix cache.
     pub fn free(&self) -> u32 {
         self.pool().map_or(0, |pool| pool.obtainable() as u32)
+    }
+
+    /// Number of rBlocks of `shape` that could be lent now.
+    pub fn lendable(&self, shape: &KvShape) -> u32 {
+        if self.pool().is_some_and(|pool| pool.shape() == shape) {
+            return self.free().min(self.lend_cap().saturating_sub(self.lent));
+        }
+        let blocks = self.shapeable_bytes().checked_div(shape.block_bytes() as u64);
+        u32::try_from(blocks.unwrap_or(0)).unwrap_or(u32::MAX)
+    }
+
+    pub fn usage(&self, tier: Tier) -> TierRow {
+        let counts = self.pool().map(|pool| pool.table().counts()).unwrap_or_default();
+        let (total, cached) = (counts.total, counts.cached);
+        TierRow { tier, total, free: counts.free + cached, cached, lent: self.lent, lend_cap: self.share(total) }
     }
 
     /// Lendable bytes that can still be divided into rBlocks of any KV shape.

@@ -13,6 +13,8 @@ use crate::kv::rblock::{InstanceId, KvShape};
 pub const MAX_TIERS: usize = 4;
 /// Maximum number of debtors listed in a ledger row. Only the largest are listed; [`TierRow::lent`] counts all.
 pub const MAX_DEBTORS: usize = 32;
+/// Like [`MAX_DEBTORS`], for a host tier.
+pub const MAX_HOST_DEBTORS: usize = 8;
 /// Maximum number of peer link measurements listed in a ledger row.
 pub const MAX_LINKS: usize = 16;
 /// Maximum number of addresses per endpoint.
@@ -154,7 +156,61 @@ pub struct Row {
     pub cleared_at: u64,
 }
 
+/// A pool as a creditor: the main pool or the host tier of a ledger row.
+#[derive(Clone, Copy, Debug)]
+pub struct PoolRow<'a> {
+    /// The instance's id, or its [`host_tier`](InstanceId::host_tier) id.
+    pub id: InstanceId,
+    pub owner: &'a Row,
+    pub usage: TierRow,
+    pub draining: bool,
+    pub debts: &'a [Debt],
+    /// Addresses at which debtors open lanes.
+    pub addresses: &'a [String],
+}
+
+impl PoolRow<'_> {
+    /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
+    pub fn lendable(&self, shape: &KvShape) -> u32 {
+        if !self.id.is_host_tier() {
+            self.owner.lendable(shape)
+        } else if self.draining || self.owner.shape.as_ref() != Some(shape) {
+            0
+        } else {
+            self.usage.free.min(self.usage.lend_cap.saturating_sub(self.usage.lent))
+        }
+    }
+
+    /// Number of rBlocks of `shape` that this pool may lend at most.
+    pub fn capacity(&self, shape: &KvShape) -> u32 {
+        if !self.draining && self.owner.shape.as_ref() == Some(shape) {
+            self.usage.lend_cap
+        } else {
+            self.lendable(shape)
+        }
+    }
+}
+
 impl Row {
+    pub fn main_pool(&self) -> PoolRow<'_> {
+        let usage = TierRow {
+            tier: self.tier(),
+            total: self.total(),
+            free: self.free(),
+            cached: self.tiers.iter().map(|t| t.cached).sum(),
+            lent: self.lent(),
+            lend_cap: self.lend_cap(),
+        };
+        let (draining, addresses) = (self.service == Service::Draining, &self.profile.creditor);
+        PoolRow { id: self.instance, owner: self, usage, draining, debts: &self.debts, addresses }
+    }
+
+    pub fn host_pool(&self) -> Option<PoolRow<'_>> {
+        let HostTier { usage, creditor: addresses, debts, .. } = self.host_tier.as_ref()?;
+        let draining = self.service == Service::Draining;
+        Some(PoolRow { id: self.instance.host_tier(), owner: self, usage: *usage, draining, debts, addresses })
+    }
+
     /// Size of this ledger row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
         super::codec::row_len(self)
@@ -165,22 +221,22 @@ impl Row {
         self.tiers.first().map_or(Tier::Host, |of| of.tier)
     }
 
-    /// Total rBlocks in GPU and host memory.
+    /// Total rBlocks of the main pool.
     pub fn total(&self) -> u32 {
         self.tiers.iter().map(|t| t.total).sum()
     }
 
-    /// Free rBlocks in GPU and host memory.
+    /// Free rBlocks of the main pool.
     pub fn free(&self) -> u32 {
         self.tiers.iter().map(|t| t.free).sum()
     }
 
-    /// Lent rBlocks in GPU and host memory.
+    /// Lent rBlocks of the main pool.
     pub fn lent(&self) -> u32 {
         self.tiers.iter().map(|t| t.lent).sum()
     }
 
-    /// Maximum number of rBlocks that may be lent, in GPU and host memory.
+    /// Maximum number of rBlocks that may be lent from the main pool.
     pub fn lend_cap(&self) -> u32 {
         self.tiers.iter().map(|t| t.lend_cap).sum()
     }

@@ -9,11 +9,13 @@ use crate::kv::migration::Helpers;
 /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slack {
-    /// Blocks that other instances can lend now.
+    /// Blocks that other instances can lend now from their main pools.
     pub free: usize,
     /// The part of `free` on instances with no waiting requests.
     pub spare: usize,
-    /// Total number of blocks that the other instances may lend at most.
+    /// Blocks that host tiers, including this instance's, can lend now.
+    pub host_free: usize,
+    /// Total number of blocks that the other instances and all host tiers may lend at most.
     pub cap: usize,
     /// Local blocks to keep free for a remote prompt that is too long for its own instance.
     pub hold: usize,
@@ -35,8 +37,13 @@ impl Controller {
     pub fn slack(&self) -> Slack {
         let Some(shape) = self.config.shape else { return Slack::default() };
         let mut slack = Slack::default();
-        for row in self.reachable_creditors() {
-            let free = row.lendable(&shape);
+        for pool in self.reachable_creditors() {
+            let (row, free) = (pool.owner, pool.lendable(&shape));
+            slack.cap += pool.capacity(&shape) as usize;
+            if pool.id.is_host_tier() {
+                slack.host_free += free as usize;
+                continue;
+            }
             slack.free += free as usize;
             slack.spare += if row.waiting == 0 { free as usize } else { 0 };
             if self.can_help(row) {
@@ -47,16 +54,12 @@ impl Controller {
             if row.running + row.waiting > 0 && self.debts.owes(row.instance) {
                 slack.help.busy.push(row.instance);
             }
-            slack.cap += match (row.service, row.shape == Some(shape)) {
-                (Service::Draining, _) => 0,
-                (Service::Serving, true) => row.lend_cap() as usize,
-                (Service::Serving, false) => free as usize,
-            };
         }
         // Reserve memory for one oversized prompt at a time, so that two such prompts do not each gather half of the
         // cluster's memory. The instance with the lowest id goes first.
         let own = (self.local.wanted > 0).then_some((self.config.instance, 0));
-        let others = self.creditors().filter(|row| row.wanted > 0).map(|row| (row.instance, row.wanted));
+        let rows = self.announced.keys().filter_map(|creditor| self.gossip.ledger().get(*creditor));
+        let others = rows.filter(|row| row.wanted > 0).map(|row| (row.instance, row.wanted));
         if let Some((_, wanted)) = others.chain(own).min() {
             // Reserve a share of the wanted blocks in proportion to the local lending limit. `slack.cap` includes the
             // requester's lending limit instead of the local one; the two limits are assumed to be equal.

@@ -86,7 +86,7 @@ pub struct InstanceEntry {
     pub row_age_ms: u64,
 }
 
-/// An instance's ledger row. Block counts are rBlocks, summed over GPU and host memory.
+/// An instance's ledger row. Block counts are rBlocks of the main pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowEntry {
     pub role: Role,
@@ -114,6 +114,9 @@ pub struct RowEntry {
     pub shapeable_bytes: u64,
     /// Block counts per memory tier (GPU or host memory).
     pub tiers: Vec<TierRow>,
+    /// The host memory behind the GPU.
+    #[serde(default)]
+    pub host_tier: Option<TierRow>,
     /// Requests in the running batch.
     pub running: u32,
     /// Requests in the waiting queue.
@@ -138,7 +141,7 @@ impl Controller {
             row: Some(RowEntry::from(&own)),
             row_age_ms: 0,
         });
-        view.debts.extend(own.debts.iter().map(|debt| DebtEntry::new(me, debt)));
+        view.debts.extend(debt_entries(&own));
         for member in self.swim.up().values() {
             let row = self.gossip.ledger().get(member.instance);
             view.instances.push(InstanceEntry {
@@ -148,17 +151,19 @@ impl Controller {
                 row: row.map(RowEntry::from),
                 row_age_ms: self.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
             });
-            let debts = row.map_or(&[][..], |row| &row.debts);
-            view.debts.extend(debts.iter().map(|debt| DebtEntry::new(member.instance, debt)));
+            view.debts.extend(row.into_iter().flat_map(debt_entries));
         }
-        view.loans.extend(self.rmanager.loans().map(|record| LoanEntry {
-            creditor: id(me),
-            debtor: id(record.debtor),
-            loan: record.loan,
-            epoch: record.epoch,
-            request: record.request,
-            blocks: record.blocks.len() as u32,
-        }));
+        for (creditor, rmanager) in self.rmanagers() {
+            // Loans from the own host tier are listed once, with the debts below.
+            view.loans.extend(rmanager.loans().filter(|record| record.debtor != me).map(|record| LoanEntry {
+                creditor: id(creditor),
+                debtor: id(record.debtor),
+                loan: record.loan,
+                epoch: record.epoch,
+                request: record.request,
+                blocks: record.blocks.len() as u32,
+            }));
+        }
         view.loans.extend(self.debts.loans().map(|loan| LoanEntry {
             creditor: id(loan.creditor),
             debtor: id(me),
@@ -181,6 +186,11 @@ impl Controller {
     }
 }
 
+fn debt_entries(row: &Row) -> impl Iterator<Item = DebtEntry> {
+    let pools = [Some(row.main_pool()), row.host_pool()].into_iter().flatten();
+    pools.flat_map(|pool| pool.debts.iter().map(move |debt| DebtEntry::new(pool.id, debt)))
+}
+
 impl From<&Row> for RowEntry {
     fn from(row: &Row) -> Self {
         let profile = &row.profile;
@@ -201,6 +211,7 @@ impl From<&Row> for RowEntry {
             shape: row.shape,
             shapeable_bytes: row.shapeable_bytes,
             tiers: row.tiers.clone(),
+            host_tier: row.host_tier.as_ref().map(|host| host.usage),
             running: row.running,
             waiting: row.waiting,
             tokens_s: row.tokens_s,

@@ -189,7 +189,7 @@ impl Control {
     }
 
     pub fn borrow(&mut self, now: Duration, request: u64, blocks: u32, avoid: &[InstanceId], only: Option<InstanceId>) {
-        self.feed(now, Input::Borrow { request, blocks, avoid, only });
+        self.feed(now, Input::Borrow { request, blocks, avoid, only, host_tiers: false });
     }
 
     /// Borrows blocks from idle instances that then share the attention work of a long prompt.
@@ -243,11 +243,11 @@ impl Control {
     fn feed(&mut self, now: Duration, input: Input<'_>) {
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_output() {
-            self.output(output);
+            self.output(now, output);
         }
     }
 
-    fn output(&mut self, output: Output) {
+    fn output(&mut self, now: Duration, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
                 self.calls.push(Call::Datagram { to: Slot::from(to.port() - 1), bytes });
@@ -284,6 +284,10 @@ impl Control {
             }
             Output::Note(note) => self.notes.push(format!("{note:?}")),
             Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
+            Output::ClearCache { at_ms } => {
+                self.controller.pools().for_each(|pool| pool.cache().clear());
+                self.controller.handle(now, Input::CacheCleared { at_ms });
+            }
             Output::Drained => {}
         }
     }

@@ -128,7 +128,7 @@ impl World {
             };
             let config = Config {
                 join: vec![address(0), address(n / 2)],
-                ..Config::new(InstanceId(rng.random()), [1; 16], profile, address(i))
+                ..Config::new(InstanceId::from_bits(rng.random()), [1; 16], profile, address(i))
             };
             let rmanager = RManager::new(PoolSource::Bytes(1 << 30), 1.0, Duration::from_secs(10));
             let controller = Controller::new(config, rmanager, rng.random());

@@ -364,7 +364,7 @@ impl Instance {
             EngineEvent::Refused { request, reason } => self.turn.refused(request, &reason),
             EngineEvent::LoansLost(loans) => self.turn.loans_lost(loans),
             EngineEvent::CreditorLost(creditor) => self.turn.creditor_lost(&mut self.debtor, creditor),
-            EngineEvent::Slack(Slack { free, spare, cap, hold, help }) => {
+            EngineEvent::Slack(Slack { free, spare, cap, hold, help, .. }) => {
                 self.turn.scheduler.set_helpers(help);
                 self.turn.scheduler.set_lendable(free, cap);
                 self.turn.scheduler.set_slack(spare, hold);

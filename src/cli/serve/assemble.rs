@@ -1,4 +1,4 @@
-//! Starts the node, and its host memory tier, from the arguments of `distkv serve`.
+//! Starts the node from the arguments of `distkv serve`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,12 +9,19 @@ use crate::args::{model as model_arg, options::Bytes};
 use crate::cli::join::Bootstrap;
 use crate::node::device::{DeviceName, gpu_location};
 use crate::node::host::{self, Launcher};
-use crate::node::{ModelParts, Node, NodeConfig, rank::Rank};
+use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
 use crate::{log::status_line, model::load::ModelFiles};
+
+/// Whether a GPU node has a host tier without `--host-kv-memory`. Off until the copies between GPU and host memory have
+/// been verified on real hardware.
+const HOST_TIER_BY_DEFAULT: bool = false;
+/// By default, the KV cache in host memory takes the free memory divided by this, shared by the host's ranks.
+const FREE_MEMORY_DIVISOR: usize = 4;
+/// A default host tier smaller than this is not worth its threads.
+const MIN_DEFAULT_HOST_TIER_BYTES: usize = 256 << 20;
 
 pub struct Assembled {
     pub node: Node,
-    pub host_tier: Option<Node>,
     pub files: Option<ModelFiles>,
     pub bootstrap: Bootstrap,
     pub launcher: Option<Launcher>,
@@ -37,34 +44,43 @@ pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &s
         Some(files) => {
             args.vllm.check(files, &args.engine)?;
             let parts = args.engine.model_parts(files, kv_bytes, threads)?;
-            Node::engine(&config, ModelParts { spare_bytes: spare, ..parts })?
+            config.host_tier = host_tier_config(args, threads);
+            Node::engine(&config, ModelParts { spare_bytes: spare, host_kv_bytes: host_kv_bytes(args, rank), ..parts })?
         }
         None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
     };
-    let host_tier = host_tier(args, &config, &node, threads)?;
     let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
-    let wanted = match rank {
+    let min_members = match rank {
         Some(rank) if rank.size > 1 => args.min_members.unwrap_or(0).max(rank.size as usize - 1),
         _ => args.min_members.unwrap_or(joins.into()),
     };
-    let min_members = wanted + usize::from(host_tier.is_some());
-    Ok(Assembled { node, host_tier, files, bootstrap, launcher, min_members })
+    Ok(Assembled { node, files, bootstrap, launcher, min_members })
 }
 
-/// Starts the `--host-kv-memory` tier: an in-process lender that the GPU engine borrows from like any other creditor.
-fn host_tier(args: &Args, config: &NodeConfig, node: &Node, cores: usize) -> Result<Option<Node>> {
-    let Some(bytes) = args.host_kv_memory else { return Ok(None) };
-    let config = NodeConfig {
-        join: vec![node.control_address().to_owned()],
-        fabric_listen: SocketAddr::new(config.fabric_listen.ip(), 0),
-        peers: None,
-        lend: 1.0,
+fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {
+    match args.host_kv_memory {
+        Some(bytes) => bytes.0,
+        None if HOST_TIER_BY_DEFAULT && args.engine.device != DeviceName::Cpu => {
+            share_of_free_memory(rank).filter(|bytes| *bytes >= MIN_DEFAULT_HOST_TIER_BYTES).unwrap_or(0)
+        }
+        None => 0,
+    }
+}
+
+fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {
+    // Attention over borrowed blocks changes the order of sums, so a host tier that the user has not asked for is only
+    // a cache on a node that must not borrow or lend.
+    let cache_only = args.host_kv_memory.is_none() && (args.engine.batch_invariant || args.lend == Some(0.0));
+    HostTierConfig {
+        lend: if cache_only { 0.0 } else { 1.0 },
         // The GPU engine leaves the CPU cores idle and waits for these attention threads in every layer.
-        creditor_threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
-        ..config.clone()
-    };
-    let DeviceName::Cuda(gpu) = args.engine.device else { return Ok(None) };
-    Ok(Some(Node::host_tier(&config, bytes.0, gpu, node.instance(), args.engine.kv_dtype.into())?))
+        threads: args.creditor_threads.map_or(cores.div_ceil(2), usize::from),
+    }
+}
+
+/// This rank's default share of the host memory that is free within the cgroup.
+fn share_of_free_memory(rank: Option<&Rank>) -> Option<usize> {
+    Some(host::free_memory()? / FREE_MEMORY_DIVISOR / rank.map_or(1, |rank| rank.local_size.max(1) as usize))
 }
 
 fn node_config(
@@ -126,6 +142,5 @@ fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Res
     if files.is_some() && args.engine.device != DeviceName::Cpu {
         return Ok(None);
     }
-    let free = host::free_memory().context("cannot determine the amount of free memory; set --kv-memory")?;
-    Ok(Some(free / 4 / rank.map_or(1, |rank| rank.local_size.max(1) as usize)))
+    share_of_free_memory(rank).context("cannot determine the amount of free memory; set --kv-memory").map(Some)
 }

@@ -9,13 +9,13 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{Args, assemble::Assembled, state::state};
-use crate::{log::status_line, node::host::Launcher, server::Listener};
+use crate::{args::options::Bytes, log::status_line, node::host::Launcher, server::Listener};
 
 /// Signals this soon after the first count as the same signal: a launcher and the terminal may both send one.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, parts: Assembled) -> anyhow::Result<()> {
-    let Assembled { node, host_tier, files, bootstrap, launcher, min_members } = parts;
+    let Assembled { node, files, bootstrap, launcher, min_members } = parts;
     let ready = Arc::new(AtomicBool::new(false));
     // Install the handlers before announcing the node.
     let signals = runtime.block_on(async { Signals::watch() }).context("cannot install signal handlers")?;
@@ -26,10 +26,12 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
         node.describe(),
         node.control_address()
     ));
-    for node in [Some(&node), host_tier.as_ref()].into_iter().flatten() {
-        if let Some(pages) = node.pages() {
-            status_line(format_args!("KV memory of {} on {pages}", node.instance()));
-        }
+    if let Some(pages) = node.pages() {
+        status_line(format_args!("KV memory of {} on {pages}", node.instance()));
+    }
+    if let Some(memory) = node.host_pool().and_then(|pool| pool.on_host()) {
+        let (id, size) = (node.instance().host_tier(), Bytes(memory.len()));
+        status_line(format_args!("KV memory of {id} (host tier, {size}) on {}", memory.pages()));
     }
     let (drain, lost) = (node.drainer(), node.lost());
     let (own, join) = (node.control_address().to_string(), node.joiner());
@@ -61,7 +63,7 @@ pub fn serve(args: &Args, runtime: &Runtime, listener: Listener, http: &str, par
         }
     })?;
     let began = draining.get().copied().unwrap_or_else(Instant::now);
-    node.shut_down(host_tier, began + Duration::from_secs(args.drain_seconds.into()));
+    node.shut_down(began + Duration::from_secs(args.drain_seconds.into()));
     // Exit with an error so that a supervisor restarts the node.
     lost.reason().map_or(Ok(()), |reason| bail!("exiting because {reason}"))
 }

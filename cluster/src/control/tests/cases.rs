@@ -79,7 +79,7 @@ fn two_nodes_that_dial_each_other_at_once_both_get_through() {
         world.start(NodeSpec::new("b", &["a"], 8));
         world.run_for(ms(3000));
         for node in 0..2 {
-            world.input(node, Input::Borrow { request: 1, blocks: 2, avoid: &[], only: None });
+            world.input(node, Input::Borrow { request: 1, blocks: 2, avoid: &[], only: None, host_tiers: false });
         }
         world.run_for(ms(500));
         assert!(world.log.matches("PeerAccepted").count() == 2, "both nodes must accept a connection");
@@ -117,7 +117,7 @@ fn node_of_another_cluster_is_rejected() {
 #[test]
 fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
     let mut world = cluster(1, &[8, 40, 40, 40, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     let creditor = world.nodes.iter().position(|n| n.control.rmanager().lent() > 0).unwrap();
     world.cut.push(creditor);
@@ -131,7 +131,7 @@ fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
     world.run_for(ms(6000));
     world.check_quiet();
     assert!(world.nodes[creditor].notes.iter().any(|note| matches!(note, Note::Renewed(_))));
-    world.input(0, Input::Borrow { request: 2, blocks: 60, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 2, blocks: 60, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert!(world.nodes[0].loans[&2].iter().any(|l| l.creditor == world.nodes[creditor].instance), "must lend again");
 }
@@ -139,13 +139,13 @@ fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
 #[test]
 fn replica_is_not_borrowed_from_the_creditor_of_the_original() {
     let mut world = cluster(1, &[8, 40, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     let first = world.nodes[0].loans[&1][0].creditor;
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[first], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[first], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_ne!(world.nodes[0].loans[&1][1].creditor, first);
-    world.input(0, Input::Borrow { request: 2, blocks: 20, avoid: &[first], only: None });
+    world.input(0, Input::Borrow { request: 2, blocks: 20, avoid: &[first], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].refused, [2], "must fail rather than use the avoided creditor");
 }
@@ -175,7 +175,7 @@ fn malformed_message_only_closes_its_connection() {
 fn restarted_node_replaces_its_predecessor() {
     let mut world = cluster(1, &[32, 32]);
     let (first, known) = (world.nodes[1].instance, world.nodes[1].plan.clone());
-    world.input(1, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
+    world.input(1, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].control.rmanager().lent(), 4);
     // The old process dies without closing its connections.
@@ -195,7 +195,7 @@ fn message_for_a_dead_process_does_not_reach_its_successor() {
     world.nodes[1].alive = false;
     world.start(NodeSpec { join: Vec::new(), ..known });
     // Node 0 has not noticed the restart and requests a loan from the old process.
-    world.input(0, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(150));
     assert!(dropped(&world, 0, "a different instance"), "{:?}", world.nodes[0].notes);
     assert_eq!(world.nodes[2].control.rmanager().lent(), 0);
@@ -206,7 +206,7 @@ fn message_for_a_dead_process_does_not_reach_its_successor() {
 #[test]
 fn borrow_prefers_the_most_free_creditor_and_splits_when_needed() {
     let mut world = cluster(1, &[8, 20, 40, 60]);
-    world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(300));
     let creditors = |world: &World, request| {
         let loans = &world.nodes[0].loans[&request];
@@ -216,11 +216,11 @@ fn borrow_prefers_the_most_free_creditor_and_splits_when_needed() {
             .collect::<std::collections::BTreeMap<_, _>>()
     };
     assert_eq!(creditors(&world, 1), [(3, 30)].into(), "half of 60 may be lent");
-    world.input(0, Input::Borrow { request: 2, blocks: 25, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 2, blocks: 25, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(300));
     assert_eq!(creditors(&world, 2), [(1, 5), (2, 20)].into());
     // Borrowing is all or nothing, and only 5 blocks are left in total.
-    world.input(0, Input::Borrow { request: 3, blocks: 6, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 3, blocks: 6, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(300));
     assert_eq!(world.nodes[0].refused, [3]);
     let view = world.nodes[0].control.view(world.now);
@@ -243,7 +243,7 @@ fn unreachable_creditor_is_ignored_during_backoff() {
     let creditor = world.nodes[1].instance;
     world.input(0, Input::OutOfReach { creditor });
     assert_eq!((free(&world), world.nodes[0].control.slack().cap), (10, 10));
-    world.input(0, Input::Borrow { request: 1, blocks: 11, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 11, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(300));
     assert_eq!(world.nodes[0].refused, [1]);
     world.run_for(ms(30_000));
@@ -265,7 +265,7 @@ fn refusal_from_a_stale_ledger_falls_back_to_the_next_creditor() {
     let pool = world.nodes[1].pool.clone().unwrap();
     let local = (0..38).map(|_| pool.table().alloc().unwrap()).collect();
     world.nodes[1].local = local;
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(400));
     let refusal = Note::CreditorRefused(world.nodes[1].instance, Refusal::NoRoom);
     assert!(world.nodes[0].notes.contains(&refusal));
@@ -276,7 +276,7 @@ fn refusal_from_a_stale_ledger_falls_back_to_the_next_creditor() {
 #[test]
 fn creditor_death_during_a_loan_request_counts_as_a_refusal() {
     let mut world = cluster(1, &[8, 40, 30]);
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     world.kill(1);
     world.run_for(ms(3000));
     assert_eq!(world.nodes[0].loans[&1][0].creditor, world.nodes[2].instance);
@@ -286,8 +286,8 @@ fn creditor_death_during_a_loan_request_counts_as_a_refusal() {
 #[test]
 fn creditor_death_loses_only_its_own_loans() {
     let mut world = cluster(1, &[8, 40, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None });
-    world.input(0, Input::Borrow { request: 2, blocks: 30, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 30, avoid: &[], only: None, host_tiers: false });
+    world.input(0, Input::Borrow { request: 2, blocks: 30, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].refused, [2], "request 1 left too few blocks for request 2");
     world.kill(1);
@@ -303,7 +303,7 @@ fn creditor_death_loses_only_its_own_loans() {
 fn shrinking_a_loan_frees_blocks_for_other_debtors() {
     let mut world = cluster(1, &[8, 40, 8]);
     let creditor = world.nodes[1].instance;
-    world.input(0, Input::Borrow { request: 1, blocks: 18, avoid: &[], only: Some(creditor) });
+    world.input(0, Input::Borrow { request: 1, blocks: 18, avoid: &[], only: Some(creditor), host_tiers: false });
     world.run_for(ms(300));
     let loan = world.nodes[0].loans[&1][0].clone();
     assert_eq!((loan.creditor, loan.blocks.len()), (creditor, 18), "only the named creditor may be used");
@@ -313,7 +313,7 @@ fn shrinking_a_loan_frees_blocks_for_other_debtors() {
     assert_eq!(world.nodes[1].control.rmanager().lent(), 5);
     let record = world.nodes[1].control.rmanager().loans().next().unwrap().clone();
     assert_eq!(record.indices(), loan.blocks[..5]);
-    world.input(2, Input::Borrow { request: 9, blocks: 15, avoid: &[], only: Some(creditor) });
+    world.input(2, Input::Borrow { request: 9, blocks: 15, avoid: &[], only: Some(creditor), host_tiers: false });
     world.run_for(ms(300));
     assert_eq!(world.nodes[2].loans[&9][0].blocks.len(), 15);
     world.check_quiet();
@@ -322,7 +322,7 @@ fn shrinking_a_loan_frees_blocks_for_other_debtors() {
 #[test]
 fn debtor_plans_migration_off_a_draining_creditor() {
     let mut world = cluster(1, &[20, 40, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 15, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 15, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(300));
     let creditor = world.nodes[0].loans[&1][0].creditor;
     let at = world.nodes.iter().position(|n| n.instance == creditor).unwrap();
@@ -350,7 +350,7 @@ fn debtor_plans_migration_off_a_draining_creditor() {
 #[test]
 fn loans_of_a_hung_debtor_expire() {
     let mut world = cluster(1, &[8, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_eq!(world.nodes[1].control.rmanager().lent(), 20);
     // The process hangs: its connections stay open but carry no traffic.
@@ -369,19 +369,20 @@ struct MockPeer {
 }
 
 const PEER: &str = "the-peer";
+const PEER_ID: InstanceId = InstanceId::from_bits(u64::MAX);
 
 impl MockPeer {
     fn new() -> Self {
         let mut world = World::new(1);
         world.start(NodeSpec::new("node-0", &[], 16));
-        let me = Member { address: gossip(PEER), instance: InstanceId(u64::MAX), life: 0 };
+        let me = Member { address: gossip(PEER), instance: PEER_ID, life: 0 };
         let mut swim = Swim::new(me, 1);
         swim.announce(ms(0), gossip("node-0"));
         let conn = world.raw_connection(0);
         let mut peer = Self { world, conn, swim, seal: Seal::new(&[0; 32], [1; 16]) };
         peer.run_swim();
         peer.row(1, |_| {});
-        peer.send(hello(u64::MAX));
+        peer.send(hello(PEER_ID.0));
         peer
     }
 
@@ -406,7 +407,7 @@ impl MockPeer {
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,
-            instance: InstanceId(u64::MAX),
+            instance: PEER_ID,
             stamp: Stamp { incarnation: 0, version },
             profile: profile(PEER),
             service: Service::Serving,
@@ -452,7 +453,7 @@ impl MockPeer {
 #[test]
 fn loan_request_times_out_and_a_late_grant_is_repaid() {
     let mut peer = MockPeer::new();
-    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     let ask = Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 10, shape: shape(2) };
     assert!(peer.received(&ask) && peer.node().borrowing.contains_key(&1));
     peer.world.run_for(ms(1100));
@@ -460,7 +461,7 @@ fn loan_request_times_out_and_a_late_grant_is_repaid() {
     peer.grant(1, 5, 10);
     assert!(peer.received(&Message::Repay { loan: LoanId(5), epoch: 1 }));
     // A grant of the wrong size counts as a refusal and is repaid.
-    peer.world.input(0, Input::Borrow { request: 2, blocks: 10, avoid: &[], only: None });
+    peer.world.input(0, Input::Borrow { request: 2, blocks: 10, avoid: &[], only: None, host_tiers: false });
     peer.grant(2, 6, 9);
     assert_eq!(peer.node().refused, [1, 2]);
     assert!(peer.received(&Message::Repay { loan: LoanId(6), epoch: 1 }));
@@ -473,8 +474,8 @@ fn loan_request_times_out_and_a_late_grant_is_repaid() {
 #[test]
 fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
     let mut peer = MockPeer::new();
-    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
-    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None });
+    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None, host_tiers: false });
+    peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None, host_tiers: false });
     assert_eq!(peer.node().refused, [3], "a duplicate borrow must be refused");
     peer.node().borrowing.insert(3, 10);
     peer.world.input(0, Input::RepayRequest { request: 3 });
@@ -488,7 +489,7 @@ fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
 fn lapsed_loans_are_handled_as_debtor_and_as_creditor() {
     let mut peer = MockPeer::new();
     // As a debtor: a `Lapsed` (loan ended) message takes effect only if the KV pool's epoch matches.
-    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    peer.world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     peer.grant(1, 5, 10);
     let loan = peer.node().loans[&1][0].clone();
     peer.send(Message::Lapsed { loan: LoanId(5), epoch: 2 });
@@ -514,14 +515,14 @@ fn lapsed_loans_are_handled_as_debtor_and_as_creditor() {
 #[test]
 fn second_hello_closes_the_connection() {
     let mut peer = MockPeer::new();
-    peer.send(hello(u64::MAX));
+    peer.send(hello(PEER_ID.0));
     assert!(!peer.world.is_open(peer.conn) && dropped(&peer.world, 0, "second Hello"));
 }
 
 #[test]
 fn newer_row_wins_regardless_of_arrival_order() {
     let mut peer = MockPeer::new();
-    let free = |peer: &mut MockPeer| peer.node().control.ledger().get(InstanceId(u64::MAX)).unwrap().free();
+    let free = |peer: &mut MockPeer| peer.node().control.ledger().get(PEER_ID).unwrap().free();
     peer.row(7, |row| row.tiers[0].free = 70);
     assert_eq!(free(&mut peer), 70);
     peer.row(6, |row| row.tiers[0].free = 60);
@@ -538,7 +539,7 @@ fn newer_row_wins_regardless_of_arrival_order() {
 fn digest_reply_sends_newer_rows_and_requests_missing_ones() {
     let mut peer = MockPeer::new();
     let asked = peer.world.log.matches("> Datagram").count();
-    let me = (InstanceId(u64::MAX), Stamp { incarnation: 0, version: 99 });
+    let me = (PEER_ID, Stamp { incarnation: 0, version: 99 });
     let digest = Digest { from: InstanceId(0), until: None, stamps: vec![me], is_reply: false };
     peer.post(&Packet::Digest(digest.clone()));
     // Expect two replies: the controller's ledger row, which the peer's digest lacks, and the controller's own digest,
@@ -557,8 +558,8 @@ fn memory_only_lender_lends_but_never_borrows() {
     world.start(NodeSpec::new("node-0", &[], 8));
     world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 64) });
     world.run_for(ms(1000));
-    world.input(0, Input::Borrow { request: 1, blocks: 64, avoid: &[], only: None });
-    world.input(1, Input::Borrow { request: 1, blocks: 1, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 64, avoid: &[], only: None, host_tiers: false });
+    world.input(1, Input::Borrow { request: 1, blocks: 1, avoid: &[], only: None, host_tiers: false });
     assert!(world.log.contains(&format!("reason: {:?}", BorrowError::NoShape)));
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].loans[&1][0].blocks, (0..64).collect::<Vec<_>>());
@@ -571,7 +572,7 @@ fn memory_only_lender_lends_but_never_borrows() {
 #[test]
 fn pause_does_not_expire_members_or_leases() {
     let mut world = cluster(1, &[8, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     // The machine is suspended for longer than every timeout.
     world.now += LEASE * 4;
@@ -586,11 +587,11 @@ fn pause_does_not_expire_members_or_leases() {
 #[test]
 fn draining_node_refuses_loans_and_reports_when_drained() {
     let mut world = cluster(1, &[8, 40]);
-    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     world.input(1, Input::Drain);
     world.run_for(ms(400));
-    world.input(0, Input::Borrow { request: 2, blocks: 1, avoid: &[], only: None });
+    world.input(0, Input::Borrow { request: 2, blocks: 1, avoid: &[], only: None, host_tiers: false });
     assert_eq!(world.nodes[0].refused, [2], "the creditor's row shows that it is draining");
     assert!(!world.nodes[1].drained);
     world.nodes[0].loans.clear();

@@ -67,6 +67,8 @@ pub struct Node {
     pub lost: Vec<Loan>,
     pub creditors: BTreeMap<InstanceId, Vec<String>>,
     pub notes: Vec<Note>,
+    /// Requests to clear the cache, which the test must carry out.
+    pub clears: Vec<u64>,
     pub drained: bool,
     pub alive: bool,
 }
@@ -181,6 +183,7 @@ impl World {
             lost: Vec::new(),
             creditors: BTreeMap::new(),
             notes: Vec::new(),
+            clears: Vec::new(),
             drained: false,
             alive: true,
         });
@@ -423,6 +426,7 @@ impl World {
                 node.leases.insert(creditor, until);
             }
             Output::Drained => node.drained = true,
+            Output::ClearCache { at_ms } => node.clears.push(at_ms),
             Output::Datagram { .. } | Output::Connect { .. } | Output::Send { .. } | Output::Disconnect { .. } => {
                 unreachable!()
             }

@@ -1,0 +1,269 @@
+//! The parts that engine and lender nodes have in common, and the start of their threads.
+
+use std::net::UdpSocket;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use distkv_fabric::secure::Security;
+use distkv_fabric::{Transport, Waker};
+
+use super::Node;
+use super::clear::{ClearDisk, start_disk_clearer};
+use super::control_loop::{ClusterView, ControlLoop, NodeCommand, NodeLink};
+use super::datagrams::Datagrams;
+use super::identity::host_id;
+use super::listen::parse;
+use super::measure::PathProber;
+use super::sockets::Sockets;
+use super::start::{NodeConfig, NodeError};
+use super::transports::Transports;
+use crate::attention::creditor::{Creditor, CreditorStats};
+use crate::attention::exchange::ExchangeStats;
+use crate::control::controller::{Config, Controller, LocalStats};
+use crate::control::message::Role;
+use crate::control::perf::PerfModel;
+use crate::control::rmanager::{PoolSource, RManager};
+use crate::control::row::Profile;
+use crate::device::HolderKernel;
+use crate::engine::{EngineHandle, Running};
+use crate::kv::leases::Leases;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
+
+/// A node during startup.
+pub(super) struct Assembly {
+    control: Box<dyn Transport>,
+    /// Shared by all of this node's transports.
+    pub(super) security: Security,
+    gossip: UdpSocket,
+    /// The main pool's lane listeners.
+    pub(super) creditors: Transports,
+    pub(super) rmanager: RManager,
+    pub(super) host_tier: Option<HostTierParts>,
+    pub(super) clear_disk: Option<ClearDisk>,
+    pub(super) config: Config,
+    pub(super) link: NodeLink,
+    inbox: mpsc::Receiver<NodeCommand>,
+    pub(super) threads: Threads,
+}
+
+/// The host tier during startup.
+pub(super) struct HostTierParts {
+    pub(super) pool: Arc<KvPool>,
+    pub(super) rmanager: RManager,
+    pub(super) listeners: Transports,
+    /// One attention kernel per listener.
+    pub(super) holders: Vec<Box<dyn HolderKernel>>,
+    /// How long its creditor threads spin before they sleep.
+    pub(super) spin: Duration,
+}
+
+/// A node's threads other than the engine's. To stop them, the node sets `stop`, calls `wakers` and joins `handles`.
+#[derive(Default)]
+pub(super) struct Threads {
+    pub(super) stop: Arc<AtomicBool>,
+    pub(super) wakers: Vec<Waker>,
+    pub(super) handles: Vec<JoinHandle<()>>,
+}
+
+impl Threads {
+    /// Starts one thread per listener, which serves attention queries over the loans of `rmanager`.
+    fn start_creditors(
+        &mut self,
+        prefix: &str,
+        rmanager: &RManager,
+        listeners: Transports,
+        holders: Vec<Box<dyn HolderKernel>>,
+        spin: Duration,
+    ) -> std::io::Result<Arc<CreditorStats>> {
+        let stats = Arc::new(CreditorStats::default());
+        for (transport, kernel) in listeners.into_iter().zip(holders) {
+            self.wakers.push(transport.waker());
+            let name = format!("{prefix}-{}", transport.name());
+            let creditor = Creditor::new(transport, rmanager.lent_pool().clone(), kernel, stats.clone());
+            let stop = self.stop.clone();
+            self.handles.push(std::thread::Builder::new().name(name).spawn(move || creditor.run(&stop, spin))?);
+        }
+        Ok(stats)
+    }
+}
+
+fn addresses(listeners: &Transports) -> Vec<String> {
+    listeners.iter().map(|listener| listener.address().0).collect()
+}
+
+impl Assembly {
+    pub(super) fn new(
+        config: &NodeConfig,
+        sockets: Sockets,
+        source: PoolSource,
+        role: Role,
+    ) -> Result<Self, NodeError> {
+        let Sockets { cluster, key, security, control, gossip, creditors, .. } = sockets;
+        let (commands, inbox) = mpsc::channel();
+        let profile = Profile {
+            role,
+            model: None,
+            host: host_id(),
+            rank: config.rank,
+            control: vec![control.address().0],
+            creditor: addresses(&creditors),
+            cache: Vec::new(),
+            http: config.http.clone(),
+            peers: config.peers.map(|address| address.to_string()),
+        };
+        let join = config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?;
+        let control_config = Config {
+            job: config.job.map(|job| job.id),
+            key,
+            join,
+            heartbeat: config.tuning.heartbeat,
+            lost_after: config.tuning.lost_after,
+            ..Config::new(InstanceId::from_bits(rand::random()), cluster, profile, gossip.local_addr()?)
+        };
+        Ok(Self {
+            link: NodeLink { commands, waker: control.waker(), leases: Leases::default() },
+            control: Box::new(control),
+            security,
+            gossip,
+            creditors,
+            rmanager: RManager::new(source, config.lend, config.tuning.lease),
+            host_tier: None,
+            clear_disk: None,
+            config: control_config,
+            inbox,
+            threads: Threads::default(),
+        })
+    }
+
+    /// Opens the transports over which this node reaches borrowed memory, with the same options as its listeners.
+    pub(super) fn transports(&self, config: &NodeConfig) -> Result<Transports, NodeError> {
+        let options = config.fabric_options(self.security.clone());
+        Ok(config.fabric.open(config.fabric_listen.ip(), &options, config.require_rdma)?.0)
+    }
+
+    pub(super) fn finish(
+        self,
+        config: &NodeConfig,
+        engine: Option<Running>,
+        pool: Option<Arc<KvPool>>,
+        holders: Vec<Box<dyn HolderKernel>>,
+        exchange: Arc<ExchangeStats>,
+        describe: String,
+    ) -> Result<Node, NodeError> {
+        let mut threads = self.threads;
+        let rmanager_pool = self.rmanager.lent_pool().clone();
+        let creditor_stats =
+            threads.start_creditors("creditor", &self.rmanager, self.creditors, holders, config.tuning.spin)?;
+        let (instance, model) = (self.config.instance, self.config.profile.model);
+        let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
+        peer_key.update(&self.config.key).update(&self.config.cluster);
+        let control_address = self.config.profile.control[0].clone();
+        let (shape, host, directory) = (self.config.shape, self.config.profile.host, self.config.directory.clone());
+        let mut controller = Controller::new(self.config, self.rmanager, rand::random())?;
+        let mut host_creditor_stats = Arc::default();
+        if let Some(HostTierParts { rmanager, listeners, holders, spin, .. }) = self.host_tier {
+            let addresses = addresses(&listeners);
+            host_creditor_stats = threads.start_creditors("host", &rmanager, listeners, holders, spin)?;
+            controller = controller.with_host_tier(rmanager, addresses)?;
+        }
+        let (datagrams, thread) = Datagrams::start(self.gossip, self.control.waker(), threads.stop.clone())?;
+        threads.handles.push(thread);
+        let view = ClusterView::new(instance);
+        let handle = engine.as_ref().map(|engine| engine.handle.clone());
+        let control = ControlLoop {
+            transport: self.control,
+            datagrams,
+            controller,
+            inbox: self.inbox,
+            leases: self.link.leases.clone(),
+            engine: engine.as_ref().map(|engine| engine.commands.clone()),
+            clear_disk: self.clear_disk.map(|clear| start_disk_clearer(clear, self.link.clone())).transpose()?,
+            local_stats: Box::new(local_stats(handle, creditor_stats.clone(), host_creditor_stats.clone())),
+            shape,
+            host,
+            view: view.clone(),
+        };
+        threads.handles.push(std::thread::Builder::new().name("fabric".into()).spawn(move || control.run())?);
+        if engine.is_some() {
+            let (fabric, at, options) =
+                (config.fabric, config.fabric_listen.ip(), config.fabric_options(self.security));
+            // These transport kinds were already opened once; if reopening fails, link speeds just go unmeasured.
+            let open =
+                move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
+            let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), threads.stop.clone());
+            let thread = PathProber { table, view: view.clone(), host, link, open, stop }.start()?;
+            let paths = thread.thread().clone();
+            threads.wakers.push(Waker::new(move || paths.unpark()));
+            threads.handles.push(thread);
+        }
+        Ok(Node {
+            instance,
+            control_address,
+            engine,
+            pool,
+            host_pool: None,
+            rmanager_pool,
+            exchange,
+            creditor_stats,
+            host_creditor_stats,
+            directory,
+            view,
+            link: self.link,
+            stop: threads.stop,
+            wakers: threads.wakers,
+            threads: threads.handles,
+            describe,
+            pages: None,
+            model,
+            peer_key: *peer_key.finalize().as_bytes(),
+        })
+    }
+}
+
+/// Returns a function that collects the load and speed for this node's ledger row.
+fn local_stats(
+    engine: Option<EngineHandle>,
+    creditor: Arc<CreditorStats>,
+    host_creditor: Arc<CreditorStats>,
+) -> impl FnMut() -> LocalStats + Send {
+    let mut rate = Rate::default();
+    let memory = |stats: &CreditorStats| stats.key_ns().map(|key_ns| PerfModel::of_memory(key_ns).rounded());
+    move || {
+        let stats = engine.as_ref().map(EngineHandle::stats).unwrap_or_default();
+        LocalStats {
+            running: stats.running as u32,
+            waiting: stats.waiting as u32,
+            wanted: stats.wanted as u32,
+            tokens_s: rate.update(Instant::now(), stats.generated_tokens),
+            // A lender has no engine, but peers still need its attention speed for planning.
+            perf: if engine.is_some() { stats.perf.map(PerfModel::rounded) } else { memory(&creditor) },
+            backlog: stats.backlog,
+            host_key_ns: memory(&host_creditor).map(|perf| perf.key_ns),
+        }
+    }
+}
+
+/// Tokens per second from a running count: an exponential moving average (weight 1/2) over intervals of at least
+/// [`Rate::SPAN`].
+#[derive(Default)]
+struct Rate {
+    last: Option<(Instant, u64)>,
+    smooth: f64,
+}
+
+impl Rate {
+    const SPAN: Duration = Duration::from_millis(500);
+
+    fn update(&mut self, now: Instant, count: u64) -> u32 {
+        let (at, before) = *self.last.get_or_insert((now, count));
+        let span = now - at;
+        if span >= Self::SPAN {
+            self.smooth = (self.smooth + (count - before) as f64 / span.as_secs_f64()) / 2.0;
+            self.last = Some((now, count));
+        }
+        self.smooth.round() as u32
+    }
+}

@@ -1,0 +1,194 @@
+//! A running node: what other threads can read from it, and how it stops.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+
+use distkv_fabric::{Pages, Waker};
+
+use super::control_loop::{ClusterView, NodeCommand, NodeLink};
+use crate::attention::creditor::CreditorStats;
+use crate::attention::exchange::ExchangeStats;
+use crate::control::directory::Directory;
+use crate::control::rmanager::LentPool;
+use crate::control::seal::KEY_BYTES;
+use crate::engine::{Command, EngineHandle, EngineStats, Lost, Running};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
+
+/// A running node.
+pub struct Node {
+    pub(super) instance: InstanceId,
+    pub(super) control_address: String,
+    pub(super) engine: Option<Running>,
+    pub(super) pool: Option<Arc<KvPool>>,
+    pub(super) host_pool: Option<Arc<KvPool>>,
+    pub(super) rmanager_pool: Arc<LentPool>,
+    pub(super) exchange: Arc<ExchangeStats>,
+    pub(super) creditor_stats: Arc<CreditorStats>,
+    pub(super) host_creditor_stats: Arc<CreditorStats>,
+    pub(super) directory: Directory,
+    pub(super) view: ClusterView,
+    pub(super) link: NodeLink,
+    pub(super) stop: Arc<AtomicBool>,
+    pub(super) wakers: Vec<Waker>,
+    pub(super) threads: Vec<JoinHandle<()>>,
+    pub(super) describe: String,
+    pub(super) pages: Option<Pages>,
+    pub(super) model: Option<[u8; 32]>,
+    pub(super) peer_key: [u8; KEY_BYTES],
+}
+
+impl Node {
+    pub fn instance(&self) -> InstanceId {
+        self.instance
+    }
+
+    /// Address that other nodes join.
+    pub fn control_address(&self) -> &str {
+        &self.control_address
+    }
+
+    /// Handle for submitting requests; `None` on a lender.
+    pub fn handle(&self) -> Option<&EngineHandle> {
+        self.engine.as_ref().map(|e| &e.handle)
+    }
+
+    /// Engine statistics; on a lender, only the block counts are set.
+    pub fn stats(&self) -> EngineStats {
+        self.stats_source()()
+    }
+
+    /// Returns a function that computes [`stats`](Self::stats) without borrowing the node.
+    pub fn stats_source(&self) -> Arc<dyn Fn() -> EngineStats + Send + Sync> {
+        if let Some(handle) = self.handle().cloned() {
+            return Arc::new(move || handle.stats());
+        }
+        let lent = self.rmanager_pool.clone();
+        Arc::new(move || {
+            let counts = lent.current().map(|p| p.table().counts()).unwrap_or_default();
+            EngineStats {
+                blocks_total: counts.total as usize,
+                blocks_free: counts.free as usize,
+                blocks_cached: counts.cached as usize,
+                blocks_lent: lent.current().map_or(0, |pool| pool.lent() as usize),
+                ..EngineStats::default()
+            }
+        })
+    }
+
+    pub fn view(&self) -> &ClusterView {
+        &self.view
+    }
+
+    /// The local KV pool; `None` on a lender.
+    pub fn pool(&self) -> Option<&Arc<KvPool>> {
+        self.pool.as_ref()
+    }
+
+    /// The host tier's pool, if there is one.
+    pub fn host_pool(&self) -> Option<&Arc<KvPool>> {
+        self.host_pool.as_ref()
+    }
+
+    /// The ledger, and who has cached which prefix.
+    pub fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    /// The KV pool from which this node lends blocks to other nodes.
+    pub fn lent_pool(&self) -> Option<Arc<KvPool>> {
+        self.rmanager_pool.current()
+    }
+
+    /// Latency statistics of this node's remote attention exchanges as a debtor.
+    pub fn exchange(&self) -> &Arc<ExchangeStats> {
+        &self.exchange
+    }
+
+    pub fn creditor_stats(&self) -> &Arc<CreditorStats> {
+        &self.creditor_stats
+    }
+
+    /// Like [`creditor_stats`](Self::creditor_stats), for the host tier; all zero without one.
+    pub fn host_creditor_stats(&self) -> &Arc<CreditorStats> {
+        &self.host_creditor_stats
+    }
+
+    /// Fingerprint of the model; `None` on a lender.
+    pub fn model(&self) -> Option<[u8; 32]> {
+        self.model
+    }
+
+    /// Key that protects requests forwarded between the nodes of this cluster.
+    pub fn peer_key(&self) -> [u8; KEY_BYTES] {
+        self.peer_key
+    }
+
+    /// The page type backing the KV cache, if it is in host memory.
+    pub fn pages(&self) -> Option<&Pages> {
+        self.pages.as_ref()
+    }
+
+    /// Human-readable description of the device.
+    pub fn describe(&self) -> &str {
+        &self.describe
+    }
+
+    /// Returns a function, callable from any thread, that joins a further seed address.
+    pub fn joiner(&self) -> impl Fn(SocketAddr) + Send + 'static + use<> {
+        let link = self.link.clone();
+        move |address| link.send(NodeCommand::Join(address))
+    }
+
+    /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
+    pub fn drain(&self) {
+        self.drainer()();
+    }
+
+    /// Returns a function that calls [`drain`](Self::drain) from any thread.
+    pub fn drainer(&self) -> impl Fn() + Send + 'static + use<> {
+        let engine = self.engine.as_ref().map(|engine| engine.draining.clone());
+        let link = self.link.clone();
+        move || {
+            if let Some(draining) = &engine {
+                draining.store(true, Ordering::Release);
+            }
+            link.send(NodeCommand::Drain);
+        }
+    }
+
+    /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.
+    pub fn lost(&self) -> Lost {
+        self.engine.as_ref().map(|engine| engine.lost.clone()).unwrap_or_default()
+    }
+
+    /// Stops the engine, failing any running requests, and then leaves the cluster.
+    pub fn stop(self) {
+        self.end(NodeCommand::Leave);
+    }
+
+    /// Stops the node without notifying its peers, simulating a crash. Lent blocks are lost.
+    pub fn vanish(self) {
+        self.end(NodeCommand::Vanish);
+    }
+
+    fn end(mut self, last: NodeCommand) {
+        if let Some(engine) = self.engine.take() {
+            // Sending fails if the engine has already stopped.
+            let _ = engine.commands.send(Command::Stop);
+            if engine.thread.join().is_err() {
+                tracing::error!("the engine's thread panicked");
+            }
+        }
+        self.link.send(last);
+        self.stop.store(true, Ordering::Release);
+        self.wakers.iter().for_each(Waker::wake);
+        for thread in self.threads.drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("a fabric thread panicked");
+            }
+        }
+    }
+}
