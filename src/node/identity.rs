@@ -24,8 +24,8 @@ pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     bytes
 }
 
-/// Hashes everything that affects the KV of given tokens: configuration, weights, KV dtype and arithmetic. The disk tier
-/// relies on it to reject other models' blocks, so it must be the same in every process.
+/// Hashes everything that affects the KV of given tokens: configuration, weights, KV dtype and arithmetic. The disk
+/// tier relies on it to reject other models' blocks, so it must be the same in every process.
 pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
     let started = Instant::now();
     let weights = hash_weights(&model.config, model.weights.as_ref()).map_err(DeviceError::System)?;

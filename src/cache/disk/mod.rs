@@ -172,7 +172,7 @@ impl Shared {
     }
 
     fn clear_directory(&self, cleared_at: u64) {
-        // Invalidates the packs of writers that have not seen this clear, even if the caller's clock is behind.
+        // The recorded time never decreases, so packs that an earlier clear invalidated stay invalid.
         let cleared_at = self.cleared_at.fetch_max(cleared_at, Relaxed).max(cleared_at);
         if let Err(error) = self.directory.clear(cleared_at) {
             tracing::error!(dir = %self.path.display(), %error, "cannot clear the disk cache; it is now off");

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
+use std::process::Stdio;
 use std::time::SystemTime;
 
 use distkv_fabric::Memory;
@@ -445,6 +446,55 @@ fn only_the_owner_has_access() {
     for path in [&link, &root.path().join("link/"), root.path()] {
         assert!(matches!(Directory::open(path, uid), Err(DiskError::Symlink(_))), "{path:?}");
     }
+}
+
+/// Set to the cache directory when a test runs itself in a child process.
+const CHILD_DIR: &str = "DISTKV_TEST_DISK_CHILD";
+
+fn child(test: &str, dir: &Path) -> std::process::Command {
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", &format!("cache::disk::tests::{test}"), "--nocapture"]).env(CHILD_DIR, dir);
+    command
+}
+
+#[test]
+fn killing_a_writer_loses_no_finished_pack_and_leaves_no_torn_one() {
+    const BLOCKS: u32 = 4096;
+    if let Some(dir) = std::env::var_os(CHILD_DIR) {
+        let rank = Rank::new(dir.as_ref());
+        return names("model", BLOCKS).chunks(8).for_each(|names| rank.store(names));
+    }
+    let (dir, names) = (tempdir().unwrap(), names("model", BLOCKS));
+    let observer = Rank::new(dir.path());
+    for _ in 0..4 {
+        let before = observer.tier.stats().blocks;
+        let mut command = child("killing_a_writer_loses_no_finished_pack_and_leaves_no_torn_one", dir.path());
+        let mut writer = command.stdout(Stdio::null()).spawn().unwrap();
+        wait_until(|| observer.tier.stats().blocks >= u64::from(BLOCKS).min(before + 16));
+        writer.kill().unwrap();
+        writer.wait().unwrap();
+    }
+    let (seen, rank) = (observer.tier.stats().blocks, Rank::new(dir.path()));
+    let DiskStats { blocks, corrupt_blocks, .. } = rank.tier.stats();
+    assert!(blocks >= seen && corrupt_blocks == 0, "{blocks} of {seen} blocks, {corrupt_blocks} corrupt");
+    names[..blocks as usize].chunks(256).for_each(|names| assert_eq!(rank.load(names), vec![true; names.len()]));
+}
+
+#[test]
+fn a_failing_disk_logs_one_warning() {
+    if let Some(dir) = std::env::var_os(CHILD_DIR) {
+        tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).init();
+        let names = names("model", 400);
+        Rank::new(dir.as_ref()).store(&names[..256]);
+        let rank =
+            Rank::with(dir.as_ref(), 1 << 30, Tuning { fault: Some(Box::new(|_| Err(Errno::IO.into()))), ..tuning() });
+        assert_eq!(rank.load(&names), [false; 400]);
+        return rank.store(&names);
+    }
+    let dir = tempdir().unwrap();
+    let output = child("a_failing_disk_logs_one_warning", dir.path()).output().unwrap();
+    let log = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && log.matches("WARN").count() == 1 && log.contains("Input/output error"), "{log}");
 }
 
 /// A device whose memory is a pool on the host. Each copy out of it first calls `before_copy`.
