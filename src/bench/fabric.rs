@@ -13,7 +13,7 @@ mod peer;
 mod side;
 mod socket;
 mod stream;
-mod subject;
+pub(super) mod subject;
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,7 @@
 //! `distkv bench`: benchmarks that report HDR histograms.
 
 pub mod attention;
+pub mod cache;
 pub mod fabric;
 pub mod gossip;
 mod kv;
@@ -21,6 +22,8 @@ pub struct Args {
 enum Benchmark {
     /// Benchmark paged attention (MicroAttention) against the memory read bandwidth.
     Attention(attention::Args),
+    /// Benchmark loads of cached KV from a peer and from disk against the bare transport and plain reads.
+    Cache(cache::Args),
     /// Benchmark the latency, bandwidth and message rate of the transports between nodes.
     Fabric(fabric::Args),
     /// Simulate gossip: ledger propagation time, traffic and failure detection time.
@@ -34,6 +37,7 @@ enum Benchmark {
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.what {
         Benchmark::Attention(args) => attention::run(args),
+        Benchmark::Cache(args) => cache::run(args),
         Benchmark::Fabric(args) => fabric::run(args),
         Benchmark::Gossip(args) => gossip::run(args),
         Benchmark::Model(args) => model::run(*args),

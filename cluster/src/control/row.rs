@@ -257,4 +257,28 @@ impl Row {
     pub fn owed_by(&self, debtor: InstanceId) -> u32 {
         self.debts.iter().find(|d| d.debtor == debtor).map_or(0, |d| d.blocks)
     }
+
+    /// The row of a serving instance that has neither a pool nor any load.
+    pub fn new(instance: InstanceId, profile: Profile) -> Self {
+        Self {
+            instance,
+            stamp: Stamp::default(),
+            profile,
+            service: Service::Serving,
+            shape: None,
+            shapeable_bytes: 0,
+            tiers: Vec::new(),
+            debts: Vec::new(),
+            borrowed: 0,
+            running: 0,
+            waiting: 0,
+            wanted: 0,
+            tokens_s: 0,
+            perf: None,
+            links: Vec::new(),
+            host_tier: None,
+            backlog: Backlog::default(),
+            cleared_at: 0,
+        }
+    }
 }

@@ -19,7 +19,7 @@ pub struct Subject {
 
 impl Subject {
     /// Opens the transport; `first` is true on the measuring side.
-    pub(super) fn bind(self, rdma: &RdmaOptions, first: bool) -> Result<Box<dyn Transport>> {
+    pub(in crate::bench) fn bind(self, rdma: &RdmaOptions, first: bool) -> Result<Box<dyn Transport>> {
         // A fixed secret is fine: it protects only benchmark payloads.
         let secret = Secret::new(*b"the same at both sides of a test");
         let security = if self.insecure { Security::Insecure } else { Security::Sealed(secret) };

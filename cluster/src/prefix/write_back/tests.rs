@@ -65,36 +65,10 @@ impl Cluster {
         let node = |(&(role, total, lend), id): (&(Role, u32, f64), u64)| {
             let (control, creditor, cache) = (Vec::new(), Vec::new(), vec!["tcp://cache".into()]);
             let lend_cap = (f64::from(total) * lend) as u32;
-            let row = Row {
-                instance: InstanceId(id),
-                stamp: Default::default(),
-                profile: Profile {
-                    role,
-                    model: None,
-                    host: 0,
-                    rank: 0,
-                    control,
-                    creditor,
-                    cache,
-                    http: String::new(),
-                    peers: None,
-                },
-                service: Service::Serving,
-                shape: Some(SHAPE),
-                shapeable_bytes: 0,
-                tiers: vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap }],
-                debts: Vec::new(),
-                borrowed: 0,
-                running: 0,
-                waiting: 0,
-                wanted: 0,
-                tokens_s: 0,
-                perf: None,
-                links: Vec::new(),
-                host_tier: None,
-                backlog: Default::default(),
-                cleared_at: 0,
-            };
+            let (http, peers) = (String::new(), None);
+            let profile = Profile { role, model: None, host: 0, rank: 0, control, creditor, cache, http, peers };
+            let tiers = vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap }];
+            let row = Row { shape: Some(SHAPE), tiers, ..Row::new(InstanceId(id), profile) };
             let pool = pool(total);
             Node { policy: WriteBack::new(pool.clone(), None), pool, row, intake: Intake::new(lend) }
         };

@@ -1,0 +1,157 @@
+//! The cache service's wire format. A connection starts with a [`Hello`]; either side may then send any [`Message`].
+
+use distkv_fabric::RemoteKey;
+
+use crate::codec::{DecodeError, Reader, Result, WriteExt};
+use crate::kv::name::BlockName;
+use crate::kv::rblock::{InstanceId, KvShape};
+use crate::prefix::write_back::MAX_JOB_BLOCKS;
+
+const MAGIC: [u8; 4] = *b"DKvC";
+/// Changes with any message, and with the limits on requests.
+const VERSION: u8 = 1;
+const MAX_KEY: usize = 64;
+/// Maximum number of names in a message.
+pub const MAX_NAMES: usize = MAX_JOB_BLOCKS;
+/// Maximum size of the blocks of one [`Get`], unless it has only one.
+pub const CHUNK_BYTES: usize = 4 << 20;
+/// Maximum number of unanswered [`Get`]s in each direction of a connection.
+pub const MAX_GETS: usize = 16;
+
+/// The maximum number of names in a [`Get`].
+pub fn chunk_blocks(shape: &KvShape) -> usize {
+    (CHUNK_BYTES / shape.block_bytes()).clamp(1, MAX_NAMES)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    pub instance: InstanceId,
+}
+
+impl Hello {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        out.put_u8(VERSION);
+        out.put_u64(self.instance.0);
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        let mut reader = Reader::new(bytes);
+        if reader.array()? != MAGIC {
+            return Err(DecodeError::Invalid("the connection is not meant for the cache service"));
+        }
+        reader.version("cache protocol", VERSION)?;
+        let hello = Self { instance: InstanceId(reader.u64()?) };
+        reader.finish().map(|()| hello)
+    }
+}
+
+/// What two nodes must agree on to exchange blocks. A mismatch is a miss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope {
+    pub shape: KvShape,
+    /// The sender's [`Row::cleared_at`](crate::control::row::Row::cleared_at).
+    pub cleared_at: u64,
+}
+
+/// Asks the peer to write block `i` of `names`, all layers in order, at `offset + i · block_bytes` of the region `key`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Get {
+    pub id: u64,
+    pub scope: Scope,
+    pub key: RemoteKey,
+    pub offset: u64,
+    pub names: Vec<BlockName>,
+}
+
+/// Asks the peer to fetch blocks over this connection and to keep them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Offer {
+    pub id: u64,
+    pub scope: Scope,
+    pub draining: bool,
+    pub names: Vec<BlockName>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Message {
+    Get(Get),
+    /// The reply to a [`Get`], after its last write. The bytes of a block that was not `found` are arbitrary.
+    Found {
+        id: u64,
+        scope: Scope,
+        found: Vec<bool>,
+    },
+    Offer(Offer),
+    /// The reply to an [`Offer`]: for each name, whether the sender has the block now. Empty if it refuses the offer.
+    Stored {
+        id: u64,
+        stored: Vec<bool>,
+    },
+}
+
+impl Message {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let put_head = |out: &mut Vec<u8>, kind, id, scope: Option<&Scope>| {
+            out.put_u8(kind);
+            out.put_u64(id);
+            if let Some(scope) = scope {
+                out.put_shape(&scope.shape);
+                out.put_u64(scope.cleared_at);
+            }
+        };
+        let put_name = |out: &mut Vec<u8>, name: &BlockName| out.put(&name.to_bytes());
+        let put_flag = |out: &mut Vec<u8>, flag: &bool| out.put_u8(u8::from(*flag));
+        match self {
+            Self::Get(Get { id, scope, key, offset, names }) => {
+                put_head(&mut out, 1, *id, Some(scope));
+                out.put_bytes(&key.0);
+                out.put_u64(*offset);
+                out.put_list(names, put_name);
+            }
+            Self::Found { id, scope, found } => {
+                put_head(&mut out, 2, *id, Some(scope));
+                out.put_list(found, put_flag);
+            }
+            Self::Offer(Offer { id, scope, draining, names }) => {
+                put_head(&mut out, 3, *id, Some(scope));
+                put_flag(&mut out, draining);
+                out.put_list(names, put_name);
+            }
+            Self::Stored { id, stored } => {
+                put_head(&mut out, 4, *id, None);
+                out.put_list(stored, put_flag);
+            }
+        }
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        let scope = |r: &mut Reader<'_>| Ok(Scope { shape: r.shape()?, cleared_at: r.u64()? });
+        let names = |r: &mut Reader<'_>, limit| {
+            r.list("block names", limit, BlockName::BYTES, |r| r.array().map(BlockName::from_bytes))
+        };
+        let flags = |r: &mut Reader<'_>| r.list("block flags", MAX_NAMES, 1, Reader::bool);
+        let mut r = Reader::new(bytes);
+        let (kind, id) = (r.u8()?, r.u64()?);
+        let message = match kind {
+            1 => {
+                let (scope, key) = (scope(&mut r)?, RemoteKey(r.bytes("remote key", MAX_KEY)?.to_vec()));
+                let offset = r.u64()?;
+                if offset > u64::MAX / 2 {
+                    return Err(DecodeError::Invalid("the offset of a request is too large"));
+                }
+                Self::Get(Get { id, scope, key, offset, names: names(&mut r, chunk_blocks(&scope.shape))? })
+            }
+            2 => Self::Found { id, scope: scope(&mut r)?, found: flags(&mut r)? },
+            3 => {
+                Self::Offer(Offer { id, scope: scope(&mut r)?, draining: r.bool()?, names: names(&mut r, MAX_NAMES)? })
+            }
+            4 => Self::Stored { id, stored: flags(&mut r)? },
+            _ => return Err(DecodeError::Invalid("unknown kind of cache message")),
+        };
+        r.finish().map(|()| message)
+    }
+}
