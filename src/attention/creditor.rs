@@ -365,10 +365,13 @@ impl Creditor {
             return self.expel(peer, "a message before the lane was opened");
         };
         match lane.message(payload) {
-            Verdict::Planned { placed } => {
+            Verdict::Placed(count) => {
+                self.stats.placed.fetch_add(count, Ordering::Relaxed);
+                self.reply(peer, &LaneMessage::Placed);
+            }
+            Verdict::Planned => {
                 self.plans += 1;
                 lane.link.plan = self.plans;
-                self.stats.placed.fetch_add(placed, Ordering::Relaxed);
                 if lane.plan().direct {
                     self.answer_ahead(peer);
                 }

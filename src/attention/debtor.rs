@@ -29,9 +29,9 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId};
 use crate::lane::debtor::{self, BlockMove, Order, RemotePart};
 use crate::lane::exchange::Lane;
-use crate::lane::turn::Lanes;
+use crate::lane::iteration::Lanes;
 use crate::lane::wire::{LaneHello, LaneMessage, SlotHeader, SlotNotify};
-use crate::schedule::errands::Fetch;
+use crate::schedule::migration::Fetch;
 
 /// How far a device has come to exchanging queries and partials with a creditor's by
 /// itself.
@@ -187,7 +187,7 @@ impl Debtor {
             self.lanes.leave_for_better(self.now(), creditor, addresses);
         }
         self.lanes.open(self.now(), creditor, addresses, same_host);
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// The loans of `creditor` are in force until then, at least.
@@ -293,7 +293,7 @@ impl Debtor {
         if self.config.ahead {
             self.reach_devices();
         }
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Reaches the inboxes of creditors whose devices can be told of queries by ours.
@@ -407,7 +407,7 @@ impl Lanes for Debtor {
         &mut self.lanes
     }
 
-    fn carry_out(&mut self) {
+    fn execute_orders(&mut self) {
         while let Some(order) = self.lanes.poll_order() {
             match order {
                 Order::Connect { creditor, transport, address } => match self.connect(creditor, transport, &address) {
@@ -440,7 +440,7 @@ impl Lanes for Debtor {
         self.streaming.extend_from_slice(streaming);
         self.hear_renewals();
         self.lanes.begin_step(self.now(), parts);
-        self.carry_out();
+        self.execute_orders();
     }
 
     fn end_step(&mut self, streaming: &[BlockMove]) {
@@ -452,12 +452,20 @@ impl Lanes for Debtor {
         self.flush(moves);
     }
 
+    fn place(&mut self, moves: &[BlockMove]) {
+        let transports = &mut self.transports;
+        self.lanes.place(moves, |link, message| {
+            transports[link.transport].0.send(link.peer, message).map_err(|error| error.to_string())
+        });
+        self.execute_orders();
+    }
+
     fn fetch(&mut self, fetch: &Fetch) -> bool {
         let (now, transports) = (self.now(), &mut self.transports);
         let asked = self.lanes.fetch(now, fetch, |link, ask| {
             transports[link.transport].0.send(link.peer, ask).map_err(|error| error.to_string())
         });
-        self.carry_out();
+        self.execute_orders();
         asked
     }
 

@@ -1,5 +1,4 @@
-//! What passes between an engine and the rest of its node: commands to it, and what
-//! it wants of the control plane.
+//! The interface between an engine and the rest of its node.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,98 +9,70 @@ use tokio::sync::mpsc;
 
 use super::handle::{Output, Request};
 use crate::control::slack::Slack;
-use crate::kv::migration::{Migration, Held};
+use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, LoanId};
-pub use crate::lane::turn::Failure;
-use crate::schedule::sequence::{HeldLoan, SeqId};
+use crate::kv::tiers::Loaded;
+pub use crate::lane::iteration::Failure;
+use crate::schedule::block_table::HeldLoan;
+use crate::schedule::scheduler::Action;
+use crate::schedule::sequence::SeqId;
 
-/// Who gets rBlocks for the engine from elsewhere: the node's control plane.
-/// Calls return at once; answers come back as [`Command`]s.
-pub trait Treasury: Send {
-    /// Asks for `blocks` rBlocks for a sequence, of any creditors but those in
-    /// `avoid`, or of `only` one; answered by [`Command::Granted`] or [`Command::Refused`]. One
-    /// borrowing of a sequence at a time.
-    fn borrow_blocks(&mut self, seq: SeqId, blocks: usize, avoid: &[InstanceId], only: Option<InstanceId>);
-    /// As [`borrow_blocks`](Self::borrow_blocks), from those who have nothing to do: to help with
-    /// a long prompt.
-    fn ask_for_help(&mut self, seq: SeqId, blocks: usize);
-    /// Gives a loan back.
-    fn repay(&mut self, loan: &HeldLoan);
-    /// Gives a loan back but for its first `keep` blocks, of which there is at
-    /// least one.
-    fn shrink(&mut self, creditor: InstanceId, loan: LoanId, keep: usize);
-    /// What the engine's sequences hold, and what those that wait need (rBlocks):
-    /// to plan by. Answered by [`Command::Moves`] where there is anything to
-    /// move.
+/// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.
+pub trait ControlPlane: Send {
+    /// Executes an action that concerns loans. The engine handles [`Action::Load`] and [`Action::Fail`] itself.
+    fn execute(&mut self, action: Action);
+    /// Input for the migration planner: what the running sequences hold, and how many rBlocks the waiting ones need.
+    /// Results in [`Command::Moves`] if anything should move.
     fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>);
-    /// The lane to a creditor failed, though the control plane may still hear
-    /// of it.
     fn creditor_failed(&mut self, failure: Failure);
 }
 
-/// A loan, and where its creditor is reached.
+/// A loan with the addresses of its creditor's lanes.
 #[derive(Clone, Debug)]
 pub struct GrantedLoan {
-    /// The loan.
     pub loan: HeldLoan,
-    /// Addresses of the creditor's lanes.
     pub addresses: Vec<Address>,
-    /// It is on this host.
     pub same_host: bool,
 }
 
-/// What reaches the engine from outside.
 pub enum Command {
-    /// A request.
     Submit {
-        /// What is asked.
         request: Request,
-        /// Where its tokens go.
         outputs: mpsc::UnboundedSender<Output>,
-        /// Set when its client has gone.
+        /// Set when the client has disconnected.
         cancelled: Arc<AtomicBool>,
     },
-    /// Creditors lent what was asked for.
     Granted {
-        /// For this sequence.
         seq: SeqId,
-        /// By these loans.
         loans: Vec<GrantedLoan>,
     },
-    /// Nobody lends that much.
     Refused {
-        /// For this sequence.
         seq: SeqId,
-        /// Why, for people.
         reason: String,
     },
-    /// A creditor is gone, and what it held with it.
+    /// A load from the disk or a peer has finished.
+    Loaded(Loaded),
+    /// A creditor is gone, and its KV with it.
     CreditorLost {
-        /// Which.
         creditor: InstanceId,
-        /// Why, for people.
         reason: String,
     },
-    /// Loans ended without our doing, and what lay under them is gone.
+    /// Loans ended without being repaid, and their KV is gone.
     LoansLost {
-        /// Which.
         loans: Vec<(InstanceId, LoanId)>,
     },
-    /// What creditors have free, and what others wait for.
     Slack(Slack),
-    /// The loans of a creditor are in force until then, at least.
+    /// A creditor's loans are valid at least until this time.
     LeaseUntil {
-        /// Whose.
         creditor: InstanceId,
-        /// When.
         until: Instant,
     },
     /// A creditor is draining.
     CreditorLeaves(InstanceId),
-    /// What should lie elsewhere, in place of what was said before.
+    /// A migration plan, which replaces the previous one.
     Moves(Vec<Migration>),
-    /// Memory that had been lent from this instance's pool came back.
+    /// A debtor has returned memory of this instance's pool.
     MemoryReturned,
-    /// Finish nothing more; end.
+    /// Fails all requests and ends the engine.
     Stop,
 }

@@ -1,15 +1,17 @@
-//! The engine: the handle through which requests reach it, and the step loop
-//! that owns the device and the batch.
+//! The engine: the handle through which requests reach it, and the step loop that owns the device and the batch.
 
 pub mod by_hand;
 mod command;
 pub mod handle;
+mod host_loads;
 mod lost;
 mod masks;
 mod requests;
+mod shared;
 mod step_loop;
+mod timing;
 
-pub use command::{Command, Failure, GrantedLoan, Treasury};
+pub use command::{Command, ControlPlane, Failure, GrantedLoan};
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
 pub use lost::Lost;
 pub use requests::LogitTap;

@@ -1,194 +1,114 @@
-//! The step loop: one thread that owns the device, the batch and the lanes to
-//! creditors. A turn takes commands in, computes one step, hands tokens out.
+//! The step loop: one thread that owns the device, the batch and the lanes to creditors. Each iteration handles
+//! commands, computes one step, and delivers tokens.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use tokio::sync::mpsc;
-
-use super::command::{Command, Treasury};
-use super::handle::{EngineHandle, EngineStats, Output, Rejected, Request, Submit};
+use super::command::{Command, ControlPlane};
+use super::handle::{EngineHandle, Request};
+use super::host_loads::HostLoads;
 use super::lost::Lost;
 use super::requests::{Clients, Computed, LogitTap, Verdict};
+use super::shared::Shared;
+use super::timing::{Timing, Work};
 use crate::attention::debtor::Debtor;
 use crate::attention::exchange::ExchangeStats;
-use crate::control::perf::Fit;
-use crate::control::slack::Slack;
+use crate::control::perf::PerfModel;
+use crate::control::row::Backlog;
 use crate::device::nvtx::range;
 use crate::device::{Device, DeviceError, SampledToken};
 use crate::kv::pool::KvPool;
-use crate::lane::turn::{Failure, Turn};
+use crate::kv::tiers::{Load, Source, Tiers};
+use crate::lane::iteration::{Failure, Iteration};
 use crate::model::transformer::Transformer;
 use crate::schedule::batch::BatchItem;
-use crate::schedule::scheduler::{Ask, Scheduler, SchedulerConfig};
-use crate::schedule::sequence::{SeqId, Sequence};
+use crate::schedule::locate::Locator;
+use crate::schedule::scheduler::{Action, Scheduler, SchedulerConfig};
+use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
 
-/// Commands that may wait for the engine to take them.
+/// Capacity of the command queue.
 const INBOX: usize = 4096;
 
-/// An engine's limits.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
-    /// Limits of a step.
     pub schedule: SchedulerConfig,
-    /// Longest context, prompt and answer together.
+    /// Maximum context length, prompt and output together.
     pub max_model_len: usize,
-    /// Most requests in the queue.
+    /// Maximum number of queued requests.
     pub max_waiting: usize,
-    /// Answers are to be the same whatever else runs, which only those with all their keys here are.
+    /// Output must not depend on other requests, which holds only while all of a request's KV is local.
     pub batch_invariant: bool,
+    /// Identifies the model in block names.
+    pub fingerprint: [u8; 32],
 }
 
-/// What the engine shares with its handles.
-struct Shared {
-    inbox: SyncSender<Command>,
-    stats: Mutex<EngineStats>,
-    draining: Arc<AtomicBool>,
-    max_model_len: usize,
-    max_waiting: usize,
-    block_tokens: usize,
-    /// rBlocks here and, at most, with creditors.
-    reach: AtomicUsize,
-    /// Requests submitted that the published figures do not count yet.
-    queued: AtomicUsize,
-    pool: Arc<KvPool>,
-    exchange: Arc<ExchangeStats>,
-    lost: Lost,
-}
-
-impl Submit for Shared {
-    fn submit(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        if self.draining.load(Ordering::Acquire) {
-            return Err(Rejected::Draining);
-        }
-        let limit = self.max_model_len.min(self.reach.load(Ordering::Relaxed) * self.block_tokens);
-        let tokens = request.prompt.len() + request.resume.len() + 1;
-        if tokens > limit {
-            return Err(Rejected::TooLong { tokens, limit });
-        }
-        let waiting = self.stats().waiting + self.queued.load(Ordering::Relaxed);
-        if waiting >= self.max_waiting {
-            return Err(Rejected::Overloaded { waiting });
-        }
-        self.queued.fetch_add(1, Ordering::Relaxed);
-        self.inbox.try_send(Command::Submit { request, outputs, cancelled }).map_err(|_| {
-            self.queued.fetch_sub(1, Ordering::Relaxed);
-            Rejected::Overloaded { waiting }
-        })
-    }
-
-    fn stats(&self) -> EngineStats {
-        let counts = self.pool.table().counts();
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        stats.queued = self.queued.load(Ordering::Relaxed);
-        stats.blocks_total = counts.total as usize;
-        stats.blocks_free = counts.free as usize;
-        stats.blocks_cached = counts.cached as usize;
-        stats.blocks_lent = self.pool.lent() as usize;
-        stats.lost = self.lost.reason();
-        stats.partials_rejected = self.exchange.rejected();
-        stats.reach_tokens = self.reach.load(Ordering::Relaxed) * self.block_tokens;
-        stats
-    }
-}
-
-/// The engine. See the module's page.
 pub struct Engine<D: Device> {
     device: D,
     model: Transformer<D>,
     pool: Arc<KvPool>,
-    /// All of a turn that is not the device's.
-    turn: Turn,
-    /// The time of `turn` began then.
+    iteration: Iteration,
+    /// Origin of the iteration's clock.
     start: Instant,
     debtor: Debtor,
-    treasury: Box<dyn Treasury>,
+    control: Box<dyn ControlPlane>,
+    load: Box<dyn FnMut(Load) + Send>,
+    host_loads: Option<HostLoads>,
     inbox: Receiver<Command>,
     shared: Arc<Shared>,
     clients: Clients,
-    /// Of decode steps.
-    fit: Fit,
+    timing: Timing,
     next_seq: SeqId,
-    /// Requests taken since the figures were published.
-    taken: usize,
+    /// Requests received since the statistics were last published.
+    received: usize,
     config: EngineConfig,
     logits: Vec<f32>,
-    /// What they were computed from, where a prompt is to be embedded.
+    /// Final hidden states, for embeddings.
     hidden: Vec<f32>,
-    /// The last step, while the device chooses its tokens.
-    choosing: Option<Choosing>,
-    /// When the tokens of a step were handed out last.
-    last_over: Option<Instant>,
-    /// There was a step in the last turn.
+    /// The previous step, while the device samples its tokens.
+    sampling: Option<Sampling>,
+    /// The previous iteration had a step.
     continues: bool,
-    /// See [`EngineStats::device_ns`].
+    /// See [`EngineStats::device_ns`](super::EngineStats::device_ns).
     device_ns: (u64, u64),
-    /// Sequences that are over, and whose rBlocks a step under way may still write to.
-    left: Vec<Sequence>,
+    /// Finished sequences whose rBlocks a step in flight may still write to.
+    detached: Vec<Sequence>,
     tap: Option<LogitTap>,
     stopped: bool,
 }
 
-/// A step that is computed but for its tokens, which the device is choosing.
-struct Choosing {
+struct Sampling {
     items: Vec<BatchItem>,
-    /// Of which items, in the order of the choices.
-    picked: Vec<usize>,
+    /// For each sampled token, the index of its item.
+    sampled_items: Vec<usize>,
     work: Work,
-}
-
-/// What a step had to do, to learn from how long it took.
-struct Work {
-    /// The engine had another step just before.
-    follows: bool,
-    /// It began then, or its turn where rBlocks were moved in that.
-    begun: Instant,
-    /// rBlocks were moved.
-    moves: bool,
-    /// Rows of prompts.
-    prompts: usize,
-    /// Rows of running answers, and the keys that they attend to.
-    rows: u32,
-    keys: u64,
 }
 
 /// A running engine.
 pub struct Running {
-    /// For requests.
     pub handle: EngineHandle,
-    /// For the node.
     pub commands: SyncSender<Command>,
-    /// Set to refuse new requests.
+    /// Set this to reject new requests.
     pub draining: Arc<AtomicBool>,
-    /// Says when the device was lost, with which the engine ends.
+    /// Signals loss of the device, which ends the engine.
     pub lost: Lost,
     /// Ends after [`Command::Stop`].
     pub thread: JoinHandle<()>,
 }
 
-/// What an engine is made of.
 pub struct Parts<D: Device> {
-    /// The device.
     pub device: D,
-    /// The model, loaded on it.
     pub model: Transformer<D>,
-    /// Local KV.
-    pub pool: Arc<KvPool>,
-    /// The lanes to creditors.
+    pub tiers: Tiers,
+    /// The cost model that decides where cached blocks come from.
+    pub locator: Box<dyn Locator>,
+    /// Starts a load from the disk or a peer, which must result in [`Command::Loaded`].
+    pub load: Box<dyn FnMut(Load) + Send>,
     pub debtor: Debtor,
-    /// The debtor's figures.
     pub exchange: Arc<ExchangeStats>,
-    /// The control plane.
-    pub treasury: Box<dyn Treasury>,
-    /// Sees all logits, where given.
+    pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
 }
 
@@ -198,70 +118,69 @@ where
     D::Vector: 'static,
     D::Buffer: 'static,
 {
-    /// Starts the engine's thread. `treasury` is made with the sender of its
-    /// own answers.
+    /// Starts the engine's thread on a channel from [`inbox`](Self::inbox).
     pub fn start(
         config: EngineConfig,
         parts: Parts<D>,
-        inbox: (SyncSender<Command>, Receiver<Command>),
-    ) -> std::io::Result<Running> {
-        let (commands, inbox) = inbox;
-        let draining = Arc::new(AtomicBool::new(false));
+        (commands, inbox): (SyncSender<Command>, Receiver<Command>),
+    ) -> Result<Running, DeviceError> {
+        let (pool, draining, lost) = (parts.tiers.main.clone(), Arc::new(AtomicBool::new(false)), Lost::default());
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
             stats: Mutex::default(),
             draining: draining.clone(),
             max_model_len: config.max_model_len,
             max_waiting: config.max_waiting,
-            block_tokens: parts.pool.shape().block_tokens as usize,
-            reach: AtomicUsize::new(parts.pool.blocks() as usize),
+            reach: AtomicUsize::new(pool.blocks() as usize),
             queued: AtomicUsize::new(0),
-            pool: parts.pool.clone(),
+            pool: pool.clone(),
             exchange: parts.exchange,
-            lost: Lost::default(),
+            lost: lost.clone(),
         });
-        let lost = shared.lost.clone();
-        let vocab = parts.model.config().vocab;
-        let scheduler = Scheduler::new(config.schedule, parts.pool.clone());
+        let host_loads = parts.tiers.host.clone().map(|host| HostLoads::new(pool.clone(), host)).transpose();
+        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
         let engine = Self {
+            logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
             device: parts.device,
             model: parts.model,
-            turn: Turn::new(scheduler, config.schedule.move_blocks > 0),
+            pool,
+            iteration: Iteration::new(scheduler.batch_invariant(config.batch_invariant), config.schedule.move_blocks > 0),
             start: Instant::now(),
-            pool: parts.pool,
             debtor: parts.debtor,
-            treasury: parts.treasury,
+            control: parts.control,
+            load: parts.load,
+            host_loads: host_loads.map_err(DeviceError::System)?,
             inbox,
             shared: shared.clone(),
             clients: Clients::default(),
-            fit: Fit::default(),
+            timing: Timing::default(),
             next_seq: 1,
-            taken: 0,
+            received: 0,
             config,
-            logits: vec![0.0; config.schedule.max_logits * vocab],
             hidden: Vec::new(),
-            choosing: None,
-            last_over: None,
+            sampling: None,
             continues: false,
             device_ns: (0, 0),
-            left: Vec::new(),
+            detached: Vec::new(),
             tap: parts.tap,
             stopped: false,
         };
-        let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run())?;
+        let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run());
+        let thread = thread.map_err(|error| DeviceError::System(format!("cannot start the engine thread: {error}")))?;
         Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread })
     }
 
-    /// A channel for commands, to give to the treasury and then to `start`.
     pub fn inbox() -> (SyncSender<Command>, Receiver<Command>) {
         sync_channel(INBOX)
     }
 
     fn run(mut self) {
         while !self.stopped {
-            self.take_commands();
-            if let Some((requests, queue)) = self.turn.report(self.start.elapsed()) {
-                self.treasury.report(requests, queue);
+            while let Ok(command) = self.inbox.try_recv() {
+                self.handle(command);
+            }
+            if let Some((requests, queue)) = self.iteration.report(self.start.elapsed()) {
+                self.control.report(requests, queue);
             }
             let advanced = self.advance();
             self.publish();
@@ -270,189 +189,157 @@ where
             }
         }
         self.clients.fail_all("the node was stopped");
-        self.free_left();
+        self.release_detached();
     }
 
-    fn take_commands(&mut self) {
-        while let Ok(command) = self.inbox.try_recv() {
-            self.command(command);
-        }
-    }
-
-    /// Nothing can be computed: waits for a command, shortly where a lane is
-    /// opening, which only polling notices.
     fn idle(&mut self) {
-        let wait = if self.turn.is_opening() { Duration::from_micros(200) } else { Duration::from_millis(50) };
-        match self.inbox.recv_timeout(wait) {
-            Ok(command) => self.command(command),
+        let polls = self.iteration.needs_polling() || self.host_loads.as_ref().is_some_and(HostLoads::is_busy);
+        match self.inbox.recv_timeout(if polls { Duration::from_micros(200) } else { Duration::from_millis(50) }) {
+            Ok(command) => self.handle(command),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => self.stopped = true,
         }
     }
 
-    fn command(&mut self, command: Command) {
+    fn handle(&mut self, command: Command) {
         match command {
             Command::Submit { request, outputs, cancelled } => {
-                self.taken += 1;
                 let seq = self.next_seq;
-                self.next_seq += 1;
+                (self.next_seq, self.received) = (seq + 1, self.received + 1);
                 self.clients.add(seq, &request, outputs, cancelled);
-                let vocab = self.model.config().vocab;
-                if let Some(&bad) = request.prompt.iter().chain(&request.resume).find(|&&t| t as usize >= vocab) {
-                    return self.clients.fail(seq, format!("token {bad} is outside the vocabulary of {vocab}"));
+                match self.sequence(seq, request) {
+                    Ok(sequence) => self.iteration.scheduler.add(sequence),
+                    Err(message) => self.clients.fail(seq, message),
                 }
-                if request.prompt.is_empty() {
-                    return self.clients.fail(seq, "the prompt has no token".into());
-                }
-                if request.max_tokens > 0 && request.resume.len() >= request.max_tokens {
-                    let generated = request.resume.len();
-                    return self.clients.fail(seq, format!("all {generated} tokens have been generated already"));
-                }
-                let asked = request.prompt.len().saturating_add(request.max_tokens.max(1));
-                let limit = asked.min(self.config.max_model_len);
-                let scheduler = &mut self.turn.scheduler;
-                let mut sequence = scheduler.sequence(seq, request.prompt, limit, request.prompt_logprobs);
-                sequence.tokens.extend_from_slice(&request.resume);
-                scheduler.add(sequence);
             }
             Command::Granted { seq, loans } => {
-                if self.config.batch_invariant && self.clients.note_loan(seq) {
-                    tracing::warn!(seq, "a request borrows KV memory, so its answer is not batch-invariant");
+                if self.config.batch_invariant && !loans.is_empty() && self.clients.note_loan(seq) {
+                    tracing::warn!(seq, "a request borrows KV memory, so its output is not batch-invariant");
                 }
                 for granted in &loans {
                     let creditor = granted.loan.creditor;
-                    let borrowed = self.turn.borrows_from(creditor);
+                    let borrowed = self.iteration.borrows_from(creditor);
                     self.debtor.open(creditor, &granted.addresses, granted.same_host, borrowed);
                 }
-                self.turn.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
+                self.iteration.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
             }
-            Command::Refused { seq, reason } => self.turn.refused(seq, &reason),
+            Command::Refused { seq, reason } => self.iteration.refused(seq, &reason),
+            Command::Loaded(loaded) => self.iteration.scheduler.loaded(self.start.elapsed(), loaded),
             Command::CreditorLost { creditor, reason } => {
                 tracing::debug!(%creditor, reason, "a creditor is gone");
-                self.turn.creditor_lost(&mut self.debtor, creditor);
+                self.iteration.creditor_lost(&mut self.debtor, creditor);
             }
-            Command::LoansLost { loans } => self.turn.loans_lost(loans),
-            Command::Slack(Slack { free, spare, host_free, cap, hold, help }) => {
-                let (free, spare) = (free + host_free, spare + host_free);
-                self.turn.scheduler.set_helpers(help);
-                self.shared.reach.store(self.pool.blocks() as usize + cap, Ordering::Relaxed);
-                self.turn.scheduler.set_lendable(free, cap);
-                self.turn.scheduler.set_slack(spare, hold);
+            Command::LoansLost { loans } => self.iteration.loans_lost(loans),
+            Command::Slack(slack) => {
+                self.shared.reach.store(self.pool.blocks() as usize + slack.cap, Ordering::Relaxed);
+                self.iteration.set_slack(slack);
             }
             Command::LeaseUntil { creditor, until } => self.debtor.lease_until(creditor, until),
-            Command::CreditorLeaves(creditor) => self.turn.scheduler.creditor_leaves(creditor),
-            Command::Moves(errands) => self.turn.scheduler.direct(errands),
-            Command::MemoryReturned => self.turn.scheduler.memory_changed(),
+            Command::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
+            Command::Moves(plan) => self.iteration.scheduler.set_migrations(plan),
+            Command::MemoryReturned => self.iteration.scheduler.memory_returned(),
             Command::Stop => self.stopped = true,
         }
     }
 
-    /// One step, if there is one to compute.
+    /// Validates a request.
+    fn sequence(&self, id: SeqId, request: Request) -> Result<NewSequence, String> {
+        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, .. } = request;
+        let vocab = self.model.config().vocab;
+        if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
+            return Err(format!("token {bad} is outside the vocabulary of {vocab}"));
+        }
+        if prompt.is_empty() {
+            return Err("the prompt has no token".into());
+        }
+        if max_tokens > 0 && generated.len() >= max_tokens {
+            return Err(format!("all {} tokens have been generated already", generated.len()));
+        }
+        let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
+        Ok(NewSequence { id, prompt, generated, limit, prompt_logits, salt })
+    }
+
+    /// Computes a step if there is one. Returns false if the engine should wait.
     fn advance(&mut self) -> bool {
         for seq in self.clients.take_cancelled() {
-            self.take_out(seq);
+            self.detach(seq);
         }
         self.debtor.poll();
+        self.poll_host_loads();
         if self.device.needs_drain() {
-            self.deliver_chosen();
-            if self.stopped {
-                return false;
-            }
+            self.deliver_sampled();
         }
-        if self.choosing.is_none() {
-            self.free_left();
+        if self.sampling.is_none() {
+            self.release_detached();
         }
-        let begun = Instant::now();
-        let mut landed = self.turn.prepare(self.start.elapsed(), &mut self.debtor);
-        if self.turn.batch.is_empty() && self.choosing.is_some() {
-            // Whoever is left ends with the token being chosen, needs what those have, or has
-            // lost KV.
-            self.deliver_chosen();
-            if self.stopped {
-                return false;
-            }
-            self.free_left();
-            landed += self.turn.prepare(self.start.elapsed(), &mut self.debtor);
-        }
-        self.handle_asks();
-        if self.turn.batch.is_empty() {
-            self.continues = false;
+        if self.stopped {
             return false;
         }
-        self.step(begun, landed);
-        self.handle_asks();
+        let begun = Instant::now();
+        let mut arrived = self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
+        if self.iteration.batch.is_empty() && self.sampling.is_some() {
+            // The remaining sequences wait for the previous step: for its tokens, its cached blocks or its memory.
+            self.deliver_sampled();
+            if self.stopped {
+                return false;
+            }
+            self.release_detached();
+            arrived += self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
+        }
+        let loaded = self.execute_actions();
+        if self.iteration.batch.is_empty() || self.stopped {
+            self.continues = false;
+            return loaded;
+        }
+        self.step(begun, arrived > 0);
+        self.execute_actions();
         true
     }
 
-    /// Computes the batch. The turn began at `begun`; `landed` rBlocks came home
-    /// in it.
+    /// Computes the batch of the iteration that started at `begun`.
     ///
-    /// A device that chooses tokens is given this step before anybody has seen those of
-    /// the last one, so that it never waits for the host. Whose answer had ended has a
-    /// row too many then.
-    fn step(&mut self, begun: Instant, landed: usize) {
-        if !self.turn.scheduler.is_local() && !self.turn.batch.is_decode() {
-            // The device is given prompts layer by layer where creditors have keys: that would
-            // hold the tokens up.
-            self.deliver_chosen();
-            if self.stopped {
-                return;
-            }
+    /// A device that samples is given this step before the host has seen the previous step's tokens, so that it never
+    /// waits for the host. A sequence that stopped in the previous step still has a row in this one; its output is
+    /// discarded.
+    fn step(&mut self, begun: Instant, fetched: bool) {
+        if !self.iteration.scheduler.is_local() && !self.iteration.batch.is_decode() {
+            // A prefill with remote KV is enqueued layer by layer, which would delay the previous tokens.
+            self.deliver_sampled();
+        }
+        self.with_host_loads(HostLoads::order_step);
+        if self.stopped {
+            return;
         }
         let computing = Instant::now();
         let _step = range(c"step");
-        self.turn.begin_step(&mut self.debtor);
-        let batch = &self.turn.batch;
+        self.iteration.begin_step(&mut self.debtor);
+        let batch = &self.iteration.batch;
         let pass = range(if batch.is_decode() { c"decode" } else { c"prefill" });
         let computed = self.model.forward(&mut self.device, &self.pool, &batch.input(), &mut self.debtor);
         drop(pass);
-        self.deliver_chosen();
+        self.deliver_sampled();
         self.debtor.finish(&mut self.device);
-        self.turn.end_layers(self.start.elapsed(), &mut self.debtor);
+        self.iteration.end_layers(self.start.elapsed(), &mut self.debtor);
         if self.stopped {
             return;
         }
         if let Err(error) = computed {
-            let items = std::mem::take(&mut self.turn.batch.items);
+            let items = std::mem::take(&mut self.iteration.batch.items);
             return self.fail_step(&items, &error);
         }
-        self.turn.complete(&mut self.debtor);
-        let batch = &mut self.turn.batch;
-        let running = || batch.items.iter().filter(|item| item.rows.start < batch.decoding);
-        let moves = !batch.spills.is_empty() || landed > 0;
-        let work = Work {
-            follows: std::mem::replace(&mut self.continues, true),
-            begun: if moves { begun } else { computing },
-            moves,
-            prompts: batch.tokens.len() - batch.decoding as usize,
-            rows: running().count() as u32,
-            keys: running().map(|item| u64::from(item.position) + 1).sum(),
-        };
+        self.iteration.complete(&mut self.debtor);
+        let batch = &mut self.iteration.batch;
+        let migrated = !batch.writes.is_empty() || fetched;
+        let follows = std::mem::replace(&mut self.continues, true);
+        let work = Work::of(batch, follows, if migrated { begun } else { computing }, migrated);
         let items = std::mem::take(&mut batch.items);
-        match self.choose(&items) {
-            Ok(Some(picked)) => self.choosing = Some(Choosing { items, picked, work }),
+        match self.sample(&items) {
+            Ok(Some(sampled_items)) => self.sampling = Some(Sampling { items, sampled_items, work }),
             Ok(None) => {
                 self.deliver(&items, None);
-                self.learn(&work);
+                self.timing.observe(&work, &mut self.iteration.scheduler);
             }
             Err(error) => self.fail_step(&items, &error),
-        }
-    }
-
-    /// Takes in what a step took.
-    fn learn(&mut self, work: &Work) {
-        let began = self.last_over.replace(Instant::now()).map_or(work.begun, |last| last.max(work.begun));
-        let took = began.elapsed().as_nanos() as u64;
-        let expected = self.fit.model().map(|model| model.step_ns(f64::from(work.rows), work.keys as f64));
-        match (work.prompts, work.moves, expected) {
-            // Steps of one kind, so that a key costs the same in all of them.
-            (0, false, _) if work.rows > 0 => self.fit.step(work.rows, work.keys, took),
-            (0, true, Some(expected)) => self.turn.scheduler.moves_took(took as f64, expected),
-            (0, ..) => {}
-            (rows, _, expected) => {
-                let without = if work.rows > 0 { expected.unwrap_or_default() } else { 0.0 };
-                self.turn.scheduler.prompts_took(rows, took as f64, without);
-            }
         }
     }
 
@@ -462,69 +349,66 @@ where
         }
         tracing::error!(%error, requests = items.len(), "a step failed");
         for item in items {
-            self.take_out(item.seq);
+            self.detach(item.seq);
             self.clients.fail(item.seq, format!("the step failed: {error}"));
         }
     }
 
-    /// No step will ever be computed again: all requests fail, what was borrowed is
-    /// given back, and the engine ends.
+    /// Fails all requests, repays all loans and ends the engine.
     fn lose_device(&mut self, reason: &str) {
         tracing::error!(reason, requests = self.clients.len(), "the engine ends");
         self.shared.draining.store(true, Ordering::Release);
         self.shared.lost.set(reason);
         for seq in self.clients.all() {
-            self.take_out(seq);
+            self.detach(seq);
             self.clients.fail(seq, format!("{reason}; this node ends: send the request again"));
         }
-        self.free_left();
-        self.turn.give_up_grants();
-        self.handle_asks();
+        self.release_detached();
+        let repayments = self.iteration.last_actions().into_iter().filter(|action| matches!(action, Action::Repay { .. }));
+        repayments.for_each(|action| self.control.execute(action));
         self.stopped = true;
     }
 
-    /// A sequence is over. What it has is freed once no step is under way that writes
-    /// there.
-    fn take_out(&mut self, seq: SeqId) {
-        self.left.extend(self.turn.scheduler.take_out(seq));
+    /// Ends a sequence. Its memory is released once no step in flight writes to it.
+    fn detach(&mut self, seq: SeqId) {
+        self.detached.extend(self.iteration.scheduler.detach(seq));
     }
 
-    fn free_left(&mut self) {
-        self.left.drain(..).for_each(|sequence| self.turn.scheduler.free(sequence));
+    fn release_detached(&mut self) {
+        self.detached.drain(..).for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));
     }
 
-    /// Has the device choose the step's tokens: for which of its `items` comes back, and
-    /// [`deliver_chosen`](Self::deliver_chosen) waits for them. Or brings the logits here,
-    /// where it does not choose or somebody wants to see them.
-    fn choose(&mut self, items: &[BatchItem]) -> Result<Option<Vec<usize>>, DeviceError> {
-        let _choose = range(c"choose");
-        let Self { model, device, turn, clients, logits, tap, hidden, .. } = self;
-        let (vocab, rows) = (model.config().vocab, turn.batch.logit_rows.len());
+    /// Starts sampling on the device, and returns the indices of the `items` that get a token. Returns `None` after
+    /// downloading the logits instead, if the device does not sample or the host needs them.
+    fn sample(&mut self, items: &[BatchItem]) -> Result<Option<Vec<usize>>, DeviceError> {
+        let _sample = range(c"choose");
+        let Self { model, device, iteration, clients, logits, tap, hidden, .. } = self;
+        let (vocab, rows) = (model.config().vocab, iteration.batch.logit_rows.len());
         if items.iter().any(|item| clients.embeds(item.seq)) {
             hidden.resize(rows * model.config().hidden, 0.0);
             model.hidden(device, rows, hidden)?;
         }
         if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
-            let (picked, choices) = clients.choices(items, vocab);
-            if model.sample(device, &choices)? {
-                for item in picked.iter().map(|i| &items[*i]) {
+            let (sampled_items, requests) = clients.choices(items, vocab);
+            if model.sample(device, &requests)? {
+                for item in sampled_items.iter().map(|i| &items[*i]) {
                     let tokens = item.position as usize + item.rows.len();
-                    let limit = turn.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
+                    let limit = iteration.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
                     if clients.goes_on(item.seq, tokens, limit) {
-                        turn.scheduler.expect_token(item.seq, item.logits.end - 1);
+                        iteration.scheduler.expect_token(item.seq, item.logits.end - 1);
                     }
                 }
-                return Ok(Some(picked));
+                return Ok(Some(sampled_items));
             }
         }
         model.logits(device, rows, &mut logits[..rows * vocab])?;
         Ok(None)
     }
 
-    /// Waits for the tokens that the device is choosing, and hands them out.
-    fn deliver_chosen(&mut self) {
-        let Some(Choosing { items, picked, work }) = self.choosing.take() else { return };
-        let mut tokens = Vec::with_capacity(picked.len());
+    /// Waits for the tokens that the device is sampling, and delivers them.
+    fn deliver_sampled(&mut self) {
+        let Some(Sampling { items, sampled_items, work }) = self.sampling.take() else { return };
+        let mut tokens = Vec::with_capacity(sampled_items.len());
         if let Err(error) = self.device.read_sampled(&mut tokens) {
             return self.fail_step(&items, &error);
         }
@@ -534,40 +418,36 @@ where
                 self.device_ns.1 += if work.follows { time.idle.as_nanos() as u64 } else { 0 };
             }
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "no time of a step"),
+            Err(error) => tracing::debug!(%error, "cannot read the time of a step"),
         }
-        // Nobody who left before now has a row in a step that was begun since.
-        self.free_left();
-        let mut chosen = vec![None; items.len()];
-        picked.into_iter().zip(tokens).for_each(|(item, token)| chosen[item] = Some(token));
-        self.deliver(&items, Some(chosen));
-        self.learn(&work);
+        // A sequence that was detached before now has no row in any later step.
+        self.release_detached();
+        let mut sampled = vec![None; items.len()];
+        sampled_items.into_iter().zip(tokens).for_each(|(item, token)| sampled[item] = Some(token));
+        self.deliver(&items, Some(sampled));
+        self.timing.observe(&work, &mut self.iteration.scheduler);
     }
 
-    /// Hands out what a step computed: the tokens `chosen`, by item; without, the logits
-    /// are here.
-    fn deliver(&mut self, items: &[BatchItem], chosen: Option<Vec<Option<SampledToken>>>) {
+    /// Delivers a finished step: the `sampled` tokens per item, or else tokens sampled from the downloaded logits.
+    fn deliver(&mut self, items: &[BatchItem], sampled: Option<Vec<Option<SampledToken>>>) {
+        self.iteration.scheduler.commit(items);
         let vocab = self.model.config().vocab;
         let (mut prompt, mut generated) = (0, 0);
-        let mut chosen = chosen.map(Vec::into_iter);
+        let mut sampled = sampled.map(Vec::into_iter);
         for item in items {
-            let chosen = chosen.as_mut().map(|chosen| chosen.next().flatten());
-            let Some(sequence) = self.turn.scheduler.get(item.seq) else { continue };
+            let sampled = sampled.as_mut().map(|sampled| sampled.next().flatten());
+            let Some(sequence) = self.iteration.scheduler.get(item.seq) else { continue };
             let end = item.position as usize + item.rows.len();
-            if !item.again {
+            if !item.repeats {
                 prompt += end.min(sequence.prompt_len).saturating_sub(item.position as usize);
             }
-            let computed = match chosen {
-                Some(chosen) => Computed::Chosen(chosen),
+            let computed = match sampled {
+                Some(sampled) => Computed::Chosen(sampled),
                 None => {
-                    let rows = item.logits.start as usize * vocab..item.logits.end as usize * vocab;
-                    let logits = &mut self.logits[rows];
+                    let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
                     if let Some(tap) = &mut self.tap {
-                        let first = end - item.logits.len();
-                        logits
-                            .chunks_exact(vocab)
-                            .zip(first..)
-                            .for_each(|(row, position)| tap(item.seq, position, row));
+                        let rows = logits.chunks_exact(vocab).zip(end - item.logits.len()..);
+                        rows.for_each(|(row, position)| tap(item.seq, position, row));
                     }
                     Computed::Logits(logits)
                 }
@@ -579,57 +459,84 @@ where
                 self.clients.advance(item, sequence, computed, vocab)
             };
             match verdict {
-                Verdict::Continues(None) => {}
-                Verdict::Continues(Some(token)) => {
-                    generated += 1;
-                    self.turn.scheduler.push_token(item.seq, token);
-                }
-                Verdict::Over => {
-                    generated += 1;
-                    self.take_out(item.seq);
-                }
+                Verdict::Continues(None) => continue,
+                Verdict::Continues(Some(token)) => self.iteration.scheduler.push_token(item.seq, token),
+                Verdict::Over => self.detach(item.seq),
             }
+            generated += 1;
         }
-        let mut stats = self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.shared.lock_stats();
         stats.prompt_tokens += prompt as u64;
         stats.generated_tokens += generated;
     }
 
-    fn handle_asks(&mut self) {
-        for ask in self.turn.asks(self.start.elapsed()) {
-            match ask {
-                Ask::Borrow { seq, blocks, apart_from, only } => {
-                    self.treasury.borrow_blocks(seq, blocks, &apart_from, only);
-                }
-                Ask::Help { seq, blocks } => self.treasury.ask_for_help(seq, blocks),
-                Ask::Shrink { creditor, loan, keep } => self.treasury.shrink(creditor, loan, keep),
-                Ask::Repay(loan) => self.treasury.repay(&loan),
-                Ask::Fail { seq, message } => self.clients.out_of_memory(seq, message),
+    /// Returns true if a load has been reported as done, so that the scheduler may have a step now.
+    fn execute_actions(&mut self) -> bool {
+        let mut loaded = false;
+        for action in self.iteration.actions(self.start.elapsed(), &mut self.debtor) {
+            tracing::trace!(?action, "scheduler action");
+            match action {
+                Action::Load(load) if load.source == Source::Host => loaded |= self.start_host_load(load),
+                Action::Load(load) => (self.load)(load),
+                Action::Fail { seq, message } => self.clients.out_of_memory(seq, message),
+                action => self.control.execute(action),
             }
         }
-        for failure in self.turn.take_failed() {
+        for failure in self.iteration.take_failed() {
             let Failure { creditor, reason, .. } = &failure;
             tracing::warn!(%creditor, reason, "lost a creditor");
-            self.treasury.creditor_failed(failure);
+            self.control.creditor_failed(failure);
+        }
+        loaded
+    }
+
+    fn start_host_load(&mut self, load: Load) -> bool {
+        // Rows of other sequences would have to wait for the load too.
+        let scheduler = &self.iteration.scheduler;
+        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local();
+        let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap)) else { return false };
+        self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
+        true
+    }
+
+    fn poll_host_loads(&mut self) {
+        if self.iteration.needs_polling() || !self.iteration.scheduler.is_local() {
+            // Blocks may be written to a creditor before the next step, so they must have arrived.
+            self.with_host_loads(HostLoads::wait);
+        }
+        while let Some(loaded) = self.with_host_loads(HostLoads::poll) {
+            self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
         }
     }
 
+    /// A failed copy ends the engine, because a step may already depend on its blocks.
+    fn with_host_loads<T: Default>(&mut self, call: impl FnOnce(&mut HostLoads) -> Result<T, String>) -> T {
+        self.host_loads.as_mut().map_or(Ok(T::default()), call).unwrap_or_else(|error| {
+            self.host_loads = None;
+            self.lose_device(&format!("the device is lost: cannot copy KV from host memory: {error}"));
+            T::default()
+        })
+    }
+
     fn publish(&mut self) {
-        let mut stats = self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        // Not before: in between they would be in no figure.
-        self.shared.queued.fetch_sub(std::mem::take(&mut self.taken), Ordering::Relaxed);
-        let scheduler = &self.turn.scheduler;
+        let mut stats = self.shared.lock_stats();
+        // Under the lock, so that every request is counted in one of the two.
+        self.shared.queued.fetch_sub(std::mem::take(&mut self.received), Ordering::Relaxed);
+        let scheduler = &self.iteration.scheduler;
+        let counters = scheduler.counters();
         stats.running = scheduler.running();
         stats.waiting = scheduler.waiting();
         stats.wanted = scheduler.wanted();
         stats.blocks_borrowed = scheduler.borrowed();
-        stats.preemptions = scheduler.preemptions();
-        stats.cached_tokens = scheduler.cached_tokens();
-        stats.recoveries = scheduler.recoveries();
-        stats.recomputed_tokens = scheduler.recomputed_tokens();
+        stats.preemptions = counters.preemptions;
+        stats.cached_tokens = counters.cached_tokens;
+        stats.cache = counters.cache;
+        stats.recoveries = counters.recoveries;
+        stats.recomputed_tokens = counters.recomputed_tokens;
         (stats.blocks_sent, stats.blocks_fetched) = scheduler.planned_moves();
         stats.unreplicated_blocks = scheduler.unreplicated();
-        stats.perf = self.fit.model();
+        stats.perf = self.timing.decode_model();
+        stats.backlog = Backlog { prefill: self.timing.prefill_model().map(PerfModel::rounded), ..self.iteration.backlog() };
         stats.device_ns = self.device_ns;
     }
 }

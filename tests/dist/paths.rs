@@ -10,10 +10,11 @@ use distkv::device::cpu::{CpuDevice, CpuOptions};
 use distkv::device::{AttentionShape, AttnSeq, Device, LayerAttention, Rope, RowSlot, StepInput};
 use distkv::kv::exchange::QueryDtype;
 use distkv::kv::leases::Leases;
+use distkv::kv::name::BlockName;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 use distkv::lane::debtor::{BlockMove, LaneState, RemotePart};
-use distkv::lane::turn::Lanes;
+use distkv::lane::iteration::Lanes;
 use distkv::lane::wire::{LaneHello, LaneMessage, LoanView, Placement, PlanEntry};
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
@@ -114,7 +115,7 @@ fn opens_over_tcp(debtor: &mut Debtor, lender: &mut Lender, first: &Address) {
         // The second lane goes straight to the transport that worked.
         assert_eq!(lender.lanes, opened);
         debtor.debtor().close(CREDITOR);
-        debtor.carry_out();
+        debtor.execute_orders();
     }
 }
 
@@ -128,7 +129,7 @@ fn a_lease_renewal_takes_effect_during_a_step() {
         debtor.poll();
         debtor.debtor().state(CREDITOR) == LaneState::Open
     });
-    let placement = Placement { loan: LoanId(1), block: 0, position: 0, tokens: 16 };
+    let placement = Placement { loan: LoanId(1), block: 0, position: 0, name: BlockName::from_bytes([0; BlockName::BYTES]) };
     let moved = [BlockMove { creditor: CREDITOR, local: 0, placement }];
     // The lease that the engine was given between steps has expired, but the shared table has a renewal.
     debtor.lease_until(CREDITOR, Instant::now());

@@ -19,11 +19,12 @@ use std::sync::Arc;
 
 use distkv_kv::heads::LayerAttention;
 
-use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, SlotHeader, StepPlan, Store};
+use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, Placement, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvRun, LoanId};
 use crate::kv::step::AttnSeq;
+use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
 
 /// Lets a debtor write only into blocks that are lent to it and not yet complete.
@@ -77,11 +78,10 @@ pub struct ReadyPlan {
 /// What comes of a message.
 #[derive(Debug, PartialEq)]
 pub enum Verdict {
-    /// The plan holds.
-    Planned {
-        /// rBlocks taken in with it.
-        placed: u64,
-    },
+    /// The step's plan is valid.
+    Planned,
+    /// This many rBlocks were placed. Reply with [`LaneMessage::Placed`].
+    Placed(u64),
     /// The debtor's device reaches ours.
     Reached,
     /// These rBlocks lie in the ring and may be taken into the pool.
@@ -120,6 +120,8 @@ pub struct Lane<L> {
     pool: Arc<KvPool>,
     book: Arc<LentPool>,
     placed: BTreeMap<LoanId, Vec<KvRun>>,
+    /// The value of [`LentPool::ended`] that `placed` reflects.
+    placed_revision: u64,
     plan: ReadyPlan,
     /// The debtor's device reaches ours.
     reached: bool,
@@ -164,7 +166,7 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         let book = self.book.clone();
         let (layers, plan) = (hello.layers().into(), ReadyPlan::default());
         let (placed, reached) = (BTreeMap::new(), false);
-        self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, plan, reached });
+        self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, placed_revision: 0, plan, reached });
         earlier
     }
 
@@ -184,12 +186,13 @@ impl<L> Lane<L> {
     pub fn message(&mut self, payload: &[u8]) -> Verdict {
         match LaneMessage::decode(payload) {
             Ok(LaneMessage::Plan(plan)) => match self.take_plan(&plan) {
-                Ok(placed) => Verdict::Planned { placed },
+                Ok(()) => Verdict::Planned,
                 Err(reason) => {
                     self.plan = ReadyPlan::default();
                     Verdict::Refused { step: plan.step, reason }
                 }
             },
+            Ok(LaneMessage::Place(placements)) => self.place(&placements).map_or_else(Verdict::Expel, Verdict::Placed),
             // The devices may be at work on what they agreed on the first time.
             Ok(LaneMessage::Reached) if self.reached => Verdict::Expel("a device that reaches ours twice".into()),
             Ok(LaneMessage::Reached) => {
@@ -209,9 +212,33 @@ impl<L> Lane<L> {
         }
     }
 
-    /// Takes placements in and looks the step's blocks up. Returns how many rBlocks
-    /// were placed; on an error nothing of the step may be answered.
-    fn take_plan(&mut self, plan: &StepPlan) -> Result<u64, String> {
+    /// Publishes written blocks and enters them in the prefix cache. Returns how many.
+    fn place(&mut self, placements: &[Placement]) -> Result<u64, String> {
+        let (tokens, mut count) = (self.hello.shape.block_tokens, 0);
+        self.forget_ended_loans();
+        for &Placement { loan, block, position, name } in placements {
+            // The loan may have ended without the debtor's knowledge. Nobody will attend to the block.
+            if self.check_loan(loan, None).is_err() {
+                continue;
+            }
+            let runs = self.placed.entry(loan).or_default();
+            let is_next = |record: Arc<LoanRecord>| record.blocks.get(runs.len()).is_some_and(|next| next.index == block);
+            if position.checked_add(tokens).is_none() || !self.book.loan(loan).is_none_or(is_next) && !skips_loan_checks() {
+                return Err(format!("rBlock {block} at position {position} is not the next of loan {}", loan.0));
+            }
+            runs.push(KvRun { block, position, tokens });
+            match self.pool.table().publish(block, loan) {
+                Ok(block) => drop(self.pool.cache().insert(name, block)),
+                Err(_) if skips_loan_checks() || self.check_loan(loan, None).is_err() => {}
+                Err(error) => return Err(format!("cannot place rBlock {block} under loan {}: {error}", loan.0)),
+            }
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Validates a plan and looks up its blocks. After an error, no query of the step may be served.
+    fn take_plan(&mut self, plan: &StepPlan) -> Result<(), String> {
         if plan.step <= self.plan.step {
             return Err(format!("step {} after step {}", plan.step, self.plan.step));
         }
@@ -222,37 +249,34 @@ impl<L> Lane<L> {
             return Err(format!("{} query rows at position {}", e.rows, e.position));
         }
         let revision = self.book.ended();
-        if revision != self.plan.revision && !planted(Bug::Lease) {
-            self.placed.retain(|loan, runs| self.book.loan(*loan).inspect(|l| runs.truncate(l.blocks.len())).is_some());
-        }
-        let mut taken = 0;
-        for p in &plan.placements {
-            // A debtor that repaid the loan meanwhile, or is yet to learn that it
-            // ended, means no harm. Nobody will attend to the block.
-            if self.check_loan(p.loan, None).is_err() {
-                continue;
-            }
-            if p.tokens == 0 || p.tokens > self.hello.shape.block_tokens || p.position.checked_add(p.tokens).is_none() {
-                return Err(format!("rBlock {} placed with {} tokens at {}", p.block, p.tokens, p.position));
-            }
-            if let Err(error) = self.pool.table().publish(p.block, p.loan)
-                && !skips_loan_checks()
-            {
-                if self.check_loan(p.loan, None).is_err() {
-                    continue;
-                }
-                return Err(format!("rBlock {} under loan {}: {error}", p.block, p.loan.0));
-            }
-            let run = KvRun { block: p.block, position: p.position, tokens: p.tokens };
-            self.placed.entry(p.loan).or_default().push(run);
-            taken += 1;
+        self.forget_ended_loans();
+        for view in plan.entries.iter().flat_map(|entry| &entry.loans) {
+            self.list_pinned(view.loan);
         }
         // Reused from step to step.
         let mut ready = std::mem::take(&mut self.plan);
         let looked_up = self.look_up(plan, &mut ready);
         ready.revision = revision;
         self.plan = ready;
-        looked_up.map(|()| taken)
+        looked_up
+    }
+
+    fn forget_ended_loans(&mut self) {
+        let revision = self.book.ended();
+        if std::mem::replace(&mut self.placed_revision, revision) != revision && !planted(Bug::Lease) {
+            self.placed.retain(|loan, runs| self.book.loan(*loan).inspect(|l| runs.truncate(l.blocks.len())).is_some());
+        }
+    }
+
+    /// Lists the blocks of a loan of cached blocks, which are never placed, when a plan first names it.
+    fn list_pinned(&mut self, loan: LoanId) {
+        if self.placed.contains_key(&loan) || self.check_loan(loan, None).is_err() {
+            return;
+        }
+        let Some(record) = self.book.loan(loan).filter(|record| !record.pinned_at.is_empty()) else { return };
+        let tokens = self.hello.shape.block_tokens;
+        let run = |(block, index): (&BlockRef, &u32)| KvRun { block: block.index, position: index * tokens, tokens };
+        self.placed.insert(loan, record.blocks.iter().zip(&record.pinned_at).map(run).collect());
     }
 
     fn look_up(&self, plan: &StepPlan, ready: &mut ReadyPlan) -> Result<(), String> {
@@ -315,7 +339,7 @@ impl<L> Lane<L> {
         if self.book.ended() == self.plan.revision {
             return Ok(());
         }
-        // Of a loan a part may have been given back that nobody attended to.
+        // A loan may have shrunk by blocks that this step does not attend to.
         let kept = |loan, runs: &[KvRun]| self.book.loan(loan).is_some_and(|l| l.blocks.len() >= runs.len());
         let over = |(loan, epoch, runs): &&(LoanId, u32, Range<usize>)| {
             self.check_loan(*loan, Some(*epoch)).is_err()

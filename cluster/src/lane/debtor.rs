@@ -38,7 +38,7 @@ use super::wire::{Fetch, LANDING_SLOTS, LaneMessage, MAX_PLACEMENTS, Placement, 
 use crate::kv::exchange::Joins;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
 use crate::planted::{Bug, planted};
-use crate::schedule::errands;
+use crate::schedule::migration;
 
 /// What a debtor's end is set up with.
 #[derive(Clone, Debug)]
@@ -119,6 +119,8 @@ pub struct Debtor<L> {
     dialing: BTreeMap<InstanceId, Way>,
     paths: Paths,
     step: u64,
+    /// Placement messages sent so far, on all lanes.
+    placements: u64,
     /// The creditors have the step's plan.
     planned: bool,
     /// Until when the loans of each creditor are certainly in force.
@@ -141,6 +143,7 @@ impl<L> Debtor<L> {
             dialing: BTreeMap::new(),
             paths: Paths::default(),
             step: 0,
+            placements: 0,
             planned: true,
             leases: BTreeMap::new(),
             orders: VecDeque::new(),
@@ -204,7 +207,7 @@ impl<L> Debtor<L> {
     /// measured since and is better: [`open`](Self::open) then takes that.
     pub fn leave_for_better(&mut self, now: Duration, creditor: InstanceId, addresses: &[Address]) {
         let Some(lane) = self.lanes.get(&creditor) else { return };
-        let unused = lane.opening.is_none() && lane.awaiting.is_none() && lane.fetches.free() == LANDING_SLOTS;
+        let unused = lane.opening.is_none() && lane.awaiting.is_none() && lane.fetches.free() == LANDING_SLOTS && lane.unacknowledged.is_empty();
         let best = self.paths.choose(creditor, &self.config.transports, addresses, now);
         let better = best.is_some_and(|(transport, _)| {
             transport != lane.way.transport && self.paths.is_measured(creditor, transport)
@@ -354,6 +357,8 @@ impl<L> Debtor<L> {
             }
             Ok(LaneMessage::Reached) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Always),
             Ok(LaneMessage::ReachedForPrompts) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Prompts),
+            Ok(LaneMessage::Placed) if lane.unacknowledged.pop_front().is_some() => {}
+            Ok(LaneMessage::Placed) => self.lose(creditor, "it acknowledged a placement that was not sent"),
             Ok(LaneMessage::Stored(slots)) if lane.ring.stored(slots) => {}
             Ok(LaneMessage::Stored(_)) => self.lose(creditor, "it stored what was not written"),
             // It may lack what one transport needs and have the next.
@@ -422,7 +427,7 @@ impl<L> Debtor<L> {
         over.into_iter().for_each(|creditor| self.mind_lease(now, creditor));
     }
 
-    /// Sends each creditor the step's plan, with what was placed there since the last one, unless
+    /// Sends each creditor the step's plan, unless
     /// that was done; true where it was not. Devices that have agreed on it exchange queries and
     /// partials by themselves if the step `may_be_direct`.
     pub fn send_plans(
@@ -433,15 +438,11 @@ impl<L> Debtor<L> {
         if std::mem::replace(&mut self.planned, true) {
             return false;
         }
-        // One plan a lane has the step's number. Where a lane has more placements
-        // than a plan carries, plans that only place go before it.
-        let most = self.lanes.values().map(|lane| lane.placements.len()).max().unwrap_or(0);
-        let first = self.step + 1;
-        self.step = first + (most.saturating_sub(1) / MAX_PLACEMENTS) as u64;
+        self.step += 1;
         let mut failed = Vec::new();
         for (&creditor, lane) in &mut self.lanes {
             lane.forgo_direct(!may_be_direct);
-            if let Err(reason) = lane.send_plans(first..=self.step, &mut self.scratch, &mut send) {
+            if let Err(reason) = lane.send_plan(self.step, &mut self.scratch, &mut send) {
                 failed.push((creditor, reason));
             }
         }
@@ -535,15 +536,32 @@ impl<L> Debtor<L> {
         Some(Target { link, key: &exports.pool, offset })
     }
 
-    /// The bytes of `moves` were written and are right: the next plan says so, and
-    /// the creditors' copies may be attended to from then on. Moves to a creditor
-    /// that was lost are not placed.
-    pub fn place(&mut self, moves: impl IntoIterator<Item = BlockMove>) {
-        for of in moves {
-            if let Some(lane) = self.lanes.get_mut(&of.creditor) {
-                lane.placements.push(of.placement);
+    /// Tells the creditors that `moves` have been written and are valid, so that later steps may attend to them.
+    pub fn place(&mut self, moves: &[BlockMove], mut send: impl FnMut(&mut L, &[u8]) -> Result<(), String>) {
+        let creditors: BTreeSet<_> = moves.iter().map(|moved| moved.creditor).collect();
+        for creditor in creditors {
+            let placements: Vec<_> = moves.iter().filter(|m| m.creditor == creditor).map(|m| m.placement).collect();
+            for part in placements.chunks(MAX_PLACEMENTS) {
+                let Some(lane) = self.lanes.get_mut(&creditor) else { break };
+                self.placements += 1;
+                lane.unacknowledged.push_back(self.placements);
+                self.scratch.clear();
+                LaneMessage::Place(part.to_vec()).encode(&mut self.scratch);
+                if let Err(reason) = send(&mut lane.link, &self.scratch) {
+                    self.lose(creditor, &reason);
+                }
             }
         }
+    }
+
+    /// Number of placement messages sent so far.
+    pub fn placements(&self) -> u64 {
+        self.placements
+    }
+
+    /// True if each of the first `placements` messages has been acknowledged, or its lane is closed.
+    pub fn is_acknowledged(&self, placements: u64) -> bool {
+        self.lanes.values().all(|lane| lane.unacknowledged.front().is_none_or(|oldest| *oldest > placements))
     }
 
     /// How many more rBlocks may be asked of `creditor` now.
@@ -557,10 +575,10 @@ impl<L> Debtor<L> {
     pub fn fetch(
         &mut self,
         now: Duration,
-        of: &errands::Fetch,
+        of: &migration::Fetch,
         send: impl FnOnce(&mut L, &[u8]) -> Result<(), String>,
     ) -> bool {
-        let errands::Fetch { ticket, creditor, loan, epoch, block, .. } = *of;
+        let migration::Fetch { ticket, creditor, loan, epoch, block, .. } = *of;
         let lane = self.lanes.get_mut(&creditor).filter(|lane| lane.opening.is_none());
         let Some((lane, slot)) = lane.and_then(|lane| lane.fetches.ask(now, ticket).map(|slot| (lane, slot))) else {
             return false;

@@ -1,6 +1,7 @@
 //! One lane as its debtor sees it: a plan a step, then a query and a partial a layer.
 
-use std::ops::{Range, RangeInclusive};
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use distkv_fabric::Address;
@@ -8,7 +9,7 @@ use distkv_fabric::RemoteKey;
 
 use super::fetches::Fetches;
 use super::ring::Ring;
-use super::wire::{MAX_PLACEMENTS, Placement, PlanEntry, SlotHeader, put_plan};
+use super::wire::{PlanEntry, SlotHeader, put_plan};
 use crate::kv::exchange::{Joins, MANY_QUERIES, SLOTS};
 
 /// A query to be written to the creditor's slot of the same number.
@@ -61,8 +62,8 @@ pub struct Lane<L> {
     pub(super) exports: Exports,
     pub(super) ring: Ring,
     pub(super) fetches: Fetches,
-    /// Complete at the creditor once the next plan says so.
-    pub(super) placements: Vec<Placement>,
+    /// Serial numbers of the placement messages that the creditor has not acknowledged.
+    pub(super) unacknowledged: VecDeque<u64>,
     step: u64,
     entries: Vec<PlanEntry>,
     rows: Vec<Range<u32>>,
@@ -87,7 +88,7 @@ impl<L> Lane<L> {
             exports: Exports::NONE,
             ring: Ring::default(),
             fetches: Fetches::default(),
-            placements: Vec::new(),
+            unacknowledged: VecDeque::new(),
             step: 0,
             entries: Vec::new(),
             rows: Vec::new(),
@@ -121,27 +122,20 @@ impl<L> Lane<L> {
         self.entries.push(entry);
     }
 
-    /// Sends the plan of the last of `steps`, and before it those that are needed for
-    /// all placements.
-    pub(super) fn send_plans(
+    /// Sends the plan of `step`, if the step attends to anything on this lane.
+    pub(super) fn send_plan(
         &mut self,
-        steps: RangeInclusive<u64>,
+        step: u64,
         scratch: &mut Vec<u8>,
         send: &mut impl FnMut(&mut L, &[u8]) -> Result<(), String>,
     ) -> Result<(), String> {
-        self.step = *steps.end();
-        for step in steps {
-            let entries = if step == self.step { &self.entries[..] } else { &[] };
-            if self.placements.is_empty() && entries.is_empty() {
-                continue;
-            }
-            let placed = self.placements.len().min(MAX_PLACEMENTS);
-            scratch.clear();
-            put_plan(scratch, step, self.direct && !entries.is_empty(), &self.placements[..placed], entries);
-            self.placements.drain(..placed);
-            send(&mut self.link, scratch)?;
+        self.step = step;
+        if self.entries.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        scratch.clear();
+        put_plan(scratch, step, self.direct, &self.entries);
+        send(&mut self.link, scratch)
     }
 
     /// The query of a layer of the step, to be posted now.

@@ -1,23 +1,19 @@
-//! The data path of DistAttention as values: what both ends of a lane decide,
-//! without the transports, devices and clocks that carry it out.
+//! The data path of DistAttention as sans-IO state machines.
 //!
-//! A *lane* is the connection from one debtor's engine to one creditor.
-//! [`debtor`] is the end that borrows, with all its lanes; [`exchange`] one of them
-//! in a step; [`creditor`] the end that lends; [`wire`] what travels between them.
-//! [`turn`] is what an engine does between two steps and around one, but for the
-//! device: grants and their lanes, losses, moves, the batch.
+//! A *lane* is the connection from one debtor's engine to one creditor. [`debtor`] is the borrowing end of all lanes,
+//! [`exchange`] one lane during a step, [`creditor`] the lending end, and [`wire`] the protocol. [`iteration`] is the
+//! part of an engine's loop that needs no device.
 //!
-//! Time, bytes and a driver's own connections are arguments, so that a node
-//! (`attention`, `engine`) and the simulation (`sim`) drive the same code.
+//! Time, bytes and connections are arguments, so a node (`attention`, `engine`) and the simulator run the same code.
 
 pub mod creditor;
 pub mod debtor;
-mod doubts;
 pub mod exchange;
 pub mod fetches;
+pub mod iteration;
 mod paths;
 mod ring;
-pub mod turn;
+mod suspects;
 pub mod wire;
 
 #[cfg(test)]

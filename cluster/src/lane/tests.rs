@@ -14,8 +14,9 @@ use super::fetches::Landed;
 use super::wire::{Fetch, LaneHello, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader};
 use crate::control::rmanager::{Grant, PoolSource, RManager};
 use crate::kv::exchange::QueryDtype;
+use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
+use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape, LoanId};
 
 const SHAPE: KvShape = KvShape { layers: 3, kv_heads: 1, head_dim: 8, block_tokens: 4, dtype: KvDtype::Bf16 };
 const DEBTOR: InstanceId = InstanceId(1);
@@ -91,7 +92,7 @@ impl Rig {
     /// A loan of one block, which the debtor writes and places.
     fn lend(&mut self) -> (Grant, BlockMove) {
         let grant = self.manager.reserve(at(0), DEBTOR, 7, 1, &SHAPE).unwrap();
-        let placement = Placement { loan: grant.loan, block: grant.blocks[0].start, position: 0, tokens: 4 };
+        let placement = Placement { loan: grant.loan, block: grant.blocks[0].start, position: 0, name: BlockName::from_bytes([7; BlockName::BYTES]) };
         let of = BlockMove { creditor: CREDITOR, local: 5, placement };
         let pool = self.manager.pool().unwrap();
         let guard = self.creditor.guard(&pool);
@@ -101,7 +102,15 @@ impl Rig {
             assert!(guard.admits(&hello(DEBTOR), to.offset, SHAPE.layer_bytes() as u64));
             assert!(!guard.admits(&hello(InstanceId(3)), to.offset, SHAPE.layer_bytes() as u64));
         }
-        self.debtor.place([of]);
+        self.debtor.place(&[of], |(), message| {
+            assert_eq!(self.creditor.lane(0).unwrap().message(message), Verdict::Placed(1));
+            Ok(())
+        });
+        assert!(!self.debtor.is_acknowledged(self.debtor.placements()));
+        let mut acknowledgment = Vec::new();
+        LaneMessage::Placed.encode(&mut acknowledgment);
+        self.debtor.message(at(1), CREDITOR, &acknowledgment);
+        assert!(self.debtor.is_acknowledged(self.debtor.placements()));
         (grant, of)
     }
 
@@ -151,7 +160,7 @@ fn view(grant: &Grant) -> LoanView {
 fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
     let mut rig = Rig::new();
     let (grant, of) = rig.lend();
-    assert_eq!(rig.step(view(&grant)), Verdict::Planned { placed: 1 });
+    assert_eq!(rig.step(view(&grant)), Verdict::Planned);
     for layer in 0..3 {
         let (slot, header) = rig.post(layer);
         let lane = rig.creditor.lane(0).unwrap();
@@ -224,7 +233,7 @@ fn plans_over_what_is_not_the_debtors_are_refused() {
         let (_, header) = rig.post(0);
         assert!(rig.creditor.lane(0).unwrap().admit(&header).is_err(), "nothing of the step is answered");
     }
-    assert_eq!(rig.step(right), Verdict::Planned { placed: 0 });
+    assert_eq!(rig.step(right), Verdict::Planned);
 }
 
 #[test]
@@ -335,4 +344,23 @@ fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     assert!(matches!(debtor.poll_order(), Some(Order::Close(()))));
     debtor.open(later, CREDITOR, &addresses, false);
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
+}
+
+#[test]
+fn a_placed_block_outlives_its_loan_and_a_pin_attends_to_it_in_place() {
+    let mut rig = Rig::new();
+    let (grant, moved) = rig.lend();
+    assert!(rig.manager.repay(DEBTOR, grant.loan, grant.epoch));
+    let wanted = [(3, moved.placement.name.hash)];
+    let pinned = rig.manager.pin(at(1), DEBTOR, 8, &wanted, &SHAPE).unwrap();
+    assert_eq!(rig.step(LoanView { loan: pinned.loan, epoch: pinned.epoch, visible: 1 }), Verdict::Planned);
+    let lane = rig.creditor.lane(0).unwrap();
+    assert_eq!(lane.plan().runs, [KvRun { block: moved.placement.block, position: 12, tokens: 4 }]);
+
+    let pool = rig.manager.pool().unwrap();
+    let offset = pool.offset(0, moved.placement.block) as u64;
+    assert!(!rig.creditor.guard(&pool).admits(&hello(DEBTOR), offset, 1), "a pinned block is read-only");
+    let mut again = Vec::new();
+    LaneMessage::Place(vec![Placement { loan: pinned.loan, ..moved.placement }]).encode(&mut again);
+    assert!(matches!(rig.creditor.lane(0).unwrap().message(&again), Verdict::Expel(_)));
 }

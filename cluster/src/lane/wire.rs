@@ -10,13 +10,14 @@ use distkv_kv::heads::{AttentionShape, LayerAttention};
 
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::kv::exchange::QueryDtype;
+use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 
 /// Version of everything in this file; lanes of another version are refused.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 7;
 /// That of a hello whose layers have heads of several kinds, or share keys: who does not
 /// know it refuses the lane.
-const MIXED: u32 = 6;
+const MIXED: u32 = 8;
 /// rBlocks of a lane that may be on their way home at once, each to a landing
 /// slot of its own.
 pub const LANDING_SLOTS: usize = 4;
@@ -31,8 +32,8 @@ const MAX_KEY: usize = 64;
 pub const MAX_ENTRIES: usize = 1 << 14;
 /// Most loans of one sequence at one creditor.
 pub const MAX_ENTRY_LOANS: usize = 1 << 12;
-/// Most rBlocks placed by one plan; a debtor with more sends another message.
-pub const MAX_PLACEMENTS: usize = 1 << 15;
+/// Most rBlocks in one [`LaneMessage::Place`].
+pub const MAX_PLACEMENTS: usize = 1 << 14;
 /// Most slots of a creditor's ring.
 pub const MAX_RING: usize = 1 << 12;
 const MAX_REASON: usize = 1 << 10;
@@ -99,6 +100,10 @@ pub enum LaneMessage {
         /// Why, for people.
         reason: String,
     },
+    /// Debtor → creditor: rBlocks whose bytes were all written on this lane before this message.
+    Place(Vec<Placement>),
+    /// Creditor → debtor: the oldest unacknowledged `Place` has taken effect.
+    Placed,
     /// Debtor → creditor: what the coming exchanges are about.
     Plan(StepPlan),
     /// Each to the other, the debtor first: its device reaches the other's mailbox and
@@ -139,24 +144,20 @@ pub struct StepPlan {
     /// The devices exchange its queries and partials by themselves, a layer after the
     /// other: nobody else is told of them.
     pub direct: bool,
-    /// rBlocks whose KV is complete: their bytes were written on this lane
-    /// before this plan.
-    pub placements: Vec<Placement>,
     /// Sequences in the order of their rows in the query slot.
     pub entries: Vec<PlanEntry>,
 }
 
-/// One rBlock that now lies with the creditor.
+/// A full rBlock that the debtor has written to the next block of a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// Under which loan.
     pub loan: LoanId,
     /// Physical block at the creditor.
     pub block: BlockIndex,
     /// Position in the sequence of its first token.
     pub position: u32,
-    /// Tokens filled.
-    pub tokens: u32,
+    /// The creditor caches the block under this name.
+    pub name: BlockName,
 }
 
 /// One layer of rBlocks, each in a slot of the creditor's ring, one behind the other.
@@ -355,7 +356,15 @@ impl LaneMessage {
                 out.put_u8(2);
                 out.put_bytes(clip(reason));
             }
-            Self::Plan(plan) => put_plan(out, plan.step, plan.direct, &plan.placements, &plan.entries),
+            Self::Plan(plan) => put_plan(out, plan.step, plan.direct, &plan.entries),
+            Self::Place(placements) => {
+                out.put_u8(11);
+                out.put_list(placements, |out, placement| {
+                    [placement.loan.0, placement.block, placement.position].into_iter().for_each(|n| out.put_u32(n));
+                    out.put(&placement.name.to_bytes());
+                });
+            }
+            Self::Placed => out.put_u8(12),
             Self::StepRefused { step, reason } => {
                 out.put_u8(4);
                 out.put_u64(*step);
@@ -425,6 +434,11 @@ impl LaneMessage {
             8 => Self::Stored(r.u32()?),
             9 => Self::Reached,
             10 => Self::ReachedForPrompts,
+            11 => Self::Place(r.list("placements", MAX_PLACEMENTS, 12 + BlockName::BYTES, |r| {
+                let (loan, block, position) = (LoanId(r.u32()?), r.u32()?, r.u32()?);
+                Ok(Placement { loan, block, position, name: BlockName::from_bytes(r.array()?) })
+            })?),
+            12 => Self::Placed,
             _ => return Err(DecodeError::Invalid("an unknown lane message")),
         };
         r.finish()?;
@@ -433,17 +447,10 @@ impl LaneMessage {
 }
 
 /// Appends the encoding of a [`LaneMessage::Plan`] of these parts.
-pub fn put_plan(out: &mut Vec<u8>, step: u64, direct: bool, placements: &[Placement], entries: &[PlanEntry]) {
+pub fn put_plan(out: &mut Vec<u8>, step: u64, direct: bool, entries: &[PlanEntry]) {
     out.put_u8(3);
     out.put_u64(step);
     out.put_u8(direct.into());
-    out.put_count(placements.len());
-    for p in placements {
-        out.put_u32(p.loan.0);
-        out.put_u32(p.block);
-        out.put_u32(p.position);
-        out.put_u32(p.tokens);
-    }
     out.put_count(entries.len());
     for e in entries {
         out.put_u32(e.rows);
@@ -462,9 +469,6 @@ impl StepPlan {
         Ok(Self {
             step: r.u64()?,
             direct: r.bool()?,
-            placements: r.list("placements", MAX_PLACEMENTS, 16, |r| {
-                Ok(Placement { loan: LoanId(r.u32()?), block: r.u32()?, position: r.u32()?, tokens: r.u32()? })
-            })?,
             entries: r.list("entries", MAX_ENTRIES, 12, |r| {
                 Ok(PlanEntry {
                     rows: r.u32()?,

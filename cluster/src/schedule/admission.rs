@@ -1,87 +1,222 @@
-//! Who is let in from the queue, and how much of its memory it is to borrow.
+//! Admission, first come first served: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
 
-use super::memory::MIN_LOCAL_BLOCKS;
-use super::scheduler::{Ask, Scheduler};
-use super::sequence::Phase;
-use crate::kv::block_table::Placement;
+use super::block_table::HeldLoan;
+use super::loads::LoadPlan;
+use super::locate::{Locations, Locator, Query};
+use super::memory::{MIN_LOCAL_BLOCKS, Memory};
+use super::queue::Queue;
+use super::scheduler::Action;
+use super::sequence::{Pending, Sequence, Stage};
+use crate::kv::tiers::{CacheTier, Tiers};
 
-impl Scheduler {
-    /// Lets in, first come first, whoever finds room here or with creditors.
-    pub(super) fn admit(&mut self) {
-        let mut reuse = true;
-        while !self.blocked && self.admitted.len() < self.config.max_sequences {
-            let Some(mut s) = self.waiting.pop_front() else { return };
-            let need = self.pool.shape().blocks_for(s.tokens.len() + 1);
-            if !s.prompt_logits && std::mem::replace(&mut reuse, true) {
-                let mut reusable = s.tokens.len() - 1;
-                if need > self.pool.blocks() as usize {
-                    // Not so much that the rest could not be computed here.
-                    let most = (self.pool.blocks() as usize).saturating_sub(MIN_LOCAL_BLOCKS);
-                    reusable = reusable.min(most * s.table.block_tokens() as usize);
-                }
-                s.chain.extend(&s.tokens[..reusable]);
-                let names = s.chain.names().iter().take(reusable / s.table.block_tokens() as usize);
-                let cached: Vec<_> = names.map_while(|name| self.pool.cache().pin(&name.hash)).collect();
-                s.hashed = cached.len();
-                cached.into_iter().for_each(|block| s.table.push(Placement::Local(block)));
-                s.computed = s.table.capacity();
-                if s.tokens.len() == s.prompt_len {
-                    s.cached_tokens = s.computed;
-                }
-            }
-            let missing = need - s.table.len();
-            let promised = self.promised();
-            let available = self.obtainable_up_to(missing + self.hold + promised).saturating_sub(promised);
-            let pool_blocks = self.pool.blocks() as usize;
-            let first = self.admitted.is_empty();
-            // What is kept for a long prompt elsewhere is not for those that
-            // would fit at any time, or it would never find enough. Whoever is
-            // idle goes on all the same.
-            let hold = if first { 0 } else { self.hold };
-            // Of a borrowed prompt what is kept here carries its chunks as well:
-            // with less than a chunk's worth each step computes a few rows only,
-            // for as long as the prompt lasts. So rather a little later.
-            let chunk = (self.config.chunk_rows / s.table.block_tokens() as usize).max(MIN_LOCAL_BLOCKS);
-            let share = available.saturating_sub(pool_blocks / 4).max(chunk.min(available));
-            let room =
-                available >= if first { MIN_LOCAL_BLOCKS } else { chunk.min(pool_blocks / 4).max(MIN_LOCAL_BLOCKS) };
-            // What fits here once others are done waits for that, unless there
-            // is a creditor who has no use for the memory: where all have
-            // prompts waiting, borrowing lets one in, keeps another out, and
-            // adds an exchange to each of its steps.
-            let worth = first || need > pool_blocks || missing.saturating_sub(share) <= self.spare;
-            if missing + hold <= available {
-                s.local_goal = need;
-                s.phase = Phase::RUNNING;
-            } else if self.lendable > 0 && room && worth && hold == 0 {
-                s.local_goal = s.table.len() + share;
-                self.asks.push(s.ask(missing - share, true));
-            } else {
-                let alone = self.admitted.is_empty();
-                let cached = !s.table.is_empty();
-                self.free_blocks(&mut s);
-                self.reset(&mut s);
-                if alone && cached {
-                    // What it would reuse fills the pool, and nobody will make
-                    // room beside it: without, the cache gives way.
-                    reuse = false;
-                    self.waiting.push_front(s);
-                    continue;
-                }
-                if alone && need > self.reach() {
-                    let message = format!(
-                        "the prompt needs {need} rBlocks of KV memory; this node has {pool_blocks}, others lend at most {}",
-                        self.lend_cap
-                    );
-                    self.asks.push(Ask::Fail { seq: s.id, message });
-                    continue;
-                }
-                self.waiting.push_front(s);
-                self.blocked = true;
-                return;
-            }
-            self.cached_tokens += s.computed as u64;
-            self.admitted.push(s);
+pub(super) struct Admission {
+    tiers: Tiers,
+    pub locator: Box<dyn Locator>,
+    max_sequences: usize,
+}
+
+/// The local memory available to the head of the queue.
+struct Room {
+    /// Blocks that the sequence needs and does not have.
+    missing: usize,
+    available: usize,
+    /// Blocks to leave free for another instance's long prompt.
+    hold: usize,
+    /// No other sequence is admitted, so waiting frees no local memory.
+    alone: bool,
+    /// Waiting cannot make the sequence fit locally.
+    must_borrow: bool,
+}
+
+impl Room {
+    fn of(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> Self {
+        let alone = admitted.is_empty();
+        Self {
+            missing: s.need() - s.table.held(),
+            available: memory.available(admitted),
+            hold: if alone { 0 } else { memory.cluster.hold },
+            alone,
+            must_borrow: alone || s.need() > memory.blocks(),
         }
     }
+
+    fn fits(&self) -> bool {
+        self.missing + self.hold <= self.available
+    }
+}
+
+impl Admission {
+    pub fn new(tiers: Tiers, locator: Box<dyn Locator>, max_sequences: usize) -> Self {
+        Self { tiers, locator, max_sequences }
+    }
+
+    /// Estimates a queued sequence's cache hits in this node's memory, assuming that they form a prefix.
+    pub fn expected_hits(&self, s: &Sequence) -> usize {
+        let pools = || std::iter::once(&self.tiers.main).chain(&self.tiers.host);
+        let names = &s.chain.names()[..s.reusable()];
+        s.tokens_of(names.partition_point(|name| pools().any(|pool| pool.cache().get(&name.hash).is_some()))).start
+    }
+
+    /// Admits sequences until one has to wait.
+    pub fn admit(&mut self, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
+        if queue.wake(admitted) {
+            memory.blocked = false;
+        }
+        let mut reuse = true;
+        loop {
+            let mut s = match admitted.iter().position(|s| s.stage == Stage::Pinning) {
+                // Later sequences wait for the reply, or they could take this one's memory.
+                Some(index) if admitted[index].pending.is_some() => return,
+                Some(index) => admitted.remove(index),
+                None if memory.blocked || admitted.len() >= self.max_sequences => return,
+                None => {
+                    let Some(mut s) = queue.waiting.pop_front() else { return };
+                    if std::mem::replace(&mut reuse, true) {
+                        s.name_all();
+                        let mut tiers = self.pin_local_hits(&mut s, memory);
+                        let cached = tiers.iter().take_while(|tier| tier.is_some()).count();
+                        if let Some((leader, shared)) = Queue::find_leader(&s, cached, admitted) {
+                            withdraw(&mut s, memory);
+                            if queue.followers() >= self.max_sequences {
+                                return queue.waiting.push_front(s);
+                            }
+                            queue.follow(s, leader, shared);
+                            continue;
+                        }
+                        self.locate_misses(&mut s, &mut tiers, admitted, memory);
+                    }
+                    s
+                }
+            };
+            let room = Room::of(&s, admitted, memory);
+            if s.pending.is_some() || reserve(&mut s, &room, memory) {
+                admitted.push(s);
+                continue;
+            }
+            let had_hits = s.table.local() > 0;
+            withdraw(&mut s, memory);
+            if room.alone && s.need() > memory.reach() {
+                let (need, local, lent) = (s.need(), memory.blocks(), memory.cluster.cap);
+                let message =
+                    format!("the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}");
+                memory.actions.push(Action::Fail { seq: s.id, message });
+                continue;
+            }
+            // If its own hits fill the pool, nothing will ever make room next to them; try again without.
+            reuse = !(room.alone && had_hits);
+            memory.blocked = reuse;
+            queue.waiting.push_front(s);
+        }
+    }
+
+    /// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.
+    fn pin_local_hits(&self, s: &mut Sequence, memory: &Memory) -> Vec<Option<CacheTier>> {
+        // A sequence that is too long for the pool needs some of it to compute the rest.
+        let limit = if s.need() > memory.blocks() { memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS) } else { usize::MAX };
+        let mut tiers = vec![None; s.reusable()];
+        let mut cache = memory.pool.cache();
+        for (index, tier) in tiers.iter_mut().enumerate() {
+            match (s.table.local() < limit).then(|| cache.pin(&s.chain.names()[index].hash)).flatten() {
+                Some(block) => {
+                    s.table.add_local(index, block);
+                    *tier = Some(CacheTier::Main);
+                }
+                None => s.gaps.add(s.tokens_of(index)),
+            }
+        }
+        s.computed = s.tokens_of(tiers.len()).start;
+        let tokens = s.computed - s.gaps.tokens();
+        s.hits.iter_mut().for_each(|hits| hits.local.tokens = tokens as u64);
+        tiers
+    }
+
+    /// Has the cost model decide where the gaps come from, and requests the pins.
+    fn locate_misses(
+        &mut self,
+        s: &mut Sequence,
+        tiers: &mut [Option<CacheTier>],
+        admitted: &[Sequence],
+        memory: &mut Memory,
+    ) {
+        if s.gaps.is_empty() {
+            return;
+        }
+        let names = &s.chain.names()[..tiers.len()];
+        if let Some(host) = &self.tiers.host {
+            // Touching keeps write-back from evicting the blocks before they are loaded.
+            let mut cache = host.cache();
+            for (name, tier) in names.iter().zip(tiers.iter_mut()).rev().filter(|(_, tier)| tier.is_none()) {
+                *tier = cache.touch(&name.hash).then_some(CacheTier::Host);
+            }
+        }
+        if let Some(disk) = &self.tiers.disk {
+            for (tier, stored) in tiers.iter_mut().zip(disk.contains(names)) {
+                *tier = tier.or(stored.then_some(CacheTier::Disk));
+            }
+        }
+        let room = Room::of(s, admitted, memory);
+        let borrows = !room.fits() && room.must_borrow;
+        let Locations { mut pin, load } = self.locator.locate(&Query {
+            names,
+            tiers,
+            prompt_tokens: s.tokens.len(),
+            max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
+            fits: !borrows,
+            may_pin: borrows || room.fits() && !memory.batch_invariant,
+        });
+        for creditor in memory.recent_creditors().iter().filter(|_| borrows) {
+            if !pin.contains(creditor) {
+                pin.push(*creditor);
+            }
+        }
+        let wanted = |index: usize| (tiers[index] != Some(CacheTier::Main)).then(|| (index as u32, names[index].hash));
+        if !pin.is_empty() {
+            let wanted = (0..names.len()).filter_map(wanted).collect();
+            memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: pin });
+            (s.stage, s.pending) = (Stage::Pinning, Some(Pending::Pin));
+        }
+        s.loading = Some(LoadPlan::new(load));
+    }
+}
+
+/// Adds the loans that a pin request yielded. Admission continues with the next iteration.
+pub(super) fn add_pins(s: &mut Sequence, loans: Vec<HeldLoan>) {
+    for loan in loans {
+        loan.indices.iter().for_each(|&index| s.gaps.fill(s.tokens_of(index as usize)));
+        let tokens = s.tokens_of(loan.placed).start as u64;
+        s.hits.iter_mut().for_each(|hits| hits.pinned.tokens += tokens);
+        s.table.add_loan(loan);
+    }
+}
+
+/// Sets local memory aside, and requests a loan for what does not fit. Returns false if the sequence has to wait.
+fn reserve(s: &mut Sequence, room: &Room, memory: &mut Memory) -> bool {
+    if room.fits() {
+        s.raise_quota(room.missing);
+        s.stage = Stage::Running;
+        return true;
+    }
+    let share = memory.local_share(room.available).min(room.missing);
+    // With less than a chunk of local memory, every step of the prefill would be small.
+    let least = if room.alone { 0 } else { memory.chunk_blocks.min(memory.blocks() / 4) };
+    // A sequence that will fit once others finish borrows only memory that nobody else is waiting for. Otherwise it
+    // displaces another request and adds an exchange to each of its steps. It also waits if it would have to
+    // recompute cached blocks, which can only be loaded into local memory.
+    let loadable = s.loading.as_ref().map_or(0, |plan| plan.blocks(s));
+    let worthwhile = room.must_borrow || room.missing - share <= memory.cluster.spare && loadable <= share / 2;
+    if room.hold > 0 || room.available < least.max(MIN_LOCAL_BLOCKS) || !worthwhile || !memory.can_borrow(s, room.alone) {
+        return false;
+    }
+    s.raise_quota(share);
+    s.evacuate = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
+    memory.borrow(s, room.missing - share, true, room.alone);
+    true
+}
+
+/// Undoes a lookup.
+fn withdraw(s: &mut Sequence, memory: &mut Memory) {
+    let loadable = s.loading.as_ref().map_or(0, |plan| plan.blocks(s));
+    memory.release(s);
+    s.reset();
+    s.expected_hits += s.tokens_of(loadable).start;
 }

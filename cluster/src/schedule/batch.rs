@@ -1,84 +1,68 @@
-//! One step's work, in the form the device takes it.
+//! One step's work in the form that the device takes, and the batching policy that fills it.
+//!
+//! Every decoding sequence gets one row. The rest of the step, up to the chunk size, goes to prefill, shortest
+//! remaining prompt first, which minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
 
 use std::ops::Range;
 
-use super::sequence::SeqId;
-use crate::kv::block_table::Placement;
+use super::block_table::Role;
+use super::chunk::Chunk;
+use super::memory::Memory;
+use super::queue::Queue;
+use super::scheduler::SchedulerConfig;
+use super::sequence::{SeqId, Sequence};
+use super::sharing;
+use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
 use crate::kv::step::{AttnSeq, RowSlot, StepInput};
 use crate::kv::table::BlockRef;
 
-/// One sequence's rows of a batch.
+/// One sequence's part of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchItem {
-    /// The sequence.
     pub seq: SeqId,
-    /// Its rows in the step.
     pub rows: Range<u32>,
-    /// Position of the first row.
+    /// Position in the sequence of the first row.
     pub position: u32,
-    /// Its rows of logits, as indices into the step's logits: those of the
-    /// last rows of `rows`. Empty where the step ends inside the prompt, or
-    /// inside a gap.
+    /// Indices into the step's logits, which belong to the last of `rows`. Empty if no logits are needed.
     pub logits: Range<u32>,
-    /// Its last row is the sequence's newest token: what its last row of logits gives
-    /// comes next.
+    /// The last row is the sequence's newest token, so the next token is sampled from its logits.
     pub ends: bool,
-    /// The rows' KV had been computed before and was lost.
-    pub again: bool,
+    /// The rows are in a gap: later tokens have their KV already.
+    pub fills_gap: bool,
+    /// The rows had been computed before their KV was lost.
+    pub repeats: bool,
 }
 
-/// An rBlock that goes to a creditor.
+/// A full local rBlock to write to a creditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spill {
-    /// Whose it is.
+pub struct BlockWrite {
     pub seq: SeqId,
-    /// Its index in the sequence's block table.
+    /// Index of the block in the sequence.
     pub index: usize,
-    /// The local block.
-    pub local: BlockRef,
-    /// To whom.
-    pub creditor: InstanceId,
-    /// Under which loan.
-    pub loan: LoanId,
-    /// Block in the creditor's pool.
-    pub block: BlockIndex,
     /// Position of its first token.
     pub position: u32,
-    /// Tokens filled.
-    pub tokens: u32,
-    /// It goes there to lie a second time: it is not attended to there.
-    pub copy: bool,
+    pub name: BlockName,
+    pub local: BlockRef,
+    pub creditor: InstanceId,
+    pub loan: LoanId,
+    /// Destination in the creditor's pool.
+    pub block: BlockIndex,
 }
 
-impl Spill {
-    /// Where the rBlock lies once the move is done.
-    pub fn placement(&self) -> Placement {
-        Placement::Remote { creditor: self.creditor, loan: self.loan, block: self.block }
-    }
-}
-
-/// A step. Reused from step to step, so that building one does not allocate
-/// once its vectors have grown.
+/// Reused from step to step to avoid allocations. See [`StepInput`] for the fields that the device reads.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Token of each row, or [`CHOSEN`](crate::kv::step::CHOSEN) with a row of logits.
     pub tokens: Vec<u32>,
-    /// Where each row stands and where its KV goes.
     pub slots: Vec<RowSlot>,
-    /// Rows and local KV by sequence.
     pub seqs: Vec<AttnSeq>,
-    /// Local KV runs.
     pub runs: Vec<KvRun>,
-    /// Leading rows that are each the newest token of a sequence; those behind are of
-    /// prompts.
     pub decoding: u32,
-    /// Rows whose logits are wanted.
     pub logit_rows: Vec<u32>,
-    /// Sequences in the order of their rows.
+    /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
-    /// rBlocks that this step completes and that go to creditors.
-    pub spills: Vec<Spill>,
+    /// Blocks to write to creditors during this step.
+    pub writes: Vec<BlockWrite>,
 }
 
 impl Batch {
@@ -90,10 +74,9 @@ impl Batch {
         self.decoding = 0;
         self.logit_rows.clear();
         self.items.clear();
-        self.spills.clear();
+        self.writes.clear();
     }
 
-    /// No rows.
     pub fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
@@ -103,7 +86,6 @@ impl Batch {
         self.items.iter().all(|item| item.rows.len() == 1)
     }
 
-    /// As the device takes it.
     pub fn input(&self) -> StepInput<'_> {
         StepInput {
             tokens: &self.tokens,
@@ -112,6 +94,123 @@ impl Batch {
             runs: &self.runs,
             decoding: self.decoding,
             logit_rows: &self.logit_rows,
+        }
+    }
+}
+
+pub(super) struct Batcher {
+    config: SchedulerConfig,
+    pub chunk: Chunk,
+    /// Indices of the prefilling sequences, in order of priority.
+    order: Vec<usize>,
+}
+
+impl Batcher {
+    pub fn new(config: SchedulerConfig) -> Self {
+        let chunk = Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows);
+        Self { config, chunk, order: Vec::new() }
+    }
+
+    pub fn fill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], queue: &Queue, memory: &Memory) {
+        batch.clear();
+        for s in admitted.iter_mut().filter(|s| s.is_runnable() && s.is_decoding()) {
+            if batch.tokens.len() < self.config.max_rows {
+                self.add_rows(batch, s, 1, memory);
+            }
+        }
+        batch.decoding = batch.tokens.len() as u32;
+        self.order.clear();
+        let prefilling = |s: &Sequence| s.is_runnable() && s.remaining() > 0 && !s.is_decoding();
+        self.order.extend((0..admitted.len()).filter(|&index| prefilling(&admitted[index])));
+        // A prefix that a follower waits for is as urgent as a prompt of that length.
+        let urgency = |s: &Sequence| queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
+        self.order.sort_by_key(|&i| urgency(&admitted[i]).unwrap_or(usize::MAX).min(admitted[i].remaining()));
+        let left = self.order.iter().map(|&index| admitted[index].remaining()).sum();
+        let chunk = match batch.decoding as usize {
+            0 => self.config.chunk_rows,
+            // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
+            _ if admitted.iter().any(|s| !s.table.loans().is_empty()) => self.chunk.rows(),
+            decoding => self.chunk.alongside(decoding, self.order.len(), left),
+        };
+        let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
+        let oldest = self.order.iter().copied().min();
+        let mut kept = budget / 4;
+        for &index in &self.order {
+            if Some(index) == oldest {
+                kept = 0;
+            }
+            budget -= self.add_rows(batch, &mut admitted[index], budget - kept, memory);
+        }
+    }
+
+    /// Adds up to `limit` rows of `s`, as memory and the logits buffer allow. Returns their number.
+    fn add_rows(&self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
+        let size = s.table.block_tokens();
+        let (next, fills_gap, decoding) = (s.next(), !s.gaps.is_empty(), s.is_decoding());
+        let start = next.start;
+        let mut end = start + limit.min(next.len());
+        if !decoding {
+            if s.prompt_logits && !fills_gap {
+                end = end.min(start + self.config.max_logits.saturating_sub(batch.logit_rows.len()));
+            }
+            // Stay within the quota, so that other sequences get theirs.
+            end = s.table.reach(start..end, s.promised().max(1));
+            // A chunk other than the last ends at a block boundary.
+            if end < next.end && end / size * size > start {
+                end = end / size * size;
+            }
+        }
+        if !fills_gap && end == next.end && batch.logit_rows.len() >= self.config.max_logits {
+            return 0;
+        }
+        end = memory.allocate(s, start..end);
+        if end == start {
+            return 0;
+        }
+        s.raise_quota(0);
+        s.step = start..end;
+        let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
+        batch.tokens.extend_from_slice(&s.tokens[start..end]);
+        for position in start..end {
+            let block = s.table.attended_locally(position / size).expect("an incomplete block is local").index;
+            batch.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
+        }
+        let run = batch.runs.len() as u32;
+        batch.runs.extend(s.table.local_runs(end));
+        let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
+        batch.seqs.push(AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs });
+
+        let first_logit = batch.logit_rows.len() as u32;
+        let ends = !fills_gap && end == s.tokens.len();
+        if !fills_gap && s.prompt_logits && start < s.prompt_len {
+            batch.logit_rows.extend(rows.clone());
+        } else if ends {
+            batch.logit_rows.push(rows.end - 1);
+        }
+        let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.lost > 0);
+        batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats });
+
+        s.striping.begin_step();
+        // A decoding sequence's blocks stay until memory is short.
+        if !decoding && !s.table.loans().is_empty() {
+            self.write_completed(s, start / size..end / size, fills_gap, &mut batch.writes);
+        }
+        end - start
+    }
+
+    /// Sends each creditor its share of the blocks that a prefill chunk completes, so that the same local blocks serve
+    /// chunk after chunk.
+    fn write_completed(&self, s: &mut Sequence, completed: Range<usize>, fills_gap: bool, writes: &mut Vec<BlockWrite>) {
+        if !fills_gap {
+            sharing::deal(s, completed.clone(), writes);
+        }
+        let size = s.table.block_tokens();
+        // The last chunk's blocks always stay.
+        let total = s.tokens.len().div_ceil(size).saturating_sub(self.config.chunk_rows.div_ceil(size));
+        for index in completed {
+            if fills_gap || !s.table.keeps_next(Role::Primary, index, total) {
+                s.write_out(index, Role::Primary, None, writes);
+            }
         }
     }
 }

@@ -1,140 +1,113 @@
-//! The scheduler's dealings with creditors: what answers to its asks lead to,
-//! and copies of what was lent.
+//! Borrowing because local memory is short: the creditors' replies, replicas, and spills between steps.
 
-use super::scheduler::{Ask, Scheduler};
-use super::sequence::{Asked, HeldLoan, LoanCopy, Phase, SeqId, Sequence};
-use crate::kv::rblock::{InstanceId, LoanId};
+use super::batch::BlockWrite;
+use super::block_table::{HeldLoan, LoanKey, Role};
+use super::memory::Memory;
+use super::scheduler::Action;
+use super::sequence::{Pending, Sequence, Stage};
+use super::sharing;
+use crate::kv::table::State;
 
-impl Scheduler {
-    /// The answer to [`Ask::Borrow`]. Loans for a sequence that is gone are
-    /// repaid at once.
-    pub fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
-        let found = self.admitted.iter().position(|s| s.id == seq);
-        match found.and_then(|index| Some((index, self.admitted[index].phase.settle()?))) {
-            None => loans.into_iter().for_each(|loan| self.repay(loan)),
-            Some((index, (Asked::Help, _))) => {
-                tracing::info!(seq, helpers = loans.len(), "others help with a long prompt");
-                self.admitted[index].begin_help(loans).into_iter().for_each(|loan| self.repay(loan));
-            }
-            Some((index, (Asked::Copy { of, granted }, waits))) => self.copied(index, waits, of, granted, loans),
-            Some((index, (_, waits))) => self.copy_or_go_on(index, waits, loans),
+/// Smallest loan requested when a running sequence outgrows the pool.
+const GROWTH_BLOCKS: usize = 8;
+/// Most rBlocks spilled between two steps for running sequences.
+const MAX_SPILLS: usize = 8;
+
+/// Adds granted loans. With `replicate`, each is used only once its replica has been granted or refused.
+pub(super) fn add_loans(s: &mut Sequence, loans: Vec<HeldLoan>, replicate: bool, memory: &mut Memory) {
+    let role = if replicate { Role::AwaitingReplica } else { Role::Primary };
+    loans.into_iter().for_each(|loan| s.table.add_loan(HeldLoan { role, ..loan }));
+    request_next_replica(s, memory);
+}
+
+/// Adds the replicas of the loan `of`; there are none if the request was refused.
+pub(super) fn add_replicas(s: &mut Sequence, of: LoanKey, replicas: Vec<HeldLoan>, memory: &mut Memory) {
+    s.table.add_replicas(of, replicas).iter().for_each(|unused| memory.repay(unused));
+    request_next_replica(s, memory);
+}
+
+fn request_next_replica(s: &mut Sequence, memory: &mut Memory) {
+    let Some(loan) = s.table.with_role(Role::AwaitingReplica).next() else {
+        s.stage = Stage::Running;
+        return;
+    };
+    // Both pools of a node fail together. A replica is not attended to, so a host tier is good enough.
+    let avoid = vec![loan.creditor.owner(), loan.creditor.host_tier()];
+    memory.actions.push(Action::Borrow { seq: s.id, blocks: loan.blocks.len(), avoid, only: None, host_tiers: true });
+    s.pending = Some(Pending::Replica(loan.key()));
+}
+
+/// Handles a refusal of `asked` blocks by asking for less, if less would do. `available` local blocks are unpromised.
+/// Returns false if the sequence cannot continue.
+pub(super) fn ask_for_less(s: &mut Sequence, asked: usize, available: usize, alone: bool, memory: &mut Memory) -> bool {
+    if s.stage == Stage::Running {
+        match asked {
+            // Stop asking until the next report.
+            1 => (memory.cluster.free, memory.cluster.host_free) = (0, 0),
+            _ => memory.borrow(s, 1, false, alone),
+        }
+        return true;
+    }
+    // The first request left part of the pool to other sequences.
+    let least = s.shortfall().saturating_sub(available);
+    if least == 0 {
+        s.raise_quota(s.shortfall());
+        s.stage = Stage::Running;
+    } else if least < asked {
+        s.raise_quota(available);
+        memory.borrow(s, least, true, alone);
+    }
+    least < asked
+}
+
+/// Selects the blocks to write to creditors before the next step, and requests a loan if there is none to take them.
+pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes: &mut Vec<BlockWrite>) {
+    for s in admitted.iter_mut().filter(|s| s.evacuate > 0 && s.is_runnable()) {
+        // Moving a block that others reference would free nothing.
+        let table = memory.pool.table();
+        let is_sole = |block: u32| matches!(table.entry(block).map(|e| e.state), Some(State::Held { refs: 1, .. }));
+        let sole = movable(s).filter(|&index| s.table.local_block(index).is_some_and(|block| is_sole(block.index)));
+        let indices: Vec<usize> = sole.take(s.evacuate).collect();
+        s.evacuate = 0;
+        for index in indices.into_iter().rev() {
+ s.write_out(index, Role::Primary, None, writes);
+}
+    }
+    if !writes.is_empty() {
+        return;
+    }
+    let next_token = |s: &Sequence| s.table.absent(s.next().start..s.next().start + 1).count();
+    let needed: usize = admitted.iter().filter(|s| s.is_runnable()).map(next_token).sum();
+    let obtainable = memory.pool.obtainable();
+    if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {
+        return;
+    }
+    sharing::end_all(admitted, memory);
+    let mut wanted = needed.saturating_sub(obtainable).min(MAX_SPILLS);
+    let alone = admitted.len() == 1;
+    let mut largest_first: Vec<_> = admitted.iter_mut().filter(|s| s.is_runnable()).collect();
+    largest_first.sort_by_key(|s| std::cmp::Reverse(s.table.local()));
+    let mut borrower = None;
+    for s in largest_first {
+        let count = wanted.min(s.table.unassigned());
+        let indices: Vec<usize> = movable(s).take(count + 1).collect();
+        for &index in indices.iter().take(count) {
+wanted -= usize::from(s.write_out(index, Role::Primary, None, writes));
+}
+        let needs_loan = s.table.unassigned() == 0 && indices.len() > count && s.pending.is_none();
+        if borrower.is_none() && needs_loan && memory.can_borrow(s, alone) {
+            borrower = Some(s);
         }
     }
-
-    /// Nobody lends what was asked for. `reason` is for the client, should it
-    /// come to that.
-    pub fn refused(&mut self, seq: SeqId, reason: &str) {
-        let Some(index) = self.admitted.iter().position(|s| s.id == seq) else { return };
-        let s = &mut self.admitted[index];
-        let (asked, waits) = match s.phase.settle() {
-            None => return,
-            Some((Asked::Copy { of, granted }, waits)) => return self.copied(index, waits, of, granted, Vec::new()),
-            Some((Asked::Planned, _)) => return self.plan_refused(seq),
-            Some((Asked::Help, _)) => return s.help.refused(),
-            Some((Asked::Blocks(asked), waits)) => (asked, waits),
-        };
-        if !waits {
-            if asked > 1 {
-                // Nobody has that much; one block is better than none.
-                let ask = s.ask(1, false);
-                self.asks.push(ask);
-            } else {
-                // Not asked again until creditors are heard of anew.
-                self.lendable = 0;
-            }
-            return;
-        }
-        let alone = self.admitted.len() == 1;
-        let available = self.obtainable().saturating_sub(self.promised());
-        let pool_blocks = self.pool.blocks() as usize;
-        let s = &mut self.admitted[index];
-        let short = matches!(s.phase, Phase::Running { short: true, .. });
-        // The first ask left a share of the pool to others. If nobody has that
-        // much, ask for what we cannot do without.
-        let need = self.pool.shape().blocks_for(s.tokens.len() + 1);
-        let least = s.wanting(need).saturating_sub(available);
-        if least == 0 {
-            // Memory has come free meanwhile.
-            s.take_promise(need);
-        } else if least < asked {
-            s.local_goal = s.local_goal.max(s.table.local()) + available;
-            let ask = s.ask(least, true);
-            self.asks.push(ask);
-        } else if short {
-            self.wait_or_begin_anew(index);
-        } else if alone && need > self.reach() {
-            let message = format!(
-                "the prompt needs {need} rBlocks of KV memory; this node has {pool_blocks}, and borrowing failed: {reason}"
-            );
-            self.fail(seq, message);
-        } else {
-            self.put_back(index);
-            // Others use what it needs. It is tried again when they are heard of.
-            (self.blocked, self.refused_alone) = (true, true);
-        }
-    }
-
-    /// Asks for a copy of the first of `granted`, where lent blocks are to have copies;
-    /// else the sequence goes on with them.
-    fn copy_or_go_on(&mut self, index: usize, waits: bool, mut granted: Vec<HeldLoan>) {
-        let s = &mut self.admitted[index];
-        match granted.first() {
-            Some(loan) if self.config.replicas > 1 => {
-                let (of, blocks) = ((loan.creditor, loan.loan), loan.blocks.len());
-                self.asks.push(Ask::Borrow { seq: s.id, blocks, apart_from: vec![loan.creditor], only: None });
-                s.phase.ask(Asked::Copy { of, granted }, waits);
-            }
-            _ => s.loans.append(&mut granted),
-        }
-    }
-
-    /// The answer to an ask for a copy of the loan `of`; no `copies` where it was
-    /// refused. What has no copy is used all the same.
-    fn copied(
-        &mut self,
-        index: usize,
-        waits: bool,
-        of: (InstanceId, LoanId),
-        mut granted: Vec<HeldLoan>,
-        copies: Vec<HeldLoan>,
-    ) {
-        // It may be that the loan was lost while its copy was asked for.
-        if granted.first().is_some_and(|loan| of == (loan.creditor, loan.loan)) {
-            let mut loan = granted.remove(0);
-            let mut first = 0;
-            for HeldLoan { creditor, loan: copy, epoch, blocks, .. } in copies {
-                let len = blocks.len();
-                loan.copies.push(LoanCopy { first, creditor, loan: copy, epoch, blocks });
-                first += len;
-            }
-            self.admitted[index].loans.push(loan);
-        } else {
-            copies.into_iter().for_each(|loan| self.repay(loan));
-        }
-        self.copy_or_go_on(index, waits, granted);
+    if let Some(s) = borrower {
+        let most = memory.pool.shape().blocks_for(s.limit).saturating_sub(s.table.held()).max(1);
+        let blocks = GROWTH_BLOCKS.max(s.table.held() / 8).min(most).max(wanted);
+        memory.borrow(s, blocks, false, alone);
     }
 }
 
-impl Sequence {
-    /// Asks for `blocks` blocks, from anybody, and waits for them or goes on meanwhile.
-    pub(super) fn ask(&mut self, blocks: usize, waits: bool) -> Ask {
-        self.phase.ask(Asked::Blocks(blocks), waits);
-        Ask::Borrow { seq: self.id, blocks, apart_from: Vec::new(), only: None }
-    }
-
-    /// Local blocks that it was promised and has not taken.
-    pub(super) fn promised(&self) -> usize {
-        self.local_goal.saturating_sub(self.table.local())
-    }
-
-    /// Blocks that it needs to hold `need` and neither has nor was promised, here
-    /// or by creditors.
-    pub(super) fn wanting(&self, need: usize) -> usize {
-        need.saturating_sub(self.table.held() + self.promised() + self.unassigned())
-    }
-
-    /// Is promised here what it is still [`wanting`](Self::wanting).
-    pub(super) fn take_promise(&mut self, need: usize) {
-        self.local_goal = self.local_goal.max(self.table.local()) + self.wanting(need);
-    }
+/// The complete blocks that only the local pool has, last first, because other sequences share the first ones.
+pub(super) fn movable(s: &Sequence) -> impl Iterator<Item = usize> + '_ {
+    let complete = s.computed / s.table.block_tokens();
+    (0..complete).rev().filter(|&index| s.table.attended_locally(index).is_some() && s.is_complete(index))
 }

@@ -1,30 +1,26 @@
-//! How many tokens of prompts a step may compute beside running answers, so that these
-//! do not wait longer than they may for their next token.
+//! The prefill budget of a step that also decodes, which bounds inter-token latency.
 //!
-//! What a token of a prompt costs depends on the device, and grows with what lies before
-//! it. So it is learnt from step to step: the next chunk is as long as the last one says
-//! that it may be.
+//! The cost of a prefill token depends on the device and grows with its position, so each chunk is sized from the time
+//! of the previous one.
 
 use std::time::Duration;
 
-/// Fewest tokens: a prompt goes on whatever the limit is.
+/// Minimum chunk, so that prefill progresses under any latency target.
 const LEAST: f64 = 16.0;
-/// A chunk is at most so much longer than any before it: what is cheap for few tokens, as
-/// long as reading the weights takes longer, is not for many.
+/// Maximum growth per step. Small chunks hide behind reading the weights, so their cost does not extrapolate.
 const GROWTH: f64 = 1.25;
 
-/// A crowd is counted in prompts of so many tokens. For each of them a step computes one in `free` of all waiting
-/// tokens: a few prompts hardly hold answers up, and a crowd of them is soon done.
+/// The backlog is counted in prompts of this many tokens. For each, a step computes `1 / free` of the backlog, so a
+/// few prompts barely delay decoding and a burst is cleared quickly.
 const PROMPT: usize = 1000;
-/// A crowd counts for no more prompts than wait, or than these: a few long ones are no crowd, but must end too.
+/// The backlog counts as at most this many prompts, or as many as are waiting, so that long prompts are not a burst.
 const FEW: usize = 8;
-/// Light steps are taken only where so many compute all that waits: a long prompt would lose too much time in them.
+/// Light steps are used only if this many of them clear the backlog; they would slow a long prompt too much.
 const LIGHT_STEPS: usize = 16;
 
-/// The length of chunks. See the module's page.
 #[derive(Debug)]
 pub struct Chunk {
-    /// Longest step with running answers, nanoseconds.
+    /// Target step time in ns.
     longest: Option<f64>,
     most: f64,
     rows: f64,
@@ -34,43 +30,40 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// Chunks of up to `most` tokens, and steps of up to `longest` where one is given.
+    /// Chunks of up to `most` tokens, and steps of up to `longest` if given.
     pub fn new(longest: Option<Duration>, most: usize, free: usize) -> Self {
         let (longest, most) = (longest.map(|longest| longest.as_nanos() as f64), most as f64);
         let rows = if longest.is_some() { most.min(4.0 * LEAST) } else { most };
         Self { longest, most, rows, free, light: None }
     }
 
-    /// With [light steps](super::scheduler::SchedulerConfig::light_rows) of so many rows.
+    /// With [light steps](super::scheduler::SchedulerConfig::light_rows) of this size.
     pub fn light(self, light: Option<usize>) -> Self {
         Self { light, ..self }
     }
 
-    /// Tokens of prompts that the next step may have beside running answers.
+    /// The most prefill tokens that meet the latency target.
     pub fn rows(&self) -> usize {
         self.rows as usize
     }
 
-    /// As many of them as are worth computing beside `running` answers, where `waiting` prompts have
-    /// `left` still to be computed.
+    /// The prefill tokens to compute alongside `running` decodes, when `waiting` prompts have `left` tokens to go.
     ///
-    /// With `free` rows in all, one costs about as much as with thousands, but the answers'
-    /// tokens come with them for little, and none of them waits long. There are 8 for each
-    /// answer: with fewer, prompts longer than their answers would pile up. Steps have a multiple
-    /// of that many rows: a device would fill others up. Where half as many wait as have answers, they
-    /// come first: the answers are held up once, and not for dozens of steps. Where nothing calls for even
-    /// `free` rows, a light step does.
-    pub fn beside(&self, running: usize, waiting: usize, left: usize) -> usize {
+    /// Steps are multiples of `free` rows, because the device pads others, and from that size on a row costs about as
+    /// much as in a full chunk. Each decode is accompanied by 8 prefill tokens; with fewer, prompts that are longer
+    /// than their completions would pile up. If at least half as many prompts wait as sequences decode, prefill gets a
+    /// full chunk, which delays the decodes once instead of in dozens of steps.
+    pub fn alongside(&self, running: usize, waiting: usize, left: usize) -> usize {
         let (free, most) = (self.free, self.rows());
         if free == 0 {
             return most;
         }
         let usual = (9 * running + free / 2) / free;
         let counted = left.min(waiting.max(FEW) * PROMPT);
-        let crowd = (running + (left / free).saturating_mul(counted) / PROMPT) / free;
+        let burst = (running + (left / free).saturating_mul(counted) / PROMPT) / free;
         let first = if waiting > 1 && 2 * waiting >= running { (running + most) / free } else { 0 };
         let least = self.light.filter(|light| left <= LIGHT_STEPS * light).unwrap_or(free);
-        let rows = usual.max(crowd).max(first).saturating_mul(free).max(least).saturating_sub(running);
+        let rows = usual.max(burst).max(first).saturating_mul(free).max(least).saturating_sub(running);
         if rows <= most {
             return rows;
         }
@@ -78,12 +71,11 @@ impl Chunk {
         if whole >= most / 2 { whole } else { most }
     }
 
-    /// A step with `rows` tokens of prompts took `took` nanoseconds; without them it would
-    /// have taken `without`.
+    /// A step with `rows` prefill tokens took `took` ns, and would have taken `without` ns without them.
     pub fn observe(&mut self, rows: usize, took: f64, without: f64) {
         let (Some(longest), rows) = (self.longest, rows as f64) else { return };
         if rows == 0.0 || (rows < self.rows / 2.0 && took <= longest) {
-            // Too few to tell.
+            // Too few rows for an estimate.
             return;
         }
         let each = (took - without).max(took / 100.0) / rows;
@@ -105,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_become_as_long_as_they_may_be() {
+    fn steps_converge_to_the_target() {
         for limit in [10, 25, 50] {
             let mut chunk = Chunk::new(Some(Duration::from_millis(limit)), 4096, 0);
             let (mut context, mut longest) = (0, 0.0f64);
@@ -124,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_goes_on_where_no_step_is_short_enough() {
+    fn prefill_progresses_under_an_unreachable_target() {
         let mut chunk = Chunk::new(Some(Duration::from_millis(1)), 256, 0);
         for _ in 0..10 {
             chunk.observe(chunk.rows(), 30.0 * MS, 20.0 * MS);
@@ -140,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_prompt_says_nothing_about_chunks() {
+    fn a_short_last_chunk_does_not_change_the_estimate() {
         let mut chunk = Chunk::new(Some(Duration::from_millis(50)), 4096, 0);
         (0..40).for_each(|_| chunk.observe(chunk.rows(), step(chunk.rows(), 0), 4.0 * MS));
         let rows = chunk.rows();
@@ -149,29 +141,29 @@ mod tests {
     }
 
     #[test]
-    fn short_prompts_beside_few_answers_take_light_steps() {
+    fn short_prompts_alongside_few_decodes_take_light_steps() {
         let chunk = Chunk::new(None, 4096, 256).light(Some(128));
-        assert_eq!([1, 14, 15, 200].map(|running| running + chunk.beside(running, 1, 1000)), [128, 128, 256, 1792]);
-        assert_eq!([2048, 2049].map(|left| chunk.beside(8, 1, left)), [120, 248]);
-        assert_eq!(chunk.beside(4, 2, 2000), 4092, "a crowd still comes first");
+        assert_eq!([1, 14, 15, 200].map(|running| running + chunk.alongside(running, 1, 1000)), [128, 128, 256, 1792]);
+        assert_eq!([2048, 2049].map(|left| chunk.alongside(8, 1, left)), [120, 248]);
+        assert_eq!(chunk.alongside(4, 2, 2000), 4092, "a burst still comes first");
     }
 
     #[test]
-    fn beside_answers_prompts_take_what_is_free() {
+    fn prefill_fills_mixed_steps_to_an_efficient_size() {
         let chunk = Chunk::new(None, 4096, 256);
-        assert_eq!([1, 32, 64, 128, 256].map(|running| chunk.beside(running, 1, 0)), [255, 224, 448, 1152, 2048]);
-        // The more of them wait, the more at once.
-        assert_eq!([6, 16, 24].map(|waiting| 50 + chunk.beside(50, waiting, waiting * 1000)), [512, 1024, 2048]);
-        assert_eq!([6000, 24_000, 48_000, 240_000].map(|left| 1 + chunk.beside(1, 1, left)), [256, 512, 1280, 4096]);
-        assert_eq!(chunk.beside(32, 1, usize::MAX), 4064);
-        assert_eq!([1, 2, 4, 5].map(|waiting| chunk.beside(10, waiting, 1000)), [246, 246, 246, 4086]);
-        assert_eq!(Chunk::new(None, 4096, 0).beside(1, 1, 0), 4096);
-        assert_eq!(Chunk::new(None, 64, 256).beside(1, 1, 0), 64, "not more than was asked for");
-        // However many answers there are, prompts go on.
+        assert_eq!([1, 32, 64, 128, 256].map(|running| chunk.alongside(running, 1, 0)), [255, 224, 448, 1152, 2048]);
+        // Steps grow with the backlog.
+        assert_eq!([6, 16, 24].map(|waiting| 50 + chunk.alongside(50, waiting, waiting * 1000)), [512, 1024, 2048]);
+        assert_eq!([6000, 24_000, 48_000, 240_000].map(|left| 1 + chunk.alongside(1, 1, left)), [256, 512, 1280, 4096]);
+        assert_eq!(chunk.alongside(32, 1, usize::MAX), 4064);
+        assert_eq!([1, 2, 4, 5].map(|waiting| chunk.alongside(10, waiting, 1000)), [246, 246, 246, 4086]);
+        assert_eq!(Chunk::new(None, 4096, 0).alongside(1, 1, 0), 4096);
+        assert_eq!(Chunk::new(None, 64, 256).alongside(1, 1, 0), 64, "not more than was asked for");
+        // Prefill progresses with any number of decodes.
         for (most, free) in [(4096, 256), (256, 256), (64, 256), (256, 32), (32, 32), (16, 32)] {
             let chunk = Chunk::new(None, most, free);
             let rows =
-                (1..1000).flat_map(|running| [1, running, 2000].map(|waiting| chunk.beside(running, waiting, 10)));
+                (1..1000).flat_map(|running| [1, running, 2000].map(|waiting| chunk.alongside(running, waiting, 10)));
             let (least, greatest) =
                 rows.fold((most, 0), |(least, greatest), rows| (least.min(rows), greatest.max(rows)));
             assert!(least >= most.min(free) / 2 && greatest <= most, "{most}, {free}: {least} to {greatest}");

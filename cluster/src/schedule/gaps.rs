@@ -1,33 +1,29 @@
-//! Ranges of a sequence's tokens whose KV was computed once and is lost.
+//! The ranges of a sequence's tokens whose KV is missing although later tokens have theirs.
 
 use std::ops::Range;
 
-/// Token ranges, ascending, none empty, none touching the next.
+/// Ascending, non-empty token ranges, of which no two are adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gaps(Vec<Range<usize>>);
 
 impl Gaps {
-    /// There is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The first.
     pub fn first(&self) -> Option<Range<usize>> {
         self.0.first().cloned()
     }
 
-    /// Tokens in all of them.
     pub fn tokens(&self) -> usize {
         self.0.iter().map(Range::len).sum()
     }
 
-    /// Is one of `tokens` in a gap?
+    /// True if any of `tokens` is in a gap.
     pub fn touch(&self, tokens: Range<usize>) -> bool {
         self.0.iter().any(|gap| gap.start < tokens.end && tokens.start < gap.end)
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Range<usize>> {
         self.0.iter()
     }
@@ -36,7 +32,6 @@ impl Gaps {
         self.0.clear();
     }
 
-    /// Adds `lost`.
     pub(super) fn add(&mut self, lost: Range<usize>) {
         if lost.is_empty() {
             return;
@@ -50,14 +45,17 @@ impl Gaps {
         self.0.insert(first, joined);
     }
 
-    /// The first `tokens` tokens of the first gap are computed.
-    pub(super) fn fill(&mut self, tokens: usize) {
-        if let Some(first) = self.0.first_mut() {
-            first.start += tokens;
-            if first.start == first.end {
-                self.0.remove(0);
-            }
-        }
+    /// Removes `filled`, which must lie within one gap.
+    pub(super) fn fill(&mut self, filled: Range<usize>) {
+        let at = self.0.partition_point(|gap| gap.end < filled.end);
+        let gap = self.0.get(at).cloned().filter(|gap| gap.start <= filled.start).expect("the tokens are in a gap");
+        let rest = [gap.start..filled.start, filled.end..gap.end];
+        self.0.splice(at..=at, rest.into_iter().filter(|part| !part.is_empty()));
+    }
+
+    /// Removes a gap that ends at `end`, and returns the position after the last token that has its KV.
+    pub(super) fn trim(&mut self, end: usize) -> usize {
+        self.0.pop_if(|gap| gap.end == end).map_or(end, |gap| gap.start)
     }
 }
 
@@ -66,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_join_where_they_touch_and_fill_from_the_front() {
+    fn adjacent_gaps_merge_and_filling_splits_them() {
         let mut gaps = Gaps::default();
         assert!(gaps.is_empty() && gaps.first().is_none());
         for lost in [64..80, 16..32, 96..112, 32..48, 40..40] {
@@ -75,15 +73,16 @@ mod tests {
         assert_eq!(gaps.iter().cloned().collect::<Vec<_>>(), [16..48, 64..80, 96..112]);
         assert_eq!(gaps.tokens(), 64);
         assert!(gaps.touch(47..50) && !gaps.touch(48..64) && gaps.touch(0..200));
-        gaps.fill(5);
+        gaps.fill(16..21);
         assert_eq!(gaps.first(), Some(21..48));
-        gaps.fill(27);
+        gaps.fill(21..48);
         assert_eq!(gaps.first(), Some(64..80));
-        // Over everything that is there.
         gaps.add(80..96);
         assert_eq!(gaps.iter().cloned().collect::<Vec<_>>(), std::slice::from_ref(&(64..112)));
         gaps.add(0..200);
         assert_eq!(gaps.first(), Some(0..200));
+        gaps.fill(50..60);
+        assert_eq!((gaps.trim(300), gaps.trim(200), gaps.tokens()), (300, 60, 50));
         gaps.clear();
         assert!(gaps.is_empty());
     }

@@ -1,172 +1,163 @@
-//! The scheduler's memory: local blocks, what was promised of them, and moves
-//! to creditors between two steps.
+//! The memory available to the scheduler: the local pool, and what the cluster can lend. Also the queue of
+//! [`Action`]s through which the scheduler asks for more.
 
 use std::ops::Range;
+use std::sync::Arc;
 
-use super::batch::Spill;
-use super::scheduler::{Ask, Scheduler};
-use super::sequence::{HeldLoan, Phase, Sequence};
-use crate::kv::block_table::Placement;
+use super::batch::BlockWrite;
+use super::block_table::{HeldLoan, LoanKey};
+use super::scheduler::{Action, Lendable};
+use super::sequence::{Pending, Sequence, Stage};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
 
-/// Fewest local blocks with which a prompt that borrows can make progress: one
-/// being filled while one leaves.
+/// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
 pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
-/// Smallest loan asked for when a running sequence outgrows the pool.
-const GROWTH_BLOCKS: usize = 8;
-/// Most rBlocks moved between two steps.
-const MAX_MOVES: usize = 8;
+/// Number of recent creditors to remember.
+const RECENT_CREDITORS: usize = 8;
 
-impl Scheduler {
-    pub(super) fn obtainable(&self) -> usize {
-        self.obtainable_up_to(usize::MAX)
-    }
+pub(super) struct Memory {
+    pub pool: Arc<KvPool>,
+    /// Blocks in a prefill chunk.
+    pub chunk_blocks: usize,
+    pub batch_invariant: bool,
+    pub actions: Vec<Action>,
+    /// The control plane's last report, adjusted for repayments and refusals since then.
+    pub cluster: Lendable,
+    /// `free + host_free` as last reported.
+    reported: usize,
+    /// Admission failed for lack of memory, and is not retried until some is released or becomes lendable.
+    pub blocked: bool,
+    /// Admission is retried with the next report, even if that shows no more memory.
+    retry_on_report: bool,
+    /// The creditors that blocks were last written to, newest first. Gossip may not have announced those blocks yet.
+    recent_creditors: Vec<InstanceId>,
+}
 
-    /// Local blocks that are free or only cached; `most`, or more, where there
-    /// are so many. What is cached is counted one by one.
-    pub(super) fn obtainable_up_to(&self, most: usize) -> usize {
-        let _ = most;
-        self.pool.obtainable()
-    }
-
-    /// Local blocks that admitted sequences were promised and have not taken.
-    pub(super) fn promised(&self) -> usize {
-        self.admitted.iter().map(Sequence::promised).sum()
-    }
-
-    /// Gives `admitted[index]` local blocks for `tokens`, in order, as long as
-    /// there are any; how far they reach.
-    pub(super) fn extend(&mut self, index: usize, tokens: Range<usize>) -> usize {
-        let missing = self.admitted[index].table.absent(tokens.clone());
-        if missing == 0 {
-            return tokens.end;
+impl Memory {
+    pub fn new(pool: Arc<KvPool>, chunk_rows: usize) -> Self {
+        Self {
+            chunk_blocks: (chunk_rows / pool.shape().block_tokens as usize).max(MIN_LOCAL_BLOCKS),
+            pool,
+            batch_invariant: false,
+            actions: Vec::new(),
+            cluster: Lendable::default(),
+            reported: 0,
+            blocked: false,
+            retry_on_report: false,
+            recent_creditors: Vec::new(),
         }
-        let seq = &mut self.admitted[index];
-        let size = seq.table.block_tokens() as usize;
-        for entry in tokens.start / size..tokens.end.div_ceil(size) {
-            if !seq.table.is_absent(entry) {
-                continue;
-            }
-            let Some(block) = self.pool.cache().allocate() else {
-                return (entry * size).max(tokens.start);
-            };
-            if entry < seq.table.len() {
-                seq.table.replace(entry, Placement::Local(block));
-            } else {
-                seq.table.push(Placement::Local(block));
-            }
-        }
-        tokens.end
     }
 
-    pub(super) fn free_blocks(&mut self, seq: &mut Sequence) {
-        self.drop_fetches(|fetch| fetch.seq == seq.id);
-        for placement in seq.table.drain() {
-            if let Placement::Local(block) = placement {
-                self.pool.cache().release(block);
-            }
+    pub fn report(&mut self, new: Lendable) {
+        let (old, free) = (&self.cluster, new.free + new.host_free);
+        let improved = free > self.reported || new.cap != old.cap || new.spare > old.spare || new.hold < old.hold;
+        if std::mem::take(&mut self.retry_on_report) || improved {
+            self.blocked = false;
         }
-        let held_back = seq.phase.held_back_mut().map(std::mem::take).unwrap_or_default();
-        seq.phase = Phase::Waiting;
-        let help = seq.help.end();
-        seq.loans.drain(..).chain(held_back).chain(help).for_each(|loan| self.repay(loan));
+        (self.cluster, self.reported) = (new, free);
+    }
+
+    /// Stops admission until the control plane reports again.
+    pub fn block_until_report(&mut self) {
+        (self.blocked, self.retry_on_report) = (true, true);
+    }
+
+    /// Size of the local pool.
+    pub fn blocks(&self) -> usize {
+        self.pool.blocks() as usize
+    }
+
+    /// The most blocks that one sequence could ever have.
+    pub fn reach(&self) -> usize {
+        self.blocks() + self.cluster.cap
+    }
+
+    /// Local blocks that are free or evictable, and not promised to any of `admitted`.
+    pub fn available(&self, admitted: &[Sequence]) -> usize {
+        self.pool.obtainable().saturating_sub(admitted.iter().map(Sequence::promised).sum())
+    }
+
+    /// How many of the `available` local blocks a borrowing sequence takes. It leaves a quarter of the pool to others,
+    /// but takes at least a chunk, or every step would compute only a few rows.
+    pub fn local_share(&self, available: usize) -> usize {
+        available.saturating_sub(self.blocks() / 4).max(self.chunk_blocks.min(available))
+    }
+
+    /// CPUs attend to a host tier, which is slower than waiting for other sequences or reloading after preemption.
+    fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
+        s.need() > self.blocks() || alone && !self.batch_invariant
+    }
+
+    /// True if a loan for `s` has a chance of being granted.
+    pub fn can_borrow(&self, s: &Sequence, alone: bool) -> bool {
+        self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone)
+    }
+
+    pub fn recent_creditors(&self) -> &[InstanceId] {
+        &self.recent_creditors
+    }
+
+    /// Allocates the absent blocks of `tokens` in order. Returns the position up to which that succeeded.
+    pub fn allocate(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
+        let mut from = tokens.start;
+        loop {
+            let Some(index) = s.table.absent(from..tokens.end).next() else { return tokens.end };
+            let Some(block) = self.pool.cache().allocate() else { return s.tokens_of(index).start.max(tokens.start) };
+            s.table.add_local(index, block);
+            from = s.tokens_of(index).end;
+        }
+    }
+
+    /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
+    pub fn release(&mut self, s: &mut Sequence) {
+        let (blocks, loans) = s.table.clear();
+        let mut cache = self.pool.cache();
+        blocks.for_each(|block| cache.release(block));
+        drop(cache);
+        loans.into_iter().for_each(|loan| self.repay(&loan));
         self.blocked = false;
     }
 
-    /// Gives a loan back that is in order, with its copies.
-    pub(super) fn repay(&mut self, mut loan: HeldLoan) {
-        let copies = std::mem::take(&mut loan.copies);
-        // It can be lent again, to whoever asks first; news of that will come
-        // late for a sequence that wants it at once.
-        self.lendable += loan.blocks.len() + copies.iter().map(|c| c.blocks.len()).sum::<usize>();
-        self.asks.push(Ask::Repay(loan));
-        self.asks.extend(copies.into_iter().map(|copy| Ask::Repay(copy.promoted(0))));
+    /// Requests `blocks` from any creditor. If `wait` is set, the sequence pauses until the reply.
+    pub fn borrow(&mut self, s: &mut Sequence, blocks: usize, wait: bool, alone: bool) {
+        assert!(s.pending.is_none(), "sequence {} already waits for {:?}", s.id, s.pending);
+        s.pending = Some(Pending::Blocks(blocks));
+        s.stage = if wait { Stage::Borrowing } else { Stage::Running };
+        let host_tiers = self.may_use_host_tiers(s, alone);
+        self.actions.push(Action::Borrow { seq: s.id, blocks, avoid: Vec::new(), only: None, host_tiers });
     }
 
-    /// rBlocks to move to creditors before the next step, because memory is
-    /// short here; asks for loans where there are none to move them to. The
-    /// caller moves the bytes, then calls [`moved`](Self::moved).
-    pub fn plan_moves(&mut self, spills: &mut Vec<Spill>) {
-        spills.clear();
-        let next = |s: &Sequence| {
-            let next = s.next();
-            s.table.absent(next.start..next.start + 1)
-        };
-        let needed: usize = self.admitted.iter().filter(|s| s.phase.is_running()).map(next).sum();
-        let low_water = self.admitted.len().max(2) as isize;
-        let enough = |blocks: usize| blocks as isize - needed as isize >= low_water;
-        // What the prefix cache could give back is counted one by one: only
-        // where it matters, and no further.
-        if self.admitted.is_empty() || enough(self.pool.table().counts().free as usize) {
-            return;
-        }
-        let obtainable = self.obtainable_up_to(needed + low_water.unsigned_abs());
-        if enough(obtainable) {
-            return;
-        }
-        // Copies of what moves would be attended to as well.
-        self.end_help();
-        let headroom = obtainable as isize - needed as isize;
-        let mut wanted = if headroom < 0 { headroom.unsigned_abs().min(MAX_MOVES) } else { 0 };
-        self.order.clear();
-        self.order.extend(0..self.admitted.len());
-        let admitted = &self.admitted;
-        self.order.sort_by_key(|&i| std::cmp::Reverse(admitted[i].table.local()));
-        let block_tokens = self.pool.shape().block_tokens as usize;
-        let mut ask = None;
-        for &index in &self.order {
-            let s = &mut self.admitted[index];
-            if !s.phase.is_running() {
-                continue;
-            }
-            let complete = s.computed / block_tokens;
-            // From the end: what others share is at the beginning.
-            let mut candidates = (0..complete.min(s.table.len())).rev().filter_map(|i| match s.table.blocks()[i] {
-                Placement::Local(block) if s.is_complete(i) => Some((i, block)),
-                _ => None,
+    /// Repays a loan from a live creditor.
+    pub fn repay(&mut self, loan: &HeldLoan) {
+        // The blocks can be borrowed again before the next report says so.
+        *if loan.creditor.is_host_tier() { &mut self.cluster.host_free } else { &mut self.cluster.free } +=
+            loan.blocks.len();
+        self.actions.push(Action::Repay { creditor: loan.creditor, loan: loan.loan });
+    }
+
+    /// Returns all but the first `keep` blocks of a loan and its replicas.
+    pub fn truncate_loan(&mut self, s: &mut Sequence, key: LoanKey, keep: usize) {
+        for ((creditor, loan), keep) in s.table.truncate_loan(key, keep) {
+            self.actions.push(match keep {
+                0 => Action::Repay { creditor, loan },
+                _ => Action::Shrink { creditor, loan, keep },
             });
-            let mut chosen = Vec::new();
-            let room = s.unassigned();
-            while wanted > 0 && chosen.len() < room {
-                let Some(candidate) = candidates.next() else { break };
-                chosen.push(candidate);
-                wanted -= 1;
-            }
-            if ask.is_none() && room == chosen.len() && s.phase.asked().is_none() && candidates.next().is_some() {
-                ask = Some(index);
-            }
-            spills.extend(chosen.into_iter().filter_map(|(i, local)| s.spill(i, local)).flatten().flatten());
-        }
-        if let Some(index) = ask
-            && self.lendable > 0
-        {
-            let s = &mut self.admitted[index];
-            let most = self.pool.shape().blocks_for(s.limit).saturating_sub(s.table.held()).max(1);
-            let blocks = GROWTH_BLOCKS.max(s.table.len() / 8).min(most).max(wanted);
-            self.asks.push(s.ask(blocks, false));
         }
     }
 
-    /// The rBlocks' bytes are with their creditors: from now on they are
-    /// attended to there, and their local blocks are free. Takes those out of
-    /// `spills` whose loan was lost on the way: their blocks stay here.
-    pub fn moved(&mut self, spills: &mut Vec<Spill>) {
-        spills.retain(|spill| {
-            let Some(s) = self.admitted.iter_mut().find(|s| s.id == spill.seq) else { return false };
-            if spill.copy {
-                if s.help.placed(spill) {
-                    return true;
-                }
-                let mut copies = s.loans.iter().flat_map(|l| &l.copies);
-                return copies.any(|c| c.creditor == spill.creditor && c.loan == spill.loan);
+    /// Records that `writes` have reached their creditors, and releases the local blocks that are no longer needed.
+    /// Removes the writes whose loan or sequence is gone.
+    pub fn place(&mut self, admitted: &mut [Sequence], writes: &mut Vec<BlockWrite>) {
+        writes.retain(|write| {
+            let Some(s) = admitted.iter_mut().find(|s| s.id == write.seq) else { return false };
+            let Some(unused) = s.table.place((write.creditor, write.loan), write.index) else { return false };
+            unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
+            if self.recent_creditors.first() != Some(&write.creditor) {
+                self.recent_creditors.retain(|creditor| *creditor != write.creditor);
+                self.recent_creditors.insert(0, write.creditor);
+                self.recent_creditors.truncate(RECENT_CREDITORS);
             }
-            let Some(loan) = s.loans.iter_mut().find(|l| l.is(spill.creditor, Some(spill.loan))) else {
-                return false;
-            };
-            loan.placed += 1;
-            if let Some(Placement::Local(block)) = s.table.replace(spill.index, spill.placement()) {
-                self.pool.cache().release(block);
-            }
-            s.local_goal = s.local_goal.max(s.table.local());
             true
         });
     }

@@ -1,22 +1,43 @@
-//! Which tokens are computed next, and where their KV goes: continuous
-//! batching, chunked prefill mixed with decode, admission, borrowing and
-//! preemption, recovery of lost KV. Pure bookkeeping: no device, clock or
-//! thread.
+//! Decides which tokens each step computes and where their KV is stored. Pure bookkeeping: no device, clock or thread.
+//!
+//! [`scheduler`] is the entry point. Each other module owns one part of the state:
+//!
+//! | module | state |
+//! |---|---|
+//! | [`sequence`], [`block_table`], [`gaps`] | one sequence: its tokens, its blocks' locations, its missing KV |
+//! | `queue` | sequences that are not admitted yet |
+//! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
+//! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
+//! | `loads` | cached blocks on their way from slower tiers and peers |
+//! | [`batch`], `chunk` | the step and its prefill budget |
+//! | [`migration`], `pace` | planned moves of running sequences |
+//!
+//! `borrowing`, `sharing` and `recovery` are policies over that state.
 
 mod admission;
 pub mod batch;
+pub mod block_table;
 mod borrowing;
 mod chunk;
-pub mod errands;
 pub mod gaps;
-mod help;
-#[cfg(test)]
-mod help_tests;
+mod loads;
 pub mod locate;
 mod memory;
-pub mod pace;
+pub mod migration;
+mod pace;
+mod queue;
 mod recovery;
 pub mod scheduler;
 pub mod sequence;
+mod sharing;
+
+#[cfg(test)]
+mod cache_tests;
+#[cfg(test)]
+mod overlap_tests;
+#[cfg(test)]
+mod recovery_tests;
+#[cfg(test)]
+mod sharing_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,17 +1,13 @@
-//! How fast the KV of running requests may move: some rBlocks a step, fewer
-//! once steps take longer for it.
+//! Adaptive rate limit for planned migrations, in rBlocks per step.
 //!
-//! The paper moves 16 tokens a step without a loss that it could measure and
-//! loses 8.6% with 32. What is right depends on the wire and the machine, so
-//! the rate is found: it rises slowly while steps with moves take no longer
-//! than steps without, and is halved when they do.
+//! The paper moves 16 tokens per step without a measurable slowdown and loses 8.6% with 32. The right rate depends on
+//! the link and the machine, so it rises slowly while migrations do not slow steps down, and halves when they do.
 
-/// A step may take this much longer than expected before moves are to blame.
+/// Ratio of measured to predicted step time above which migrations are blamed.
 const TOLERANCE: f64 = 1.1;
-/// Slowest rate, rBlocks a step: a plan is carried out in the end.
+/// Minimum rate, so that every plan eventually finishes.
 const SLOWEST: f64 = 0.5;
 
-/// The rate of planned moves. See the module's page.
 #[derive(Debug)]
 pub struct Pace {
     most: f64,
@@ -20,14 +16,13 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// At most `most` rBlocks a step; 0 for none.
+    /// `most` is the maximum rate; 0 disables migrations.
     pub fn new(most: usize) -> Self {
         let most = most as f64;
         Self { most, rate: most.min(1.0), credit: 0.0 }
     }
 
-    /// A step begins: how many rBlocks may move now. What is not
-    /// [spent](Self::spend) is kept, up to one step's worth at full rate.
+    /// Returns how many rBlocks may move now. Unspent credit carries over, up to one step at the maximum rate.
     pub fn begin_step(&mut self) -> usize {
         self.credit = (self.credit + self.rate).min(self.most);
         self.left()
@@ -38,13 +33,11 @@ impl Pace {
         self.credit as usize
     }
 
-    /// So many moved.
     pub fn spend(&mut self, blocks: usize) {
         self.credit -= blocks as f64;
     }
 
-    /// A step in which rBlocks moved took `took` nanoseconds; without them
-    /// `expected`.
+    /// A step with migrations took `took` ns, where `expected` was predicted without them.
     pub fn observe(&mut self, took: f64, expected: f64) {
         if took > expected * TOLERANCE {
             self.rate = (self.rate / 2.0).max(SLOWEST.min(self.most));
@@ -65,7 +58,7 @@ mod tests {
         pace.spend(1);
         (0..20).for_each(|_| pace.observe(100.0, 100.0));
         assert_eq!(pace.begin_step(), 8);
-        assert_eq!(pace.begin_step(), 8, "what was not used does not pile up");
+        assert_eq!(pace.begin_step(), 8, "unused credit is capped");
         pace.spend(8);
         (0..20).for_each(|_| pace.observe(130.0, 100.0));
         let steps: usize = (0..64)
@@ -75,11 +68,11 @@ mod tests {
                 moved
             })
             .sum();
-        assert_eq!(steps, 32, "an rBlock every other step is the least");
+        assert_eq!(steps, 32, "the minimum is one rBlock every other step");
     }
 
     #[test]
-    fn none_move_at_a_rate_of_none() {
+    fn a_maximum_of_zero_disables_migrations() {
         let mut pace = Pace::new(0);
         assert_eq!((0..100).map(|_| pace.begin_step()).sum::<usize>(), 0);
         pace.observe(1.0, 100.0);

@@ -3,18 +3,21 @@
 //! before it. A seed that fails is a bug report: give it to `one_seed`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::batch::{Batch, Spill};
-use super::errands::Fetch;
-use super::scheduler::{Ask, Scheduler, SchedulerConfig};
-use super::sequence::{HeldLoan, SeqId};
+use super::batch::{Batch, BlockWrite};
+use super::migration::Fetch;
+use std::time::Duration;
+use crate::kv::tiers::Tiers;
+use super::block_table::{HeldLoan, Role};
+use super::locate::OwnTiers;
+use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
+use super::sequence::{NewSequence, SeqId};
 use crate::kv::migration::{Migration, Helpers};
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
 
 const SIZE: usize = 16;
@@ -57,7 +60,6 @@ struct Lent {
 struct World {
     scheduler: Scheduler,
     pool: Arc<KvPool>,
-    prefix: Arc<Mutex<PrefixCache>>,
     rng: ChaCha8Rng,
     batch: Batch,
     local: Vec<Bytes>,
@@ -65,8 +67,8 @@ struct World {
     lenders: BTreeMap<InstanceId, usize>,
     loans: BTreeMap<(InstanceId, LoanId), Lent>,
     next: u32,
-    /// Asks that wait for their answer.
-    asked: Vec<Ask>,
+    /// Actions that wait for their answer.
+    asked: Vec<Action>,
     fetching: Vec<Fetch>,
     /// How often a plan is made.
     planned: f64,
@@ -89,7 +91,6 @@ impl World {
     fn new(seed: u64, blocks: u32, lenders: &[usize], replicas: usize) -> Self {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
-        let prefix = Arc::new(Mutex::new(PrefixCache::new(b"test", SIZE)));
         let config = SchedulerConfig {
             max_rows: CHUNK + 8,
             chunk_rows: CHUNK,
@@ -103,9 +104,8 @@ impl World {
             share_prompts: 128,
         };
         let mut world = Self {
-            scheduler: Scheduler::new(config, pool.clone(), prefix.clone()),
+            scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers)),
             pool,
-            prefix,
             rng: ChaCha8Rng::seed_from_u64(seed),
             batch: Batch::default(),
             local: vec![[0; SIZE]; blocks as usize],
@@ -133,19 +133,20 @@ impl World {
     fn tell(&mut self) {
         let lendable: usize = self.lenders.values().sum();
         let lent: usize = self.loans.values().filter(|l| l.alive).map(|l| l.bytes.len()).sum();
-        self.scheduler.set_lendable(lendable, lendable + lent);
+        let mut helpers = Helpers::default();
         if self.helping {
             let blocks = self.lenders.values().copied().min().unwrap_or(0);
             let busy = self.lenders.keys().copied().filter(|_| self.slow && self.rng.random_bool(0.02)).collect();
-            self.scheduler.set_helpers(Helpers { instances: self.lenders.len(), blocks, busy });
+            helpers = Helpers { instances: self.lenders.len(), blocks, busy };
         }
+        let (free, cap) = (lendable, lendable + lent);
+        self.scheduler.set_lendable(Lendable { free, spare: free, cap, helpers, ..Lendable::default() });
     }
 
     fn add(&mut self, id: SeqId, prompt: Vec<u32>, generate: usize) {
         let limit = prompt.len() + generate;
-        let logits = self.slow && id.is_multiple_of(4);
-        let sequence = self.scheduler.sequence(id, prompt, limit, logits);
-        self.scheduler.add(sequence);
+        let prompt_logits = self.slow && id.is_multiple_of(4);
+        self.scheduler.add(NewSequence { id, prompt, limit, prompt_logits, ..NewSequence::default() });
     }
 
     fn prompt(id: u64, len: usize) -> Vec<u32> {
@@ -154,19 +155,22 @@ impl World {
 
     /// Takes asks in; answers those that are due.
     fn answer(&mut self) {
-        let asks: Vec<_> = self.scheduler.drain_asks().collect();
+        let asks: Vec<_> = self.scheduler.drain_actions().collect();
         for ask in asks {
             match ask {
-                Ask::Borrow { .. } | Ask::Help { .. } => self.asked.push(ask),
-                Ask::Repay(held) => {
-                    let loan = self.loans.get_mut(&(held.creditor, held.loan)).unwrap();
+                Action::Borrow { .. } | Action::BorrowFromHelpers { .. } => self.asked.push(ask),
+                // These creditors cache nothing; the simulator tests pins under faults.
+                Action::Pin { seq, .. } => self.scheduler.granted(seq, Vec::new()),
+                Action::Load(_) => unreachable!("there are no other tiers"),
+                Action::Repay { creditor, loan } => {
+                    let loan = self.loans.get_mut(&(creditor, loan)).unwrap();
                     assert!(!std::mem::replace(&mut loan.repaid, true), "repaid twice");
                     if std::mem::replace(&mut loan.alive, false) {
-                        *self.lenders.get_mut(&held.creditor).unwrap() += loan.bytes.len();
+                        *self.lenders.get_mut(&creditor).unwrap() += loan.bytes.len();
                     }
                 }
-                Ask::Shrink { creditor, loan, keep } => self.shrink(creditor, loan, keep),
-                Ask::Fail { seq, message } => {
+                Action::Shrink { creditor, loan, keep } => self.shrink(creditor, loan, keep),
+                Action::Fail { seq, message } => {
                     self.failed.insert(seq, message);
                 }
             }
@@ -176,12 +180,12 @@ impl World {
                 self.asked.push(ask);
                 continue;
             }
-            let (seq, blocks, apart_from, only) = match ask {
-                Ask::Borrow { seq, blocks, apart_from, only } => (seq, blocks, apart_from, only),
-                Ask::Help { seq, blocks } => (seq, blocks, Vec::new(), None),
+            let (seq, blocks, avoid, only) = match ask {
+                Action::Borrow { seq, blocks, avoid, only, .. } => (seq, blocks, avoid, only),
+                Action::BorrowFromHelpers { seq, blocks } => (seq, blocks, Vec::new(), None),
                 _ => unreachable!(),
             };
-            match self.lend(seq, blocks, &apart_from, only) {
+            match self.lend(seq, blocks, &avoid, only) {
                 Some(loans) => self.scheduler.granted(seq, loans),
                 None => self.scheduler.refused(seq, "nobody has that much"),
             }
@@ -196,10 +200,10 @@ impl World {
         &mut self,
         seq: SeqId,
         blocks: usize,
-        apart_from: &[InstanceId],
+        avoid: &[InstanceId],
         only: Option<InstanceId>,
     ) -> Option<Vec<HeldLoan>> {
-        let suits = |l: &InstanceId| !apart_from.contains(l) && only.is_none_or(|only| *l == only);
+        let suits = |l: &InstanceId| !avoid.contains(l) && only.is_none_or(|only| *l == only);
         let mut lenders: Vec<_> =
             self.lenders.iter().filter(|(l, n)| **n > 0 && suits(l)).map(|(l, n)| (*n, *l)).collect();
         lenders.sort_unstable();
@@ -217,7 +221,7 @@ impl World {
             let blocks: Vec<BlockIndex> = (0..count as u32).map(|b| b + self.next * 1000).collect();
             let bytes = blocks.iter().map(|&b| (b, [0; SIZE])).collect();
             self.loans.insert((lender, loan), Lent { seq, bytes, placed: Vec::new(), alive: true, repaid: false });
-            loans.push(HeldLoan::new(lender, loan, 1, blocks));
+            loans.push(HeldLoan::new(lender, loan, 1, blocks, Vec::new()));
         }
         Some(loans)
     }
@@ -247,7 +251,7 @@ impl World {
             let to = places[self.rng.random_range(0..places.len())];
             errands.push(Migration { request: held.request, blocks: self.rng.random_range(1..8), from, to });
         }
-        self.scheduler.direct(errands);
+        self.scheduler.set_migrations(errands);
         if self.rng.random_bool(0.2)
             && let Some(creditor) = places[self.rng.random_range(0..places.len())]
         {
@@ -267,23 +271,22 @@ impl World {
             }
             let lent = &self.loans[&(fetch.creditor, fetch.loan)];
             let here = lent.alive && lent.bytes.contains_key(&fetch.block);
-            if here && let Some(local) = self.scheduler.landing(fetch.ticket) {
+            if here && let Some(local) = self.scheduler.fetch_destination(fetch.ticket) {
                 self.local[local as usize] = lent.bytes[&fetch.block];
             }
             if here || self.lenders.contains_key(&fetch.creditor) {
-                self.scheduler.landed(fetch.ticket, here);
+                self.scheduler.finish_fetch(fetch.ticket, here);
             }
         }
         self.fetching = waiting;
-        let mut fetches = Vec::new();
         let under_way = &self.fetching;
         let slots = |creditor| 4 - under_way.iter().filter(|f| f.creditor == creditor).count();
-        self.scheduler.next_fetches(slots, &mut fetches);
+        let fetches = self.scheduler.next_fetches(slots);
         self.fetching.extend(fetches);
         self.answer();
     }
 
-    fn write(&mut self, spill: &Spill) {
+    fn write(&mut self, spill: &BlockWrite) {
         let bytes = self.local[spill.local.index as usize];
         if let Some(loan) = self.loans.get_mut(&(spill.creditor, spill.loan)).filter(|l| l.alive) {
             assert!(loan.placed.iter().all(|p| p.0 != spill.block), "what is placed is not written again");
@@ -291,7 +294,7 @@ impl World {
         }
     }
 
-    fn place(&mut self, spills: &[Spill]) {
+    fn place(&mut self, spills: &[BlockWrite]) {
         for spill in spills {
             let loan = self.loans.get_mut(&(spill.creditor, spill.loan)).unwrap();
             assert!(loan.alive, "nothing is placed under a lost loan");
@@ -316,13 +319,13 @@ impl World {
         let before: usize = self.gaps();
         self.scheduler.lose(creditor, loan);
         self.lost += self.gaps() - before;
-        let asks = self.scheduler.asks.len();
+        let asks = self.scheduler.actions().len();
         self.scheduler.lose(creditor, loan);
-        assert_eq!(self.scheduler.asks.len(), asks, "lost twice");
+        assert_eq!(self.scheduler.actions().len(), asks, "lost twice");
     }
 
     fn gaps(&self) -> usize {
-        self.scheduler.admitted.iter().map(|s| s.gaps.tokens()).sum()
+        self.scheduler.admitted().iter().map(|s| s.gaps.tokens()).sum()
     }
 
     fn lose_at_random(&mut self, rate: f64) {
@@ -353,11 +356,11 @@ impl World {
 
     /// The next step, after which what the last one chose is known.
     fn next_batch(&mut self, batch: &mut Batch) {
-        self.scheduler.next_batch(batch);
+        self.scheduler.next_batch(Duration::ZERO, batch);
         let chosen = std::mem::take(&mut self.chosen);
         chosen.iter().for_each(|&(seq, token)| self.scheduler.push_token(seq, token));
         if batch.is_empty() && !chosen.is_empty() {
-            self.scheduler.next_batch(batch);
+            self.scheduler.next_batch(Duration::ZERO, batch);
         }
     }
 
@@ -368,10 +371,10 @@ impl World {
         self.direct_at_random();
         self.bring_home();
         let mut moves = Vec::new();
-        self.scheduler.plan_moves(&mut moves);
+        self.scheduler.plan_spills(&mut moves);
         moves.iter().for_each(|m| self.write(m));
         self.lose_at_random(rate / 4.0);
-        self.scheduler.moved(&mut moves);
+        self.scheduler.written(&mut moves);
         self.place(&moves);
         let mut batch = std::mem::take(&mut self.batch);
         self.next_batch(&mut batch);
@@ -397,8 +400,8 @@ impl World {
             for run in &batch.runs[attn.run as usize..(attn.run + attn.runs) as usize] {
                 see(run.position as usize, &self.local[run.block as usize][..run.tokens as usize]);
             }
-            self.helped += seq.help.loans().iter().filter(|l| l.placed > 0).count();
-            for held in seq.loans.iter().chain(seq.help.loans()).filter(|l| l.placed > 0) {
+            self.helped += seq.table.with_role(Role::Helper).filter(|l| l.placed > 0).count();
+            for held in seq.table.loans().iter().filter(|loan| loan.attends()) {
                 let loan = &self.loans[&(held.creditor, held.loan)];
                 assert!(loan.alive && loan.seq == item.seq);
                 for (block, position) in &loan.placed[..held.placed] {
@@ -408,16 +411,16 @@ impl World {
             }
             assert!(found == names[..end], "sequence {} attends to wrong KV", item.seq);
         }
-        let spills = batch.spills.clone();
+        let spills = batch.writes.clone();
         spills.iter().for_each(|s| self.write(s));
 
         let unrepaid: BTreeSet<_> = self.loans.iter().filter(|(_, l)| !l.repaid).map(|(k, _)| *k).collect();
         self.lose_at_random(rate);
         self.lose_at_random(rate / 4.0);
         // What was lost just now is being repaid.
-        let gone: BTreeSet<_> = (self.scheduler.asks.iter())
+        let gone: BTreeSet<_> = (self.scheduler.actions().iter())
             .filter_map(|ask| match ask {
-                Ask::Repay(held) => Some((held.creditor, held.loan)),
+                Action::Repay { creditor, loan } => Some((*creditor, *loan)),
                 _ => None,
             })
             .filter(|key| unrepaid.contains(key))
@@ -433,11 +436,12 @@ impl World {
         spills.iter().filter(|s| undone.contains(&s.seq)).for_each(|s| self.write(s));
 
         self.scheduler.complete(&mut batch);
-        self.place(&batch.spills);
+        self.scheduler.commit(&batch.items);
+        self.place(&batch.writes);
         for item in &batch.items {
             assert!(!undone.contains(&item.seq), "a step that was undone was completed");
             self.computed += item.rows.len();
-            assert!(!item.again || item.logits.is_empty());
+            assert!(!item.fills_gap || item.logits.is_empty());
             let seq = self.scheduler.get(item.seq).unwrap();
             if seq.computed < seq.tokens.len() {
                 continue;
@@ -464,14 +468,12 @@ impl World {
 
     fn check(&self) {
         self.pool.table().check_invariants().unwrap();
-        for s in &self.scheduler.admitted {
-            let places = s.table.blocks();
-            let local = places.iter().filter(|p| matches!(p, crate::kv::block_table::Placement::Local(_))).count();
-            assert_eq!(s.table.local(), local);
-            assert_eq!(s.table.remote(), s.loans.iter().map(|l| l.placed).sum::<usize>());
-            assert!(s.gaps.iter().all(|g| !g.is_empty() && g.end <= s.computed && g.end % SIZE == 0));
-            assert!(s.loans.iter().all(|l| l.placed == l.assigned && l.placed <= l.blocks.len()));
+        for s in self.scheduler.admitted() {
+            s.table.check_invariants().unwrap();
+            assert_eq!(s.table.remote(), s.table.with_role(Role::Primary).map(|loan| loan.placed).sum::<usize>());
+            assert!(s.table.loans().iter().all(|loan| loan.placed == loan.indices.len()));
         }
+        self.pool.cache().check_invariants().unwrap();
     }
 
     fn finish(&mut self, count: usize, rate: f64) {
@@ -483,7 +485,7 @@ impl World {
         self.slow = false;
         self.answer();
         self.answer();
-        self.prefix.lock().unwrap().clear(self.pool.table());
+        self.pool.cache().clear();
         assert_eq!(self.pool.table().counts().free, self.pool.blocks(), "blocks were lost");
         assert!(self.loans.values().all(|l| l.repaid), "a loan was not repaid");
     }
@@ -496,7 +498,8 @@ impl World {
     }
 
     fn creditor_of(&self, seq: SeqId, block: usize) -> InstanceId {
-        self.scheduler.get(seq).unwrap().table.blocks()[block].creditor().unwrap()
+        let mut loans = self.scheduler.get(seq).unwrap().table.with_role(Role::Primary);
+        loans.find(|loan| loan.indices.contains(&(block as u32))).unwrap().creditor
     }
 }
 
@@ -529,8 +532,8 @@ fn only_the_lost_ranges_are_computed_again_while_decoding() {
     assert!((16..600).contains(&lost), "{lost} tokens were lost");
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.recomputed_tokens(), lost as u64);
-    assert_eq!(world.scheduler.recoveries(), 1);
+    assert_eq!(world.scheduler.counters().recomputed_tokens, lost as u64);
+    assert_eq!(world.scheduler.counters().recoveries, 1);
     assert!(world.computed - before <= lost + 40);
 }
 
@@ -546,7 +549,7 @@ fn a_loss_while_the_prompt_is_computed_costs_what_was_lost() {
         assert!(lost > 0);
         world.finish(1, 0.0);
         assert!(world.failed.is_empty(), "{:?}", world.failed);
-        assert_eq!(world.scheduler.recomputed_tokens(), lost as u64);
+        assert_eq!(world.scheduler.counters().recomputed_tokens, lost as u64);
     }
 }
 
@@ -562,7 +565,7 @@ fn what_was_lost_fits_here_and_stays_here() {
     world.lose(creditor, None);
     world.tell();
     world.step(0.0);
-    assert!(world.scheduler.get(1).is_some_and(|s| s.phase.asked().is_none()));
+    assert!(world.scheduler.get(1).is_some_and(|s| s.pending.is_none()));
     world.finish(2, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }
@@ -597,8 +600,8 @@ fn a_sequence_that_lost_kv_gets_what_the_others_release() {
     }
     world.finish(3, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.recomputed_tokens(), world.lost as u64);
-    assert_eq!(world.scheduler.preemptions(), 0);
+    assert_eq!(world.scheduler.counters().recomputed_tokens, world.lost as u64);
+    assert_eq!(world.scheduler.counters().preemptions, 0);
 }
 
 #[test]
@@ -616,7 +619,7 @@ fn with_two_replicas_a_lost_creditor_costs_nothing() {
         assert!(world.scheduler.unreplicated() > 0);
         world.finish(1, 0.0);
         assert!(world.failed.is_empty(), "{:?}", world.failed);
-        assert_eq!(world.scheduler.recomputed_tokens(), 0);
+        assert_eq!(world.scheduler.counters().recomputed_tokens, 0);
     }
 }
 
@@ -663,7 +666,7 @@ fn one_seed(seed: u64) -> (u64, u64, (u64, u64), usize) {
     for (id, message) in &world.failed {
         assert!(whole[id] > blocks as usize, "request {id} of {} rBlocks: {message}", whole[id]);
     }
-    (world.scheduler.recoveries(), world.scheduler.recomputed_tokens(), world.scheduler.planned_moves(), world.helped)
+    (world.scheduler.counters().recoveries, world.scheduler.counters().recomputed_tokens, world.scheduler.planned_moves(), world.helped)
 }
 
 #[test]

@@ -1,580 +1,214 @@
-//! The scheduler: decides, step by step, which tokens are computed and where
-//! their KV goes.
+//! The scheduler: owns the admitted sequences, and drives the other parts of this module.
 //!
-//! *Decode first*: every running sequence with one token to compute gets its
-//! row. What is left of the step, up to the chunk size, goes to the prompts being
-//! computed, one after another: first to the one that has the least left, so that
-//! first tokens come as early as they can. A quarter is kept for the oldest, so
-//! that a long prompt goes on whatever short ones arrive.
+//! Each iteration, the engine calls [`plan_spills`](Scheduler::plan_spills) and [`written`](Scheduler::written), then
+//! [`next_batch`](Scheduler::next_batch), and executes the [`Action`]s. After enqueueing the step it calls
+//! [`complete`](Scheduler::complete), and [`commit`](Scheduler::commit) once the device has finished the step.
 //!
-//! *Memory*: a sequence is admitted when its prompt fits, here or, for a part
-//! of it, with creditors. Each of them, and this instance, holds its share of
-//! every part of the context, so that all attend at once. What is a creditor's is
-//! computed into local blocks and leaves layer by layer while the step runs, so
-//! the same local blocks serve chunk after chunk. When sequences outgrow the pool
-//! while decoding, whole rBlocks of the one that holds most move to a creditor
-//! between two steps. Only if nobody lends is the youngest sequence preempted, to
-//! be computed again later.
-//!
-//! *Recovery* (`recovery.rs`): a sequence that loses KV with a creditor computes
-//! the lost token ranges again, before anything else, and goes on.
+//! A sequence is admitted when its prompt fits, locally or partly at creditors. When decoding sequences outgrow the
+//! pool, blocks of the largest move to a creditor. Only if nobody lends is the youngest preempted.
 
-use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch::{Batch, BatchItem};
-use super::chunk::Chunk;
-use super::errands::Errands;
-use super::gaps::Gaps;
-use super::help::Help;
-use super::sequence::{HeldLoan, Phase, SeqId, Sequence};
-use crate::kv::block_table::{BlockTable, Placement};
-use crate::kv::migration::Helpers;
+use super::admission::{self, Admission};
+use super::batch::{Batch, BatchItem, BlockWrite, Batcher};
+use super::block_table::HeldLoan;
+use super::loads::Loads;
+use super::locate::Locator;
+use super::memory::Memory;
+use super::migration::{self, Fetch, Migrations};
+use super::queue::Queue;
+use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
+use super::{borrowing, recovery, sharing};
+use crate::kv::migration::{Held, Helpers, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
-use crate::kv::pool::KvPool;
-use crate::kv::rblock::{InstanceId, KvRun, LoanId};
-use crate::kv::step::{AttnSeq, CHOSEN, RowSlot};
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::kv::step::CHOSEN;
+use crate::kv::tiers::{CacheStats, Load, Loaded, Tiers};
+use crate::planted::{Bug, planted};
 
-/// Turns for which a sequence that is alone waits for memory of others before it
-/// gives up what it holds.
-const PATIENCE: u32 = 200;
+/// Iterations for which a lone sequence waits for other instances' memory before it gives up its own.
+const MAX_STALLS: u32 = 200;
 
-/// Limits of a scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct SchedulerConfig {
-    /// Most rows of a step.
+    /// Most rows per step.
     pub max_rows: usize,
-    /// Most prompt rows of a step.
+    /// Most prefill rows per step.
     pub chunk_rows: usize,
-    /// Longest step that has rows of prompts beside running answers, where that matters.
+    /// Target duration of a step that mixes prefill and decode.
     pub longest_step: Option<Duration>,
-    /// Rows of a step with which each costs hardly more than among thousands; 0: prompts beside
-    /// running answers are cut like others.
+    /// Step size from which a row costs little more than in a full chunk. 0: mixed steps take full chunks.
     pub free_rows: usize,
-    /// Fewer rows than those, with which a step takes little longer than with one, where the device has such a size.
+    /// A smaller step size that takes little longer than a single row, if the device has one.
     pub light_rows: Option<usize>,
-    /// Most rows of logits of a step.
+    /// Most rows of logits per step.
     pub max_logits: usize,
-    /// Most sequences at once.
     pub max_sequences: usize,
-    /// Creditors that each lent block is written to: 1, or 2 so that one may be
-    /// lost without anything being computed again.
+    /// Number of creditors that each borrowed block is written to: 1 or 2.
     pub replicas: usize,
-    /// Most rBlocks that planned moves take in one step; 0 for no such moves.
+    /// Most rBlocks that planned migrations move per step; 0 disables them.
     pub move_blocks: usize,
-    /// Prompts of so many tokens and more are attended to with the help of instances that have
-    /// nothing to do; 0: none are.
+    /// Prompts of at least this many tokens share their attention with idle instances; 0 disables it.
     pub share_prompts: usize,
 }
 
-/// What the scheduler wants of the world outside.
+/// Work for the scheduler's driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// rBlocks from creditors, answered by [`Scheduler::granted`] or
-    /// [`Scheduler::refused`].
+pub enum Action {
+    /// Results in [`Scheduler::granted`] or [`Scheduler::refused`].
     Borrow {
-        /// For this sequence.
         seq: SeqId,
-        /// How many.
         blocks: usize,
-        /// Not from these.
-        apart_from: Vec<InstanceId>,
-        /// From this one alone, where one is named.
+        avoid: Vec<InstanceId>,
+        /// If set, the only creditor that may be used.
         only: Option<InstanceId>,
+        /// Host tiers may be used too.
+        host_tiers: bool,
     },
-    /// rBlocks for copies, from instances that have nothing else to do; answered as `Borrow`.
-    Help {
-        /// For this sequence.
-        seq: SeqId,
-        /// How many, from all together.
-        blocks: usize,
-    },
-    /// Of a loan only its first `keep` blocks are needed still.
-    Shrink {
-        /// Whose.
-        creditor: InstanceId,
-        /// Which.
-        loan: LoanId,
-        /// How many, at least 1.
-        keep: usize,
-    },
-    /// A loan is not needed any more.
-    Repay(HeldLoan),
-    /// A sequence cannot go on for want of memory; it is gone from the scheduler.
-    Fail {
-        /// Which.
-        seq: SeqId,
-        /// Why, for the client.
-        message: String,
-    },
+    /// Like `Borrow`, from idle instances only.
+    BorrowFromHelpers { seq: SeqId, blocks: usize },
+    /// Pins cached blocks, given as `(index in the sequence, hash)`, at the first of `creditors` that has each.
+    /// Results in [`Scheduler::granted`], possibly without loans, or [`Scheduler::refused`].
+    Pin { seq: SeqId, wanted: Vec<(u32, BlockHash)>, creditors: Vec<InstanceId> },
+    /// Only the first `keep` blocks of a loan are still needed; at least 1.
+    Shrink { creditor: InstanceId, loan: LoanId, keep: usize },
+    Repay { creditor: InstanceId, loan: LoanId },
+    /// Results in [`Scheduler::loaded`].
+    Load(Load),
+    /// A sequence was removed for lack of memory. `message` is for the client.
+    Fail { seq: SeqId, message: String },
 }
 
-/// The scheduler. See the module's page.
+/// What other instances can lend, in rBlocks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lendable {
+    /// Lendable now, excluding host tiers.
+    pub free: usize,
+    /// The part of `free` on instances without waiting requests.
+    pub spare: usize,
+    /// Lendable now in host tiers.
+    pub host_free: usize,
+    /// The most that could ever be lent, including host tiers.
+    pub cap: usize,
+    /// Local blocks to keep free for a prompt that is too long for its own instance.
+    pub hold: usize,
+    pub helpers: Helpers,
+}
+
+/// Counters since startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    pub preemptions: u64,
+    /// Times that a sequence lost KV or a step, and continued.
+    pub recoveries: u64,
+    /// Tokens computed again because their KV was lost.
+    pub recomputed_tokens: u64,
+    /// Prompt tokens that came from the prefix cache.
+    pub cached_tokens: u64,
+    pub cache: CacheStats,
+}
+
+/// Accepted work that is not done yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outstanding {
+    pub prefill_rows: u64,
+    /// Query-key pairs of those rows.
+    pub prefill_pairs: u64,
+    /// Total context length of the admitted sequences.
+    pub keys: u64,
+}
+
 pub struct Scheduler {
-    pub(super) config: SchedulerConfig,
-    pub(super) pool: Arc<KvPool>,
-    pub(super) waiting: VecDeque<Sequence>,
-    /// Admitted, in order of admission: all that are not `Waiting`.
-    pub(super) admitted: Vec<Sequence>,
-    pub(super) asks: Vec<Ask>,
-    pub(super) errands: Errands,
-    chunk: Chunk,
-    /// rBlocks that creditors may have for us; 0 stops us from asking.
-    pub(super) lendable: usize,
-    /// What we were told of that last.
-    reported: usize,
-    /// rBlocks that creditors lend at most.
-    pub(super) lend_cap: usize,
-    /// What was alone here was refused what the cluster could hold: it is tried
-    /// again with the next news.
-    pub(super) refused_alone: bool,
-    /// Of `lendable`, what creditors have that have no prompt waiting.
-    pub(super) spare: usize,
-    /// rBlocks to keep free here for another instance's prompt.
-    pub(super) hold: usize,
-    /// Who could help with a long prompt.
-    pub(super) helpers: Helpers,
-    /// Admission failed for want of memory; not tried again until some is
-    /// released or lent.
-    pub(super) blocked: bool,
-    pub(super) preemptions: u64,
-    pub(super) recoveries: u64,
-    recomputed_tokens: u64,
-    pub(super) cached_tokens: u64,
-    pub(super) order: Vec<usize>,
+    config: SchedulerConfig,
+    fingerprint: Vec<u8>,
+    /// In order of admission.
+    admitted: Vec<Sequence>,
+    queue: Queue,
+    memory: Memory,
+    admission: Admission,
+    loads: Loads,
+    batcher: Batcher,
+    migrations: Migrations,
+    counters: Counters,
+    /// The sequence whose pin request is in flight, and when it was made.
+    pin_started: Option<(SeqId, Duration)>,
 }
 
 impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { waiting, admitted, lendable, blocked, .. } = self;
         let mut f = f.debug_struct("Scheduler");
-        f.field("waiting", waiting).field("admitted", admitted).field("lendable", lendable);
-        f.field("blocked", blocked).finish_non_exhaustive()
+        f.field("queue", &self.queue).field("admitted", &self.admitted).field("lendable", &self.memory.cluster);
+        f.field("blocked", &self.memory.blocked).finish_non_exhaustive()
     }
 }
 
 impl Scheduler {
-    /// An idle scheduler over `pool`.
-    pub fn new(config: SchedulerConfig, pool: Arc<KvPool>) -> Self {
+    /// `fingerprint` identifies the model in block names.
+    pub fn new(config: SchedulerConfig, tiers: Tiers, fingerprint: &[u8], locator: Box<dyn Locator>) -> Self {
         assert!(config.max_sequences <= config.max_logits && config.chunk_rows <= config.max_rows);
         Self {
             config,
-            pool,
-            waiting: VecDeque::new(),
+            fingerprint: fingerprint.to_vec(),
             admitted: Vec::new(),
-            asks: Vec::new(),
-            errands: Errands::new(config.move_blocks),
-            chunk: Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows),
-            lendable: 0,
-            reported: 0,
-            lend_cap: 0,
-            refused_alone: false,
-            spare: usize::MAX,
-            hold: 0,
-            helpers: Helpers::default(),
-            blocked: false,
-            preemptions: 0,
-            recoveries: 0,
-            recomputed_tokens: 0,
-            cached_tokens: 0,
-            order: Vec::new(),
+            queue: Queue::default(),
+            memory: Memory::new(tiers.main.clone(), config.chunk_rows),
+            admission: Admission::new(tiers, locator, config.max_sequences),
+            loads: Loads::default(),
+            batcher: Batcher::new(config),
+            migrations: Migrations::new(config.move_blocks),
+            counters: Counters::default(),
+            pin_started: None,
         }
     }
 
-    /// A sequence that has computed nothing yet.
-    pub fn sequence(&self, id: SeqId, prompt: Vec<u32>, limit: usize, prompt_logits: bool) -> Sequence {
-        let block_tokens = self.pool.shape().block_tokens;
-        Sequence {
-            id,
-            prompt_len: prompt.len(),
-            table: BlockTable::new(block_tokens, limit.div_ceil(block_tokens as usize)),
-            tokens: prompt,
-            limit,
-            prompt_logits,
-            computed: 0,
-            gaps: Gaps::default(),
-            phase: Phase::Waiting,
-            loans: Vec::new(),
-            help: Help::default(),
-            local_goal: 0,
-            cached_tokens: 0,
-            step: 0..0,
-            redo: 0,
-            chain: Chain::new(BlockHash::root(b"", Salt::NONE), block_tokens as usize),
-            hashed: 0,
-        }
+    /// If set, KV is attended to remotely only for lack of memory, because that changes the order of sums.
+    pub fn batch_invariant(mut self, enabled: bool) -> Self {
+        self.memory.batch_invariant = enabled;
+        self
     }
 
-    /// Queues a sequence.
-    pub fn add(&mut self, sequence: Sequence) {
-        self.waiting.push_back(sequence);
-        self.blocked &= self.waiting.len() > 1;
+    // ---- sequences ------------------------------------------------------------------
+
+    pub fn add(&mut self, new: NewSequence) {
+        let size = self.memory.pool.shape().block_tokens as usize;
+        let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
+        let mut s = Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size);
+        s.expected_hits = self.admission.expected_hits(&s);
+        self.memory.blocked &= !self.queue.waiting.is_empty();
+        self.queue.waiting.push_back(s);
     }
 
-    /// Takes a sequence out and frees all it has. `None`: it is not here.
+    /// Removes a sequence and releases its memory.
     pub fn remove(&mut self, seq: SeqId) -> Option<Sequence> {
-        let mut found = self.take_out(seq)?;
-        self.free_blocks(&mut found);
-        Some(found)
+        let mut s = self.detach(seq)?;
+        self.release(&mut s);
+        Some(s)
     }
 
-    /// Takes a sequence out that keeps what it has until it is given to
-    /// [`free`](Self::free): a step that the device is at may still write there.
-    pub fn take_out(&mut self, seq: SeqId) -> Option<Sequence> {
-        match self.admitted.iter().position(|s| s.id == seq) {
+    /// Removes a sequence but keeps its memory until [`release`](Self::release): a step may still be writing to it.
+    pub fn detach(&mut self, seq: SeqId) -> Option<Sequence> {
+        match self.index_of(seq) {
             Some(index) => Some(self.admitted.remove(index)),
-            None => {
-                let index = self.waiting.iter().position(|s| s.id == seq)?;
-                self.waiting.remove(index)
-            }
+            None => self.queue.remove(seq),
         }
     }
 
-    /// Frees what a sequence has that was taken out.
-    pub fn free(&mut self, mut sequence: Sequence) {
-        self.free_blocks(&mut sequence);
+    pub fn release(&mut self, s: &mut Sequence) {
+        self.migrations.cancel_fetches(&self.memory, |fetch| fetch.seq == s.id);
+        self.memory.release(s);
     }
 
-    /// Sequences that wait.
-    pub fn waiting(&self) -> usize {
-        self.waiting.len()
-    }
-
-    /// Sequences admitted.
-    pub fn running(&self) -> usize {
-        self.admitted.len()
-    }
-
-    /// rBlocks that creditors hold for us, copies included.
-    pub fn borrowed(&self) -> usize {
-        let blocks = |l: &HeldLoan| l.blocks.len() + l.copies.iter().map(|c| c.blocks.len()).sum::<usize>();
-        self.admitted
-            .iter()
-            .flat_map(|s| s.loans.iter().chain(s.phase.held_back()).chain(s.help.loans()))
-            .map(blocks)
-            .sum()
-    }
-
-    /// rBlocks that lie with one creditor only, although each is to lie with
-    /// two.
-    pub fn unreplicated(&self) -> usize {
-        if self.config.replicas < 2 {
-            return 0;
-        }
-        self.admitted.iter().flat_map(|s| &s.loans).map(HeldLoan::uncopied).sum()
-    }
-
-    /// How often a sequence has lost KV and gone on, so far.
-    pub fn recoveries(&self) -> u64 {
-        self.recoveries
-    }
-
-    /// Tokens computed again so far because their KV was lost.
-    pub fn recomputed_tokens(&self) -> u64 {
-        self.recomputed_tokens
-    }
-
-    /// Sequences preempted so far.
-    pub fn preemptions(&self) -> u64 {
-        self.preemptions
-    }
-
-    /// Prompt tokens found in the prefix cache so far.
-    pub fn cached_tokens(&self) -> u64 {
-        self.cached_tokens
-    }
-
-    pub(super) fn fail(&mut self, seq: SeqId, message: String) {
-        self.remove(seq);
-        self.asks.push(Ask::Fail { seq, message });
-    }
-
-    /// An admitted sequence.
+    /// Looks up an admitted sequence.
     pub fn get(&self, seq: SeqId) -> Option<&Sequence> {
         self.admitted.iter().find(|s| s.id == seq)
     }
 
-    /// Everything asked for since the last call.
-    pub fn drain_asks(&mut self) -> impl Iterator<Item = Ask> + '_ {
-        self.asks.drain(..)
+    pub fn admitted(&self) -> &[Sequence] {
+        &self.admitted
     }
 
-    /// Tells how many rBlocks creditors have free, by our latest knowledge, and
-    /// how many they lend at most.
-    pub fn set_lendable(&mut self, blocks: usize, cap: usize) {
-        if blocks > self.reported || cap != self.lend_cap || std::mem::take(&mut self.refused_alone) {
-            self.blocked = false;
-        }
-        (self.lendable, self.reported, self.lend_cap) = (blocks, blocks, cap);
-    }
-
-    /// Tells what others wait for: of the lendable rBlocks `spare` are with
-    /// creditors that have no prompt waiting; and `hold` are to be kept free
-    /// here, because a prompt elsewhere is too long for its instance and waits
-    /// for all of us. Without a word all is spare and none to be kept.
-    pub fn set_slack(&mut self, spare: usize, hold: usize) {
-        if spare > self.spare || hold < self.hold {
-            self.blocked = false;
-        }
-        (self.spare, self.hold) = (spare, hold);
-    }
-
-    /// rBlocks that the first waiting prompt needs of creditors, being too long
-    /// for this instance; 0 where it is not.
-    pub fn wanted(&self) -> usize {
-        let pool = self.pool.blocks() as usize;
-        let need = self.waiting.front().map_or(0, |s| self.pool.shape().blocks_for(s.tokens.len() + 1));
-        if need > pool { need - (pool - pool / 4) } else { 0 }
-    }
-
-    /// rBlocks that this instance and its creditors have at most, whoever uses
-    /// them now: what needs more can never run.
-    pub(super) fn reach(&self) -> usize {
-        self.pool.blocks() as usize + self.lend_cap
-    }
-
-    /// Memory may have come free by other hands (a loan repaid to us).
-    pub fn memory_changed(&mut self) {
-        self.blocked = false;
-    }
-
-    // ---- a step -------------------------------------------------------------
-
-    /// Fills `batch` with the next step; leaves it empty where nothing can be
-    /// computed now. Preempts if that is for want of memory and nobody was
-    /// asked for more. So does it stay while the device is choosing the next token of
-    /// a sequence that has lost KV. The caller computes the step, tells of creditors
-    /// that were lost meanwhile ([`lose`](Self::lose)), then calls
-    /// [`complete`](Self::complete).
-    pub fn next_batch(&mut self, batch: &mut Batch) {
-        if self.admitted.iter().any(|s| s.awaits_token() && s.has_lost()) {
-            // It may have to begin anew, with all tokens that there are.
-            return batch.clear();
-        }
-        loop {
-            self.recover();
-            self.admit();
-            self.seek_help();
-            self.fill(batch);
-            let stuck = batch.is_empty() && self.admitted.iter().any(|s| s.phase.is_running());
-            // Whoever ends with the token that is being chosen makes room.
-            let wait = |s: &Sequence| s.phase.asked().is_some() || s.remaining() == 0 || s.awaits_token();
-            if !stuck || self.admitted.iter().any(wait) {
-                self.send_planned(batch);
-                return;
-            }
-            if !self.preempt() {
-                return;
-            }
-        }
-    }
-
-    /// Nothing that is admitted has room for its next token. False: it waits.
-    fn preempt(&mut self) -> bool {
-        let Some(index) = self.admitted.iter().rposition(|s| s.phase.is_running()) else { return false };
-        let alone = self.admitted.len() == 1;
-        let reach = self.reach();
-        let s = &mut self.admitted[index];
-        let need = self.pool.shape().blocks_for(s.computed + 1);
-        if !alone {
-            tracing::info!(seq = s.id, tokens = s.computed, "preempted for want of KV memory");
-            self.put_back(index);
-            self.preemptions += 1;
-        } else if need > reach && s.gaps.is_empty() {
-            let message = format!(
-                "out of KV memory at {} tokens: this node has {} rBlocks and others lend at most {}",
-                s.computed,
-                self.pool.blocks(),
-                self.lend_cap
-            );
-            let seq = s.id;
-            self.fail(seq, message);
-        } else if let Phase::Running { stuck, .. } = &mut s.phase
-            && *stuck < PATIENCE
-            && s.gaps.is_empty()
-        {
-            // Others use what it needs, and will be done.
-            *stuck += 1;
-            return false;
-        } else {
-            // They may be waiting for what it holds.
-            self.begin_anew(index);
-            (self.blocked, self.refused_alone) = (true, true);
-        }
-        true
-    }
-
-    fn fill(&mut self, batch: &mut Batch) {
-        batch.clear();
-        for index in 0..self.admitted.len() {
-            let s = &self.admitted[index];
-            if s.phase.is_running() && s.is_decoding() && batch.tokens.len() < self.config.max_rows {
-                self.add_rows(batch, index, 1);
-            }
-        }
-        batch.decoding = batch.tokens.len() as u32;
-        self.order.clear();
-        let prefilling = |s: &Sequence| s.phase.is_running() && s.remaining() > 0 && !s.is_decoding();
-        let admitted = &self.admitted;
-        self.order.extend((0..admitted.len()).filter(|&i| prefilling(&admitted[i])));
-        self.order.sort_by_key(|&i| admitted[i].remaining());
-        let left = self.order.iter().map(|&i| admitted[i].remaining()).sum();
-        let chunk = match batch.decoding as usize {
-            0 => self.config.chunk_rows,
-            // Each step of a prompt that goes to creditors waits for them, layer by layer.
-            _ if !self.is_local() => self.chunk.rows(),
-            running => self.chunk.beside(running, self.order.len(), left),
-        };
-        let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
-        let oldest = self.order.iter().copied().min();
-        let mut kept = budget / 4;
-        for position in 0..self.order.len() {
-            let index = self.order[position];
-            if Some(index) == oldest {
-                kept = 0;
-            }
-            let rows = (budget - kept).min(self.admitted[index].remaining());
-            budget -= self.add_rows(batch, index, rows);
-        }
-    }
-
-    /// Adds up to `rows` rows of `admitted[index]`, as many as memory and
-    /// logits allow; how many.
-    fn add_rows(&mut self, batch: &mut Batch, index: usize, rows: usize) -> usize {
-        let block_tokens = self.pool.shape().block_tokens as usize;
-        let s = &self.admitted[index];
-        let (next, again, decoding) = (s.next(), !s.gaps.is_empty(), s.is_decoding());
-        let start = next.start;
-        let mut rows = rows.min(next.len());
-        if !decoding {
-            if s.prompt_logits && !again {
-                rows = rows.min(self.config.max_logits.saturating_sub(batch.logit_rows.len()));
-            }
-            // Not beyond what was promised, so that the others get theirs.
-            let allowed = s.local_goal.saturating_sub(s.table.local()).max(1);
-            rows = s.table.reach(start..start + rows, allowed) - start;
-            if rows < next.len() {
-                // A chunk that is not the last ends with a whole block.
-                let aligned = (start + rows) / block_tokens * block_tokens;
-                rows = if aligned > start { aligned - start } else { rows };
-            }
-        }
-        let ends = |rows: usize| !again && rows == next.len();
-        if rows == 0 || (ends(rows) && batch.logit_rows.len() >= self.config.max_logits) {
-            return 0;
-        }
-        rows = self.extend(index, start..start + rows) - start;
-        if rows == 0 {
-            return 0;
-        }
-        let s = &mut self.admitted[index];
-        s.local_goal = s.local_goal.max(s.table.local());
-        let (row, end) = (batch.tokens.len() as u32, start + rows);
-        s.step = start..end;
-        batch.tokens.extend_from_slice(&s.tokens[start..end]);
-        for position in start..end {
-            let Some((Placement::Local(block), offset)) = s.table.slot(position) else {
-                unreachable!("blocks are filled here before they go anywhere");
-            };
-            batch.slots.push(RowSlot { position: position as u32, block: block.index, offset });
-        }
-        let run = batch.runs.len() as u32;
-        let alone = s.help.is_none();
-        let here = |run: &KvRun| alone || s.help.leaves(run.position as usize / block_tokens);
-        batch.runs.extend(s.table.local_runs(end).filter(here));
-        let runs = batch.runs.len() as u32 - run;
-        batch.seqs.push(AttnSeq { row, rows: rows as u32, position: start as u32, run, runs });
-
-        let logits_from = batch.logit_rows.len() as u32;
-        if again {
-            // They were looked at when the tokens were computed first.
-        } else if s.prompt_logits && start < s.prompt_len {
-            batch.logit_rows.extend(row..row + rows as u32);
-        } else if end == s.tokens.len() {
-            batch.logit_rows.push(row + rows as u32 - 1);
-        }
-        let (logits, rows_of) = (logits_from..batch.logit_rows.len() as u32, row..row + rows as u32);
-        let ends = !again && end == s.tokens.len();
-        batch.items.push(BatchItem { seq: s.id, rows: rows_of, position: start as u32, logits, ends, again });
-
-        // Of a prompt each creditor gets its share. While a sequence decodes
-        // its blocks stay, until memory is short (`plan_moves`).
-        let whole = if decoding { 0..0 } else { start / block_tokens..end / block_tokens };
-        s.help.begin_step();
-        if !again {
-            s.copy_out(whole.clone(), &mut batch.spills);
-        }
-        // Room for the chunks that are still to come.
-        let passing = self.config.chunk_rows.div_ceil(block_tokens);
-        for i in whole {
-            if !again && s.stays(i, passing) {
-                continue;
-            }
-            if let Placement::Local(local) = s.table.blocks()[i]
-                && let Some(ways) = s.spill(i, local)
-            {
-                batch.spills.extend(ways.into_iter().flatten());
-            }
-        }
-        rows
-    }
-
-    /// The step was computed and its spills have been written. Takes out of
-    /// `batch` the items that a loss has undone, whose rows and logits mean
-    /// nothing, and the spills that lead nowhere any more; the others count.
-    pub fn complete(&mut self, batch: &mut Batch) {
-        batch.items.retain(|item| {
-            let found = self.admitted.iter_mut().find(|s| s.id == item.seq);
-            let Some(s) = found.filter(|s| !s.step.is_empty()) else { return false };
-            let Range { start, end } = std::mem::take(&mut s.step);
-            if item.again {
-                s.gaps.fill(end - start);
-                self.recomputed_tokens += (end - start) as u64;
-            } else {
-                s.computed = end;
-                if let Phase::Running { stuck, .. } = &mut s.phase {
-                    *stuck = 0;
-                }
-                self.recomputed_tokens += s.redo.min(end).saturating_sub(start) as u64;
-            }
-            true
-        });
-        let Batch { items, spills, .. } = batch;
-        spills.retain(|spill| items.iter().any(|item| item.seq == spill.seq));
-        self.moved(spills);
-        for item in &batch.items {
-            self.share(item.seq);
-        }
-        self.let_go();
-    }
-
-    /// Offers a sequence's newly completed local blocks for prefix reuse.
-    fn share(&mut self, seq: SeqId) {
-        let Some(s) = self.admitted.iter_mut().find(|s| s.id == seq) else { return };
-        let block_tokens = s.table.block_tokens() as usize;
-        // Blocks computed again were hashed the first time.
-        if s.hashed >= s.computed / block_tokens {
-            return;
-        }
-        s.chain.extend(&s.tokens[..s.computed]);
-        for i in s.hashed..s.computed / block_tokens {
-            if let Placement::Local(block) = s.table.blocks()[i] {
-                self.pool.cache().insert(s.chain.names()[i], block);
-            }
-            s.hashed = i + 1;
-        }
-    }
-
-    /// A step with `rows` rows of prompts took `took_ns`; without them it would have taken
-    /// `without_ns`.
-    pub fn prompts_took(&mut self, rows: usize, took_ns: f64, without_ns: f64) {
-        self.chunk.observe(rows, took_ns, without_ns);
-    }
-
-    /// Appends a generated token, or puts it where [`expect_token`](Self::expect_token)
-    /// has kept its place.
+    /// Appends a generated token, in place of the placeholder from [`expect_token`](Self::expect_token) if any.
     pub fn push_token(&mut self, seq: SeqId, token: u32) {
         if let Some(s) = self.admitted.iter_mut().find(|s| s.id == seq) {
             if s.awaits_token() {
@@ -584,17 +218,387 @@ impl Scheduler {
         }
     }
 
-    /// The device is choosing a sequence's next token, from this row of logits: a step
-    /// that computes it can be made before anybody else knows it. Tell which it is
-    /// before that step is [`complete`](Self::complete).
+    /// Appends a placeholder for the token that the device is sampling from this row of logits, so that the next step
+    /// can be scheduled before the host knows the token. Push the real token before that step is completed.
     pub fn expect_token(&mut self, seq: SeqId, logits: u32) {
         self.push_token(seq, CHOSEN | logits);
     }
 
-    /// Nobody has borrowed, or has lost KV: all of a step is the device's.
+    fn index_of(&self, seq: SeqId) -> Option<usize> {
+        self.admitted.iter().position(|s| s.id == seq)
+    }
+
+    // ---- a step ---------------------------------------------------------------------
+
+    /// Selects blocks to write to creditors before the next step. Write them, then call [`written`](Self::written).
+    pub fn plan_spills(&mut self, writes: &mut Vec<BlockWrite>) {
+        writes.clear();
+        borrowing::plan_spills(&mut self.admitted, &mut self.memory, writes);
+    }
+
+    /// The blocks have reached their creditors. Removes the writes whose loan was lost meanwhile.
+    pub fn written(&mut self, writes: &mut Vec<BlockWrite>) {
+        self.memory.place(&mut self.admitted, writes);
+    }
+
+    /// Fills `batch` with the next step, or leaves it empty if nothing can be computed now.
+    pub fn next_batch(&mut self, now: Duration, batch: &mut Batch) {
+        if self.admitted.iter().any(|s| s.uncommitted && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty())) {
+            // The sequence may have to restart, for which its last step must have finished.
+            return batch.clear();
+        }
+        loop {
+            self.recover();
+            self.admission.admit(&mut self.queue, &mut self.admitted, &mut self.memory);
+            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::promised).sum());
+            self.loads.advance(now, &mut self.admitted, &mut self.memory);
+            sharing::request_helpers(&mut self.admitted, self.config.share_prompts, &mut self.memory);
+            self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory);
+            // Each of these may free memory or make progress possible.
+            let waits = |s: &Sequence| s.pending.is_some() || s.loading.is_some() || s.remaining() == 0 || s.awaits_token() || s.uncommitted;
+            if !batch.is_empty() || self.admitted.iter().any(waits) || self.loads().next().is_some() || !self.preempt() {
+                break;
+            }
+        }
+        self.migrations.send(batch, &mut self.admitted, &mut self.memory);
+        self.time_pins(now);
+        self.count_hits();
+    }
+
+    /// Finds memory for the sequences that lost some.
+    fn recover(&mut self) {
+        let needs_memory = |s: &Sequence| s.short && s.stage == Stage::Running && s.pending.is_none();
+        while let Some(index) = self.admitted.iter().position(needs_memory) {
+            let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
+            let s = &mut self.admitted[index];
+            // With replicas, an earlier turn left a second copy of the pinned blocks, which a new lookup finds.
+            let look_up_again = s.lost_pins && self.config.replicas > 1;
+            if look_up_again || !recovery::replace_memory(s, available, alone, &mut self.memory) {
+                self.restart(index);
+            }
+        }
+    }
+
+    /// Called when no admitted sequence has memory for its next token. Returns false if nothing changed.
+    fn preempt(&mut self) -> bool {
+        let Some(index) = self.admitted.iter().rposition(Sequence::is_runnable) else { return false };
+        let alone = self.admitted.len() == 1;
+        let s = &mut self.admitted[index];
+        if !alone {
+            tracing::info!(seq = s.id, tokens = s.computed, "preempted for lack of KV memory");
+            self.requeue(index);
+            self.counters.preemptions += 1;
+        } else if s.gaps.is_empty() && self.memory.pool.shape().blocks_for(s.computed + 1) > self.memory.reach() {
+            let (tokens, local, lent) = (s.computed, self.memory.blocks(), self.memory.cluster.cap);
+            let message =
+                format!("out of KV memory at {tokens} tokens: this node has {local} rBlocks and others lend at most {lent}");
+            self.fail(index, message);
+        } else if s.gaps.is_empty() && s.stalls < MAX_STALLS {
+            s.stalls += 1;
+            return false;
+        } else {
+            // The instances that have the memory may be waiting for this sequence's.
+            self.restart(index);
+            self.memory.block_until_report();
+        }
+        true
+    }
+
+    /// Measures how long admission waits for pin requests.
+    fn time_pins(&mut self, now: Duration) {
+        let pinning = self.admitted.iter().find(|s| s.pending == Some(Pending::Pin)).map(|s| s.id);
+        if let Some((_, started)) = self.pin_started.take_if(|(seq, _)| pinning != Some(*seq)) {
+            self.counters.cache.pinned.operations += 1;
+            self.counters.cache.pinned.nanoseconds += now.saturating_sub(started).as_nanos() as u64;
+        }
+        self.pin_started = self.pin_started.or(pinning.map(|seq| (seq, now)));
+    }
+
+    /// Counts the cache hits of the sequences whose first step has just been scheduled.
+    fn count_hits(&mut self) {
+        let token_bytes = self.memory.pool.shape().token_bytes() as u64;
+        for s in self.admitted.iter_mut().filter(|s| !s.step.is_empty()) {
+            let Some(hits) = s.hits.take() else { continue };
+            let CacheStats { local, host, disk, peer, pinned } = &mut self.counters.cache;
+            let tiers = [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
+            for (total, found) in tiers {
+                total.tokens += found.tokens;
+                total.bytes += found.tokens * token_bytes;
+                s.cached_tokens += found.tokens as usize;
+            }
+            // A resumed request may find its generated tokens too.
+            s.cached_tokens = s.cached_tokens.min(s.prompt_len);
+            self.counters.cached_tokens += s.cached_tokens as u64;
+        }
+    }
+
+    /// The step was given to the device, and its writes have left. Removes from `batch` the items and writes that a
+    /// loss has invalidated.
+    pub fn complete(&mut self, batch: &mut Batch) {
+        batch.items.retain(|item| {
+            let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq && !s.step.is_empty()) else { return false };
+            let Range { start, end } = std::mem::take(&mut s.step);
+            s.uncommitted = true;
+            if item.fills_gap {
+                s.gaps.fill(start..end);
+                let repeated = s.lost.min(end - start);
+                s.lost -= repeated;
+                self.counters.recomputed_tokens += repeated as u64;
+            } else {
+                (s.computed, s.stalls) = (end, 0);
+                self.counters.recomputed_tokens += s.restarted_at.min(end).saturating_sub(start) as u64;
+            }
+            true
+        });
+        let Batch { items, writes, .. } = batch;
+        writes.retain(|write| items.iter().any(|item| item.seq == write.seq));
+        self.memory.place(&mut self.admitted, writes);
+        sharing::drop_busy(&mut self.admitted, &mut self.memory);
+    }
+
+    /// The device has finished the step of `items`, so other threads and nodes may read its full blocks: names them.
+    pub fn commit(&mut self, items: &[BatchItem]) {
+        for item in items {
+            let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { continue };
+            s.uncommitted = false;
+            let end = (item.position as usize + item.rows.len()) / s.table.block_tokens();
+            while s.committed < end && s.is_complete(s.committed) {
+                if let Some(block) = s.table.local_block(s.committed) {
+                    let name = s.name(s.committed);
+                    self.memory.pool.cache().insert(name, block);
+                }
+                s.committed += 1;
+            }
+        }
+    }
+
+    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them.
+    pub fn observe_prefill(&mut self, rows: usize, took_ns: f64, without_ns: f64) {
+        self.batcher.chunk.observe(rows, took_ns, without_ns);
+    }
+
+    /// Gives up a sequence's KV after a loss or a deadlock. Its generated tokens stay.
+    fn restart(&mut self, index: usize) {
+        let s = &mut self.admitted[index];
+        tracing::info!(seq = s.id, tokens = s.computed, "restarting a sequence that lost its KV memory");
+        if s.hits.is_none() {
+            s.restarted_at = s.restarted_at.max(s.computed);
+        }
+        self.requeue(index);
+    }
+
+    fn requeue(&mut self, index: usize) {
+        let mut s = self.admitted.remove(index);
+        self.release(&mut s);
+        s.reset();
+        self.queue.waiting.push_front(s);
+        // The released memory is for the sequences that stay.
+        self.memory.blocked = !self.admitted.is_empty();
+    }
+
+    fn fail(&mut self, index: usize, message: String) {
+        let seq = self.admitted[index].id;
+        self.remove(seq);
+        self.memory.actions.push(Action::Fail { seq, message });
+    }
+
+    // ---- replies and reports --------------------------------------------------------
+
+    /// The actions that have not been drained yet.
+    pub fn actions(&self) -> &[Action] {
+        &self.memory.actions
+    }
+
+    pub fn drain_actions(&mut self) -> impl Iterator<Item = Action> + '_ {
+        self.memory.actions.drain(..)
+    }
+
+    /// Creditors granted a sequence's request. If the sequence is gone, the loans are repaid.
+    pub fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
+        let (memory, s) = (&mut self.memory, self.admitted.iter_mut().find(|s| s.id == seq));
+        match s.and_then(|s| Some((s.pending.take()?, s))) {
+            None => loans.iter().for_each(|loan| memory.repay(loan)),
+            Some((Pending::Pin, s)) => admission::add_pins(s, loans),
+            Some((Pending::Helpers, s)) => sharing::set_helpers(s, loans, memory),
+            Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
+            Some((Pending::Blocks(_) | Pending::Migration, s)) => {
+                borrowing::add_loans(s, loans, self.config.replicas > 1, memory);
+            }
+        }
+    }
+
+    /// Nobody granted a sequence's request. `reason` is for the client, if the sequence fails.
+    pub fn refused(&mut self, seq: SeqId, reason: &str) {
+        let Some(index) = self.index_of(seq) else { return };
+        let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
+        let s = &mut self.admitted[index];
+        let asked = match s.pending {
+            None => return,
+            Some(Pending::Pin | Pending::Helpers | Pending::Replica(_)) => return self.granted(seq, Vec::new()),
+            Some(Pending::Migration) => {
+                s.pending = None;
+                return self.migrations.abandon(seq);
+            }
+            Some(Pending::Blocks(asked)) => asked,
+        };
+        s.pending = None;
+        if borrowing::ask_for_less(s, asked, available, alone, &mut self.memory) {
+            return;
+        }
+        if s.short {
+            s.stage = Stage::Running;
+            if !recovery::wait_for_local_memory(s, alone, &self.memory) {
+                self.restart(index);
+            }
+        } else if alone && s.need() > self.memory.reach() {
+            let (need, local) = (s.need(), self.memory.blocks());
+            let message =
+                format!("the prompt needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}");
+            self.fail(index, message);
+        } else {
+            self.requeue(index);
+            self.memory.block_until_report();
+        }
+    }
+
+    pub fn loaded(&mut self, now: Duration, loaded: Loaded) {
+        let observers = (&mut *self.admission.locator as &mut dyn Locator, &mut self.counters.cache);
+        self.loads.finish(now, loaded, &mut self.admitted, &mut self.memory, observers);
+    }
+
+    /// All loans from `creditor` are gone with their KV, or only `loan`. Between [`next_batch`](Self::next_batch) and
+    /// [`complete`](Self::complete), this invalidates the step of each sequence that attends to that KV.
+    pub fn lose(&mut self, creditor: InstanceId, loan: Option<LoanId>) {
+        let is_lost = |fetch: &Fetch| fetch.creditor == creditor && loan.is_none_or(|loan| fetch.loan == loan);
+        self.migrations.cancel_fetches(&self.memory, is_lost);
+        for s in &mut self.admitted {
+            self.counters.recoveries += u64::from(recovery::lose(s, creditor, loan, &mut self.memory));
+        }
+    }
+
+    pub fn set_lendable(&mut self, lendable: Lendable) {
+        self.memory.report(lendable);
+        sharing::drop_busy(&mut self.admitted, &mut self.memory);
+    }
+
+    /// A debtor has returned memory of the local pool.
+    pub fn memory_returned(&mut self) {
+        self.memory.blocked = false;
+    }
+
+    pub fn creditor_leaves(&mut self, creditor: InstanceId) {
+        self.admitted.iter_mut().for_each(|s| migration::return_unused(s, creditor, &mut self.memory));
+    }
+
+    // ---- planned migrations ---------------------------------------------------------
+
+    pub fn holdings(&self) -> Vec<Held> {
+        let mut holdings: Vec<_> = self.admitted.iter().map(migration::holdings).collect();
+        holdings.iter_mut().filter(|_| self.memory.batch_invariant).for_each(|held| held.local = 0);
+        holdings
+    }
+
+    /// The rBlocks that each waiting sequence needs, in queue order.
+    pub fn queue_needs(&self) -> Vec<u32> {
+        self.queue.waiting.iter().map(|s| s.need() as u32).collect()
+    }
+
+    pub fn set_migrations(&mut self, plan: impl IntoIterator<Item = Migration>) {
+        self.migrations.set_plan(plan);
+    }
+
+    /// Selects blocks to fetch home. `slots` gives the number of further fetches that a creditor's lane can take. Each
+    /// fetch ends with [`finish_fetch`](Self::finish_fetch), unless its creditor is lost.
+    pub fn next_fetches(&mut self, slots: impl FnMut(InstanceId) -> usize) -> Vec<Fetch> {
+        self.migrations.next_fetches(&mut self.admitted, &mut self.memory, slots)
+    }
+
+    /// The local block to copy a fetched block to; `None` if it is no longer wanted.
+    pub fn fetch_destination(&self, ticket: u64) -> Option<BlockIndex> {
+        self.migrations.wanted(ticket, &self.admitted).map(|(fetch, _)| fetch.local.index)
+    }
+
+    pub fn finish_fetch(&mut self, ticket: u64, arrived: bool) {
+        self.migrations.finish_fetch(ticket, arrived, &mut self.admitted, &mut self.memory);
+    }
+
+    /// A step with migrations took `took_ns`, where `expected_ns` was predicted without them.
+    pub fn observe_migration(&mut self, took_ns: f64, expected_ns: f64) {
+        self.migrations.pace.observe(took_ns, expected_ns);
+    }
+
+    // ---- statistics -----------------------------------------------------------------
+
+    /// Sequences that wait for memory or for a place in the batch.
+    pub fn waiting(&self) -> usize {
+        self.queue.waiting.len()
+    }
+
+    /// Admitted sequences, and those whose prefix an admitted one is computing.
+    pub fn running(&self) -> usize {
+        self.admitted.len() + self.queue.followers()
+    }
+
+    /// rBlocks that the first waiting prompt must borrow because it is too long for this instance, or 0.
+    pub fn wanted(&self) -> usize {
+        let (pool, need) = (self.memory.blocks(), self.queue.waiting.front().map_or(0, Sequence::need));
+        if need > pool { need - (pool - pool / 4) } else { 0 }
+    }
+
+    /// Borrowed rBlocks, including replicas and helpers' copies.
+    pub fn borrowed(&self) -> usize {
+        self.admitted.iter().flat_map(|s| s.table.loans()).map(|loan| loan.blocks.len()).sum()
+    }
+
+    pub fn borrows_from(&self, creditor: InstanceId) -> bool {
+        self.admitted.iter().flat_map(|s| s.table.loans()).any(|loan| loan.creditor == creditor)
+    }
+
+    /// Borrowed rBlocks that should have a replica and have none.
+    pub fn unreplicated(&self) -> usize {
+        self.admitted.iter().filter(|_| self.config.replicas > 1).map(|s| s.table.unreplicated()).sum()
+    }
+
+    /// True if steps need no creditor.
     pub fn is_local(&self) -> bool {
-        self.admitted
-            .iter()
-            .all(|s| s.loans.is_empty() && s.gaps.is_empty() && s.phase.held_back().is_empty() && s.help.is_none())
+        self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost == 0)
+    }
+
+    /// True if a load is waiting for write-back, which only polling notices.
+    pub fn awaits_write_back(&self) -> bool {
+        self.admitted.iter().any(|s| s.stage == Stage::Running && s.loading.as_ref().is_some_and(|p| !p.is_in_flight()))
+    }
+
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    /// rBlocks that planned migrations have moved to creditors, and home.
+    pub fn planned_moves(&self) -> (u64, u64) {
+        (self.migrations.sent, self.migrations.fetched)
+    }
+
+    pub fn fetches(&self) -> &[Fetch] {
+        &self.migrations.fetches
+    }
+
+    /// The loads in flight, each of which references its destination blocks.
+    pub fn loads(&self) -> impl Iterator<Item = &Load> {
+        self.loads.in_flight()
+    }
+
+    pub fn outstanding(&self) -> Outstanding {
+        let mut total = Outstanding::default();
+        for s in self.admitted.iter().chain(self.queue.iter()) {
+            let loadable = s.loading.as_ref().map_or(0, |plan| plan.tokens(s));
+            let (len, queued) = (s.tokens.len() as u64, s.stage == Stage::Queued);
+            let rows = s.remaining().saturating_sub(if queued { s.expected_hits } else { loadable }) as u64;
+            if !s.is_decoding() {
+                total.prefill_rows += rows;
+                total.prefill_pairs += rows * (len - rows / 2);
+            }
+            total.keys += if queued { 0 } else { len };
+        }
+        total
     }
 }

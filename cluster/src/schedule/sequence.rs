@@ -1,392 +1,256 @@
-//! One sequence: its tokens, its rBlocks, and the loans that hold some of them.
+//! One sequence: its tokens, how far they are computed, and what it waits for.
 
 use std::ops::Range;
 
-use super::batch::Spill;
+use super::batch::BlockWrite;
+use super::block_table::{BlockTable, LoanKey, Role};
 use super::gaps::Gaps;
-use super::help::Help;
-use super::scheduler::Ask;
-use crate::kv::block_table::{BlockTable, Placement};
-use crate::kv::entry::BlockRef;
-use crate::kv::name::Chain;
-use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use super::loads::LoadPlan;
+use super::sharing::Striping;
+use crate::kv::name::{BlockName, Chain, Salt};
+use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
+use crate::kv::tiers::CacheStats;
 
-/// Names a sequence within its engine.
+/// Identifies a sequence within its engine.
 pub type SeqId = u64;
 
-/// A loan as granted to this instance for one sequence.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeldLoan {
-    /// Who lent.
-    pub creditor: InstanceId,
-    /// The loan's name at the creditor.
-    pub loan: LoanId,
-    /// Its epoch, quoted with every use.
-    pub epoch: u32,
-    /// Granted blocks, used in this order.
-    pub blocks: Vec<BlockIndex>,
-    /// How many of them are promised to a local block of the sequence.
-    pub assigned: usize,
-    /// How many of them hold the sequence's KV (placed; never more than
-    /// `assigned`).
-    pub placed: usize,
-    /// Where the same KV lies a second time, by ascending `first`, without
-    /// overlap; blocks that no copy covers lie here only.
-    pub copies: Vec<LoanCopy>,
+/// The arguments of [`Scheduler::add`](super::scheduler::Scheduler::add).
+#[derive(Clone, Debug, Default)]
+pub struct NewSequence {
+    pub id: SeqId,
+    pub prompt: Vec<u32>,
+    /// Tokens that were generated before the request was resumed here.
+    pub generated: Vec<u32>,
+    /// Maximum length, prompt included.
+    pub limit: usize,
+    /// The logits of every prompt position are wanted, so cached blocks are of no use.
+    pub prompt_logits: bool,
+    pub salt: Salt,
 }
 
-/// Blocks of another creditor that hold what a stretch of a loan's blocks holds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LoanCopy {
-    /// The loan's block that `blocks[0]` is the copy of.
-    pub first: usize,
-    /// Who lent.
-    pub creditor: InstanceId,
-    /// The loan's name there.
-    pub loan: LoanId,
-    /// Its epoch.
-    pub epoch: u32,
-    /// Block `k` is the copy of the loan's block `first + k`.
-    pub blocks: Vec<BlockIndex>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Not admitted; holds nothing.
+    Queued,
+    /// Holds its local cache hits, and asks creditors for theirs before memory is set aside for the rest.
+    Pinning,
+    /// Cannot continue until creditors reply.
+    Borrowing,
+    Running,
 }
 
-impl HeldLoan {
-    /// A loan under which nothing lies yet.
-    pub fn new(creditor: InstanceId, loan: LoanId, epoch: u32, blocks: Vec<BlockIndex>) -> Self {
-        Self { creditor, loan, epoch, blocks, assigned: 0, placed: 0, copies: Vec::new() }
-    }
-
-    /// Is it `creditor`'s, and `loan` where one is named?
-    pub fn is(&self, creditor: InstanceId, loan: Option<LoanId>) -> bool {
-        self.creditor == creditor && loan.is_none_or(|loan| self.loan == loan)
-    }
-
-    /// Block `k`'s copy: whose, under which loan, which block.
-    pub fn copy_of(&self, k: usize) -> Option<(InstanceId, LoanId, BlockIndex)> {
-        let copy = self.copies.iter().find(|c| (c.first..c.first + c.blocks.len()).contains(&k))?;
-        Some((copy.creditor, copy.loan, copy.blocks[k - copy.first]))
-    }
-
-    /// Keeps only the first `keep` blocks, and of its copies what they are copies
-    /// of; asks for the creditors to be told.
-    pub(super) fn truncate(&mut self, keep: usize, asks: &mut Vec<Ask>) {
-        let Self { creditor, loan, .. } = *self;
-        self.blocks.truncate(keep);
-        asks.push(Ask::Shrink { creditor, loan, keep });
-        for mut copy in std::mem::take(&mut self.copies) {
-            let keep = keep.saturating_sub(copy.first).min(copy.blocks.len());
-            if keep == 0 {
-                asks.push(Ask::Repay(copy.promoted(0)));
-                continue;
-            }
-            if keep < copy.blocks.len() {
-                copy.blocks.truncate(keep);
-                asks.push(Ask::Shrink { creditor: copy.creditor, loan: copy.loan, keep });
-            }
-            self.copies.push(copy);
-        }
-    }
-
-    /// Placed blocks that lie here only.
-    pub fn uncopied(&self) -> usize {
-        let copied = |c: &LoanCopy| self.placed.saturating_sub(c.first).min(c.blocks.len());
-        self.placed - self.copies.iter().map(copied).sum::<usize>()
-    }
-}
-
-impl LoanCopy {
-    /// As a loan of its own, once what it is the copy of is lost. `placed` is
-    /// how many of the lost loan's blocks were.
-    pub(super) fn promoted(self, placed: usize) -> HeldLoan {
-        let placed = placed.saturating_sub(self.first).min(self.blocks.len());
-        HeldLoan { assigned: placed, placed, ..HeldLoan::new(self.creditor, self.loan, self.epoch, self.blocks) }
-    }
-}
-
-/// What a sequence has asked creditors for and not heard of yet.
-#[derive(Debug)]
-pub enum Asked {
-    /// So many blocks, for want of memory.
+/// A sequence's outstanding request to the control plane. There is at most one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pending {
+    Pin,
+    /// This many blocks, because local memory is short.
     Blocks(usize),
-    /// Blocks that a plan would have it use.
-    Planned,
-    /// Blocks for copies of a part of its prompt, to which others attend.
-    Help,
-    /// Blocks that are to hold a second time what will lie under the loan `of`.
-    Copy {
-        /// By creditor and name.
-        of: (InstanceId, LoanId),
-        /// Granted loans that are not used before their copies are granted too, or
-        /// refused. The first is the one that `of` names, unless it was lost.
-        granted: Vec<HeldLoan>,
-    },
+    Migration,
+    Helpers,
+    Replica(LoanKey),
 }
 
-/// Where a sequence stands.
-#[derive(Debug)]
-pub enum Phase {
-    /// In the queue: it has no memory and has asked for none.
-    Waiting,
-    /// Admitted; its next token cannot be computed before creditors answer.
-    Borrowing {
-        /// What.
-        asked: Asked,
-        /// A loss has left it with less room than it needs; see `recovery.rs`.
-        short: bool,
-    },
-    /// Admitted; its remaining tokens are computed step by step.
-    Running {
-        /// What it has asked for meanwhile.
-        asked: Option<Asked>,
-        /// As in `Borrowing`.
-        short: bool,
-        /// Turns in which it could not go on for want of memory, since it last did.
-        stuck: u32,
-    },
-}
-
-impl Phase {
-    /// Running, and wanting nothing.
-    pub(super) const RUNNING: Self = Self::Running { asked: None, short: false, stuck: 0 };
-
-    /// Are its tokens computed step by step?
-    pub fn is_running(&self) -> bool {
-        matches!(self, Self::Running { .. })
-    }
-
-    /// What it has asked for.
-    pub fn asked(&self) -> Option<&Asked> {
-        match self {
-            Self::Waiting => None,
-            Self::Borrowing { asked, .. } => Some(asked),
-            Self::Running { asked, .. } => asked.as_ref(),
-        }
-    }
-
-    /// It asks for this now, and waits for the answer or goes on meanwhile.
-    pub(super) fn ask(&mut self, asked: Asked, waits: bool) {
-        let (short, stuck) = match *self {
-            Self::Waiting => (false, 0),
-            Self::Borrowing { short, .. } => (short, 0),
-            Self::Running { short, stuck, .. } => (short, stuck),
-        };
-        *self = match waits {
-            true => Self::Borrowing { asked, short },
-            false => Self::Running { asked: Some(asked), short, stuck },
-        };
-    }
-
-    /// What it asked for is answered, and it runs. What that was, and whether it had
-    /// waited for it.
-    pub(super) fn settle(&mut self) -> Option<(Asked, bool)> {
-        let (now, settled) = match std::mem::replace(self, Self::Waiting) {
-            Self::Waiting => (Self::Waiting, None),
-            Self::Borrowing { asked, short } => (Self::Running { asked: None, short, stuck: 0 }, Some((asked, true))),
-            Self::Running { asked, short, stuck } => {
-                (Self::Running { asked: None, short, stuck }, asked.map(|asked| (asked, false)))
-            }
-        };
-        *self = now;
-        settled
-    }
-
-    /// Loans that are held back until their copies are granted too, or refused.
-    pub(super) fn held_back(&self) -> &[HeldLoan] {
-        match self.asked() {
-            Some(Asked::Copy { granted, .. }) => granted,
-            _ => &[],
-        }
-    }
-
-    /// As [`held_back`](Self::held_back), to take some out.
-    pub(super) fn held_back_mut(&mut self) -> Option<&mut Vec<HeldLoan>> {
-        match self {
-            Self::Borrowing { asked: Asked::Copy { granted, .. }, .. }
-            | Self::Running { asked: Some(Asked::Copy { granted, .. }), .. } => Some(granted),
-            _ => None,
-        }
-    }
-
-    /// A loss has left it with less room than it needs.
-    pub(super) fn fall_short(&mut self) {
-        if let Self::Borrowing { short, .. } | Self::Running { short, .. } = self {
-            *short = true;
-        }
-    }
-}
-
-/// One sequence being generated.
 #[derive(Debug)]
 pub struct Sequence {
-    /// Its name.
     pub id: SeqId,
-    /// Prompt and generated tokens.
+    /// Prompt and generated tokens. The last may be a [`CHOSEN`] placeholder.
     pub tokens: Vec<u32>,
-    /// How many of them are the prompt.
     pub prompt_len: usize,
-    /// Most tokens it may reach, prompt included.
+    /// Maximum length, prompt included.
     pub limit: usize,
-    /// Wants the logits of every prompt position.
     pub prompt_logits: bool,
-    /// Leading tokens whose KV was computed. It exists, but for `gaps`.
+    /// Leading tokens whose KV exists, except for `gaps`. Includes a step that the device may still be computing.
     pub computed: usize,
-    /// Of the computed tokens those whose KV was lost with a creditor. They are
-    /// computed again, in ascending order, before any further token is.
+    /// Tokens below `computed` whose KV was lost or not found in any cache. They are computed first, in order.
     pub gaps: Gaps,
-    /// Where the KV is.
     pub table: BlockTable,
-    /// Where it stands, and what it has asked creditors for.
-    pub phase: Phase,
-    /// Its loans, in the order granted.
-    pub loans: Vec<HeldLoan>,
-    /// Who helps with its prompt.
-    pub help: Help,
-    /// Blocks it means to hold here once all its tokens are computed.
-    pub local_goal: usize,
-    /// Prompt tokens found in the prefix cache.
+    pub stage: Stage,
+    pub pending: Option<Pending>,
+    /// Prompt tokens that came from the prefix cache.
     pub cached_tokens: usize,
-    /// Tokens that the step under way computes; empty between steps, and where
-    /// a loss has undone the step for this sequence.
-    pub(super) step: Range<usize>,
-    /// Tokens below this were computed before a loss made it begin anew.
-    pub(super) redo: usize,
-    /// Name of the last block hashed, and how many blocks were.
     pub(super) chain: Chain,
-    pub(super) hashed: usize,
+    /// Leading blocks that the device has finished and that have been offered to the prefix cache.
+    pub(super) committed: usize,
+    /// Local blocks that the sequence is entitled to once all its tokens are computed.
+    pub(super) local_quota: usize,
+    /// Local cache hits to move to creditors before prefill starts, to make room for a chunk.
+    pub(super) evacuate: usize,
+    /// Set until all cached blocks have been loaded.
+    pub(super) loading: Option<LoadPlan>,
+    /// Cache hits so far; taken when the first step is scheduled.
+    pub(super) hits: Option<Box<CacheStats>>,
+    /// Tokens expected to be found in the cache, while the sequence is queued.
+    pub(super) expected_hits: usize,
+    pub(super) striping: Striping,
+    /// A lost loan has left the sequence with less memory than it needs.
+    pub(super) short: bool,
+    /// The lost blocks had been pinned, so other creditors may have them cached too.
+    pub(super) lost_pins: bool,
+    /// Consecutive iterations in which it was alone and found no memory for its next token.
+    pub(super) stalls: u32,
+    /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
+    pub(super) step: Range<usize>,
+    /// The device may still be writing the blocks of a completed step, so they must not be released.
+    pub(super) uncommitted: bool,
+    /// Tokens in `gaps` that had been computed and were lost.
+    pub(super) lost: usize,
+    /// Tokens below this position had been computed before a loss restarted the sequence.
+    pub(super) restarted_at: usize,
 }
 
 impl Sequence {
+    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize) -> Self {
+        let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, .. } = new;
+        let prompt_len = tokens.len();
+        assert!(prompt_len > 0, "a prompt has at least one token");
+        tokens.extend(generated);
+        chain.extend(&tokens);
+        Self {
+            id,
+            tokens,
+            prompt_len,
+            limit,
+            prompt_logits,
+            computed: 0,
+            gaps: Gaps::default(),
+            table: BlockTable::new(block_tokens),
+            stage: Stage::Queued,
+            pending: None,
+            cached_tokens: 0,
+            chain,
+            committed: 0,
+            local_quota: 0,
+            evacuate: 0,
+            loading: None,
+            hits: Some(Box::default()),
+            expected_hits: 0,
+            striping: Striping::default(),
+            short: false,
+            lost_pins: false,
+            stalls: 0,
+            step: 0..0,
+            uncommitted: false,
+            lost: 0,
+            restarted_at: 0,
+        }
+    }
+
+    /// Returns to the queued state. The block table must be empty.
+    pub(super) fn reset(&mut self) {
+        assert!(self.table.held() == 0 && self.table.loans().is_empty());
+        self.expected_hits = self.computed - self.gaps.tokens();
+        (self.stage, self.pending, self.loading) = (Stage::Queued, None, None);
+        (self.computed, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
+        (self.short, self.lost_pins, self.stalls, self.step, self.lost) = (false, false, 0, 0..0, 0);
+        self.gaps.clear();
+        self.striping = Striping::default();
+        self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
+    }
+
     /// Tokens whose KV is still to be computed; 1 while decoding.
     pub fn remaining(&self) -> usize {
         self.tokens.len() - self.computed + self.gaps.tokens()
     }
 
-    /// Its newest token is known to the device alone.
-    pub(super) fn awaits_token(&self) -> bool {
-        self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
+    pub fn is_runnable(&self) -> bool {
+        self.stage == Stage::Running && self.loading.is_none()
     }
 
-    /// Of its KV some was lost, and room for it is still to be found or to be filled.
-    pub(super) fn has_lost(&self) -> bool {
-        !self.gaps.is_empty() || matches!(self.phase, Phase::Running { short: true, .. })
-    }
-
-    /// Only its newest token is to be computed. The last one of a prompt is not that:
-    /// devices may compute prompts otherwise, and whether the others are cached must not
-    /// change what it becomes.
+    /// Only the newest generated token is left. A prompt's last token does not count: devices may compute prefill
+    /// differently, and its result must not depend on whether the tokens before it were cached.
     pub fn is_decoding(&self) -> bool {
         self.remaining() == 1 && self.computed >= self.prompt_len
     }
 
-    /// The tokens to compute next, as many as are consecutive: the first gap, or
-    /// what was never computed. A row attends to what lies before it, which is
-    /// why gaps come first and in ascending order.
+    /// The consecutive tokens to compute next: the first gap, or else the new tokens.
     pub fn next(&self) -> Range<usize> {
         self.gaps.first().unwrap_or(self.computed..self.tokens.len())
     }
 
-    /// Block `index` is full and holds the KV of each of its tokens.
+    /// Block `index` is full, and its KV exists.
     pub fn is_complete(&self, index: usize) -> bool {
-        let size = self.table.block_tokens() as usize;
-        (index + 1) * size <= self.computed && !self.gaps.touch(index * size..(index + 1) * size)
+        let tokens = self.tokens_of(index);
+        tokens.end <= self.computed && !self.gaps.touch(tokens)
     }
 
-    /// Granted blocks that are not promised yet.
-    pub fn unassigned(&self) -> usize {
-        self.loans.iter().map(|l| l.blocks.len() - l.assigned).sum()
+    pub(super) fn tokens_of(&self, index: usize) -> Range<usize> {
+        let size = self.table.block_tokens();
+        index * size..(index + 1) * size
     }
 
-    /// Is the complete rBlock `index` of a prompt that goes to creditors one of those that stay?
-    /// Each chunk needs room for `passing` rBlocks.
-    pub(super) fn stays(&self, index: usize, passing: usize) -> bool {
-        let whole = self.tokens.len().div_ceil(self.table.block_tokens() as usize);
-        stays(&self.loans, index, whole.saturating_sub(passing))
+    /// The device is still sampling the newest token.
+    pub(super) fn awaits_token(&self) -> bool {
+        self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
     }
 
-    /// Promises the next granted block to the sequence's block `index`, which
-    /// is `local`; the rBlock's ways out, to the loan and to its copy.
-    pub(super) fn spill(&mut self, index: usize, local: BlockRef) -> Option<[Option<Spill>; 2]> {
-        self.spill_to(None, index, local)
+    /// Has all its KV and one token to compute, so its blocks may migrate.
+    pub(super) fn is_steady(&self) -> bool {
+        self.is_runnable() && !self.short && self.remaining() == 1 && self.gaps.is_empty()
     }
 
-    /// As [`spill`](Self::spill), to a certain creditor where one is named.
-    pub(super) fn spill_to(
+    /// Blocks needed for the current tokens and the next one.
+    pub(super) fn need(&self) -> usize {
+        (self.tokens.len() + 1).div_ceil(self.table.block_tokens())
+    }
+
+    /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
+    pub(super) fn reusable(&self) -> usize {
+        if self.prompt_logits { 0 } else { (self.tokens.len() - 1) / self.table.block_tokens() }
+    }
+
+    /// The unused part of the local quota.
+    pub(super) fn promised(&self) -> usize {
+        self.local_quota.saturating_sub(self.table.local())
+    }
+
+    /// Blocks that it needs and neither has nor was promised, locally or by creditors.
+    pub(super) fn shortfall(&self) -> usize {
+        self.need().saturating_sub(self.table.held() + self.promised() + self.table.unassigned())
+    }
+
+    pub(super) fn raise_quota(&mut self, blocks: usize) {
+        self.local_quota = self.local_quota.max(self.table.local()) + blocks;
+    }
+
+    /// Names the blocks that were generated since the last call, before the sequence is looked up again.
+    pub(super) fn name_all(&mut self) {
+        assert!(!self.awaits_token(), "a queued sequence knows all its tokens");
+        self.chain.extend(&self.tokens);
+    }
+
+    /// The name of a full block.
+    pub(super) fn name(&mut self, index: usize) -> BlockName {
+        if index >= self.chain.names().len() {
+            let tokens = &self.tokens[..self.tokens_of(index).end];
+            assert!(tokens.last().is_some_and(|token| token & CHOSEN == 0), "block {index} has an unsampled token");
+            self.chain.extend(tokens);
+        }
+        self.chain.names()[index]
+    }
+
+    /// Plans to write the local block `index` to a loan with `role`, at `creditor` if given, and to that loan's
+    /// replica. Returns false if no such loan has a free block.
+    pub(super) fn write_out(
         &mut self,
-        creditor: Option<InstanceId>,
         index: usize,
-        local: BlockRef,
-    ) -> Option<[Option<Spill>; 2]> {
-        let tokens = self.table.block_tokens();
-        let suits = |l: &&mut HeldLoan| creditor.is_none_or(|creditor| l.creditor == creditor);
-        let loan = least_full(self.loans.iter_mut().filter(suits))?;
-        let k = loan.assigned;
-        loan.assigned += 1;
-        let spill = |(creditor, loan, block), copy| Spill {
-            seq: self.id,
-            index,
-            local,
-            creditor,
-            loan,
-            block,
-            position: index as u32 * tokens,
-            tokens,
-            copy,
-        };
-        let first = spill((loan.creditor, loan.loan, loan.blocks[k]), false);
-        Some([Some(first), loan.copy_of(k).map(|place| spill(place, true))])
+        role: Role,
+        creditor: Option<InstanceId>,
+        writes: &mut Vec<BlockWrite>,
+    ) -> bool {
+        let Some(local) = self.table.attended_locally(index) else { return false };
+        let destinations = self.table.assign(index, role, creditor);
+        for ((creditor, loan), block) in destinations.into_iter().flatten() {
+            let (name, position) = (self.name(index), self.tokens_of(index).start as u32);
+            writes.push(BlockWrite { seq: self.id, index, position, name, local, creditor, loan, block });
+        }
+        destinations[0].is_some()
     }
 
-    /// The step under way is undone for this sequence: nothing of it counts,
-    /// neither its rows nor what was on its way to creditors.
+    /// Invalidates the step in progress: its rows, and its writes to creditors.
     pub(super) fn undo_step(&mut self) {
         self.step = 0..0;
-        self.loans.iter_mut().for_each(|loan| loan.assigned = loan.placed);
-        self.help.undo_step();
+        self.table.undo_assignments();
+        self.striping.undo_step();
     }
-
-    /// Tells where each block of the table lies that was in `lost`'s hands;
-    /// `Missing` ones become gaps.
-    pub(super) fn relocate(&mut self, lost: InstanceId, place: impl Fn(LoanId, BlockIndex) -> Option<Placement>) {
-        let size = self.table.block_tokens() as usize;
-        for index in 0..self.table.len() {
-            let Placement::Remote { creditor, loan, block } = self.table.blocks()[index] else { continue };
-            if creditor != lost {
-                continue;
-            }
-            if let Some(placement) = place(loan, block) {
-                self.table.replace(index, placement);
-                if placement == Placement::Missing {
-                    self.gaps.add(index * size..(index + 1) * size);
-                }
-            }
-        }
-    }
-}
-
-/// rBlocks of a context that follow each other and go to one creditor: what is lost with it is
-/// computed again in steps of so many, each of which reads all weights and all keys before.
-const STRETCH: usize = 32;
-
-/// Whether, of `whole` rBlocks that this instance and those who gave `loans` share, the next is this
-/// one's, once `dealt` were dealt out: it too gets its share from early on.
-pub(super) fn stays(loans: &[HeldLoan], dealt: usize, whole: usize) -> bool {
-    let count = |of: fn(&HeldLoan) -> usize| loans.iter().map(of).sum::<usize>();
-    let (lent, assigned) = (count(|l| l.blocks.len()), count(|l| l.assigned));
-    // What more it has room for comes last: whoever has most keys is waited for.
-    let most = loans.iter().map(|l| l.blocks.len()).max().unwrap_or(0);
-    let (own, kept) = (whole.saturating_sub(lent).min(most), dealt.saturating_sub(assigned));
-    let begun = loans.iter().any(|loan| !loan.assigned.is_multiple_of(STRETCH));
-    kept < own && !begun && (!kept.is_multiple_of(STRETCH) || kept * lent < assigned * own)
-}
-
-/// Of loans that have room the one whose stretch is not whole yet, else the one that is least full:
-/// so each creditor holds its share of the context, and all attend at once from early on.
-pub(super) fn least_full<'a>(loans: impl Iterator<Item = &'a mut HeldLoan>) -> Option<&'a mut HeldLoan> {
-    let begun = |loan: &HeldLoan| !loan.assigned.is_multiple_of(STRETCH);
-    let order = |a: &&mut HeldLoan, b: &&mut HeldLoan| {
-        let fuller = (a.assigned * b.blocks.len()).cmp(&(b.assigned * a.blocks.len()));
-        begun(b).cmp(&begun(a)).then(fuller)
-    };
-    loans.filter(|loan| loan.assigned < loan.blocks.len()).min_by(order)
 }

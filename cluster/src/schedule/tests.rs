@@ -1,11 +1,16 @@
 //! The scheduler driven without a device: steps are taken as computed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::batch::Batch;
-use super::scheduler::{Ask, Scheduler, SchedulerConfig};
-use super::sequence::{HeldLoan, SeqId};
+use std::time::Duration;
+use crate::kv::name::BlockHash;
+use crate::kv::tiers::{Load, Tiers};
+use super::block_table::HeldLoan;
+use super::locate::OwnTiers;
+use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
+use super::sequence::{NewSequence, SeqId};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 
@@ -14,18 +19,24 @@ pub(super) const LENDER: InstanceId = InstanceId(9);
 
 pub(crate) struct World {
     pub(super) scheduler: Scheduler,
-    pool: Arc<KvPool>,
+    pub(super) pool: Arc<KvPool>,
     pub(crate) batch: Batch,
     /// Blocks a creditor has free, and which loans it gave.
     pub(super) lendable: usize,
     loans: BTreeMap<LoanId, usize>,
+    /// The last report given to the scheduler.
+    report: Lendable,
+    /// The blocks that have been written to the creditor, which never evicts.
+    cached: BTreeSet<BlockHash>,
+    /// Loads for the test to reply to.
+    pub(super) loads: Vec<Load>,
     pub(super) failed: BTreeMap<SeqId, String>,
     /// Rows of each sequence in the last step.
     rows: BTreeMap<SeqId, usize>,
 }
 
 impl World {
-    fn new(blocks: u32, lendable: usize) -> Self {
+    pub(super) fn new(blocks: u32, lendable: usize) -> Self {
         Self::with(Self::config(), blocks, lendable)
     }
 
@@ -47,14 +58,18 @@ impl World {
     pub(crate) fn with(config: SchedulerConfig, blocks: u32, lendable: usize) -> Self {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
-        let mut scheduler = Scheduler::new(config, pool.clone());
-        scheduler.set_lendable(lendable, lendable);
+        let mut scheduler = Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers));
+        let report = Lendable { free: lendable, spare: lendable, cap: lendable, ..Lendable::default() };
+        scheduler.set_lendable(report.clone());
         let batch = Batch::default();
         Self {
             scheduler,
             pool,
             batch,
             lendable,
+            report,
+            cached: BTreeSet::new(),
+            loads: Vec::new(),
             loans: BTreeMap::new(),
             failed: BTreeMap::new(),
             rows: BTreeMap::new(),
@@ -66,19 +81,23 @@ impl World {
         self.add_tokens(id, tokens, generate);
     }
 
-    fn add_tokens(&mut self, id: SeqId, tokens: Vec<u32>, generate: usize) {
+    pub(super) fn add_tokens(&mut self, id: SeqId, tokens: Vec<u32>, generate: usize) {
         let limit = tokens.len() + generate;
-        let sequence = self.scheduler.sequence(id, tokens, limit, false);
-        self.scheduler.add(sequence);
+        self.scheduler.add(NewSequence { id, prompt: tokens, limit, ..NewSequence::default() });
     }
 
-    /// One turn as the engine takes it. Sequences that reach their limit are
-    /// removed; which.
+    /// Changes what the scheduler knows of the cluster.
+    pub(super) fn report(&mut self, change: impl FnOnce(&mut Lendable)) {
+        change(&mut self.report);
+        self.scheduler.set_lendable(self.report.clone());
+    }
+
+    /// One engine iteration. Removes and returns the sequences that reach their limit.
     pub(crate) fn step(&mut self) -> Vec<SeqId> {
         let mut moves = Vec::new();
-        self.scheduler.plan_moves(&mut moves);
-        self.scheduler.moved(&mut moves);
-        self.scheduler.next_batch(&mut self.batch);
+        self.scheduler.plan_spills(&mut moves);
+        self.scheduler.written(&mut moves);
+        self.scheduler.next_batch(Duration::ZERO, &mut self.batch);
         self.answer();
         self.rows = self.batch.items.iter().map(|i| (i.seq, i.rows.len())).collect();
         // Every row has a local place of its own.
@@ -87,6 +106,8 @@ impl World {
         places.dedup();
         assert_eq!(places.len(), self.batch.tokens.len());
         self.scheduler.complete(&mut self.batch);
+        self.scheduler.commit(&self.batch.items);
+        self.cached.extend(moves.iter().chain(&self.batch.writes).map(|write| write.name.hash));
         let mut done = Vec::new();
         for item in &self.batch.items {
             if item.logits.is_empty() {
@@ -102,26 +123,36 @@ impl World {
         }
         self.answer();
         self.pool.table().check_invariants().unwrap();
+        self.pool.cache().check_invariants().unwrap();
         done
     }
 
     /// Lends and takes back as a creditor would.
     pub(super) fn answer(&mut self) {
-        let asks: Vec<_> = self.scheduler.drain_asks().collect();
+        let asks: Vec<_> = self.scheduler.drain_actions().collect();
         for ask in asks {
             match ask {
-                Ask::Borrow { seq, blocks, .. } | Ask::Help { seq, blocks } if blocks <= self.lendable => {
+                Action::Borrow { seq, blocks, .. } | Action::BorrowFromHelpers { seq, blocks } if blocks <= self.lendable => {
                     self.lendable -= blocks;
                     let loan = LoanId(self.loans.len() as u32 + 1);
                     self.loans.insert(loan, blocks);
                     let blocks = (0..blocks as u32).collect();
-                    let held = HeldLoan::new(LENDER, loan, 1, blocks);
+                    let held = HeldLoan::new(LENDER, loan, 1, blocks, Vec::new());
                     self.scheduler.granted(seq, vec![held]);
                 }
-                Ask::Borrow { seq, .. } | Ask::Help { seq, .. } => self.scheduler.refused(seq, "nobody has that much"),
-                Ask::Repay(held) => self.lendable += self.loans.insert(held.loan, 0).unwrap(),
-                Ask::Shrink { .. } => unreachable!("nothing was planned"),
-                Ask::Fail { seq, message } => {
+                Action::Borrow { seq, .. } | Action::BorrowFromHelpers { seq, .. } => self.scheduler.refused(seq, "nobody has that much"),
+                Action::Pin { seq, wanted, .. } => {
+                    let indices: Vec<u32> = wanted.iter().filter(|(_, hash)| self.cached.contains(hash)).map(|w| w.0).collect();
+                    let loan = LoanId(self.loans.len() as u32 + 1);
+                    self.loans.insert(loan, indices.len());
+                    self.lendable -= indices.len();
+                    let held = (!indices.is_empty()).then(|| HeldLoan::new(LENDER, loan, 1, indices.clone(), indices));
+                    self.scheduler.granted(seq, held.into_iter().collect());
+                }
+                Action::Load(load) => self.loads.push(load),
+                Action::Repay { loan, .. } => self.lendable += self.loans.insert(loan, 0).unwrap(),
+                Action::Shrink { .. } => unreachable!("nothing was planned"),
+                Action::Fail { seq, message } => {
                     self.failed.insert(seq, message);
                 }
             }
@@ -205,24 +236,24 @@ fn the_youngest_gives_way_when_nobody_lends_and_all_finish() {
     }
     world.finish(3);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert!(world.scheduler.preemptions() > 0);
+    assert!(world.scheduler.counters().preemptions > 0);
 }
 
 #[test]
 fn a_prompt_that_does_not_fit_borrows_and_its_beginning_goes_out_as_it_is_computed() {
     let mut world = World::new(16, 100);
     world.add(1, 1000, 20);
-    world.step(); // Asks.
+    world.step(); // Actions.
     let mut most = 0;
     while world.scheduler.get(1).is_some_and(|s| s.remaining() > 1) {
         world.step();
         most = most.max(world.pool.blocks() - world.pool.table().counts().free);
     }
     let sequence = world.scheduler.get(1).unwrap();
-    assert_eq!(sequence.table.len(), 63);
+    assert_eq!(sequence.table.held(), 63);
     assert!(sequence.table.remote() >= 63 - 16);
     assert!(most <= 16);
-    assert_eq!(sequence.table.creditors(), [(LENDER, sequence.table.remote())]);
+    assert_eq!(sequence.table.loans().iter().map(|loan| loan.placed).sum::<usize>(), sequence.table.remote());
     world.finish(1);
     assert!(world.failed.is_empty());
 }
@@ -233,7 +264,7 @@ fn a_sequence_that_outgrows_the_pool_borrows_while_decoding() {
     world.add(1, 30, 400);
     world.finish(1);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.preemptions(), 0);
+    assert_eq!(world.scheduler.counters().preemptions, 0);
 }
 
 #[test]
@@ -268,7 +299,7 @@ fn the_second_of_two_equal_prompts_computes_only_its_last_block() {
     world.add_tokens(2, prompt, 2);
     world.step();
     assert_eq!(world.rows[&2], 200 - 192);
-    assert_eq!(world.scheduler.cached_tokens(), 192);
+    assert_eq!(world.scheduler.counters().cached_tokens, 192);
     world.finish(2);
 }
 
@@ -292,14 +323,14 @@ fn a_sequence_taken_out_at_any_moment_leaves_nothing_behind() {
 fn a_prompt_waits_rather_than_borrows_where_everybody_has_prompts_waiting() {
     for (spare, loans) in [(0, 0), (100, 1)] {
         let mut world = World::new(32, 100);
-        world.scheduler.set_slack(spare, 0);
+        world.report(|report| (report.spare, report.hold) = (spare, 0));
         world.add(1, 400, 4);
         world.step();
         world.add(2, 400, 4);
         world.step();
         assert_eq!(world.loans.len(), loans, "{spare} spare");
         world.finish(2);
-        assert!(world.failed.is_empty() && world.scheduler.preemptions() == 0);
+        assert!(world.failed.is_empty() && world.scheduler.counters().preemptions == 0);
     }
 }
 
@@ -308,13 +339,13 @@ fn a_prompt_waits_rather_than_borrows_where_everybody_has_prompts_waiting() {
 #[test]
 fn short_prompts_leave_room_for_a_long_one_elsewhere() {
     let mut world = World::new(64, 100);
-    world.scheduler.set_slack(0, 40);
+    world.report(|report| (report.spare, report.hold) = (0, 40));
     for id in 1..=3 {
         world.add(id, 400, 4);
     }
     world.step();
     assert_eq!((world.scheduler.running(), world.scheduler.waiting()), (1, 2));
-    world.scheduler.set_slack(0, 0);
+    world.report(|report| (report.spare, report.hold) = (0, 0));
     world.step();
     assert_eq!(world.scheduler.running(), 2);
     world.finish(3);
@@ -325,12 +356,12 @@ fn short_prompts_leave_room_for_a_long_one_elsewhere() {
 #[test]
 fn a_long_prompt_waits_for_what_others_will_release() {
     let mut world = World::new(16, 10);
-    world.scheduler.set_lendable(10, 200);
+    world.report(|report| (report.free, report.cap) = (10, 200));
     world.add(1, 2000, 4);
     world.step();
     assert!(world.failed.is_empty() && world.scheduler.wanted() > 0);
     world.lendable = 200;
-    world.scheduler.set_lendable(200, 200);
+    world.report(|report| (report.free, report.cap) = (200, 200));
     world.finish(1);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::instance::Instance;
 use crate::control::row::{Row, Stamp};
-use crate::kv::block_table::Placement;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::{BlockRef, RBlockTable, State};
 
@@ -29,25 +28,17 @@ pub fn instance(it: &Instance) -> Result<(), String> {
     if lent > manager.lend_cap() {
         return Err(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap()));
     }
-    for sequence in it.sequences().filter_map(|seq| it.turn.scheduler.get(seq)) {
-        for placement in sequence.table.blocks() {
-            if let Placement::Local(block) = placement {
-                held.insert(block.index);
-                if !is_referenced(table, *block) {
-                    return Err(format!(
-                        "sequence {} stores KV in block {}, which is free or evictable",
-                        sequence.id, block.index
-                    ));
-                }
+    for sequence in it.iteration.scheduler.admitted() {
+        sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
+        for block in sequence.table.local_blocks() {
+            held.insert(block.index);
+            if !is_referenced(table, block) {
+                return Err(format!("sequence {} stores KV in block {}, which is free or evictable", sequence.id, block.index));
             }
         }
-        let placed: usize = sequence.loans.iter().map(|loan| loan.placed).sum();
-        if placed != sequence.table.remote() {
-            let remote = sequence.table.remote();
-            return Err(format!("sequence {} has {remote} remote blocks, but its loans hold {placed}", sequence.id));
-        }
     }
-    held.extend(it.turn.scheduler.fetches().iter().map(|fetch| fetch.local.index));
+    held.extend(it.iteration.scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| block.index));
+    held.extend(it.iteration.scheduler.fetches().iter().map(|fetch| fetch.local.index));
     if counts.used as usize != held.len() {
         return Err(format!("{} blocks are in use, but sequences and loans reference {}", counts.used, held.len()));
     }

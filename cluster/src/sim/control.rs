@@ -12,7 +12,7 @@ use crate::control::row::Profile;
 use crate::control::slack::Slack;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
-use crate::schedule::sequence::HeldLoan;
+use crate::schedule::block_table::HeldLoan;
 
 /// A network operation requested by the controller.
 #[derive(Clone, Debug)]
@@ -260,7 +260,7 @@ impl Control {
             Output::Send { conn, bytes } => self.calls.push(Call::Send { conn, bytes }),
             Output::Disconnect { conn } => self.calls.push(Call::Close { conn }),
             Output::Granted { request, loans } => {
-                let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks);
+                let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, Vec::new());
                 self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {

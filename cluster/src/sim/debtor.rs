@@ -15,9 +15,9 @@ use super::toy::{Memory, Partial};
 use crate::kv::exchange::{QueryDtype, SLOTS};
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
 use crate::lane::debtor::{self, BlockMove, Order, RemotePart};
-use crate::lane::turn::Lanes;
+use crate::lane::iteration::Lanes;
 use crate::lane::wire::{LANDING_SLOTS, LaneHello, SlotHeader, SlotNotify};
-use crate::schedule::errands::Fetch;
+use crate::schedule::migration::Fetch;
 
 /// Bit set in the id of a lane's connection attempt, to distinguish it from a control connection attempt.
 pub const LANE_ASK: u64 = 1 << 63;
@@ -103,7 +103,7 @@ impl Debtor {
     pub fn open(&mut self, creditor: InstanceId, slot: Option<Slot>) {
         let address = slot.map(|slot| Address(format!("{TRANSPORT}://node-{slot}")));
         self.lanes.open(self.now, creditor, address.as_slice(), false);
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Handles an established connection: sends the handshake, then the queued packets.
@@ -130,7 +130,7 @@ impl Debtor {
     fn broken(&mut self, predicate: impl Fn(&Link) -> bool, reason: &str) {
         if let Some(creditor) = self.lanes.find(predicate).map(|(creditor, _)| creditor) {
             self.lanes.fail(self.now, creditor, reason);
-            self.carry_out();
+            self.execute_orders();
         }
     }
 
@@ -165,13 +165,13 @@ impl Debtor {
             }
             _ => self.lanes.lose(creditor, "the creditor sent an unexpected packet"),
         }
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Expires overdue lane handshakes and overdue fetches of rBlocks from creditors.
     pub fn tick(&mut self) {
         self.lanes.tick(self.now);
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Returns true while a creditor's partial attention result is outstanding.
@@ -187,7 +187,7 @@ impl Debtor {
     /// Times out the partial attention results still outstanding in this step.
     pub fn give_up(&mut self) {
         self.lanes.give_up();
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// The creditors' partial attention results for the sequence that occupies the batch rows `rows` in this step.
@@ -209,10 +209,10 @@ impl Debtor {
         for of in moves {
             let Some(to) = self.lanes.target(self.now, of, 0) else { continue };
             let packet = Packet::Block { offset: to.offset, values: self.memory.block(of.local) };
-            let bytes = self.cost.token_bytes * u64::from(of.placement.tokens);
+            let bytes = self.cost.token_bytes * u64::from(self.cost.block_tokens);
             to.link.send(&mut self.calls, bytes, Some(since), packet);
         }
-        self.carry_out();
+        self.execute_orders();
     }
 }
 
@@ -223,7 +223,7 @@ impl Lanes for Debtor {
         &mut self.lanes
     }
 
-    fn carry_out(&mut self) {
+    fn execute_orders(&mut self) {
         while let Some(order) = self.lanes.poll_order() {
             match order {
                 Order::Connect { creditor, address, .. } => {
@@ -261,7 +261,7 @@ impl Lanes for Debtor {
             post.link.send(calls, bytes, None, packet);
         }
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
-        self.carry_out();
+        self.execute_orders();
     }
 
     fn end_step(&mut self, streaming: &[BlockMove]) {
@@ -272,13 +272,21 @@ impl Lanes for Debtor {
         self.write_since(self.now, moves);
     }
 
+    fn place(&mut self, moves: &[BlockMove]) {
+        let calls = &mut self.calls;
+        self.lanes.place(moves, |link, message| {
+            link.send(calls, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
+            Ok(())
+        });
+    }
+
     fn fetch(&mut self, fetch: &Fetch) -> bool {
         let calls = &mut self.calls;
         let asked = self.lanes.fetch(self.now, fetch, |link, ask| {
             link.send(calls, MESSAGE_OVERHEAD + ask.len() as u64, None, Packet::Message(ask.to_vec()));
             Ok(())
         });
-        self.carry_out();
+        self.execute_orders();
         asked
     }
 

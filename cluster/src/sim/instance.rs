@@ -1,4 +1,4 @@
-//! One simulated instance: a controller, a KV pool and the engine's real iteration logic ([`Turn`]), on a toy device
+//! One simulated instance: a controller, a KV pool and the engine's real iteration logic ([`Iteration`]), on a toy device
 //! whose step times come from the cost model.
 
 use std::collections::BTreeMap;
@@ -15,14 +15,15 @@ use super::toy;
 use crate::control::controller::LocalStats;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::control::slack::Slack;
+use crate::kv::tiers::Tiers;
+use crate::schedule::locate::OwnTiers;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape};
 use crate::kv::step::AttnSeq;
-use crate::lane::turn::{Failure, Turn};
+use crate::lane::iteration::{Failure, Iteration};
 use crate::schedule::batch::BatchItem;
-use crate::schedule::scheduler::{Ask, Scheduler, SchedulerConfig};
-use crate::schedule::sequence::SeqId;
+use crate::schedule::scheduler::{Action, Scheduler, SchedulerConfig};
+use crate::schedule::sequence::{NewSequence, SeqId};
 
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -137,7 +138,7 @@ pub struct Instance {
     pub control: Control,
     pub pool: Arc<KvPool>,
     /// The engine's iteration logic, which owns the scheduler.
-    pub turn: Turn,
+    pub iteration: Iteration,
     /// Number of steps started.
     pub steps: u64,
     setup: Setup,
@@ -173,11 +174,11 @@ impl Instance {
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let host = setup.cost.host(slot) as u64;
         let identity = Identity { instance: id, slot, host, instances, shape };
-        let scheduler = Scheduler::new(setup.schedule, pool.clone());
+        let scheduler = Scheduler::new(setup.schedule, Tiers::single(pool.clone()), b"toy", Box::new(OwnTiers));
         Self {
             id,
             control: Control::new(&identity, rmanager, seed),
-            turn: Turn::new(scheduler, setup.schedule.move_blocks > 0),
+            iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
             debtor: Debtor::new(id, life, shape, &setup.cost),
             lender: Lender::new(slot, lent_pool, &setup.cost),
@@ -216,14 +217,14 @@ impl Instance {
 
     /// Runs the controller's timers and, when due, the migration planner.
     pub fn tick(&mut self, now: Duration) {
-        let scheduler = &self.turn.scheduler;
+        let scheduler = &self.iteration.scheduler;
         let (running, waiting) = (scheduler.running() as u32, scheduler.waiting() as u32);
         let wanted = scheduler.wanted() as u32;
         let CostModel { fixed_ns, row_ns, key_ns, .. } = self.setup.cost;
         let perf = Some(PerfModel { fixed_ns: fixed_ns as f32, row_ns: row_ns as f32, key_ns: key_ns as f32 });
         let stats = LocalStats { running, waiting, wanted, perf, ..LocalStats::default() };
         self.control.tick(now, stats);
-        if let Some((requests, queue)) = self.turn.report(now) {
+        if let Some((requests, queue)) = self.iteration.report(now) {
             self.control.plan(now, requests, queue);
         }
         self.work(now);
@@ -342,13 +343,13 @@ impl Instance {
             self.asks(now);
         }
         self.debtor.tick();
-        self.turn.prepare(now, &mut self.debtor);
+        self.iteration.prepare(now, &mut self.debtor);
         self.asks(now);
         if let Some(at) = self.debtor.lanes.deadline().filter(|at| self.lanes_wake.is_none_or(|set| *at < set)) {
             self.lanes_wake = Some(at);
             self.effects.push(Effect::Wake { at, what: Wake::Lanes });
         }
-        if !self.turn.batch.is_empty() {
+        if !self.iteration.batch.is_empty() {
             self.begin_step(now);
         }
     }
@@ -359,40 +360,36 @@ impl Instance {
                 for loan in &loans {
                     self.debtor.open(loan.creditor, self.control.creditor(loan.creditor));
                 }
-                self.turn.granted(request, loans);
+                self.iteration.granted(request, loans);
             }
-            EngineEvent::Refused { request, reason } => self.turn.refused(request, &reason),
-            EngineEvent::LoansLost(loans) => self.turn.loans_lost(loans),
-            EngineEvent::CreditorLost(creditor) => self.turn.creditor_lost(&mut self.debtor, creditor),
-            EngineEvent::Slack(Slack { free, spare, cap, hold, help, .. }) => {
-                self.turn.scheduler.set_helpers(help);
-                self.turn.scheduler.set_lendable(free, cap);
-                self.turn.scheduler.set_slack(spare, hold);
-            }
+            EngineEvent::Refused { request, reason } => self.iteration.refused(request, &reason),
+            EngineEvent::LoansLost(loans) => self.iteration.loans_lost(loans),
+            EngineEvent::CreditorLost(creditor) => self.iteration.creditor_lost(&mut self.debtor, creditor),
+            EngineEvent::Slack(slack) => self.iteration.set_slack(slack),
             EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
-            EngineEvent::CreditorLeaves(creditor) => self.turn.scheduler.creditor_leaves(creditor),
-            EngineEvent::Moves(migrations) => self.turn.scheduler.direct(migrations),
-            EngineEvent::MemoryReturned => self.turn.scheduler.memory_changed(),
+            EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
+            EngineEvent::Moves(migrations) => self.iteration.scheduler.set_migrations(migrations),
+            EngineEvent::MemoryReturned => self.iteration.scheduler.memory_returned(),
         }
     }
 
     fn asks(&mut self, now: Duration) {
-        for ask in self.turn.asks(now) {
-            match ask {
-                Ask::Borrow { seq, blocks, apart_from, only } => {
-                    self.control.borrow(now, seq, blocks as u32, &apart_from, only);
-                }
-                Ask::Help { seq, blocks } => self.control.help(now, seq, blocks as u32),
-                Ask::Shrink { creditor, loan, keep } => self.control.shrink(now, creditor, loan, keep),
-                Ask::Repay(loan) => self.control.repay(now, loan.creditor, loan.loan),
-                Ask::Fail { seq, message } => {
+        for action in self.iteration.actions(now, &mut self.debtor) {
+            match action {
+                Action::Borrow { seq, blocks, avoid, only, .. } => self.control.borrow(now, seq, blocks as u32, &avoid, only),
+                Action::BorrowFromHelpers { seq, blocks } => self.control.help(now, seq, blocks as u32),
+                Action::Pin { seq, .. } => self.iteration.scheduler.granted(seq, Vec::new()),
+                Action::Load(_) => unreachable!("there are no other tiers"),
+                Action::Shrink { creditor, loan, keep } => self.control.shrink(now, creditor, loan, keep),
+                Action::Repay { creditor, loan } => self.control.repay(now, creditor, loan),
+                Action::Fail { seq, message } => {
                     if let Some(running) = self.running.remove(&seq) {
                         self.effects.push(Effect::Failed { request: running.request, reason: message });
                     }
                 }
             }
         }
-        for Failure { creditor, reason, out_of_reach } in self.turn.take_failed() {
+        for Failure { creditor, reason, out_of_reach } in self.iteration.take_failed() {
             self.effects.push(Effect::Log(format!("lost {creditor}: {reason}")));
             if out_of_reach {
                 self.control.out_of_reach(now, creditor);
@@ -401,8 +398,8 @@ impl Instance {
     }
 
     fn begin_step(&mut self, now: Duration) {
-        self.turn.begin_step(&mut self.debtor);
-        let (cost, batch) = (&self.setup.cost, &self.turn.batch);
+        self.iteration.begin_step(&mut self.debtor);
+        let (cost, batch) = (&self.setup.cost, &self.iteration.batch);
         let attention = |seq: &AttnSeq| {
             let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
             cost.attention_ns(seq.rows as usize, runs.iter().map(|run| u64::from(run.tokens)).sum())
@@ -424,10 +421,11 @@ impl Instance {
     fn finish_step(&mut self, now: Duration) {
         self.step = None;
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
-        let tokens: BTreeMap<SeqId, u32> = (0..self.turn.batch.items.len()).map(|index| self.compute(index)).collect();
-        self.turn.end_layers(now, &mut self.debtor);
-        self.turn.complete(&mut self.debtor);
-        for item in std::mem::take(&mut self.turn.batch.items) {
+        let tokens: BTreeMap<SeqId, u32> = (0..self.iteration.batch.items.len()).map(|index| self.compute(index)).collect();
+        self.iteration.end_layers(now, &mut self.debtor);
+        self.iteration.complete(&mut self.debtor);
+        self.iteration.scheduler.commit(&self.iteration.batch.items);
+        for item in std::mem::take(&mut self.iteration.batch.items) {
             if let Some(token) = tokens.get(&item.seq) {
                 self.deliver(&item, *token);
             }
@@ -437,7 +435,7 @@ impl Instance {
 
     /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
     fn compute(&mut self, index: usize) -> (SeqId, u32) {
-        let batch = &self.turn.batch;
+        let batch = &self.iteration.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
         let (start, end) = (item.position, item.position + item.rows.len() as u32);
         let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
@@ -463,7 +461,7 @@ impl Instance {
     }
 
     fn deliver(&mut self, item: &BatchItem, token: u32) {
-        let Some(sequence) = self.turn.scheduler.get(item.seq) else { return };
+        let Some(sequence) = self.iteration.scheduler.get(item.seq) else { return };
         let end = item.position as usize + item.rows.len();
         let Some(running) = self.running.get_mut(&item.seq) else { return };
         if item.logits.is_empty() || end < sequence.tokens.len() {
@@ -475,9 +473,9 @@ impl Instance {
         }
         running.output.push(token);
         if running.output.len() < running.want {
-            return self.turn.scheduler.push_token(item.seq, token);
+            return self.iteration.scheduler.push_token(item.seq, token);
         }
-        self.turn.scheduler.remove(item.seq);
+        self.iteration.scheduler.remove(item.seq);
         if let Some(running) = self.running.remove(&item.seq) {
             self.effects.push(Effect::Finished { request, output: running.output });
         }
@@ -487,9 +485,8 @@ impl Instance {
         let seq = self.next_seq;
         self.next_seq += 1;
         let limit = running.prompt.len() + running.want;
-        let tokens = running.prompt.iter().chain(&running.output).copied().collect();
-        let sequence = self.turn.scheduler.sequence(seq, tokens, limit, false);
-        self.turn.scheduler.add(sequence);
+        let (prompt, generated) = (running.prompt.clone(), running.output.clone());
+        self.iteration.scheduler.add(NewSequence { id: seq, prompt, generated, limit, ..NewSequence::default() });
         self.running.insert(seq, running);
     }
 

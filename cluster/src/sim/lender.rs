@@ -88,7 +88,8 @@ impl Lender {
         };
         match packet {
             Packet::Message(bytes) => match lane.message(&bytes) {
-                Verdict::Planned { .. } => {}
+                Verdict::Planned => {}
+                Verdict::Placed(_) => self.reply(conn, &LaneMessage::Placed),
                 Verdict::Give(fetch) => self.give_back(memory, conn, &fetch),
                 Verdict::Refused { step, reason } => self.refuse(conn, step, reason),
                 // The simulator has no staging ring buffer; debtors write rBlocks directly into the KV pool.

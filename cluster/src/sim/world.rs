@@ -637,10 +637,10 @@ impl World {
         report.moves += it.moves();
         report.exchanges += complete;
         report.failed_closed += refused + rejected;
-        report.preemptions += it.turn.scheduler.preemptions();
-        report.recoveries += it.turn.scheduler.recoveries();
-        report.recomputed += it.turn.scheduler.recomputed_tokens();
-        report.cached_tokens += it.turn.scheduler.cached_tokens();
+        report.preemptions += it.iteration.scheduler.counters().preemptions;
+        report.recoveries += it.iteration.scheduler.counters().recoveries;
+        report.recomputed += it.iteration.scheduler.counters().recomputed_tokens;
+        report.cached_tokens += it.iteration.scheduler.counters().cached_tokens;
     }
 
     fn finish(mut self) -> Outcome {

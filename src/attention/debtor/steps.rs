@@ -15,7 +15,7 @@ use crate::device::mailbox::HEADER;
 use crate::device::{self, Device, LaneRows};
 use crate::kv::rblock::InstanceId;
 use crate::lane::exchange::{Lane, Post};
-use crate::lane::turn::Lanes;
+use crate::lane::iteration::Lanes;
 use crate::lane::wire::SlotNotify;
 
 /// After so long without an answer it is asked whether the creditor is still there.
@@ -58,7 +58,7 @@ impl Debtor {
         }
         if !failed.is_empty() {
             failed.into_iter().for_each(|(creditor, reason)| self.lanes.lose(creditor, &reason));
-            self.carry_out();
+            self.execute_orders();
         }
     }
 
@@ -73,12 +73,12 @@ impl Debtor {
             let passed = started.elapsed();
             if passed > self.config.deadline {
                 self.lanes.give_up();
-                self.carry_out();
+                self.execute_orders();
                 break;
             }
             if passed > PATIENCE && self.is_gone(creditor) {
                 self.lanes.lose(creditor, "the cluster does not reach it");
-                self.carry_out();
+                self.execute_orders();
                 continue;
             }
             waited = true;
@@ -99,7 +99,7 @@ impl Debtor {
         let told = self.lanes.send_plans(may_be_direct, |link, plan| {
             transports[link.transport].0.send(link.peer, plan).map_err(|error| error.to_string())
         });
-        self.carry_out();
+        self.execute_orders();
         told
     }
 
@@ -164,7 +164,7 @@ impl Debtor {
         // Nobody else has looked whether the loans were in force all the time.
         self.hear_renewals();
         self.lanes.end_direct(self.start.elapsed());
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Sees to what is left of a step that was given to the device: its exchanges are over
@@ -193,7 +193,7 @@ impl Debtor {
     fn break_off(&mut self) {
         let asked: Vec<_> = self.lanes.asked().map(|(creditor, _)| creditor).collect();
         asked.into_iter().for_each(|creditor| self.lanes.lose(creditor, "the step was broken off"));
-        self.carry_out();
+        self.execute_orders();
     }
 }
 

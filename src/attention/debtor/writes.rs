@@ -10,7 +10,7 @@ use super::{Debtor, Link};
 use crate::kv::rblock::InstanceId;
 use crate::lane::debtor::BlockMove;
 use crate::lane::exchange::Lane;
-use crate::lane::turn::Lanes;
+use crate::lane::iteration::Lanes;
 
 impl Debtor {
     /// Writes one layer of blocks to where they are to lie.
@@ -125,7 +125,7 @@ impl Debtor {
         self.lanes.hand_over(|link, told| {
             transports[link.transport].0.send(link.peer, told).map_err(|error| error.to_string())
         });
-        self.carry_out();
+        self.execute_orders();
     }
 
     /// Waits until the source bytes of the writes of `moves` may be overwritten.
@@ -143,7 +143,7 @@ impl Debtor {
                 }
                 if Instant::now() > deadline {
                     self.lanes.lose(creditor, "KV could not be written in time");
-                    self.carry_out();
+                    self.execute_orders();
                     break;
                 }
                 self.relax(transport, &mut spin);

@@ -7,18 +7,18 @@ use crate::kv::rblock::KvDtype;
 
 fn message() -> impl Strategy<Value = LaneMessage> {
     let key = prop::collection::vec(any::<u8>(), 0..=MAX_KEY).prop_map(RemoteKey);
-    let placement = any::<(u32, u32, u32, u32)>().prop_map(|(l, block, position, tokens)| Placement {
+    let placement = any::<(u32, u32, u32, [u8; BlockName::BYTES])>().prop_map(|(l, block, position, name)| Placement {
         loan: LoanId(l),
         block,
         position,
-        tokens,
+        name: BlockName::from_bytes(name),
     });
     let view = any::<(u32, u32, u32)>().prop_map(|(l, epoch, visible)| LoanView { loan: LoanId(l), epoch, visible });
     let entry = (any::<u32>(), any::<u32>(), prop::collection::vec(view, 0..4))
         .prop_map(|(rows, position, loans)| PlanEntry { rows, position, loans });
-    let plan = (any::<(u64, bool)>(), prop::collection::vec(placement, 0..6), prop::collection::vec(entry, 0..6))
-        .prop_map(|((step, direct), placements, entries)| {
-            LaneMessage::Plan(StepPlan { step, direct, placements, entries })
+    let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
+        .prop_map(|((step, direct), entries)| {
+            LaneMessage::Plan(StepPlan { step, direct, entries })
         });
     prop_oneof![
         (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING as u32, prop::option::of(key)).prop_map(
@@ -26,7 +26,8 @@ fn message() -> impl Strategy<Value = LaneMessage> {
                 LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key }
             }
         ),
-        prop_oneof![Just(LaneMessage::Reached), Just(LaneMessage::ReachedForPrompts)],
+        prop_oneof![Just(LaneMessage::Reached), Just(LaneMessage::ReachedForPrompts), Just(LaneMessage::Placed)],
+        prop::collection::vec(placement, 0..6).prop_map(LaneMessage::Place),
         any::<u32>().prop_map(LaneMessage::Stored),
         (any::<(u32, u32)>(), prop::collection::vec(any::<u32>(), 0..6))
             .prop_map(|((layer, first), blocks)| LaneMessage::Store(Store { layer, first, blocks })),

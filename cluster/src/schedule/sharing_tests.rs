@@ -1,5 +1,6 @@
 //! Help with long prompts: who is asked, what they attend to, and when it ends.
 
+use super::block_table::Role;
 use super::scheduler::SchedulerConfig;
 use super::tests::{LENDER, World};
 use crate::kv::migration::Helpers;
@@ -9,7 +10,7 @@ const LONG: usize = 1024;
 fn world(instances: usize) -> World {
     let config = SchedulerConfig { share_prompts: LONG, ..World::config() };
     let mut world = World::with(config, 400, 1000);
-    world.scheduler.set_helpers(Helpers { instances, blocks: 1000, busy: Vec::new() });
+    world.report(|report| report.helpers = Helpers { instances, blocks: 1000, busy: Vec::new() });
     world
 }
 
@@ -42,7 +43,7 @@ fn a_long_prompt_is_attended_to_by_all_in_equal_parts_from_early_on() {
     world.answer();
     assert_eq!((world.scheduler.borrowed(), world.scheduler.is_local(), world.lendable), (0, true, 1000));
     // Its beginning is found again as if nobody had helped.
-    world.scheduler.set_helpers(Helpers::default());
+    world.report(|report| report.helpers = Helpers::default());
     world.add(1, 4096, 2);
     world.step();
     assert!(world.scheduler.get(1).is_some_and(|s| s.cached_tokens >= 4080));
@@ -68,7 +69,7 @@ fn whoever_gets_work_helps_no_longer() {
     world.add(1, 4096, 2);
     (0..9).for_each(|_| drop(world.step()));
     assert!(world.scheduler.borrowed() > 0 && here(&world) < 400);
-    world.scheduler.set_helpers(Helpers { busy: vec![LENDER], ..Helpers::default() });
+    world.report(|report| report.helpers = Helpers { busy: vec![LENDER], ..Helpers::default() });
     world.step();
     assert_eq!((world.scheduler.borrowed(), world.lendable, here(&world)), (0, 1000, 640));
     world.finish(1);
@@ -80,15 +81,15 @@ fn whoever_gets_work_helps_no_longer() {
 fn help_ends_where_memory_is_short() {
     let config = SchedulerConfig { share_prompts: LONG, ..World::config() };
     let mut world = World::with(config, 260, 1000);
-    world.scheduler.set_helpers(Helpers { instances: 3, blocks: 1000, busy: Vec::new() });
+    world.report(|report| report.helpers = Helpers { instances: 3, blocks: 1000, busy: Vec::new() });
     world.add(1, 4096, 300);
-    while world.scheduler.get(1).is_none_or(|s| s.help.count() == 0) {
+    while world.scheduler.get(1).is_none_or(|s| s.table.with_role(Role::Helper).all(|loan| loan.placed == 0)) {
         world.step();
     }
-    while world.scheduler.get(1).is_some_and(|s| s.loans.is_empty()) {
+    while world.scheduler.get(1).is_some_and(|s| !s.table.has(Role::Primary)) {
         world.step();
     }
-    assert!(world.scheduler.get(1).is_some_and(|s| s.help.is_none()));
+    assert!(world.scheduler.get(1).is_some_and(|s| !s.table.has(Role::Helper)));
     world.finish(1);
     assert!(world.failed.is_empty());
 }
@@ -120,7 +121,7 @@ fn whoever_comes_late_gets_a_share_of_what_was_there_before() {
     world.add(1, 4096, 2);
     (0..32).for_each(|_| drop(world.step()));
     assert_eq!((world.scheduler.borrowed(), here(&world)), (0, 2048));
-    world.scheduler.set_helpers(Helpers { instances: 3, blocks: 1000, busy: Vec::new() });
+    world.report(|report| report.helpers = Helpers { instances: 3, blocks: 1000, busy: Vec::new() });
     while world.scheduler.get(1).is_some_and(|s| s.computed < 4032) {
         world.step();
     }

@@ -4,17 +4,19 @@
 //! must be the one that its prompt has alone.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
+use std::time::Duration;
+use crate::kv::tiers::Tiers;
+use super::locate::OwnTiers;
 use super::scheduler::{Scheduler, SchedulerConfig};
-use super::sequence::{SeqId, Sequence};
-use crate::kv::entry::{BlockRef, Owner};
+use super::sequence::{NewSequence, SeqId, Sequence};
+use crate::kv::entry::BlockRef;
 use crate::kv::pool::KvPool;
-use crate::kv::prefix::PrefixCache;
 use crate::kv::rblock::{KvDtype, KvShape};
 use crate::kv::step::CHOSEN;
 
@@ -58,7 +60,6 @@ struct Client {
 struct World {
     scheduler: Scheduler,
     pool: Arc<KvPool>,
-    prefix: Arc<Mutex<PrefixCache>>,
     rng: ChaCha8Rng,
     cells: Vec<[u64; SIZE]>,
     /// What the device chose last.
@@ -78,7 +79,6 @@ impl World {
         let blocks = rng.random_range(8..40);
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: SIZE as u32, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
-        let prefix = Arc::new(Mutex::new(PrefixCache::new(b"test", SIZE)));
         let config = SchedulerConfig {
             max_rows: 40,
             chunk_rows: 32,
@@ -92,10 +92,9 @@ impl World {
             share_prompts: 0,
         };
         Self {
-            scheduler: Scheduler::new(config, pool.clone(), prefix.clone()),
+            scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers)),
             cells: vec![[0; SIZE]; blocks as usize],
             pool,
-            prefix,
             rng,
             chosen: Vec::new(),
             step: None,
@@ -109,14 +108,15 @@ impl World {
     /// Others borrow a block and write there at once, or give one back as they left it.
     fn others(&mut self) {
         if self.rng.random_bool(0.5) {
-            if let Some(block) = self.pool.table().alloc(Owner::Sequence(0)) {
+            let block = self.pool.cache().allocate();
+            if let Some(block) = block {
                 self.cells[block.index as usize] = [THEIRS; SIZE];
                 self.lent.push(block);
             }
         } else if !self.lent.is_empty() {
             let block = self.lent.swap_remove(self.rng.random_range(0..self.lent.len()));
             assert_eq!(self.cells[block.index as usize], [THEIRS; SIZE], "a step wrote into others' memory");
-            self.pool.table().release(block).unwrap();
+            self.pool.cache().release(block);
         }
     }
 
@@ -141,7 +141,8 @@ impl World {
     fn deliver(&mut self) {
         let Some(batch) = self.step.take() else { return };
         let tokens = self.compute(&batch);
-        self.left.drain(..).for_each(|sequence| self.scheduler.free(sequence));
+        self.left.drain(..).for_each(|mut sequence| self.scheduler.release(&mut sequence));
+        self.scheduler.commit(&batch.items);
         for BatchItem { seq, logits, .. } in batch.items.iter().filter(|item| item.ends) {
             let Some(client) = self.clients.get_mut(seq) else { continue };
             if self.scheduler.get(*seq).is_none() {
@@ -156,7 +157,7 @@ impl World {
                 continue;
             }
             self.wasted += usize::from(client.answer.len() < client.most);
-            self.left.extend(self.scheduler.take_out(*seq));
+            self.left.extend(self.scheduler.detach(*seq));
             let Client { prompt, most, answer } = self.clients.remove(seq).unwrap();
             assert_eq!(answer, reference(&prompt, most), "sequence {seq}");
         }
@@ -166,17 +167,17 @@ impl World {
         let mut batch = Batch::default();
         let mut moves = Vec::new();
         if self.step.is_none() {
-            self.left.drain(..).for_each(|sequence| self.scheduler.free(sequence));
+            self.left.drain(..).for_each(|mut sequence| self.scheduler.release(&mut sequence));
         }
-        self.scheduler.plan_moves(&mut moves);
-        self.scheduler.next_batch(&mut batch);
+        self.scheduler.plan_spills(&mut moves);
+        self.scheduler.next_batch(Duration::ZERO, &mut batch);
         if batch.is_empty() && self.step.is_some() {
             self.deliver();
-            self.left.drain(..).for_each(|sequence| self.scheduler.free(sequence));
-            self.scheduler.next_batch(&mut batch);
+            self.left.drain(..).for_each(|mut sequence| self.scheduler.release(&mut sequence));
+            self.scheduler.next_batch(Duration::ZERO, &mut batch);
         }
         assert!(moves.is_empty() && self.scheduler.is_local(), "nobody lends");
-        assert_eq!(self.scheduler.drain_asks().count(), 0);
+        assert_eq!(self.scheduler.drain_actions().count(), 0);
         self.others();
         self.deliver();
         self.others();
@@ -218,8 +219,8 @@ fn one_seed(seed: u64) -> (usize, u64) {
         let own = (0..own as u32).map(|i| i * 31 + id * 1000);
         let prompt: Vec<u32> = shared[..common].iter().copied().chain(own).collect();
         let most = world.rng.random_range(1..60usize).min(most_tokens * 2 - prompt.len() - 1);
-        let sequence = world.scheduler.sequence(u64::from(id), prompt.clone(), prompt.len() + most, false);
-        world.scheduler.add(sequence);
+        let new = NewSequence { id: id.into(), prompt: prompt.clone(), limit: prompt.len() + most, ..NewSequence::default() };
+        world.scheduler.add(new);
         world.clients.insert(u64::from(id), Client { prompt, most, answer: Vec::new() });
         for _ in 0..world.rng.random_range(0..20) {
             world.turn();
@@ -228,7 +229,7 @@ fn one_seed(seed: u64) -> (usize, u64) {
             // A client goes, whatever its sequence is at.
             if let Some(seq) = world.clients.keys().next().copied() {
                 world.clients.remove(&seq);
-                world.left.extend(world.scheduler.take_out(seq));
+                world.left.extend(world.scheduler.detach(seq));
             }
         }
     }
@@ -241,14 +242,14 @@ fn one_seed(seed: u64) -> (usize, u64) {
     }
     assert!(world.clients.is_empty(), "seed {seed}: {} sequences do not end", world.clients.len());
     world.deliver();
-    world.left.drain(..).for_each(|sequence| world.scheduler.free(sequence));
+    world.left.drain(..).for_each(|mut sequence| world.scheduler.release(&mut sequence));
     for block in world.lent.drain(..) {
         assert_eq!(world.cells[block.index as usize], [THEIRS; SIZE], "a step wrote into others' memory");
-        world.pool.table().release(block).unwrap();
+        world.pool.cache().release(block);
     }
-    world.prefix.lock().unwrap().clear(world.pool.table());
+    world.pool.cache().clear();
     assert_eq!(world.pool.table().counts().free, world.pool.blocks(), "seed {seed}: blocks were lost");
-    (world.wasted, world.scheduler.preemptions())
+    (world.wasted, world.scheduler.counters().preemptions)
 }
 
 #[test]

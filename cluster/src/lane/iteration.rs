@@ -1,0 +1,347 @@
+//! An engine's iteration without its device. Between two steps it applies what the control plane and the lanes report,
+//! moves rBlocks, and has the scheduler fill a batch; after the step it records the valid part of it.
+//!
+//! To drive it, pass on the control plane's events, call [`prepare`](Iteration::prepare), and execute the
+//! [`actions`](Iteration::actions). If there is a [`batch`](Iteration::batch), call
+//! [`begin_step`](Iteration::begin_step), compute the layers, then call [`end_layers`](Iteration::end_layers) and
+//! [`complete`](Iteration::complete).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
+use super::fetches::Landed;
+use super::suspects::Suspects;
+use super::wire::{LoanView, Placement, PlanEntry};
+use crate::control::row::Backlog;
+use crate::control::slack::Slack;
+use crate::kv::migration::Held;
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::planted::{Bug, planted};
+use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
+use crate::schedule::block_table::HeldLoan;
+use crate::schedule::migration::Fetch;
+use crate::schedule::scheduler::{Action, Lendable, Outstanding, Scheduler};
+use crate::schedule::sequence::SeqId;
+
+/// Interval between reports of the sequences' memory to the migration planner.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an action waits for creditors to acknowledge earlier placements.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The lanes to creditors together with their I/O driver.
+pub trait Lanes {
+    /// The driver's connection to a creditor.
+    type Link;
+
+    fn debtor(&mut self) -> &mut Debtor<Self::Link>;
+    /// Executes the debtor's pending orders.
+    fn execute_orders(&mut self);
+    /// Starts a step that attends to `parts`. The `streaming` blocks are written out as the step computes them.
+    fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]);
+    /// Waits until the step's `streaming` blocks have left.
+    fn end_step(&mut self, streaming: &[BlockMove]);
+    /// Writes complete rBlocks, and waits until they have left.
+    fn write(&mut self, moves: &[BlockMove]);
+    /// Calls [`Debtor::place`].
+    fn place(&mut self, moves: &[BlockMove]);
+    /// Requests an rBlock from its creditor. Returns false if that is not possible now.
+    fn fetch(&mut self, fetch: &Fetch) -> bool;
+    /// Copies a fetched rBlock from its receive buffer to a local block, or discards it. Returns false on failure.
+    fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool;
+}
+
+/// A creditor whose lane failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub creditor: InstanceId,
+    pub reason: String,
+    /// No lane to it can be opened, so its memory is of no use to this instance.
+    pub out_of_reach: bool,
+}
+
+/// An action for the control plane that must not overtake placements, which travel on the lanes. A loan that ended
+/// first would leave its last blocks unnamed, and a pin would not find them.
+struct Ordered {
+    action: Action,
+    /// The [`Debtor::placements`] count to wait for.
+    after: u64,
+    deadline: Duration,
+}
+
+pub struct Iteration {
+    pub scheduler: Scheduler,
+    /// The step to compute, or being computed.
+    pub batch: Batch,
+    /// Grants whose lanes are still being opened.
+    opening: Vec<(SeqId, Vec<HeldLoan>)>,
+    suspects: Suspects,
+    actions: Vec<Action>,
+    ordered: VecDeque<Ordered>,
+    failed: Vec<Failure>,
+    /// Time of the next report to the planner; `None` if migrations are disabled.
+    next_report: Option<Duration>,
+    /// Scratch space.
+    writes: Vec<BlockWrite>,
+    moves: Vec<BlockMove>,
+}
+
+impl Iteration {
+    /// `migrates` enables reports to the migration planner.
+    pub fn new(scheduler: Scheduler, migrates: bool) -> Self {
+        Self {
+            scheduler,
+            batch: Batch::default(),
+            opening: Vec::new(),
+            suspects: Suspects::default(),
+            actions: Vec::new(),
+            ordered: VecDeque::new(),
+            failed: Vec::new(),
+            next_report: migrates.then_some(Duration::ZERO),
+            writes: Vec::new(),
+            moves: Vec::new(),
+        }
+    }
+
+    // ---- events from the control plane ------------------------------------------------
+
+    /// The caller must have started to open the lanes to the loans' creditors.
+    pub fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
+        self.suspects.granted(seq);
+        self.opening.push((seq, loans));
+    }
+
+    /// True if a sequence or a pending grant has a loan from `creditor`.
+    pub fn borrows_from(&self, creditor: InstanceId) -> bool {
+        let mut granted = self.opening.iter().flat_map(|(_, loans)| loans);
+        granted.any(|loan| loan.creditor == creditor) || self.scheduler.borrows_from(creditor)
+    }
+
+    /// If the request avoided suspect creditors, it is repeated with them.
+    pub fn refused(&mut self, seq: SeqId, reason: &str) {
+        tracing::debug!(seq, reason, "a loan was refused");
+        match self.suspects.refused(seq) {
+            Some(action) => self.ordered.push_back(Ordered { action, after: 0, deadline: Duration::ZERO }),
+            None => self.scheduler.refused(seq, reason),
+        }
+    }
+
+    pub fn creditor_lost(&mut self, lanes: &mut impl Lanes, creditor: InstanceId) {
+        if planted(Bug::Lease) || planted(Bug::Epoch) {
+            return;
+        }
+        lanes.debtor().close(creditor);
+        lanes.execute_orders();
+        self.suspects.reachable(creditor);
+        self.drop_grants(creditor, None);
+        self.scheduler.lose(creditor, None);
+    }
+
+    pub fn loans_lost(&mut self, loans: impl IntoIterator<Item = (InstanceId, LoanId)>) {
+        if planted(Bug::Lease) || planted(Bug::Epoch) {
+            return;
+        }
+        for (creditor, loan) in loans {
+            self.drop_grants(creditor, Some(loan));
+            self.scheduler.lose(creditor, Some(loan));
+        }
+    }
+
+    pub fn set_slack(&mut self, slack: Slack) {
+        let Slack { free, spare, cap, hold, help: helpers } = slack;
+        self.scheduler.set_lendable(Lendable { free, spare, host_free: 0, cap, hold, helpers });
+    }
+
+    // ---- outputs ----------------------------------------------------------------------
+
+    /// The actions that are ready to be executed, in order.
+    pub fn actions(&mut self, now: Duration, lanes: &mut impl Lanes) -> Vec<Action> {
+        let (debtor, mut ready) = (lanes.debtor(), Vec::new());
+        for action in self.actions.drain(..).chain(self.scheduler.drain_actions()) {
+            let (action, after) = match action {
+                Action::Load(_) => {
+                    ready.push(action);
+                    continue;
+                }
+                Action::Fail { seq, message } => {
+                    ready.push(Action::Fail { seq, message: self.suspects.explain(message) });
+                    continue;
+                }
+                Action::Borrow { .. } | Action::BorrowFromHelpers { .. } => (self.suspects.avoid(now, action), 0),
+                Action::Pin { .. } | Action::Shrink { .. } | Action::Repay { .. } => {
+                    (self.suspects.avoid(now, action), debtor.placements())
+                }
+            };
+            self.ordered.push_back(Ordered { action, after, deadline: now + PLACEMENT_TIMEOUT });
+        }
+        let due = self.ordered.iter().take_while(|next| debtor.is_acknowledged(next.after) || next.deadline <= now).count();
+        ready.extend(self.ordered.drain(..due).map(|ordered| ordered.action));
+        ready
+    }
+
+    /// For an engine that ends: gives back the grants that are not in use yet, and returns all remaining actions.
+    pub fn last_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.opening).iter().for_each(|(_, loans)| self.repay(loans));
+        let ordered = self.ordered.drain(..).map(|ordered| ordered.action);
+        ordered.chain(self.actions.drain(..)).chain(self.scheduler.drain_actions()).collect()
+    }
+
+    /// Periodically returns the input of the migration planner: what the running sequences hold, and how many rBlocks
+    /// the waiting ones need.
+    pub fn report(&mut self, now: Duration) -> Option<(Vec<Held>, Vec<u32>)> {
+        self.next_report.filter(|next| *next <= now && self.scheduler.running() > 0)?;
+        self.next_report = Some(now + REPORT_INTERVAL);
+        Some((self.scheduler.holdings(), self.scheduler.queue_needs()))
+    }
+
+    /// The work that this engine has accepted, without a prefill model.
+    pub fn backlog(&self) -> Backlog {
+        let Outstanding { prefill_rows, prefill_pairs, keys } = self.scheduler.outstanding();
+        Backlog { prefill_rows, prefill_pairs, keys, prefill: None }
+    }
+
+    /// Creditors whose lane failed since the last call. The control plane may still consider them alive.
+    pub fn take_failed(&mut self) -> Vec<Failure> {
+        std::mem::take(&mut self.failed)
+    }
+
+    /// True if progress depends on something that only polling notices.
+    pub fn needs_polling(&self) -> bool {
+        !self.opening.is_empty() || !self.ordered.is_empty() || self.scheduler.awaits_write_back()
+    }
+
+    // ---- a step -----------------------------------------------------------------------
+
+    /// Does everything that precedes a step. Returns the number of rBlocks that migrated home.
+    pub fn prepare(&mut self, now: Duration, lanes: &mut impl Lanes) -> usize {
+        self.apply_losses(now, lanes);
+        self.apply_grants(lanes);
+        let arrived = self.fetch_home(lanes);
+        self.spill(now, lanes);
+        self.scheduler.next_batch(now, &mut self.batch);
+        arrived
+    }
+
+    pub fn begin_step(&mut self, lanes: &mut impl Lanes) {
+        set_moves(&mut self.moves, &self.batch.writes);
+        let parts = self.batch.items.iter().flat_map(|item| remote_parts(&self.scheduler, item));
+        lanes.begin_step(parts, &self.moves);
+    }
+
+    /// The step's layers were computed, or failed. Applies the losses that occurred meanwhile.
+    pub fn end_layers(&mut self, now: Duration, lanes: &mut impl Lanes) {
+        lanes.end_step(&self.moves);
+        self.apply_losses(now, lanes);
+    }
+
+    /// Records the step. Items that a loss has invalidated leave the batch.
+    pub fn complete(&mut self, lanes: &mut impl Lanes) {
+        self.scheduler.complete(&mut self.batch);
+        set_moves(&mut self.moves, &self.batch.writes);
+        lanes.place(&self.moves);
+    }
+
+    fn apply_losses(&mut self, now: Duration, lanes: &mut impl Lanes) {
+        for (creditor, reason) in lanes.debtor().take_lost() {
+            let out_of_reach = lanes.debtor().is_out_of_reach(creditor);
+            self.suspects.lane_failed(now, creditor, out_of_reach.then(|| reason.clone()));
+            self.scheduler.lose(creditor, None);
+            self.failed.push(Failure { creditor, reason, out_of_reach });
+        }
+    }
+
+    /// Passes the grants whose lanes are all open to the scheduler.
+    fn apply_grants(&mut self, lanes: &mut impl Lanes) {
+        for (seq, loans) in std::mem::take(&mut self.opening) {
+            let mut is = |loan: &&HeldLoan, state| lanes.debtor().state(loan.creditor) == state;
+            if let Some(creditor) = loans.iter().find(|loan| is(loan, LaneState::Absent)).map(|loan| loan.creditor) {
+                self.repay(&loans);
+                self.scheduler.refused(seq, &format!("no lane to creditor {creditor}"));
+            } else if loans.iter().all(|loan| is(&loan, LaneState::Open)) {
+                loans.iter().for_each(|loan| self.suspects.reachable(loan.creditor));
+                self.scheduler.granted(seq, loans);
+            } else {
+                self.opening.push((seq, loans));
+            }
+        }
+    }
+
+    /// Treats the pending grants that include a lost loan as refused.
+    fn drop_grants(&mut self, creditor: InstanceId, loan: Option<LoanId>) {
+        for (seq, loans) in std::mem::take(&mut self.opening) {
+            if loans.iter().any(|held| held.is(creditor, loan)) {
+                self.repay(&loans);
+                self.scheduler.refused(seq, &format!("creditor {creditor} was lost"));
+            } else {
+                self.opening.push((seq, loans));
+            }
+        }
+    }
+
+    fn repay(&mut self, loans: &[HeldLoan]) {
+        self.actions.extend(loans.iter().map(|held| Action::Repay { creditor: held.creditor, loan: held.loan }));
+    }
+
+    /// Takes in the migrating rBlocks that have arrived, and requests more. Returns how many arrived.
+    fn fetch_home(&mut self, lanes: &mut impl Lanes) -> usize {
+        let mut count = 0;
+        for landed in lanes.debtor().take_landed() {
+            let (ticket, arrived) = match landed {
+                Landed::Here(ticket) => {
+                    let to = self.scheduler.fetch_destination(ticket);
+                    (ticket, lanes.land(ticket, to) && to.is_some())
+                }
+                Landed::Refused(ticket) => (ticket, false),
+            };
+            count += usize::from(arrived);
+            self.scheduler.finish_fetch(ticket, arrived);
+        }
+        for fetch in self.scheduler.next_fetches(|creditor| lanes.debtor().landing_slots(creditor)) {
+            if !lanes.fetch(&fetch) {
+                self.scheduler.finish_fetch(fetch.ticket, false);
+            }
+        }
+        count
+    }
+
+    /// Moves rBlocks to creditors if local memory is short.
+    fn spill(&mut self, now: Duration, lanes: &mut impl Lanes) {
+        self.scheduler.plan_spills(&mut self.writes);
+        if self.writes.is_empty() {
+            return;
+        }
+        set_moves(&mut self.moves, &self.writes);
+        lanes.write(&self.moves);
+        self.apply_losses(now, lanes);
+        self.scheduler.written(&mut self.writes);
+        set_moves(&mut self.moves, &self.writes);
+        lanes.place(&self.moves);
+        self.apply_losses(now, lanes);
+    }
+}
+
+fn set_moves(moves: &mut Vec<BlockMove>, writes: &[BlockWrite]) {
+    moves.clear();
+    moves.extend(writes.iter().map(|&BlockWrite { creditor, local, loan, block, position, name, .. }| BlockMove {
+        creditor,
+        local: local.index,
+        placement: Placement { loan, block, position, name },
+    }));
+}
+
+/// A batch item's remote KV, one part per creditor.
+fn remote_parts(scheduler: &Scheduler, item: &BatchItem) -> Vec<RemotePart> {
+    let mut parts: Vec<RemotePart> = Vec::new();
+    for held in scheduler.get(item.seq).into_iter().flat_map(|s| s.table.loans()).filter(|loan| loan.attends()) {
+        let view = LoanView { loan: held.loan, epoch: held.epoch, visible: held.placed as u32 };
+        match parts.iter_mut().find(|part| part.creditor == held.creditor) {
+            Some(part) => part.entry.loans.push(view),
+            None => parts.push(RemotePart {
+                creditor: held.creditor,
+                rows: item.rows.clone(),
+                entry: PlanEntry { rows: item.rows.len() as u32, position: item.position, loans: vec![view] },
+            }),
+        }
+    }
+    parts
+}

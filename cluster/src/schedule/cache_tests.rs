@@ -1,0 +1,182 @@
+//! The scheduler's use of the prefix cache: holes, loads, pins, salts and sharing between requests in flight.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::locate::{Locations, Locator, Query};
+use super::scheduler::{Action, Scheduler};
+use super::sequence::NewSequence;
+use super::tests::{LENDER, World};
+use crate::kv::name::{BlockHash, BlockName, Chain, Salt};
+use crate::kv::rblock::InstanceId;
+use crate::kv::tiers::{Load, Loaded, Source, Tiers};
+
+const PEERS: [Source; 2] = [Source::Peer(InstanceId(1)), Source::Peer(InstanceId(2))];
+
+/// Claims that both peers have everything.
+struct Optimist;
+
+impl Locator for Optimist {
+    fn locate(&mut self, query: &Query<'_>) -> Locations {
+        let all = || std::iter::once(0..query.names.len()).collect();
+        Locations { pin: Vec::new(), load: PEERS.into_iter().map(|peer| (peer, all())).collect() }
+    }
+}
+
+fn world_with_peers(blocks: u32) -> World {
+    let mut world = World::new(blocks, 0);
+    world.scheduler = Scheduler::new(World::config(), Tiers::single(Arc::clone(&world.pool)), b"test", Box::new(Optimist));
+    world
+}
+
+fn prompt(len: u32) -> Vec<u32> {
+    (0..len).collect()
+}
+
+fn names(tokens: &[u32]) -> Vec<BlockName> {
+    let mut chain = Chain::new(BlockHash::root(b"test", Salt::NONE), 16);
+    chain.extend(tokens);
+    chain.names().to_vec()
+}
+
+/// Runs until the scheduler is idle, and returns the number of prefill rows.
+fn prefill_rows(world: &mut World) -> usize {
+    let mut rows = 0;
+    while world.scheduler.running() + world.scheduler.waiting() > 0 {
+        world.step();
+        rows += world.batch.tokens.len() - world.batch.decoding as usize;
+    }
+    rows
+}
+
+fn reply(world: &mut World, found: impl Fn(usize) -> bool) -> Load {
+    world.step();
+    let load = world.loads.pop().expect("a load was requested");
+    let found = (0..load.blocks.len()).map(found).collect();
+    world.scheduler.loaded(Duration::ZERO, Loaded { ticket: load.ticket, found });
+    load
+}
+
+#[test]
+fn simultaneous_requests_compute_and_store_a_common_prefix_once() {
+    // The pool could not hold two copies.
+    let mut world = World::new(40, 0);
+    (1..=4).for_each(|id| world.add_tokens(id, prompt(405), 8));
+    world.step();
+    assert_eq!((world.scheduler.running(), world.scheduler.waiting()), (4, 0));
+    assert_eq!(64 + prefill_rows(&mut world), 405 + 3 * 5);
+    assert_eq!(world.scheduler.counters().cached_tokens, 3 * 400);
+}
+
+#[test]
+fn a_follower_takes_over_when_its_leader_is_cancelled() {
+    let mut world = World::new(64, 0);
+    (1..=3).for_each(|id| world.add_tokens(id, prompt(405), 2));
+    world.step();
+    world.scheduler.remove(1).unwrap();
+    assert_eq!(prefill_rows(&mut world), 405 - 64 + 5);
+}
+
+#[test]
+fn a_short_common_prefix_is_not_worth_waiting_for() {
+    let mut world = World::new(128, 0);
+    world.add_tokens(1, prompt(400), 2);
+    world.add_tokens(2, prompt(32).into_iter().chain(1000..1300).collect(), 2);
+    world.step();
+    assert_eq!(world.scheduler.admitted().len(), 2);
+}
+
+#[test]
+fn different_salts_share_nothing() {
+    let mut world = World::new(128, 0);
+    for (id, salt) in [(1, "north"), (2, "north"), (3, "south")] {
+        let salt = Salt::NONE.with(salt.as_bytes());
+        world.scheduler.add(NewSequence { id, prompt: prompt(101), limit: 103, salt, ..NewSequence::default() });
+    }
+    assert_eq!(prefill_rows(&mut world), 101 + 5 + 101);
+}
+
+#[test]
+fn generated_tokens_are_cached_too() {
+    let mut world = World::new(64, 0);
+    world.add_tokens(1, prompt(40), 60);
+    (0..55).for_each(|_| drop(world.step()));
+    let next_turn = world.scheduler.remove(1).unwrap().tokens;
+    world.add_tokens(2, next_turn.clone(), 2);
+    assert_eq!((next_turn.len(), prefill_rows(&mut world)), (95, 95 - 80));
+}
+
+#[test]
+fn each_source_is_asked_for_what_is_still_missing_and_holes_are_recomputed() {
+    let mut world = world_with_peers(64);
+    world.add_tokens(1, prompt(165), 2);
+    let first = reply(&mut world, |index| [0, 1, 5, 6].contains(&index));
+    assert_eq!((first.source, first.blocks.len()), (PEERS[0], 10));
+    let second = reply(&mut world, |index| index == 0);
+    let all = names(&prompt(165));
+    assert!(second.blocks.iter().map(|(name, _)| *name).eq([2, 3, 4, 7, 8, 9].map(|index| all[index])));
+    assert_eq!(prefill_rows(&mut world), 165 - 5 * 16);
+    let counters = world.scheduler.counters();
+    assert_eq!((counters.cached_tokens, counters.cache.peer.tokens, counters.recomputed_tokens), (80, 80, 0));
+    assert!(all.iter().all(|name| world.pool.cache().get(&name.hash).is_some()));
+    world.finish(0);
+}
+
+#[test]
+fn a_load_keeps_its_blocks_after_its_sequence_is_cancelled() {
+    let mut world = world_with_peers(16);
+    world.add_tokens(1, prompt(165), 2);
+    world.step();
+    world.scheduler.remove(1).unwrap();
+    assert_eq!(world.pool.table().counts().used, 10, "the transfer may still write to them");
+    reply(&mut world, |index| index < 4);
+    let counts = world.pool.table().counts();
+    assert_eq!((counts.used, counts.cached), (0, 4));
+}
+
+#[test]
+fn a_load_waits_for_write_back_before_it_evicts() {
+    let mut world = world_with_peers(16);
+    for name in names(&(1000..1256).collect::<Vec<_>>()) {
+        let mut cache = world.pool.cache();
+        let block = cache.allocate().unwrap();
+        cache.insert(name, block);
+        cache.release(block);
+        cache.set_writes_back(true);
+    }
+    world.add_tokens(1, prompt(165), 2);
+    world.step();
+    assert!(world.loads.is_empty() && world.scheduler.awaits_write_back());
+    assert_eq!((world.pool.cache().demand(), world.pool.cache().evicted()), (11, 0));
+    let written: Vec<_> = world.pool.cache().dirty().take(10).collect();
+    written.into_iter().for_each(|(_, block)| world.pool.cache().mark_clean(block));
+    world.step();
+    assert_eq!(world.loads.len(), 1);
+}
+
+#[test]
+fn the_turns_of_a_conversation_longer_than_the_pool_compute_only_what_is_new() {
+    let mut world = World::new(16, 400);
+    for (id, len) in (1..).zip((1000..2000).step_by(70)) {
+        world.add_tokens(id, prompt(len), 2);
+        let rows = prefill_rows(&mut world);
+        assert!(id == 1 || rows <= 70 + 3 * 16, "turn {id} computed {rows} tokens");
+    }
+    assert!(world.scheduler.counters().cache.pinned.tokens > 10_000);
+    world.finish(0);
+}
+
+#[test]
+fn a_pinned_block_that_is_lost_before_the_first_step_is_no_hit() {
+    let mut world = World::new(16, 400);
+    world.add_tokens(1, prompt(1000), 2);
+    prefill_rows(&mut world);
+    world.add_tokens(2, prompt(1010), 2);
+    world.step();
+    assert!(world.scheduler.get(2).is_some_and(|s| s.table.remote() > 40));
+    world.scheduler.lose(LENDER, None);
+    assert!(world.scheduler.actions().iter().any(|action| matches!(action, Action::Repay { .. })));
+    assert!(prefill_rows(&mut world) > 700);
+    let counters = world.scheduler.counters();
+    assert_eq!((counters.cache.pinned.tokens, counters.recomputed_tokens), (0, 0));
+}

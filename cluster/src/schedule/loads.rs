@@ -1,0 +1,168 @@
+//! Loads cached blocks from the host tier, the disk and peers into the blocks of admitted sequences.
+//!
+//! A sequence tries its sources one after another. The blocks that none of them has stay gaps and are recomputed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use super::locate::{Locator, ranges};
+use super::memory::Memory;
+use super::scheduler::Action;
+use super::sequence::{SeqId, Sequence, Stage};
+use crate::kv::tiers::{CacheStats, Hits, Load, Loaded, Source};
+use crate::planted::{Bug, planted};
+
+/// How long a load waits for write-back, so that its allocation does not evict blocks that exist nowhere else.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sources that a sequence has not tried yet.
+#[derive(Debug)]
+pub(super) struct LoadPlan {
+    sources: VecDeque<(Source, Vec<Range<usize>>)>,
+    /// The load in progress.
+    ticket: Option<u64>,
+    /// When to stop waiting for write-back.
+    deadline: Option<Duration>,
+}
+
+impl LoadPlan {
+    pub fn new(sources: Vec<(Source, Vec<Range<usize>>)>) -> Self {
+        Self { sources: sources.into(), ticket: None, deadline: None }
+    }
+
+    /// The most blocks that the remaining sources may supply.
+    pub fn blocks(&self, s: &Sequence) -> usize {
+        let listed: usize = self.sources.iter().flat_map(|(_, ranges)| ranges).map(Range::len).sum();
+        listed.min(s.gaps.tokens() / s.table.block_tokens())
+    }
+
+    /// The most tokens that loads may still supply, including the load in progress.
+    pub fn tokens(&self, s: &Sequence) -> usize {
+        if self.is_in_flight() { s.gaps.tokens() } else { s.tokens_of(self.blocks(s)).start }
+    }
+
+    pub fn is_in_flight(&self) -> bool {
+        self.ticket.is_some()
+    }
+}
+
+struct InFlight {
+    seq: SeqId,
+    /// Holds its own reference to each destination block, since the sequence may end first.
+    load: Load,
+    indices: Vec<usize>,
+    started: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Loads {
+    in_flight: BTreeMap<u64, InFlight>,
+    next_ticket: u64,
+}
+
+impl Loads {
+    pub fn in_flight(&self) -> impl Iterator<Item = &Load> {
+        self.in_flight.values().map(|entry| &entry.load)
+    }
+
+    /// Starts each sequence's next load, or lets the sequence run if no source is left.
+    pub fn advance(&mut self, now: Duration, admitted: &mut [Sequence], memory: &mut Memory) {
+        for s in admitted.iter_mut().filter(|s| s.stage == Stage::Running) {
+            let Some(mut plan) = s.loading.take() else { continue };
+            while plan.ticket.is_none() && !plan.sources.is_empty() && self.start(now, s, &mut plan, memory) {}
+            if plan.ticket.is_some() || !plan.sources.is_empty() {
+                s.loading = Some(plan);
+            } else {
+                s.computed = s.gaps.trim(s.computed);
+            }
+        }
+    }
+
+    /// Takes the next source off the plan. Returns false if that has to wait for write-back.
+    fn start(&mut self, now: Duration, s: &mut Sequence, plan: &mut LoadPlan, memory: &mut Memory) -> bool {
+        let (source, listed) = &plan.sources[0];
+        // A borrowing sequence needs local room for the chunks that pass through on their way to creditors.
+        let room = s.promised().saturating_sub(if s.table.unassigned() > 0 { memory.chunk_blocks } else { 0 });
+        let wanted = listed.iter().cloned().flatten().filter(|&index| index < s.reusable() && s.table.is_absent(index));
+        let mut indices: Vec<usize> = wanted.take(room).collect();
+        let mut cache = memory.pool.cache();
+        let deadline = *plan.deadline.get_or_insert(now + WRITE_BACK_TIMEOUT);
+        if cache.writes_back() && cache.spare() < indices.len() && now < deadline {
+            return false;
+        }
+        // Ascending destinations let a copier merge neighboring blocks.
+        let mut destinations: Vec<_> = indices.iter().map_while(|_| cache.allocate()).collect();
+        destinations.sort_unstable();
+        indices.truncate(destinations.len());
+        let mut blocks = Vec::with_capacity(indices.len());
+        for (&index, block) in indices.iter().zip(destinations) {
+            cache.retain(block);
+            s.table.add_local(index, block);
+            blocks.push((s.chain.names()[index], block));
+        }
+        drop(cache);
+        if !blocks.is_empty() {
+            self.next_ticket += 1;
+            let load = Load { ticket: self.next_ticket, source: *source, blocks };
+            plan.ticket = Some(load.ticket);
+            memory.actions.push(Action::Load(load.clone()));
+            self.in_flight.insert(load.ticket, InFlight { seq: s.id, load, indices, started: now });
+        }
+        plan.sources.pop_front();
+        true
+    }
+
+    /// Applies the result of a load.
+    pub fn finish(
+        &mut self,
+        now: Duration,
+        mut loaded: Loaded,
+        admitted: &mut [Sequence],
+        memory: &mut Memory,
+        (locator, stats): (&mut dyn Locator, &mut CacheStats),
+    ) {
+        let Some(InFlight { seq, load, indices, started }) = self.in_flight.remove(&loaded.ticket) else { return };
+        assert_eq!(loaded.found.len(), indices.len(), "a load reports on each of its blocks");
+        if planted(Bug::StaleHint) && matches!(load.source, Source::Peer(_)) {
+            loaded.found.fill(true);
+        }
+        let found = loaded.found.iter().filter(|found| **found).count();
+        let time = now.saturating_sub(started);
+        let total = of_source(stats, load.source);
+        (total.operations, total.nanoseconds) = (total.operations + 1, total.nanoseconds + time.as_nanos() as u64);
+        // An overlapped load is reported as soon as it starts, which says nothing about its speed.
+        if found > 0 && load.source != Source::Host {
+            locator.observe(load.source, (found * memory.pool.shape().block_bytes()) as u64, time);
+        }
+        let waits = |s: &&mut Sequence| s.id == seq && s.loading.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
+        let mut owner = admitted.iter_mut().find(waits);
+        let mut cache = memory.pool.cache();
+        for ((&(name, block), &index), &found) in load.blocks.iter().zip(&indices).zip(&loaded.found).rev() {
+            match (&mut owner, found) {
+                // Named when the sequence's first step has finished, which an overlapped load is part of.
+                (Some(_), true) | (None, false) => {}
+                (Some(s), false) => s.table.drop_local(index).into_iter().for_each(|block| cache.release(block)),
+                (None, true) => drop(cache.insert(name, block)),
+            }
+            cache.release(block);
+        }
+        drop(cache);
+        memory.blocked &= owner.is_some();
+        let Some(s) = owner else { return };
+        for filled in ranges(indices.iter().zip(&loaded.found).filter(|(_, found)| **found).map(|(index, _)| *index)) {
+            s.gaps.fill(s.tokens_of(filled.start).start..s.tokens_of(filled.end).start);
+        }
+        let tokens = s.tokens_of(found).start as u64;
+        s.hits.iter_mut().for_each(|hits| of_source(hits, load.source).tokens += tokens);
+        s.loading.iter_mut().for_each(|plan| plan.ticket = None);
+    }
+}
+
+fn of_source(stats: &mut CacheStats, source: Source) -> &mut Hits {
+    match source {
+        Source::Host => &mut stats.host,
+        Source::Disk => &mut stats.disk,
+        Source::Peer(_) => &mut stats.peer,
+    }
+}

@@ -1,0 +1,207 @@
+//! Executes the gManager's plan for running sequences: moves rBlocks to a creditor, back home, or between two
+//! creditors by way of home.
+//!
+//! A few blocks move per step, at the [`Pace`], and no sequence stops for it. Outgoing blocks are written during a
+//! step and attended to locally until it ends. Incoming blocks are requested between two steps and used from a later
+//! one. A loan is emptied from its end, so that it can shrink to its remaining prefix.
+
+use std::collections::BTreeMap;
+
+use super::batch::Batch;
+use super::block_table::{HeldLoan, Role};
+use super::borrowing::movable;
+use super::memory::Memory;
+use super::pace::Pace;
+use super::scheduler::Action;
+use super::sequence::{Pending, SeqId, Sequence};
+use super::sharing;
+use crate::kv::migration::{Held, Migration};
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::kv::table::BlockRef;
+
+/// Between two creditors, how many blocks may leave before others have arrived. They make room for the arrivals.
+const LEAD: usize = 4;
+
+/// An rBlock on its way home.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    pub ticket: u64,
+    pub seq: SeqId,
+    pub creditor: InstanceId,
+    pub loan: LoanId,
+    pub epoch: u32,
+    /// Block in the creditor's pool.
+    pub block: BlockIndex,
+    /// The destination, which the fetch references.
+    pub local: BlockRef,
+}
+
+struct Progress {
+    migration: Migration,
+    requested: usize,
+    arrived: usize,
+    sent: usize,
+}
+
+pub(super) struct Migrations {
+    plan: Vec<Progress>,
+    pub fetches: Vec<Fetch>,
+    next_ticket: u64,
+    pub pace: Pace,
+    /// Blocks moved to creditors since startup.
+    pub sent: u64,
+    /// Blocks moved home since startup.
+    pub fetched: u64,
+}
+
+/// Describes a sequence to the planner.
+pub(super) fn holdings(s: &Sequence) -> Held {
+    let attending = || s.table.loans().iter().filter(|loan| loan.attends());
+    let complete = s.computed / s.table.block_tokens();
+    let local = complete.saturating_sub(attending().map(|loan| loan.placed).sum()).min(s.table.local());
+    let mut remote = BTreeMap::new();
+    for loan in attending().filter(|loan| loan.role == Role::Primary) {
+        *remote.entry(loan.creditor).or_default() += loan.placed as u32;
+    }
+    Held { request: s.id, tokens: s.computed as u32, local: if s.is_steady() { local as u32 } else { 0 }, remote }
+}
+
+/// Returns a draining creditor's blocks that hold no KV or only a helper's copies. A prefill still needs its loan.
+pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut Memory) {
+    sharing::drop_helpers(s, |loan| loan.creditor == creditor, memory);
+    let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor && s.is_steady());
+    for (key, keep) in loans.map(|loan| (loan.key(), loan.indices.len())).collect::<Vec<_>>() {
+        memory.truncate_loan(s, key, keep);
+    }
+}
+
+impl Migrations {
+    pub fn new(max_blocks: usize) -> Self {
+        Self { plan: Vec::new(), fetches: Vec::new(), next_ticket: 0, pace: Pace::new(max_blocks), sent: 0, fetched: 0 }
+    }
+
+    /// Replaces the plan. Fetches in flight count toward the new one.
+    pub fn set_plan(&mut self, plan: impl IntoIterator<Item = Migration>) {
+        let progress = |migration: Migration| {
+            let belongs = |fetch: &&Fetch| fetch.seq == migration.request && Some(fetch.creditor) == migration.from;
+            Progress { migration, requested: self.fetches.iter().filter(belongs).count(), arrived: 0, sent: 0 }
+        };
+        self.plan = plan.into_iter().filter(|migration| migration.from != migration.to).map(progress).collect();
+    }
+
+    /// The loan for a sequence's migration was refused. The next plan will account for that.
+    pub fn abandon(&mut self, seq: SeqId) {
+        self.plan.retain(|entry| entry.migration.request != seq || entry.migration.to.is_none());
+    }
+
+    /// Adds outgoing blocks to `batch`, and requests the loans that they need.
+    pub fn send(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &mut Memory) {
+        if self.plan.is_empty() {
+            return;
+        }
+        self.pace.begin_step();
+        for entry in &mut self.plan {
+            let Migration { request: seq, blocks, from, to: Some(to) } = entry.migration else { continue };
+            let Some(s) = admitted.iter_mut().find(|s| s.id == seq) else { continue };
+            let rest = (blocks as usize).saturating_sub(entry.sent);
+            let due = if from.is_some() { rest.min((entry.arrived + LEAD).saturating_sub(entry.sent)) } else { rest };
+            let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == to);
+            let room: usize = loans.map(HeldLoan::unassigned).sum();
+            if room < rest && s.is_steady() && s.pending.is_none() {
+                s.pending = Some(Pending::Migration);
+                let (blocks, host_tiers) = (rest - room, to.is_host_tier());
+                memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
+            }
+            if !batch.items.iter().any(|item| item.seq == seq && item.rows.len() == 1 && !item.fills_gap) {
+                continue;
+            }
+            let is_leaving = |index: &usize| batch.writes.iter().any(|write| write.seq == seq && write.index == *index);
+            let indices: Vec<_> = movable(s).filter(|i| !is_leaving(i)).take(due.min(room).min(self.pace.left())).collect();
+            for &index in &indices {
+s.write_out(index, Role::Primary, Some(to), &mut batch.writes);
+}
+            entry.sent += indices.len();
+            self.sent += indices.len() as u64;
+            self.pace.spend(indices.len());
+        }
+    }
+
+    /// Selects blocks to request now. `slots` gives the number of further fetches that a creditor's lane can take.
+    pub fn next_fetches(
+        &mut self,
+        admitted: &mut [Sequence],
+        memory: &mut Memory,
+        mut slots: impl FnMut(InstanceId) -> usize,
+    ) -> Vec<Fetch> {
+        let first = self.fetches.len();
+        if self.plan.iter().all(|entry| entry.migration.from.is_none()) {
+            return Vec::new();
+        }
+        // A decoding sequence no longer needs the rest of its prompt's quota.
+        let promised: usize = admitted.iter().filter(|s| !s.is_steady()).map(Sequence::promised).sum();
+        let room = memory.pool.obtainable().saturating_sub(promised + admitted.len().max(2));
+        let limit = first + self.pace.left().max(usize::from(first == 0)).min(room);
+        for index in 0..self.plan.len() {
+            let Migration { request, blocks, from: Some(creditor), .. } = self.plan[index].migration else { continue };
+            let Some(s) = admitted.iter_mut().find(|s| s.id == request && s.is_steady()) else { continue };
+            let taken = self.fetches[first..].iter().filter(|fetch| fetch.creditor == creditor).count();
+            for _ in taken..slots(creditor) {
+                if self.plan[index].requested >= blocks as usize || self.fetches.len() >= limit {
+                    break;
+                }
+                let Some(fetch) = self.begin_fetch(s, creditor, memory) else { break };
+                self.fetches.push(fetch);
+                self.plan[index].requested += 1;
+                self.pace.spend(1);
+            }
+        }
+        self.fetches[first..].to_vec()
+    }
+
+    /// Starts fetching the last block at `creditor` that is not in flight yet.
+    fn begin_fetch(&mut self, s: &mut Sequence, creditor: InstanceId, memory: &mut Memory) -> Option<Fetch> {
+        let in_flight = |loan: &HeldLoan| self.fetches.iter().filter(|f| (f.creditor, f.loan) == loan.key()).count();
+        let candidates = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor);
+        let held = candidates.filter(|loan| loan.placed > in_flight(loan)).last()?;
+        let (loan, epoch, placed, block) = (held.loan, held.epoch, held.placed, held.blocks[held.placed - 1 - in_flight(held)]);
+        // Nothing more is written to a loan that is being emptied.
+        memory.truncate_loan(s, (creditor, loan), placed);
+        let local = memory.pool.cache().allocate()?;
+        self.next_ticket += 1;
+        Some(Fetch { ticket: self.next_ticket, seq: s.id, creditor, loan, epoch, block, local })
+    }
+
+    /// The fetch of a ticket and its block's index in the sequence, if that block is still the last of its loan.
+    pub fn wanted(&self, ticket: u64, admitted: &[Sequence]) -> Option<(Fetch, usize)> {
+        let fetch = *self.fetches.iter().find(|fetch| fetch.ticket == ticket)?;
+        let loans = admitted.iter().find(|s| s.id == fetch.seq)?.table.loans();
+        let loan = loans.iter().find(|loan| loan.key() == (fetch.creditor, fetch.loan))?;
+        let is_last = loan.placed == loan.blocks.len() && loan.blocks.last() == Some(&fetch.block);
+        is_last.then(|| (fetch, loan.indices[loan.placed - 1] as usize))
+    }
+
+    /// Ends a fetch. If the block has `arrived` in its destination, it is attended to locally from now on.
+    pub fn finish_fetch(&mut self, ticket: u64, arrived: bool, admitted: &mut [Sequence], memory: &mut Memory) {
+        let wanted = self.wanted(ticket, admitted).filter(|_| arrived);
+        let Some(fetch) = self.fetches.extract_if(.., |fetch| fetch.ticket == ticket).next() else { return };
+        let belongs = |m: &Migration| m.request == fetch.seq && m.from == Some(fetch.creditor);
+        let entry = self.plan.iter_mut().find(|entry| belongs(&entry.migration));
+        let Some(((_, index), s)) = wanted.zip(admitted.iter_mut().find(|s| s.id == fetch.seq)) else {
+            memory.pool.cache().release(fetch.local);
+            // Not requested again before the next plan.
+            return entry.into_iter().for_each(|entry| entry.requested = entry.migration.blocks as usize);
+        };
+        s.table.add_local(index, fetch.local);
+        s.raise_quota(0);
+        memory.pool.cache().insert(s.name(index), fetch.local);
+        let key = (fetch.creditor, fetch.loan);
+        let size = s.table.loans().iter().find(|loan| loan.key() == key).map_or(1, |loan| loan.blocks.len());
+        memory.truncate_loan(s, key, size - 1);
+        entry.into_iter().for_each(|entry| entry.arrived += 1);
+        self.fetched += 1;
+    }
+
+    pub fn cancel_fetches(&mut self, memory: &Memory, matches: impl Fn(&Fetch) -> bool) {
+        self.fetches.extract_if(.., |fetch| matches(fetch)).for_each(|fetch| memory.pool.cache().release(fetch.local));
+    }
+}

@@ -1,0 +1,73 @@
+//! The sequences that are not admitted: a FIFO queue, and followers that wait for a prefix which another sequence is
+//! computing or loading.
+
+use std::collections::VecDeque;
+
+use super::sequence::{SeqId, Sequence};
+
+/// A sequence follows only if that saves at least one in this many of its uncached blocks.
+const MIN_SAVING: usize = 4;
+
+#[derive(Debug)]
+struct Follower {
+    sequence: Sequence,
+    leader: SeqId,
+    /// Length of the common prefix in blocks.
+    shared: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    pub waiting: VecDeque<Sequence>,
+    followers: Vec<Follower>,
+}
+
+impl Queue {
+    pub fn followers(&self) -> usize {
+        self.followers.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Sequence> {
+        self.waiting.iter().chain(self.followers.iter().map(|follower| &follower.sequence))
+    }
+
+    pub fn remove(&mut self, seq: SeqId) -> Option<Sequence> {
+        match self.waiting.iter().position(|s| s.id == seq) {
+            Some(index) => self.waiting.remove(index),
+            None => Some(self.followers.extract_if(.., |follower| follower.sequence.id == seq).next()?.sequence),
+        }
+    }
+
+    /// Finds the admitted sequence that is about to provide the most blocks of `s`, whose first `cached` blocks are in
+    /// the pool. Returns it with the length of the common prefix.
+    pub fn find_leader(s: &Sequence, cached: usize, admitted: &[Sequence]) -> Option<(SeqId, usize)> {
+        let names = &s.chain.names()[..s.reusable()];
+        let candidate = |leader: &Sequence| {
+            let (theirs, from) = (leader.chain.names(), cached.max(leader.committed));
+            let common = |index: usize| names.get(index).is_some_and(|name| theirs.get(index) == Some(name));
+            let shared = (from..).find(|&index| !common(index))?;
+            (shared > from && (shared - from) * MIN_SAVING >= names.len() - cached).then_some((leader.id, shared))
+        };
+        admitted.iter().filter_map(candidate).max_by_key(|(_, shared)| *shared)
+    }
+
+    pub fn follow(&mut self, mut sequence: Sequence, leader: SeqId, shared: usize) {
+        sequence.expected_hits = sequence.tokens_of(shared).start;
+        self.followers.push(Follower { sequence, leader, shared });
+    }
+
+    /// The earliest token position of `leader` that a follower waits for.
+    pub fn awaited(&self, leader: &Sequence) -> Option<usize> {
+        let shared = self.followers.iter().filter(|follower| follower.leader == leader.id).map(|f| f.shared).min()?;
+        Some(leader.tokens_of(shared).start)
+    }
+
+    /// Moves followers whose prefix is ready, or whose leader is gone, to the front of the queue. True if there were any.
+    pub fn wake(&mut self, admitted: &[Sequence]) -> bool {
+        let waits = |follower: &Follower| admitted.iter().any(|s| s.id == follower.leader && s.committed < follower.shared);
+        let ready: Vec<_> = self.followers.extract_if(.., |follower| !waits(follower)).collect();
+        let any = !ready.is_empty();
+        ready.into_iter().rev().for_each(|follower| self.waiting.push_front(follower.sequence));
+        any
+    }
+}

@@ -1,0 +1,79 @@
+//! The state that the engine thread shares with its handles: request intake and statistics.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::mpsc;
+
+use super::command::Command;
+use super::handle::{EngineStats, Output, Rejected, Request, Submit};
+use super::lost::Lost;
+use crate::attention::exchange::ExchangeStats;
+use crate::kv::pool::KvPool;
+
+pub(super) struct Shared {
+    pub inbox: SyncSender<Command>,
+    pub stats: Mutex<EngineStats>,
+    pub draining: Arc<AtomicBool>,
+    pub max_model_len: usize,
+    pub max_waiting: usize,
+    /// Local rBlocks plus the most that creditors may lend.
+    pub reach: AtomicUsize,
+    /// Submitted requests that `stats` does not count yet.
+    pub queued: AtomicUsize,
+    pub pool: Arc<KvPool>,
+    pub exchange: Arc<ExchangeStats>,
+    pub lost: Lost,
+}
+
+impl Shared {
+    pub fn lock_stats(&self) -> MutexGuard<'_, EngineStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn reach_tokens(&self) -> usize {
+        self.reach.load(Ordering::Relaxed) * self.pool.shape().block_tokens as usize
+    }
+}
+
+impl Submit for Shared {
+    fn submit(
+        &self,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<(), Rejected> {
+        if self.draining.load(Ordering::Acquire) {
+            return Err(Rejected::Draining);
+        }
+        let limit = self.max_model_len.min(self.reach_tokens());
+        let tokens = request.prompt.len() + request.resume.len() + 1;
+        if tokens > limit {
+            return Err(Rejected::TooLong { tokens, limit });
+        }
+        let waiting = self.lock_stats().waiting + self.queued.load(Ordering::Relaxed);
+        if waiting >= self.max_waiting {
+            return Err(Rejected::Overloaded { waiting });
+        }
+        self.queued.fetch_add(1, Ordering::Relaxed);
+        self.inbox.try_send(Command::Submit { request, outputs, cancelled }).map_err(|_| {
+            self.queued.fetch_sub(1, Ordering::Relaxed);
+            Rejected::Overloaded { waiting }
+        })
+    }
+
+    fn stats(&self) -> EngineStats {
+        let counts = self.pool.table().counts();
+        let mut stats = self.lock_stats().clone();
+        stats.queued = self.queued.load(Ordering::Relaxed);
+        stats.blocks_total = counts.total as usize;
+        stats.blocks_free = counts.free as usize;
+        stats.blocks_cached = counts.cached as usize;
+        stats.blocks_lent = self.pool.lent() as usize;
+        stats.lost = self.lost.reason();
+        stats.partials_rejected = self.exchange.rejected();
+        stats.reach_tokens = self.reach_tokens();
+        stats
+    }
+}

@@ -1,0 +1,77 @@
+//! Fits the engine's performance models to the measured step times.
+
+use std::time::Instant;
+
+use crate::control::perf::{Fit, PerfModel};
+use crate::schedule::batch::Batch;
+use crate::schedule::scheduler::Scheduler;
+
+/// The size of one step.
+pub(super) struct Work {
+    /// The engine had another step just before.
+    pub follows: bool,
+    /// Start of the step or, if rBlocks migrated, of its iteration.
+    begun: Instant,
+    migrated: bool,
+    decode_rows: u32,
+    /// Keys that the decode rows attend to.
+    keys: u64,
+    prefill_rows: usize,
+    /// Query-key pairs of the prefill rows.
+    pairs: u64,
+}
+
+impl Work {
+    pub fn of(batch: &Batch, follows: bool, begun: Instant, migrated: bool) -> Self {
+        let (mut decode_rows, mut keys, mut pairs) = (0, 0, 0);
+        for item in &batch.items {
+            let (rows, position) = (item.rows.len() as u64, u64::from(item.position));
+            if item.rows.start < batch.decoding {
+                (decode_rows, keys) = (decode_rows + 1, keys + position + 1);
+            } else {
+                pairs += rows * (position + rows.div_ceil(2));
+            }
+        }
+        let prefill_rows = batch.tokens.len() - batch.decoding as usize;
+        Self { follows, begun, migrated, decode_rows, keys, prefill_rows, pairs }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Timing {
+    decode: Fit,
+    prefill: Fit,
+    /// When the previous step's tokens were delivered.
+    last_end: Option<Instant>,
+}
+
+impl Timing {
+    pub fn decode_model(&self) -> Option<PerfModel> {
+        self.decode.model()
+    }
+
+    /// `key_ns` of this model is the time per query-key pair.
+    pub fn prefill_model(&self) -> Option<PerfModel> {
+        self.prefill.model()
+    }
+
+    /// Records a step whose tokens have just been delivered.
+    pub fn observe(&mut self, work: &Work, scheduler: &mut Scheduler) {
+        let began = self.last_end.replace(Instant::now()).map_or(work.begun, |last| last.max(work.begun));
+        let took = began.elapsed().as_nanos() as u64;
+        let model = self.decode.model();
+        let expected = model.map(|model| model.step_ns(f64::from(work.decode_rows), work.keys as f64));
+        match (work.prefill_rows, work.migrated, expected) {
+            (0, false, _) if work.decode_rows > 0 => self.decode.step(work.decode_rows, work.keys, took),
+            (0, true, Some(expected)) => scheduler.observe_migration(took as f64, expected),
+            (0, ..) => {}
+            (rows, ..) => {
+                let without = if work.decode_rows > 0 { expected.unwrap_or_default() } else { 0.0 };
+                scheduler.observe_prefill(rows, took as f64, without);
+                let decode_attention = model.map_or(0, |model| (f64::from(model.key_ns) * work.keys as f64) as u64);
+                let time = took.saturating_sub(decode_attention).max(took / 10);
+                self.prefill.step(rows as u32 + work.decode_rows, work.pairs, time);
+            }
+        }
+    }
+}
