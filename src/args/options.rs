@@ -364,6 +364,8 @@ impl FabricOptions {
             fabric: self.fabric,
             lend,
             creditor_threads,
+            shares_cache: true,
+            disk: None,
             host_tier: Default::default(),
             pin,
             tuning: Tuning {

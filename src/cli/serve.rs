@@ -4,6 +4,8 @@ mod assemble;
 mod lifecycle;
 mod state;
 
+use std::path::PathBuf;
+
 use anyhow::{Context, anyhow, bail};
 use clap::ArgGroup;
 
@@ -46,6 +48,12 @@ pub struct Args {
     /// the part of a request that does not fit on the GPU (--creditor-threads). Other nodes may borrow it too.
     #[arg(long, env = "DISTKV_HOST_KV_MEMORY", help_heading = "Memory")]
     host_kv_memory: Option<Bytes>,
+    /// Also keep the prefix cache in this directory, where it survives a restart. Ranks may share it.
+    #[arg(long, env = "DISTKV_KV_DISK", value_name = "DIR", help_heading = "Memory")]
+    kv_disk: Option<PathBuf>,
+    /// Size limit of --kv-disk, for all ranks that share it, e.g. 500GiB [default: half of the available space].
+    #[arg(long, env = "DISTKV_KV_DISK_SIZE", requires = "kv_disk", help_heading = "Memory")]
+    kv_disk_size: Option<Bytes>,
     /// KV cache size in tokens, instead of --kv-memory.
     #[arg(long, env = "DISTKV_KV_TOKENS", conflicts_with = "kv_memory", help_heading = "Memory")]
     kv_tokens: Option<usize>,

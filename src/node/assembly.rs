@@ -10,6 +10,7 @@ use distkv_fabric::secure::Security;
 use distkv_fabric::{Transport, Waker};
 
 use super::Node;
+use super::cache::Cache;
 use super::clear::{ClearDisk, start_disk_clearer};
 use super::control_loop::{ClusterView, ControlLoop, NodeCommand, NodeLink};
 use super::datagrams::Datagrams;
@@ -148,12 +149,13 @@ impl Assembly {
         self,
         config: &NodeConfig,
         engine: Option<Running>,
-        pool: Option<Arc<KvPool>>,
+        cache: Cache,
         holders: Vec<Box<dyn HolderKernel>>,
         exchange: Arc<ExchangeStats>,
         describe: String,
     ) -> Result<Node, NodeError> {
         let mut threads = self.threads;
+        let pool = self.rmanager.pool().filter(|_| engine.is_some());
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let creditor_stats =
             threads.start_creditors("creditor", &self.rmanager, self.creditors, holders, config.tuning.spin)?;
@@ -205,6 +207,7 @@ impl Assembly {
             engine,
             pool,
             host_pool: None,
+            cache,
             rmanager_pool,
             exchange,
             creditor_stats,

@@ -16,12 +16,13 @@ use crate::control::ledger::Ledger;
 use crate::control::row::LinkRow;
 use crate::control::slack::Slack;
 use crate::control::view::LedgerView;
-use crate::engine::{Command, Failure, GrantedLoan, Treasury};
+use crate::engine::{Command, ControlPlane, Failure, GrantedLoan};
 use crate::kv::leases::Leases;
 use crate::kv::migration::Held;
-use crate::kv::name::BlockHash;
-use crate::kv::rblock::{InstanceId, KvShape, LoanId};
-use crate::schedule::sequence::{HeldLoan, SeqId};
+use crate::kv::rblock::{InstanceId, KvShape};
+use crate::lane::iteration::with_control_input;
+use crate::schedule::block_table::HeldLoan;
+use crate::schedule::scheduler::Action;
 
 /// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
 const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
@@ -31,32 +32,7 @@ const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
-    Borrow {
-        seq: SeqId,
-        blocks: usize,
-        avoid: Vec<InstanceId>,
-        only: Option<InstanceId>,
-        host_tiers: bool,
-    },
-    /// See [`Input::Pin`].
-    Pin {
-        seq: SeqId,
-        wanted: Vec<(u32, BlockHash)>,
-        creditors: Vec<InstanceId>,
-    },
-    Help {
-        seq: SeqId,
-        blocks: usize,
-    },
-    Repay {
-        creditor: InstanceId,
-        loan: LoanId,
-    },
-    Shrink {
-        creditor: InstanceId,
-        loan: LoanId,
-        keep: u32,
-    },
+    Engine(Action),
     Plan {
         requests: Vec<Held>,
         queue: Vec<u32>,
@@ -97,21 +73,9 @@ impl NodeLink {
     }
 }
 
-impl Treasury for NodeLink {
-    fn borrow_blocks(&mut self, seq: SeqId, blocks: usize, avoid: &[InstanceId], only: Option<InstanceId>) {
-        self.send(NodeCommand::Borrow { seq, blocks, avoid: avoid.to_vec(), only, host_tiers: true });
-    }
-
-    fn ask_for_help(&mut self, seq: SeqId, blocks: usize) {
-        self.send(NodeCommand::Help { seq, blocks });
-    }
-
-    fn repay(&mut self, loan: &HeldLoan) {
-        self.send(NodeCommand::Repay { creditor: loan.creditor, loan: loan.loan });
-    }
-
-    fn shrink(&mut self, creditor: InstanceId, loan: LoanId, keep: usize) {
-        self.send(NodeCommand::Shrink { creditor, loan, keep: keep as u32 });
+impl ControlPlane for NodeLink {
+    fn execute(&mut self, action: Action) {
+        self.send(NodeCommand::Engine(action));
     }
 
     fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>) {
@@ -251,21 +215,8 @@ impl ControlLoop {
         while let Ok(command) = self.inbox.try_recv() {
             let now = start.elapsed();
             match command {
-                NodeCommand::Borrow { seq, blocks, avoid, only, host_tiers } => {
-                    let (request, blocks) = (seq, blocks as u32);
-                    self.feed(now, state, Input::Borrow { request, blocks, avoid: &avoid, only, host_tiers });
-                }
-                NodeCommand::Pin { seq, wanted, creditors } => {
-                    self.feed(now, state, Input::Pin { request: seq, wanted, creditors });
-                }
-                NodeCommand::Help { seq, blocks } => {
-                    self.feed(now, state, Input::Help { request: seq, blocks: blocks as u32 });
-                }
-                NodeCommand::Shrink { creditor, loan, keep } => {
-                    self.feed(now, state, Input::ShrinkLoan { creditor, loan, keep });
-                }
+                NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
                 NodeCommand::Plan { requests, queue } => self.feed(now, state, Input::Plan { requests, queue }),
-                NodeCommand::Repay { creditor, loan } => self.feed(now, state, Input::RepayLoan { creditor, loan }),
                 // Report only unreachable creditors; the control plane detects dead ones by itself.
                 NodeCommand::CreditorFailed(Failure { creditor, out_of_reach: true, .. }) => {
                     self.feed(now, state, Input::OutOfReach { creditor });
@@ -415,8 +366,8 @@ impl ControlLoop {
         // Shared memory addresses are valid only on the same host.
         let usable = |a: &&Address| same_host || !a.0.starts_with("shm://");
         let addresses = creditor.map_or(&[][..], |c| &c.endpoints).iter().filter(usable).cloned().collect();
-        let Loan { creditor, loan, epoch, blocks, .. } = loan;
-        let loan = HeldLoan::new(creditor, loan, epoch, blocks);
+        let Loan { creditor, loan, epoch, blocks, pinned_at, .. } = loan;
+        let loan = HeldLoan::new(creditor, loan, epoch, blocks, pinned_at);
         GrantedLoan { loan, addresses, same_host }
     }
 

@@ -18,9 +18,12 @@ impl Node {
         }
     }
 
-    /// Stops a draining node once no KV memory is on loan, or at `deadline`.
+    /// Stops a draining node once no KV memory is on loan and its cache is handed on, or at `deadline`.
     pub fn shut_down(self, deadline: Instant) {
         wait_until_drained(self.view(), deadline);
+        if self.lost().reason().is_none() {
+ self.cache.hand_on(deadline);
+}
         self.stop();
     }
 }

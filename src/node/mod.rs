@@ -1,10 +1,11 @@
 //! A node: the engine, creditors and control plane of one process.
 //!
 //! Threads: *engine* (the step loop, plus the device's workers), *fabric* (the I/O loop around the sans-IO controller),
-//! one *creditor* per pool and transport, and *paths* (measures the connections to other nodes). They share
-//! only the rBlock table, the published loans and queues.
+//! one *creditor* per pool and transport, *paths* (measures the connections to other nodes), and those of the
+//! [cache](crate::cache). They share only the pools, the published loans, the directory and queues.
 
 mod assembly;
+mod cache;
 mod clear;
 mod control_loop;
 mod datagrams;
@@ -21,6 +22,7 @@ mod start;
 mod status;
 pub mod transports;
 
+pub use cache::Cache;
 pub use clear::ClearReport;
 pub use control_loop::ClusterView;
 pub use running::Node;

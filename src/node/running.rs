@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 
 use distkv_fabric::{Pages, Waker};
 
+use super::cache::Cache;
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use crate::attention::creditor::CreditorStats;
 use crate::attention::exchange::ExchangeStats;
@@ -24,6 +25,7 @@ pub struct Node {
     pub(super) engine: Option<Running>,
     pub(super) pool: Option<Arc<KvPool>>,
     pub(super) host_pool: Option<Arc<KvPool>>,
+    pub(super) cache: Cache,
     pub(super) rmanager_pool: Arc<LentPool>,
     pub(super) exchange: Arc<ExchangeStats>,
     pub(super) creditor_stats: Arc<CreditorStats>,
@@ -43,6 +45,10 @@ pub struct Node {
 impl Node {
     pub fn instance(&self) -> InstanceId {
         self.instance
+    }
+
+    pub fn cache(&self) -> &Cache {
+        &self.cache
     }
 
     /// Address that other nodes join.
@@ -182,6 +188,7 @@ impl Node {
                 tracing::error!("the engine's thread panicked");
             }
         }
+        self.cache.stop();
         self.link.send(last);
         self.stop.store(true, Ordering::Release);
         self.wakers.iter().for_each(Waker::wake);

@@ -9,7 +9,7 @@ use distkv_fabric::tcp::TcpTransport;
 use super::identity::derive;
 use super::listen::listen;
 use super::start::{NodeConfig, NodeError};
-use super::transports::{Ports, Transports, security};
+use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::control::seal::KEY_BYTES;
 
 /// A node's listeners and the cluster credentials that protect them.
@@ -24,6 +24,8 @@ pub(super) struct Sockets {
     pub creditors: Transports,
     /// The same for the host tier, if the node has one.
     pub host_creditors: Option<Transports>,
+    /// Transports of the cache service; empty if the node exchanges no cached blocks.
+    pub cache: Transports,
 }
 
 impl Sockets {
@@ -49,6 +51,17 @@ impl Sockets {
                 error => tracing::warn!(%error, "{transport} is present but failed to start; continuing without it"),
             }
         }
-        Ok(Self { cluster, key, security, control, gossip, creditors, host_creditors })
+        // The cache service moves blocks through host memory, which NCCL does not carry.
+        let fabric = if config.fabric == FabricChoice::Nccl { FabricChoice::Tcp } else { config.fabric };
+        let open = || fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma);
+        let cache = match config.shares_cache.then(open).transpose() {
+            Ok(opened) => opened.map(|(transports, _)| transports).unwrap_or_default(),
+            // A port range that has room only for the lanes must keep working.
+            Err(error) => {
+                tracing::warn!(%error, "cannot listen for cache transfers; this node copies no cached KV to or from others");
+                Vec::new()
+            }
+        };
+        Ok(Self { cluster, key, security, control, gossip, creditors, host_creditors, cache })
     }
 }

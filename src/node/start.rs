@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
 use distkv_fabric::secure::Security;
@@ -11,12 +12,14 @@ use distkv_fabric::{Memory, ofi};
 
 use super::Node;
 use super::assembly::{Assembly, HostTierParts};
+use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice, blocks, cpu_holder};
 use super::identity::fingerprint;
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports};
 use crate::attention::debtor::{Debtor, DebtorConfig};
 use crate::attention::exchange::ExchangeStats;
+use crate::cache::disk::{DiskConfig, DiskError};
 use crate::control::controller::ConfigError;
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager};
@@ -26,12 +29,14 @@ use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::CudaDevice;
 use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
-use crate::engine::{Engine, EngineConfig, LogitTap, Parts};
+use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
+use crate::kv::tiers::{Load, Tiers};
 use crate::model::config::ModelConfig;
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
+use crate::prefix::cost::{ClusterLocator, Sizes};
 use crate::schedule::scheduler::SchedulerConfig;
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
@@ -124,6 +129,9 @@ pub struct NodeConfig {
     /// Number of threads that compute attention over lent memory.
     pub creditor_threads: usize,
     pub host_tier: HostTierConfig,
+    /// Whether cached blocks are copied to and from other nodes.
+    pub shares_cache: bool,
+    pub disk: Option<DiskConfig>,
     /// Pin threads to cores.
     pub pin: bool,
     pub tuning: Tuning,
@@ -195,6 +203,8 @@ pub enum NodeError {
     /// The control plane rejected its configuration.
     #[error("cannot start the control plane: {0}")]
     Control(#[from] ConfigError),
+    #[error("--kv-disk: {0}")]
+    Disk(#[from] DiskError),
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
     /// The KV cache memory is too small.
@@ -228,7 +238,7 @@ impl Node {
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
         let mut sockets = Sockets::open(config, model.host_kv_bytes > 0)?;
-        let host_listeners = sockets.host_creditors.take();
+        let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         nvtx::open();
         let mut device = D::create(config.pin, &model)?;
         let fingerprint = fingerprint(&model)?;
@@ -256,6 +266,7 @@ impl Node {
         let host_tier = |listeners| host_tier::<D>(config, &model, assembly.config.instance, listeners);
         assembly.host_tier = host_listeners.map(host_tier).transpose()?;
         let host_pool = assembly.host_tier.as_ref().map(|host| host.pool.clone());
+        let cache = Cache::start(config, &mut assembly, cache_listeners)?;
 
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = Debtor::new(
@@ -281,38 +292,58 @@ impl Node {
             max_model_len: model.max_model_len,
             max_waiting: model.max_waiting,
             batch_invariant: model.batch_invariant,
+            fingerprint,
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
+        let sizes = Sizes::of(&shape, model.config.layer_attention(0).heads.heads);
         let parts = Parts {
             device,
             model: transformer,
-            pool: pool.clone(),
+            tiers: Tiers { main: pool, host: host_pool.clone(), disk: cache.disk_index() },
+            locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
+            load: loader(cache.clone(), inbox.0.clone()),
             debtor,
             exchange: exchange.clone(),
-            treasury: Box::new(assembly.link.clone()),
+            control: Box::new(assembly.link.clone()),
             tap: model.tap,
         };
         let running = Engine::start(engine_config, parts, inbox)?;
         Ok(Self {
             pages,
             host_pool,
-            ..assembly.finish(config, Some(running), Some(pool), holders, exchange, describe)?
+            ..assembly.finish(config, Some(running), cache, holders, exchange, describe)?
         })
     }
 
     /// Starts a node that only lends `bytes` of memory.
     pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, NodeError> {
-        let sockets = Sockets::open(config, false)?;
+        let mut sockets = Sockets::open(config, false)?;
+        let cache_listeners = std::mem::take(&mut sockets.cache);
         // Allocate now rather than at the first loan: missing huge pages show at startup, and the control thread never
         // blocks on allocation.
         let memory = Memory::new(bytes)?;
         let pages = memory.pages().clone();
-        let assembly = Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), Role::Lender)?;
+        let mut assembly = Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), Role::Lender)?;
+        let cache = Cache::start(config, &mut assembly, cache_listeners)?;
         let describe = format!("memory lender, {} threads", config.creditor_threads);
         let holders = assembly.creditors.iter().map(|_| cpu_holder(config)).collect::<Result<_, _>>()?;
-        Ok(Self { pages: Some(pages), ..assembly.finish(config, None, None, holders, Arc::default(), describe)? })
+        Ok(Self { pages: Some(pages), ..assembly.finish(config, None, cache, holders, Arc::default(), describe)? })
     }
+}
+
+/// Returns the function with which an engine starts loads; their results go to its command queue.
+fn loader(cache: Cache, commands: SyncSender<Command>) -> Box<dyn FnMut(Load) + Send> {
+    Box::new(move |load| {
+        let commands = commands.clone();
+        let report = move |loaded| {
+            // The callback may run on the engine's own thread, and must not block if the queue is full.
+            if let Err(TrySendError::Full(command)) = commands.try_send(Command::Loaded(loaded)) {
+                std::thread::spawn(move || drop(commands.send(command)));
+            }
+        };
+        cache.service.load(load, Box::new(report));
+    })
 }
 
 /// Allocates the host tier of the engine `instance`, and an attention kernel for each of its `listeners`.

@@ -13,6 +13,7 @@ use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
 use super::fetches::Landed;
 use super::suspects::Suspects;
 use super::wire::{LoanView, Placement, PlanEntry};
+use crate::control::controller::Input;
 use crate::control::row::Backlog;
 use crate::control::slack::Slack;
 use crate::kv::migration::Held;
@@ -148,8 +149,8 @@ impl Iteration {
     }
 
     pub fn set_slack(&mut self, slack: Slack) {
-        let Slack { free, spare, cap, hold, help: helpers } = slack;
-        self.scheduler.set_lendable(Lendable { free, spare, host_free: 0, cap, hold, helpers });
+        let Slack { free, spare, host_free, cap, hold, help: helpers } = slack;
+        self.scheduler.set_lendable(Lendable { free, spare, host_free, cap, hold, helpers });
     }
 
     // ---- outputs ----------------------------------------------------------------------
@@ -317,6 +318,24 @@ impl Iteration {
         set_moves(&mut self.moves, &self.writes);
         lanes.place(&self.moves);
         self.apply_losses(now, lanes);
+    }
+}
+
+/// Calls `feed` with the controller's input for an action.
+///
+/// # Panics
+///
+/// For [`Action::Load`] and [`Action::Fail`], which do not concern the control plane.
+pub fn with_control_input(action: Action, feed: impl FnOnce(Input<'_>)) {
+    match action {
+        Action::Borrow { seq, blocks, avoid, only, host_tiers } => {
+            feed(Input::Borrow { request: seq, blocks: blocks as u32, avoid: &avoid, only, host_tiers });
+        }
+        Action::BorrowFromHelpers { seq, blocks } => feed(Input::Help { request: seq, blocks: blocks as u32 }),
+        Action::Pin { seq, wanted, creditors } => feed(Input::Pin { request: seq, wanted, creditors }),
+        Action::Shrink { creditor, loan, keep } => feed(Input::ShrinkLoan { creditor, loan, keep: keep as u32 }),
+        Action::Repay { creditor, loan } => feed(Input::RepayLoan { creditor, loan }),
+        Action::Load(_) | Action::Fail { .. } => panic!("{action:?} is not for the control plane"),
     }
 }
 

@@ -12,7 +12,9 @@ use crate::control::row::Profile;
 use crate::control::slack::Slack;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
+use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
+use crate::schedule::scheduler::Action;
 
 /// A network operation requested by the controller.
 #[derive(Clone, Debug)]
@@ -188,13 +190,9 @@ impl Control {
         self.lent = lent;
     }
 
-    pub fn borrow(&mut self, now: Duration, request: u64, blocks: u32, avoid: &[InstanceId], only: Option<InstanceId>) {
-        self.feed(now, Input::Borrow { request, blocks, avoid, only, host_tiers: false });
-    }
-
-    /// Borrows blocks from idle instances that then share the attention work of a long prompt.
-    pub fn help(&mut self, now: Duration, request: u64, blocks: u32) {
-        self.feed(now, Input::Help { request, blocks });
+    /// Executes a scheduler action that concerns loans.
+    pub fn execute(&mut self, now: Duration, action: Action) {
+        with_control_input(action, |input| self.feed(now, input));
     }
 
     /// Reports that no lane to `creditor` could be opened.
@@ -202,18 +200,9 @@ impl Control {
         self.feed(now, Input::OutOfReach { creditor });
     }
 
-    /// Shrinks a loan to its first `keep` blocks.
-    pub fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: usize) {
-        self.feed(now, Input::ShrinkLoan { creditor, loan, keep: keep as u32 });
-    }
-
     /// Runs the migration planner on the running and waiting requests.
     pub fn plan(&mut self, now: Duration, requests: Vec<Held>, queue: Vec<u32>) {
         self.feed(now, Input::Plan { requests, queue });
-    }
-
-    pub fn repay(&mut self, now: Duration, creditor: InstanceId, loan: LoanId) {
-        self.feed(now, Input::RepayLoan { creditor, loan });
     }
 
     /// Drains the pending network operations.
@@ -260,7 +249,7 @@ impl Control {
             Output::Send { conn, bytes } => self.calls.push(Call::Send { conn, bytes }),
             Output::Disconnect { conn } => self.calls.push(Call::Close { conn }),
             Output::Granted { request, loans } => {
-                let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, Vec::new());
+                let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
                 self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {

@@ -376,17 +376,13 @@ impl Instance {
     fn asks(&mut self, now: Duration) {
         for action in self.iteration.actions(now, &mut self.debtor) {
             match action {
-                Action::Borrow { seq, blocks, avoid, only, .. } => self.control.borrow(now, seq, blocks as u32, &avoid, only),
-                Action::BorrowFromHelpers { seq, blocks } => self.control.help(now, seq, blocks as u32),
-                Action::Pin { seq, .. } => self.iteration.scheduler.granted(seq, Vec::new()),
                 Action::Load(_) => unreachable!("there are no other tiers"),
-                Action::Shrink { creditor, loan, keep } => self.control.shrink(now, creditor, loan, keep),
-                Action::Repay { creditor, loan } => self.control.repay(now, creditor, loan),
                 Action::Fail { seq, message } => {
                     if let Some(running) = self.running.remove(&seq) {
                         self.effects.push(Effect::Failed { request: running.request, reason: message });
                     }
                 }
+                action => self.control.execute(now, action),
             }
         }
         for Failure { creditor, reason, out_of_reach } in self.iteration.take_failed() {

@@ -6,15 +6,16 @@ use anyhow::{Context, Result, bail};
 
 use super::{Args, Placement};
 use crate::args::{model as model_arg, options::Bytes};
+use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::{DeviceName, gpu_location};
 use crate::node::host::{self, Launcher};
 use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
 use crate::{log::status_line, model::load::ModelFiles};
 
-/// Whether a GPU node has a host tier without `--host-kv-memory`. Off until the copies between GPU and host memory have
-/// been verified on real hardware.
-const HOST_TIER_BY_DEFAULT: bool = false;
+/// Whether a GPU node copies cached blocks without `--host-kv-memory` or `--kv-disk`: it then has a host tier and
+/// exchanges blocks with peers. Off until those copies have been verified on real hardware.
+const GPU_COPIES_BY_DEFAULT: bool = false;
 /// By default, the KV cache in host memory takes the free memory divided by this, shared by the host's ranks.
 const FREE_MEMORY_DIVISOR: usize = 4;
 /// A default host tier smaller than this is not worth its threads.
@@ -60,7 +61,7 @@ pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &s
 fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {
     match args.host_kv_memory {
         Some(bytes) => bytes.0,
-        None if HOST_TIER_BY_DEFAULT && args.engine.device != DeviceName::Cpu => {
+        None if GPU_COPIES_BY_DEFAULT && args.engine.device != DeviceName::Cpu => {
             share_of_free_memory(rank).filter(|bytes| *bytes >= MIN_DEFAULT_HOST_TIER_BYTES).unwrap_or(0)
         }
         None => 0,
@@ -92,6 +93,11 @@ fn node_config(
     let lend = args.lend.unwrap_or(if args.no_model { 1.0 } else { 0.5 });
     let pin = !args.engine.no_pin && rank.is_none();
     let mut config = args.fabric.node(bootstrap.listen, lend, args.creditor_threads.map_or(1, usize::from), pin)?;
+    let limit_bytes = args.kv_disk_size.map(|size| size.0 as u64);
+    config.disk = args.kv_disk.clone().map(|dir| DiskConfig { dir, limit_bytes });
+    let has_gpu_pool = !args.no_model && args.engine.device != DeviceName::Cpu;
+    let asked = args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) || config.disk.is_some();
+    config.shares_cache = !has_gpu_pool || GPU_COPIES_BY_DEFAULT || asked;
     config.rank = rank.map_or(0, |r| r.rank);
     if let DeviceName::Cuda(ordinal) = args.engine.device
         && !args.no_model

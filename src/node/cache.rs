@@ -1,0 +1,60 @@
+//! Starts and stops a node's cache service and disk tier.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::assembly::Assembly;
+use super::start::{NodeConfig, NodeError};
+use super::transports::Transports;
+use crate::cache::disk::{DiskTier, Pools};
+use crate::cache::{CacheParts, CacheService};
+use crate::kv::tiers::DiskIndex;
+
+#[derive(Clone)]
+pub struct Cache {
+    pub service: CacheService,
+    pub disk: Option<Arc<DiskTier>>,
+}
+
+impl Cache {
+    /// Starts the threads, and enters their addresses and hooks in `assembly`, whose pools must be complete.
+    pub(super) fn start(config: &NodeConfig, assembly: &mut Assembly, transports: Transports) -> Result<Self, NodeError> {
+        let main = assembly.rmanager.lent_pool().clone();
+        let host = assembly.host_tier.as_ref().map(|host| host.pool.clone());
+        let pools: Pools = Arc::new(move || main.current().into_iter().chain(host.clone()).collect());
+        let disk = config.disk.clone().map(|disk| DiskTier::start(disk, pools.clone())).transpose()?;
+        let service = CacheService::start(CacheParts {
+            instance: assembly.config.instance,
+            transports,
+            pools,
+            disk: disk.clone(),
+            directory: assembly.config.directory.clone(),
+            lend: config.lend,
+            deadline: config.tuning.deadline,
+        })?;
+        assembly.config.profile.cache = service.addresses().iter().map(|address| address.0.clone()).collect();
+        if let Some(disk) = disk.clone() {
+            (assembly.config.disk, assembly.config.cleared_at) = (Some(disk.clone() as _), disk.cleared_at());
+            assembly.clear_disk = Some(Arc::new(move |at_ms| disk.clear(at_ms)));
+        }
+        Ok(Self { service, disk })
+    }
+
+    pub(super) fn disk_index(&self) -> Option<Arc<dyn DiskIndex>> {
+        self.disk.clone().map(|disk| disk as _)
+    }
+
+    /// Hands the cached blocks on to peers and writes them to the disk, as far as that is possible by `deadline`.
+    pub(super) fn hand_on(&self, deadline: Instant) {
+        self.service.drain();
+        self.disk.iter().for_each(|disk| disk.flush(deadline));
+        while !self.service.is_drained() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    pub(super) fn stop(&self) {
+        self.service.stop();
+        self.disk.iter().for_each(|disk| disk.stop());
+    }
+}
