@@ -144,7 +144,10 @@ where
             device: parts.device,
             model: parts.model,
             pool,
-            iteration: Iteration::new(scheduler.batch_invariant(config.batch_invariant), config.schedule.move_blocks > 0),
+            iteration: Iteration::new(
+                scheduler.batch_invariant(config.batch_invariant),
+                config.schedule.move_blocks > 0,
+            ),
             start: Instant::now(),
             debtor: parts.debtor,
             control: parts.control,
@@ -364,7 +367,8 @@ where
             self.clients.fail(seq, format!("{reason}; this node ends: send the request again"));
         }
         self.release_detached();
-        let repayments = self.iteration.last_actions().into_iter().filter(|action| matches!(action, Action::Repay { .. }));
+        let repayments =
+            self.iteration.last_actions().into_iter().filter(|action| matches!(action, Action::Repay { .. }));
         repayments.for_each(|action| self.control.execute(action));
         self.stopped = true;
     }
@@ -536,7 +540,8 @@ where
         (stats.blocks_sent, stats.blocks_fetched) = scheduler.planned_moves();
         stats.unreplicated_blocks = scheduler.unreplicated();
         stats.perf = self.timing.decode_model();
-        stats.backlog = Backlog { prefill: self.timing.prefill_model().map(PerfModel::rounded), ..self.iteration.backlog() };
+        stats.backlog =
+            Backlog { prefill: self.timing.prefill_model().map(PerfModel::rounded), ..self.iteration.backlog() };
         stats.device_ns = self.device_ns;
     }
 }

@@ -18,7 +18,11 @@ pub struct Cache {
 
 impl Cache {
     /// Starts the threads, and enters their addresses and hooks in `assembly`, whose pools must be complete.
-    pub(super) fn start(config: &NodeConfig, assembly: &mut Assembly, transports: Transports) -> Result<Self, NodeError> {
+    pub(super) fn start(
+        config: &NodeConfig,
+        assembly: &mut Assembly,
+        transports: Transports,
+    ) -> Result<Self, NodeError> {
         let main = assembly.rmanager.lent_pool().clone();
         let host = assembly.host_tier.as_ref().map(|host| host.pool.clone());
         let pools: Pools = Arc::new(move || main.current().into_iter().chain(host.clone()).collect());

@@ -22,8 +22,8 @@ impl Node {
     pub fn shut_down(self, deadline: Instant) {
         wait_until_drained(self.view(), deadline);
         if self.lost().reason().is_none() {
- self.cache.hand_on(deadline);
-}
+            self.cache.hand_on(deadline);
+        }
         self.stop();
     }
 }

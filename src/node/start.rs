@@ -309,11 +309,7 @@ impl Node {
             tap: model.tap,
         };
         let running = Engine::start(engine_config, parts, inbox)?;
-        Ok(Self {
-            pages,
-            host_pool,
-            ..assembly.finish(config, Some(running), cache, holders, exchange, describe)?
-        })
+        Ok(Self { pages, host_pool, ..assembly.finish(config, Some(running), cache, holders, exchange, describe)? })
     }
 
     /// Starts a node that only lends `bytes` of memory.

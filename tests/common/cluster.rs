@@ -128,7 +128,8 @@ impl Setup {
         let logits = Logits::default();
         let seen = logits.clone();
         let config = NodeConfig {
-shares_cache: true, disk: None,
+            shares_cache: true,
+            disk: None,
             cluster: format!("test-{}", unique_name()),
             key: None,
             insecure_fabric: false,

@@ -129,7 +129,8 @@ fn a_lease_renewal_takes_effect_during_a_step() {
         debtor.poll();
         debtor.debtor().state(CREDITOR) == LaneState::Open
     });
-    let placement = Placement { loan: LoanId(1), block: 0, position: 0, name: BlockName::from_bytes([0; BlockName::BYTES]) };
+    let placement =
+        Placement { loan: LoanId(1), block: 0, position: 0, name: BlockName::from_bytes([0; BlockName::BYTES]) };
     let moved = [BlockMove { creditor: CREDITOR, local: 0, placement }];
     // The lease that the engine was given between steps has expired, but the shared table has a renewal.
     debtor.lease_until(CREDITOR, Instant::now());

@@ -222,8 +222,11 @@ impl<L> Lane<L> {
                 continue;
             }
             let runs = self.placed.entry(loan).or_default();
-            let is_next = |record: Arc<LoanRecord>| record.blocks.get(runs.len()).is_some_and(|next| next.index == block);
-            if position.checked_add(tokens).is_none() || !self.book.loan(loan).is_none_or(is_next) && !skips_loan_checks() {
+            let is_next =
+                |record: Arc<LoanRecord>| record.blocks.get(runs.len()).is_some_and(|next| next.index == block);
+            if position.checked_add(tokens).is_none()
+                || !self.book.loan(loan).is_none_or(is_next) && !skips_loan_checks()
+            {
                 return Err(format!("rBlock {block} at position {position} is not the next of loan {}", loan.0));
             }
             runs.push(KvRun { block, position, tokens });

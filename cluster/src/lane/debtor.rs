@@ -207,7 +207,10 @@ impl<L> Debtor<L> {
     /// measured since and is better: [`open`](Self::open) then takes that.
     pub fn leave_for_better(&mut self, now: Duration, creditor: InstanceId, addresses: &[Address]) {
         let Some(lane) = self.lanes.get(&creditor) else { return };
-        let unused = lane.opening.is_none() && lane.awaiting.is_none() && lane.fetches.free() == LANDING_SLOTS && lane.unacknowledged.is_empty();
+        let unused = lane.opening.is_none()
+            && lane.awaiting.is_none()
+            && lane.fetches.free() == LANDING_SLOTS
+            && lane.unacknowledged.is_empty();
         let best = self.paths.choose(creditor, &self.config.transports, addresses, now);
         let better = best.is_some_and(|(transport, _)| {
             transport != lane.way.transport && self.paths.is_measured(creditor, transport)

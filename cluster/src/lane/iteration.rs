@@ -175,7 +175,8 @@ impl Iteration {
             };
             self.ordered.push_back(Ordered { action, after, deadline: now + PLACEMENT_TIMEOUT });
         }
-        let due = self.ordered.iter().take_while(|next| debtor.is_acknowledged(next.after) || next.deadline <= now).count();
+        let due =
+            self.ordered.iter().take_while(|next| debtor.is_acknowledged(next.after) || next.deadline <= now).count();
         ready.extend(self.ordered.drain(..due).map(|ordered| ordered.action));
         ready
     }

@@ -75,7 +75,13 @@ mod tests {
     #[test]
     fn a_creditor_whose_lane_failed_is_asked_last_for_a_while() {
         let (now, [a, b]) = (Duration::from_secs(3), [1, 2].map(InstanceId));
-        let borrow = |seq, avoid: &[InstanceId]| Action::Borrow { seq, blocks: 5, avoid: avoid.to_vec(), only: None, host_tiers: false };
+        let borrow = |seq, avoid: &[InstanceId]| Action::Borrow {
+            seq,
+            blocks: 5,
+            avoid: avoid.to_vec(),
+            only: None,
+            host_tiers: false,
+        };
         let pin = |creditors: &[InstanceId]| Action::Pin { seq: 1, wanted: Vec::new(), creditors: creditors.to_vec() };
         let mut suspects = Suspects::default();
         assert_eq!(suspects.avoid(now, borrow(7, &[b])), borrow(7, &[b]));

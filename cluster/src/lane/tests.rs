@@ -92,7 +92,12 @@ impl Rig {
     /// A loan of one block, which the debtor writes and places.
     fn lend(&mut self) -> (Grant, BlockMove) {
         let grant = self.manager.reserve(at(0), DEBTOR, 7, 1, &SHAPE).unwrap();
-        let placement = Placement { loan: grant.loan, block: grant.blocks[0].start, position: 0, name: BlockName::from_bytes([7; BlockName::BYTES]) };
+        let placement = Placement {
+            loan: grant.loan,
+            block: grant.blocks[0].start,
+            position: 0,
+            name: BlockName::from_bytes([7; BlockName::BYTES]),
+        };
         let of = BlockMove { creditor: CREDITOR, local: 5, placement };
         let pool = self.manager.pool().unwrap();
         let guard = self.creditor.guard(&pool);

@@ -97,8 +97,9 @@ impl Admission {
             withdraw(&mut s, memory);
             if room.alone && s.need() > memory.reach() {
                 let (need, local, lent) = (s.need(), memory.blocks(), memory.cluster.cap);
-                let message =
-                    format!("the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}");
+                let message = format!(
+                    "the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
+                );
                 memory.actions.push(Action::Fail { seq: s.id, message });
                 continue;
             }
@@ -112,7 +113,8 @@ impl Admission {
     /// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.
     fn pin_local_hits(&self, s: &mut Sequence, memory: &Memory) -> Vec<Option<CacheTier>> {
         // A sequence that is too long for the pool needs some of it to compute the rest.
-        let limit = if s.need() > memory.blocks() { memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS) } else { usize::MAX };
+        let limit =
+            if s.need() > memory.blocks() { memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS) } else { usize::MAX };
         let mut tiers = vec![None; s.reusable()];
         let mut cache = memory.pool.cache();
         for (index, tier) in tiers.iter_mut().enumerate() {
@@ -204,7 +206,8 @@ fn reserve(s: &mut Sequence, room: &Room, memory: &mut Memory) -> bool {
     // recompute cached blocks, which can only be loaded into local memory.
     let loadable = s.loading.as_ref().map_or(0, |plan| plan.blocks(s));
     let worthwhile = room.must_borrow || room.missing - share <= memory.cluster.spare && loadable <= share / 2;
-    if room.hold > 0 || room.available < least.max(MIN_LOCAL_BLOCKS) || !worthwhile || !memory.can_borrow(s, room.alone) {
+    if room.hold > 0 || room.available < least.max(MIN_LOCAL_BLOCKS) || !worthwhile || !memory.can_borrow(s, room.alone)
+    {
         return false;
     }
     s.raise_quota(share);

@@ -123,7 +123,8 @@ impl Batcher {
         let prefilling = |s: &Sequence| s.is_runnable() && s.remaining() > 0 && !s.is_decoding();
         self.order.extend((0..admitted.len()).filter(|&index| prefilling(&admitted[index])));
         // A prefix that a follower waits for is as urgent as a prompt of that length.
-        let urgency = |s: &Sequence| queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
+        let urgency =
+            |s: &Sequence| queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
         self.order.sort_by_key(|&i| urgency(&admitted[i]).unwrap_or(usize::MAX).min(admitted[i].remaining()));
         let left = self.order.iter().map(|&index| admitted[index].remaining()).sum();
         let chunk = match batch.decoding as usize {
@@ -200,7 +201,13 @@ impl Batcher {
 
     /// Sends each creditor its share of the blocks that a prefill chunk completes, so that the same local blocks serve
     /// chunk after chunk.
-    fn write_completed(&self, s: &mut Sequence, completed: Range<usize>, fills_gap: bool, writes: &mut Vec<BlockWrite>) {
+    fn write_completed(
+        &self,
+        s: &mut Sequence,
+        completed: Range<usize>,
+        fills_gap: bool,
+        writes: &mut Vec<BlockWrite>,
+    ) {
         if !fills_gap {
             sharing::deal(s, completed.clone(), writes);
         }

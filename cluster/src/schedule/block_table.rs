@@ -361,7 +361,10 @@ impl BlockTable {
             loan.indices[..loan.placed].iter().filter(|_| loan.attends()).for_each(|&i| attending[i as usize] += 1);
         }
         if let Some(index) = (0..self.slots.len()).find(|&i| attending[i] != u32::from(self.slots[i].remote)) {
-            return Err(format!("{} loans attend to block {index}, which is {:?}", attending[index], self.slots[index]));
+            return Err(format!(
+                "{} loans attend to block {index}, which is {:?}",
+                attending[index], self.slots[index]
+            ));
         }
         let counts = (self.local_blocks().count(), self.slots.iter().filter(|slot| slot.exists()).count());
         if counts != (self.local, self.held) {

@@ -70,8 +70,8 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
         let indices: Vec<usize> = sole.take(s.evacuate).collect();
         s.evacuate = 0;
         for index in indices.into_iter().rev() {
- s.write_out(index, Role::Primary, None, writes);
-}
+            s.write_out(index, Role::Primary, None, writes);
+        }
     }
     if !writes.is_empty() {
         return;
@@ -92,8 +92,8 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
         let count = wanted.min(s.table.unassigned());
         let indices: Vec<usize> = movable(s).take(count + 1).collect();
         for &index in indices.iter().take(count) {
-wanted -= usize::from(s.write_out(index, Role::Primary, None, writes));
-}
+            wanted -= usize::from(s.write_out(index, Role::Primary, None, writes));
+        }
         let needs_loan = s.table.unassigned() == 0 && indices.len() > count && s.pending.is_none();
         if borrower.is_none() && needs_loan && memory.can_borrow(s, alone) {
             borrower = Some(s);

@@ -25,7 +25,8 @@ impl Locator for Optimist {
 
 fn world_with_peers(blocks: u32) -> World {
     let mut world = World::new(blocks, 0);
-    world.scheduler = Scheduler::new(World::config(), Tiers::single(Arc::clone(&world.pool)), b"test", Box::new(Optimist));
+    world.scheduler =
+        Scheduler::new(World::config(), Tiers::single(Arc::clone(&world.pool)), b"test", Box::new(Optimist));
     world
 }
 

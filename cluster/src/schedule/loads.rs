@@ -135,7 +135,8 @@ impl Loads {
         if found > 0 && load.source != Source::Host {
             locator.observe(load.source, (found * memory.pool.shape().block_bytes()) as u64, time);
         }
-        let waits = |s: &&mut Sequence| s.id == seq && s.loading.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
+        let waits =
+            |s: &&mut Sequence| s.id == seq && s.loading.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
         let mut owner = admitted.iter_mut().find(waits);
         let mut cache = memory.pool.cache();
         for ((&(name, block), &index), &found) in load.blocks.iter().zip(&indices).zip(&loaded.found).rev() {

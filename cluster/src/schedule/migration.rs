@@ -116,10 +116,11 @@ impl Migrations {
                 continue;
             }
             let is_leaving = |index: &usize| batch.writes.iter().any(|write| write.seq == seq && write.index == *index);
-            let indices: Vec<_> = movable(s).filter(|i| !is_leaving(i)).take(due.min(room).min(self.pace.left())).collect();
+            let indices: Vec<_> =
+                movable(s).filter(|i| !is_leaving(i)).take(due.min(room).min(self.pace.left())).collect();
             for &index in &indices {
-s.write_out(index, Role::Primary, Some(to), &mut batch.writes);
-}
+                s.write_out(index, Role::Primary, Some(to), &mut batch.writes);
+            }
             entry.sent += indices.len();
             self.sent += indices.len() as u64;
             self.pace.spend(indices.len());
@@ -163,7 +164,8 @@ s.write_out(index, Role::Primary, Some(to), &mut batch.writes);
         let in_flight = |loan: &HeldLoan| self.fetches.iter().filter(|f| (f.creditor, f.loan) == loan.key()).count();
         let candidates = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor);
         let held = candidates.filter(|loan| loan.placed > in_flight(loan)).last()?;
-        let (loan, epoch, placed, block) = (held.loan, held.epoch, held.placed, held.blocks[held.placed - 1 - in_flight(held)]);
+        let (loan, epoch, placed, block) =
+            (held.loan, held.epoch, held.placed, held.blocks[held.placed - 1 - in_flight(held)]);
         // Nothing more is written to a loan that is being emptied.
         memory.truncate_loan(s, (creditor, loan), placed);
         let local = memory.pool.cache().allocate()?;

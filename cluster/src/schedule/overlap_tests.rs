@@ -10,8 +10,6 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
-use std::time::Duration;
-use crate::kv::tiers::Tiers;
 use super::locate::OwnTiers;
 use super::scheduler::{Scheduler, SchedulerConfig};
 use super::sequence::{NewSequence, SeqId, Sequence};
@@ -19,6 +17,8 @@ use crate::kv::entry::BlockRef;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 use crate::kv::step::CHOSEN;
+use crate::kv::tiers::Tiers;
+use std::time::Duration;
 
 const SIZE: usize = 16;
 /// Others wrote there.
@@ -219,7 +219,8 @@ fn one_seed(seed: u64) -> (usize, u64) {
         let own = (0..own as u32).map(|i| i * 31 + id * 1000);
         let prompt: Vec<u32> = shared[..common].iter().copied().chain(own).collect();
         let most = world.rng.random_range(1..60usize).min(most_tokens * 2 - prompt.len() - 1);
-        let new = NewSequence { id: id.into(), prompt: prompt.clone(), limit: prompt.len() + most, ..NewSequence::default() };
+        let new =
+            NewSequence { id: id.into(), prompt: prompt.clone(), limit: prompt.len() + most, ..NewSequence::default() };
         world.scheduler.add(new);
         world.clients.insert(u64::from(id), Client { prompt, most, answer: Vec::new() });
         for _ in 0..world.rng.random_range(0..20) {

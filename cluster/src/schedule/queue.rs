@@ -64,7 +64,8 @@ impl Queue {
 
     /// Moves followers whose prefix is ready, or whose leader is gone, to the front of the queue. True if there were any.
     pub fn wake(&mut self, admitted: &[Sequence]) -> bool {
-        let waits = |follower: &Follower| admitted.iter().any(|s| s.id == follower.leader && s.committed < follower.shared);
+        let waits =
+            |follower: &Follower| admitted.iter().any(|s| s.id == follower.leader && s.committed < follower.shared);
         let ready: Vec<_> = self.followers.extract_if(.., |follower| !waits(follower)).collect();
         let any = !ready.is_empty();
         ready.into_iter().rev().for_each(|follower| self.waiting.push_front(follower.sequence));

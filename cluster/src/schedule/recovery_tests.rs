@@ -9,16 +9,16 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BlockWrite};
-use super::migration::Fetch;
-use std::time::Duration;
-use crate::kv::tiers::Tiers;
 use super::block_table::{HeldLoan, Role};
 use super::locate::OwnTiers;
+use super::migration::Fetch;
 use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
 use super::sequence::{NewSequence, SeqId};
-use crate::kv::migration::{Migration, Helpers};
+use crate::kv::migration::{Helpers, Migration};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
+use crate::kv::tiers::Tiers;
+use std::time::Duration;
 
 const SIZE: usize = 16;
 const CHUNK: usize = 64;
@@ -666,7 +666,12 @@ fn one_seed(seed: u64) -> (u64, u64, (u64, u64), usize) {
     for (id, message) in &world.failed {
         assert!(whole[id] > blocks as usize, "request {id} of {} rBlocks: {message}", whole[id]);
     }
-    (world.scheduler.counters().recoveries, world.scheduler.counters().recomputed_tokens, world.scheduler.planned_moves(), world.helped)
+    (
+        world.scheduler.counters().recoveries,
+        world.scheduler.counters().recomputed_tokens,
+        world.scheduler.planned_moves(),
+        world.helped,
+    )
 }
 
 #[test]

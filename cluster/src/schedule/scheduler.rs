@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::admission::{self, Admission};
-use super::batch::{Batch, BatchItem, BlockWrite, Batcher};
+use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
 use super::block_table::HeldLoan;
 use super::loads::Loads;
 use super::locate::Locator;
@@ -67,17 +67,34 @@ pub enum Action {
         host_tiers: bool,
     },
     /// Like `Borrow`, from idle instances only.
-    BorrowFromHelpers { seq: SeqId, blocks: usize },
+    BorrowFromHelpers {
+        seq: SeqId,
+        blocks: usize,
+    },
     /// Pins cached blocks, given as `(index in the sequence, hash)`, at the first of `creditors` that has each.
     /// Results in [`Scheduler::granted`], possibly without loans, or [`Scheduler::refused`].
-    Pin { seq: SeqId, wanted: Vec<(u32, BlockHash)>, creditors: Vec<InstanceId> },
+    Pin {
+        seq: SeqId,
+        wanted: Vec<(u32, BlockHash)>,
+        creditors: Vec<InstanceId>,
+    },
     /// Only the first `keep` blocks of a loan are still needed; at least 1.
-    Shrink { creditor: InstanceId, loan: LoanId, keep: usize },
-    Repay { creditor: InstanceId, loan: LoanId },
+    Shrink {
+        creditor: InstanceId,
+        loan: LoanId,
+        keep: usize,
+    },
+    Repay {
+        creditor: InstanceId,
+        loan: LoanId,
+    },
     /// Results in [`Scheduler::loaded`].
     Load(Load),
     /// A sequence was removed for lack of memory. `message` is for the client.
-    Fail { seq: SeqId, message: String },
+    Fail {
+        seq: SeqId,
+        message: String,
+    },
 }
 
 /// What other instances can lend, in rBlocks.
@@ -243,7 +260,8 @@ impl Scheduler {
 
     /// Fills `batch` with the next step, or leaves it empty if nothing can be computed now.
     pub fn next_batch(&mut self, now: Duration, batch: &mut Batch) {
-        if self.admitted.iter().any(|s| s.uncommitted && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty())) {
+        if self.admitted.iter().any(|s| s.uncommitted && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty()))
+        {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
@@ -255,8 +273,11 @@ impl Scheduler {
             sharing::request_helpers(&mut self.admitted, self.config.share_prompts, &mut self.memory);
             self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory);
             // Each of these may free memory or make progress possible.
-            let waits = |s: &Sequence| s.pending.is_some() || s.loading.is_some() || s.remaining() == 0 || s.awaits_token() || s.uncommitted;
-            if !batch.is_empty() || self.admitted.iter().any(waits) || self.loads().next().is_some() || !self.preempt() {
+            let waits = |s: &Sequence| {
+                s.pending.is_some() || s.loading.is_some() || s.remaining() == 0 || s.awaits_token() || s.uncommitted
+            };
+            if !batch.is_empty() || self.admitted.iter().any(waits) || self.loads().next().is_some() || !self.preempt()
+            {
                 break;
             }
         }
@@ -290,8 +311,9 @@ impl Scheduler {
             self.counters.preemptions += 1;
         } else if s.gaps.is_empty() && self.memory.pool.shape().blocks_for(s.computed + 1) > self.memory.reach() {
             let (tokens, local, lent) = (s.computed, self.memory.blocks(), self.memory.cluster.cap);
-            let message =
-                format!("out of KV memory at {tokens} tokens: this node has {local} rBlocks and others lend at most {lent}");
+            let message = format!(
+                "out of KV memory at {tokens} tokens: this node has {local} rBlocks and others lend at most {lent}"
+            );
             self.fail(index, message);
         } else if s.gaps.is_empty() && s.stalls < MAX_STALLS {
             s.stalls += 1;
@@ -320,7 +342,8 @@ impl Scheduler {
         for s in self.admitted.iter_mut().filter(|s| !s.step.is_empty()) {
             let Some(hits) = s.hits.take() else { continue };
             let CacheStats { local, host, disk, peer, pinned } = &mut self.counters.cache;
-            let tiers = [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
+            let tiers =
+                [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
             for (total, found) in tiers {
                 total.tokens += found.tokens;
                 total.bytes += found.tokens * token_bytes;
@@ -336,7 +359,9 @@ impl Scheduler {
     /// loss has invalidated.
     pub fn complete(&mut self, batch: &mut Batch) {
         batch.items.retain(|item| {
-            let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq && !s.step.is_empty()) else { return false };
+            let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq && !s.step.is_empty()) else {
+                return false;
+            };
             let Range { start, end } = std::mem::take(&mut s.step);
             s.uncommitted = true;
             if item.fills_gap {
@@ -452,8 +477,9 @@ impl Scheduler {
             }
         } else if alone && s.need() > self.memory.reach() {
             let (need, local) = (s.need(), self.memory.blocks());
-            let message =
-                format!("the prompt needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}");
+            let message = format!(
+                "the prompt needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}"
+            );
             self.fail(index, message);
         } else {
             self.requeue(index);

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::batch::Batch;
-use std::time::Duration;
-use crate::kv::name::BlockHash;
-use crate::kv::tiers::{Load, Tiers};
 use super::block_table::HeldLoan;
 use super::locate::OwnTiers;
 use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
 use super::sequence::{NewSequence, SeqId};
+use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
+use crate::kv::tiers::{Load, Tiers};
+use std::time::Duration;
 
 const CHUNK: usize = 64;
 pub(super) const LENDER: InstanceId = InstanceId(9);
@@ -132,7 +132,9 @@ impl World {
         let asks: Vec<_> = self.scheduler.drain_actions().collect();
         for ask in asks {
             match ask {
-                Action::Borrow { seq, blocks, .. } | Action::BorrowFromHelpers { seq, blocks } if blocks <= self.lendable => {
+                Action::Borrow { seq, blocks, .. } | Action::BorrowFromHelpers { seq, blocks }
+                    if blocks <= self.lendable =>
+                {
                     self.lendable -= blocks;
                     let loan = LoanId(self.loans.len() as u32 + 1);
                     self.loans.insert(loan, blocks);
@@ -140,9 +142,12 @@ impl World {
                     let held = HeldLoan::new(LENDER, loan, 1, blocks, Vec::new());
                     self.scheduler.granted(seq, vec![held]);
                 }
-                Action::Borrow { seq, .. } | Action::BorrowFromHelpers { seq, .. } => self.scheduler.refused(seq, "nobody has that much"),
+                Action::Borrow { seq, .. } | Action::BorrowFromHelpers { seq, .. } => {
+                    self.scheduler.refused(seq, "nobody has that much")
+                }
                 Action::Pin { seq, wanted, .. } => {
-                    let indices: Vec<u32> = wanted.iter().filter(|(_, hash)| self.cached.contains(hash)).map(|w| w.0).collect();
+                    let indices: Vec<u32> =
+                        wanted.iter().filter(|(_, hash)| self.cached.contains(hash)).map(|w| w.0).collect();
                     let loan = LoanId(self.loans.len() as u32 + 1);
                     self.loans.insert(loan, indices.len());
                     self.lendable -= indices.len();

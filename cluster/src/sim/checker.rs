@@ -33,7 +33,10 @@ pub fn instance(it: &Instance) -> Result<(), String> {
         for block in sequence.table.local_blocks() {
             held.insert(block.index);
             if !is_referenced(table, block) {
-                return Err(format!("sequence {} stores KV in block {}, which is free or evictable", sequence.id, block.index));
+                return Err(format!(
+                    "sequence {} stores KV in block {}, which is free or evictable",
+                    sequence.id, block.index
+                ));
             }
         }
     }

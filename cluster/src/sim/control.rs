@@ -249,7 +249,8 @@ impl Control {
             Output::Send { conn, bytes } => self.calls.push(Call::Send { conn, bytes }),
             Output::Disconnect { conn } => self.calls.push(Call::Close { conn }),
             Output::Granted { request, loans } => {
-                let held = |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
+                let held =
+                    |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
                 self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {

@@ -15,13 +15,13 @@ use super::toy;
 use crate::control::controller::LocalStats;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::kv::tiers::Tiers;
-use crate::schedule::locate::OwnTiers;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape};
 use crate::kv::step::AttnSeq;
+use crate::kv::tiers::Tiers;
 use crate::lane::iteration::{Failure, Iteration};
 use crate::schedule::batch::BatchItem;
+use crate::schedule::locate::OwnTiers;
 use crate::schedule::scheduler::{Action, Scheduler, SchedulerConfig};
 use crate::schedule::sequence::{NewSequence, SeqId};
 
@@ -417,7 +417,8 @@ impl Instance {
     fn finish_step(&mut self, now: Duration) {
         self.step = None;
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
-        let tokens: BTreeMap<SeqId, u32> = (0..self.iteration.batch.items.len()).map(|index| self.compute(index)).collect();
+        let tokens: BTreeMap<SeqId, u32> =
+            (0..self.iteration.batch.items.len()).map(|index| self.compute(index)).collect();
         self.iteration.end_layers(now, &mut self.debtor);
         self.iteration.complete(&mut self.debtor);
         self.iteration.scheduler.commit(&self.iteration.batch.items);

@@ -17,9 +17,7 @@ fn message() -> impl Strategy<Value = LaneMessage> {
     let entry = (any::<u32>(), any::<u32>(), prop::collection::vec(view, 0..4))
         .prop_map(|(rows, position, loans)| PlanEntry { rows, position, loans });
     let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
-        .prop_map(|((step, direct), entries)| {
-            LaneMessage::Plan(StepPlan { step, direct, entries })
-        });
+        .prop_map(|((step, direct), entries)| LaneMessage::Plan(StepPlan { step, direct, entries }));
     prop_oneof![
         (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING as u32, prop::option::of(key)).prop_map(
             |(query_key, pool_key, blocks, ring, device_key)| {
