@@ -72,6 +72,21 @@ start_node() {
     done
 }
 
+# start_node_with_host_tier NAME MIB ARGUMENTS...: also waits until the tier, which is pinned in the background, is fast.
+start_node_with_host_tier() {
+    local deadline=$((SECONDS + 300))
+    DISTKV_LOG=warn,distkv_compute::device::cuda::driver::registered=debug start_node "$1" --host-kv-memory "$2MiB" "${@:3}"
+    # Smaller regions are pinned too.
+    until sed -n 's/.*pinned host memory for the GPU.* bytes=\([0-9]*\).*/\1/p' "$NODES/$1.log" |
+        awk -v mib="$2" '$1 >= 0.9 * mib * 1048576 { found = 1 } END { exit !found }'; do
+        if [ "$SECONDS" -ge "$deadline" ] || ! kill -0 "${NODE_PID[$1]}" 2>/dev/null || grep -q 'cannot pin' "$NODES/$1.log"; then
+            cat "$NODES/$1.log" >&2
+            die "node $1 did not pin its host tier"
+        fi
+        sleep 0.5
+    done
+}
+
 # Addresses and ID that a node printed at startup.
 node_url() { sed -n 's|^distkv: instance .*\(http://[^ ]*\) .*|\1|p' "$NODES/$1.log"; }
 node_fabric() { sed -n 's|^distkv: instance .* fabric \([^ ]*\)$|\1|p' "$NODES/$1.log"; }

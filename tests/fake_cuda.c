@@ -11,6 +11,7 @@
 //   FAKE_CUDA_FLUSHED=1    report that GPUDirect RDMA writes need a flush
 //   FAKE_CUDA_TRACE=1      log every kernel launch to standard error
 //   FAKE_CUDA_BREAKS=N     make the Nth launch an illegal memory access, after which every call fails
+//   FAKE_CUDA_LATE=1       delay batched copies until kernels have stopped running, to expose missing waits
 //   FAKE_CUDA_MIB=N        GPU memory size (default 1024)
 #define _GNU_SOURCE
 #include <math.h>
@@ -177,25 +178,37 @@ int cuMemFreeHost(void *memory) {
     return 0;
 }
 // As with the real driver, registering twice fails, and unregistering synchronizes like a free.
-static void *registered[1 << 14];
+static struct { const char *begin, *end; } registered[1 << 14];
+static size_t registrations;
+enum overlap { OUTSIDE, INSIDE, ACROSS };
+// How a host range lies relative to the registered ranges. The caller holds the lock.
+static enum overlap overlap(const char *begin, size_t bytes) {
+    for (size_t i = 0; i < registrations; i++)
+        if (begin < registered[i].end && registered[i].begin < begin + bytes)
+            return registered[i].begin <= begin && begin + bytes <= registered[i].end ? INSIDE : ACROSS;
+    return OUTSIDE;
+}
+// The real driver rejects a copy whose host range crosses the edge of a registration.
+static int crosses_registration(const void *begin, size_t bytes) {
+    pthread_mutex_lock(&lock);
+    const int crosses = overlap(begin, bytes) == ACROSS;
+    pthread_mutex_unlock(&lock);
+    return crosses;
+}
 int cuMemHostRegister_v2(void *memory, size_t bytes, unsigned flags) {
-    void **free_slot = NULL;
     int result = status();
     pthread_mutex_lock(&lock);
-    for (void **known = registered; known < registered + (1 << 14); known++) {
-        if (*known == memory) result = ALREADY_REGISTERED;
-        if (!*known && !free_slot) free_slot = known;
-    }
-    if (!result && !free_slot) result = OUT_OF_MEMORY;
-    if (!result) *free_slot = memory;
+    if (overlap(memory, bytes) != OUTSIDE) result = ALREADY_REGISTERED;
+    if (!result && registrations == 1 << 14) result = OUT_OF_MEMORY;
+    if (!result) registered[registrations].begin = memory, registered[registrations++].end = (char *)memory + bytes;
     pthread_mutex_unlock(&lock);
     return result;
 }
 int cuMemHostUnregister(void *memory) {
     sync_all();
     pthread_mutex_lock(&lock);
-    for (void **known = registered; known < registered + (1 << 14); known++)
-        if (*known == memory) *known = NULL;
+    for (size_t i = 0; i < registrations; i++)
+        if (registered[i].begin == memory) registered[i] = registered[--registrations];
     pthread_mutex_unlock(&lock);
     return status();
 }
@@ -209,13 +222,38 @@ static int later(void *stream, struct op op) {
     return status();
 }
 int cuMemcpyHtoDAsync_v2(uint64_t to, const void *from, size_t bytes, void *stream) {
+    if (crosses_registration(from, bytes)) return INVALID_VALUE;
     return later(stream, (struct op){COPY, (void *)to, from, bytes});
 }
 int cuMemcpyDtoDAsync_v2(uint64_t to, uint64_t from, size_t bytes, void *stream) {
     return later(stream, (struct op){COPY, (void *)to, (void *)from, bytes});
 }
 int cuMemcpyDtoHAsync_v2(void *to, uint64_t from, size_t bytes, void *stream) {
+    if (crosses_registration(to, bytes)) return INVALID_VALUE;
     return later(stream, (struct op){COPY, to, (void *)from, bytes});
+}
+struct batch { size_t count; struct { void *to; const void *from; size_t bytes; } copies[]; };
+static void run_batch(const void *arguments) {
+    static pthread_mutex_t engine = PTHREAD_MUTEX_INITIALIZER;
+    struct batch *batch;
+    memcpy(&batch, arguments, sizeof batch);
+    pthread_mutex_lock(&engine);
+    if (getenv("FAKE_CUDA_LATE")) wait_until_kernels_pause();
+    // The order within a batch is unspecified.
+    for (size_t i = batch->count; i--;) memcpy(batch->copies[i].to, batch->copies[i].from, batch->copies[i].bytes);
+    pthread_mutex_unlock(&engine);
+    free(batch);
+}
+int cuMemcpyBatchAsync_v2(void **to, const void **from, const size_t *bytes, size_t count, const int *attributes,
+                          const size_t *first, size_t sets, void *stream) {
+    // An attribute set begins with the source access order, which is required.
+    if (!count || !sets || sets > count || first[0] || !attributes[0] || !stream) return INVALID_VALUE;
+    for (size_t i = 0; i < count; i++)
+        if (!bytes[i] || crosses_registration(to[i], bytes[i]) || crosses_registration(from[i], bytes[i])) return INVALID_VALUE;
+    struct batch *batch = malloc(sizeof *batch + count * sizeof *batch->copies);
+    batch->count = count;
+    for (size_t i = 0; i < count; i++) batch->copies[i].to = to[i], batch->copies[i].from = from[i], batch->copies[i].bytes = bytes[i];
+    return software_call(stream, run_batch, &batch, sizeof batch);
 }
 int cuMemsetD8Async(uint64_t to, unsigned char byte, size_t bytes, void *stream) {
     return later(stream, (struct op){FILL, (void *)to, (void *)(size_t)byte, bytes});

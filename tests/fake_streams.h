@@ -108,11 +108,26 @@ static void run_kernel(const struct op *op) {
     }
 }
 
+static unsigned kernels_started, kernels_ended;
+
+// Returns once no kernel has run for 20 ms, or after a second.
+static void wait_until_kernels_pause(void) {
+    for (int i = 0; i < 50; i++) {
+        const unsigned ended = __atomic_load_n(&kernels_ended, __ATOMIC_RELAXED);
+        usleep(20000);
+        if (__atomic_load_n(&kernels_started, __ATOMIC_RELAXED) == ended) return;
+    }
+}
+
 static void run(const struct op *op) {
     switch (op->kind) {
     case COPY: memcpy(op->to, op->from, op->bytes); break;
     case FILL: memset(op->to, (int)(size_t)op->from, op->bytes); break;
-    case KERNEL: run_kernel(op); break;
+    case KERNEL:
+        __atomic_add_fetch(&kernels_started, 1, __ATOMIC_RELAXED);
+        run_kernel(op);
+        __atomic_add_fetch(&kernels_ended, 1, __ATOMIC_RELAXED);
+        break;
     case CALL: ((void (*)(const void *))op->from)(op->arguments); break;
     case WAIT_WORD: wait_for(op->to, (uint32_t)op->bytes); break;
     case WRITE_WORD: __atomic_store_n((uint32_t *)op->to, (uint32_t)op->bytes, __ATOMIC_RELEASE); break;

@@ -122,6 +122,12 @@ fn kv_can_reside_in_host_memory() {
     check(AMPERE, "tier --models qwen3");
 }
 
+/// The copies arrive only while no kernel runs, so a step that does not wait for a layer reads stale KV.
+#[test]
+fn steps_overlap_with_copies_from_host_memory() {
+    check_with(AMPERE, &[("FAKE_CUDA_LATE", "1")], "copies --models llama2-mha");
+}
+
 #[test]
 fn steps_are_launched_ahead_of_their_tokens() {
     check(AMPERE, "together bereft preempted --models llama2-mha");
@@ -379,6 +385,12 @@ mod long {
     #[test]
     fn shared_kv_layers_can_reside_with_creditors() {
         check(AMPERE, "borrowed lent --models gemma4-e");
+    }
+
+    /// With dequantized FP8 KV, the short-context kernel, and layers that share KV.
+    #[test]
+    fn steps_overlap_with_copies_on_hopper() {
+        check_with(HOPPER, &[("FAKE_CUDA_LATE", "1")], "copies --models fused,gemma4-e");
     }
 
     #[test]

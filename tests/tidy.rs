@@ -76,6 +76,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/gemm/load.rs",               // kernel launches with raw pointers
     "compute/src/device/cuda/moe/gemm_sm90.rs",           // kernel launches with raw pointers
     "compute/src/device/cuda/driver/memory.rs",           // device memory and pinned host memory
+    "compute/src/device/cuda/driver/registered.rs",       // pins host memory
     "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
     "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
@@ -96,6 +97,7 @@ const UNSAFE: &[&str] = &[
     "src/main.rs",                                        // sets a CUDA environment variable before threads start
     "src/model/mapping.rs",                               // memory-maps weight files
     "tests/gpu/check.rs",                                 // sets a CUDA environment variable before threads start
+    "tests/gpu/copies.rs",                                // borrows pinned memory for a bare copy
     "tests/gpu/exchange.rs",                              // blocks a stream until a word is written
     "compute/tests/cpu_allocations.rs",                   // a counting allocator
 ];

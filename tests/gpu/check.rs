@@ -18,6 +18,7 @@ mod golden;
 mod smollm2;
 
 mod circle;
+mod copies;
 mod crossing;
 mod decode;
 mod dense;
@@ -92,6 +93,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("borrowed", goldens::cpu_creditors),
     ("lent", goldens::gpu_creditors),
     ("tier", goldens::host_tier),
+    ("copies", copies::copies),
     ("large", large::large),
     ("circle", circle::circle),
     ("home", home::home),

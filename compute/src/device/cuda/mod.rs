@@ -10,6 +10,7 @@
 pub mod api;
 mod attention;
 mod buffer;
+mod copier;
 pub mod driver;
 mod element;
 mod exchange;
@@ -34,6 +35,7 @@ pub use options::CudaOptions;
 
 use attention::paged::{Attention, AttentionIo};
 use attention::short::{NormAddresses, ShortStep};
+use copier::{Loads, Overlaps};
 use driver::clock::Clock;
 use driver::graphs::{GraphCache, GraphKey, MAX_GRAPH_ROWS};
 use driver::kernels::Kernels;
@@ -83,6 +85,10 @@ pub struct CudaDevice {
     attention: Attention,
     lanes: Lanes,
     step_lock: StepLock,
+    /// Copies into the KV pool that the next step overlaps with.
+    overlaps: Arc<Overlaps>,
+    /// Those of the current step.
+    kv_loads: Loads,
     clock: Clock,
     sampler: Option<GpuSampler>,
     /// u32 `[logits]`: the tokens sampled last, which the next step embeds.
@@ -153,6 +159,8 @@ impl CudaDevice {
             )?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,
+            overlaps: Arc::default(),
+            kv_loads: Loads::default(),
             clock: Clock::new(&context)?,
             sampler: None,
             sampled: GpuMemory::new(&context, capacity.logits * size_of::<u32>(), "sampled tokens")?,
@@ -256,6 +264,7 @@ impl CudaDevice {
 
     /// See [`Device::begin_step`].
     fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
+        self.kv_loads = self.overlaps.take();
         self.flush_loads()?;
         (self.failed, self.gathered) = (None, false);
         self.attention.begin();
@@ -281,6 +290,8 @@ impl CudaDevice {
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
         if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
+            // A CUDA graph launches all layers at once.
+            self.kv_loads.finish()?;
             let creditors = lanes.iter().map(|lane| lane.creditor).collect();
             if self.graphs.begin(&self.stream, GraphKey { rows: padded, short_split: shares, creditors })? {
                 self.clock.end_forward(&self.stream)?;
@@ -349,7 +360,7 @@ impl Device for CudaDevice {
     }
 
     fn end_step(&mut self) -> Result<()> {
-        self.try_launch(|_| Ok(()));
+        self.try_launch(|d| d.kv_loads.finish());
         let ended = self.graphs.end(&self.stream, self.failed.take());
         self.step_lock.release(&self.stream).and(ended)?;
         self.clock.end_forward(&self.stream)
@@ -425,6 +436,7 @@ impl Device for CudaDevice {
     ) {
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
+            d.kv_loads.wait_for_layer(layer)?;
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
                 d.short = None; // the KV split was computed for another head shape or pool
@@ -454,6 +466,7 @@ impl Device for CudaDevice {
         o.deferred_norm = None;
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
+            d.kv_loads.wait_for_layer(layer)?;
             if d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
             }

@@ -35,7 +35,8 @@ impl CudaDevice {
     /// Allocates a KV pool of `blocks` rBlocks on the GPU.
     pub fn pool(&self, shape: KvShape, blocks: usize) -> Result<KvPool> {
         Element::for_kv(shape.dtype)?;
-        let memory = memory::KvMemory::new(&self.stream, &self.kernels, shape.block_bytes() * blocks)?;
+        let len = shape.block_bytes() * blocks;
+        let memory = memory::KvMemory::new(&self.stream, &self.kernels, len, self.overlaps.clone())?;
         Ok(KvPool::on_device(shape, Arc::new(memory)))
     }
 }

@@ -5,7 +5,6 @@
 use std::ffi::{c_int, c_void};
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
 
 use cudarc::driver::{result, sys};
 use distkv_fabric::Dmabuf;
@@ -15,10 +14,14 @@ use distkv_fabric::Memory;
 
 use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
+use super::registered::Registered;
+use crate::device::cuda::copier::{GpuCopier, Overlaps};
 use crate::device::cuda::driver::{Context, Stream, failed};
 use crate::device::cuda::exchange::batched_copy::BatchedCopy;
 use crate::device::{DeviceError, Result};
+use crate::kv::copy::BlockCopier;
 use crate::kv::pool::DeviceMemory;
+use crate::kv::rblock::KvShape;
 
 const OUT_OF_MEMORY: sys::cudaError_enum = sys::cudaError_enum::CUDA_ERROR_OUT_OF_MEMORY;
 
@@ -263,13 +266,16 @@ pub struct KvMemory {
     /// Pinned host regions that are frequent targets of KV copies.
     registered: Mutex<Vec<Registered>>,
     copies: BatchedCopy,
+    overlaps: Arc<Overlaps>,
     stream: Arc<Stream>,
 }
 
 impl KvMemory {
-    pub fn new(stream: &Arc<Stream>, kernels: &Kernels, len: usize) -> Result<Self> {
+    /// `overlaps` belongs to the device whose steps run on `stream`.
+    pub fn new(stream: &Arc<Stream>, kernels: &Kernels, len: usize, overlaps: Arc<Overlaps>) -> Result<Self> {
         let pages = Arc::new(ExportableMemory::new(stream.context(), len, "the KV pool")?);
-        Ok(Self { pages, registered: Mutex::default(), copies: BatchedCopy::new(kernels)?, stream: stream.clone() })
+        let copies = BatchedCopy::new(kernels)?;
+        Ok(Self { pages, registered: Mutex::default(), copies, overlaps, stream: stream.clone() })
     }
 
     /// The device address of `offset`, after checking that `len` bytes there are within the pool.
@@ -358,6 +364,13 @@ impl DeviceMemory for KvMemory {
         let registered = Registered::new(self.stream.context(), memory).map_err(|e| e.to_string())?;
         self.registered.lock().unwrap_or_else(PoisonError::into_inner).push(registered);
         Ok(())
+    }
+
+    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> std::result::Result<Box<dyn BlockCopier>, String> {
+        match GpuCopier::new(self.stream.context(), self.pages.clone(), shape, blocks, self.overlaps.clone()) {
+            Ok(copier) => Ok(Box::new(copier)),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     fn write(&self, offset: usize, from: &[u8]) -> std::result::Result<(), String> {
@@ -464,58 +477,46 @@ pub fn copy_out(stream: &Stream, from: u64, to: &Memory, at: usize, len: usize) 
     }
 }
 
-/// Existing host memory, pinned and registered with CUDA, so that the GPU can access it at its host address.
-pub struct Registered {
-    context: Arc<Context>,
-    memory: Arc<Memory>,
+/// A list of independent copies between pinned host memory and GPU memory.
+#[derive(Default)]
+pub struct DmaBatch {
+    to: Vec<u64>,
+    from: Vec<u64>,
+    lens: Vec<usize>,
 }
 
-impl Registered {
-    pub fn new(context: &Arc<Context>, memory: &Arc<Memory>) -> Result<Self> {
-        context.bind()?;
-        let begun = Instant::now();
-        let flags = sys::CU_MEMHOSTREGISTER_PORTABLE | sys::CU_MEMHOSTREGISTER_DEVICEMAP;
-        let (begin, len) = (memory.as_ptr().cast::<c_void>(), memory.len());
-        // SAFETY: the mapping lives as long as `memory`, which is held until it is unregistered.
-        unsafe { sys::cuMemHostRegister_v2(begin, len, flags) }.result().map_err(|e| match e.0 {
-            OUT_OF_MEMORY => out_of_pinned_memory(len),
-            _ => failed(&format!("pinning {:.1} MiB of shared memory", len as f64 / (1 << 20) as f64), e),
-        })?;
-        tracing::debug!(bytes = len, took = ?begun.elapsed(), "pinned host memory for the GPU");
-        let registered = Self { context: context.clone(), memory: memory.clone() };
-        let mut address = 0;
-        // SAFETY: the memory was registered just now; one address is written.
-        unsafe { sys::cuMemHostGetDevicePointer_v2(&mut address, begin, 0) }
-            .result()
-            .map_err(|e| failed("querying the device address of pinned memory", e))?;
-        match address == begin as u64 {
-            true => Ok(registered),
-            false => Err(DeviceError::Unsupported(
-                "CUDA: this GPU does not map pinned host memory at its host address".into(),
-            )),
+impl DmaBatch {
+    /// The host range must lie within one [piece](Registered::pieces) of registered memory.
+    pub fn push(&mut self, to: u64, from: u64, len: usize) {
+        self.to.push(to);
+        self.from.push(from);
+        self.lens.push(len);
+    }
+
+    /// Enqueues the copies with one driver call, and empties the list. They run on the DMA engines, in any order. The
+    /// caller keeps the memory alive until it has synchronized the stream.
+    pub fn enqueue(&mut self, stream: &Stream) -> Result<()> {
+        if self.lens.is_empty() {
+            return Ok(());
         }
-    }
-
-    /// The address of offset `at`, valid on both host and GPU.
-    pub fn address(&self, at: usize) -> u64 {
-        assert!(at < self.memory.len(), "offset is outside the registered memory");
-        self.memory.as_ptr() as u64 + at as u64
-    }
-
-    pub fn memory(&self) -> &Arc<Memory> {
-        &self.memory
-    }
-}
-
-impl Drop for Registered {
-    fn drop(&mut self) {
-        let (context, memory) = (self.context.clone(), self.memory.clone());
-        self.context.deferred_free().free(move || {
-            if context.bind().is_ok() {
-                // SAFETY: registered in `new`; the owner waited for all work that used it before dropping it.
-                let _ = unsafe { sys::cuMemHostUnregister(memory.as_ptr().cast()) };
-            }
-        });
+        let no_hint = sys::CUmemLocation { type_: sys::CUmemLocationType::CU_MEM_LOCATION_TYPE_INVALID, id: 0 };
+        let mut attributes = sys::CUmemcpyAttributes {
+            srcAccessOrder: sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM,
+            srcLocHint: no_hint,
+            dstLocHint: no_hint,
+            // Without this flag the driver may copy with a kernel.
+            flags: sys::CUmemcpyFlags::CU_MEMCPY_FLAG_PREFER_OVERLAP_WITH_COMPUTE as u32,
+        };
+        let (to, from, lens) = (self.to.as_mut_ptr(), self.from.as_mut_ptr(), self.lens.as_mut_ptr());
+        let (count, mut first) = (self.lens.len(), 0);
+        // SAFETY: the three arrays have `count` entries and are read before the call returns; the one set of attributes
+        // applies from the first entry on. The caller keeps the ranges alive.
+        let status =
+            unsafe { sys::cuMemcpyBatchAsync_v2(to, from, lens, count, &mut attributes, &mut first, 1, stream.raw()) };
+        self.to.clear();
+        self.from.clear();
+        self.lens.clear();
+        status.result().map_err(|e| failed("copying KV between host and GPU", e))
     }
 }
 

@@ -11,6 +11,7 @@ pub(super) mod graphs;
 pub mod images;
 pub(super) mod kernels;
 pub(super) mod memory;
+pub(super) mod registered;
 pub(super) mod step_lock;
 pub(super) mod symbols;
 

@@ -24,7 +24,8 @@ use crate::device::cuda::api;
 use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{Pinned, Registered, copy_in, copy_out};
+use crate::device::cuda::driver::memory::{Pinned, copy_in, copy_out};
+use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
 use crate::device::inbox::{InboxAllocator, InboxSize};
 use crate::device::{

@@ -16,7 +16,8 @@ use crate::device::cuda::api;
 use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, Registered, copy_in};
+use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, copy_in};
+use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
 use crate::device::inbox::InboxAllocator;
 use crate::device::{AttnSeq, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
@@ -50,8 +51,8 @@ struct Gpu {
     element: Element,
     merge: Kernel,
     registered: Vec<Registered>,
-    /// The host pool and its registration, if pinning succeeded.
-    source: Option<(Arc<Memory>, Option<Registered>)>,
+    /// The host pool's memory.
+    source: Option<Registered>,
     /// The GPU staging pool for a piece of one layer's KV, and the host pool's shape.
     piece: Option<(KvPool, KvShape)>,
     /// The current step's id, and its KV split into pieces that fit the staging pool.
@@ -208,6 +209,7 @@ impl Gpu {
         self.context.bind()?;
         self.pin_pool(pool.memory());
         self.reserve_piece(pool.shape())?;
+        let Some(source) = &self.source else { unreachable!("set by `pin_pool`") };
         let Some((piece, _)) = &self.piece else { unreachable!("allocated by `reserve_piece`") };
         if self.step.as_ref().is_none_or(|(id, _)| *id != step.id) {
             self.step = Some((step.id, split_into_pieces(step, piece.blocks(), &mut self.last_piece_id)));
@@ -216,7 +218,7 @@ impl Gpu {
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
         let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
         for (i, part) in pieces.iter().enumerate() {
-            copy_blocks(&self.responder, pool, kv, &part.from, piece)?;
+            copy_blocks(&self.responder, (pool, source), kv, &part.from, piece)?;
             let step = HeldStep { id: part.id, seqs: &part.seqs, runs: &part.runs };
             self.responder.upload_step(piece, &step)?;
             if i == 0 {
@@ -252,13 +254,15 @@ impl Gpu {
         self.responder.stream.synchronize()
     }
 
-    /// Pins the host pool, so that copies run at full bus speed.
+    /// Pins the host pool, so that copies run at full bus speed. Does not wait for another thread that is pinning it.
     fn pin_pool(&mut self, memory: &Arc<Memory>) {
-        if self.source.as_ref().is_none_or(|(source, _)| !Arc::ptr_eq(source, memory)) {
-            let registered = Registered::new(&self.context, memory);
-            let registered =
-                registered.inspect_err(|error| tracing::warn!(%error, "cannot pin the host tier; copies are slower"));
-            self.source = Some((memory.clone(), registered.ok()));
+        if self.source.as_ref().is_none_or(|source| !Arc::ptr_eq(source.memory(), memory)) {
+            let source = self.source.insert(Registered::in_pieces(&self.context, memory));
+            if !source.is_being_pinned()
+                && let Err(error) = source.pin()
+            {
+                tracing::warn!(%error, "cannot pin the host tier; copies are slower");
+            }
         }
     }
 
@@ -275,6 +279,7 @@ impl Gpu {
             &self.responder.stream,
             self.responder.kernels(),
             bytes / one.block_bytes() * one.block_bytes(),
+            Arc::default(),
         )?;
         self.piece = Some((KvPool::on_device(one, Arc::new(memory)), *shape));
         Ok(())
@@ -304,16 +309,24 @@ fn split_into_pieces(step: &HeldStep<'_>, blocks: u32, last_id: &mut u64) -> Vec
 }
 
 /// Copies one layer of the host blocks `from` to the start of `piece`, coalescing consecutive blocks.
-fn copy_blocks(responder: &Responder, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
+fn copy_blocks(
+    responder: &Responder,
+    (pool, source): (&KvPool, &Registered),
+    layer: usize,
+    from: &[BlockIndex],
+    piece: &KvPool,
+) -> Result<()> {
     let bytes = pool.shape().layer_bytes();
     let to = piece
         .device_address()
         .ok_or_else(|| DeviceError::System("CUDA: the host tier's staging pool is not on the GPU".into()))?;
     let mut at = 0;
     for run in from.chunk_by(|a, b| a + 1 == *b) {
-        let (begin, len) = (pool.offset(layer, run[0]), run.len() * bytes);
-        copy_in(&responder.stream, to + at as u64, pool.memory(), begin, len)?;
-        at += len;
+        let begin = pool.offset(layer, run[0]);
+        for range in source.pieces(begin..begin + run.len() * bytes) {
+            copy_in(&responder.stream, to + at as u64, source.memory(), range.start, range.len())?;
+            at += range.len();
+        }
     }
     Ok(())
 }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use cudarc::driver::{result, sys};
 use distkv_fabric::GpuRange;
 
-use crate::device::cuda::driver::memory::{ExportableMemory, Registered};
+use crate::device::cuda::driver::memory::ExportableMemory;
+use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::driver::{Context, NicWrites, Stream, failed};
 use crate::device::inbox::{DeviceInbox, InboxAllocator, InboxSize, PeerInbox};
 use crate::device::mailbox::{Geometry, HEADER, LaneWords};
