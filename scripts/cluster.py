@@ -7,6 +7,8 @@
     cluster.py URL tokens FILE          tokens of a text
     cluster.py URL chat FILE QUESTION [MAX_TOKENS [USAGE_FILE]]
                                         streams the answer about the document
+    cluster.py URL follow USAGE_FILE QUESTION [MAX_TOKENS]
+                                        continues the chat that wrote USAGE_FILE, and rewrites it
     cluster.py URL ramble PROMPT N [TEXT_FILE]
                                         streams a completion of N tokens; prints how it ended, with the
                                         longest wait between two pieces of text, and leaves the text
@@ -70,20 +72,32 @@ def settled(url):
 def chat(url, path, question, max_tokens=96, usage_path=None):
     with open(path, encoding="utf-8") as file:
         text = file.read().rstrip() + "\n\n\n" + question
-    body = {"messages": [{"role": "user", "content": text}], "temperature": 0, "max_tokens": int(max_tokens)}
-    usage, started, first = None, time.monotonic(), None
+    converse(url, [{"role": "user", "content": text}], max_tokens, usage_path)
+
+
+def follow(url, usage_path, question, max_tokens=48):
+    with open(usage_path, encoding="utf-8") as file:
+        messages = json.load(file)["messages"]
+    converse(url, [*messages, {"role": "user", "content": question}], max_tokens, usage_path)
+
+
+def converse(url, messages, max_tokens, usage_path):
+    body = {"messages": messages, "temperature": 0, "max_tokens": int(max_tokens)}
+    usage, started, first, reply = None, time.monotonic(), None, ""
     for event in events(url + "/v1/chat/completions", body):
         usage = event.get("usage") or usage
         for choice in event["choices"]:
             piece = choice["delta"].get("content") or ""
             if piece and first is None:
                 first = time.monotonic() - started
+            reply += piece
             print(piece, end="", flush=True)
     print(flush=True)
     if usage is None or not usage["completion_tokens"]:
         raise RuntimeError("the server gave no answer")
     usage["first_token_s"] = round(first or 0.0, 2)
     usage["total_s"] = round(time.monotonic() - started, 2)
+    usage["messages"] = [*messages, {"role": "assistant", "content": reply}]
     if usage_path:
         with open(usage_path, "w", encoding="utf-8") as file:
             json.dump(usage, file)
@@ -119,7 +133,7 @@ def main(url, command, *arguments):
     elif command == "tokens":
         with open(arguments[0], encoding="utf-8") as file, request(url + "/tokenize", {"prompt": file.read()}) as answer:
             print(len(json.load(answer)["tokens"]))
-    elif command in ("chat", "ramble"):
+    elif command in ("chat", "follow", "ramble"):
         globals()[command](url, *arguments)
     else:
         sys.exit(__doc__)

@@ -134,6 +134,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "control",
             "schedule",
             "sim",
+            "prefix",
             "cache",
             "device",
             "attention",

@@ -14,6 +14,9 @@ pub struct ClientOptions {
     /// File of additional API keys, one per line; reloaded when it changes.
     #[arg(long, env = "DISTKV_API_KEY_FILE", value_name = "FILE", help_heading = "Requests")]
     api_key_file: Option<PathBuf>,
+    /// Keep a separate prefix cache for each API key, so that response times reveal nothing about others' prompts.
+    #[arg(long, env = "DISTKV_CACHE_PER_API_KEY", help_heading = "Requests")]
+    cache_per_api_key: bool,
     /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
     #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
     allow_origin: Vec<String>,
@@ -47,15 +50,17 @@ impl ClientOptions {
         Ok((listener.with_tls(acceptor), address.replacen("http://", "https://", 1)))
     }
 
-    /// Applies the CORS origins and the API key file.
+    /// Applies the CORS origins and the options for API keys.
     pub fn apply_access_control(&self, state: ServerState) -> anyhow::Result<ServerState> {
-        let state = state.with_origins(self.allow_origin.clone());
-        match &self.api_key_file {
-            Some(path) => {
-                state.with_api_key_file(path.clone()).with_context(|| format!("--api-key-file {}", path.display()))
-            }
-            None => Ok(state),
+        let mut state = state.with_origins(self.allow_origin.clone());
+        if let Some(path) = &self.api_key_file {
+            state =
+                state.with_api_key_file(path.clone()).with_context(|| format!("--api-key-file {}", path.display()))?;
         }
+        if self.cache_per_api_key {
+            state = state.with_cache_per_api_key().context("--cache-per-api-key needs --api-key or --api-key-file")?;
+        }
+        Ok(state)
     }
 
     /// The chat template to use, and its variables.

@@ -13,7 +13,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.
 const DECISIONS: usize = 8;
 
-/// Show the cluster: instances, memory, load, loans, links.
+/// Show the cluster: instances, memory, load, cache, loans, links.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  distkv status\n  distkv status --url http://node7:8000 --watch\n  \
                         distkv status --json | jq .loans")]
@@ -96,6 +96,8 @@ fn render(cluster: &Value) -> String {
         ],
         instances.iter().map(|instance| instance_row(cluster, instance)),
     );
+    out += &host_tiers(instances);
+    out += &cache(&cluster["cache"]);
     let loans = list("loans");
     if !loans.is_empty() {
         out += "\n";
@@ -171,6 +173,43 @@ fn render(cluster: &Value) -> String {
         out += "\n";
     }
     out
+}
+
+/// Table of the host memory behind GPUs, in rBlocks; empty if no instance has any.
+fn host_tiers(instances: &[Value]) -> String {
+    let row = |instance: &Value| {
+        let counts = ["total", "free", "cached", "lent"].map(|name| text(&instance["host_tier"][name]));
+        std::iter::once(text(&instance["id"])).chain(counts).collect()
+    };
+    let rows: Vec<_> = instances.iter().filter(|instance| instance["host_tier"].is_object()).map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    format!("\n{}", table(&["HOST TIER", "BLOCKS", "FREE", "CACHED", "LENT"], rows.into_iter()))
+}
+
+/// Table of the queried node's prefix cache, by tier; empty until something has been cached.
+fn cache(cache: &Value) -> String {
+    let tiers = cache["tiers"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let positive = |value: &Value| value.as_u64().is_some_and(|n| n > 0);
+    if !tiers.iter().any(|tier| positive(&tier["hit_tokens"]) || positive(&tier["used_bytes"])) {
+        return String::new();
+    }
+    let row = |tier: &Value| {
+        let size = |name: &str| tier[name].as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string());
+        let share = tier["hit_tokens"].as_f64().zip(cache["prompt_tokens"].as_f64().filter(|all| *all > 0.0));
+        vec![
+            text(&tier["tier"]),
+            size("used_bytes"),
+            size("capacity_bytes"),
+            text(&tier["hit_tokens"]),
+            share.map_or("-".into(), |(hits, all)| format!("{:.0}%", 100.0 * hits / all)),
+            size("hit_bytes"),
+            tier["mean_latency_ms"].as_f64().map_or("-".into(), |ms| format!("{ms:.1} ms")),
+        ]
+    };
+    let heads = ["CACHE OF THIS NODE", "USED", "CAPACITY", "HIT TOKENS", "OF PROMPTS", "HIT BYTES", "MEAN LATENCY"];
+    format!("\n{}", table(&heads, tiers.iter().map(row)))
 }
 
 /// Table of the measured latency and bandwidth from the queried node to each creditor; empty if there are none.
@@ -274,8 +313,7 @@ fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.collect();
     let figure =
         |cell: &str| cell == "-" || cell.starts_with(|c: char| c.is_ascii_digit()) && !cell.contains([':', '.']);
-    let measured =
-        |cell: &str| cell.ends_with(" ms") || cell.ends_with(" us") || cell.ends_with(" s") || cell.ends_with("B/s");
+    let measured = |cell: &str| [" ms", " us", " s", "B/s", "iB"].iter().any(|unit| cell.ends_with(unit));
     let columns: Vec<(usize, bool)> = (0..head.len())
         .map(|column| {
             let cells = || rows.iter().filter_map(move |row| row.get(column));
@@ -367,6 +405,23 @@ requests: placed_elsewhere 3 continued 1
 ";
         let shown = render(&cluster);
         assert_eq!(shown, expected, "\n{shown}");
+    }
+
+    #[test]
+    fn cache_tiers_render_as_tables() {
+        let shown = render(&json!({
+            "instances": [{"id": "a", "host_tier": {"total": 90, "free": 80, "cached": 70, "lent": 10}}, {"id": "b"}],
+            "cache": {"prompt_tokens": 1000, "tiers": [
+                {"tier": "host", "hit_tokens": 640, "hit_bytes": 3 << 20, "mean_latency_ms": 2.5,
+                 "used_bytes": 5 << 20, "capacity_bytes": 1 << 30},
+                {"tier": "peer", "hit_tokens": 0, "hit_bytes": 0},
+            ]},
+        }));
+        let lines: Vec<String> =
+            shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        for line in ["a 90 80 70 10", "host 5.0 MiB 1.0 GiB 640 64% 3.0 MiB 2.5 ms", "peer - - 0 0% 0 B -"] {
+            assert!(lines.iter().any(|shown| shown == line), "{line} is not in\n{shown}");
+        }
     }
 
     #[test]

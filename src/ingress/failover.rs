@@ -10,8 +10,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::connection::Loss;
 use super::wire::Event;
-use super::{Remote, Shared, demand};
-use crate::control::placement;
+use super::{Placed, Remote, Shared};
 use crate::engine::{FinishReason, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
@@ -175,23 +174,24 @@ impl Failover {
             if self.outputs.is_closed() {
                 return None;
             }
-            let demand = demand(&self.request);
-            let candidates = if self.losses < MAX_LOSSES { self.shared.candidates(&self.request) } else { Vec::new() };
-            if let Some(target) = placement::place(demand, &self.shared.local_load(), &candidates) {
-                if let Ok(remote) = self.shared.forward(target, &self.request).await {
-                    return Some(remote);
-                }
-                continue;
-            }
+            let may_forward = self.losses < MAX_LOSSES;
+            let ticket = match if may_forward { self.shared.route(&self.request) } else { Placed::Here(None) } {
+                Placed::Here(ticket) => ticket,
+                Placed::At(target, ticket) => match self.shared.forward(&target, ticket, &self.request).await {
+                    Ok(remote) => return Some(remote),
+                    Err(_) => continue,
+                },
+            };
             let (sender, outputs) = mpsc::unbounded_channel();
-            match self.shared.local.submit(self.request.clone(), sender, self.cancelled.clone()) {
+            match self.shared.submit_here(ticket, self.request.clone(), sender, self.cancelled.clone()) {
                 Ok(()) => {
                     self.relay_local(outputs).await;
                     return None;
                 }
                 Err(rejected) => {
-                    if let Some(target) = placement::with_capacity(demand, &candidates)
-                        && let Ok(remote) = self.shared.forward(target, &self.request).await
+                    if may_forward
+                        && let Placed::At(target, ticket) = self.shared.route_elsewhere(&self.request)
+                        && let Ok(remote) = self.shared.forward(&target, ticket, &self.request).await
                     {
                         return Some(remote);
                     }

@@ -1,4 +1,4 @@
-//! Request routing and failover. Any node accepts any request and uses the ledger to decide where it runs. If the
+//! Request routing and failover. Any node accepts any request and asks its [`Router`] where it should run. If the
 //! runner dies, the ingress resumes the request from the tokens already sent to the client.
 //!
 //! [`Ingress`] wraps the local engine and has the same interface. Local requests go straight to the engine. Others are
@@ -12,6 +12,7 @@ mod seal;
 mod stats;
 pub mod wire;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,10 +22,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::control::placement::{self, Candidate, Demand, Load};
 use crate::engine::{EngineStats, Output, Rejected, Request, Submit};
+use crate::kv::name::{BlockHash, Chain};
 use crate::kv::rblock::InstanceId;
 use crate::node::ClusterView;
+use crate::prefix::routing::{self, Candidate, Demand, Load, Router, Ticket};
 
 pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH};
 pub use runner::{OpenError, Runner};
@@ -35,10 +37,6 @@ use connection::{Connection, Loss};
 use failover::Failover;
 use wire::ForwardedRequest;
 
-/// Maximum future output tokens that routing adds to a request's length to estimate the KV cache that it needs.
-const HEADROOM_TOKENS: usize = 128;
-/// Prompt tokens hashed to route equal prefixes to one instance's prefix cache. A shorter prefix is not worth it.
-const PREFIX_TOKENS: usize = 64;
 /// Attempts to find an instance for a request before it is rejected or runs locally.
 const MAX_ATTEMPTS: usize = 4;
 /// Nodes that lend memory are still being discovered for this long after startup, so a prompt that is too long without
@@ -75,7 +73,7 @@ pub trait Directory: Send + Sync {
 
 impl Directory for ClusterView {
     fn candidates(&self) -> Vec<Candidate> {
-        self.read(placement::candidates)
+        self.read(routing::candidates)
     }
 
     fn is_up(&self, instance: InstanceId) -> bool {
@@ -97,10 +95,8 @@ struct Shared {
 }
 
 /// Local knowledge about other instances that the replicated cluster state (the ledger) does not have.
-#[derive(Default)]
 struct Peers {
-    /// Number of requests from this node that are running on each instance.
-    placed: BTreeMap<InstanceId, u32>,
+    router: Router,
     /// Instances to skip until the given time.
     backoff_until: BTreeMap<InstanceId, Instant>,
 }
@@ -113,14 +109,19 @@ struct Remote {
 }
 
 /// Counts a forwarded request as load on its runner until dropped; routing needs that before gossip reports it.
-struct PlacedGuard(Arc<Shared>, InstanceId);
+struct PlacedGuard(Arc<Shared>, Ticket);
 
 impl Drop for PlacedGuard {
     fn drop(&mut self) {
-        if let Some(placed) = self.0.peers().placed.get_mut(&self.1) {
-            *placed -= 1;
-        }
+        self.0.peers().router.finished(self.1);
     }
+}
+
+/// Where the router has placed a request.
+enum Placed {
+    /// There is no ticket if no other instance could have run the request.
+    Here(Option<Ticket>),
+    At(Candidate, Ticket),
 }
 
 impl Ingress {
@@ -130,9 +131,10 @@ impl Ingress {
         local: Arc<dyn Submit>,
         keys: Keys,
         directory: Arc<dyn Directory>,
+        router: Router,
         stats: IngressStats,
     ) -> Self {
-        let (peers, started) = (Mutex::default(), Instant::now());
+        let (peers, started) = (Mutex::new(Peers { router, backoff_until: BTreeMap::new() }), Instant::now());
         Self(Arc::new(Shared { identity, local, keys, directory, stats, peers, started }))
     }
 }
@@ -188,29 +190,25 @@ impl Shared {
     ) -> Result<(), Rejected> {
         // Fix the sampling seed now, so that a request resumed on another instance samples the same tokens.
         request.sampling.seed.get_or_insert_with(rand::random);
-        let demand = demand(&request);
         let mut refused = None;
         for _ in 0..MAX_ATTEMPTS {
-            let candidates = self.candidates(&request);
-            let target = match refused {
-                None => placement::place(demand, &self.local_load(), &candidates),
-                // After a local rejection, forward only to an instance that can start the request at once.
-                Some(_) => placement::with_capacity(demand, &candidates),
-            };
-            match (target, refused.take()) {
-                (Some(target), before) => {
+            let placed = if refused.is_some() { self.route_elsewhere(&request) } else { self.route(&request) };
+            match (placed, refused.take()) {
+                (Placed::At(target, ticket), before) => {
                     refused = before;
-                    if let Ok(remote) = self.forward(target, &request).await {
+                    if let Ok(remote) = self.forward(&target, ticket, &request).await {
                         let failover = Failover::new(self, request, outputs, cancelled);
                         tokio::spawn(failover.run(remote));
                         return Ok(());
                     }
                 }
-                (None, Some(rejected)) => return Err(rejected),
-                (None, None) => match self.local.submit(request.clone(), outputs.clone(), cancelled.clone()) {
-                    Ok(()) => return Ok(()),
-                    Err(rejected) => refused = Some(rejected),
-                },
+                (Placed::Here(_), Some(rejected)) => return Err(rejected),
+                (Placed::Here(ticket), None) => {
+                    match self.submit_here(ticket, request.clone(), outputs.clone(), cancelled.clone()) {
+                        Ok(()) => return Ok(()),
+                        Err(rejected) => refused = Some(rejected),
+                    }
+                }
             }
         }
         match refused {
@@ -219,8 +217,59 @@ impl Shared {
         }
     }
 
+    fn route(&self, request: &Request) -> Placed {
+        self.consult(request, |router, now, demand, others| {
+            let route = router.route(now, demand, &self.local_load(), others);
+            route.target.map_or(Placed::Here(Some(route.ticket)), |target| Placed::At(target.clone(), route.ticket))
+        })
+    }
+
+    /// Routes a request that the local engine has rejected, but only to an instance that can start it at once.
+    fn route_elsewhere(&self, request: &Request) -> Placed {
+        self.consult(request, |router, now, demand, others| {
+            let route = router.route_elsewhere(now, demand, others);
+            route.map_or(Placed::Here(None), |(target, ticket)| Placed::At(target.clone(), ticket))
+        })
+    }
+
+    /// Calls `decide` unless the request can only run here, in which case its prompt is not even hashed.
+    fn consult(
+        &self,
+        request: &Request,
+        decide: impl FnOnce(&mut Router, Duration, &Demand<'_>, &[Candidate]) -> Placed,
+    ) -> Placed {
+        let others = self.candidates(request);
+        if others.is_empty() {
+            return Placed::Here(None);
+        }
+        let Request { prompt, resume, max_tokens, salt, .. } = request;
+        let tokens = if resume.is_empty() { Cow::from(prompt) } else { Cow::from([&prompt[..], resume].concat()) };
+        let mut chain = Chain::new(BlockHash::root(&self.identity.model, *salt), self.identity.block_tokens);
+        // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
+        if !request.prompt_logprobs {
+            chain.extend(&tokens[..tokens.len().saturating_sub(1)]);
+        }
+        let max_output_tokens = max_tokens.saturating_sub(resume.len());
+        let demand = Demand { names: chain.names(), prompt_tokens: tokens.len(), max_output_tokens };
+        decide(&mut self.peers().router, self.started.elapsed(), &demand, &others)
+    }
+
+    fn submit_here(
+        &self,
+        ticket: Option<Ticket>,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<(), Rejected> {
+        let submitted = self.local.submit(request, outputs, cancelled);
+        if let (Err(_), Some(ticket)) = (&submitted, ticket) {
+            self.peers().router.refused(ticket);
+        }
+        submitted
+    }
+
     /// Forwards a request to an instance. An instance that does not accept is skipped for a backoff period.
-    async fn forward(self: &Arc<Self>, target: &Candidate, request: &Request) -> Result<Remote, Loss> {
+    async fn forward(self: &Arc<Self>, target: &Candidate, ticket: Ticket, request: &Request) -> Result<Remote, Loss> {
         let at = target.instance;
         let forwarded = ForwardedRequest {
             id: rand::random(),
@@ -229,7 +278,7 @@ impl Shared {
             model: self.identity.model,
             request: request.clone(),
         };
-        let guard = self.count(at);
+        let guard = PlacedGuard(self.clone(), ticket);
         match Connection::open(&target.address, &forwarded, &self.keys).await {
             Ok(connection) => {
                 tracing::debug!(%at, resumed = request.resume.len(), "forwarded a request");
@@ -239,14 +288,14 @@ impl Shared {
             Err(loss) => {
                 tracing::info!(%at, ?loss, "instance did not accept a forwarded request");
                 self.stats.declined.inc();
+                self.peers().router.refused(ticket);
                 self.back_off(at, &loss);
                 Err(loss)
             }
         }
     }
 
-    /// The instances that a request can be forwarded to. Their load includes requests from this node that their
-    /// published status does not show yet.
+    /// The instances that a request can be forwarded to.
     fn candidates(&self, request: &Request) -> Vec<Candidate> {
         if !wire::is_sendable(request) {
             return Vec::new();
@@ -256,11 +305,6 @@ impl Shared {
         let mut peers = self.peers();
         peers.backoff_until.retain(|_, until| *until > now);
         candidates.retain(|other| !peers.backoff_until.contains_key(&other.instance));
-        for other in &mut candidates {
-            let shown = other.load.running.saturating_add(other.load.waiting);
-            let placed = peers.placed.get(&other.instance).copied().unwrap_or(0);
-            other.load.queued = placed.saturating_sub(shown);
-        }
         candidates
     }
 
@@ -268,18 +312,14 @@ impl Shared {
         let stats = self.local.stats();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Load {
-            block_tokens: count(self.identity.block_tokens),
             total: count(stats.blocks_total),
             free: count(stats.blocks_free + stats.blocks_cached),
+            cached: count(stats.blocks_cached),
             running: count(stats.running),
             waiting: count(stats.waiting),
             queued: count(stats.queued),
+            backlog: stats.backlog,
         }
-    }
-
-    fn count(self: &Arc<Self>, at: InstanceId) -> PlacedGuard {
-        *self.peers().placed.entry(at).or_default() += 1;
-        PlacedGuard(self.clone(), at)
     }
 
     fn back_off(&self, at: InstanceId, loss: &Loss) {
@@ -290,12 +330,4 @@ impl Shared {
     fn peers(&self) -> MutexGuard<'_, Peers> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn demand(request: &Request) -> Demand {
-    let Request { prompt, resume, max_tokens, .. } = request;
-    let tokens = prompt.len() + resume.len() + max_tokens.saturating_sub(resume.len()).min(HEADROOM_TOKENS);
-    let hash = |hash: u64, &token: &u32| (hash ^ u64::from(token)).wrapping_mul(0x0100_0000_01b3);
-    let prefix_hash = prompt.iter().take(PREFIX_TOKENS).fold(0xcbf2_9ce4_8422_2325, hash);
-    Demand { tokens, prefix_hash }
 }

@@ -11,6 +11,7 @@ use super::connection::HEARTBEAT_INTERVAL;
 use super::seal::{Keys, ReplyCodec};
 use super::wire::{Event, ForwardedRequest, MAX_REQUEST};
 use super::{Directory, Identity, IngressStats};
+use crate::codec::DecodeError;
 use crate::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
 use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 
@@ -101,7 +102,9 @@ impl Runner {
 
     /// Authenticates and decodes the request in an HTTP body.
     pub fn open(&self, body: &[u8]) -> Result<ForwardedRequest, OpenError> {
-        let forwarded = self.keys.open_request(body).and_then(Result::ok);
+        // A request that has the right key but does not decode usually comes from another release.
+        let report = |error: &DecodeError| tracing::warn!(%error, "refused a request that another node forwarded");
+        let forwarded = self.keys.open_request(body).and_then(|decoded| decoded.inspect_err(report).ok());
         let new =
             |forwarded: &ForwardedRequest| self.seen.lock().unwrap_or_else(PoisonError::into_inner).add(forwarded.id);
         let Some(forwarded) = forwarded.filter(new) else {

@@ -30,21 +30,23 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
             },
         );
     let lists = (vec(any::<u32>(), 1..20), vec(any::<u32>(), 0..4), vec(any::<u32>(), 0..9), 1usize..99);
-    (any::<([u8; 16], [u64; 2], [u8; 32], bool)>(), sampling, lists).prop_map(
-        |((id, [from, to], model, prompt_logprobs), sampling, (prompt, stop_tokens, resume, more))| ForwardedRequest {
-            id,
-            from: InstanceId(from),
-            to: InstanceId(to),
-            model,
-            request: Request {
-                salt: Default::default(),
-                prompt,
-                sampling,
-                max_tokens: resume.len() + more,
-                stop_tokens,
-                prompt_logprobs,
-                resume,
-            },
+    (any::<([[u8; 16]; 2], [u64; 2], [u8; 32], bool)>(), sampling, lists).prop_map(
+        |(([id, salt], [from, to], model, prompt_logprobs), sampling, (prompt, stop_tokens, resume, more))| {
+            ForwardedRequest {
+                id,
+                from: InstanceId(from),
+                to: InstanceId(to),
+                model,
+                request: Request {
+                    salt: Salt(salt),
+                    prompt,
+                    sampling,
+                    max_tokens: resume.len() + more,
+                    stop_tokens,
+                    prompt_logprobs,
+                    resume,
+                },
+            }
         },
     )
 }

@@ -6,6 +6,7 @@
 
 mod assembly;
 mod cache;
+mod cache_status;
 mod clear;
 mod control_loop;
 mod datagrams;
@@ -23,6 +24,7 @@ mod status;
 pub mod transports;
 
 pub use cache::Cache;
+pub use cache_status::CacheMetrics;
 pub use clear::ClearReport;
 pub use control_loop::ClusterView;
 pub use running::Node;

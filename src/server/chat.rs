@@ -12,18 +12,23 @@ use super::error::ApiError;
 use super::fields::Fields;
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::keys::Caller;
 use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use super::request::{MaxTokens, Options, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
 use super::token_names::TokenNames;
 use crate::model::sampler::TokenLogprobs;
 
-pub(super) async fn chat_completions(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn chat_completions(
+    state: Arc<ServerState>,
+    caller: Caller,
+    body: Bytes,
+) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
-    run(state, fields, arrived, |model, options, parser_config| {
+    run(state, caller, fields, arrived, |model, options, parser_config| {
         Box::new(ChatFormatter {
             id: response_id("chatcmpl"),
             created: unix_time(),
@@ -53,13 +58,14 @@ pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
 /// Runs a chat request; `formatter` creates the endpoint's response formatter.
 pub(super) async fn run(
     state: Arc<ServerState>,
+    caller: Caller,
     fields: Fields,
     arrived: Instant,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let model = state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, model)?;
+    let mut options = Options::read(&fields, caller, model)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));

@@ -11,6 +11,7 @@ use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::keys::Caller;
 use super::parser::ParserConfig;
 use super::request::{MaxTokens, Options, check_choices, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
@@ -52,12 +53,12 @@ impl Prompt {
     }
 }
 
-pub(super) async fn completions(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, model)?;
+    let mut options = Options::read(&fields, caller, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }

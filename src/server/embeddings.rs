@@ -9,12 +9,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use super::cache;
 use super::completions::{Input, read_inputs};
 use super::error::ApiError;
 use super::fields::Fields;
 use super::job::blocking;
+use super::keys::Caller;
 use super::state::{ServerState, TextModel};
 use crate::engine::{Output, Request, Stream};
+use crate::kv::name::Salt;
 use crate::model::sampler::SamplingParams;
 
 /// Maximum inputs per request, as in OpenAI's API.
@@ -22,7 +25,7 @@ const MAX_INPUTS: usize = 2048;
 /// Inputs submitted to the engine at once: enough to batch, few enough not to fill its queue.
 const BATCH_SIZE: usize = 32;
 
-pub(super) async fn embeddings(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     if !model.embeds {
@@ -37,6 +40,7 @@ pub(super) async fn embeddings(state: Arc<ServerState>, body: Bytes) -> Result<R
             return Err(ApiError::field("encoding_format", message));
         }
     };
+    let salt = cache::salt(&fields, caller)?;
     let dimensions = fields.count("dimensions")?;
     let sources = read_inputs(&fields, "input", model)?;
     if sources.len() > MAX_INPUTS {
@@ -51,7 +55,7 @@ pub(super) async fn embeddings(state: Arc<ServerState>, body: Bytes) -> Result<R
     }
     let mut embeddings = Vec::with_capacity(inputs.len());
     for inputs in inputs.chunks(BATCH_SIZE) {
-        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone())));
+        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), salt)));
         for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
             embeddings.push(embedding(stream).await?);
         }
@@ -90,7 +94,7 @@ fn tokens(sources: Vec<Input>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, Ap
         .collect()
 }
 
-fn request(prompt: Vec<u32>) -> Request {
+fn request(prompt: Vec<u32>, salt: Salt) -> Request {
     let sampling = SamplingParams::default();
     Request {
         prompt,
@@ -99,7 +103,7 @@ fn request(prompt: Vec<u32>) -> Request {
         stop_tokens: Vec::new(),
         prompt_logprobs: false,
         resume: Vec::new(),
-        salt: Default::default(),
+        salt,
     }
 }
 

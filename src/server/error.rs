@@ -59,6 +59,11 @@ impl ApiError {
         }
     }
 
+    /// 403: the API key is valid, but not for this route.
+    pub fn forbidden(message: &str) -> Self {
+        Self { code: Some("forbidden"), ..Self::new(StatusCode::FORBIDDEN, "invalid_request_error", message) }
+    }
+
     /// 404.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, "invalid_request_error", message)

@@ -1,10 +1,12 @@
-//! API key authentication.
+//! API key authentication, and what a key entitles its caller to.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use axum::http::{HeaderMap, header};
+
+use crate::kv::name::Salt;
 
 /// Keys are stored as hashes, which compare in constant time.
 type Hashes = Vec<blake3::Hash>;
@@ -14,6 +16,16 @@ type Hashes = Vec<blake3::Hash>;
 pub(super) struct ApiKeys {
     key_hash: Option<blake3::Hash>,
     file: Option<KeyFile>,
+    separate_caches: bool,
+}
+
+/// An authenticated client.
+#[derive(Clone, Copy)]
+pub(super) struct Caller {
+    /// The salt from which a request's `cache_salt` derives its own.
+    pub salt: Salt,
+    /// False for the keys in the key file, which belong to tenants and must not affect each other.
+    pub is_operator: bool,
 }
 
 /// A file with one key per line, reloaded when it changes.
@@ -39,10 +51,20 @@ impl ApiKeys {
         Ok(())
     }
 
-    /// Whether a request with these headers is authorized.
-    pub(super) fn is_authorized(&self, headers: &HeaderMap) -> bool {
-        if self.key_hash.is_none() && self.file.is_none() {
-            return true;
+    /// Gives each key its own prefix cache. Returns false if there are no keys.
+    pub(super) fn separate_caches(&mut self) -> bool {
+        self.separate_caches = true;
+        self.are_required()
+    }
+
+    fn are_required(&self) -> bool {
+        self.key_hash.is_some() || self.file.is_some()
+    }
+
+    /// `None` if a request with these headers is not authorized.
+    pub(super) fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
+        if !self.are_required() {
+            return Some(Caller { salt: Salt::NONE, is_operator: true });
         }
         let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
             let (scheme, key) = value.split_once(' ')?;
@@ -50,9 +72,12 @@ impl ApiKeys {
         });
         // Anthropic clients use `x-api-key` instead.
         let x_api_key = || headers.get("x-api-key").and_then(|value| value.to_str().ok());
-        let Some(given) = bearer.or_else(x_api_key) else { return false };
-        let given = blake3::hash(given.trim().as_bytes());
-        self.key_hash == Some(given) || self.file.as_ref().is_some_and(|file| file.contains(given))
+        let given = blake3::hash(bearer.or_else(x_api_key)?.trim().as_bytes());
+        let is_operator = self.key_hash == Some(given);
+        // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
+        let salt = if self.separate_caches { Salt::NONE.with(b"API key").with(given.as_bytes()) } else { Salt::NONE };
+        (is_operator || self.file.as_ref().is_some_and(|file| file.contains(given)))
+            .then_some(Caller { salt, is_operator })
     }
 }
 
@@ -93,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut keys = ApiKeys::default();
-        assert!(keys.is_authorized(&HeaderMap::new()));
+        assert!(keys.caller(&HeaderMap::new()).is_some());
         assert!(keys.set_file(path.clone()).is_err());
         std::fs::write(&path, "# nobody\n\n").unwrap();
         assert!(keys.set_file(path.clone()).is_err());
@@ -102,13 +127,13 @@ mod tests {
         keys.set(Some("first"));
         let accepts = |name: &'static str, value: &str| {
             let headers = HeaderMap::from_iter([(name.parse().unwrap(), HeaderValue::from_str(value).unwrap())]);
-            keys.is_authorized(&headers)
+            keys.caller(&headers).is_some()
         };
         assert!(
             accepts("authorization", "Bearer alpha") && accepts("x-api-key", "beta") && accepts("x-api-key", "first")
         );
         assert!(!accepts("authorization", "Bearer gamma") && !accepts("authorization", "alpha"));
-        assert!(!keys.is_authorized(&HeaderMap::new()));
+        assert!(keys.caller(&HeaderMap::new()).is_none());
         std::fs::write(&path, "gamma delta\n").unwrap();
         assert!(accepts("x-api-key", "gamma delta") && !accepts("x-api-key", "alpha"));
         std::fs::remove_file(&path).unwrap();

@@ -15,12 +15,13 @@ use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, blocking, item_id};
+use super::keys::Caller;
 use super::parser::{OutputParser, ParserConfig};
 use super::state::ServerState;
 use crate::model::sampler::TokenLogprobs;
 
-pub(super) async fn messages(state: Arc<ServerState>, body: Bytes) -> Response {
-    match handle(state, body).await {
+pub(super) async fn messages(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Response {
+    match handle(state, caller, body).await {
         Ok(response) => response,
         Err(error) => (error.status, axum::Json(error_body(&error))).into_response(),
     }
@@ -54,7 +55,7 @@ fn error_body(error: &ApiError) -> Value {
     json!({"type": "error", "error": {"type": kind, "message": error.message}})
 }
 
-async fn handle(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+async fn handle(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     if fields.get("max_tokens").is_none() {
@@ -62,7 +63,7 @@ async fn handle(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiErr
     }
     require_single_choice(&fields)?;
     let (chat, names) = to_chat_request(&fields)?;
-    let response = super::chat::run(state, Fields::from(chat), arrived, |model, _, parser_config| {
+    let response = super::chat::run(state, caller, Fields::from(chat), arrived, |model, _, parser_config| {
         Box::new(MessagesFormatter {
             id: item_id("msg"),
             model: model.name.clone(),

@@ -9,6 +9,7 @@
 mod accept;
 mod access_log;
 mod blocks;
+mod cache;
 mod chat;
 mod completions;
 mod constraint;
@@ -46,7 +47,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -55,6 +56,7 @@ use tokio::sync::oneshot;
 use tower_http::decompression::RequestDecompressionLayer;
 
 use crate::ingress;
+use keys::Caller;
 
 pub use accept::Listener;
 pub use error::ApiError;
@@ -64,7 +66,12 @@ pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
 
 pub fn router(state: Arc<ServerState>) -> Router {
-    let guarded = Router::new().route("/cluster", get(health::cluster)).route("/v1/models", get(health::models));
+    let guarded = Router::new()
+        .route("/cluster", get(health::cluster))
+        .route("/cache/clear", post(cache::clear))
+        // vLLM's name for it.
+        .route("/reset_prefix_cache", post(cache::clear))
+        .route("/v1/models", get(health::models));
     let guarded = if state.model.is_some() {
         guarded
             .route("/v1/models/{*id}", get(health::model))
@@ -157,19 +164,31 @@ fn read_body(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
     })
 }
 
-async fn completions(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+async fn completions(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
     let body = read_body(&state, body)?;
-    completions::completions(state, body).await
+    completions::completions(state, caller, body).await
 }
 
-async fn chat_completions(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+async fn chat_completions(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
     let body = read_body(&state, body)?;
-    chat::chat_completions(state, body).await
+    chat::chat_completions(state, caller, body).await
 }
 
-async fn responses(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+async fn responses(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
     let body = read_body(&state, body)?;
-    responses::responses(state, body).await
+    responses::responses(state, caller, body).await
 }
 
 async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
@@ -177,14 +196,22 @@ async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> Hand
     Ok(messages::count_tokens(state, body).await)
 }
 
-async fn embeddings(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+async fn embeddings(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
     let body = read_body(&state, body)?;
-    embeddings::embeddings(state, body).await
+    embeddings::embeddings(state, caller, body).await
 }
 
-async fn messages(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+async fn messages(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
     let body = read_body(&state, body)?;
-    Ok(messages::messages(state, body).await)
+    Ok(messages::messages(state, caller, body).await)
 }
 
 async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
@@ -202,12 +229,10 @@ async fn peer_request(State(state): State<Arc<ServerState>>, body: Body) -> Hand
     peer::run(state, body).await
 }
 
-async fn authorize(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {
-    if state.api_keys.is_authorized(request.headers()) {
-        Ok(next.run(request).await)
-    } else {
-        Err(ApiError::unauthorized())
-    }
+async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
+    let caller = state.api_keys.caller(request.headers()).ok_or_else(ApiError::unauthorized)?;
+    request.extensions_mut().insert(caller);
+    Ok(next.run(request).await)
 }
 
 async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiError {

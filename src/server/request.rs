@@ -2,13 +2,16 @@
 
 use serde_json::Value;
 
+use super::cache;
 use super::constraint::{self, StructuredOutput};
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
+use super::keys::Caller;
 use super::parser::{self, ParserConfig};
 use super::state::{Model, TextModel};
 use crate::engine::Request;
+use crate::kv::name::Salt;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 
 /// Maximum choices per request (prompts times `n`).
@@ -40,6 +43,7 @@ pub(super) struct Options {
     pub structured_output: Option<StructuredOutput>,
     pub stream: bool,
     pub include_usage: bool,
+    salt: Salt,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
@@ -113,7 +117,7 @@ fn max_tokens(fields: &Fields) -> Result<(&'static str, MaxTokens), ApiError> {
 }
 
 impl Options {
-    pub(super) fn read(fields: &Fields, model: &Model) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         reject_unsupported(fields)?;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
@@ -154,6 +158,7 @@ impl Options {
             structured_output: constraint::read(fields)?,
             stream,
             include_usage,
+            salt: cache::salt(fields, caller)?,
         })
     }
 
@@ -232,7 +237,7 @@ impl Options {
                     stop_tokens: self.stop_tokens.clone(),
                     prompt_logprobs,
                     resume: Vec::new(),
-                    salt: Default::default(),
+                    salt: self.salt,
                 },
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,

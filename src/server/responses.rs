@@ -16,6 +16,7 @@ use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use super::keys::Caller;
 use super::parser::{OutputParser, ParserConfig, Part};
 use super::state::{ServerState, unix_time};
 use crate::model::sampler::TokenLogprobs;
@@ -28,7 +29,7 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 4] = [
     ("prompt", "prompts are not stored; send `instructions` and `input`"),
 ];
 
-pub(super) async fn responses(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn responses(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     require_single_choice(&fields)?;
@@ -40,7 +41,7 @@ pub(super) async fn responses(state: Arc<ServerState>, body: Bytes) -> Result<Re
     let (chat, names) = to_chat_request(&fields)?;
     let echoed_fields = echoed_fields(&fields);
     let custom = custom_tools::names(fields.get("tools"));
-    let response = super::chat::run(state, Fields::from(chat), arrived, |model, _, parser_config| {
+    let response = super::chat::run(state, caller, Fields::from(chat), arrived, |model, _, parser_config| {
         Box::new(ResponsesFormatter {
             id: item_id("resp"),
             created: unix_time(),

@@ -16,6 +16,7 @@ use crate::ingress::Runner;
 use crate::model::chat::{Chat, Prompt};
 use crate::model::sampler::SamplingParams;
 use crate::model::structured_output::Constraint;
+use crate::node::ClearReport;
 
 /// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
 pub trait TextModel: Send + Sync {
@@ -80,6 +81,9 @@ pub type Stats = Arc<dyn Fn() -> EngineStats + Send + Sync>;
 /// Returns the JSON body of `/cluster`.
 pub type Cluster = Arc<dyn Fn() -> Value + Send + Sync>;
 
+/// Clears the cluster's cache, waiting for at most the given time.
+type ClearCache = Arc<dyn Fn(Duration) -> ClearReport + Send + Sync>;
+
 /// State shared by the handlers. Built once, then passed to [`serve`](super::serve) in an `Arc`.
 pub struct ServerState {
     pub(super) model: Option<Model>,
@@ -93,6 +97,7 @@ pub struct ServerState {
     pub(super) drain_limit: Duration,
     pub(super) metrics: Arc<Metrics>,
     pub(super) runner: Option<Arc<Runner>>,
+    pub(super) clear_cache: Option<ClearCache>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     draining: AtomicBool,
@@ -116,6 +121,7 @@ impl ServerState {
             drain_limit: Duration::from_secs(300),
             metrics,
             runner: None,
+            clear_cache: None,
             started: unix_time(),
             draining: AtomicBool::new(false),
             inflight: watch::Sender::new(0),
@@ -134,6 +140,11 @@ impl ServerState {
         Ok(self)
     }
 
+    /// Gives each API key its own prefix cache. Returns `None` if no keys have been set.
+    pub fn with_cache_per_api_key(mut self) -> Option<Self> {
+        self.api_keys.separate_caches().then_some(self)
+    }
+
     /// Allows these CORS origins; `*` allows all. Localhost is always allowed.
     pub fn with_origins(mut self, origins: Vec<String>) -> Self {
         self.origins = origins;
@@ -143,6 +154,12 @@ impl ServerState {
     /// Accepts requests forwarded by other nodes. Without a runner the peer route does not exist.
     pub fn with_runner(mut self, runner: Option<Arc<Runner>>) -> Self {
         self.runner = runner;
+        self
+    }
+
+    /// Enables `/cache/clear`. `clear` may block for the time that it is given.
+    pub fn with_cache_clearer(mut self, clear: impl Fn(Duration) -> ClearReport + Send + Sync + 'static) -> Self {
+        self.clear_cache = Some(Arc::new(clear));
         self
     }
 

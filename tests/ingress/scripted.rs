@@ -6,18 +6,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distkv::control::placement::{Candidate, Load};
+use distkv::control::directory;
 use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
 use distkv::ingress::wire::{Event, ForwardedRequest};
 use distkv::ingress::{Directory, Identity, Ingress, IngressStats, Keys, ReplyCodec};
+use distkv::kv::name::Salt;
 use distkv::kv::rblock::InstanceId;
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
+use distkv::prefix::cost::Sizes;
+use distkv::prefix::routing::{Candidate, Load, Router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedSender;
 
 pub const VOCAB: usize = 1000;
 pub const MAX_TOKENS: usize = 40;
+const SALT: Salt = Salt([9; 16]);
 /// Long enough that only a hang reaches it.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,7 +43,7 @@ pub fn request(prompt: &[u32]) -> Request {
         stop_tokens: Vec::new(),
         prompt_logprobs: true,
         resume: Vec::new(),
-        salt: Default::default(),
+        salt: SALT,
     }
 }
 
@@ -84,6 +88,7 @@ pub fn expected_outputs(request: &Request) -> Vec<Output> {
         resume.iter().enumerate().all(|(k, &id)| id == token(prompt, k)),
         "resumed tokens must match the sent ones"
     );
+    assert_eq!(request.salt, SALT, "forwarding and failover must keep the salt");
     let mut outputs = vec![Output::Started { cached_tokens: resume.len() }];
     if request.prompt_logprobs {
         outputs.push(Output::PromptLogprobs((1..prompt.len()).map(logprobs).collect()));
@@ -115,7 +120,7 @@ pub struct Ledger {
 
 impl Ledger {
     pub fn add(&self, instance: u64, address: SocketAddr) {
-        let load = Load { block_tokens: 16, total: 100, free: 100, running: 0, waiting: 0, queued: 0 };
+        let load = Load { total: 100, free: 100, ..Load::default() };
         let candidate = Candidate { instance: InstanceId(instance), address: address.to_string(), load };
         self.candidates.lock().unwrap().push(candidate);
     }
@@ -143,7 +148,9 @@ impl Harness {
     pub fn new() -> Self {
         let engine = Arc::new(Engine { waiting: 1, ..Engine::default() });
         let (ledger, stats) = (Arc::new(Ledger::default()), IngressStats::default());
-        let ingress = Ingress::new(identity(1), engine.clone(), keys(), ledger.clone(), stats.clone());
+        let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10 };
+        let router = Router::new(directory::Directory::new(InstanceId(1)), sizes);
+        let ingress = Ingress::new(identity(1), engine.clone(), keys(), ledger.clone(), router, stats.clone());
         Self { handle: EngineHandle::new(Arc::new(ingress)), engine, ledger, stats }
     }
 

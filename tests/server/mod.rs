@@ -2,6 +2,7 @@
 
 mod access;
 mod bench;
+mod cache;
 mod chat;
 mod completions;
 mod errors;

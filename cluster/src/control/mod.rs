@@ -8,7 +8,6 @@
 //! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
 //! - [`message`], [`seal`]: the protocol, and datagram encryption
 //! - [`plan`], [`perf`]: KV migration planning and its performance model
-//! - [`placement`]: request routing
 //! - [`slack`], [`view`]: summaries of the ledger for the scheduler and for users
 
 mod borrowing;
@@ -28,7 +27,6 @@ mod members;
 pub mod message;
 pub mod perf;
 mod pinning;
-pub mod placement;
 pub mod plan;
 mod planning;
 pub mod rmanager;

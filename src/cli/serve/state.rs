@@ -11,6 +11,7 @@ use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
 use crate::node::{ControlMetrics, Node, device::DeviceName};
+use crate::prefix::{cost::Sizes, routing::Router};
 use crate::server::{Model, ModelText, ServerState};
 
 /// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
@@ -20,18 +21,22 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     let ingress = IngressStats::default();
     let (model, runner) = files.map(|files| model(args, files, node, &ingress)).transpose()?.unzip();
     let (snapshot, requests) = (node.cluster_json(model.as_ref().map(|m| m.name.clone())), ingress.clone());
+    let cache = node.cache_metrics();
+    let tiers = cache.clone();
     let cluster = Arc::new(move || {
         let mut cluster = snapshot();
         cluster["requests"] = requests.json();
+        cluster["cache"] = tiers.json();
         cluster
     });
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
     let state = args.clients.apply_access_control(state)?;
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
-    let state = state.with_runner(runner.flatten()).with_drain_limit(limit);
+    let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
     state.metrics().register(|registry| {
         ingress.register(registry);
         registry.register_collector(Box::new(ControlMetrics(node.view().clone())));
+        registry.register_collector(Box::new(cache));
     });
     Ok(Arc::new(state))
 }
@@ -59,7 +64,9 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         let directory = Arc::new(node.view().clone());
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
         runner = Some(Arc::new(remote.with_guides(guides.clone())));
-        let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, stats.clone());
+        let pool = node.pool().ok_or_else(|| anyhow!("the node has no KV pool"))?;
+        let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), files.config.attention.heads));
+        let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));
     }
     let mut names = args.served_model_name.iter().cloned().chain([files.name]);

@@ -1,4 +1,4 @@
-// Renders `/cluster`: memory, instances, loans and links.
+// Renders `/cluster`: memory, instances, loans, links and the prefix cache.
 
 /** Maximum rows in the loan and link tables. */
 const LISTED = 8;
@@ -7,7 +7,7 @@ const LISTED = 8;
 let chosen = null;
 let pointed = null;
 let sorted = { by: null, down: false };
-let cluster = { instances: [], debts: [], links: [], latency: {} };
+let cluster = { instances: [], debts: [], links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
 
 /** Normalizes the `/cluster` JSON, tolerating missing or malformed fields. */
 function read(json) {
@@ -42,6 +42,7 @@ function read(json) {
     self,
     instances,
     latency,
+    cache: { prompts: num(json?.cache?.prompt_tokens) ?? 0, tiers: list(json?.cache?.tiers) },
     links: [...links.values()].sort((a, b) => b.rtt - a.rtt),
     debts: [...debts.values()].filter((debt) => debt.blocks > 0),
   };
@@ -199,6 +200,23 @@ function drawLoansAndLinks({ debts, links }) {
   drawPairs($("links"), $("links-note"), shown, "–", (l) => [rate(l), duration(l.rtt)], "No round trip is measured yet.");
 }
 
+function drawCache({ cache }) {
+  $("cache").hidden = cache.tiers.length === 0;
+  const cells = (tier) => [
+    text(tier.tier),
+    num(tier.capacity_bytes) ? `${bytes(num(tier.used_bytes) ?? 0)} of ${bytes(tier.capacity_bytes)}` : "",
+    count(tier.hit_tokens),
+    share(num(tier.hit_tokens) ?? 0, cache.prompts),
+    bytes(num(tier.hit_bytes) ?? 0),
+    num(tier.mean_latency_ms) === null ? "" : duration(1e3 * tier.mean_latency_ms),
+  ];
+  follow($("tiers"), cache.tiers, (tier) => text(tier.tier), (tier) => {
+    return h("tr", {}, ...cells(tier).map(() => h("td")));
+  }, (row, tier) => cells(tier).forEach((value, i) => say(row.cells[i], value)));
+}
+
+const hostText = (host) => (num(host?.total) ? `${count(host.cached)} of ${plural(host.total, "rBlock")} cached, ${count(host.lent)} lent` : "");
+
 function drawChosen({ instances }) {
   const instance = instances.find((i) => i.id === chosen);
   $("chosen").hidden = !instance;
@@ -211,6 +229,8 @@ function drawChosen({ instances }) {
     ["State", text(instance.state)],
     ["Memory", memoryText(instance)],
     ...(tiers.length > 1 ? tiers.map((t) => [`On ${text(t.tier)}`, `${count(t.free)} of ${count(t.total)} free`]) : []),
+    ["Cached", num(instance.blocks_cached) ? plural(instance.blocks_cached, "rBlock") : ""],
+    ["Host tier", hostText(instance.host_tier)],
     ["May lend", num(instance.lend_cap) ? plural(instance.lend_cap, "rBlock") : ""],
     ["Tokens per rBlock", count(instance.block_tokens)],
   ].filter(([, value]) => value !== "");
@@ -261,6 +281,7 @@ function draw() {
   drawInstances(cluster);
   drawChosen(cluster);
   drawLoansAndLinks(cluster);
+  drawCache(cluster);
   near(pointed);
 }
 

@@ -1,0 +1,49 @@
+//! The API of the prefix cache: the `cache_salt` field, and the route that clears the cache.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Extension, State};
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::fields::Fields;
+use super::job::blocking;
+use super::keys::Caller;
+use super::state::ServerState;
+use crate::kv::name::Salt;
+
+const MAX_SALT_BYTES: usize = 1024;
+/// How long a request to clear the cache waits for all nodes to confirm.
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The salt of a request. `cache_salt` is a secret, so errors do not quote it.
+pub(super) fn salt(fields: &Fields, caller: Caller) -> Result<Salt, ApiError> {
+    match fields.get("cache_salt") {
+        None => Ok(caller.salt),
+        Some(Value::String(text)) if (1..=MAX_SALT_BYTES).contains(&text.len()) => {
+            Ok(caller.salt.with(text.as_bytes()))
+        }
+        Some(_) => {
+            Err(ApiError::field("cache_salt", format!("`cache_salt` must be a string of 1 to {MAX_SALT_BYTES} bytes")))
+        }
+    }
+}
+
+/// Clears all tiers of all nodes.
+pub(super) async fn clear(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Value>, ApiError> {
+    if !caller.is_operator {
+        return Err(ApiError::forbidden(
+            "clearing the cache affects all clients, so it needs the key set with --api-key",
+        ));
+    }
+    let clear = state.clear_cache.clone().ok_or_else(|| ApiError::not_found("this server has no cache to clear"))?;
+    let report = blocking(move || Ok(clear(CLEAR_TIMEOUT))).await?;
+    let pending: Vec<String> = report.pending.iter().map(ToString::to_string).collect();
+    tracing::info!(cleared = report.cleared, pending = pending.len(), "cleared the prefix cache");
+    Ok(Json(json!({"cleared": report.cleared, "pending": pending})))
+}
