@@ -90,6 +90,7 @@ impl Pools {
         let (source, target) = (Arc::new(KvPool::new(SHAPE, BLOCKS)?), Arc::new(KvPool::new(SHAPE, BLOCKS)?));
         let pattern: Vec<u8> = (0..SHAPE.layer_bytes()).map(|at| (at % 251) as u8).collect();
         (0..BYTES).step_by(pattern.len()).try_for_each(|offset| source.write(offset, &pattern))?;
+        (0..BYTES).step_by(pattern.len()).try_for_each(|offset| source.write(offset, &offset.to_le_bytes()))?;
         let mut chain = Chain::new(BlockHash::root(b"bench", Salt::NONE), 1);
         chain.extend(&[0; BLOCKS as usize]);
         let allocate = |&name: &BlockName| Some((name, target.cache().allocate()?));
@@ -101,6 +102,22 @@ impl Pools {
             cache.release(block);
         }
         Ok(Self { source, target, blocks })
+    }
+
+    /// Loads into a zeroed pool and compares the bytes with the source.
+    fn verify(&self, service: &CacheService, source: Source) -> Result<()> {
+        let (mut expected, mut actual) = (vec![0; SHAPE.layer_bytes()], vec![0; SHAPE.layer_bytes()]);
+        (0..BYTES).step_by(actual.len()).try_for_each(|offset| self.target.write(offset, &actual))?;
+        self.load(service, source)?;
+        for &(name, block) in &self.blocks {
+            let original = self.source.cache().get(&name.hash).context("a source block is missing")?;
+            for layer in 0..SHAPE.layers as usize {
+                self.source.memory().read(self.source.offset(layer, original.index), &mut expected)?;
+                self.target.memory().read(self.target.offset(layer, block.index), &mut actual)?;
+                ensure!(expected == actual, "layer {layer} of block {} differs from its source", block.index);
+            }
+        }
+        Ok(())
     }
 
     fn load(&self, service: &CacheService, source: Source) -> Result<()> {
@@ -135,8 +152,8 @@ fn compare(
         let start = Instant::now();
         run().map(|()| BYTES as f64 / 1e9 / start.elapsed().as_secs_f64())
     };
-    // The first runs connect and fault pages in.
-    load().and_then(|()| bare())?;
+    // The first run connects and faults pages in.
+    bare()?;
     let (start, mut load_rate, mut bare_rate) = (Instant::now(), 0f64, 0f64);
     while load_rate == 0.0 || start.elapsed().as_secs_f64() < args.seconds {
         load_rate = load_rate.max(rate(&mut load)?);
@@ -161,6 +178,7 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
         ledger.merge(Row::new(instance, profile));
     }
     directories.iter().for_each(|directory| directory.set_ledger(ledger.clone()));
+    pools.verify(&node, Source::Peer(ids[0]))?;
     let mut bare = BareLink::new(subject, args, pools)?;
     compare(&subject.to_string(), args, report, || pools.load(&node, Source::Peer(ids[0])), || bare.transfer())
 }
@@ -227,6 +245,7 @@ fn measure_disk(dir: &Path, args: &Args, pools: &Pools, report: &mut Report) -> 
     writer.flush(Instant::now() + TIMEOUT);
     writer.stop();
     let node = start(Directory::new(InstanceId(1)), &pools.target, Vec::new(), Some(open(&pools.target)?))?;
+    pools.verify(&node, Source::Disk)?;
 
     let path = dir.join("plain");
     let (file, bytes) = (File::create(&path)?, vec![1; READ_BYTES]);

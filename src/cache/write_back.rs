@@ -102,12 +102,12 @@ impl Driver {
         let waker = Waker::new(move || drop(sender.send(Event::Wake)));
         while !self.state.stopped.load(Ordering::Acquire) {
             self.follow_pools();
+            self.pools.iter().for_each(|pool| pool.cache().notify_on_change(&waker));
             let (now, draining) = (self.start.elapsed(), self.state.draining.load(Ordering::Acquire));
             let next = self.with_policy(|policy| {
                 if draining {
                     policy.drain();
                 }
-                policy.notify_on_change(&waker);
                 (policy.next(now, &self.shared.directory), policy.retry_at())
             });
             self.state.drain_started.store(draining, Ordering::Release);

@@ -13,11 +13,9 @@ mod peers;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-
-use distkv_fabric::Waker;
 
 pub use self::intake::{Accepted, Intake};
 use self::peers::{Backoff, Peers};
@@ -75,7 +73,7 @@ struct Drain {
     /// Names still to be offered, most recently used first.
     queue: VecDeque<BlockName>,
     /// Every name that has been queued.
-    seen: HashSet<BlockHash>,
+    seen: BTreeSet<BlockHash>,
     /// No peer can take more blocks.
     stuck: bool,
 }
@@ -106,11 +104,6 @@ impl WriteBack {
             drain: None,
             retry_at: None,
         }
-    }
-
-    /// Arms `listener` for the next change of either pool. Call it before each round of [`next`](Self::next).
-    pub fn notify_on_change(&self, listener: &Waker) {
-        self.pools().for_each(|pool| pool.cache().notify_on_change(listener));
     }
 
     pub fn next(&mut self, now: Duration, directory: &Directory) -> Option<Job> {

@@ -1,6 +1,6 @@
 //! The receiver's side of an offer: which blocks to take, and into which pool.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::is_named;
@@ -71,7 +71,7 @@ impl Intake {
         });
         let (index, limit) = limits.max_by_key(|&(_, limit)| limit.min(names.len() - present))?;
 
-        let (mut cache, mut distinct) = (pools[index].cache(), HashSet::new());
+        let (mut cache, mut distinct) = (pools[index].cache(), BTreeSet::new());
         let missing = (0..names.len()).filter(|&at| !stored[at] && distinct.insert(names[at].hash)).take(limit);
         let (positions, blocks): (Vec<_>, Vec<_>) =
             missing.map_while(|at| Some((at, (names[at], cache.allocate()?)))).unzip();
