@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use distkv::sim::config::Setup;
 use distkv::sim::cost::CostModel;
 use distkv::sim::fault::{Fault, Timed};
-use distkv::sim::instance::Setup;
 use distkv::sim::report::Report;
 use distkv::sim::workload::{Job, Synthetic};
 use distkv::sim::world::{Config, World};
@@ -46,6 +46,13 @@ fn every_request_gets_the_correct_tokens_under_faults() {
         ("retries", sum(|r| r.retries)),
         ("failed closed", sum(|r| r.failed_closed)),
         ("cached", sum(|r| r.cached_tokens)),
+        ("local hits", sum(|r| r.hits.local.tokens)),
+        ("host hits", sum(|r| r.hits.host.tokens)),
+        ("disk hits", sum(|r| r.hits.disk.tokens)),
+        ("fetched", sum(|r| r.hits.peer.tokens)),
+        ("pinned", sum(|r| r.hits.pinned.tokens)),
+        ("offloaded", sum(|r| r.offloaded)),
+        ("forwarded", sum(|r| r.forwarded)),
     ];
     println!("{seen:?}");
     assert!(seen.iter().all(|(_, count)| *count > reports.len() as u64 / 40), "{seen:?}");
@@ -66,13 +73,14 @@ fn simulation_is_deterministic() {
 fn fault_free(instances: usize, lend: f64, jobs: Vec<Job>) -> Config {
     let config = Config::small(1);
     let cost = CostModel::small(64);
-    let setup = Setup { cost, lend, ..config.setup.clone() };
+    let mut setup = Setup { cost, lend, host_blocks: 0, disk_blocks: 0, ..config.setup.clone() };
+    setup.schedule.replicas = 1;
     Config { instances, setup, jobs, faults: Vec::new(), ..config }
 }
 
 #[test]
 fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
-    let job = |prompt| vec![Job { at: Duration::ZERO, prompt, output: 8, shared: Vec::new(), shared_tokens: 0 }];
+    let job = |prompt| vec![Job { at: Duration::ZERO, prompt, output: 8, ..Job::default() }];
     let alone = World::new(fault_free(1, 0.0, job(300))).run().report;
     assert_eq!((alone.finished, alone.too_long), (0, 1), "64 rBlocks of 4 tokens hold 256");
     // Each of the 3 creditors lends 95% of its 64 blocks, which is 60.

@@ -9,6 +9,16 @@ use super::text_file;
 use crate::sim::trace::{self, Format};
 use crate::sim::workload::Job;
 
+/// Parses a number of tokens such as `0`, `4000`, `4K` or `2M`.
+pub fn token_count(text: &str) -> Result<u32, String> {
+    let (digits, factor) = match text.strip_suffix(['k', 'K']) {
+        Some(digits) => (digits, 1000),
+        None => text.strip_suffix(['m', 'M']).map_or((text, 1), |digits| (digits, 1_000_000)),
+    };
+    let number = digits.parse::<u32>().ok().and_then(|n| n.checked_mul(factor));
+    number.ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 2M"))
+}
+
 /// A range of token counts: `1000-60000`, or one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tokens(pub u32, pub u32);
@@ -17,14 +27,7 @@ impl std::str::FromStr for Tokens {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = |text: &str| {
-            let (digits, factor) = match text.strip_suffix(['k', 'K']) {
-                Some(digits) => (digits, 1000),
-                None => text.strip_suffix(['m', 'M']).map_or((text, 1), |digits| (digits, 1_000_000)),
-            };
-            let number = digits.parse::<u32>().ok().and_then(|n| n.checked_mul(factor));
-            number.filter(|n| *n > 0).ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"))
-        };
+        let number = |text: &str| token_count(text).ok().filter(|n| *n > 0).ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"));
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         let range = Self(number(min)?, number(max)?);
         if range.0 > range.1 { Err(format!("the range `{text}` starts above its end")) } else { Ok(range) }

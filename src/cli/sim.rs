@@ -10,12 +10,13 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
-use crate::args::requests::{Tokens, TraceFormat, read_trace};
+use crate::args::requests::{Tokens, TraceFormat, read_trace, token_count};
 use crate::args::text_file;
 use crate::schedule::scheduler::SchedulerConfig;
+use crate::sim::capacity::{self, Capacity, Objectives};
+use crate::sim::config::{self, Setup};
 use crate::sim::cost::CostModel;
 use crate::sim::fault::{self, Timed};
-use crate::sim::instance::Setup;
 use crate::sim::report::Report;
 use crate::sim::workload::{Job, Synthetic};
 use crate::sim::world::{Config, World};
@@ -30,12 +31,29 @@ pub enum Baseline {
     Isolated,
     /// All instances as one tensor-parallel group.
     Static,
+    /// Isolated instances that cache only in GPU memory, behind a cache-aware router.
+    Router,
+    /// Like `router`, but the instances keep their host and disk tiers.
+    RouterHost,
+}
+
+impl From<Baseline> for config::Baseline {
+    fn from(baseline: Baseline) -> Self {
+        match baseline {
+            Baseline::Isolated => Self::Isolated,
+            Baseline::Static => Self::Static,
+            Baseline::Router => Self::Router,
+            Baseline::RouterHost => Self::RouterHost,
+        }
+    }
 }
 
 /// Simulate a cluster: run the real control plane and schedulers in virtual time, and verify every token.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  distkv sim --small --seeds 100\n  \
                         distkv sim --instances 8 --trace conversation.jsonl --cost a100 --baseline isolated\n  \
+                        distkv sim --trace agents.jsonl --cost h200 --host-kv-tokens 1600K --capacity \\\n      \
+                        --baseline router,router-host\n  \
                         distkv sim --instances 32 --requests 500 --prompt 1K-60K --long 60K-2M --long-share 0.02 \\\n      \
                         --baseline static --json\n  \
                         distkv sim --instances 32 --cost a100 --longest")]
@@ -68,7 +86,7 @@ pub struct Args {
     /// Arrival rate of generated requests, per second; a trace keeps its own times.
     #[arg(long, default_value_t = 1.0)]
     rate: f64,
-    /// Speedup factor for the trace's arrival times.
+    /// Speedup factor for the trace's arrival times; with --capacity, the first guess.
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
     /// Input length of generated requests, in tokens.
@@ -86,6 +104,15 @@ pub struct Args {
     /// Cost model: a100 (7B), a100-13b, h200 (8B), or a JSON file.
     #[arg(long, value_name = "NAME|FILE", default_value = "a100")]
     cost: String,
+    /// Size of each instance's host tier, in tokens.
+    #[arg(long, value_name = "TOKENS", default_value = "0", value_parser = token_count)]
+    host_kv_tokens: u32,
+    /// Size of each instance's disk tier, in tokens.
+    #[arg(long, value_name = "TOKENS", default_value = "0", value_parser = token_count)]
+    disk_kv_tokens: u32,
+    /// Tokens per rBlock; larger blocks simulate faster [default: that of the cost model, or up to 512 for a large trace].
+    #[arg(long, value_name = "TOKENS")]
+    block_tokens: Option<u32>,
     /// Fraction of its KV cache memory that each instance may lend.
     #[arg(long, default_value_t = 0.9)]
     lend: f64,
@@ -98,9 +125,12 @@ pub struct Args {
     /// Maximum number of sequences per step.
     #[arg(long, default_value_t = 256)]
     sequences: usize,
-    /// Also run the same requests on this baseline and compare throughput.
-    #[arg(long)]
-    baseline: Option<Baseline>,
+    /// Also run the same requests on these baselines, and compare throughput with the first.
+    #[arg(long, value_delimiter = ',')]
+    baseline: Vec<Baseline>,
+    /// Find the highest --speed with a p90 TTFT of at most 10 s and a p90 inter-token latency of at most 100 ms.
+    #[arg(long, conflicts_with_all = ["longest", "small", "seeds", "world_log"])]
+    capacity: bool,
     /// Instead of running a workload, find the longest context that one instance and the whole cluster can serve.
     #[arg(long)]
     longest: bool,
@@ -122,12 +152,18 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
     ensure!(args.chunk > 0 && args.sequences > 0, "--chunk and --sequences must be greater than 0");
     let cost = cost(&args.cost)?;
+    let limit = args.requests.unwrap_or(usize::MAX);
+    let read = |path| read_trace(path, args.format, limit, args.speed);
+    let trace = args.trace.as_deref().filter(|_| !args.longest).map(read).transpose()?;
+    let block_tokens = args.block_tokens.unwrap_or_else(|| config::block_tokens_for(&cost, trace.as_deref().unwrap_or_default()));
+    let cost = cost.with_block_tokens(block_tokens);
+    cost.check().map_err(|error| anyhow!("--block-tokens {block_tokens}: {error}"))?;
     if args.longest {
         return longest(&args, &cost);
     }
-    let limit = args.requests.unwrap_or(usize::MAX);
-    let read = |path| read_trace(path, args.format, limit, args.speed);
-    let trace = args.trace.as_deref().map(read).transpose()?;
+    if args.capacity {
+        return capacities(&args, config(&args, &cost, args.seed, trace.as_deref())?);
+    }
     let mut reports = Vec::new();
     let mut log = args.world_log.clone();
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
@@ -135,27 +171,58 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             true => Config::small(seed),
             false => config(&args, &cost, seed, trace.as_deref())?,
         };
-        let baseline = args.baseline.map(|baseline| baseline_config(&config, baseline));
-        for config in [Some(config), baseline].into_iter().flatten() {
+        for config in with_baselines(&args, config) {
             let config = Config { keep_log: log.is_some(), ..config };
-            let outcome = run_with_progress(config);
+            let outcome = run_with_progress(format!("seed {seed} {}", config.mode), config);
             if let Some(path) = log.take() {
                 std::fs::write(&path, outcome.log).with_context(|| format!("--world-log {}", path.display()))?;
             }
             reports.push(outcome.report);
         }
     }
-    let ratio = args.baseline.map(|_| compare(&reports));
+    let ratio = (!args.baseline.is_empty()).then(|| compare(&reports, 1 + args.baseline.len()));
     if args.json {
         let cost = if args.small { None } else { Some(&cost) };
         println!("{:#}", json!({ "cost": cost, "runs": reports, "throughput_ratio": ratio }));
-    } else if reports.len() <= 4 {
+    } else if reports.len() <= 4 || args.seeds == 1 {
         reports.iter().for_each(print);
         if let Some(ratio) = ratio {
             println!("throughput ratio, pooled to baseline: {ratio:.3}");
         }
     } else {
         summary(&reports);
+    }
+    check_invariants(&reports)
+}
+
+fn with_baselines(args: &Args, pooled: Config) -> Vec<Config> {
+    let baselines: Vec<_> = args.baseline.iter().map(|baseline| pooled.baseline((*baseline).into())).collect();
+    std::iter::once(pooled).chain(baselines).collect()
+}
+
+/// Finds the capacity of the pooled cluster and of each baseline.
+fn capacities(args: &Args, pooled: Config) -> anyhow::Result<()> {
+    let cost = pooled.setup.cost.clone();
+    // Generated requests ignore --speed, so their speed 1 is --rate.
+    let first = if args.trace.is_some() { args.speed } else { 1.0 };
+    let probe = |speed: f64, config: Config| {
+        let label = format!("{} at speed {speed:.3}", config.mode);
+        run_with_progress(label, config).report
+    };
+    let search = |config: Config| capacity::search(&config, first, Objectives::INTERACTIVE, probe);
+    let found: Vec<Capacity> = with_baselines(args, pooled).into_iter().map(search).collect();
+    let reports: Vec<_> = found.iter().map(|capacity| capacity.report.clone()).collect();
+    if args.json {
+        println!("{:#}", json!({ "cost": cost, "runs": reports, "capacity": found }));
+        return check_invariants(&reports);
+    }
+    reports.iter().for_each(print);
+    for Capacity { mode, speed, failed_at, .. } in &found {
+        match failed_at {
+            _ if *speed == 0.0 => println!("capacity, {mode}: no speed meets the objectives"),
+            None => println!("capacity, {mode}: speed {speed:.3} or more"),
+            Some(_) => println!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed),
+        }
     }
     check_invariants(&reports)
 }
@@ -217,59 +284,27 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         max_logits: args.sequences,
         max_sequences: args.sequences,
         replicas: 1,
-        move_blocks: 8,
+        move_blocks: 128usize.div_ceil(cost.block_tokens as usize),
         share_prompts: args.share_prompts,
     };
-    let lease = Duration::from_secs(10);
-    let setup = Setup { cost: cost.clone(), lend: args.lend, lease, schedule };
-    Ok(Config {
-        mode: "pooled".into(),
-        seed,
-        instances: args.instances,
-        every_event: cost.blocks <= 512,
-        setup,
-        jobs,
-        faults,
-        keep_log: false,
-        stall_timeout: Duration::from_secs(6 * 3600),
-        give_up: false,
-    })
+    let (host_blocks, disk_blocks) = (args.host_kv_tokens / cost.block_tokens, args.disk_kv_tokens / cost.block_tokens);
+    let setup = Setup { cost: cost.clone(), lend: args.lend, lease: Duration::from_secs(10), schedule, host_blocks, disk_blocks };
+    Ok(Config { faults, ..Config::new(seed, args.instances, setup, jobs) })
 }
 
-/// Derives the baseline's configuration, with the same requests.
-fn baseline_config(pooled: &Config, baseline: Baseline) -> Config {
-    let mut config = pooled.clone();
-    config.setup.lend = 0.0;
-    match baseline {
-        Baseline::Isolated => config.mode = "isolated".into(),
-        Baseline::Static => {
-            config.mode = "static".into();
-            config.setup.cost = config.setup.cost.tensor_parallel(config.instances as u32);
-            let schedule = &mut config.setup.schedule;
-            let sequences = schedule.max_sequences * config.instances;
-            schedule.max_rows = schedule.chunk_rows + sequences;
-            (schedule.max_sequences, schedule.max_logits) = (sequences, sequences);
-            config.instances = 1;
-            // Drop the faults: any one of them would take down the whole tensor-parallel group.
-            config.faults.clear();
-        }
-    }
-    config
-}
-
-/// Ratio of pooled to baseline throughput, averaged over the seeds.
-fn compare(reports: &[Report]) -> f64 {
-    let ratios: Vec<_> = reports.chunks_exact(2).map(|pair| pair[0].tokens_s / pair[1].tokens_s).collect();
+/// Ratio of the pooled throughput to the first baseline's, averaged over the seeds.
+fn compare(reports: &[Report], per_seed: usize) -> f64 {
+    let ratios: Vec<_> = reports.chunks_exact(per_seed).map(|runs| runs[0].tokens_s / runs[1].tokens_s).collect();
     ratios.iter().sum::<f64>() / ratios.len().max(1) as f64
 }
 
-fn run_with_progress(config: Config) -> crate::sim::world::Outcome {
+fn run_with_progress(label: String, config: Config) -> crate::sim::world::Outcome {
     let count = config.jobs.len();
     let bar = ProgressBar::new(count as u64);
     if let Ok(style) = ProgressStyle::with_template("{prefix} {bar:30} {pos}/{len} requests, {elapsed}") {
         bar.set_style(style);
     }
-    bar.set_prefix(format!("seed {} {}", config.seed, config.mode));
+    bar.set_prefix(label);
     let outcome = World::new(config).run_with(|open| bar.set_position((count - open) as u64));
     bar.finish_and_clear();
     outcome
@@ -280,15 +315,15 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
     let block = cost.block_tokens;
     let alone = cost.blocks * block;
     let can_serve = |instances: usize, tokens: u32| -> anyhow::Result<bool> {
-        let job = Job { at: Duration::ZERO, prompt: tokens - 16, output: 16, shared: Vec::new(), shared_tokens: 0 };
+        let job = Job { at: Duration::ZERO, prompt: tokens - 16, output: 16, ..Job::default() };
         let args = Args { instances, faults: "none".into(), long_share: 0.0, ..args.clone() };
         let config = config(&args, cost, args.seed, Some(&[job]))?;
-        let report = run_with_progress(Config { give_up: true, ..config }).report;
+        let report = run_with_progress(format!("{tokens} tokens"), Config { give_up: true, ..config }).report;
         check_invariants(std::slice::from_ref(&report))?;
         Ok(report.finished == 1)
     };
     let find = |instances: usize| -> anyhow::Result<u32> {
-        let (mut good, mut bad) = (32, alone.saturating_mul(instances as u32) + 1);
+        let (mut good, mut bad) = (32, alone.saturating_add(args.host_kv_tokens).saturating_mul(instances as u32) + 1);
         // Each probe is a full simulation, and slow for long contexts, so search downward from the memory capacity.
         let fine = block.max(alone / 512);
         let mut below = 2 * fine;
@@ -326,6 +361,10 @@ fn print(r: &Report) {
     for (name, t) in [("TTFT", r.first_token_ms), ("end to end", r.whole_ms), ("TPOT", r.between_ms)] {
         println!("  {name:<12} p50 {:.1}  p90 {:.1}  p99 {:.1}  max {:.1} ms", t.p50, t.p90, t.p99, t.max);
     }
+    let share = 100.0 * r.cached_tokens as f64 / r.prompt_tokens.max(1) as f64;
+    println!("  cached       {} of {} prompt tokens ({share:.1}%)", r.cached_tokens, r.prompt_tokens);
+    let [local, host, disk, peer, pinned] = [r.hits.local, r.hits.host, r.hits.disk, r.hits.peer, r.hits.pinned].map(|hits| hits.tokens);
+    println!("  hits         {local} local, {host} host, {disk} disk, {peer} fetched, {pinned} pinned");
     println!("  loans        {} granted, {} refused, {} expired, {} lost", r.loans, r.refused, r.lapsed, r.lost);
     println!("  data         {} rBlocks moved, {} exchanges, {} bytes", r.moves, r.exchanges, r.lane_bytes);
     println!("  control      {} messages, {} bytes", r.control_messages, r.control_bytes);
@@ -341,6 +380,7 @@ fn summary(reports: &[Report]) {
     let broken = reports.iter().filter(|r| r.violation.is_some()).count();
     println!("{} simulations, {broken} with a violated invariant, {} events", reports.len(), sum(|r| r.events));
     println!("  requests     {} completed, {} too long", sum(|r| r.finished as u64), sum(|r| r.too_long as u64));
+    println!("  cached       {} of {} prompt tokens", sum(|r| r.cached_tokens), sum(|r| r.prompt_tokens));
     println!("  loans        {} granted, {} expired, {} lost", sum(|r| r.loans), sum(|r| r.lapsed), sum(|r| r.lost));
     println!("  data         {} rBlocks moved, {} exchanges", sum(|r| r.moves), sum(|r| r.exchanges));
     println!("  failures     {} rejected operations, {} recoveries", sum(|r| r.failed_closed), sum(|r| r.recoveries));

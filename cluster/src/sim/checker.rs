@@ -3,53 +3,67 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::instance::Instance;
+use crate::control::rmanager::RManager;
 use crate::control::row::{Row, Stamp};
 use crate::kv::rblock::{InstanceId, LoanId};
-use crate::kv::table::{BlockRef, RBlockTable, State};
+use crate::kv::table::{BlockRef, State};
 
-/// Checks one instance's memory. Every block is in exactly one state (free, reserved, filling, live or held), the lent
-/// blocks are exactly those of the loans, and only sequences, fetches and the prefix cache hold blocks.
+/// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
+/// transfers that use it.
 pub fn instance(it: &Instance) -> Result<(), String> {
-    let table = it.pool.table();
-    let counts = table.check_invariants()?;
-    let manager = it.control.controller().rmanager();
-    it.pool.cache().check_invariants()?;
-    let mut held = BTreeSet::new();
-    for record in manager.loans() {
-        held.extend(record.indices());
-        if let Some(block) = record.blocks.iter().find(|block| !is_referenced(table, **block)) {
-            return Err(format!("loan {} lists block {}, which is free or evictable", record.loan.0, block.index));
-        }
+    let (scheduler, mut own) = (&it.iteration.scheduler, Vec::new());
+    for sequence in scheduler.admitted() {
+        sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
+        own.extend(sequence.table.local_blocks());
     }
-    let lent = held.len() as u32;
+    own.extend(scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| *block));
+    own.extend(scheduler.fetches().iter().map(|fetch| fetch.local));
+    for (number, (_, manager)) in it.control.controller().rmanagers().enumerate() {
+        let references = [std::mem::take(&mut own), it.service.references(number)].concat();
+        pool(manager, references).map_err(|broken| format!("{}: {broken}", ["main pool", "host tier"][number]))?;
+    }
+    Ok(())
+}
+
+/// `references` are those to the manager's pool other than its loans'.
+fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), String> {
+    let pool = manager.pool().ok_or("there is no pool")?;
+    let table = pool.table();
+    table.check_invariants()?;
+    pool.cache().check_invariants()?;
+    let lent = manager.loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
     if lent != manager.lent() {
         return Err(format!("loans reference {lent} blocks, but the rManager counts {}", manager.lent()));
     }
     if lent > manager.lend_cap() {
         return Err(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap()));
     }
-    for sequence in it.iteration.scheduler.admitted() {
-        sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
-        for block in sequence.table.local_blocks() {
-            held.insert(block.index);
-            if !is_referenced(table, block) {
-                return Err(format!(
-                    "sequence {} stores KV in block {}, which is free or evictable",
-                    sequence.id, block.index
-                ));
-            }
+    for record in manager.loans() {
+        let is_foreign = |block: &&BlockRef| table.writer(block.index).is_some_and(|loan| loan != record.loan);
+        if let Some(block) = record.blocks.iter().find(is_foreign) {
+            return Err(format!("loan {} lists block {}, which another loan has reserved", record.loan.0, block.index));
+        }
+        references.extend(&record.blocks);
+    }
+    let mut expected = vec![0; table.len() as usize];
+    for block in references {
+        if !table.is_unchanged(block) {
+            return Err(format!("block {} was freed while it is in use", block.index));
+        }
+        expected[block.index as usize] += 1;
+    }
+    for (index, expected) in (0..).zip(expected) {
+        let state = table.entry(index).map_or(State::Free, |entry| entry.state);
+        let counted = match state {
+            State::Free | State::Cached => 0,
+            State::Held { refs, .. } => refs,
+            State::Reserved(_) => 1,
+        };
+        if counted != expected {
+            return Err(format!("block {index} is {state:?}, but has {expected} users"));
         }
     }
-    held.extend(it.iteration.scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| block.index));
-    held.extend(it.iteration.scheduler.fetches().iter().map(|fetch| fetch.local.index));
-    if counts.used as usize != held.len() {
-        return Err(format!("{} blocks are in use, but sequences and loans reference {}", counts.used, held.len()));
-    }
     Ok(())
-}
-
-fn is_referenced(table: &RBlockTable, block: BlockRef) -> bool {
-    table.is_unchanged(block) && table.entry(block.index).is_some_and(|entry| entry.state != State::Cached)
 }
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
@@ -73,8 +87,8 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, 
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
 pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
-    // Ignore the block counts (`tiers`), which a debtor corrects locally after a loan is granted or refused.
-    let plain = |row: &Row| Row { tiers: Vec::new(), ..row.clone() };
+    // Ignore the block counts (`tiers`, `host_tier`), which a debtor corrects locally after a loan is granted or refused.
+    let plain = |row: &Row| Row { tiers: Vec::new(), host_tier: None, ..row.clone() };
     let own = |it: &Instance| it.control.controller().ledger().get(it.id).map(plain);
     let written: Vec<_> = all.iter().map(|it| (it.id, own(it))).collect();
     for it in all {
@@ -99,8 +113,9 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
     for it in all {
         let controller = it.control.controller();
-        let loans = controller.rmanager().loans();
-        given.extend(loans.map(|l| (it.id, l.debtor, l.loan, l.epoch, l.indices())));
+        for (creditor, manager) in controller.rmanagers() {
+            given.extend(manager.loans().map(|l| (creditor, l.debtor, l.loan, l.epoch, l.indices())));
+        }
         let debts = controller.debts().loans();
         taken.extend(debts.map(|l| (l.creditor, it.id, l.loan, l.epoch, l.blocks.clone())));
     }
@@ -112,14 +127,22 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     }
 }
 
+/// Checks that no transfer between tiers or instances is in progress.
+pub fn idle(all: &[&Instance]) -> Result<(), String> {
+    all.iter().find(|it| !it.service.is_idle()).map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))
+}
+
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
 pub fn no_leaks(it: &mut Instance) -> Result<(), String> {
-    it.clear_prefix_cache();
-    let counts = it.pool.table().check_invariants()?;
-    let debts = it.control.controller().debts().borrowed();
-    match counts.free == counts.total && debts == 0 {
-        true => Ok(()),
-        false => Err(format!("blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed")),
+    let controller = it.control.controller();
+    let debts = controller.debts().borrowed();
+    for pool in controller.pools() {
+        pool.cache().clear();
+        let counts = pool.table().check_invariants()?;
+        if counts.free != counts.total || debts > 0 {
+            return Err(format!("blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed"));
+        }
     }
+    Ok(())
 }

@@ -2,19 +2,20 @@
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::disk::Disk;
 use super::network::{Arrival, Slot};
 use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
-use crate::control::row::Profile;
+use crate::control::row::{Profile, Tier};
 use crate::control::slack::Slack;
-use crate::kv::migration::{Held, Migration};
+use crate::kv::migration::Migration;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
-use crate::lane::iteration::with_control_input;
+use crate::kv::tiers::DiskIndex;
 use crate::schedule::block_table::HeldLoan;
-use crate::schedule::scheduler::Action;
 
 /// A network operation requested by the controller.
 #[derive(Clone, Debug)]
@@ -66,14 +67,15 @@ pub enum EngineEvent {
 }
 
 /// The identity that a simulated instance advertises.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Identity {
     pub instance: InstanceId,
     pub slot: Slot,
     pub host: u64,
-    /// Cluster size, from which the seed addresses are derived.
+    /// Cluster size, from which the seed addresses are derived; 0 for an isolated instance.
     pub instances: usize,
     pub shape: KvShape,
+    pub disk: Option<Arc<Disk>>,
 }
 
 /// A controller with its pending connection attempts and undelivered outputs.
@@ -88,6 +90,8 @@ pub struct Control {
     calls: Vec<Call>,
     events: Vec<EngineEvent>,
     notes: Vec<String>,
+    /// The time of a request to clear the cache that has not been carried out.
+    clear: Option<u64>,
 }
 
 /// The simulated cluster's id. The cluster key is all zeros.
@@ -109,9 +113,9 @@ pub fn slot_of(address: &str) -> Option<Slot> {
 }
 
 impl Control {
-    pub fn new(identity: &Identity, rmanager: RManager, seed: u64) -> Self {
+    pub fn new(identity: &Identity, rmanager: RManager, host_tier: Option<RManager>, seed: u64) -> Self {
         let profile = Profile {
-            cache: Vec::new(),
+            cache: vec![format!("cache-{}", identity.slot)],
             role: Role::Engine,
             model: Some([7; 32]),
             host: identity.host,
@@ -119,16 +123,22 @@ impl Control {
             control: vec![address(identity.slot)],
             creditor: vec![format!("lane-{}", identity.slot)],
             http: String::new(),
-            peers: None,
+            peers: Some(address(identity.slot)),
         };
         // Use up to three seed addresses, as an operator would.
         let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);
         let config = Config {
             shape: Some(identity.shape),
+            tier: Tier::Device,
+            disk: identity.disk.clone().map(|disk| disk as Arc<dyn DiskIndex>),
+            cleared_at: identity.disk.as_ref().map_or(0, |disk| disk.cleared_at()),
             join: others.map(gossip).collect(),
             ..Config::new(identity.instance, CLUSTER, profile, gossip(identity.slot))
         };
-        let controller = Controller::new(config, rmanager, seed);
+        let controller = Controller::new(config, rmanager, seed).and_then(|controller| match host_tier {
+            Some(host_tier) => controller.with_host_tier(host_tier, vec![format!("host-lane-{}", identity.slot)]),
+            None => Ok(controller),
+        });
         Self {
             controller: controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}")),
             asks: BTreeMap::new(),
@@ -139,6 +149,7 @@ impl Control {
             calls: Vec::new(),
             events: Vec::new(),
             notes: Vec::new(),
+            clear: None,
         }
     }
 
@@ -190,19 +201,8 @@ impl Control {
         self.lent = lent;
     }
 
-    /// Executes a scheduler action that concerns loans.
-    pub fn execute(&mut self, now: Duration, action: Action) {
-        with_control_input(action, |input| self.feed(now, input));
-    }
-
-    /// Reports that no lane to `creditor` could be opened.
-    pub fn out_of_reach(&mut self, now: Duration, creditor: InstanceId) {
-        self.feed(now, Input::OutOfReach { creditor });
-    }
-
-    /// Runs the migration planner on the running and waiting requests.
-    pub fn plan(&mut self, now: Duration, requests: Vec<Held>, queue: Vec<u32>) {
-        self.feed(now, Input::Plan { requests, queue });
+    pub fn take_clear(&mut self) -> Option<u64> {
+        self.clear.take()
     }
 
     /// Drains the pending network operations.
@@ -229,14 +229,14 @@ impl Control {
         }
     }
 
-    fn feed(&mut self, now: Duration, input: Input<'_>) {
+    pub fn feed(&mut self, now: Duration, input: Input<'_>) {
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_output() {
-            self.output(now, output);
+            self.output(output);
         }
     }
 
-    fn output(&mut self, now: Duration, output: Output) {
+    fn output(&mut self, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
                 self.calls.push(Call::Datagram { to: Slot::from(to.port() - 1), bytes });
@@ -274,10 +274,7 @@ impl Control {
             }
             Output::Note(note) => self.notes.push(format!("{note:?}")),
             Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
-            Output::ClearCache { at_ms } => {
-                self.controller.pools().for_each(|pool| pool.cache().clear());
-                self.controller.handle(now, Input::CacheCleared { at_ms });
-            }
+            Output::ClearCache { at_ms } => self.clear = Some(at_ms),
             Output::Drained => {}
         }
     }

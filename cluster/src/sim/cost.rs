@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::kv::rblock::{KvDtype, KvShape};
+
 /// Performance parameters of one instance's device, model and network links.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -39,6 +41,30 @@ pub struct CostModel {
     pub link_bytes_s: f64,
     /// Like `link_bytes_s`, but within a host.
     pub host_link_bytes_s: f64,
+    /// Bandwidth between a GPU and its host memory, in bytes per second and direction.
+    #[serde(default = "default_bus_bytes_s")]
+    pub bus_bytes_s: f64,
+    /// Bandwidth of the disk tier, shared by reads and writes.
+    #[serde(default = "default_disk_bytes_s")]
+    pub disk_bytes_s: f64,
+    /// How many times longer attention takes on the CPU, over KV in the host tier.
+    #[serde(default = "default_cpu_slowdown")]
+    pub cpu_slowdown: f64,
+}
+
+/// PCIe 5.0 x16.
+fn default_bus_bytes_s() -> f64 {
+    55e9
+}
+
+/// One NVMe drive; an assumption.
+fn default_disk_bytes_s() -> f64 {
+    5e9
+}
+
+/// Eight threads compared with an H200 (`benches/host_tier`).
+fn default_cpu_slowdown() -> f64 {
+    140.0
 }
 
 impl CostModel {
@@ -70,6 +96,9 @@ impl CostModel {
             control_ns: 50e3,
             link_bytes_s: 25e9,
             host_link_bytes_s: 250e9,
+            bus_bytes_s: 25e9,
+            disk_bytes_s: default_disk_bytes_s(),
+            cpu_slowdown: default_cpu_slowdown(),
         };
         match name {
             "a100" | "a100-7b" => Some(a100),
@@ -94,6 +123,7 @@ impl CostModel {
                 host_layer_rtt_ns: 7e3,
                 link_bytes_s: 50e9,
                 host_link_bytes_s: 390e9,
+                bus_bytes_s: default_bus_bytes_s(),
                 ..a100
             }),
             _ => None,
@@ -119,6 +149,9 @@ impl CostModel {
             control_ns: 100e3,
             link_bytes_s: 1e9,
             host_link_bytes_s: 1e9,
+            bus_bytes_s: 1e8,
+            disk_bytes_s: 5e7,
+            cpu_slowdown: 4.0,
         }
     }
 
@@ -131,6 +164,9 @@ impl CostModel {
         }
         if [self.link_bytes_s, self.host_link_bytes_s].iter().any(|rate| !rate.is_finite() || *rate <= 0.0) {
             return Err("link_bytes_s and host_link_bytes_s must be positive".into());
+        }
+        if [self.bus_bytes_s, self.disk_bytes_s, self.cpu_slowdown].iter().any(|rate| !rate.is_finite() || *rate <= 0.0) {
+            return Err("bus_bytes_s, disk_bytes_s and cpu_slowdown must be positive".into());
         }
         if self.host_instances == 0 {
             return Err("host_instances must be at least 1".into());
@@ -152,8 +188,33 @@ impl CostModel {
             row_ns: self.row_ns / split,
             key_ns: self.key_ns / n,
             pair_ns: self.pair_ns / n,
+            bus_bytes_s: self.bus_bytes_s * n,
+            disk_bytes_s: self.disk_bytes_s * n,
             ..self.clone()
         }
+    }
+
+    /// The same memory, divided into rBlocks of `block_tokens`.
+    pub fn with_block_tokens(&self, block_tokens: u32) -> Self {
+        let blocks = u64::from(self.blocks) * u64::from(self.block_tokens) / u64::from(block_tokens.max(1));
+        Self { block_tokens, blocks: u32::try_from(blocks).unwrap_or(u32::MAX), ..self.clone() }
+    }
+
+    /// A KV shape with about `token_bytes` per token, from which the product's cost model derives transfer times.
+    pub fn shape(&self) -> KvShape {
+        let layers = self.layers.min(4096);
+        let elements = (self.token_bytes / (4 * u64::from(layers))).clamp(8, 128 << 10) as u32;
+        let kv_heads = elements.div_ceil(128);
+        KvShape { layers, kv_heads, head_dim: elements / kv_heads, block_tokens: self.block_tokens, dtype: KvDtype::Bf16 }
+    }
+
+    /// The costs of attention over the host tier.
+    pub fn on_cpu(&self) -> Self {
+        Self { key_ns: self.key_ns * self.cpu_slowdown, pair_ns: self.pair_ns * self.cpu_slowdown, ..self.clone() }
+    }
+
+    pub fn block_bytes(&self) -> u64 {
+        self.token_bytes * u64::from(self.block_tokens)
     }
 
     /// Non-attention time in ns of a step with `rows` batch rows.
@@ -191,11 +252,22 @@ mod tests {
         for name in ["a100", "a100-13b", "h200"] {
             let cost = CostModel::preset(name).unwrap();
             cost.check().unwrap();
+            assert_eq!(cost.shape().block_bytes() as u64, cost.block_bytes());
             let text = serde_json::to_string(&cost).unwrap();
             assert_eq!(serde_json::from_str::<CostModel>(&text).unwrap(), cost);
         }
         assert!(CostModel::preset("abacus").is_none());
         assert!(CostModel { key_ns: f64::NAN, ..CostModel::small(8) }.check().is_err());
+    }
+
+    #[test]
+    fn a_cost_file_without_the_cache_fields_gets_their_defaults() {
+        let cost = CostModel::preset("h200").unwrap();
+        let mut file = serde_json::to_value(&cost).unwrap();
+        for field in ["bus_bytes_s", "disk_bytes_s", "cpu_slowdown"] {
+            file.as_object_mut().unwrap().remove(field).unwrap();
+        }
+        assert_eq!(serde_json::from_value::<CostModel>(file).unwrap(), cost);
     }
 
     #[test]

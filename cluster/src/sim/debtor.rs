@@ -9,9 +9,9 @@ use distkv_fabric::RemoteKey;
 
 use super::control::slot_of;
 use super::cost::CostModel;
-use super::network::Slot;
+use super::network::{Port, Slot};
 use super::packet::{LaneCall, Packet};
-use super::toy::{Memory, Partial};
+use super::toy::{Block, Memory, Partial};
 use crate::kv::exchange::{QueryDtype, SLOTS};
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
 use crate::lane::debtor::{self, BlockMove, Order, RemotePart};
@@ -35,7 +35,7 @@ pub struct Link {
     /// Sends queued until the connection is established.
     held: Vec<LaneCall>,
     partials: [Vec<Partial>; SLOTS],
-    landed: [Vec<u64>; LANDING_SLOTS],
+    landed: [Block; LANDING_SLOTS],
 }
 
 impl Link {
@@ -228,7 +228,8 @@ impl Lanes for Debtor {
             match order {
                 Order::Connect { creditor, address, .. } => {
                     self.asks += 1;
-                    self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0) });
+                    let port = if creditor.is_host_tier() { Port::HostLane } else { Port::Lane };
+self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port });
                     let (partials, landed) = Default::default();
                     let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials, landed };
                     self.lanes.linked(self.now, creditor, link);
@@ -244,7 +245,8 @@ impl Lanes for Debtor {
         let parts = parts.inspect(|part| {
             let rows = part.rows.len();
             let blocks: u32 = part.entry.loans.iter().map(|view| view.visible).sum();
-            remote_time += cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
+            let slowdown = if part.creditor.is_host_tier() { cost.cpu_slowdown } else { 1.0 };
+remote_time += slowdown * cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         lanes.begin_step(self.now, parts);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::network::Slot;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
     /// The process is killed, and a new one later starts at the same address.
@@ -23,6 +23,8 @@ pub enum Fault {
     Cut { a: Slot, b: Slot, ms: u64 },
     /// One instance is partitioned from all others.
     Isolate { node: Slot, ms: u64 },
+    /// An operator clears the cluster's prefix cache through this instance.
+    Clear { node: Slot },
 }
 
 /// A fault with its start time.
@@ -37,17 +39,17 @@ pub struct Timed {
 impl Timed {
     /// Time at which the fault ends.
     pub fn end(&self) -> Duration {
-        let (Fault::Crash { back_ms: ms, .. }
-        | Fault::Pause { ms, .. }
-        | Fault::Cut { ms, .. }
-        | Fault::Isolate { ms, .. }) = self.fault;
+        let ms = match self.fault {
+            Fault::Crash { back_ms: ms, .. } | Fault::Pause { ms, .. } | Fault::Cut { ms, .. } | Fault::Isolate { ms, .. } => ms,
+            Fault::Clear { .. } => 0,
+        };
         Duration::from_millis(self.at_ms.saturating_add(ms))
     }
 
     /// The instances that the fault refers to.
     pub fn nodes(&self) -> Vec<Slot> {
         match self.fault {
-            Fault::Crash { node, .. } | Fault::Pause { node, .. } | Fault::Isolate { node, .. } => vec![node],
+            Fault::Crash { node, .. } | Fault::Pause { node, .. } | Fault::Isolate { node, .. } | Fault::Clear { node } => vec![node],
             Fault::Cut { a, b, .. } => vec![a, b],
         }
     }

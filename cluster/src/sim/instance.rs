@@ -5,28 +5,37 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::config::Setup;
 use super::control::{Call, Control, EngineEvent, Identity, slot_of};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
+use super::disk::Disk;
+use super::oracle::FINGERPRINT;
+use super::service::{Message, Service, Timer};
+use super::workload::Job;
 use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
 use super::packet::{LaneCall, Packet};
 use super::toy;
-use crate::control::controller::LocalStats;
+use crate::control::controller::{Input, LocalStats};
+use crate::control::row::Backlog;
+use crate::prefix::cost::{ClusterLocator, Sizes};
+use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
+use crate::kv::tiers::{DiskIndex, Tiers};
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::kv::pool::KvPool;
-use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape};
+use crate::kv::rblock::{InstanceId, KvRun};
 use crate::kv::step::AttnSeq;
-use crate::kv::tiers::Tiers;
-use crate::lane::iteration::{Failure, Iteration};
+use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::schedule::batch::BatchItem;
-use crate::schedule::locate::OwnTiers;
-use crate::schedule::scheduler::{Action, Scheduler, SchedulerConfig};
+use crate::schedule::scheduler::{Action, Scheduler};
 use crate::schedule::sequence::{NewSequence, SeqId};
 
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval at which an otherwise idle engine checks whether write-back has made room for a load.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Mask of the bits of an instance id that hold the simulated node's index.
 const SLOT_BITS: u64 = 0xff;
@@ -36,7 +45,7 @@ pub fn slot_of_instance(instance: InstanceId) -> Slot {
 }
 
 /// A message on a simulated connection.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub enum Payload {
     /// An encoded control-plane message.
     Control(Vec<u8>),
@@ -69,6 +78,8 @@ pub enum Effect {
     Close {
         conn: u64,
     },
+    /// A message to a peer's cache service, whose `bytes` of KV have been streaming since `since`.
+    Cache { to: InstanceId, since: Duration, bytes: u64, message: Message },
     /// Schedules a call to [`Instance::on_timer`].
     Wake {
         at: Duration,
@@ -82,6 +93,8 @@ pub enum Effect {
     Finished {
         request: u64,
         output: Vec<u32>,
+        /// Prompt tokens that came from a cache.
+        cached: usize,
     },
     /// A request failed on this instance.
     Failed {
@@ -91,7 +104,7 @@ pub enum Effect {
     Log(String),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Wake {
     /// The step with this number finishes.
     StepEnd(u64),
@@ -99,28 +112,30 @@ pub enum Wake {
     StepDeadline(u64),
     /// Attention for the debtor on this connection finishes.
     Answer(u64),
-    /// The timeout of a lane (connection to a creditor) is due.
+    /// The timeout of a lane (connection to a creditor) or a poll is due.
     Lanes,
+    Cache(Timer),
 }
 
-/// Configuration of a simulated instance.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    pub cost: CostModel,
-    /// Fraction of the pool that may be lent.
-    pub lend: f64,
-    /// Time after which a loan expires unless it is renewed.
-    pub lease: Duration,
-    pub schedule: SchedulerConfig,
+/// The circumstances of a process's start.
+pub struct Start {
+    pub slot: Slot,
+    /// Counts the starts of the node.
+    pub life: u64,
+    /// The size of the cluster to join; 0 for an isolated instance.
+    pub peers: usize,
+    pub seed: u64,
+    pub disk: Option<Arc<Disk>>,
 }
 
 /// A request that runs on this instance.
 struct Running {
     request: u64,
-    prompt: Vec<u32>,
+    tenant: u64,
     output: Vec<u32>,
     want: usize,
-    started: bool,
+    /// Cached prompt tokens as of the first output token.
+    cached: usize,
 }
 
 struct Step {
@@ -136,7 +151,10 @@ struct Step {
 pub struct Instance {
     pub id: InstanceId,
     pub control: Control,
-    pub pool: Arc<KvPool>,
+    pub tiers: Tiers,
+    pub service: Service,
+    /// The routing state of this node's ingress.
+    pub router: Router,
     /// The engine's iteration logic, which owns the scheduler.
     pub iteration: Iteration,
     /// Number of steps started.
@@ -144,6 +162,7 @@ pub struct Instance {
     setup: Setup,
     debtor: Debtor,
     lender: Lender,
+    host_lender: Option<Lender>,
     running: BTreeMap<SeqId, Running>,
     next_seq: SeqId,
     inbox: Vec<EngineEvent>,
@@ -152,37 +171,44 @@ pub struct Instance {
     lent_time: Duration,
     /// The device is busy with debtors' queries until this time.
     serving: Duration,
+    /// The same for the CPU, which attends to the host tier.
+    host_serving: Duration,
     lanes_wake: Option<Duration>,
     effects: Vec<Effect>,
 }
 
 impl Instance {
-    /// Creates an instance; the first [`tick`](Self::tick) starts it. `life` counts the starts of the node at `slot`.
-    pub fn new(setup: Setup, slot: Slot, life: u64, instances: usize, seed: u64) -> Self {
-        // The KV pool's bytes are never read, because the simulated KV is stored separately, so use the smallest shape.
-        let block_tokens = setup.cost.block_tokens;
-        let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 8, block_tokens, dtype: KvDtype::Bf16 };
-        let pool = KvPool::new(shape, setup.cost.blocks);
-        let pool =
-            Arc::new(pool.unwrap_or_else(|error| {
-                unreachable!("cannot allocate a pool of {} blocks: {error}", setup.cost.blocks)
-            }));
-        let source = PoolSource::Pool(pool.clone());
-        let rmanager = RManager::new(source, setup.lend, setup.lease);
-        let lent_pool = rmanager.lent_pool().clone();
+    /// Creates an instance; the first [`tick`](Self::tick) starts it.
+    pub fn new(setup: Setup, Start { slot, life, peers, seed, disk }: Start) -> Self {
+        let (cost, shape) = (&setup.cost, setup.cost.shape());
+        let main = toy::pool(shape, cost.blocks);
+        let host = (setup.host_blocks > 0).then(|| toy::pool(shape, setup.host_blocks));
+        let manage = |pool: &Arc<_>, lend| RManager::new(PoolSource::Pool(Arc::clone(pool)), lend, setup.lease);
+        let (rmanager, host_rmanager) = (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
+        let lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
+        let host_lender = host_rmanager.as_ref().map(|host| Lender::new(slot, host.lent_pool().clone(), &cost.on_cpu()));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
-        let host = setup.cost.host(slot) as u64;
-        let identity = Identity { instance: id, slot, host, instances, shape };
-        let scheduler = Scheduler::new(setup.schedule, Tiers::single(pool.clone()), b"toy", Box::new(OwnTiers));
+        let identity = Identity { instance: id, slot, host: cost.host(slot) as u64, instances: peers, shape, disk: disk.clone() };
+        let control = Control::new(&identity, rmanager, host_rmanager, seed);
+        let directory = control.controller().directory().clone();
+        let pools = std::iter::once(&main).chain(&host).cloned().collect();
+        let tiers = Tiers { main, host, disk: disk.clone().map(|disk| disk as Arc<dyn DiskIndex>) };
+        let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
+        let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
+        let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
+        let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator));
         Self {
             id,
-            control: Control::new(&identity, rmanager, seed),
+            control,
+            tiers,
+            service: Service::new(pools, disk, directory.clone(), setup.lend, cost),
+            router: Router::new(directory, sizes),
             iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
-            debtor: Debtor::new(id, life, shape, &setup.cost),
-            lender: Lender::new(slot, lent_pool, &setup.cost),
-            pool,
+            debtor: Debtor::new(id, life, shape, cost),
+            lender,
+            host_lender,
             setup,
             running: BTreeMap::new(),
             next_seq: 1,
@@ -190,6 +216,7 @@ impl Instance {
             step: None,
             lent_time: Duration::ZERO,
             serving: Duration::ZERO,
+            host_serving: Duration::ZERO,
             lanes_wake: None,
             effects: Vec::new(),
         }
@@ -200,14 +227,10 @@ impl Instance {
         std::mem::take(&mut self.effects)
     }
 
-    /// Ids of this instance's sequences.
-    pub fn sequences(&self) -> impl Iterator<Item = SeqId> + '_ {
-        self.running.keys().copied()
-    }
-
     /// Returns the numbers of queries served as a creditor, refusals as a creditor, and partials rejected as a debtor.
     pub fn exchanges(&self) -> (u64, u64, u64) {
-        (self.lender.served, self.lender.refused, self.debtor.lanes.rejected())
+        let lenders = || std::iter::once(&self.lender).chain(&self.host_lender);
+(lenders().map(|it| it.served).sum(), lenders().map(|it| it.refused).sum(), self.debtor.lanes.rejected())
     }
 
     /// Number of rBlocks moved to creditors.
@@ -220,19 +243,62 @@ impl Instance {
         let scheduler = &self.iteration.scheduler;
         let (running, waiting) = (scheduler.running() as u32, scheduler.waiting() as u32);
         let wanted = scheduler.wanted() as u32;
-        let CostModel { fixed_ns, row_ns, key_ns, .. } = self.setup.cost;
-        let perf = Some(PerfModel { fixed_ns: fixed_ns as f32, row_ns: row_ns as f32, key_ns: key_ns as f32 });
-        let stats = LocalStats { running, waiting, wanted, perf, ..LocalStats::default() };
+        let cost = &self.setup.cost;
+        let (perf, host_key_ns) = (Some(self.perf(cost.key_ns)), Some((cost.key_ns * cost.cpu_slowdown) as f32));
+        let stats = LocalStats { running, waiting, wanted, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
         self.control.tick(now, stats);
         if let Some((requests, queue)) = self.iteration.report(now) {
-            self.control.plan(now, requests, queue);
+            self.control.feed(now, Input::Plan { requests, queue });
         }
         self.work(now);
     }
 
-    /// Submits a request for `want` output tokens.
-    pub fn submit(&mut self, now: Duration, request: u64, prompt: Vec<u32>, want: usize) {
-        self.start(Running { request, prompt, output: Vec::new(), want, started: false });
+    /// A step-time model as a real engine would fit it.
+    fn perf(&self, key_ns: f64) -> PerfModel {
+        let CostModel { fixed_ns, row_ns, .. } = self.setup.cost;
+        PerfModel { fixed_ns: fixed_ns as f32, row_ns: row_ns as f32, key_ns: key_ns as f32 }
+    }
+
+    fn backlog(&self) -> Backlog {
+        Backlog { prefill: Some(self.perf(self.setup.cost.pair_ns)), ..self.iteration.backlog() }
+    }
+
+    /// Chooses the runner of a request that arrives at this node, other than those that have `failed` to accept it.
+    pub fn route(&mut self, now: Duration, demand: &Demand<'_>, failed: &[InstanceId]) -> (InstanceId, Ticket) {
+        let mut others = routing::candidates(self.id, self.control.controller().ledger());
+        others.retain(|other| !failed.contains(&other.instance));
+        let (counts, scheduler) = (self.tiers.main.table().counts(), &self.iteration.scheduler);
+        let here = Load {
+            total: counts.total,
+            free: counts.free + counts.cached,
+            cached: counts.cached,
+            running: scheduler.running() as u32,
+            waiting: scheduler.waiting() as u32,
+            queued: 0,
+            backlog: self.backlog(),
+        };
+        let route = self.router.route(now, demand, &here, &others);
+        (route.target.map_or(self.id, |target| target.instance), route.ticket)
+    }
+
+    pub fn submit(&mut self, now: Duration, request: u64, prompt: Vec<u32>, job: &Job) {
+        let (seq, want) = (self.next_seq, job.output as usize);
+        self.next_seq += 1;
+        let limit = prompt.len() + want;
+        self.iteration.scheduler.add(NewSequence { id: seq, prompt, limit, salt: job.salt(), ..NewSequence::default() });
+        self.running.insert(seq, Running { request, tenant: job.tenant, output: Vec::new(), want, cached: 0 });
+        self.work(now);
+    }
+
+    /// Asks the cluster to clear its cache.
+    pub fn request_clear(&mut self, now: Duration) {
+        let at_ms = (now.as_millis() as u64).max(self.control.controller().latest_clear() + 1);
+        self.control.feed(now, Input::ClearCache { at_ms });
+        self.work(now);
+    }
+
+    pub fn on_cache_message(&mut self, now: Duration, from: InstanceId, message: Message) {
+        self.service.on_message(now, from, message);
         self.work(now);
     }
 
@@ -243,8 +309,10 @@ impl Instance {
             Arrival::Connected { conn, ask } if ask & LANE_ASK != 0 => self.debtor.connected(ask, conn),
             Arrival::ConnectFailed { ask } if ask & LANE_ASK != 0 => self.debtor.failed(ask),
             Arrival::Accepted { conn, port: Port::Lane } => self.lender.accepted(conn),
+            Arrival::Accepted { conn, port: Port::HostLane } => self.host_lender.iter_mut().for_each(|it| it.accepted(conn)),
             Arrival::Message { conn, message: Payload::Lane(message) } => self.lane(now, conn, message),
             Arrival::Closed { conn } if self.lender.has(conn) => self.lender.closed(conn),
+            Arrival::Closed { conn } if self.is_host_lane(conn) => self.host_lender.iter_mut().for_each(|it| it.closed(conn)),
             Arrival::Closed { conn } if self.debtor.has(conn) => self.debtor.closed(conn),
             Arrival::Message { conn, message: Payload::Control(message) } => {
                 self.control.arrived(now, Arrival::Message { conn, message });
@@ -265,14 +333,29 @@ impl Instance {
         match what {
             Wake::StepEnd(step) if current == Some(step) => self.finish_step(now),
             Wake::StepDeadline(step) if current == Some(step) => self.debtor.give_up(),
-            Wake::Answer(conn) => self.lender.finish_query(&self.debtor.memory, conn),
+            Wake::Answer(conn) => {
+                self.lender.finish_query(&self.debtor.memory, conn);
+                self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
+            }
+            Wake::Cache(timer) => self.service.on_timer(now, timer, &mut self.debtor.memory),
             Wake::Lanes => self.lanes_wake = None,
             Wake::StepEnd(_) | Wake::StepDeadline(_) => {}
         }
         self.work(now);
     }
 
+    fn is_host_lane(&self, conn: u64) -> bool {
+        self.host_lender.as_ref().is_some_and(|lender| lender.has(conn))
+    }
+
     fn lane(&mut self, now: Duration, conn: u64, packet: Packet) {
+        if let Some(lender) = self.host_lender.as_mut().filter(|lender| lender.has(conn)) {
+            if let Some(Work { busy, exchanges }) = lender.arrived(&mut self.service.host_memory, conn, packet) {
+                self.host_serving = self.host_serving.max(now) + busy;
+                self.effects.push(Effect::Wake { at: self.host_serving + exchanges, what: Wake::Answer(conn) });
+            }
+            return;
+        }
         if !self.lender.has(conn) {
             return self.debtor.arrived(conn, packet);
         }
@@ -292,6 +375,11 @@ impl Instance {
     /// Makes all progress that is possible at `now`.
     fn work(&mut self, now: Duration) {
         self.debtor.now = now;
+        if let Some(at_ms) = self.control.take_clear() {
+            self.service.clear(at_ms);
+            self.control.feed(now, Input::CacheCleared { at_ms });
+        }
+        self.service.poll(now);
         self.collect();
         if let Some(step) = self.step.as_mut() {
             if !step.ending && !self.debtor.awaits() {
@@ -301,9 +389,15 @@ impl Instance {
                 self.effects.push(Effect::Wake { at, what });
             }
         } else {
-            self.turn(now);
+            self.iterate(now);
+            self.service.poll(now);
         }
         self.collect();
+        // The own host tier replies at once.
+        if self.step.is_none() && !self.inbox.is_empty() && self.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL) {
+            self.lanes_wake = Some(now + POLL_INTERVAL);
+            self.effects.push(Effect::Wake { at: now + POLL_INTERVAL, what: Wake::Lanes });
+        }
     }
 
     /// Converts the pending outputs of the controller and the lanes into effects.
@@ -318,9 +412,10 @@ impl Instance {
                 Call::Close { conn } => Effect::Close { conn },
             });
         }
-        for call in self.debtor.take_calls().into_iter().chain(self.lender.take_calls()) {
+        let host_calls = self.host_lender.iter_mut().flat_map(Lender::take_calls);
+        for call in self.debtor.take_calls().into_iter().chain(self.lender.take_calls()).chain(host_calls) {
             self.effects.push(match call {
-                LaneCall::Dial { ask, to } => Effect::Dial { to, port: Port::Lane, ask },
+                LaneCall::Dial { ask, to, port } => Effect::Dial { to, port, ask },
                 LaneCall::Send { conn, bytes, since, packet } => {
                     Effect::Send { conn, bytes, since, payload: Payload::Lane(packet) }
                 }
@@ -328,10 +423,11 @@ impl Instance {
             });
         }
         self.effects.extend(self.control.take_notes().into_iter().map(Effect::Log));
+        self.effects.extend(self.service.take_effects());
         self.inbox.extend(self.control.take_events());
     }
 
-    fn turn(&mut self, now: Duration) {
+    fn iterate(&mut self, now: Duration) {
         loop {
             self.collect();
             if self.inbox.is_empty() {
@@ -340,12 +436,15 @@ impl Instance {
             for event in std::mem::take(&mut self.inbox) {
                 self.handle_event(event);
             }
-            self.asks(now);
+            self.execute_actions(now);
         }
+        self.service.take_loaded().into_iter().for_each(|loaded| self.iteration.scheduler.loaded(now, loaded));
         self.debtor.tick();
         self.iteration.prepare(now, &mut self.debtor);
-        self.asks(now);
-        if let Some(at) = self.debtor.lanes.deadline().filter(|at| self.lanes_wake.is_none_or(|set| *at < set)) {
+        self.execute_actions(now);
+        let polls = self.iteration.batch.is_empty() && self.iteration.scheduler.awaits_write_back();
+        let deadline = self.debtor.lanes.deadline().into_iter().chain(polls.then_some(now + POLL_INTERVAL)).min();
+        if let Some(at) = deadline.filter(|at| self.lanes_wake.is_none_or(|set| *at < set)) {
             self.lanes_wake = Some(at);
             self.effects.push(Effect::Wake { at, what: Wake::Lanes });
         }
@@ -373,22 +472,22 @@ impl Instance {
         }
     }
 
-    fn asks(&mut self, now: Duration) {
+    fn execute_actions(&mut self, now: Duration) {
         for action in self.iteration.actions(now, &mut self.debtor) {
             match action {
-                Action::Load(_) => unreachable!("there are no other tiers"),
+                Action::Load(load) => self.service.load(now, load),
                 Action::Fail { seq, message } => {
                     if let Some(running) = self.running.remove(&seq) {
                         self.effects.push(Effect::Failed { request: running.request, reason: message });
                     }
                 }
-                action => self.control.execute(now, action),
+                action => with_control_input(action, |input| self.control.feed(now, input)),
             }
         }
         for Failure { creditor, reason, out_of_reach } in self.iteration.take_failed() {
             self.effects.push(Effect::Log(format!("lost {creditor}: {reason}")));
             if out_of_reach {
-                self.control.out_of_reach(now, creditor);
+                self.control.feed(now, Input::OutOfReach { creditor });
             }
         }
     }
@@ -422,12 +521,16 @@ impl Instance {
         self.iteration.end_layers(now, &mut self.debtor);
         self.iteration.complete(&mut self.debtor);
         self.iteration.scheduler.commit(&self.iteration.batch.items);
+        let running = self.running.len();
         for item in std::mem::take(&mut self.iteration.batch.items) {
             if let Some(token) = tokens.get(&item.seq) {
                 self.deliver(&item, *token);
             }
         }
-        self.asks(now);
+        if self.running.len() < running {
+            self.control.feed(now, Input::Advertise);
+        }
+        self.execute_actions(now);
     }
 
     /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
@@ -443,16 +546,20 @@ impl Instance {
         });
         let mut merged = self.debtor.memory.attend(before, start, end);
         self.debtor.partials(&item.rows).for_each(|partial| merged.merge(partial));
-        let mut total = merged.before;
-        for row in item.rows.clone() {
-            let slot = batch.slots[row as usize];
-            let value = toy::kv(batch.tokens[row as usize], slot.position, total);
-            self.debtor.memory.set(slot.block, slot.offset, value);
-            total = total.wrapping_add(value);
-            // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
-            for (_, value) in merged.within.iter().filter(|(position, _)| *position == slot.position) {
-                total = total.wrapping_add(*value);
+        let mut total = merged.before.wrapping_add(self.running.get(&item.seq).map_or(0, |running| running.tenant));
+        let rows = item.rows.start as usize..item.rows.end as usize;
+        let mut tokens = batch.tokens[rows.clone()].iter();
+        let mut values = Vec::new();
+        for slots in batch.slots[rows].chunk_by(|a, b| (a.block, a.offset + 1) == (b.block, b.offset)) {
+            values.clear();
+            for (slot, token) in slots.iter().zip(&mut tokens) {
+                let value = toy::kv(*token, slot.position, total);
+                values.push(value);
+                // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
+                let remote = merged.within.iter().filter(|(position, _)| *position == slot.position);
+                total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
             }
+            self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
         }
         (item.seq, toy::next(total))
     }
@@ -465,7 +572,8 @@ impl Instance {
             return;
         }
         let request = running.request;
-        if !std::mem::replace(&mut running.started, true) {
+        if running.output.is_empty() {
+ running.cached = sequence.cached_tokens;
             self.effects.push(Effect::Started { request });
         }
         running.output.push(token);
@@ -474,21 +582,7 @@ impl Instance {
         }
         self.iteration.scheduler.remove(item.seq);
         if let Some(running) = self.running.remove(&item.seq) {
-            self.effects.push(Effect::Finished { request, output: running.output });
+            self.effects.push(Effect::Finished { request, output: running.output, cached: running.cached });
         }
-    }
-
-    fn start(&mut self, running: Running) {
-        let seq = self.next_seq;
-        self.next_seq += 1;
-        let limit = running.prompt.len() + running.want;
-        let (prompt, generated) = (running.prompt.clone(), running.output.clone());
-        self.iteration.scheduler.add(NewSequence { id: seq, prompt, generated, limit, ..NewSequence::default() });
-        self.running.insert(seq, running);
-    }
-
-    /// Clears the prefix cache, as a node does at shutdown.
-    pub fn clear_prefix_cache(&mut self) {
-        self.pool.cache().clear();
     }
 }

@@ -170,7 +170,7 @@ impl Lender {
         let copied = lane.may_give(fetch).map(|_| memory.block(fetch.block));
         match copied.and_then(|values| lane.gave(fetch).map(|()| values)) {
             Ok(values) => {
-                let bytes = self.cost.token_bytes * values.len() as u64;
+                let bytes = self.cost.token_bytes * values.tokens() as u64;
                 let notify = SlotNotify::Landed(fetch.slot).encode();
                 self.send(conn, bytes, Packet::Landed { notify, ticket: fetch.ticket, values });
             }

@@ -1,16 +1,26 @@
 //! Deterministic cluster simulator. It runs a node's real controller, scheduler, lanes, prefix cache and rBlock table
 //! in virtual time, on an in-memory network with fault injection. The same seed gives an identical log.
 //!
-//! - [`world`]: the event loop
+//! - [`config`], [`world`]: what to simulate, and the event loop
 //! - [`instance`]: one simulated instance, with [`control`] as the adapter to its controller
 //! - [`debtor`], [`lender`], [`packet`]: drivers for both ends of a lane, and the traffic between them
+//! - [`service`], [`disk`]: the movement of cached blocks between tiers and instances
 //! - [`network`], [`fault`], [`cost`]: the network, fault and timing models
-//! - [`workload`], [`trace`]: synthetic and recorded requests
-//! - [`toy`], [`checker`]: a hash-based attention that makes every token verifiable, and the invariants
-//! - [`report`]: the results
+//! - [`workload`], [`trace`], [`clients`]: synthetic and recorded requests, and their latencies
+//! - [`toy`], [`oracle`], [`checker`]: a hash-based attention that makes every token verifiable, the correct outputs,
+//!   and the invariants
+//! - [`router`]: the cache-aware router of the baselines
+//! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
 
+pub mod capacity;
 pub mod checker;
+pub mod clients;
+pub mod config;
+pub mod disk;
+pub mod oracle;
+pub mod router;
+pub mod service;
 pub mod control;
 pub mod cost;
 pub mod debtor;

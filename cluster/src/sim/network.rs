@@ -10,11 +10,13 @@ use rand_chacha::ChaCha8Rng;
 /// Index of a node in the simulation. It determines the node's address and survives restarts.
 pub type Slot = usize;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Port {
     Control,
     /// A debtor's lane to a creditor.
     Lane,
+    /// A lane to a host tier, which a GPU interconnect does not reach.
+    HostLane,
 }
 
 /// Latency, bandwidth and loss parameters.
@@ -37,7 +39,7 @@ pub struct NetworkConfig {
 }
 
 /// A network event delivered to a node. `M` is the type of the messages on connections.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub enum Arrival<M> {
     /// An outgoing connection is established.
     Connected {
@@ -86,6 +88,7 @@ pub struct Traffic {
     pub control_messages: u64,
     pub control_bytes: u64,
     pub lane_bytes: u64,
+    pub cache_bytes: u64,
 }
 
 /// Turns sends into timed arrivals, which the caller collects with [`take`](Self::take) and delivers.
@@ -96,6 +99,8 @@ pub struct Network<M> {
     cuts: BTreeMap<(Slot, Slot), u32>,
     /// Time until which each link is busy, keyed by `(node, same host, outbound)`.
     busy: BTreeMap<(Slot, bool, bool), Duration>,
+    /// Like `busy`, for the cache service, keyed by `(node, outbound)`. Lanes between hosts take precedence over it.
+    bulk: BTreeMap<(Slot, bool), Duration>,
     names: u64,
     posts: Vec<(Duration, Slot, Arrival<M>)>,
     pub traffic: Traffic,
@@ -108,6 +113,7 @@ impl<M> Network<M> {
             ends: BTreeMap::new(),
             cuts: BTreeMap::new(),
             busy: BTreeMap::new(),
+            bulk: BTreeMap::new(),
             names: 0,
             posts: Vec::new(),
             traffic: Traffic::default(),
@@ -163,19 +169,43 @@ impl<M> Network<M> {
                 self.traffic.control_messages += 1;
                 self.traffic.control_bytes += bytes;
             }
-            Port::Lane => {
+            Port::Lane | Port::HostLane => {
                 self.traffic.lane_bytes += bytes;
-                let same_host = self.same_host(from, to);
+                let same_host = port == Port::Lane && self.same_host(from, to);
                 let time = Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[usize::from(same_host)]);
                 for end in [(from, same_host, true), (to, same_host, false)] {
                     let busy = self.busy.entry(end).or_default();
                     *busy = (*busy).max(since) + time;
                     start = start.max(*busy);
                 }
+                if !same_host {
+                    self.occupy_bulk(since, from, to, time);
+                }
             }
         }
         let at = start + self.delay(rng, port, from, to);
         self.post(at, peer, Arrival::Message { conn: peer, message });
+    }
+
+    /// Returns the arrival time of a cache service message, or `None` if a partition loses it. Its `bytes` were streamed
+    /// from `since` on. They pass through host memory, so a GPU interconnect within a host does not speed them up.
+    pub fn transfer(&mut self, now: Duration, since: Duration, from: Slot, to: Slot, bytes: u64) -> Option<Duration> {
+        if self.is_cut(from, to) {
+            return None;
+        }
+        self.traffic.cache_bytes += bytes;
+        let time = Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[0]);
+        let sent = if bytes == 0 { now } else { self.occupy_bulk(since, from, to, time) };
+        Some(sent.max(now) + self.config.delay)
+    }
+
+    fn occupy_bulk(&mut self, since: Duration, from: Slot, to: Slot, time: Duration) -> Duration {
+        let mut occupy = |end| {
+            let busy = self.bulk.entry(end).or_default();
+            *busy = since.max(*busy) + time;
+            *busy
+        };
+        occupy((from, true)).max(occupy((to, false)))
     }
 
     /// Sends a datagram, which may be lost, duplicated or reordered.
@@ -255,7 +285,7 @@ impl<M> Network<M> {
 
     fn delay(&self, rng: &mut ChaCha8Rng, port: Port, from: Slot, to: Slot) -> Duration {
         match port {
-            Port::Lane => self.config.lane_delay[usize::from(self.same_host(from, to))],
+            Port::Lane | Port::HostLane => self.config.lane_delay[usize::from(self.same_host(from, to))],
             Port::Control => {
                 let jitter = self.config.jitter.as_nanos() as u64;
                 self.config.delay + Duration::from_nanos(rng.random_range(0..=jitter))
@@ -351,5 +381,14 @@ mod tests {
         net.send(second * 5, second * 5, &mut rng, within, 1_000_000, 5);
         let at: Vec<_> = net.take().iter().map(|post| post.0.as_millis()).collect();
         assert_eq!(at, [5251, 5501], "intra-host transfers use the intra-host bandwidth");
+    }
+
+    #[test]
+    fn cache_transfers_share_a_link_and_fail_in_a_partition() {
+        let (mut net, mut rng) = network(0.0);
+        let zero = Duration::ZERO;
+        net.cut(zero, &mut rng, 2, 3);
+        let mut at = |from, to| net.transfer(zero, zero, from, to, 1_000_000).map(|at| at.as_millis());
+        assert_eq!([at(0, 1), at(0, 2), at(3, 1), at(1, 0), at(2, 3)], [Some(1001), Some(2001), Some(2001), Some(1001), None]);
     }
 }

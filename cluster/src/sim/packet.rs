@@ -2,12 +2,13 @@
 //! payload of remote writes.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use distkv_fabric::Notify;
 
-use super::network::Slot;
-use super::toy::{Partial, mix};
+use super::network::{Port, Slot};
+use super::toy::{Block, Partial, mix};
 use crate::lane::wire::{LaneMessage, SlotHeader};
 
 /// A message or a remote write.
@@ -22,7 +23,7 @@ pub enum Packet {
         /// Byte offset in the pool.
         offset: u64,
         /// Simulated KV, one hash per token.
-        values: Vec<u64>,
+        values: Block,
     },
     /// An attention query or its partial results, written into a mailbox slot (a fixed receive buffer of the peer).
     Slot {
@@ -39,26 +40,36 @@ pub enum Packet {
         /// Id of the fetch.
         ticket: u64,
         /// Simulated KV, one hash per token.
-        values: Vec<u64>,
+        values: Block,
     },
+}
+
+impl Hash for Packet {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        match self {
+            Self::Hello(bytes) | Self::Message(bytes) => bytes.hash(state),
+            Self::Block { offset, values } => (offset, values).hash(state),
+            Self::Slot { header, partials, .. } => (header, partials).hash(state),
+            Self::Landed { ticket, values, .. } => (ticket, values).hash(state),
+        }
+    }
 }
 
 impl fmt::Display for Packet {
     /// A one-line summary for the event log, with a hash of the payload.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fold = |values: &[u64]| values.iter().fold(0, |all, value| mix(all, *value));
         match self {
             Self::Hello(bytes) => write!(f, "hello of {} bytes", bytes.len()),
             Self::Message(bytes) => match LaneMessage::decode(bytes) {
                 Ok(message) => write!(f, "{message:?}"),
                 Err(error) => write!(f, "{error}: {bytes:?}"),
             },
-            Self::Block { offset, values } => write!(f, "write {offset} {:x}", fold(values)),
+            Self::Block { offset, values } => write!(f, "write {offset} {:x}", values.sum()),
             Self::Slot { notify, header, partials } => {
                 let sums = partials.iter().fold(0, |all, partial| mix(all, partial.before));
                 write!(f, "slot {:x} {:?} {sums:x}", notify.0, SlotHeader::decode(header))
             }
-            Self::Landed { ticket, values, .. } => write!(f, "landed {ticket} {:x}", fold(values)),
+            Self::Landed { ticket, values, .. } => write!(f, "landed {ticket} {:x}", values.sum()),
         }
     }
 }
@@ -72,6 +83,7 @@ pub enum LaneCall {
         ask: u64,
         /// `None` if no instance has the address.
         to: Option<Slot>,
+        port: Port,
     },
     Send {
         conn: u64,

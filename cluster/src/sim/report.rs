@@ -3,6 +3,8 @@
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+use crate::kv::tiers::CacheStats;
+
 /// A latency distribution in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Times {
@@ -42,12 +44,14 @@ pub struct Violation {
 pub struct Report {
     pub seed: u64,
     pub instances: usize,
-    /// `pooled`, `isolated` or `static`.
+    /// `pooled`, or the name of a baseline.
     pub mode: String,
     /// Requests that completed with exactly the expected tokens.
     pub finished: usize,
     /// Requests too long for the available memory.
     pub too_long: usize,
+    /// Requests left when a violation or a missed objective ended the run.
+    pub unfinished: usize,
     /// Time from the first arrival to the last completion.
     pub seconds: f64,
     /// Prompt and output tokens of completed requests, per second.
@@ -86,8 +90,18 @@ pub struct Report {
     pub recomputed: u64,
     /// Requests retried after an error or a crash.
     pub retries: u64,
-    /// Prompt tokens found in the prefix cache.
+    /// Prompt tokens of the completed requests.
+    pub prompt_tokens: u64,
+    /// The part of `prompt_tokens` that came from a prefix cache.
     pub cached_tokens: u64,
+    /// Hits per tier, including those of retried and preempted requests.
+    pub hits: CacheStats,
+    /// KV bytes that the cache services sent between instances.
+    pub cache_bytes: u64,
+    /// rBlocks that instances stored at a peer's offer.
+    pub offloaded: u64,
+    /// Requests that their ingress forwarded to another instance.
+    pub forwarded: u64,
     /// Bytes sent between debtors and creditors: KV, step plans, attention queries and partial results.
     pub lane_bytes: u64,
     /// Control-plane messages, including datagrams.
@@ -101,4 +115,16 @@ pub struct Report {
     /// Hash of the event log; equal hashes indicate identical runs.
     pub log_hash: String,
     pub violation: Option<Violation>,
+}
+
+impl Report {
+    pub(super) fn add_hits(&mut self, more: &CacheStats) {
+        let CacheStats { local, host, disk, peer, pinned } = &mut self.hits;
+        for (sum, more) in [local, host, disk, peer, pinned].into_iter().zip([more.local, more.host, more.disk, more.peer, more.pinned]) {
+            sum.tokens += more.tokens;
+            sum.bytes += more.bytes;
+            sum.operations += more.operations;
+            sum.nanoseconds += more.nanoseconds;
+        }
+    }
 }

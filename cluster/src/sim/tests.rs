@@ -63,6 +63,21 @@ fn detects_a_merged_late_partial() {
 }
 
 #[test]
+fn detects_the_eviction_of_a_pinned_block() {
+    assert_detected(Bug::EvictPinned, 30);
+}
+
+#[test]
+fn detects_trust_in_a_stale_hint() {
+    assert_detected(Bug::StaleHint, 30);
+}
+
+#[test]
+fn detects_a_cache_hit_across_salts() {
+    assert_detected(Bug::IgnoreSalt, 30);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_log() {
     let small = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
     let (first, second) = (small(3), small(3));

@@ -3,9 +3,13 @@
 //! A token's KV is a hash of the token, its position and the sum of all preceding KV. A partial is the sum over some
 //! blocks, so partials merge in any order, like real ones. The next token is a hash of the sum over all positions. Any
 //! missing, stale, duplicated or foreign block therefore changes every later token, and KV computed from an incomplete
-//! context is itself wrong, as in a multi-layer model.
+//! context is itself wrong, as in a multi-layer model. The sum starts at the request's tenant, so a block of another
+//! tenant is wrong too.
 
-use crate::kv::rblock::KvRun;
+use std::sync::Arc;
+
+use crate::kv::pool::{DeviceMemory, KvPool};
+use crate::kv::rblock::{KvRun, KvShape};
 
 pub const VOCAB: u32 = 50_000;
 
@@ -19,6 +23,26 @@ pub fn mix(a: u64, b: u64) -> u64 {
     step(step(a.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ b.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
+/// A fast deterministic hasher for the event log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Digest(u64);
+
+impl std::hash::Hasher for Digest {
+    fn write(&mut self, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks();
+        words.iter().for_each(|word| self.write_u64(u64::from_le_bytes(*word)));
+        self.write_u64(rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte)));
+    }
+
+    fn write_u64(&mut self, word: u64) {
+        self.0 = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+    }
+
+    fn finish(&self) -> u64 {
+        mix(self.0, 0)
+    }
+}
+
 /// The KV of `token` at `position`, where `before` is the sum of all preceding KV.
 pub fn kv(token: u32, position: u32, before: u64) -> u64 {
     mix(u64::from(token) << 32 | u64::from(position), before)
@@ -29,60 +53,99 @@ pub fn next(total: u64) -> u32 {
     (mix(total, 7) % u64::from(VOCAB)) as u32
 }
 
+/// Adds the KV of `tokens`, which start at `position`, to the sum of all preceding KV.
+pub fn advance(total: u64, position: u32, tokens: &[u32]) -> u64 {
+    tokens.iter().zip(position..).fold(total, |total, (token, at)| total.wrapping_add(kv(*token, at, total)))
+}
+
+/// The `count` tokens that follow a context of `len` tokens whose KV sums to `total`.
+pub fn generate(mut total: u64, len: u32, count: u32) -> Vec<u32> {
+    let step = |position| {
+        let token = next(total);
+        total = advance(total, position, &[token]);
+        token
+    };
+    (len..len + count).map(step).collect()
+}
+
 /// The `count` output tokens that a single fault-free instance generates for `prompt`.
-pub fn reference(prompt: &[u32], count: usize) -> Vec<u32> {
-    let mut total = 0u64;
-    let mut output = Vec::with_capacity(count);
-    for position in 0.. {
-        let token = match prompt.get(position) {
-            Some(token) => *token,
-            None => {
-                output.push(next(total));
-                if output.len() == count {
-                    break;
-                }
-                output[position - prompt.len()]
-            }
-        };
-        total = total.wrapping_add(kv(token, position as u32, total));
+pub fn reference(tenant: u64, prompt: &[u32], count: u32) -> Vec<u32> {
+    generate(advance(tenant, 0, prompt), prompt.len() as u32, count)
+}
+
+/// A pool of a real model's size without any bytes; its toy KV is in a [`Memory`].
+pub fn pool(shape: KvShape, blocks: u32) -> Arc<KvPool> {
+    struct Unbacked(usize);
+    impl DeviceMemory for Unbacked {
+        fn address(&self) -> u64 {
+            0
+        }
+        fn len(&self) -> usize {
+            self.0
+        }
+        fn read(&self, _: usize, _: &mut [u8]) -> Result<(), String> {
+            Err("a simulated pool has no bytes".into())
+        }
+        fn write(&self, _: usize, _: &[u8]) -> Result<(), String> {
+            Err("a simulated pool has no bytes".into())
+        }
     }
-    output
+    Arc::new(KvPool::on_device(shape, Arc::new(Unbacked(shape.block_bytes().saturating_mul(blocks as usize)))))
+}
+
+/// The KV values of one rBlock. Copies share their storage until one of them is written.
+#[derive(Clone, Debug, Default)]
+pub struct Block {
+    values: Arc<[u64]>,
+    sum: u64,
+}
+
+impl std::hash::Hash for Block {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        state.write_u64(self.sum);
+    }
+}
+
+impl Block {
+    pub fn tokens(&self) -> usize {
+        self.values.len()
+    }
+
+    pub fn sum(&self) -> u64 {
+        self.sum
+    }
 }
 
 /// The KV values of a pool, by physical block.
 pub struct Memory {
     block_tokens: usize,
-    values: Vec<u64>,
-    /// Sum of each block's values, so that attending to a full block is one addition.
-    sums: Vec<u64>,
+    blocks: Vec<Block>,
 }
 
 impl Memory {
     pub fn new(blocks: u32, block_tokens: u32) -> Self {
-        let tokens = blocks as usize * block_tokens as usize;
-        Self { block_tokens: block_tokens as usize, values: vec![0; tokens], sums: vec![0; blocks as usize] }
+        let zeros = Block { values: vec![0; block_tokens as usize].into(), sum: 0 };
+        Self { block_tokens: block_tokens as usize, blocks: vec![zeros; blocks as usize] }
     }
 
-    /// Writes one token's KV.
-    pub fn set(&mut self, block: u32, offset: u32, value: u64) {
-        let slot = &mut self.values[block as usize * self.block_tokens + offset as usize];
-        let sum = &mut self.sums[block as usize];
-        *sum = sum.wrapping_sub(*slot).wrapping_add(value);
-        *slot = value;
+    /// Writes the KV of consecutive tokens.
+    pub fn write(&mut self, block: u32, offset: u32, values: &[u64]) {
+        let block = &mut self.blocks[block as usize];
+        for (slot, value) in Arc::make_mut(&mut block.values)[offset as usize..][..values.len()].iter_mut().zip(values) {
+            block.sum = block.sum.wrapping_sub(*slot).wrapping_add(*value);
+            *slot = *value;
+        }
     }
 
-    /// Copies out a block's values.
-    pub fn block(&self, block: u32) -> Vec<u64> {
-        let start = block as usize * self.block_tokens;
-        self.values[start..start + self.block_tokens].to_vec()
+    /// Copies a block out.
+    pub fn block(&self, block: u32) -> Block {
+        self.blocks[block as usize].clone()
     }
 
-    /// Overwrites a block's values. A block index outside the pool is ignored.
-    pub fn fill(&mut self, block: u32, values: &[u64]) {
-        if (block as usize) < self.sums.len() {
-            for (offset, value) in values.iter().take(self.block_tokens).enumerate() {
-                self.set(block, offset as u32, *value);
-            }
+    /// Overwrites a block. A block index outside the pool, or a block of another size, is ignored.
+    pub fn fill(&mut self, block: u32, values: &Block) {
+        if let Some(block) = self.blocks.get_mut(block as usize).filter(|_| values.tokens() == self.block_tokens) {
+            block.clone_from(values);
         }
     }
 
@@ -90,26 +153,23 @@ impl Memory {
     pub fn attend(&self, runs: impl IntoIterator<Item = KvRun>, start: u32, end: u32) -> Partial {
         let mut partial = Partial::default();
         for run in runs {
+            let block = &self.blocks[run.block as usize];
             partial.keys += u64::from(run.tokens);
             if run.position + run.tokens <= start && run.tokens as usize == self.block_tokens {
-                partial.before = partial.before.wrapping_add(self.sums[run.block as usize]);
+                partial.before = partial.before.wrapping_add(block.sum);
                 continue;
             }
-            let first = run.block as usize * self.block_tokens;
-            for (value, position) in self.values[first..first + run.tokens as usize].iter().zip(run.position..) {
-                if position < start {
-                    partial.before = partial.before.wrapping_add(*value);
-                } else if position < end {
-                    partial.within.push((position, *value));
-                }
-            }
+            let values = &block.values[..run.tokens as usize];
+            let (before, rest) = values.split_at(start.saturating_sub(run.position).min(run.tokens) as usize);
+            partial.before = before.iter().fold(partial.before, |sum, value| sum.wrapping_add(*value));
+            partial.within.extend((start.max(run.position)..end).zip(rest.iter().copied()));
         }
         partial
     }
 }
 
 /// A toy attention result over some blocks, for query rows at consecutive positions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Partial {
     /// Sum of the KV at positions before the first query token.
     pub before: u64,
@@ -139,14 +199,14 @@ mod tests {
         let mut total = 0u64;
         for (token, position) in prompt.iter().zip(0u32..) {
             let value = kv(*token, position, total);
-            memory.set(place[position as usize / 16], position % 16, value);
+            memory.write(place[position as usize / 16], position % 16, &[value]);
             total = total.wrapping_add(value);
         }
         let run = |i: usize, tokens| KvRun { block: place[i], position: i as u32 * 16, tokens };
         let mut whole = memory.attend([run(2, 5)], 37, 38);
         whole.merge(&memory.attend([run(0, 16), run(1, 16)], 37, 38));
         assert_eq!((whole.before, whole.keys), (total, 37));
-        assert_eq!(next(whole.before), reference(&prompt, 1)[0]);
+        assert_eq!(next(whole.before), reference(0, &prompt, 1)[0]);
         let other = memory.attend([run(0, 16), run(0, 16), run(2, 5)], 37, 38);
         assert_ne!(other.before, total, "a duplicated and a missing block must change the sum");
         let causal = memory.attend([run(1, 16)], 20, 24);
@@ -156,8 +216,9 @@ mod tests {
     #[test]
     fn reference_output_is_consistent_with_a_longer_prompt() {
         let prompt = [3, 1, 4, 1, 5];
-        let output = reference(&prompt, 10);
+        let output = reference(0, &prompt, 10);
         let longer: Vec<u32> = prompt.iter().chain(&output[..4]).copied().collect();
-        assert_eq!(reference(&longer, 6), output[4..]);
+        assert_eq!(reference(0, &longer, 6), output[4..]);
+        assert_ne!(reference(1, &prompt, 10), output, "tenants must differ");
     }
 }

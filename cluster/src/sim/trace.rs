@@ -136,7 +136,7 @@ fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) 
         _ => seconds(time, delimiter == b';').and_then(|s| Duration::try_from_secs_f64(s).ok()),
     };
     let at = at.ok_or(format!("{time:?} is not a valid timestamp"))?;
-    Ok(Job { at, prompt: number(1)?, output: number(2)?, shared: Vec::new(), shared_tokens: 0 })
+    Ok(Job { at, prompt: number(1)?, output: number(2)?, ..Job::default() })
 }
 
 /// Parses an integer such as `1087`, `1,087`, `1 087` or `1087.0`. If `points` is true, `1.087` is also read as 1087;
@@ -207,7 +207,7 @@ fn mooncake(line: &str) -> Result<Job, String> {
     let tokens = |Whole(n)| u32::try_from(n).map_err(|_| format!("{n} is not a number of tokens"));
     let (prompt, output) = (tokens(line.input_length)?, tokens(line.output_length)?);
     let shared = line.hash_ids.iter().map(|name| name.0).collect();
-    Ok(Job { at, prompt, output, shared, shared_tokens: 512 })
+    Ok(Job { at, prompt, output, shared, shared_tokens: 512, ..Job::default() })
 }
 
 /// An integer that may be written as a float, such as `32.0`.

@@ -5,10 +5,11 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::toy::{VOCAB, mix};
+use super::toy::{self, VOCAB, mix};
+use crate::kv::name::Salt;
 
 /// One inference request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Job {
     /// Arrival time.
     pub at: Duration,
@@ -21,21 +22,84 @@ pub struct Job {
     pub shared: Vec<u64>,
     /// Number of tokens per id in `shared`.
     pub shared_tokens: u32,
+    /// If not empty, the prompt's tokens, and `shared` is unused.
+    pub text: Vec<u32>,
+    /// Requests of different tenants have different cache salts; 0 has none.
+    pub tenant: u64,
 }
 
 impl Job {
     /// Generates the prompt's tokens. `request_id` seeds the part that is not shared.
     pub fn tokens(&self, request_id: u64) -> Vec<u32> {
-        let token = |i: u32| {
-            let run = self.shared.get((i / self.shared_tokens.max(1)) as usize);
-            let word = match run {
-                Some(name) => mix(*name, u64::from(i % self.shared_tokens.max(1))),
-                None => mix(request_id | 1 << 63, u64::from(i)),
-            };
-            (word % u64::from(VOCAB)) as u32
-        };
-        (0..self.prompt).map(token).collect()
+        if !self.text.is_empty() {
+            return self.text.clone();
+        }
+        let mut tokens = Vec::with_capacity(self.prompt as usize + self.output as usize);
+        for &id in &self.shared {
+            let left = self.prompt - tokens.len() as u32;
+            tokens.extend(chunk(id, self.shared_tokens.min(left)));
+        }
+        let own = (tokens.len() as u64..u64::from(self.prompt)).map(|at| mix(request_id | 1 << 63, at));
+        tokens.extend(own.map(|word| (word % u64::from(VOCAB)) as u32));
+        tokens
     }
+
+    /// The ids of the chunks that lie completely within the prompt.
+    pub fn whole_chunks(&self) -> &[u64] {
+        let count = self.prompt.checked_div(self.shared_tokens).filter(|_| self.text.is_empty()).unwrap_or(0);
+        &self.shared[..self.shared.len().min(count as usize)]
+    }
+
+    pub fn salt(&self) -> Salt {
+        if self.tenant == 0 { Salt::NONE } else { Salt::NONE.with(&self.tenant.to_le_bytes()) }
+    }
+}
+
+/// The first `len` tokens of a shared chunk. A trace has billions of them, so the loop is one that vectorizes.
+fn chunk(id: u64, len: u32) -> impl Iterator<Item = u32> {
+    let seed = mix(id, 0);
+    let (first, step) = (seed as u32, (seed >> 32) as u32 | 1 << 31);
+    (0..len).map(move |at| first.wrapping_add(at.wrapping_mul(step)) >> 17)
+}
+
+/// Generates `requests` turns of interleaved conversations of up to `longest` tokens, at `rate` per second. A turn
+/// repeats the prompt and output of an earlier one, which may still be running, and appends to them. Conversations start
+/// with a common system prompt; some prompts are repeated, at once or later, and some of those by another tenant.
+pub fn conversations(rng: &mut ChaCha8Rng, requests: usize, rate: f64, longest: u32, tenants: u64) -> Vec<Job> {
+    let text = |rng: &mut ChaCha8Rng, range| -> Vec<u32> {
+        (0..length(rng, range)).map(|_| rng.random_range(0..VOCAB)).collect()
+    };
+    let system = text(rng, (4, longest / 6));
+    let (mut jobs, mut at) = (Vec::<Job>::new(), Duration::ZERO);
+    while jobs.len() < requests {
+        let output = length(rng, (4, longest / 4));
+        let earlier = jobs.iter().rev().nth(rng.random_range(0..5));
+        let mut tenant = earlier.map_or(0, |job| job.tenant);
+        let mut gap = -(1.0 - rng.random::<f64>()).ln() / rate;
+        let prompt = match (rng.random_range(0..10), earlier) {
+            (0, Some(_)) => {
+                let last = &jobs[jobs.len() - 1];
+                (gap, tenant) = (0.0, last.tenant);
+                last.text.clone()
+            }
+            (1 | 2, Some(job)) => {
+                tenant = rng.random_range(0..tenants);
+                job.text.clone()
+            }
+            (3..8, Some(job)) if job.prompt + job.output + longest / 8 <= longest => {
+                let output = toy::reference(tenant, &job.text, job.output);
+                [&job.text[..], &output, &text(rng, (1, longest / 8))].concat()
+            }
+            _ => {
+                tenant = rng.random_range(0..tenants);
+                let range = if rng.random_bool(0.4) { (longest / 2, longest * 5 / 6) } else { (4, longest / 3) };
+                [&system[..], &text(rng, range)].concat()
+            }
+        };
+        at += Duration::from_secs_f64(gap);
+        jobs.push(Job { at, prompt: prompt.len() as u32, output, text: prompt, tenant, ..Job::default() });
+    }
+    jobs
 }
 
 /// A synthetic workload with Poisson arrivals. Lengths are log-uniform, since contexts span orders of magnitude.
@@ -62,7 +126,7 @@ impl Synthetic {
             at += -(1.0 - rng.random::<f64>()).ln() / self.rate;
             let range = if rng.random_bool(self.long_share) { self.long } else { self.prompt };
             let (prompt, output) = (length(&mut rng, range), length(&mut rng, self.output));
-            Job { at: Duration::from_secs_f64(at), prompt, output, shared: Vec::new(), shared_tokens: 0 }
+            Job { at: Duration::from_secs_f64(at), prompt, output, ..Job::default() }
         };
         (0..self.requests).map(job).collect()
     }

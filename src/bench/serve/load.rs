@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn jobs(count: u64) -> impl Iterator<Item = (u64, Job)> + Send {
-        let job = Job { at: Duration::ZERO, prompt: 1, output: 1, shared: Vec::new(), shared_tokens: 0 };
+        let job = Job { at: Duration::ZERO, prompt: 1, output: 1, ..Job::default() };
         (0..count).map(move |number| (number, job.clone()))
     }
 

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     fn job(prompt: u32, shared: &[u64], shared_tokens: u32) -> Job {
-        Job { at: Duration::ZERO, prompt, output: 1, shared: shared.into(), shared_tokens }
+        Job { at: Duration::ZERO, prompt, output: 1, shared: shared.into(), shared_tokens, ..Job::default() }
     }
 
     fn words(source: &Source, job: &Job, index: u64) -> Vec<String> {

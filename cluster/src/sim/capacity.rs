@@ -1,0 +1,108 @@
+//! Searches for the highest load at which a cluster meets its latency objectives.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::config::Config;
+use super::report::Report;
+
+/// The search ends once a passing and a failing speed are within this ratio.
+const PRECISION: f64 = 1.02;
+/// The search gives up at this multiple or fraction of its first speed.
+const RANGE: f64 = 1000.0;
+
+/// Limits on the 90th percentiles over the completed requests.
+#[derive(Clone, Copy, Debug)]
+pub struct Objectives {
+    pub ttft: Duration,
+    /// Limits a request's mean inter-token latency.
+    pub inter_token: Duration,
+}
+
+impl Objectives {
+    pub const INTERACTIVE: Self = Self { ttft: Duration::from_secs(10), inter_token: Duration::from_millis(100) };
+
+    fn are_met(&self, report: &Report) -> bool {
+        let within = |ms: f64, limit: Duration| ms <= limit.as_secs_f64() * 1e3;
+        let complete = report.finished > 0 && report.unfinished == 0;
+        complete && within(report.first_token_ms.p90, self.ttft) && within(report.between_ms.p90, self.inter_token)
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Capacity {
+    pub mode: String,
+    /// The highest speed that met the objectives; 0 if none did.
+    pub speed: f64,
+    /// The lowest speed above it that missed them; `None` if there are too few requests to overload the cluster.
+    pub failed_at: Option<f64>,
+    /// The run at `speed`, or else the last one, which may have violated an invariant.
+    #[serde(skip)]
+    pub report: Report,
+}
+
+/// Varies the arrival times of `config`, which are those of speed `first`. `run` simulates one speed.
+pub fn search(config: &Config, first: f64, objectives: Objectives, mut run: impl FnMut(f64, Config) -> Report) -> Capacity {
+    let mut found = Capacity { mode: config.mode.clone(), speed: 0.0, failed_at: None, report: Report::default() };
+    // The step grows, so that a good first guess saves runs and a bad one costs few.
+    let (mut speed, mut step) = (first, 1.08);
+    while (first / RANGE..=first * RANGE).contains(&speed) {
+        let mut probe = Config { objectives: Some(objectives), ..config.clone() };
+        probe.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(first / speed));
+        let report = run(speed, probe);
+        if report.violation.is_some() {
+            return Capacity { report, ..found };
+        }
+        let passed = objectives.are_met(&report);
+        if passed || found.speed == 0.0 {
+            found.report = report;
+        }
+        if passed { found.speed = speed } else { found.failed_at = Some(speed) }
+        speed = match found.failed_at {
+            None => speed * step,
+            Some(_) if found.speed == 0.0 => speed / step,
+            Some(failed) if failed <= found.speed * PRECISION => break,
+            Some(failed) => (failed * found.speed).sqrt(),
+        };
+        step = (step * step).min(4.0);
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::report::Times;
+    use super::super::world::World;
+    use super::*;
+
+    #[test]
+    fn the_search_brackets_the_limit_from_either_side() {
+        let find = |limit: f64| {
+            let run = |speed: f64, _| {
+                let first_token_ms = Times { p90: 10_000.0 * speed / limit, ..Times::default() };
+                Report { finished: 1, first_token_ms, ..Report::default() }
+            };
+            search(&Config::small(1), 2.0, Objectives::INTERACTIVE, run)
+        };
+        for limit in [0.03, 1.9, 2.1, 77.0] {
+            let found = find(limit);
+            assert!(found.speed <= limit && limit < found.speed * PRECISION, "{found:?}");
+            assert_eq!(found.report.first_token_ms.p90, 10_000.0 * found.speed / limit);
+        }
+        assert_eq!((find(1e-9).speed, find(1e9).failed_at), (0.0, None));
+    }
+
+    #[test]
+    fn a_run_stops_early_only_if_it_cannot_pass() {
+        let config = Config { faults: Vec::new(), ..Config::small(1) };
+        let whole = World::new(config.clone()).run().report;
+        let run = |ms: f64| {
+            let objectives = Objectives { ttft: Duration::from_secs_f64(ms / 1e3), inter_token: Duration::MAX };
+            World::new(Config { objectives: Some(objectives), ..config.clone() }).run().report
+        };
+        assert_eq!(run(whole.first_token_ms.p90), whole);
+        let stopped = run(1.0);
+        assert!(stopped.unfinished > 0 && stopped.violation.is_none(), "{stopped:?}");
+    }
+}

@@ -1,0 +1,112 @@
+//! The state of each simulated request, the check of its output, and latency statistics.
+
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+
+use super::capacity::Objectives;
+use super::network::Slot;
+use super::report::{Report, Times};
+use super::workload::Job;
+use crate::kv::name::Chain;
+use crate::kv::rblock::InstanceId;
+use crate::prefix::routing::Ticket;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Unassigned,
+    At(Slot),
+    Done,
+    TooLong,
+}
+
+pub struct Request {
+    pub state: State,
+    pub arrived: Duration,
+    pub first_token: Option<Duration>,
+    /// The ingress that placed the request, and its record of that.
+    pub ticket: Option<(InstanceId, Ticket)>,
+    /// The correct output and the prompt's block names, while the request is assigned.
+    pub expected: Option<(Vec<u32>, Chain)>,
+}
+
+pub struct Clients {
+    pub requests: Vec<Request>,
+    /// Requests that are neither done nor too long.
+    pub open: usize,
+    ttft: Histogram<u64>,
+    latency: Histogram<u64>,
+    inter_token: Histogram<u64>,
+    generated: u64,
+    last_completion: Duration,
+}
+
+fn histogram() -> Histogram<u64> {
+    // Microseconds, up to 30 days.
+    Histogram::new_with_bounds(1, 2_600_000_000_000, 3).unwrap_or_else(|e| unreachable!("bad histogram bounds: {e}"))
+}
+
+impl Clients {
+    /// The workload begins at `start`.
+    pub fn new(jobs: &[Job], start: Duration) -> Self {
+        let request = |job: &Job| Request { state: State::Unassigned, arrived: start + job.at, first_token: None, ticket: None, expected: None };
+        Self {
+            requests: jobs.iter().map(request).collect(),
+            open: jobs.len(),
+            ttft: histogram(),
+            latency: histogram(),
+            inter_token: histogram(),
+            generated: 0,
+            last_completion: Duration::ZERO,
+        }
+    }
+
+    /// Ends a request. Fails unless `output` is the expected one.
+    pub fn complete(&mut self, now: Duration, index: usize, output: &[u32]) -> Result<(), String> {
+        let request = &mut self.requests[index];
+        let (expected, _) = request.expected.take().ok_or(format!("request {index} completed twice"))?;
+        if let Some(at) = output.iter().zip(&expected).position(|(a, b)| a != b) {
+            let count = expected.len();
+            return Err(format!("request {index}: output token {at} of {count} differs from the single-instance reference"));
+        }
+        if output.len() != expected.len() {
+            return Err(format!("request {index}: got {} output tokens, expected {}", output.len(), expected.len()));
+        }
+        request.state = State::Done;
+        let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
+        let (first, count) = (request.first_token.unwrap_or(now), output.len() as u64);
+        self.ttft.saturating_record(us(request.arrived, first).max(1));
+        self.latency.saturating_record(us(request.arrived, now).max(1));
+        if count > 1 {
+            self.inter_token.saturating_record((us(first, now) / (count - 1)).max(1));
+        }
+        self.open -= 1;
+        self.generated += count;
+        self.last_completion = now;
+        Ok(())
+    }
+
+    /// True once more than a tenth of the requests are certain to miss one of the objectives.
+    pub fn have_missed(&self, now: Duration, objectives: Objectives) -> bool {
+        let is_late = |request: &&Request| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;
+        let arrived = self.requests.iter().take_while(|request| request.arrived <= now);
+        let late = arrived.filter(|request| request.state != State::TooLong).filter(is_late).count();
+        let limit = u64::try_from(objectives.inter_token.as_micros()).unwrap_or(u64::MAX);
+        let slow = self.inter_token.len() - self.inter_token.count_between(0, limit);
+        late.max(slow as usize) > self.requests.len() / 10
+    }
+
+    /// Fills in the throughput and latencies; `report.prompt_tokens` must be final.
+    pub fn summarize(&self, report: &mut Report) {
+        let begun = self.requests.iter().map(|request| request.arrived).min().unwrap_or_default();
+        let seconds = self.last_completion.saturating_sub(begun).as_secs_f64();
+        let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
+        report.unfinished = self.open;
+        report.seconds = seconds;
+        report.tokens_s = rate(report.prompt_tokens + self.generated);
+        report.generated_s = rate(self.generated);
+        report.first_token_ms = Times::of(&self.ttft);
+        report.whole_ms = Times::of(&self.latency);
+        report.between_ms = Times::of(&self.inter_token);
+    }
+}

@@ -1,0 +1,204 @@
+//! The configuration of a simulation: a cluster, its requests and its faults.
+
+use std::time::Duration;
+
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::capacity::Objectives;
+use super::cost::CostModel;
+use super::fault::{self, Fault, Timed};
+use super::workload::{self, Job, Synthetic};
+use crate::schedule::scheduler::SchedulerConfig;
+
+/// Number of requests of [`Config::small`].
+const SMALL_REQUESTS: usize = 24;
+/// A run's time is about proportional to the rBlocks that its decode steps attend to; see [`block_tokens_for`].
+const BLOCK_VISITS: u64 = 1 << 28;
+
+/// Configuration of a simulated instance.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    pub cost: CostModel,
+    /// Fraction of the main pool that may be lent.
+    pub lend: f64,
+    /// Time after which a loan expires unless it is renewed.
+    pub lease: Duration,
+    pub schedule: SchedulerConfig,
+    /// Size of the host tier in rBlocks; 0 for none.
+    pub host_blocks: u32,
+    /// Size of the disk tier in rBlocks; 0 for none.
+    pub disk_blocks: u32,
+}
+
+impl Setup {
+    /// Fraction of the host tier that may be lent, also to its own instance. As on a real node, it is all or nothing.
+    pub fn host_lend(&self) -> f64 {
+        if self.lend > 0.0 { 1.0 } else { 0.0 }
+    }
+}
+
+/// How requests reach instances. Only with `Pooled` do the instances form a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Routing {
+    /// Round robin to an ingress, which routes with the product's router from its own directory.
+    Pooled,
+    /// To the instance with the fewest assigned tokens.
+    LeastLoaded,
+    /// Through [`CacheAwareRouter`](super::router::CacheAwareRouter).
+    CacheAware,
+}
+
+/// An alternative to the pooled cluster, with the same hardware.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Baseline {
+    Isolated,
+    /// One tensor-parallel instance.
+    Static,
+    /// Isolated instances that cache only in GPU memory, behind a cache-aware router.
+    Router,
+    /// Like `Router`, but the instances keep their host and disk tiers.
+    RouterHost,
+}
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Label for the report.
+    pub mode: String,
+    pub seed: u64,
+    pub instances: usize,
+    /// Configuration shared by all instances.
+    pub setup: Setup,
+    pub routing: Routing,
+    /// Requests, sorted by arrival time.
+    pub jobs: Vec<Job>,
+    /// Faults, sorted by time.
+    pub faults: Vec<Timed>,
+    /// If true, check the affected instance's invariants after every event; otherwise check periodically.
+    pub every_event: bool,
+    /// If true, keep the log text in addition to its hash.
+    pub keep_log: bool,
+    /// The run fails if no request arrives or completes for this long (virtual time) after all faults have ended.
+    pub stall_timeout: Duration,
+    /// If true, a failed request is counted as too long instead of being retried.
+    pub give_up: bool,
+    /// If set, the run stops once it can no longer meet these.
+    pub objectives: Option<Objectives>,
+}
+
+impl Config {
+    /// A pooled cluster without faults.
+    pub fn new(seed: u64, instances: usize, setup: Setup, jobs: Vec<Job>) -> Self {
+        Self {
+            mode: "pooled".into(),
+            seed,
+            instances,
+            every_event: setup.cost.blocks <= 512 && setup.cost.block_tokens <= 16,
+            setup,
+            routing: Routing::Pooled,
+            jobs,
+            faults: Vec::new(),
+            keep_log: false,
+            stall_timeout: Duration::from_secs(6 * 3600),
+            give_up: false,
+            objectives: None,
+        }
+    }
+
+    /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
+    /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
+    /// replicas and clearing.
+    pub fn small(seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
+        let instances = rng.random_range(2..=5);
+        let blocks = rng.random_range(16..48);
+        let cost = CostModel { fixed_ns: 2e7, row_ns: 5e5, ..CostModel::small(blocks) };
+        let tokens = blocks * cost.block_tokens;
+        let span = Duration::from_secs(25);
+        let mut faults = fault::random_faults(&mut rng, instances, span);
+        if rng.random_bool(0.25) {
+            let (at_ms, node) = (rng.random_range(0..span.as_millis() as u64), rng.random_range(0..instances));
+            faults.push(Timed { at_ms, fault: Fault::Clear { node } });
+            faults.sort_by_key(|timed| timed.at_ms);
+        }
+        let jobs = if rng.random_bool(0.7) {
+            let tenants = rng.random_range(1..=3);
+            workload::conversations(&mut rng, SMALL_REQUESTS, 1.5, tokens * 3 / 2, tenants)
+        } else {
+            let (prompt, output, long) = ((4, tokens / 3), (4, tokens / 2), (tokens / 2, tokens * 5 / 4));
+            Synthetic { requests: SMALL_REQUESTS, rate: 1.5, prompt, output, long_share: 0.25, long }.jobs(seed)
+        };
+        let setup = Setup {
+            cost,
+            lend: 0.6,
+            // Shorter than some faults, so that leases of live debtors expire too.
+            lease: Duration::from_secs(3),
+            schedule: SchedulerConfig {
+                max_rows: 48,
+                chunk_rows: 24,
+                longest_step: None,
+                free_rows: 0,
+                light_rows: None,
+                max_logits: 16,
+                max_sequences: 8,
+                replicas: if rng.random_bool(0.2) { 2 } else { 1 },
+                move_blocks: 4,
+                share_prompts: 32,
+            },
+            host_blocks: if rng.random_bool(0.4) { rng.random_range(blocks / 2..blocks * 3) } else { 0 },
+            disk_blocks: if rng.random_bool(0.3) { rng.random_range(blocks..blocks * 6) } else { 0 },
+        };
+        Self { faults, stall_timeout: Duration::from_secs(600), ..Self::new(seed, instances, setup, jobs) }
+    }
+
+    /// The same requests on a baseline.
+    pub fn baseline(&self, baseline: Baseline) -> Self {
+        let (mode, routing) = match baseline {
+            Baseline::Isolated => ("isolated", Routing::LeastLoaded),
+            Baseline::Static => ("static", Routing::LeastLoaded),
+            Baseline::Router => ("router", Routing::CacheAware),
+            Baseline::RouterHost => ("router-host", Routing::CacheAware),
+        };
+        let mut config = Self { mode: mode.into(), routing, ..self.clone() };
+        let setup = &mut config.setup;
+        if baseline == Baseline::Router {
+            (setup.host_blocks, setup.disk_blocks) = (0, 0);
+        }
+        if baseline == Baseline::Static {
+            let n = std::mem::replace(&mut config.instances, 1);
+            setup.cost = setup.cost.tensor_parallel(n as u32);
+            setup.host_blocks = setup.host_blocks.saturating_mul(n as u32);
+            setup.disk_blocks = setup.disk_blocks.saturating_mul(n as u32);
+            let (schedule, sequences) = (&mut setup.schedule, self.setup.schedule.max_sequences * n);
+            schedule.max_rows = schedule.chunk_rows + sequences;
+            (schedule.max_sequences, schedule.max_logits) = (sequences, sequences);
+            // Any fault would take down the whole tensor-parallel group.
+            config.faults.clear();
+        }
+        config
+    }
+}
+
+/// The rBlock size for a trace: that of `cost`, doubled while the run would be slow. It stays a divisor of the trace's
+/// unit of sharing, so no cache hit is lost.
+pub fn block_tokens_for(cost: &CostModel, jobs: &[Job]) -> u32 {
+    let keys = jobs.iter().map(|job| u64::from(job.prompt) * u64::from(job.output)).fold(0, u64::saturating_add);
+    let unit = jobs.iter().map(|job| job.shared_tokens).find(|tokens| *tokens > 0).unwrap_or(512);
+    let mut tokens = cost.block_tokens;
+    while keys / u64::from(tokens) > BLOCK_VISITS && unit.is_multiple_of(2 * tokens) && cost.with_block_tokens(2 * tokens).blocks >= 1024 {
+        tokens *= 2;
+    }
+    tokens
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_traces_get_coarser_blocks() {
+        let job = Job { prompt: 150_000, output: 400, shared_tokens: 512, ..Job::default() };
+        let size = |cost, requests| block_tokens_for(&CostModel::preset(cost).unwrap(), &vec![job.clone(); requests]);
+        assert_eq!([size("h200", 50), size("h200", 400), size("h200", 50_000), size("a100", 50_000)], [16, 128, 512, 64]);
+    }
+}
