@@ -338,7 +338,7 @@ impl Instance {
                 self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
             }
             Wake::Cache(timer) => self.service.on_timer(now, timer, &mut self.debtor.memory),
-            Wake::Lanes => self.lanes_wake = None,
+            Wake::Lanes => self.lanes_wake = self.lanes_wake.filter(|at| *at > now),
             Wake::StepEnd(_) | Wake::StepDeadline(_) => {}
         }
         self.work(now);

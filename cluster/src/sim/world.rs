@@ -134,7 +134,7 @@ impl World {
             events: BTreeMap::new(),
             queued: 0,
             done: 0,
-            audit_interval: CHECK_INTERVAL.max(config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
+            audit_interval: CHECK_INTERVAL.max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
             clients: Clients::new(&config.jobs, start),
             oracle: Oracle::default(),
             baseline_router: CacheAwareRouter::new(&config.jobs, config.instances, cost),
@@ -340,6 +340,8 @@ impl World {
                 self.network.heal(a, b);
                 Ok(())
             }
+            // An earlier tick has replaced this one.
+            Event::Tick(slot) if self.nodes[slot].tick.is_none_or(|at| at > self.now) => Ok(()),
             Event::Tick(slot) => {
                 self.nodes[slot].tick = None;
                 self.drive(slot, |it, now| match it.control.deadline() {
