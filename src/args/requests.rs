@@ -27,7 +27,12 @@ impl std::str::FromStr for Tokens {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = |text: &str| token_count(text).ok().filter(|n| *n > 0).ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"));
+        let number = |text: &str| {
+            token_count(text)
+                .ok()
+                .filter(|n| *n > 0)
+                .ok_or(format!("`{text}` is not a token count; use e.g. 4000, 4K or 1K-2M"))
+        };
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         let range = Self(number(min)?, number(max)?);
         if range.0 > range.1 { Err(format!("the range `{text}` starts above its end")) } else { Ok(range) }

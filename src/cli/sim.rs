@@ -155,7 +155,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let limit = args.requests.unwrap_or(usize::MAX);
     let read = |path| read_trace(path, args.format, limit, args.speed);
     let trace = args.trace.as_deref().filter(|_| !args.longest).map(read).transpose()?;
-    let block_tokens = args.block_tokens.unwrap_or_else(|| config::block_tokens_for(&cost, trace.as_deref().unwrap_or_default()));
+    let block_tokens =
+        args.block_tokens.unwrap_or_else(|| config::block_tokens_for(&cost, trace.as_deref().unwrap_or_default()));
     let cost = cost.with_block_tokens(block_tokens);
     cost.check().map_err(|error| anyhow!("--block-tokens {block_tokens}: {error}"))?;
     if args.longest {
@@ -221,7 +222,9 @@ fn capacities(args: &Args, pooled: Config) -> anyhow::Result<()> {
         match failed_at {
             _ if *speed == 0.0 => println!("capacity, {mode}: no speed meets the objectives"),
             None => println!("capacity, {mode}: speed {speed:.3} or more"),
-            Some(_) => println!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed),
+            Some(_) => {
+                println!("capacity, {mode}: speed {speed:.3}; pooled has {:.2} times that", found[0].speed / speed)
+            }
         }
     }
     check_invariants(&reports)
@@ -288,7 +291,14 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         share_prompts: args.share_prompts,
     };
     let (host_blocks, disk_blocks) = (args.host_kv_tokens / cost.block_tokens, args.disk_kv_tokens / cost.block_tokens);
-    let setup = Setup { cost: cost.clone(), lend: args.lend, lease: Duration::from_secs(10), schedule, host_blocks, disk_blocks };
+    let setup = Setup {
+        cost: cost.clone(),
+        lend: args.lend,
+        lease: Duration::from_secs(10),
+        schedule,
+        host_blocks,
+        disk_blocks,
+    };
     Ok(Config { faults, ..Config::new(seed, args.instances, setup, jobs) })
 }
 
@@ -363,7 +373,8 @@ fn print(r: &Report) {
     }
     let share = 100.0 * r.cached_tokens as f64 / r.prompt_tokens.max(1) as f64;
     println!("  cached       {} of {} prompt tokens ({share:.1}%)", r.cached_tokens, r.prompt_tokens);
-    let [local, host, disk, peer, pinned] = [r.hits.local, r.hits.host, r.hits.disk, r.hits.peer, r.hits.pinned].map(|hits| hits.tokens);
+    let [local, host, disk, peer, pinned] =
+        [r.hits.local, r.hits.host, r.hits.disk, r.hits.peer, r.hits.pinned].map(|hits| hits.tokens);
     println!("  hits         {local} local, {host} host, {disk} disk, {peer} fetched, {pinned} pinned");
     println!("  loans        {} granted, {} refused, {} expired, {} lost", r.loans, r.refused, r.lapsed, r.lost);
     println!("  data         {} rBlocks moved, {} exchanges, {} bytes", r.moves, r.exchanges, r.lane_bytes);

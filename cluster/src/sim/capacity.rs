@@ -43,7 +43,12 @@ pub struct Capacity {
 }
 
 /// Varies the arrival times of `config`, which are those of speed `first`. `run` simulates one speed.
-pub fn search(config: &Config, first: f64, objectives: Objectives, mut run: impl FnMut(f64, Config) -> Report) -> Capacity {
+pub fn search(
+    config: &Config,
+    first: f64,
+    objectives: Objectives,
+    mut run: impl FnMut(f64, Config) -> Report,
+) -> Capacity {
     let mut found = Capacity { mode: config.mode.clone(), speed: 0.0, failed_at: None, report: Report::default() };
     // The step grows, so that a good first guess saves runs and a bad one costs few.
     let (mut speed, mut step) = (first, 1.08);
@@ -58,7 +63,11 @@ pub fn search(config: &Config, first: f64, objectives: Objectives, mut run: impl
         if passed || found.speed == 0.0 {
             found.report = report;
         }
-        if passed { found.speed = speed } else { found.failed_at = Some(speed) }
+        if passed {
+            found.speed = speed
+        } else {
+            found.failed_at = Some(speed)
+        }
         speed = match found.failed_at {
             None => speed * step,
             Some(_) if found.speed == 0.0 => speed / step,

@@ -129,7 +129,9 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
 
 /// Checks that no transfer between tiers or instances is in progress.
 pub fn idle(all: &[&Instance]) -> Result<(), String> {
-    all.iter().find(|it| !it.service.is_idle()).map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))
+    all.iter()
+        .find(|it| !it.service.is_idle())
+        .map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))
 }
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and

@@ -49,7 +49,13 @@ fn histogram() -> Histogram<u64> {
 impl Clients {
     /// The workload begins at `start`.
     pub fn new(jobs: &[Job], start: Duration) -> Self {
-        let request = |job: &Job| Request { state: State::Unassigned, arrived: start + job.at, first_token: None, ticket: None, expected: None };
+        let request = |job: &Job| Request {
+            state: State::Unassigned,
+            arrived: start + job.at,
+            first_token: None,
+            ticket: None,
+            expected: None,
+        };
         Self {
             requests: jobs.iter().map(request).collect(),
             open: jobs.len(),
@@ -67,7 +73,9 @@ impl Clients {
         let (expected, _) = request.expected.take().ok_or(format!("request {index} completed twice"))?;
         if let Some(at) = output.iter().zip(&expected).position(|(a, b)| a != b) {
             let count = expected.len();
-            return Err(format!("request {index}: output token {at} of {count} differs from the single-instance reference"));
+            return Err(format!(
+                "request {index}: output token {at} of {count} differs from the single-instance reference"
+            ));
         }
         if output.len() != expected.len() {
             return Err(format!("request {index}: got {} output tokens, expected {}", output.len(), expected.len()));

@@ -185,7 +185,10 @@ pub fn block_tokens_for(cost: &CostModel, jobs: &[Job]) -> u32 {
     let keys = jobs.iter().map(|job| u64::from(job.prompt) * u64::from(job.output)).fold(0, u64::saturating_add);
     let unit = jobs.iter().map(|job| job.shared_tokens).find(|tokens| *tokens > 0).unwrap_or(512);
     let mut tokens = cost.block_tokens;
-    while keys / u64::from(tokens) > BLOCK_VISITS && unit.is_multiple_of(2 * tokens) && cost.with_block_tokens(2 * tokens).blocks >= 1024 {
+    while keys / u64::from(tokens) > BLOCK_VISITS
+        && unit.is_multiple_of(2 * tokens)
+        && cost.with_block_tokens(2 * tokens).blocks >= 1024
+    {
         tokens *= 2;
     }
     tokens
@@ -199,6 +202,9 @@ mod tests {
     fn only_large_traces_get_coarser_blocks() {
         let job = Job { prompt: 150_000, output: 400, shared_tokens: 512, ..Job::default() };
         let size = |cost, requests| block_tokens_for(&CostModel::preset(cost).unwrap(), &vec![job.clone(); requests]);
-        assert_eq!([size("h200", 50), size("h200", 400), size("h200", 50_000), size("a100", 50_000)], [16, 128, 512, 64]);
+        assert_eq!(
+            [size("h200", 50), size("h200", 400), size("h200", 50_000), size("a100", 50_000)],
+            [16, 128, 512, 64]
+        );
     }
 }

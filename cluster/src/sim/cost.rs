@@ -165,7 +165,8 @@ impl CostModel {
         if [self.link_bytes_s, self.host_link_bytes_s].iter().any(|rate| !rate.is_finite() || *rate <= 0.0) {
             return Err("link_bytes_s and host_link_bytes_s must be positive".into());
         }
-        if [self.bus_bytes_s, self.disk_bytes_s, self.cpu_slowdown].iter().any(|rate| !rate.is_finite() || *rate <= 0.0) {
+        if [self.bus_bytes_s, self.disk_bytes_s, self.cpu_slowdown].iter().any(|rate| !rate.is_finite() || *rate <= 0.0)
+        {
             return Err("bus_bytes_s, disk_bytes_s and cpu_slowdown must be positive".into());
         }
         if self.host_instances == 0 {
@@ -205,7 +206,13 @@ impl CostModel {
         let layers = self.layers.min(4096);
         let elements = (self.token_bytes / (4 * u64::from(layers))).clamp(8, 128 << 10) as u32;
         let kv_heads = elements.div_ceil(128);
-        KvShape { layers, kv_heads, head_dim: elements / kv_heads, block_tokens: self.block_tokens, dtype: KvDtype::Bf16 }
+        KvShape {
+            layers,
+            kv_heads,
+            head_dim: elements / kv_heads,
+            block_tokens: self.block_tokens,
+            dtype: KvDtype::Bf16,
+        }
     }
 
     /// The costs of attention over the host tier.

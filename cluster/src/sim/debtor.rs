@@ -229,7 +229,7 @@ impl Lanes for Debtor {
                 Order::Connect { creditor, address, .. } => {
                     self.asks += 1;
                     let port = if creditor.is_host_tier() { Port::HostLane } else { Port::Lane };
-self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port });
+                    self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port });
                     let (partials, landed) = Default::default();
                     let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials, landed };
                     self.lanes.linked(self.now, creditor, link);
@@ -246,7 +246,7 @@ self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port }
             let rows = part.rows.len();
             let blocks: u32 = part.entry.loans.iter().map(|view| view.visible).sum();
             let slowdown = if part.creditor.is_host_tier() { cost.cpu_slowdown } else { 1.0 };
-remote_time += slowdown * cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
+            remote_time += slowdown * cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         lanes.begin_step(self.now, parts);

@@ -40,7 +40,10 @@ impl Timed {
     /// Time at which the fault ends.
     pub fn end(&self) -> Duration {
         let ms = match self.fault {
-            Fault::Crash { back_ms: ms, .. } | Fault::Pause { ms, .. } | Fault::Cut { ms, .. } | Fault::Isolate { ms, .. } => ms,
+            Fault::Crash { back_ms: ms, .. }
+            | Fault::Pause { ms, .. }
+            | Fault::Cut { ms, .. }
+            | Fault::Isolate { ms, .. } => ms,
             Fault::Clear { .. } => 0,
         };
         Duration::from_millis(self.at_ms.saturating_add(ms))
@@ -49,7 +52,10 @@ impl Timed {
     /// The instances that the fault refers to.
     pub fn nodes(&self) -> Vec<Slot> {
         match self.fault {
-            Fault::Crash { node, .. } | Fault::Pause { node, .. } | Fault::Isolate { node, .. } | Fault::Clear { node } => vec![node],
+            Fault::Crash { node, .. }
+            | Fault::Pause { node, .. }
+            | Fault::Isolate { node, .. }
+            | Fault::Clear { node } => vec![node],
             Fault::Cut { a, b, .. } => vec![a, b],
         }
     }

@@ -10,23 +10,23 @@ use super::control::{Call, Control, EngineEvent, Identity, slot_of};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
 use super::disk::Disk;
-use super::oracle::FINGERPRINT;
-use super::service::{Message, Service, Timer};
-use super::workload::Job;
 use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
+use super::oracle::FINGERPRINT;
 use super::packet::{LaneCall, Packet};
+use super::service::{Message, Service, Timer};
 use super::toy;
+use super::workload::Job;
 use crate::control::controller::{Input, LocalStats};
-use crate::control::row::Backlog;
-use crate::prefix::cost::{ClusterLocator, Sizes};
-use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
-use crate::kv::tiers::{DiskIndex, Tiers};
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
+use crate::control::row::Backlog;
 use crate::kv::rblock::{InstanceId, KvRun};
 use crate::kv::step::AttnSeq;
+use crate::kv::tiers::{DiskIndex, Tiers};
 use crate::lane::iteration::{Failure, Iteration, with_control_input};
+use crate::prefix::cost::{ClusterLocator, Sizes};
+use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
 use crate::schedule::batch::BatchItem;
 use crate::schedule::scheduler::{Action, Scheduler};
 use crate::schedule::sequence::{NewSequence, SeqId};
@@ -79,7 +79,12 @@ pub enum Effect {
         conn: u64,
     },
     /// A message to a peer's cache service, whose `bytes` of KV have been streaming since `since`.
-    Cache { to: InstanceId, since: Duration, bytes: u64, message: Message },
+    Cache {
+        to: InstanceId,
+        since: Duration,
+        bytes: u64,
+        message: Message,
+    },
     /// Schedules a call to [`Instance::on_timer`].
     Wake {
         at: Duration,
@@ -184,12 +189,15 @@ impl Instance {
         let main = toy::pool(shape, cost.blocks);
         let host = (setup.host_blocks > 0).then(|| toy::pool(shape, setup.host_blocks));
         let manage = |pool: &Arc<_>, lend| RManager::new(PoolSource::Pool(Arc::clone(pool)), lend, setup.lease);
-        let (rmanager, host_rmanager) = (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
+        let (rmanager, host_rmanager) =
+            (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
         let lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
-        let host_lender = host_rmanager.as_ref().map(|host| Lender::new(slot, host.lent_pool().clone(), &cost.on_cpu()));
+        let host_lender =
+            host_rmanager.as_ref().map(|host| Lender::new(slot, host.lent_pool().clone(), &cost.on_cpu()));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
-        let identity = Identity { instance: id, slot, host: cost.host(slot) as u64, instances: peers, shape, disk: disk.clone() };
+        let identity =
+            Identity { instance: id, slot, host: cost.host(slot) as u64, instances: peers, shape, disk: disk.clone() };
         let control = Control::new(&identity, rmanager, host_rmanager, seed);
         let directory = control.controller().directory().clone();
         let pools = std::iter::once(&main).chain(&host).cloned().collect();
@@ -230,7 +238,7 @@ impl Instance {
     /// Returns the numbers of queries served as a creditor, refusals as a creditor, and partials rejected as a debtor.
     pub fn exchanges(&self) -> (u64, u64, u64) {
         let lenders = || std::iter::once(&self.lender).chain(&self.host_lender);
-(lenders().map(|it| it.served).sum(), lenders().map(|it| it.refused).sum(), self.debtor.lanes.rejected())
+        (lenders().map(|it| it.served).sum(), lenders().map(|it| it.refused).sum(), self.debtor.lanes.rejected())
     }
 
     /// Number of rBlocks moved to creditors.
@@ -285,7 +293,13 @@ impl Instance {
         let (seq, want) = (self.next_seq, job.output as usize);
         self.next_seq += 1;
         let limit = prompt.len() + want;
-        self.iteration.scheduler.add(NewSequence { id: seq, prompt, limit, salt: job.salt(), ..NewSequence::default() });
+        self.iteration.scheduler.add(NewSequence {
+            id: seq,
+            prompt,
+            limit,
+            salt: job.salt(),
+            ..NewSequence::default()
+        });
         self.running.insert(seq, Running { request, tenant: job.tenant, output: Vec::new(), want, cached: 0 });
         self.work(now);
     }
@@ -309,10 +323,14 @@ impl Instance {
             Arrival::Connected { conn, ask } if ask & LANE_ASK != 0 => self.debtor.connected(ask, conn),
             Arrival::ConnectFailed { ask } if ask & LANE_ASK != 0 => self.debtor.failed(ask),
             Arrival::Accepted { conn, port: Port::Lane } => self.lender.accepted(conn),
-            Arrival::Accepted { conn, port: Port::HostLane } => self.host_lender.iter_mut().for_each(|it| it.accepted(conn)),
+            Arrival::Accepted { conn, port: Port::HostLane } => {
+                self.host_lender.iter_mut().for_each(|it| it.accepted(conn))
+            }
             Arrival::Message { conn, message: Payload::Lane(message) } => self.lane(now, conn, message),
             Arrival::Closed { conn } if self.lender.has(conn) => self.lender.closed(conn),
-            Arrival::Closed { conn } if self.is_host_lane(conn) => self.host_lender.iter_mut().for_each(|it| it.closed(conn)),
+            Arrival::Closed { conn } if self.is_host_lane(conn) => {
+                self.host_lender.iter_mut().for_each(|it| it.closed(conn))
+            }
             Arrival::Closed { conn } if self.debtor.has(conn) => self.debtor.closed(conn),
             Arrival::Message { conn, message: Payload::Control(message) } => {
                 self.control.arrived(now, Arrival::Message { conn, message });
@@ -573,7 +591,7 @@ impl Instance {
         }
         let request = running.request;
         if running.output.is_empty() {
- running.cached = sequence.cached_tokens;
+            running.cached = sequence.cached_tokens;
             self.effects.push(Effect::Started { request });
         }
         running.output.push(token);

@@ -389,6 +389,9 @@ mod tests {
         let zero = Duration::ZERO;
         net.cut(zero, &mut rng, 2, 3);
         let mut at = |from, to| net.transfer(zero, zero, from, to, 1_000_000).map(|at| at.as_millis());
-        assert_eq!([at(0, 1), at(0, 2), at(3, 1), at(1, 0), at(2, 3)], [Some(1001), Some(2001), Some(2001), Some(1001), None]);
+        assert_eq!(
+            [at(0, 1), at(0, 2), at(3, 1), at(1, 0), at(2, 3)],
+            [Some(1001), Some(2001), Some(2001), Some(1001), None]
+        );
     }
 }

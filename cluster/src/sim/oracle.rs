@@ -63,8 +63,15 @@ mod tests {
     #[test]
     fn memoized_results_equal_those_computed_from_scratch() {
         let mut oracle = Oracle::default();
-        let cases: [(&[u64], u32, u64); 7] =
-            [(&[1, 2], 20, 0), (&[1, 2, 3], 27, 0), (&[1, 2, 3], 45, 0), (&[1, 4], 21, 0), (&[1, 2], 20, 7), (&[2], 9, 0), (&[], 9, 0)];
+        let cases: [(&[u64], u32, u64); 7] = [
+            (&[1, 2], 20, 0),
+            (&[1, 2, 3], 27, 0),
+            (&[1, 2, 3], 45, 0),
+            (&[1, 4], 21, 0),
+            (&[1, 2], 20, 7),
+            (&[2], 9, 0),
+            (&[], 9, 0),
+        ];
         for (id, (shared, prompt, tenant)) in (0..).zip(cases) {
             let job = Job { prompt, output: 5, shared: shared.into(), shared_tokens: 10, tenant, ..Job::default() };
             let tokens = job.tokens(id);

@@ -32,11 +32,25 @@ const HOST: usize = 1;
 
 #[derive(Clone, Debug, Hash)]
 pub enum Message {
-    Fetch { id: u64, names: Vec<BlockName> },
+    Fetch {
+        id: u64,
+        names: Vec<BlockName>,
+    },
     /// The reply to `Fetch`, which has been streaming since `since`.
-    Blocks { id: u64, since: Duration, blocks: Vec<Option<Block>> },
-    Offer { id: u64, names: Vec<BlockName>, draining: bool },
-    Stored { id: u64, stored: Vec<bool> },
+    Blocks {
+        id: u64,
+        since: Duration,
+        blocks: Vec<Option<Block>>,
+    },
+    Offer {
+        id: u64,
+        names: Vec<BlockName>,
+        draining: bool,
+    },
+    Stored {
+        id: u64,
+        stored: Vec<bool>,
+    },
 }
 
 impl fmt::Display for Message {
@@ -148,7 +162,13 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn new(pools: Vec<Arc<KvPool>>, disk: Option<Arc<Disk>>, directory: Directory, lend: f64, cost: &CostModel) -> Self {
+    pub fn new(
+        pools: Vec<Arc<KvPool>>,
+        disk: Option<Arc<Disk>>,
+        directory: Directory,
+        lend: f64,
+        cost: &CostModel,
+    ) -> Self {
         if disk.is_some() {
             pools[MAIN].cache().track_inserted();
         }
@@ -161,7 +181,8 @@ impl Service {
             directory,
             intake: Intake::new(lend),
             block_bytes: cost.block_bytes(),
-            piece_blocks: (PIECE_BYTES / cost.block_bytes().max(1)).clamp(1, PIECE_BLOCKS.min(u64::from(cost.blocks) / 4)) as usize,
+            piece_blocks: (PIECE_BYTES / cost.block_bytes().max(1))
+                .clamp(1, PIECE_BLOCKS.min(u64::from(cost.blocks) / 4)) as usize,
             to_gpu: Channel::new(cost, cost.bus_bytes_s),
             from_gpu: Channel::new(cost, cost.bus_bytes_s),
             drive: Channel::new(cost, cost.disk_bytes_s),
@@ -253,14 +274,18 @@ impl Service {
 
     pub fn on_message(&mut self, now: Duration, peer: InstanceId, message: Message) {
         match message {
-            Message::Fetch { id, names } => self.read(now, Some(peer), id, names.iter().map(|name| self.locate(name)).collect()),
+            Message::Fetch { id, names } => {
+                self.read(now, Some(peer), id, names.iter().map(|name| self.locate(name)).collect())
+            }
             Message::Blocks { id, since, blocks } => self.receive(now, id, since, blocks),
             Message::Offer { id, names, draining } => {
                 let contents = self.directory.read();
                 let own = contents.ledger.get(contents.own);
                 let accepted = own.and_then(|own| self.intake.accept(own, &self.pools, &names, draining));
                 drop(contents);
-                let Some(accepted) = accepted else { return self.send(peer, Message::Stored { id, stored: Vec::new() }) };
+                let Some(accepted) = accepted else {
+                    return self.send(peer, Message::Stored { id, stored: Vec::new() });
+                };
                 let pool = if Arc::ptr_eq(&accepted.pool, &self.pools[MAIN]) { MAIN } else { HOST };
                 let blocks = accepted.blocks.clone();
                 self.begin(now, Purpose::Offer { peer, id, accepted }, Source::Peer(peer), pool, blocks);
@@ -281,7 +306,12 @@ impl Service {
                 let blocks: Vec<_> = locations.into_iter().map(|location| self.copy(location?, main)).collect();
                 let Some(to) = peer else { return self.receive(now, transfer, since, blocks) };
                 let bytes = blocks.iter().flatten().count() as u64 * self.block_bytes;
-                self.effects.push(Effect::Cache { to, since, bytes, message: Message::Blocks { id: transfer, since, blocks } });
+                self.effects.push(Effect::Cache {
+                    to,
+                    since,
+                    bytes,
+                    message: Message::Blocks { id: transfer, since, blocks },
+                });
             }
             Timer::Written(id) => {
                 let Some(transfer) = self.transfers.get_mut(&id) else { return };
@@ -310,7 +340,14 @@ impl Service {
         }
     }
 
-    fn begin(&mut self, now: Duration, purpose: Purpose, source: Source, pool: usize, blocks: Vec<(BlockName, BlockRef)>) {
+    fn begin(
+        &mut self,
+        now: Duration,
+        purpose: Purpose,
+        source: Source,
+        pool: usize,
+        blocks: Vec<(BlockName, BlockRef)>,
+    ) {
         let mut pinned = Vec::new();
         if let Some(host) = self.pools.get(HOST).filter(|_| source == Source::Host) {
             let mut cache = host.cache();
@@ -395,7 +432,8 @@ impl Service {
         if let Some((.., job)) = self.offer.take_if(|(_, deadline, _)| *deadline <= now) {
             self.write_back.finished(now, job, Outcome::Failed);
         }
-        let waiting: Vec<_> = self.transfers.iter().filter_map(|(id, transfer)| Some((*id, transfer.deadline?))).collect();
+        let waiting: Vec<_> =
+            self.transfers.iter().filter_map(|(id, transfer)| Some((*id, transfer.deadline?))).collect();
         waiting.iter().filter(|(_, deadline)| *deadline <= now).for_each(|(id, _)| self.finish(*id));
         let deadlines = self.transfers.values().filter_map(|transfer| transfer.deadline);
         let next = deadlines.chain(self.offer.as_ref().map(|(_, deadline, _)| *deadline)).min();

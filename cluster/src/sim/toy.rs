@@ -131,7 +131,8 @@ impl Memory {
     /// Writes the KV of consecutive tokens.
     pub fn write(&mut self, block: u32, offset: u32, values: &[u64]) {
         let block = &mut self.blocks[block as usize];
-        for (slot, value) in Arc::make_mut(&mut block.values)[offset as usize..][..values.len()].iter_mut().zip(values) {
+        for (slot, value) in Arc::make_mut(&mut block.values)[offset as usize..][..values.len()].iter_mut().zip(values)
+        {
             block.sum = block.sum.wrapping_sub(*slot).wrapping_add(*value);
             *slot = *value;
         }

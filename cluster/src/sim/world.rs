@@ -134,7 +134,8 @@ impl World {
             events: BTreeMap::new(),
             queued: 0,
             done: 0,
-            audit_interval: CHECK_INTERVAL.max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
+            audit_interval: CHECK_INTERVAL
+                .max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
             clients: Clients::new(&config.jobs, start),
             oracle: Oracle::default(),
             baseline_router: CacheAwareRouter::new(&config.jobs, config.instances, cost),
@@ -190,7 +191,10 @@ impl World {
             let since = self.progress.max(self.faults_end);
             if self.now > since + self.config.stall_timeout {
                 for slot in 0..self.nodes.len() {
-                    let state = self.nodes[slot].instance.as_ref().map(|it| format!("{:?} {:?}", it.tiers.main.table().counts(), it.iteration.scheduler));
+                    let state = self.nodes[slot]
+                        .instance
+                        .as_ref()
+                        .map(|it| format!("{:?} {:?}", it.tiers.main.table().counts(), it.iteration.scheduler));
                     self.note(format_args!("{slot}: {}", state.unwrap_or_default()));
                 }
                 let open: Vec<_> = (0..self.clients.requests.len())
@@ -198,7 +202,10 @@ impl World {
                     .take(8)
                     .collect();
                 return Some(
-                    self.violation("waiting", format!("{} requests are stalled, including {open:?}", self.clients.open)),
+                    self.violation(
+                        "waiting",
+                        format!("{} requests are stalled, including {open:?}", self.clients.open),
+                    ),
                 );
             }
         }
@@ -218,7 +225,9 @@ impl World {
         // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
         let deadline = self.now + CONVERGENCE_TIMEOUT;
         let pooled = self.config.routing == Routing::Pooled;
-        while let Err(broken) = alive(self, checker::idle).and_then(|()| if pooled { alive(self, checker::ledgers) } else { Ok(()) }) {
+        while let Err(broken) =
+            alive(self, checker::idle).and_then(|()| if pooled { alive(self, checker::ledgers) } else { Ok(()) })
+        {
             if self.now > deadline {
                 return Some(self.violation("ledgers", broken));
             }
@@ -295,11 +304,17 @@ impl World {
             Event::Net(slot, Arrival::Message { conn, message: Payload::Control(bytes) }) => {
                 format!("{slot} < {conn}: {} bytes", bytes.len())
             }
-            Event::Net(slot, Arrival::Message { conn, message: Payload::Lane(packet) }) => format!("{slot} < {conn}: {packet}"),
-            Event::Net(slot, Arrival::Datagram { from, bytes }) => format!("{slot} < datagram from {from}: {} bytes", bytes.len()),
+            Event::Net(slot, Arrival::Message { conn, message: Payload::Lane(packet) }) => {
+                format!("{slot} < {conn}: {packet}")
+            }
+            Event::Net(slot, Arrival::Datagram { from, bytes }) => {
+                format!("{slot} < datagram from {from}: {} bytes", bytes.len())
+            }
             Event::Net(slot, other) => format!("{slot} < {other:?}"),
             Event::Wake(slot, _, what) => format!("wake {slot} {what:?}"),
-            Event::Cache { from, to, message } => format!("{} < cache {}: {message}", slot_of_instance(*to), slot_of_instance(*from)),
+            Event::Cache { from, to, message } => {
+                format!("{} < cache {}: {message}", slot_of_instance(*to), slot_of_instance(*from))
+            }
         }
     }
 

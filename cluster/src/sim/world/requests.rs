@@ -70,7 +70,8 @@ impl World {
     }
 
     fn least_loaded(&self) -> Option<Slot> {
-        let tokens = |index: &usize| u64::from(self.config.jobs[*index].prompt) + u64::from(self.config.jobs[*index].output);
+        let tokens =
+            |index: &usize| u64::from(self.config.jobs[*index].prompt) + u64::from(self.config.jobs[*index].output);
         self.responsive().min_by_key(|&slot| self.nodes[slot].requests.iter().map(tokens).sum::<u64>())
     }
 
@@ -78,7 +79,8 @@ impl World {
         let cached = |slot: Slot| {
             let node = &self.nodes[slot];
             let in_flight = node.requests.iter().filter_map(|other| self.clients.requests[*other].expected.as_ref());
-            let shared = in_flight.map(|(_, chain)| names.iter().zip(chain.names()).take_while(|(a, b)| a == b).count());
+            let shared =
+                in_flight.map(|(_, chain)| names.iter().zip(chain.names()).take_while(|(a, b)| a == b).count());
             let shared = shared.max().unwrap_or(0);
             let stored = node.instance.as_ref().map_or(0, |it| it.service.cached_prefix(&names[shared..]));
             (slot, (shared + stored) as u32 * self.config.setup.cost.block_tokens)
@@ -93,7 +95,8 @@ impl World {
         let lent = (f64::from(setup.cost.blocks) * setup.lend) as u64;
         let host = (f64::from(setup.host_blocks) * setup.host_lend()) as u64;
         let peers = if self.config.routing == Routing::Pooled { self.config.instances as u64 - 1 } else { 0 };
-        tokens.div_ceil(u64::from(setup.cost.block_tokens)) <= u64::from(setup.cost.blocks) + host + (lent + host) * peers
+        tokens.div_ceil(u64::from(setup.cost.block_tokens))
+            <= u64::from(setup.cost.blocks) + host + (lent + host) * peers
     }
 
     pub(super) fn too_long(&mut self, index: usize) {
